@@ -288,9 +288,13 @@ def worker(
 
 @pytest.fixture
 def launch_worker(
-    request: pytest.FixtureRequest, launch: Callable[..., CeleryTestWorker]
+    request: pytest.FixtureRequest, launch: Callable[..., CeleryTestWorker], lock_server: Any
 ) -> Iterator[Callable[..., CeleryTestWorker]]:
-    """Starts workers of this test's own, to be killed at will, and does not wait for them."""
+    """Starts workers of this test's own, to be killed at will, and does not wait for them.
+
+    They are killed after the test, and their locks are removed. A message that is still under way
+    may take a lock just before the kill. The next test would find it, and wait for its ttl.
+    """
     own = []
 
     def launch_worker(**kwargs: Any) -> CeleryTestWorker:
@@ -301,6 +305,17 @@ def launch_worker(
     yield launch_worker
     for worker in own:
         worker.teardown()
+    if own:
+        _remove_locks(lock_server)
+
+
+def _remove_locks(lock_server: Any) -> dict[str, dict[str, str]]:
+    """Delete all locks, and return the fields that each had."""
+    with lock_server.client() as client:
+        locks = {key: client.hgetall(key) for key in client.scan_iter(worker_app.LOCK_KEYS)}
+        if locks:
+            client.delete(*locks)
+    return locks
 
 
 @pytest.fixture(scope="session")
@@ -372,9 +387,14 @@ def held_locks(lock_server: Any) -> Iterator[Callable[[], list[str]]]:
 
 @pytest.fixture
 def new_label(
-    app: Celery, lock_server: Any, held_locks: Callable[[], list[str]]
+    launch_worker: Callable[..., CeleryTestWorker],
+    lock_server: Any,
+    held_locks: Callable[[], list[str]],
 ) -> Iterator[Callable[[], str]]:
-    """Names for things to lock. Whatever a test does, all its locks are gone after it (R3)."""
+    """Names for things to lock. Whatever a test does, all its locks are gone after it (R3).
+
+    It asks for ``launch_worker`` only to end before that fixture, which removes locks.
+    """
     labels: list[str] = []
 
     def new_label() -> str:
@@ -385,10 +405,9 @@ def new_label(
     worker_app.open_gate(*labels)
     try:
         wait_until(lambda: not held_locks(), "all locks are gone")
-    except AssertionError:
-        with lock_server.client() as client:
-            client.delete(*held_locks())  # one test that leaves a lock behind is enough
-        raise
+    except AssertionError as error:
+        left = _remove_locks(lock_server)  # or all later tests would fail, too
+        raise AssertionError(f"{error}. Left: {left}") from None
 
 
 @pytest.fixture
