@@ -41,7 +41,10 @@ def redis_client(channel: Any) -> redis.Redis:
 
 
 def has_quorum_queues(app: Any) -> bool:
-    """Whether RabbitMQ refuses to count messages for all consumers of the worker together."""
+    """Whether any queue of the app is a quorum queue.
+
+    With one, RabbitMQ refuses a global prefetch limit, shared by all consumers of the worker.
+    """
     return any(
         (queue.queue_arguments or {}).get("x-queue-type") == "quorum"
         for queue in app.amqp.queues.values()

@@ -30,10 +30,10 @@ MARGIN = 180.0
 def mark_for(
     task: Any, task_id: str, delivery: Delivery, waiting: Waiting, key: str
 ) -> Mark | None:
-    """The mark of a run's message, for its copies to find; ``None`` if the message has no id.
+    """The "done" mark that keeps copies of a message from running; ``None`` if it has no id.
 
-    Most runs pay nothing for it: the store leaves the mark only if copies are likely, or if one has
-    asked for the lock meanwhile.
+    The store writes the mark when the run succeeds, but only if copies are likely (``is_needed``),
+    or if one has asked for the lock meanwhile. So most runs pay nothing for it.
     """
     if not delivery.message_id:
         return None
@@ -49,12 +49,13 @@ def mark_for(
 def has_a_copy_succeeded(task: Any, task_id: str, delivery: Delivery) -> bool:
     """Whether the result backend has the success of a run of this message.
 
-    It tells if that run has died before it could leave its mark. It does not if other queues have
-    copies of their own, because the success may be that of another queue's copy.
+    This finds a run that died after it stored its result, and before it left its mark in the lock
+    store. False if other queues get the message too, because the success may be that of their copy.
     """
     return delivery.is_alone and has_succeeded(task, task_id, delivery.published_at)
 
 
 def _redelivered_within(app: Any) -> float:
+    """Seconds within which the broker may still deliver a copy of a message, with a margin."""
     seconds = visibility_timeout_in(setting(app, "broker_transport_options"))
     return min(seconds, LONGEST) + MARGIN  # a much longer time breaks the arithmetic of servers

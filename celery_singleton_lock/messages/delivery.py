@@ -1,4 +1,4 @@
-"""What the worker's main process tells a run about the delivery of its message.
+"""What the worker's main process passes to a run about the delivery of its message.
 
 Only the main process sees the message itself: which queue it came from, when it was received, and
 what it looked like before anything was decoded. A run needs that to go back to its queue as it
@@ -100,7 +100,7 @@ class Delivery(NamedTuple):
     ) -> Delivery:
         """The delivery of a message that ``consumer``, in the main process, has just received."""
         info, properties = message.delivery_info or {}, message.properties or {}
-        if not hasattr(message, _FIRST):
+        if not hasattr(message, _FIRST):  # a message that the worker keeps comes here again
             setattr(message, _FIRST, (queue_of(consumer, info), time.monotonic()))
         queue, received_at = getattr(message, _FIRST)
         is_amqp = info.get("consumer_tag") is not None
@@ -120,9 +120,8 @@ class Delivery(NamedTuple):
             can_be_parked=bool(key)
             and can_go_back
             and can_be_parked
-            # All messages of such a queue come to this worker. If the messages that it holds back
-            # used up its quota, the one that they wait for, such as the holder's retry, could not
-            # come.
+            # Only this worker gets such a queue's messages. If held-back ones used up its prefetch
+            # quota, the one that they wait for, such as the holder's retry, could not come.
             and not has_one_active_consumer(queue),
             limit=delivery_limit(queue, consumer) if name else None,
             properties=properties,
@@ -132,24 +131,24 @@ class Delivery(NamedTuple):
     @property
     def counted_returns(self) -> int:
         """How often the message has come back, if its queue counts that; else 0."""
-        told = self.headers.get(RETURNS[0])
-        return told if isinstance(told, int) and told > 0 else 0
+        count = self.headers.get(RETURNS[0])  # x-delivery-count, of a quorum queue
+        return count if isinstance(count, int) and count > 0 else 0
 
     @property
     def is_to_be_sent_anew(self) -> bool:
         """Whether the message has come back so often that its queue may soon drop it."""
-        told = (self.headers.get(each) for each in RETURNS)
+        counts = (self.headers.get(each) for each in RETURNS)
         most = MOST_RETURNS if self.limit is None else min(MOST_RETURNS, max(1, self.limit // 2))
-        return any(isinstance(each, int) and each >= most for each in told)
+        return any(isinstance(each, int) and each >= most for each in counts)
 
     @property
     def published_at(self) -> float:
         """When the message was published, in seconds since the epoch; 0.0 if that is unknown.
 
-        The time is by the publisher's clock.
+        The message ids that this package makes begin with that time, by the publisher's clock.
         """
-        told = _OWN_ID.fullmatch(self.message_id)
-        return int(told[1], 16) / 1_000_000 if told else 0.0
+        match = _OWN_ID.fullmatch(self.message_id)
+        return int(match[1], 16) / 1_000_000 if match else 0.0
 
     def mark_of(self, task_id: str) -> str:
         """A name that all copies of this message have in common, and no other message has.
@@ -165,7 +164,7 @@ UNSEEN = Delivery("")
 
 
 def as_received(args: Any, kwargs: Any, serializer: str) -> Any:
-    """The arguments of a call as its worker will get them: a tuple may be a list by then."""
+    """``(args, kwargs)`` as the worker will decode them: a tuple may be a list by then."""
     try:
         kind, encoding, body = dumps((args, kwargs), serializer)  # type: ignore[no-untyped-call]
         return loads(body, kind, encoding, accept={kind})  # type: ignore[no-untyped-call]
@@ -193,6 +192,7 @@ def consumer_of(app: Any) -> Any:
 
 
 def _message_id(properties: Mapping[str, Any]) -> str:
+    """The id that all copies of a message share; empty if it has none."""
     # Without AMQP, kombu gives each published message a tag, and all its copies have the same one.
     for name in ("message_id", "delivery_tag"):
         found = properties.get(name)

@@ -2,6 +2,9 @@
 
 Each value from the wire is checked here. If it has the wrong type or is out of bounds, it is logged
 and counts as absent, because a message must end neither a worker nor a run that could go on.
+
+Workers of other releases read these headers too. Before you change one, see "Earlier releases" in
+CONTRIBUTING.md.
 """
 
 from __future__ import annotations
@@ -42,6 +45,7 @@ OWN = (HEADER, GENERATION, RESERVED, KEPT_KEY)
 
 
 def _is_count(value: Any) -> bool:
+    """Whether a header value is an int from 0 up that Lua can hold exactly. A bool is not."""
     return type(value) is int and 0 <= value < _LARGEST
 
 
@@ -50,6 +54,7 @@ def _is_seconds(value: Any) -> bool:
 
 
 def _is_moment(value: Any) -> bool:
+    """Whether a header value is a time in seconds since the epoch, or ``None`` for "not set"."""
     return value is None or _is_seconds(value)
 
 
@@ -79,6 +84,9 @@ _CHECKS: tuple[Callable[[Any], bool], ...] = (
 class Waiting:
     """How long a run has gone without its lock.
 
+    The order of the fields is a wire format: they travel as a list in a message header, which other
+    releases read too. Add a field only at the end, with a default and an entry in ``_CHECKS``.
+
     Attributes:
         since: Its first conflict, in seconds since the epoch by the clock of the worker that
             met it; ``None`` before the first.
@@ -107,27 +115,27 @@ class Waiting:
 
     @classmethod
     def told_by(cls, headers: Mapping[str, Any] | None) -> Waiting:
-        """What the headers of a message say.
+        """Parse the waiting header of a message. Without that header, the run has never waited.
 
-        Our header is only there if the run went back to its queue before. So if it cannot be read,
+        The header is only there if the run went back to its queue before. So if it cannot be read,
         the run counts as requeued once, and is not skipped.
         """
         if not headers or headers.get(HEADER) is None:
             return NEVER
-        told = headers[HEADER]
+        header = headers[HEADER]
         # A newer release may have added fields.
-        known = told[: len(fields(cls))] if isinstance(told, (list, tuple)) else None
-        if known and all(check(each) for check, each in zip(_CHECKS, known, strict=False)):
-            return cls(*known)
+        values = header[: len(fields(cls))] if isinstance(header, (list, tuple)) else None
+        if values and all(check(each) for check, each in zip(_CHECKS, values, strict=False)):
+            return cls(*values)
         _log_unreadable(HEADER)
         return cls(requeues=1)
 
     def in_outage(self, asked_at: float) -> Waiting:
-        """The same, now that the store has not answered. It was first asked at ``asked_at``."""
+        """A copy that records a store outage since ``asked_at``, unless one is recorded already."""
         return replace(self, away_since=asked_at) if self.away_since is None else self
 
     def after_outage(self) -> Waiting:
-        """The same, now that the store answers: the time that it was away does not count."""
+        """A copy with the store's outage ended. Its duration does not count as waiting time."""
         if self.away_since is None:
             return self
         if self.since is None:
@@ -135,33 +143,39 @@ class Waiting:
         return replace(self, since=self.since + time.time() - self.away_since, away_since=None)
 
     def at_conflict(self, place: Place | None) -> Waiting:
-        """The same, now that the run has met a held lock, and perhaps stands in line for it."""
+        """A copy for a run that has met a held lock, with its ``place`` in line if it has one.
+
+        The waiting time starts now, unless it has started before.
+        """
         since = time.time() if self.since is None else self.since
         if place is None:
             return replace(self, since=since)
         return replace(self, since=since, place=place.number, served=place.served)
 
     def uncounted(self) -> Waiting:
-        """The same, now that the run has met its own lock, or a pause: that time does not count."""
+        """A copy with the waiting time reset, for a run that met its own lock or a paused one."""
         return replace(self, since=None)
 
     def without(self, seconds: float) -> Waiting:
-        """The same, but so many seconds do not count, because no run could get the lock."""
+        """A copy whose waiting time leaves out ``seconds`` in which no run could get the lock."""
         return self if self.since is None else replace(self, since=self.since + seconds)
 
     def joining(self, task_id: str) -> Waiting:
-        """The same, now that the run waits in its queue for the outcome of the run ``task_id``.
+        """A copy for a run that now waits in its queue for the outcome of the run ``task_id``.
 
         It needs no place in line for that.
         """
         return replace(self, joined=task_id, free_for=0.0, place=0, served=0)
 
     def with_told(self, outcome: str) -> Waiting:
-        """The same, now that this outcome was logged and signalled, so that it is no news again."""
+        """A copy that records ``outcome`` as logged and signalled, so that this happens once.
+
+        A longer record of the same outcome stays: "wait" does not replace "wait, in a circle".
+        """
         return self if self.told.startswith(outcome) else replace(self, told=outcome)
 
     def put_back(self) -> list[Any]:
-        """The header of the message with which the run goes back to its queue."""
+        """The header value for the run's next message: all fields, with one more requeue."""
         return list(astuple(replace(self, requeues=self.requeues + 1)))
 
     def seconds(self) -> float:
@@ -174,12 +188,15 @@ NEVER = Waiting()
 
 
 def generation_now() -> int:
-    """The generation of a call that is published now, by this machine's clock."""
+    """The generation of a call that is published now: µs since the epoch, by this machine's clock.
+
+    Under ``on_conflict="rerun"``, it decides which of the waiting runs is the newest.
+    """
     return time.time_ns() // 1000
 
 
 def generation_in(headers: Mapping[str, Any]) -> int:
-    """How new the run of a message with these headers is; 0 if its publisher has not said so."""
+    """The generation in these headers: the publish time in µs since the epoch; 0 if unknown."""
     number = headers.get(GENERATION, 0)
     if _is_count(number):
         return int(number)
@@ -206,7 +223,7 @@ def kept_key_in(headers: Mapping[str, Any] | None, lock_name: str) -> str | None
 
 
 def next_headers(headers: Mapping[str, Any]) -> dict[str, Any]:
-    """Those of a run's headers that its next message needs, too, whatever else that says."""
+    """The headers of this package that a retry or a requeued message takes over unchanged."""
     names = (GENERATION, RESERVED, KEPT_KEY)
     return {name: value for name, value in headers.items() if name in names}
 

@@ -84,7 +84,7 @@ class BrokerAwayError(CannotGoBackError):
 
 
 def told_next(headers: Mapping[str, Any], countdown: float, waiting: Waiting) -> dict[str, Any]:
-    """The headers in which the next message of a run differs from its present one.
+    """The headers to set when a run is requeued: its new eta, and those of this package.
 
     Args:
         headers: The run's present headers.
@@ -115,20 +115,21 @@ def send(app: Any, delivery: Delivery, told: dict[str, Any], is_last: bool = Fal
     """
     if not delivery.can_go_back:
         raise CannotGoBackError("a message that is sent to its queue alone does not reach it")
+    # Queue that has just refused a message → until when it is not tried, and what to raise.
     untried = vars(app).setdefault(_UNTRIED, {})
-    until, kind = untried.get(delivery.queue, (0.0, CannotGoBackError))
+    until, error_class = untried.get(delivery.queue, (0.0, CannotGoBackError))
     if until > time.monotonic() and not is_last:
-        raise kind(f"the queue {delivery.queue} has just not taken another message")
+        raise error_class(f"the queue {delivery.queue} has just not taken another message")
     try:
         with _producer(app, delivery.is_amqp) as producer:
             _publish(app, producer, delivery, {**_headers(delivery), **told})
     except SoftTimeLimitExceeded:
         raise
     except Exception as error:  # each transport has its own errors, and none may fail the run
-        kind = CannotGoBackError if _is_there(app) else BrokerAwayError
-        untried[delivery.queue] = time.monotonic() + UNTRIED_FOR, kind
+        error_class = CannotGoBackError if _is_there(app) else BrokerAwayError
+        untried[delivery.queue] = time.monotonic() + UNTRIED_FOR, error_class
         logger.warning("The queue %s takes no run back: %r", delivery.queue, error)
-        raise kind(str(error)) from error
+        raise error_class(str(error)) from error
 
 
 def _is_there(app: Any) -> bool:
@@ -160,16 +161,18 @@ def _headers(delivery: Delivery) -> dict[str, Any]:
 def _expiration(delivery: Delivery) -> float | None:
     """Seconds after which the message expires; ``None`` if it does not.
 
-    If it has come through a delay queue, RabbitMQ has moved that number to the header ``x-death``.
+    Release 0.1 sent runs through delay queues. If the message was dead-lettered from one, RabbitMQ
+    has moved its expiration to the header ``x-death``.
     """
-    found, deaths = delivery.properties.get("expiration"), delivery.headers.get("x-death")
-    if found is None and isinstance(deaths, list):
-        notes = [each.get("original-expiration") for each in deaths if _is_own_delay(each)]
-        found = next(iter(notes), None)
-    return _seconds(found)
+    expiration, deaths = delivery.properties.get("expiration"), delivery.headers.get("x-death")
+    if expiration is None and isinstance(deaths, list):
+        originals = [each.get("original-expiration") for each in deaths if _is_own_delay(each)]
+        expiration = next(iter(originals), None)
+    return _seconds(expiration)
 
 
 def _is_own_delay(death: Any) -> bool:
+    """Whether an entry of RabbitMQ's ``x-death`` header names a delay queue of release 0.1."""
     return isinstance(death, dict) and str(death.get("queue")).startswith(DELAY_QUEUE)
 
 
@@ -195,27 +198,31 @@ def _producer(app: Any, is_amqp: bool) -> Iterator[Producer]:
 
 
 def _raise_blocked(reason: str) -> NoReturn:
-    """RabbitMQ is short of memory or disk: it confirms nothing until that is over."""
+    """Fail the publish, because RabbitMQ confirms nothing while it is short of memory or disk."""
     raise CannotGoBackError(reason)
 
 
 def _publish(app: Any, producer: Producer, delivery: Delivery, headers: dict[str, Any]) -> None:
+    """Publish a received message again, straight to its queue. Raises if the broker refuses it."""
     properties = {n: v for n, v in delivery.properties.items() if n not in _NOT_REPEATED}
     # Keep the message id, by which copies of a message are known. If the queue gets this message
     # although it seemed to refuse it, there are two copies.
     properties["message_id"] = delivery.message_id or delivery.owner_token
-    content_type, how = delivery.content_type, {}
-    if isinstance(delivery.body, tuple):
-        how["serializer"] = registry.type_to_name.get(content_type, "json")
+    content_type, encoding_options = delivery.content_type, {}
+    if isinstance(delivery.body, tuple):  # protocol 1: the body is decoded, so encode it again
+        encoding_options["serializer"] = registry.type_to_name.get(content_type, "json")
     else:
-        how["content_type"], how["content_encoding"] = content_type, delivery.content_encoding
+        encoding_options["content_type"], encoding_options["content_encoding"] = (
+            content_type,
+            delivery.content_encoding,
+        )
     # Retry once, because a pooled connection may have been lost since its last use.
     retry_options = {
         "retry": True,
         "retry_policy": {**app.conf.task_publish_retry_policy, "max_retries": 1},
     }
     if delivery.is_amqp:
-        _send_nothing(producer, retry_options)
+        _send_nothing(producer, retry_options)  # a probe, which raises during a RabbitMQ alarm
         retry_options = {}
     with _noting_returns(producer) as returned:
         producer.publish(  # type: ignore[no-untyped-call]
@@ -228,10 +235,10 @@ def _publish(app: Any, producer: Producer, delivery: Delivery, headers: dict[str
             mandatory=True,
             timeout=LONGEST_PUBLISH,
             **retry_options,
-            **how,
+            **encoding_options,
             **properties,
         )
-    if returned:
+    if returned:  # no queue of that name exists
         raise CannotGoBackError("it is gone")
 
 

@@ -39,6 +39,10 @@ def queue_of(consumer: Any, info: Mapping[str, Any]) -> Any:
 
 
 def _may_bring(queue: Any, info: Mapping[str, Any]) -> bool:
+    """Whether a message with this ``delivery_info`` may have come from ``queue``.
+
+    For brokers without AMQP, where no consumer tag names the queue.
+    """
     exchange, routing_key = info.get("exchange") or "", str(info.get("routing_key"))
     if not exchange:
         return bool(queue.name == routing_key)
@@ -59,17 +63,17 @@ def is_broadcast(queue: Any, is_amqp: bool) -> bool:
 def is_alone(consumer: Any, queue: Any, is_amqp: bool) -> bool:
     """Whether no other queue that the app knows gets the same messages.
 
-    Remembered, because an app can have many queues, until it has more or fewer of them.
+    An app can have many queues, so the answer is cached until their number changes.
     """
     queues = consumer.app.amqp.queues
-    known = vars(consumer.app).setdefault(_ALONE, {})
-    asked = queue.name, len(queues)
-    if asked not in known:
+    cache = vars(consumer.app).setdefault(_ALONE, {})
+    cache_key = queue.name, len(queues)
+    if cache_key not in cache:
         others = [each for each in queues.values() if each.name != queue.name]
         theirs = {each for other in others for each in _bindings(other)}
         is_shared = any(_may_meet(*each, is_amqp) for each in product(_bindings(queue), theirs))
-        known[asked] = not (is_shared or is_broadcast(queue, is_amqp))
-    return bool(known[asked])
+        cache[cache_key] = not (is_shared or is_broadcast(queue, is_amqp))
+    return bool(cache[cache_key])
 
 
 def _bindings(queue: Any) -> Iterator[_Binding]:
@@ -89,7 +93,7 @@ def _may_meet(one: _Binding, other: _Binding, is_amqp: bool) -> bool:
 
 
 def _words(pattern: str, is_amqp: bool) -> tuple[str, ...]:
-    """The words of a pattern, as AMQP understands them: * is one word, # any number of them."""
+    """Split a topic pattern into words as AMQP reads them: * is one word, # any number of them."""
     if not is_amqp:
         # Then kombu itself compares patterns, and its * stands for one word or more.
         pattern = re.sub(r"(?<![^.])\*(?![^.])", "*.#", pattern)

@@ -63,7 +63,7 @@ class Call(NamedTuple):
 
     @classmethod
     def of(cls, options: LockOptions, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Call:
-        """Make the lock key of a call.
+        """Make a call, and derive its lock key with an empty prefix.
 
         Raises:
             KeyDerivationError: An argument has no lock key.
@@ -72,17 +72,19 @@ class Call(NamedTuple):
 
     @property
     def is_to_be_reserved(self) -> bool:
-        """Whether its scope begins at the publish."""
+        """Whether the task's ``lock_scope`` excludes duplicates from the publish on."""
         return self.options.lock_scope != "one_running"
 
     def claimant(self, task_id: str, is_ignored: bool, may_expire: bool) -> Claimant:
-        """What the store gets to know about this call when it is reserved.
+        """How this call identifies itself to the store when it is reserved.
 
         That includes whether its result is ignored, and whether its message may expire.
         """
+        # told_call may reuse the digest of the arguments that is in the key. So pass no key that a
+        # retry keeps from its first attempt, which may have had other arguments.
         key = "" if self.is_key_kept else self.key
-        told = self.options.told_call(key, self.args, self.kwargs, is_ignored, may_expire)
-        return Claimant(known_as(task_id), socket.gethostname(), os.getpid(), told)
+        summary = self.options.told_call(key, self.args, self.kwargs, is_ignored, may_expire)
+        return Claimant(known_as(task_id), socket.gethostname(), os.getpid(), summary)
 
 
 def is_settled_at_start(app: Any, message: Mapping[str, Any]) -> bool:
@@ -124,7 +126,7 @@ def publish(task: Any, call: Call, message: Mapping[str, Any], send: Callable[..
         message = {**message, "headers": headers}
 
     def send_signed(**more: Any) -> Any:
-        # All copies of this message will have this id, and no other message will.
+        """Publish with a message id, which all copies of this message and no other will have."""
         message_id = message.get("message_id") or new_message_id()
         return send(**{**message, **more, "message_id": message_id})
 
@@ -136,6 +138,11 @@ def publish(task: Any, call: Call, message: Mapping[str, Any], send: Callable[..
 def _reserve_and_send(
     task: Any, call: Call, message: Mapping[str, Any], send: Callable[..., Any]
 ) -> Any:
+    """Reserve the call under a new task id, publish it, and return its result.
+
+    If an earlier run covers the call, nothing is published: the caller gets that run's result, or
+    ``LockHeldError`` under the policy "fail".
+    """
     locks, options = AppLocks.of(task.app), call.options
     if not locks.store.is_shared_between_processes:
         return send()  # a worker in another process could never free the reservation
@@ -152,7 +159,7 @@ def _reserve_and_send(
         locks.cancel(key, claimant.task_id)
         raise
     locks.outages.note_presence(key)
-    if reservation is None:
+    if reservation is None:  # the lock is taken, but its holder does not cover this call
         return send()
     if not reservation.is_reserved:
         return _first_result(task, options, key, reservation.holder)
@@ -164,7 +171,10 @@ def _reserve_and_send(
 
 
 def reserved_key(options: LockOptions, lock_key: str) -> str:
-    """The key to reserve for a call: its lock, or the one place in the queue beside the lock."""
+    """The key to reserve when a call is published: as a rule, its lock key.
+
+    ``"one_queued_one_running"`` has a second key for the queued run, while another holds the lock.
+    """
     return queued_key(lock_key) if options.lock_scope == "one_queued_one_running" else lock_key
 
 
@@ -176,6 +186,7 @@ def seconds_until(app: Any, eta: Any, countdown: Any) -> float:
 
 
 def _seconds_to(app: Any, moment: Any) -> float:
+    """Seconds from now to a datetime or an ISO 8601 string; 0.0 if that is in the past."""
     if not isinstance(moment, datetime):
         moment = maybe_iso8601(moment)
     moment = maybe_make_aware(moment, app.timezone)
@@ -196,6 +207,7 @@ def _life(task: Any, options: LockOptions, message: Mapping[str, Any]) -> float:
 
 
 def _publisher(task: Any, call: Call, message: Mapping[str, Any]) -> Claimant:
+    """The claimant for which a call is reserved, with a new task id for its run."""
     return call.claimant(uuid(), ignores_result(task, message), _may_expire(task, message))
 
 
@@ -224,22 +236,22 @@ def _reserve(
             return reservation
         kept = KeptLock(key, holder, reservation.kept_since, reservation.is_stored)
         if give_back_left_over(locks, task, call.options, kept):
-            continue
+            continue  # the lock was kept for a run that has ended, and is free now
         is_covered = reservation.is_same_call or call.options.on_conflict in ("skip", "fail")
         is_own = bool(current_task) and known_as(current_task.request.id) == holder.task_id
         # A lock by hand has no result for the caller. Another call does not cover this one if the
         # policy lets every call run. And a run may publish its own successor.
         if not holder.task_id or not is_covered or is_own:
             return None
-        is_sure = reservation.is_running or reservation.is_sure
-        if not is_sure and not _may_expire(task, message):
+        will_holder_run = reservation.is_running or reservation.is_sure
+        if not will_holder_run and not _may_expire(task, message):
             return None  # the earlier run may never start, and this call has to run
         if call.options.on_conflict != "fail" and not _has_an_answer(task, message, reservation):
             return None  # the caller would wait for the earlier run's result in vain
         if not reservation.is_running or not is_finished(task, holder.task_id):
             return reservation
         # The holder's result is stored, and its lock is about to be free. If the caller knows the
-        # result already, it expects a new run (R5).
+        # result already, it expects a new run (R5), so wait a moment for the release.
         if time.monotonic() >= give_up_at:
             return None
         time.sleep(LOOK_EVERY)
@@ -250,8 +262,9 @@ def _has_an_answer(task: Any, message: Mapping[str, Any], reservation: Reservati
     if ignores_result(task, message):
         return True
     readers = readers_of_results(type(task), task.app)
-    if readers == "nobody":
+    if readers == "nobody":  # no result backend: a new run would give no result either
         return True
+    # "caller" is the rpc backend, where only the holder's own caller gets its result.
     if readers == "caller" or not reservation.is_stored:
         return False
     # If the holder has ended, its result may have expired since, or a caller may have deleted it.
@@ -259,7 +272,12 @@ def _has_an_answer(task: Any, message: Mapping[str, Any], reservation: Reservati
 
 
 def _first_result(task: Any, options: LockOptions, key: str, holder: Holder) -> SingletonResult:
+    """Refuse to publish a duplicate: send ``lock_refused``, and return the earlier run's result.
+
+    Under the policy "fail", raises ``LockHeldError`` instead.
+    """
     outcome = "fail" if options.on_conflict == "fail" else "skip"
+    # The task id is empty, because a call that is not published has none.
     tell(lock_refused, task, options, "", key, at="publish", holder=holder, outcome=outcome)
     if options.on_conflict == "fail":
         raise LockHeldError(

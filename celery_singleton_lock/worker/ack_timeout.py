@@ -22,7 +22,7 @@ _MILLISECONDS = re.compile(r"used: (\d+) ms")
 
 def go_on_after_timeouts(consumer: Any) -> None:
     """Have Celery's consumer connect again after an acknowledgement has timed out."""
-    if not hasattr(consumer.loop, "singleton_own"):
+    if not hasattr(consumer.loop, "singleton_own"):  # not wrapped yet
         consumer.loop = _connecting_again(consumer, consumer.loop)
 
 
@@ -32,6 +32,12 @@ def ack_timeout_of(consumer: Any) -> float:
 
 
 def _connecting_again(consumer: Any, loop: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap the consumer's loop, so that RabbitMQ's ack timeout causes a reconnect, not an exit.
+
+    The wrapper also saves the timeout that the error names on the consumer. If the error's text is
+    cut off before the number, it halves the timeout that was assumed so far.
+    """
+
     @wraps(loop)
     def loop_and_connect_again(*args: Any) -> Any:
         try:
@@ -39,8 +45,8 @@ def _connecting_again(consumer: Any, loop: Callable[..., Any]) -> Callable[..., 
         except consumer.channel_errors as error:
             if not _ABOUT_IT.search(str(error)):
                 raise
-            told, known = _MILLISECONDS.search(str(error)), ack_timeout_of(consumer)
-            consumer.singleton_ack_timeout = int(told[1]) / 1000 if told else known / 2
+            match, assumed = _MILLISECONDS.search(str(error)), ack_timeout_of(consumer)
+            consumer.singleton_ack_timeout = int(match[1]) / 1000 if match else assumed / 2
             raise ConnectionResetError(str(error)) from error  # Celery connects again after these
 
     loop_and_connect_again.singleton_own = loop  # type: ignore[attr-defined]

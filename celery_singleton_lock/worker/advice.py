@@ -40,6 +40,7 @@ def on_setup(worker: Any, has_child_processes: bool) -> Iterator[str]:
 
 
 def _on_tasks(worker: Any, has_child_processes: bool, names: Names) -> Iterator[str]:
+    """The warnings that both the worker's log and ``doctor`` show. ``names`` formats task names."""
     app = worker.app
     tasks = tasks_that_lock(app)
     yield from _on_bodies_without_lock(worker, tasks, names)
@@ -55,7 +56,7 @@ def _on_tasks(worker: Any, has_child_processes: bool, names: Names) -> Iterator[
 
 
 def _on_bodies_without_lock(worker: Any, tasks: Sequence[Any], names: Names) -> Iterator[str]:
-    """``before_start`` takes the lock, but strategies and pools of others may not call it."""
+    """Warn of custom strategies and pools: they may not call ``before_start``, which locks."""
     own = [task for task in tasks if task.Strategy != Task.Strategy]
     if own:
         yield (
@@ -73,6 +74,7 @@ def _on_bodies_without_lock(worker: Any, tasks: Sequence[Any], names: Names) -> 
 
 
 def _on_bodies_without_end(worker: Any, tasks: Sequence[Any], names: Names) -> Iterator[str]:
+    """Warn of tasks without a time limit."""
     if worker.time_limit or worker.soft_time_limit:
         return
     endless = [task for task in tasks if not (task.time_limit or task.soft_time_limit)]
@@ -84,6 +86,8 @@ def _on_bodies_without_end(worker: Any, tasks: Sequence[Any], names: Names) -> I
 
 
 def _on_waiting(app: Any, tasks: Sequence[Any], is_amqp: bool, names: Names) -> Iterator[str]:
+    """Warn of settings that make waiting runs poll for their lock, not wait in the worker."""
+
     def way_back(waiting: Sequence[Any]) -> str:
         return (
             f"Runs of {names(waiting)} that wait for their lock go back to the queue, and look "
@@ -114,6 +118,7 @@ def _on_waiting(app: Any, tasks: Sequence[Any], is_amqp: bool, names: Names) -> 
 
 
 def _may_wait(task: Any) -> bool:
+    """Whether a run of this task may wait at a conflict, for the lock or the holder's outcome."""
     options: LockOptions = task._singleton_options
     return options.on_conflict == "wait" or options.may_join
 
@@ -121,6 +126,7 @@ def _may_wait(task: Any) -> bool:
 def _on_visibility(
     worker: Any, tasks: Sequence[Any], visibility: float, names: Names
 ) -> Iterator[str]:
+    """Warn of time limits and retry delays above the Redis broker's visibility timeout."""
     setting = f"The visibility_timeout of broker_transport_options, {visibility:g} s, is below the"
     late = [
         task
@@ -142,6 +148,7 @@ def _on_visibility(
 
 
 def _on_losses(app: Any, names: Names) -> Iterator[str]:
+    """Warn of tasks that cannot use "join", and of those that lose a run with a killed process."""
     tasks = tasks_that_lock(app)
     unshared = [task for task in tasks if task._singleton_options.why_no_join]
     if unshared:
@@ -163,6 +170,7 @@ def tasks_that_lock(app: Any) -> list[Any]:
 
 
 def _locks(task: Any) -> bool:
+    """Whether this task takes a lock."""
     return isinstance(getattr(task, "_singleton_options", None), LockOptions)
 
 

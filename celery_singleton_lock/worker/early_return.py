@@ -39,9 +39,9 @@ LIST_LIVES = 86400
 
 
 def list_of(channel: Any) -> str:
-    """The key of the list, a sorted set: delivery tag → when its worker last renewed the entry.
+    """The Redis key of the sorted set in which all workers list the messages that they hold back.
 
-    The time is by the clock of Redis.
+    It maps a delivery tag to when its worker last renewed the entry, by the clock of Redis.
     """
     return f"{channel.global_keyprefix}{channel.unacked_index_key}:held-back"
 
@@ -60,6 +60,7 @@ class EarlyReturn:
         self._consumer, self._channel = consumer, consumer.task_consumer.channel
         self._held_back = held_back
         self._list = list_of(self._channel)
+        #: The delivery tags that this worker has entered in the list.
         self._known: set[str] = set()
         self._is_over, self._end = False, Bell()
         # Not Celery's timer: in the solo pool that stands still while a body runs, and the other
@@ -75,6 +76,7 @@ class EarlyReturn:
         return bool(channel.ack_emulation and channel.visibility_timeout > 2 * RETURNS_AFTER)
 
     def _go_on(self) -> None:
+        """The thread's loop: keep this worker's entries in the broker up to date, until closed."""
         looks = 0
         while not self._is_over:
             try:
@@ -86,6 +88,11 @@ class EarlyReturn:
             self._end.wait(LOOK_EVERY)
 
     def _look(self, is_all_said: bool) -> None:
+        """Update the broker's list of held-back messages with what has come and gone here.
+
+        With ``is_all_said``, also renew all entries of this worker, and have the main loop requeue
+        the messages whose entries have lapsed, because their worker is dead.
+        """
         tags = set(self._held_back())
         new, gone = tags if is_all_said else tags - self._known, self._known - tags
         if not (new or gone or is_all_said):
@@ -93,10 +100,10 @@ class EarlyReturn:
         client = redis_client(self._channel)
         seconds, microseconds = client.time()
         now = seconds + microseconds / 1e6
-        for some in _in_parts(new):
-            client.zadd(self._list, dict.fromkeys(some, now))
-        for some in _in_parts(gone):
-            client.zrem(self._list, *some)
+        for batch in _in_parts(new):
+            client.zadd(self._list, dict.fromkeys(batch, now))
+        for batch in _in_parts(gone):
+            client.zrem(self._list, *batch)
         self._known = tags
         if is_all_said:
             client.expire(self._list, LIST_LIVES)
@@ -127,10 +134,10 @@ class EarlyReturn:
             self._consumer.timer.call_after(LOOK_EVERY / 10, self._put_back, (latest,))
 
     def close(self, is_worker_stopping: bool) -> None:
-        """The worker stops, or the connection is gone.
+        """End the thread, because the worker stops or the connection is gone.
 
-        A worker that stops gives back at once what it holds back. Kombu would do so only after the
-        last body has ended, which can take long.
+        A worker that stops also requeues at once the messages that it holds back. Kombu would do so
+        only after the last body has ended, which can take long.
         """
         self._is_over = True
         self._end.ring()
@@ -140,13 +147,14 @@ class EarlyReturn:
             tags = self._held_back()
             for tag in tags:
                 self._channel.basic_reject(tag, requeue=True)
-            for some in _in_parts(tags):
-                redis_client(self._channel).zrem(self._list, *some)
+            for batch in _in_parts(tags):
+                redis_client(self._channel).zrem(self._list, *batch)
         except Exception as error:
             logger.debug("What is held back comes again when it is due: %r", error)
 
 
 def _in_parts(tags: Collection[str]) -> list[list[str]]:
+    """Split delivery tags into batches, one for each Redis command."""
     left = list(tags)
     return [left[first : first + NAMED_AT_ONCE] for first in range(0, len(left), NAMED_AT_ONCE)]
 

@@ -22,7 +22,7 @@ LONGEST_WAIT = 5.0
 
 
 class _Gate:
-    """Lets threads in without a wait for each other, and has a fork wait until all are back."""
+    """A ``with`` block that many threads may be in at once. A fork waits until they have left."""
 
     def __init__(self) -> None:
         self._renew()
@@ -32,27 +32,35 @@ class _Gate:
             )
 
     def _renew(self) -> None:
+        """Start with a free mutex and no thread in the block. Also runs in each forked child."""
         self._mutex = new_mutex()
-        #: Thread → rings when it is back.
+        #: Id of each thread that is in the block → a bell that rings when it leaves.
         self._beyond: dict[int, Bell] = {}
 
     def __enter__(self) -> None:
+        """Register this thread, so that a fork waits for it. Blocks while a fork is under way."""
         with self._mutex:
             self._beyond[get_ident()] = Bell()
 
     def __exit__(self, *_: object) -> None:
-        is_back = self._beyond.pop(get_ident(), None)
-        if is_back:  # else this is a child that was forked in the block
-            is_back.ring()
+        """Unregister this thread, and wake a fork that waits for it."""
+        has_left = self._beyond.pop(get_ident(), None)
+        if has_left:  # else this is a child that was forked in the block
+            has_left.ring()
 
     def _close(self) -> None:
+        """Before a fork: let no thread enter the block, and wait for other threads to leave it.
+
+        The mutex stays locked until :meth:`_open` releases it after the fork.
+        """
         self._mutex.acquire()
         give_up_at = time.monotonic() + LONGEST_WAIT
-        for thread, is_back in self._beyond.copy().items():
+        for thread, has_left in self._beyond.copy().items():
             if thread != get_ident():
-                is_back.wait(give_up_at - time.monotonic())
+                has_left.wait(give_up_at - time.monotonic())
 
     def _open(self) -> None:
+        """After a fork, in the parent: let threads enter the block again."""
         self._mutex.release()
 
 

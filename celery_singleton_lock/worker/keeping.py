@@ -42,7 +42,7 @@ class Keeper:
         self._only_here: dict[int, Any] = {}
 
     def keep(self, request: Any, told: dict[str, Any]) -> None:
-        """Keep a run that has ended without its lock.
+        """Keep a run that did not get its lock: this worker receives its message once more.
 
         Args:
             request: The run's request.
@@ -63,6 +63,7 @@ class Keeper:
         self._consumer.call_soon(self._receive)
 
     def _receive(self) -> None:
+        """Pass the kept messages to Celery's consumer, as if the broker had redelivered them."""
         messages, self._messages = self._messages, []
         if AppLocks.of(self._consumer.app).is_stopping():
             return
@@ -73,7 +74,10 @@ class Keeper:
                 self._consumer.task_consumer.on_message(message)
 
     def is_only_here(self, request: Any) -> bool:
-        """Whether the message of this new request exists only here: it was acknowledged before."""
+        """Whether a new request's message was acknowledged before, and so exists only here.
+
+        If so, this also records the request as the newest one of its message.
+        """
         if id(request.message) not in self._only_here:
             return False
         self._only_here[id(request.message)] = request  # close() sends back the newest request
@@ -104,6 +108,7 @@ class Keeper:
         for request in left.values():
             delivery = request.delivery._replace(headers=_headers_of(request.message))
             try:
+                # Change no headers. Try each queue once, even if it has just refused a message.
                 send(self._consumer.app, delivery, {}, is_last=delivery.queue not in tried)
             except CannotGoBackError as error:
                 tell_loss(request.name, request)
@@ -115,15 +120,18 @@ class Keeper:
 
 
 def _headers_of(message: Any) -> dict[str, Any]:
-    """The headers of a message, for changes. In protocol 1, they are in the message's body."""
+    """The dict with a message's headers, to change in place. In protocol 1, that is its body."""
     headers: dict[str, Any] = message.headers if "task" in message.headers else message.payload
     return headers
 
 
 def _end(request: Any, is_alone: bool, error: CannotGoBackError) -> None:
-    """End a lost run, so that its callers get an answer."""
+    """Report a lost run as failed, so that its callers get an answer.
+
+    If other queues got the message too (not ``is_alone``), report it as revoked instead.
+    """
     if not is_alone:  # another queue's copy with the same task id may have succeeded
-        request._announce_revoked(str(error), False, None, False)
+        request._announce_revoked(str(error), False, None, False)  # neither terminated nor expired
         return
     try:
         raise WorkerLostError(f"Its worker stopped, and its queue did not take it back: {error}")
@@ -137,18 +145,18 @@ class KeepingStep(bootsteps.StartStopStep):
     requires = (ParkingStep,)
 
     def include_if(self, consumer: Any) -> bool:
-        """Not where locks are switched off."""
+        """Leave this step out if ``singleton_enabled`` is False."""
         return is_enabled(consumer.app)
 
     def start(self, consumer: Any) -> None:
-        """The consumer is connected."""
+        """At each connection, have the kept runs received again. The first creates the keeper."""
         keeper = keeper_of(consumer)
         if keeper is None:
             keeper = consumer.singleton_keeper = Keeper(consumer)
         keeper.connect()
 
     def shutdown(self, consumer: Any) -> None:
-        """The worker receives no more messages, and all bodies have ended."""
+        """Requeue the kept runs. By now no more messages come, and all bodies have ended."""
         keeper = keeper_of(consumer)
         if keeper:
             keeper.close()

@@ -55,11 +55,13 @@ class LongWaits:
 
     @property
     def is_due(self) -> bool:
-        """Whether it is time to look."""
+        """Whether it is time to check again the locks for which runs have waited for long."""
         return time.monotonic() >= self._due
 
     def look(self, waiting: Mapping[str, Sequence[Any]]) -> None:
-        """Have a thread look at these locks.
+        """Have a thread check whether runs wait for these locks in vain.
+
+        It checks :data:`MOST` locks at a time, those first that were checked longest ago.
 
         Args:
             waiting: Lock key → the first runs that wait for it here.
@@ -77,6 +79,7 @@ class LongWaits:
             self._locks.errands.run(partial(self._look_at, {key: waiting[key] for key in keys}))
 
     def _look_at(self, waiting: Mapping[str, Sequence[Any]]) -> None:
+        """In a thread: ask the store for each lock's holder, and check if runs wait in vain."""
         try:
             for key, requests in waiting.items():
                 holder = self._locks.store.status(key).holder
@@ -88,21 +91,27 @@ class LongWaits:
             self._is_looking = False
 
     def _judge(self, key: str, holder: Holder, requests: Sequence[Any]) -> None:
-        is_new = self._doubted.get(key) != holder.task_id
+        """Act if ``requests`` may wait for ever for this holder's lock.
+
+        If the holder runs and is an ancestor of a waiting run, warn of a deadlock, once per run. If
+        the lock seems kept for a run that has ended, send the first waiting run to the pool, once
+        per holder. There, it asks for the lock again, and can free it.
+        """
+        is_new_holder = self._doubted.get(key) != holder.task_id
         if holder.state == "held":
             for request in requests:
                 if request not in self._told and _has_led_to(holder, request):
                     self._told.add(request)
                     warn_of_circle(request.name, known_as(request.id), key, holder)
-        elif is_new and self._seems_over(key, holder, requests[0]):
+        elif is_new_holder and self._seems_over(key, holder, requests[0]):
             self._doubted[key] = holder.task_id
             self._look_again(requests[0])
 
     def _seems_over(self, key: str, holder: Holder, request: Any) -> bool:
         """Whether the lock may be kept for a run that has ended.
 
-        The store does not tell here whether the outcome of that run is stored, so this tries both.
-        It does tell the waiting run, which asks for the lock in its slot and then decides.
+        That depends on whether the run stores its outcome, which ``holder`` does not show, so this
+        tries both. The waiting run learns it when it asks for the lock in a slot, and then decides.
         """
         with without_forks():
             return any(

@@ -74,7 +74,7 @@ class Mailbox:
     def tell(self, *keys: str) -> None:
         """Have a thread report to the store which runs wait for these locks now."""
         with self._mutex:
-            is_errand_due = not self._untold
+            is_errand_due = not self._untold  # else a report is pending, and covers these too
             self._untold.update(keys)
         if is_errand_due and keys:
             self._errands.run(self._show)
@@ -110,17 +110,22 @@ class Mailbox:
 
     def close(self) -> None:
         """Tell the store that no run waits here any more, and end the listeners."""
+        # From now on, each lock's report is: no first runs, none on its way, 0 in all.
         self._is_over, self._waiting = True, lambda _: ((), False, 0)
         self.show_all()
 
     def _show(self) -> None:
+        """In a thread: report to the store which runs wait here for the locks that are due.
+
+        It sleeps first to leave the GIL to the main loop, which may have a run to send to the pool.
+        """
         time.sleep(ASIDE)
         with self._mutex:
             keys, self._untold = self._untold, set()
         parked = []
         for key in keys:
-            who = self._mailbox, self._worker, os.getpid()
-            parked.append(Parked(key, *who, *self._waiting(key)))
+            this_process = self._mailbox, self._worker, os.getpid()
+            parked.append(Parked(key, *this_process, *self._waiting(key)))
             self._listen_for(key, is_needed=bool(parked[-1].runs))
         by_server = defaultdict(list)  # one server of a cluster may be away, and the others not
         for each in parked:
@@ -129,6 +134,10 @@ class Mailbox:
             self._tell_server(together)
 
     def _tell_server(self, parked: Sequence[Parked]) -> None:
+        """Report waiting runs to one server of the store, and time how long locks are out of reach.
+
+        A lock is out of reach while an operator has paused it, or its server does not answer.
+        """
         asked_at = time.monotonic()
         try:
             out_of_reach = self._store.park(parked) or ()
@@ -143,6 +152,10 @@ class Mailbox:
                 self._out_of_reach[each.key] = self.out_of_reach_for(each.key), None
 
     def _listen_for(self, key: str, is_needed: bool) -> None:
+        """Start or stop listening for the store to hand this lock to a run that waits here.
+
+        Several locks may share a box. Each box has one thread, which ends when no lock needs it.
+        """
         with self._mutex:
             if not is_needed:
                 self._boxes.pop(key, None)
@@ -155,12 +168,16 @@ class Mailbox:
         threading.Thread(target=listen, name="singleton-parking", daemon=True).start()
 
     def _listen(self, box: str) -> None:
+        """A thread's loop: pass each handover of a lock that arrives in ``box`` to ``on_call``.
+
+        It ends when no run waits here for a lock of this box any more, or the mailbox is closed.
+        """
         while not self._is_over:
             try:
                 call = self._store.await_call(box, LISTEN_FOR)
                 if call:
                     self._on_call(*call)
-                    time.sleep(ASIDE)
+                    time.sleep(ASIDE)  # leave the GIL to the main loop, which starts the run
                     continue
             except StoreError:
                 time.sleep(SHOW_EVERY)

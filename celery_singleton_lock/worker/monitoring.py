@@ -28,7 +28,7 @@ class Monitoring(bootsteps.StartStopStep):
     requires = ("celery.worker.components:Pool",)
 
     def include_if(self, worker: Any) -> bool:
-        """Only where the worker sends events of tasks."""
+        """Include this step only if the worker sends task events (``-E``) and locks are enabled."""
         return bool(worker.task_events) and is_enabled(worker.app)
 
     def create(self, worker: Any) -> None:
@@ -47,6 +47,7 @@ class Monitoring(bootsteps.StartStopStep):
         self._send("singleton-lost", event, fencing_token=event.fencing_token)
 
     def _send(self, kind: str, event: LockEvent, **fields: Any) -> None:
+        """Have a thread of this process send a Celery event about a run's lock to monitors."""
         if event.at != "start":
             return  # a publish or a lock by hand: a monitor knows no run that this is about
         if self._errands is None or self._errands[0] != os.getpid():  # a fork copies no thread

@@ -106,6 +106,7 @@ class Parking:
         self._left_free: set[str] = set()
         #: Lock key → a run that was called when there was no slot, and waits for one.
         self._without_slot: dict[str, Any] = {}
+        #: Whether the timer that repeats the reports to the store is set.
         self._is_showing = False
         # Our own threads report runs and hear of calls, while Celery's event loop or its threads
         # receive and end runs.
@@ -131,7 +132,11 @@ class Parking:
         return bool(self._lines or self._without_slot)
 
     def told_to(self, task_name: str) -> dict[str, Any]:
-        """Fields for the :class:`Delivery` of a message that has just come."""
+        """Fields for the :class:`Delivery` of a message that has just come.
+
+        ``number`` is the run's place in line: its arrival, in µs by the store's clock.
+        ``can_be_parked`` is whether this process may hold it back until its lock is free.
+        """
         came_at = time.time() + self._locks.clock_ahead
         # Celery sends runs with a rate limit to the pool in another way, without a question to us.
         has_rate_limit = self._consumer.task_buckets.get(task_name) is not None
@@ -148,6 +153,7 @@ class Parking:
         key, waits = delivery.key, options is not None and options.on_conflict == "wait"
         if not (delivery.can_be_parked and (waits or request.waiting.place)):
             return False
+        # The message has come back so often that its queue may soon drop it.
         if delivery.is_to_be_sent_anew and request.delivery_info["redelivered"]:
             return False  # if its lock is held, the run itself sends its message anew
         with self._mutex:
@@ -162,6 +168,7 @@ class Parking:
         return True
 
     def _note_contention(self, key: str) -> None:
+        """Mark a lock as contended for a while. If there are many marks, drop the expired ones."""
         now, until = time.monotonic(), self._contended_until
         if len(until) > REMEMBERED:
             for each in [each for each, when in until.items() if when <= now]:
@@ -169,8 +176,9 @@ class Parking:
         until[key] = now + CONTENDED_FOR
 
     def _is_contended(self, key: str) -> bool:
-        is_known = self._contended_until.get(key, 0.0) > time.monotonic()
-        return is_known or self._is_one_under_way(key)
+        """Whether a run was held back for this lock lately, or one with it is in the pool."""
+        was_held_back = self._contended_until.get(key, 0.0) > time.monotonic()
+        return was_held_back or self._is_one_under_way(key)
 
     def _under_way(self, key: str) -> Any:
         """The last run with this lock that went to the pool, if it has not ended."""
@@ -178,12 +186,13 @@ class Parking:
         return sent if sent in state.reserved_requests else None
 
     def _is_one_under_way(self, key: str) -> bool:
+        """Whether the last run with this lock that went to the pool has not ended yet."""
         return self._under_way(key) is not None
 
     def _is_one_on_its_way(self, key: str) -> bool:
         """Whether a run in the pool is about to take the lock.
 
-        A run that started longer ago has taken the lock already.
+        A run that started over :data:`ON_ITS_WAY` seconds ago has taken it already.
         """
         run = self._under_way(key)
         if run is None:
@@ -193,7 +202,11 @@ class Parking:
         return bool(time.time() - run.time_start < ON_ITS_WAY)
 
     def _is_stuck(self, request: Any) -> bool:
-        """Whether a run in the pool waits for another run in the same child."""
+        """Whether a run in the pool has not started for long: it waits behind another in its child.
+
+        The time counts from the first call that finds it in the pool, which is noted on the
+        request.
+        """
         # With an event loop, Celery gives such a pool no more runs than it has processes, so each
         # of them should start at once.
         is_in_pool = self._consumer.pool.uses_semaphore and has_gone_to_pool(request)
@@ -204,10 +217,16 @@ class Parking:
         return bool(now - request.seen_in_pool_at > STUCK_AFTER)
 
     def _hold_back(self, request: Any, key: str) -> None:
+        """Put a run in this process's line for its lock. The caller has the mutex.
+
+        A timer sends the run to the pool if the store does not hand it the lock in time.
+        """
         self._tell(request, key)
+        # A run that has met a paused lock comes back with its waiting time reset.
         meets_pause = bool(request.waiting.requeues) and request.waiting.since is None
         place = Place(request.waiting.place or request.delivery.number, request.waiting.served)
         request.waiting = request.waiting.at_conflict(place).with_told("wait")
+        # Treat it as Celery treats a run with an eta: it takes no slot, and one more may come.
         state.reserved_requests.discard(request)
         state.requests.pop(request.id, None)
         if hasattr(state, "task_scheduled"):  # new in Celery 5.7
@@ -224,14 +243,17 @@ class Parking:
         line = self._lines.setdefault(key, [])
         insort(line, waiter)
         self._by_token[waiter.owner_token] = key, waiter
-        if waiter in line[:TOLD]:
+        if waiter in line[:TOLD]:  # the store knows only the first runs of a line
             self._mailbox.tell(key)
         if not self._is_showing:
             self._is_showing = True
             self._consumer.timer.call_after(SHOW_EVERY, self._show_again)
 
     def _show_again(self) -> None:
-        """Celery's timer: report the waiting runs again, or the store would call them no more."""
+        """Celery's timer while runs wait: report them again, or the store would drop them.
+
+        It also checks on runs that are stuck in the pool, or have waited for long.
+        """
         with self._mutex:
             stuck = tuple(key for key, run in self._without_slot.items() if self._is_stuck(run))
             for key in stuck:  # let the runs that still wait here have the lock meanwhile
@@ -257,18 +279,19 @@ class Parking:
         return {key: runs for key, runs in first.items() if runs[0].waiting.seconds() > seconds}
 
     def _tell(self, request: Any, key: str) -> None:
-        """Log that a run waits in line. Only the first time, also send the signal."""
+        """Log that a run waits in line. Only the first time, also send ``lock_refused``."""
         task, task_id, waiting = request.task, known_as(request.id), request.waiting
-        is_news = not waiting.told.startswith("wait")
-        level = logging.INFO if is_news else logging.DEBUG
-        said = task.name, task_id, key
-        logger.log(level, "Task %s[%s] waits in line for %s", *said, extra=about(*said))
-        if is_news:
+        is_first_time = not waiting.told.startswith("wait")
+        level = logging.INFO if is_first_time else logging.DEBUG
+        log_args = task.name, task_id, key
+        logger.log(level, "Task %s[%s] waits in line for %s", *log_args, extra=about(*log_args))
+        if is_first_time:
             how_long = {"waited": waiting.seconds(), "requeues": waiting.requeues}
             options = request.lock_options
             tell(lock_refused, task, options, task_id, key, outcome="wait", **how_long)
 
     def _set_timer(self, request: Any, seconds: float) -> Any:
+        """Schedule the end of a held-back run's wait, and return Celery's timer entry."""
         entry = self._consumer.timer.call_after(seconds, self._send_when_due, (request,))
         note_timer_entry(request, entry)
         return entry
@@ -310,9 +333,9 @@ class Parking:
             left = min(left, waiter.until - time.monotonic())
             if left > 0:
                 line = self._lines[key]
-                now = waiter._replace(entry=self._set_timer(request, left))
-                line[bisect_left(line, waiter)] = now
-                self._by_token[waiter.owner_token] = key, now
+                rescheduled = waiter._replace(entry=self._set_timer(request, left))
+                line[bisect_left(line, waiter)] = rescheduled
+                self._by_token[waiter.owner_token] = key, rescheduled
                 return
         self.send_without_lock(request, is_due=True)
 
@@ -320,7 +343,7 @@ class Parking:
         """Send a run that is held back to the pool, although its lock was not handed to it.
 
         There, it asks for the lock again, and its policy decides. If it was revoked or has expired,
-        Celery drops it on the way.
+        Celery drops it on the way. ``is_due`` means that the run's own timer is the caller.
         """
         with self._mutex:
             found = self._by_token.get(request.delivery.owner_token)
@@ -332,24 +355,28 @@ class Parking:
         self._to_pool(request)
 
     def note_end(self, request: Any, key: str) -> None:
-        """A run that went to the pool has ended, or gone back to its queue.
+        """Note that a run has left the pool, and report the waiting runs to the store if needed.
 
-        The store needs a new report of the waiting runs in three cases: the run was called while no
-        slot was free, the store may have left the lock free for a run on its way, or the store has
-        called more than half of the runs that it knows.
+        The store needs a new report in three cases: it handed this run the lock while no slot was
+        free, it may have left the lock free for a run on its way, or it has handed the lock to more
+        than half of the :data:`TOLD` runs that a report can name.
         """
         with self._mutex:
-            has_waited = self._without_slot.get(key) is request
-            if has_waited:
+            had_no_slot = self._without_slot.get(key) is request
+            if had_no_slot:
                 del self._without_slot[key]
-            is_to_be_told = has_waited or key in self._left_free or self._called[key] > TOLD / 2
-            if key in self._lines and is_to_be_told:
+            needs_report = had_no_slot or key in self._left_free or self._called[key] > TOLD / 2
+            if key in self._lines and needs_report:
                 self._mailbox.tell(key)
 
     # --- what the store says ---
 
     def _hear(self, key: str, owner_token: str) -> None:
-        """Called in a thread: the store has handed the lock to this run, for two seconds."""
+        """Called in a thread: the store has handed the lock to this run, for two seconds.
+
+        If Celery has an event loop, wake it through the pipe to start the run. Else do so from
+        here.
+        """
         with self._mutex:
             if self._pipe:
                 self._heard.put((key, owner_token))
@@ -359,7 +386,10 @@ class Parking:
         self._follow(key, owner_token)
 
     def hear_in_loop(self, hub: Any) -> None:
-        """Act on the store's calls in Celery's event loop from now on, not in our thread."""
+        """Handle the store's handovers of locks in Celery's event loop from now on.
+
+        The thread that listens for them wakes the loop through a pipe.
+        """
         if self._pipe is None:
             self._pipe = os.pipe()
             for each in self._pipe:
@@ -367,6 +397,7 @@ class Parking:
         hub.add_reader(self._pipe[0], self._follow_all)
 
     def _follow_all(self) -> None:
+        """In the event loop: empty the wake-up pipe, and start the runs that were handed a lock."""
         if self._pipe:
             with suppress(BlockingIOError):
                 os.read(self._pipe[0], 1 << 16)
@@ -397,26 +428,35 @@ class Parking:
 
         Some pools wait here for a free slot. The run that frees it needs the mutex to end.
         """
-        if self._pipe is None:  # do not wait in this thread either, which hears of further calls
+        if self._pipe is None:  # no event loop: do not block the thread that listens to the store
             self._consumer.timer.call_after(0, self._consumer.apply_eta_task, (request,))
             return
         try:
             self._consumer.apply_eta_task(request)
         except Exception:
-            said = request.name, known_as(request.id)
-            logger.exception("Task %s[%s] was not sent to the pool", *said, extra=about(*said))
+            log_args = request.name, known_as(request.id)
+            logger.exception(
+                "Task %s[%s] was not sent to the pool", *log_args, extra=about(*log_args)
+            )
 
     def _forget(self, entry: Any) -> None:
+        """Cancel the timer entry of a run that was held back."""
         self._consumer.timer.cancel(entry)
         with suppress(AttributeError):  # with gevent, the entry is a greenlet, and gone by now
             entry.args = ()  # frees the request: kombu keeps the entry until it would be due
 
     def _has_slot(self, key: str) -> bool:
+        """Whether the pool has a slot for the run that was just handed this lock."""
         # The run that has just released this lock leaves its slot in a moment.
         busy = len(state.reserved_requests) - self._is_one_under_way(key)
         return busy < slots_of(self._consumer)
 
     def _take_out(self, key: str, waiter: _Waiter, is_called: bool = False) -> None:
+        """Remove a run from its line here, and prepare it for the pool. The caller has the mutex.
+
+        ``is_called`` means that the lock was handed to it while no slot was free. Time in which the
+        lock was paused, or the store away, is taken off its waiting time.
+        """
         del self._by_token[waiter.owner_token]
         line = self._lines[key]
         line.remove(waiter)
@@ -431,13 +471,17 @@ class Parking:
         request.prepare_for_pool(is_called)
 
     def _parked(self, key: str) -> tuple[list[ParkedRun], bool, int]:
-        """What :class:`Mailbox` reports for a lock.
+        """Make the report that :class:`Mailbox` sends to the store for a lock.
+
+        This also resets the count of handovers since the last report, and notes whether the store
+        may leave the lock free for a run on its way.
 
         Returns:
             The first runs that wait for it here; whether a run of this process is about to take it;
             and how many runs wait for it here in all.
         """
         with self._mutex:
+            # While a run that was handed this lock waits for a slot, leave it to other workers.
             line = [] if key in self._without_slot else self._lines.get(key, [])
             runs = [
                 ParkedRun(number, owner_token, known_as(request.id), request.told_call)
@@ -496,11 +540,11 @@ class ParkingStep(bootsteps.StartStopStep):
     requires = ("celery.worker.consumer.tasks:Tasks",)
 
     def include_if(self, consumer: Any) -> bool:
-        """Not where locks are switched off."""
+        """Leave this step out if ``singleton_enabled`` is False."""
         return is_enabled(consumer.app)
 
     def start(self, consumer: Any) -> None:
-        """The consumer is connected."""
+        """Set up what holds runs back, now that the consumer has a new connection."""
         # Otherwise, Celery would lower the prefetch count after the next connection loss. It would
         # then raise it again to a number that leaves out the messages that are held back, by us or
         # for their eta.
@@ -511,7 +555,7 @@ class ParkingStep(bootsteps.StartStopStep):
         go_on_after_timeouts(consumer)
 
     def stop(self, consumer: Any) -> None:
-        """The connection is gone, or the worker stops."""
+        """Let go of the held-back runs, because the connection is gone or the worker stops."""
         parking, early_return = parking_of(consumer), _early_return_of(consumer)
         consumer.singleton_parking = consumer.singleton_early_return = None
         if early_return:
@@ -521,7 +565,7 @@ class ParkingStep(bootsteps.StartStopStep):
             parking.close()
 
     def register_with_event_loop(self, consumer: Any, hub: Any) -> None:
-        """Celery's hook, for each connection."""
+        """Celery's hook for each connection: have its loop start the runs that get their lock."""
         consumer.singleton_parking.hear_in_loop(hub)
 
 

@@ -31,7 +31,7 @@ def slots_of(consumer: Any) -> int:
 
 
 def counts_per_consumer(consumer: Any) -> bool:
-    """Whether the broker counts messages for each consumer tag, and not for the whole worker."""
+    """Whether the broker applies the prefetch limit to each consumer tag, not the whole worker."""
     connection = consumer.connection
     if connection.transport.driver_type != "amqp" or not consumer.initial_prefetch_count:
         return False
@@ -65,7 +65,9 @@ class Quotas:
         # did not notice a quorum queue. It would stay in force beside the quotas.
         if getattr(consumer, "qos_global", True):
             # Before the quota is set: a RabbitMQ without such limits takes this 0 for the quota.
-            consumer.task_consumer.channel.basic_qos(0, 0, True)
+            consumer.task_consumer.channel.basic_qos(
+                0, 0, True
+            )  # global prefetch count 0: no limit
         self._tell_quota()
         # Celery's own callback would set a higher limit for each message that waits.
         consumer.qos.callback = lambda prefetch_count: self._tell_quota()  # noqa: ARG005
@@ -74,22 +76,28 @@ class Quotas:
             consumer.hub.on_tick.add(self._look)
 
     def close(self) -> None:
-        """The connection is gone, or the worker stops."""
+        """Stop counting messages, because the connection is gone or the worker stops."""
         signals.task_received.disconnect(self._note, sender=self._consumer)
         if self._consumer.hub:
             self._consumer.hub.on_tick.discard(self._look)
         self._full.clear()
 
     def _tell_quota(self) -> None:
-        """Tell the broker the quota of the next consumer tag, if it has changed."""
+        """Set the broker's prefetch limit (quota) for new consumer tags, if it has changed.
+
+        Existing tags keep the old quota, so that is recorded for them first.
+        """
         if self._quota != self._consumer.initial_prefetch_count:  # the pool has grown or shrunk
             for tag in consumer_tags_of(self._consumer.task_consumer).values():
                 self._quotas.setdefault(tag, self._quota)  # no message has come to it yet
             self._quota = self._consumer.initial_prefetch_count
-            self._consumer.task_consumer.channel.basic_qos(0, self._quota, False)
+            self._consumer.task_consumer.channel.basic_qos(0, self._quota, False)  # not global
 
     def _note(self, request: Any, **_: Any) -> None:
-        """Celery's signal: a message has come. Note it, and whether its tag's quota may be full."""
+        """On ``task_received``: count the message against its consumer tag's prefetch quota.
+
+        If the quota may be used up, mark the tag as full, for :meth:`_look` to replace.
+        """
         tag = request.message.delivery_info["consumer_tag"]
         if tag not in self._messages:
             tasks = self._consumer.task_consumer
@@ -109,15 +117,16 @@ class Quotas:
                 self._consumer.call_soon(self._look)
 
     def _count(self, tag: str) -> int:
-        """How many messages of a tag are here, and not acknowledged."""
+        """Forget the acknowledged messages of a consumer tag, and return how many are left."""
         messages = {n: each for n, each in self._messages[tag].items() if not each.acknowledged}
         self._messages[tag] = messages
         return len(messages)
 
     def _look(self) -> None:
-        """Renew the consumer tags whose quota is used up, if the worker wants more messages.
+        """Replace the consumer tags whose prefetch quota is used up, if the worker wants messages.
 
-        Called at each round of Celery's event loop. It costs nothing until a quota is used up.
+        Called at each round of Celery's event loop, and costs nothing until a quota is used up.
+        Without an event loop, it schedules itself again until the worker wants messages.
         """
         if self._full and not self._wants_more():
             if not self._consumer.hub:
@@ -131,7 +140,7 @@ class Quotas:
                 self._renew(tag)
 
     def _wants_more(self) -> bool:
-        """Whether a slot is free, and the worker may have more messages in hand."""
+        """Whether a slot is free, and ``worker_eta_task_limit`` allows another message."""
         consumer = self._consumer
         most = consumer.app.conf.get("worker_eta_task_limit")
         if most and consumer.qos.value >= most:  # it grows by 1 for each message that waits
@@ -145,19 +154,25 @@ class Quotas:
         return free > sum(len(each.contents) for each in buckets)
 
     def _renew(self, tag: str) -> None:
+        """Replace a consumer tag whose prefetch quota is used up, so that its queue delivers again.
+
+        The new tag has a quota of its own. The worker keeps the messages of the old one.
+        """
         del self._messages[tag], self._quotas[tag]
-        tasks = self._consumer.task_consumer
-        tags = consumer_tags_of(tasks)
+        task_consumer = self._consumer.task_consumer
+        tags = consumer_tags_of(task_consumer)
         name = next((name for name, each in tags.items() if each == tag), None)
         if name is None:  # a remote command has cancelled it
             return
-        channel = tasks.channel
-        if has_one_active_consumer(queue_named(tasks, name)):  # it would go to another worker
+        channel = task_consumer.channel
+        if has_one_active_consumer(
+            queue_named(task_consumer, name)
+        ):  # it would go to another worker
             return
         # The new tag comes before the old one goes, because an auto-delete queue is deleted with
         # its last consumer. Neither command waits for an answer: the event loop must not stand
         # still, and during an alarm RabbitMQ does not answer.
-        consume_anew(tasks, name)
+        consume_anew(task_consumer, name)
         channel.basic_cancel(tag, nowait=True)
         # Keep the callback of the old tag until the next change. If a thread has just acknowledged
         # a message, RabbitMQ may have sent another one to that tag before it was cancelled.

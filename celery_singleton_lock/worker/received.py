@@ -49,7 +49,7 @@ def parents_of(request: Any) -> list[str]:
 def bodies_of(task_ids: Iterable[str]) -> set[int]:
     """The process ids of the runs with these task ids that are on this worker.
 
-    The holder of a lock by hand has no task id, so that only its process tells which body it is in.
+    A lock that a body takes by hand records no task id, so only its process id leads to the run.
     """
     requests = filter(None, map(request_of, task_ids))
     return {each.worker_pid or os.getpid() for each in requests}

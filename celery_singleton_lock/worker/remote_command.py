@@ -19,7 +19,7 @@ COMMAND = "singleton_parked"
 
 
 def add_remote_command() -> None:
-    """Add the command to those that this worker knows."""
+    """Register the inspect command with which ``celery singleton`` queries this worker."""
     from celery.worker.control import Panel, inspect_command  # only workers need it
 
     if COMMAND not in Panel.data:
@@ -29,7 +29,7 @@ def add_remote_command() -> None:
 def _tell(
     state: Any, task_id: str = "", key: str = "", number: int = 0, probe: str = "", **_: Any
 ) -> dict[str, Any]:
-    """Answer one question, which the arguments tell.
+    """Answer one question of ``celery singleton``. The arguments that are given select it.
 
     - ``probe``, the key of a lock that the asking process holds: what are this worker's settings?
     - ``task_id``: where does this run wait here, and which runs have led to it?
@@ -40,8 +40,8 @@ def _tell(
     parking, request = parking_of(state.consumer), request_of(task_id)
     if not task_id:
         return {"ahead": parking.ahead_of(key, number)} if parking else {}
-    told = parking.place_of(task_id) if parking else {}
+    answer = parking.place_of(task_id) if parking else {}
     if request:
         parents = parents_of(request)
-        told.update(parents=parents, root=request.root_id, bodies=list(bodies_of(parents)))
-    return {**told, "host": socket.gethostname()}
+        answer.update(parents=parents, root=request.root_id, bodies=list(bodies_of(parents)))
+    return {**answer, "host": socket.gethostname()}

@@ -18,7 +18,7 @@ from .received import all_received, received
 
 
 def hear_of_revokes() -> None:
-    """Have Celery's remote commands that revoke runs tell us about these runs."""
+    """Wrap Celery's remote commands that revoke runs, to free at once what is kept for them."""
     from celery.worker.control import Panel  # only workers need it
 
     for name, revoked in (
@@ -26,7 +26,7 @@ def hear_of_revokes() -> None:
         ("terminate", _revoked_by_id),
         ("revoke_by_stamped_headers", _revoked_by_stamp),
     ):
-        if not hasattr(Panel.data[name], "singleton_own"):
+        if not hasattr(Panel.data[name], "singleton_own"):  # not wrapped yet
             Panel.data[name] = _telling_us(Panel.data[name], revoked)
 
 
@@ -53,6 +53,11 @@ def _revoked_by_stamp(**_: Any) -> list[Any]:
 def _telling_us(
     command: Callable[..., Any], revoked: Callable[..., list[Any]]
 ) -> Callable[..., Any]:
+    """Wrap a revoke command, so that it also frees what is kept for the runs, and ends their wait.
+
+    ``revoked`` takes the command's keyword arguments, and returns the requests that it revokes.
+    """
+
     @wraps(command)
     def command_and_tell(state: Any, *args: Any, **kwargs: Any) -> Any:
         answer = command(state, *args, **kwargs)

@@ -42,6 +42,7 @@ def setup_of(app: Any, worker: Any = None, probe: str = "") -> dict[str, Any]:
 
 
 def _on_worker(app: Any, worker: Any) -> dict[str, Any]:
+    """The worker's pool settings and warnings, for ``doctor``; empty outside a worker."""
     if worker is None:
         return {}
     runs_in_children = AppLocks.of(app).runs_in_children if is_enabled(app) else False
@@ -56,24 +57,29 @@ def _on_worker(app: Any, worker: Any) -> dict[str, Any]:
 
 
 def _on_locks(app: Any, probe: str) -> dict[str, Any]:
-    told: dict[str, Any] = {"locks": None, "key_prefix": "", "probe": None, "clock_ahead": None}
+    """Where this process keeps its locks, and whether that store works, for ``doctor``.
+
+    ``probe`` is the key of a lock that ``doctor`` holds. The field "probe" gets the task id of its
+    holder: empty if this process sees none, and ``None`` if the store did not answer.
+    """
+    report: dict[str, Any] = {"locks": None, "key_prefix": "", "probe": None, "clock_ahead": None}
     try:
         locks = AppLocks.of(app)
     except SingletonError as error:
-        return {**told, "store_error": str(error)}
-    told.update(locks=str(locks), key_prefix=locks.address.key_prefix)
+        return {**report, "store_error": str(error)}
+    report.update(locks=str(locks), key_prefix=locks.address.key_prefix)
 
     def look() -> None:
-        """Ask the store, and note in ``told`` what it answers. Runs in a thread."""
+        """Ask the store, and note in ``report`` what it answers. Runs in a thread."""
         try:
-            told["clock_ahead"] = locks.store.check(probe_key(locks.address.key_prefix))
+            report["clock_ahead"] = locks.store.check(probe_key(locks.address.key_prefix))
             # The asking process has this lock. If we see its holder, both use one store.
             holder = locks.store.holder(probe) if probe else None
-            told["probe"] = holder.task_id if holder else ""
-            told["store_concerns"] = locks.store.concerns()
+            report["probe"] = holder.task_id if holder else ""
+            report["store_concerns"] = locks.store.concerns()
         except SingletonError as error:
-            told["store_error"] = str(error)
+            report["store_error"] = str(error)
 
     if not locks.errands.run(look).wait(STORE_ANSWERS_IN):
-        told["store_error"] = f"The lock store {locks.store} did not answer in time"
-    return dict(told)  # a copy, because the thread may still write to it
+        report["store_error"] = f"The lock store {locks.store} did not answer in time"
+    return dict(report)  # a copy, because the thread may still write to it

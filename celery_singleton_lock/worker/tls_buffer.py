@@ -26,10 +26,11 @@ class TlsBuffer:
             self._ticks.add(self._read)
 
     def close(self) -> None:
-        """The connection is gone, or the worker stops."""
+        """Unregister from the event loop, because the connection is gone or the worker stops."""
         self._ticks.discard(self._read)
 
     def _read(self) -> None:
+        """Receive the messages that TLS has buffered: no socket event wakes the loop for them."""
         with suppress(TimeoutError):
             while self._pending():
                 self._connection.drain_events(timeout=0)

@@ -26,7 +26,7 @@ class StoreCheck(bootsteps.StartStopStep):
     requires = ("celery.worker.components:Pool",)
 
     def include_if(self, worker: Any) -> bool:
-        """Not where locks are switched off, but wrong options are an error there too."""
+        """Whether locks are enabled. Even if not, a task with wrong options stops the worker."""
         for task in worker.app.tasks.values():
             error = getattr(task, "_singleton_checked", None)
             if isinstance(error, ConfigurationError):  # it was kept when Celery bound the task
@@ -37,7 +37,10 @@ class StoreCheck(bootsteps.StartStopStep):
         return True
 
     def create(self, worker: Any) -> None:
-        """Called while the worker is set up, before its pool starts."""
+        """Before the pool starts: test the store, and log warnings about the setup.
+
+        If the worker cannot lock, raises an error that makes it exit.
+        """
         try:
             locks = AppLocks.of(worker.app)
             locks.runs_in_children = _has_child_processes(worker)
@@ -65,6 +68,7 @@ class StoreCheck(bootsteps.StartStopStep):
 
 
 def _refusal(error: SingletonError) -> CeleryCommandException:
+    """The exception that makes ``celery worker`` print this error and exit."""
     return CeleryCommandException(f"celery-singleton-lock: {error}", exit_code=1)
 
 
