@@ -46,6 +46,7 @@ def check_options(**_: Any) -> list[checks.CheckMessage]:
     with errors_kept(), _no_checks_by_celery():
         current_app.loader.import_default_modules()
         current_app.finalize()
+    # Under errors_kept(), binding stores a task's error in this attribute and does not raise it.
     found = (getattr(task, "_singleton_checked", None) for task in current_app.tasks.values())
     # A wrong setting is an error of each task, in the same words.
     texts = {str(each) for each in found if isinstance(each, ConfigurationError)}

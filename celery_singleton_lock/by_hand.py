@@ -40,9 +40,10 @@ class _HandLease(LeaseView):
     _hold: Hold
 
     def begin(self, lock: Lock, locks: AppLocks, lease: StoreLease, waited: float) -> _HandLease:
-        """Renew the lock from now on, and tell programs that it was acquired after ``waited`` s."""
-        told = lock.app, lock._options, ""  # for signals; no task id, because this is no run
-        self._hold = Hold(locks, lease, self, told, "hand", partial(_report_loss, lease))
+        """Start to renew the lock, send ``lock_acquired`` with the seconds waited, return self."""
+        # For signals: the sender, the options, and an empty task id, because this is no run.
+        origin = lock.app, lock._options, ""
+        self._hold = Hold(locks, lease, self, origin, "hand", partial(_report_loss, lease))
         locks.keep(self._hold)
         self._hold.begin(waited)
         return self
@@ -93,7 +94,8 @@ class Lock:
         self.app = app
         self._options = options
         self._call = args, kwargs
-        # Arguments that have no lock key raise an error here, not at the first use.
+        # Arguments that have no lock key raise an error here, not at the first use. The prefix is
+        # left empty: the property `key` adds the app's.
         self._call_key = options.key("", args, kwargs)
         self._entered: list[tuple[object, Lease]] = []
         self._leaving = new_mutex()
@@ -143,11 +145,12 @@ class Lock:
         seconds = LONGEST_WAIT if timeout is None else timeout
         lease, holder = self._acquire(seconds)
         if lease is None:
+            # The setting singleton_longest_wait, which is for tests, may have cut the wait short.
             longest = longest_wait(self.app)
             why = f". {CUT_SHORT}" if longest < seconds else ""
             seconds = min(seconds, longest)
-            told = f"{self.key} was held for {seconds:g} s, now by {holder}{why}"
-            raise LockHeldError(told, holder)
+            message = f"{self.key} was held for {seconds:g} s, now by {holder}{why}"
+            raise LockHeldError(message, holder)
         self._entered.append((execution_here(), lease))
         return lease
 
@@ -162,11 +165,12 @@ class Lock:
         try:
             self._give_back(lease)
         except BaseException:
-            self._give_back(lease)  # a signal's error may have kept the first try from the release
+            # Ctrl-C or a soft time limit may have interrupted the first try before the release.
+            self._give_back(lease)
             raise
 
     def _left(self) -> Lease:
-        """The lease of the ``with`` block that ends.
+        """Remove the ``with`` block that ends from the open ones, and return its lease.
 
         That is the last block that this thread, or task of asyncio, has entered. If it has entered
         none, it is the last one of all.
@@ -179,28 +183,30 @@ class Lock:
         return last[1]
 
     def _give_back(self, lease: Lease) -> None:
+        """Release the lease. If the store does not answer, log that and do not raise."""
         try:
             lease.release()
         except StoreError as reason:
-            fields = about("", "", self.key)
+            fields = about("", "", self.key)  # a lock by hand is logged without task name and id
             logger.warning("%s; the lock %s expires by itself", reason, self.key, extra=fields)
 
     def _acquire(self, seconds: float, task_id: str = "") -> tuple[Lease | None, Holder | None]:
+        """Take the lock within ``seconds``. Returns ``(lease, None)``, or ``(None, holder)``."""
         if not is_enabled(self.app):
             return NullLease(), None
         locks = AppLocks.of(self.app)
         enclosing = locks.enclosing_lease(self.key)
         if enclosing is not None:
             return NestedLease(enclosing), None
-        # By default without a task id: a lock by hand is not the lock of a run, even if the body of
-        # a run takes it.
+        # Only tests pass a task id, to pose as a run (False: its result is not ignored). Otherwise
+        # a lock by hand belongs to no run, even if the body of a run takes it.
         call = self._options.told_call(self._call_key, *self._call, False) if task_id else ""
         claimant = Claimant(task_id, socket.gethostname(), os.getpid(), call)
         request = LockRequest(self.key, new_owner_token(), self._options.lock_ttl, claimant)
         lease = StoreLease(locks.store, request)
         try:
             asked_at, waited = time.monotonic(), 0.0
-            answer = lease.acquire(Place() if seconds > 0 else None)
+            answer = lease.acquire(Place() if seconds > 0 else None)  # Place(): join the line
             if not answer.is_acquired and seconds > 0:
                 self._tell_refusal("wait", answer.holder)
                 seconds = min(seconds, longest_wait(self.app))
@@ -208,15 +214,15 @@ class Lock:
                 waited = time.monotonic() - asked_at
                 kept = KeptLock(self.key, answer.holder, answer.kept_since, answer.is_stored)
                 if give_back_left_over(locks, self.app.Task(), self._options, kept):
-                    answer = lease.wait(0.0)
+                    answer = lease.wait(0.0)  # just freed from a run that has ended: ask again
                 elif waited >= seconds:
-                    lease.release()
+                    lease.release()  # leaves the line
                     self._tell_refusal("fail", answer.holder, waited)
                     return None, answer.holder
                 else:
                     locks.prepare_to_hold()
                     answer = lease.wait(seconds - waited)
-            waited = waited and time.monotonic() - asked_at
+            waited = waited and time.monotonic() - asked_at  # stays 0.0 if there was no wait
             held = _HandLease(lease).begin(self, locks, lease, waited)
         except BaseException:
             with suppress(StoreError):
@@ -225,8 +231,9 @@ class Lock:
         return held, None
 
     def _tell_refusal(self, outcome: str, holder: Holder, waited: float = 0.0) -> None:
-        what = {"holder": holder, "outcome": outcome, "waited": waited, "at": "hand"}
-        tell(lock_refused, self.app, self._options, "", self.key, **what)
+        """Send the signal ``lock_refused``, with an empty task id because this is no run."""
+        fields = {"holder": holder, "outcome": outcome, "waited": waited, "at": "hand"}
+        tell(lock_refused, self.app, self._options, "", self.key, **fields)
 
 
 def acquire_as_run(lock: Lock, task_id: str) -> Lease:
@@ -266,5 +273,5 @@ def _report_loss(lease: StoreLease) -> None:
         "somebody else may have the lock",
         lease.key,
         lease.fencing_token,
-        extra=about("", "", lease.key),
+        extra=about("", "", lease.key),  # a lock by hand is logged without task name and id
     )

@@ -28,18 +28,20 @@ class DjangoSingletonTask(SingletonTask, DjangoTask):
         Raises:
             KeyDerivationError: An argument has no lock key, so nothing will be published.
         """
+        # Derive the lock key now, so that a bad argument raises here and not after the commit.
         self._singleton_call(args, kwargs)
         super().delay_on_commit(*args, **kwargs)
 
     def apply_async_on_commit(
         self, args: Any = None, kwargs: Any = None, *rest: Any, **options: Any
     ) -> None:
-        """The same as :meth:`delay_on_commit`, with the parameters of ``apply_async``.
+        """Call ``apply_async`` when the transaction commits, or at once if there is none.
 
         Raises:
             ConfigurationError: A lock option cannot be set for a single call.
             KeyDerivationError: An argument has no lock key, so nothing will be published.
         """
+        # Check the options and derive the lock key now, to raise here and not after the commit.
         options = self._singleton_checked_call(options)
         self._singleton_call(args, kwargs, **options)
         super().apply_async_on_commit(args, kwargs, *rest, **options)

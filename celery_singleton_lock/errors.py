@@ -24,7 +24,7 @@ from .plain_text import plain
 
 @dataclass(frozen=True)
 class Holder:
-    """Who has a lock, as the store tells it.
+    """Who has a lock, as the store reports it.
 
     Attributes:
         task_id: The task id of the run; empty for code that is no task.
@@ -58,7 +58,7 @@ class Holder:
         return text if text.isprintable() else plain(text)
 
     def how_held(self) -> str:
-        """What a lock is, if this is its holder: ``held by task …``, ``reserved for task …``."""
+        """The words that follow "The lock is": ``held by task …``, ``reserved for task …``."""
         if self.state == "paused":
             return str(self).replace("a pause by", "paused by", 1)
         link = {"reserved": "reserved for", "kept": "kept after the end of"}.get(self.state or "")

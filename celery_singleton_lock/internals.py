@@ -37,14 +37,14 @@ def is_of_package(thing: Any, *names: str) -> bool:
 
 
 def context_of(request: Any) -> Any:
-    """A worker's request as the task will see it: a result backend takes nothing else."""
+    """The ``Context`` (``task.request``) of a worker's ``Request``: result backends need that."""
     return request._context
 
 
 def pool_result_of(request: Any) -> Any:
-    """What the pool knows of a run; ``None`` if it was not sent there, or is forgotten.
+    """The pool's ``ApplyResult`` for a run; ``None`` if it was not sent there, or is forgotten.
 
-    Celery keeps a weak reference, and tells nobody when a run that was terminated has reported.
+    Celery keeps a weak reference. Nothing public says when the pool has a terminated run's outcome.
     """
     return request._apply_result and request._apply_result()
 
@@ -60,7 +60,10 @@ def note_timer_entry(request: Any, entry: Any) -> None:
 
 
 def answers_to(inspect: Any, command: str, **arguments: Any) -> dict[str, Any]:
-    """The answers to one of our own commands: the public methods only send Celery's."""
+    """Send a remote command, and return the answers by node name.
+
+    The public methods of ``inspect`` send only Celery's commands, not ours.
+    """
     return inspect._request(command, **arguments) or {}
 
 
@@ -71,12 +74,13 @@ def is_made_by_decorator(task_class: Any) -> bool:
 
 def is_asked_by_decorator() -> bool:
     """Whether it is ``@app.task`` that reads the attribute whose getter calls this function."""
+    # Frame 1 is the getter, and frame 2 the code that reads the attribute.
     return sys._getframe(2).f_code.co_name == "_task_from_fun"
 
 
 def plain_arguments(task: Any, args: Any, kwargs: Any) -> Any:
     """The arguments of a pydantic task as Celery sends them: models as plain data."""
-    dump = getattr(task, "_dump_pydantic_arguments", None)
+    dump = getattr(task, "_dump_pydantic_arguments", None)  # new in Celery 5.7
     return (args, kwargs) if dump is None else dump(args, kwargs)
 
 
@@ -99,7 +103,7 @@ def lists_of(channel: Any, queue_name: str) -> list[str]:
 
 
 def consumer_tags_of(consumer: Any) -> dict[str, str]:
-    """Queue name → consumer tag: a message tells its tag, and not its queue."""
+    """Queue name → consumer tag: a message carries its tag, and not its queue."""
     return getattr(consumer, "_active_tags", {})
 
 

@@ -34,6 +34,7 @@ class _Mutex(_thread.RLock):  # type: ignore[misc]  # final for mypy, not for Py
     def __enter__(self) -> bool:  # type: ignore[override]
         # Python handles signals after calls that it makes itself. ``in`` has C make the call, so
         # the next chance for a signal is within the block of ``with``.
+        """Acquire the mutex, and let no signal handler run before the ``with`` block begins."""
         return True in map(self.acquire, (True,))
 
 
@@ -45,13 +46,13 @@ class Bell:
 
     def __init__(self) -> None:
         self._silence = threading.Lock()
-        self._silence.acquire()
+        self._silence.acquire()  # locked until ring() releases it
 
     def ring(self) -> None:
-        """End the wait, or the next one."""
+        """Wake the waiting thread. If none waits, the next wait returns at once."""
         with suppress(RuntimeError):  # it has rung already
             self._silence.release()
 
     def wait(self, seconds: float) -> bool:
-        """Whether it rang within so many seconds."""
+        """Wait up to ``seconds`` for a ring, and use it up. Returns whether there was one."""
         return self._silence.acquire(timeout=max(0.0, seconds))

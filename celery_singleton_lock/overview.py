@@ -85,9 +85,9 @@ class Locks:
             seconds = seconds.total_seconds()
         if not seconds > 0:
             raise ConfigurationError(f"A pause takes some seconds, not {seconds}")
-        who = f"{_user()}@{socket.gethostname()}"
-        told = f"{who}: {reason}" if reason else who
-        self._locks.store.pause(key, told, os.getpid(), seconds)
+        operator = f"{_user()}@{socket.gethostname()}"
+        paused_by = f"{operator}: {reason}" if reason else operator
+        self._locks.store.pause(key, paused_by, os.getpid(), seconds)
 
     def resume(self, key: str) -> bool:
         """End a pause at once; the next in line gets the lock.

@@ -11,13 +11,13 @@ from typing import Any
 
 
 def plain(text: object) -> str:
-    """The text on one line, with an escape for each character that is not seen."""
-    told = str(text)
-    if told.isprintable():
-        return told
+    """The text with line feeds and other unprintable characters escaped, for a log or terminal."""
+    string = str(text)
+    if string.isprintable():
+        return string
     return "".join(
         each if each.isprintable() else each.encode("unicode_escape").decode("ascii")
-        for each in told
+        for each in string
     )
 
 
@@ -47,14 +47,15 @@ class _PlainArguments(logging.Filter):
     """Makes what is put into a log line plain. The line itself is ours."""
 
     def filter(self, record: logging.LogRecord) -> bool:
-        """Logging's hook, for each record."""
+        """Escape unprintable characters in the record's arguments. No record is dropped."""
         if isinstance(record.args, tuple):
             record.args = tuple(map(_plain_argument, record.args))
         return True
 
 
 def _plain_argument(value: Any) -> Any:
-    if isinstance(value, (int, float, tuple, list, dict)):  # which are shown by repr()
+    """A log argument as it is, or as escaped text if it has unprintable characters."""
+    if isinstance(value, (int, float, tuple, list, dict)):  # shown by repr(), which escapes
         return value
     return value if str(value).isprintable() else plain(value)
 
@@ -63,7 +64,7 @@ _PLAIN_ARGUMENTS = _PlainArguments()
 
 
 def logger_of(module: str) -> logging.Logger:
-    """The logger of one of our modules."""
+    """The logger of one of our modules. It escapes unprintable characters in log arguments."""
     logger = logging.getLogger(module)
     logger.addFilter(_PLAIN_ARGUMENTS)
     return logger

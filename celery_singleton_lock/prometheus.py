@@ -36,13 +36,20 @@ _places: dict[int, str] = {}
 
 @worker_process_init.connect
 def _take_place(**_: Any) -> None:
+    """In a new pool process, note its index in the pool, which names its metrics files.
+
+    A child that replaces a dead one then reuses its files, so that they do not pile up.
+    """
     index = getattr(current_process(), "index", None)
     if index is not None:  # else it is the solo pool, which has no process of its own
         _places[os.getpid()] = f"{os.getppid()}-{index}"
 
 
 def _own_place() -> str:
-    """The name of this process's file, which a child takes over from the child that it replaces."""
+    """The id of this process in the names of its metrics files, in place of the bare pid.
+
+    A pool process has the same id as the one that it replaces.
+    """
     return _places.get(os.getpid(), f"{os.getpid()}-main")
 
 
@@ -92,6 +99,7 @@ def count_locks(port: int | None = None) -> None:
 
 
 def _count(signal: Any, event: Any, **_: Any) -> None:
+    """Update the metrics for one signal of this package."""
     with _counting:
         if signal is outage_began:
             _store_errors.inc()
@@ -102,7 +110,7 @@ def _count(signal: Any, event: Any, **_: Any) -> None:
             _acquired.labels(event.task_name).inc()
             _lost.labels(event.task_name)  # alerts on its increase need to have seen a 0
             _count_wait(event)
-        elif signal is not lock_refused:
+        elif signal is not lock_refused:  # lock_released or lease_lost
             _hold.labels(event.task_name).observe(event.held)
             if signal is lease_lost:
                 _lost.labels(event.task_name).inc()
@@ -123,6 +131,7 @@ def _count_wait(event: Any) -> None:
 
 
 def _serve(sender: Any, port: int, **_: Any) -> None:
+    """Start the HTTP server for the metrics, once the worker is ready."""
     registry = REGISTRY
     if _DIRECTORY in os.environ:
         registry = CollectorRegistry()

@@ -85,7 +85,7 @@ lock_acquired = Signal(name="lock_acquired", providing_args={"event"})
 lock_released = Signal(name="lock_released", providing_args={"event"})
 #: A lease ended although its run goes on: another run may have the lock.
 lease_lost = Signal(name="lease_lost", providing_args={"event"})
-#: A run met a held lock, or a publish was a duplicate. A run that waits tells so once, however
+#: A run met a held lock, or a publish was a duplicate. A run that waits sends it once, however
 #: often it tries, and once more if it ends without the lock.
 lock_refused = Signal(name="lock_refused", providing_args={"event"})
 #: The lock store does not answer this process any more. Runs wait; nothing is lost.

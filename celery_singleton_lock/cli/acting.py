@@ -36,11 +36,11 @@ def release(
     holder = status.holder
     if holder is None:
         raise end_with_no(f"Nobody has {short(key)}")
-    goes_on, about = _what_goes_on(ctx, status, timeout, may_wait=not force)
-    if goes_on and not force:
-        raise end_with_no(f"{short(key)} is {whose(holder)}. {about}")
+    may_still_run, explanation = _what_goes_on(ctx, status, timeout, may_wait=not force)
+    if may_still_run and not force:
+        raise end_with_no(f"{short(key)} is {whose(holder)}. {explanation}")
     if not yes:
-        say(ctx, f"{short(key)} is {has_been(holder)}", about)
+        say(ctx, f"{short(key)} is {has_been(holder)}", explanation)
         click.confirm("Release it?", abort=True)
     if not locks.force_release(key, holder):
         raise end_with_no(f"{short(key)} has changed hands meanwhile, so nothing was released")
@@ -50,7 +50,11 @@ def release(
 def _what_goes_on(
     ctx: click.Context, status: LockStatus, seconds: float, may_wait: bool
 ) -> tuple[bool, str]:
-    """Whether the holder's body still runs, as far as is known, and a sentence about that."""
+    """Whether to treat the holder as still running, and a sentence that explains it.
+
+    True also if no worker can be asked. The holder's worker has ``seconds`` to answer. If it does
+    not and ``may_wait`` is set, watch the lock for up to a ttl to see whether it is renewed.
+    """
     app, holder = ctx.obj.app, status.holder
     if holder is None or holder.state != "held":
         return False, "No body runs. If its run still comes, it takes the lock like any other"
@@ -70,8 +74,9 @@ def _what_goes_on(
         )
     if run_state != RUNS:
         return False, said_of(run_state, holder)
-    told = ctx.find_root().params.get("app")
-    name = told if isinstance(told, str) else ctx.obj.app.main or "proj"  # 5.4 has the app there
+    app_option = ctx.find_root().params.get("app")
+    # In Celery 5.4, the value of -A is the app itself, not the name that was typed.
+    name = app_option if isinstance(app_option, str) else ctx.obj.app.main or "proj"
     return True, (
         "It still runs, so a second run would start beside it. To end it, which releases the lock: "
         f"celery -A {name} control terminate SIGTERM {holder.task_id}"

@@ -1,4 +1,4 @@
-"""Whether the run that has a lock still goes on: its worker is asked, and its renewals tell."""
+"""Whether the run that has a lock still goes on: by its worker's answer and its renewals."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ LOOK_EVERY = 0.5
 
 
 class RunStates:
-    """Tells what became of the runs that have these locks.
+    """Finds out whether the holders of these locks still run. Asks their workers once, when made.
 
     Args:
         app: The app.
@@ -46,15 +46,19 @@ class RunStates:
         if ids:
             try:
                 self._answers = ask_workers(app, "query_task", seconds, workers, ids=ids)
-            except CeleryCommandException:  # without the broker, the store still tells the holders
+            except CeleryCommandException:  # without the broker, the store still shows the holders
                 self._has_asked = False
 
     def of(self, status: LockStatus) -> str:
-        """:data:`RUNS`, or another constant of its line; empty if no body has the lock."""
+        """Whether the lock's holder still runs; empty unless the lock's state is ``"held"``.
+
+        If its worker has answered: ``RUNS`` or ``GONE``. Otherwise ``DEAD`` if a renewal was
+        missed, else ``SILENT``, or ``UNKNOWN`` if no worker could be asked.
+        """
         holder = status.holder
         if holder is None or holder.state != "held":
             return ""
-        if not holder.task_id:
+        if not holder.task_id:  # a lock by hand: there is no run to ask a worker about
             return DEAD if self._has_missed(status) else UNKNOWN
         if holder.worker in self._answers:
             return RUNS if holder.task_id in self._answers[holder.worker] else GONE
@@ -63,7 +67,9 @@ class RunStates:
         return SILENT if self._has_asked else UNKNOWN
 
     def watched(self, status: LockStatus, look: Callable[[], LockStatus]) -> str:
-        """Like :meth:`of`, but if the worker is silent, wait and see whether it renews the lock.
+        """The state of the holder's run. While its worker is silent, poll the lock for up to a ttl.
+
+        A renewal then means ``RUNS``, a missed one ``DEAD``, and another holder or none ``GONE``.
 
         Args:
             status: The lock.
@@ -73,21 +79,22 @@ class RunStates:
         give_up_at = time.monotonic() + self._ttls.get(name, 0.0)
         while (run_state := self.of(status)) == SILENT and time.monotonic() < give_up_at:
             time.sleep(LOOK_EVERY)
-            now = look()
-            if now.holder != status.holder:
+            latest = look()
+            if latest.holder != status.holder:
                 return GONE
-            if _left(now) > _left(status):
+            if _left(latest) > _left(status):
                 return RUNS
-            status = now
+            status = latest
         return run_state
 
     def _has_missed(self, status: LockStatus) -> bool:
-        """Whether the lock was not renewed when it was due."""
+        """Whether a renewal of the lock is overdue; false if no task here gives its ttl."""
         name, _ = name_and_digest(status.key)
         return name in self._ttls and _left(status) < self._ttls[name] * RENEWED
 
 
 def _left(status: LockStatus) -> float:
+    """Seconds until the lock expires unless it is renewed; 0.0 if it has no holder."""
     return (status.holder and status.holder.ttl_left) or 0.0
 
 

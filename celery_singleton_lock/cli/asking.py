@@ -37,10 +37,10 @@ timeout = click.option(
 
 
 class Verb(CeleryCommand):
-    """A command that knows the tasks of the app, and ends with one line if something is away."""
+    """A subcommand of ``celery singleton``, which reports expected errors without a traceback."""
 
     def invoke(self, ctx: click.Context) -> Any:
-        """Click's hook."""
+        """Import the app's tasks and run the command; turn our errors into a line and exit code."""
         app = ctx.obj.app
         try:
             app.loader.import_default_modules()
@@ -51,8 +51,8 @@ class Verb(CeleryCommand):
                 )
             return super().invoke(ctx)
         except StoreError as error:
-            told = in_own_words(app, str(error))
-            raise CeleryCommandException(told, exit_code=UNAVAILABLE) from error
+            message = in_own_words(app, str(error))
+            raise CeleryCommandException(message, exit_code=UNAVAILABLE) from error
         except ConfigurationError as error:
             if not ctx.find_root().params.get("app"):
                 raise click.UsageError("Give the app: celery -A proj singleton ...") from error
@@ -60,28 +60,34 @@ class Verb(CeleryCommand):
 
 
 def end_with_no(message: str) -> CeleryCommandException:
-    """The error with which a verb ends if its answer is no."""
+    """The exception to raise so that the command prints ``message`` and exits with code 1."""
     return CeleryCommandException(plain(message), exit_code=NO)
 
 
 @contextmanager
 def connected(app: Any) -> Iterator[Any]:
-    """A connection to the broker, or soon an error if the broker is away.
+    """Yield a connection to the broker. Retries only once, so that a command fails fast.
 
     Raises:
         CeleryCommandException: The broker is away, or refuses us.
     """
     with app.connection_for_write() as connection:
-        theirs = (*connection.connection_errors, *connection.channel_errors)
+        of_transport = (*connection.connection_errors, *connection.channel_errors)
         # Some transports count KeyError among their errors. Here, it would be a fault of ours.
-        errors = (OperationalError, OSError, *(each for each in theirs if each is not KeyError))
+        errors = (
+            OperationalError,
+            OSError,
+            *(each for each in of_transport if each is not KeyError),
+        )
         try:
             connection.ensure_connection(max_retries=1, interval_start=0)
             yield connection
         except errors as error:
             is_away = isinstance(error, (OperationalError, OSError))
-            told = f"The broker {'did not answer' if is_away else 'refused'}: {error}"
-            raise CeleryCommandException(plain(told).rstrip("."), exit_code=UNAVAILABLE) from error
+            message = f"The broker {'did not answer' if is_away else 'refused'}: {error}"
+            raise CeleryCommandException(
+                plain(message).rstrip("."), exit_code=UNAVAILABLE
+            ) from error
 
 
 def ask_workers(
@@ -91,7 +97,7 @@ def ask_workers(
 
     Args:
         app: The app.
-        command: One of Celery's for ``inspect``.
+        command: The name of an ``inspect`` command: one of Celery's, or ours.
         seconds: How long to wait. With ``workers``, only until all of these have answered.
         workers: Node names; by default all.
         arguments: The arguments of the command.

@@ -63,14 +63,15 @@ def doctor(ctx: click.Context, /, is_json: bool, timeout: float, **_: Any) -> No
 
 
 def _concerns(app: Any, fleet: Fleet) -> Iterator[str]:
+    """All warnings of ``doctor``, one line each: about workers, queues, settings and the store."""
     yield from differences(fleet)
     routes = {task.name: queue_of(app, task.name) for task in tasks_that_lock(app)}
-    read = {name for names in fleet.queues.values() for name in names}
+    consumed = {name for names in fleet.queues.values() for name in names}
     queues = Queues(app)
-    unread = {each: queues.count(each) for each in queues.names() if each not in read}
+    unread = {each: queues.count(each) for each in queues.names() if each not in consumed}
     yield from unread_queues(fleet, routes, unread)
     yield from concerns_of_workers(fleet)
-    if not fleet.setups:  # no worker has told its warnings, so tell what this process can see
+    if not fleet.setups:  # no worker has sent its warnings, so run its checks in this process
         yield from on_setup(_NoWorker(app), app.conf.worker_pool == "prefork")
         yield from AppLocks.of(app).store.concerns()
 
@@ -85,6 +86,7 @@ class _NoWorker:
 
 
 def _say_setup(ctx: click.Context, fleet: Fleet) -> None:
+    """Print the versions, where the locks live, and a table of the workers' settings."""
     versions = ", ".join(f"{name} {fleet.here['versions'][name]}" for name in PACKAGES)
     say(ctx, f"{versions}, Python {fleet.here['versions']['python']}")
     say(ctx, f"Locks live in {fleet.here['locks']}")

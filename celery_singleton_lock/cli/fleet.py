@@ -19,7 +19,7 @@ from ..worker.remote_command import COMMAND
 from ..worker.setup import setup_of
 from .asking import ask_workers
 
-#: Seconds by which two clocks may differ without a word.
+#: Seconds by which two clocks may differ without a warning.
 CLOCKS_DIFFER = 1.0
 #: Attributes that say which lock a call of a task has. Plain tasks have none of them.
 _WHICH_LOCK = ("lock_name", "lock_args", "lock_scope")
@@ -35,7 +35,7 @@ class Fleet(NamedTuple):
 
     Attributes:
         here: The settings of this process.
-        setups: Worker → its settings, if it tells them.
+        setups: Worker → its settings, if it reports them.
         tasks: Worker → task → which locks it takes, as text; empty if it takes none.
         queues: Worker → the queues that it consumes.
         silent: Workers that have locks or waiting runs, and do not answer.
@@ -54,40 +54,52 @@ class Fleet(NamedTuple):
 
 
 def ask_fleet(app: Any, seconds: float) -> Fleet:
-    """Ask all workers, where only the first question has to wait for the whole ``seconds``."""
-    told = ask_workers(app, "registered", seconds, taskinfoitems=_WHICH_LOCK)
-    tasks = {worker: dict(map(_name_and_lock, each)) for worker, each in sorted(told.items())}
+    """Ask all workers for their tasks, queues and settings.
+
+    Only the first question waits for the whole ``seconds``: the others go to workers that have
+    answered it.
+    """
+    registered = ask_workers(app, "registered", seconds, taskinfoitems=_WHICH_LOCK)
+    tasks = {worker: dict(map(_name_and_lock, each)) for worker, each in sorted(registered.items())}
     queues = ask_workers(app, "active_queues", seconds, list(tasks))
     with_locks = [worker for worker, each in tasks.items() if any(each.values())]
-    with _probe(app) as (key, mark):
+    # Hold a lock while we ask. A worker that sees its holder uses the same store as we do.
+    with _probe(app) as (key, probe_id):
         answers = ask_workers(app, COMMAND, seconds, with_locks, probe=key)
         here = setup_of(app, probe=key)
     setups = {worker: each["setup"] for worker, each in answers.items() if each.get("setup")}
     return Fleet(
         here,
-        {worker: {**each, "sees_us": each["probe"] == mark} for worker, each in setups.items()},
+        {worker: {**each, "sees_us": each["probe"] == probe_id} for worker, each in setups.items()},
         tasks,
-        {worker: [each["name"] for each in theirs or ()] for worker, theirs in queues.items()},
+        {worker: [each["name"] for each in consumed or ()] for worker, consumed in queues.items()},
         sorted(_with_locks_now(app) - set(tasks)),
     )
 
 
 def _name_and_lock(told: str) -> tuple[str, str]:
-    """``shop.report [lock_name=shop.report lock_scope=one_running]``, as Celery writes it."""
+    """Split an entry of ``inspect registered`` into the task's name and its lock options.
+
+    An entry reads ``shop.report [lock_name=shop.report lock_scope=one_running]``. Memory addresses,
+    as in the repr of a function, are removed so that workers can be compared.
+    """
     name, _, lock = told.partition(" [")
     return name, _ADDRESS.sub("", lock.removesuffix("]"))
 
 
 @contextmanager
 def _probe(app: Any) -> Iterator[tuple[str, str]]:
-    """Hold a lock in this block: yields its key, and the task id that others see as its holder."""
-    locks, mark = AppLocks.of(app), secrets.token_hex(8)
+    """Hold a throwaway lock in this block, to test whether workers use the same store.
+
+    Yields its key and its holder's made-up task id, which is also the owner token.
+    """
+    locks, probe_id = AppLocks.of(app), secrets.token_hex(8)
     key = probe_key(locks.address.key_prefix)
-    locks.store.acquire(LockRequest(key, mark, _PROBE_LIVES, Claimant(mark, "doctor", 0)))
+    locks.store.acquire(LockRequest(key, probe_id, _PROBE_LIVES, Claimant(probe_id, "doctor", 0)))
     try:
-        yield key, mark
+        yield key, probe_id
     finally:
-        locks.store.release(key, mark)
+        locks.store.release(key, probe_id)
 
 
 def _with_locks_now(app: Any) -> set[str]:
@@ -128,13 +140,18 @@ def differences(fleet: Fleet) -> Iterator[str]:
 
 
 def _on_places(fleet: Fleet) -> Iterator[str]:
-    found = defaultdict(list)
+    """Warn of workers that cannot reach their store, or differ in store or key prefix.
+
+    They are compared with each other and with this process. ``sees_us`` says whether a worker has
+    seen the probe lock that this process held.
+    """
+    workers_by_place = defaultdict(list)
     for worker, setup in fleet.setups.items():
         if setup.get("store_error"):
             yield f"{worker} cannot reach its locks: {setup['store_error']}"
         elif setup["is_enabled"]:
-            found[setup["sees_us"], setup["locks"], setup["key_prefix"]].append(worker)
-    places = _merged(found)
+            workers_by_place[setup["sees_us"], setup["locks"], setup["key_prefix"]].append(worker)
+    places = _merged(workers_by_place)
     here = f"{fleet.here['locks']}, with the prefix {fleet.here['key_prefix']}"
     if len(places) > 1:
         where = "; ".join(
@@ -145,7 +162,7 @@ def _on_places(fleet: Fleet) -> Iterator[str]:
             f"Workers keep their locks in different places, so runs of one lock can overlap. "
             f"{where}. Give all of them one singleton_store_url and one singleton_key_prefix"
         )
-    elif places and not next(iter(places))[0]:
+    elif places and not next(iter(places))[0]:  # the workers agree, but sees_us is false
         ((_, locks, prefix),) = places
         yield (
             f"This command looks for locks in {here}, and the workers keep theirs in {locks}, with "
@@ -154,7 +171,10 @@ def _on_places(fleet: Fleet) -> Iterator[str]:
 
 
 def _merged(places: Mapping[tuple[bool, str, str], list[str]]) -> dict[Any, list[str]]:
-    """Put workers together that see our probe: they use one place, whatever they call it."""
+    """Merge the groups of workers that see our probe lock: they share a store, whatever its URL.
+
+    ``places`` maps (sees the probe, address of the store, key prefix) to workers.
+    """
     merged: dict[Any, list[str]] = {}
     for place, workers in places.items():
         same = next((each for each in merged if each[0] and place[0]), place)
@@ -169,6 +189,7 @@ def _on_switched_off(fleet: Fleet) -> Iterator[str]:
 
 
 def _on_releases(fleet: Fleet) -> Iterator[str]:
+    """Warn of workers that have singleton tasks, but did not report their settings."""
     older = [worker for worker in fleet.with_locks if worker not in fleet.setups]
     if older:
         yield (
@@ -194,6 +215,7 @@ def _on_tasks(fleet: Fleet) -> Iterator[str]:
 
 
 def _on_clocks(fleet: Fleet) -> Iterator[str]:
+    """Warn of each machine whose clock is too far from the lock store's."""
     for name, setup in [("this machine", fleet.here), *fleet.setups.items()]:
         ahead = setup.get("clock_ahead")
         if ahead is not None and abs(ahead) > CLOCKS_DIFFER:
@@ -204,9 +226,10 @@ def _on_clocks(fleet: Fleet) -> Iterator[str]:
 
 
 def _on_timeouts(fleet: Fleet) -> Iterator[str]:
-    told = _by(fleet, "visibility_timeout")
-    if len(told) > 1:
-        which = "; ".join(f"{', '.join(workers)}: {each:g} s" for each, workers in told.items())
+    """Warn if workers differ in their ``visibility_timeout``."""
+    groups = _by(fleet, "visibility_timeout")
+    if len(groups) > 1:
+        which = "; ".join(f"{', '.join(workers)}: {each:g} s" for each, workers in groups.items())
         yield (
             "The visibility_timeout of broker_transport_options differs, and the shortest one "
             f"counts for the messages of all. {which}. Give all workers the same"
@@ -214,13 +237,15 @@ def _on_timeouts(fleet: Fleet) -> Iterator[str]:
 
 
 def _on_results(fleet: Fleet) -> Iterator[str]:
-    told = _by(fleet, "result_backend")
-    if len(told) > 1:
-        which = "; ".join(f"{', '.join(workers)}: {each}" for each, workers in told.items())
+    """Warn if workers differ in their result backend."""
+    groups = _by(fleet, "result_backend")
+    if len(groups) > 1:
+        which = "; ".join(f"{', '.join(workers)}: {each}" for each, workers in groups.items())
         yield f"Workers store results in different places, so callers may wait for ever. {which}"
 
 
 def _by(fleet: Fleet, what: str) -> dict[Any, list[str]]:
+    """Group the workers by their value of the setting ``what``; leave out those without one."""
     found = defaultdict(list)
     for worker, setup in fleet.setups.items():
         if setup.get(what) is not None:
@@ -229,6 +254,7 @@ def _by(fleet: Fleet, what: str) -> dict[Any, list[str]]:
 
 
 def _on_silence(fleet: Fleet) -> Iterator[str]:
+    """Warn if no worker answers, and of silent workers that have locks or waiting runs."""
     if not fleet.tasks:
         yield "No worker answers. Start one, or raise --timeout"
     if fleet.silent:
@@ -252,7 +278,7 @@ def concerns_of_workers(fleet: Fleet) -> Iterator[str]:
 def unread_queues(
     fleet: Fleet, routes: Mapping[str, str], counts: Mapping[str, int]
 ) -> Iterator[str]:
-    """Queues that no worker reads, and workers that would throw a task away.
+    """Warn of queues that no worker consumes, and of workers that would throw a task away.
 
     Args:
         fleet: What all workers have answered.
@@ -261,21 +287,23 @@ def unread_queues(
     """
     if not fleet.queues:
         return
-    read = {name for names in fleet.queues.values() for name in names}
+    consumed = {name for names in fleet.queues.values() for name in names}
     tasks = defaultdict(list)
     for task, queue in routes.items():
         tasks[queue].append(task)
     for queue, count in counts.items():
-        theirs = f" of {', '.join(tasks[queue])}" if queue in tasks else ""
-        if queue not in read and (theirs or count):
+        of_tasks = f" of {', '.join(tasks[queue])}" if queue in tasks else ""
+        if queue not in consumed and (of_tasks or count):
             wait = "1 message waits" if count == 1 else f"{count} messages wait"
             yield (
-                f"No worker consumes the queue {queue}{theirs}, where {wait}. Start one with "
+                f"No worker consumes the queue {queue}{of_tasks}, where {wait}. Start one with "
                 f"--queues {queue}"
             )
     for worker, queues in fleet.queues.items():
-        known = fleet.tasks.get(worker, {})
-        unknown = [task for task, queue in routes.items() if queue in queues and task not in known]
+        registered = fleet.tasks.get(worker, {})
+        unknown = [
+            task for task, queue in routes.items() if queue in queues and task not in registered
+        ]
         if unknown:
             yield (
                 f"{worker} consumes the queue of {', '.join(unknown)} and does not know that task, "

@@ -67,7 +67,7 @@ def holder(ctx: click.Context, /, task: str, is_json: bool, timeout: float, **ty
 
 
 def _task(ctx: click.Context, typed: str) -> Any:
-    """The task that the user means."""
+    """The singleton task that a name, or a part of one, means; a usage error unless just one."""
     tasks = {
         name: each
         for name, each in sorted(ctx.obj.app.tasks.items())
@@ -84,6 +84,10 @@ def _task(ctx: click.Context, typed: str) -> Any:
 def _typed_call(
     task: Any, arguments: Sequence[str], args: Sequence[Any], kwargs: dict[str, Any]
 ) -> _Call:
+    """Build the call from ``--args``, ``--kwargs`` and the command line's other ``arguments``.
+
+    ``month=May`` is a keyword argument if the task accepts that name, and else a positional one.
+    """
     positional, named = [*args], {**kwargs}
     parameters = task._singleton_own_options.signature.parameters
     takes_any = any(each.kind is each.VAR_KEYWORD for each in parameters.values())
@@ -98,17 +102,19 @@ def _typed_call(
 
 
 def _key(call: _Call) -> str:
-    """The lock key of a call, in which arguments that the lock leaves out may be missing."""
+    """The lock key of a call, in which the user may omit arguments outside ``lock_args``."""
     task, args, kwargs = call
     options = task._singleton_own_options
     parameters = options.signature.parameters
     if isinstance(options.lock_args, tuple):  # of names
+        # Just as many values as lock_args has names: take them for those parameters.
         if len(args) == len(options.lock_args) < len(parameters) and not kwargs:
             args, kwargs = (), dict(zip(options.lock_args, args, strict=True))
-        needed = [name for name, each in parameters.items() if each.default is each.empty]
-        left_out = {*needed} - {*list(parameters)[: len(args)], *kwargs, *options.lock_args}
-        several = {n for n, each in parameters.items() if each.kind in _SEVERAL}
-        kwargs = {**dict.fromkeys(left_out - several), **kwargs}
+        # Pass None for omitted parameters that the signature requires and the key ignores.
+        required = [name for name, each in parameters.items() if each.default is each.empty]
+        left_out = {*required} - {*list(parameters)[: len(args)], *kwargs, *options.lock_args}
+        variadic = {n for n, each in parameters.items() if each.kind in _SEVERAL}
+        kwargs = {**dict.fromkeys(left_out - variadic), **kwargs}
     try:
         return str(task.lock(*args, **kwargs).key)
     except (TypeError, KeyDerivationError) as error:
@@ -120,7 +126,7 @@ _SEVERAL = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 
 
 def _others_like(call: _Call) -> Iterator[str]:
-    """Hints at held locks, if the user may have meant one of them."""
+    """Hints for a call whose lock is free: held locks of its task that the user may have meant."""
     task, locks = call.task, Locks(call.task.app)
     for other in _spelled_otherwise(call):
         try:
@@ -141,6 +147,10 @@ def _others_like(call: _Call) -> Iterator[str]:
 
 
 def _spelled_otherwise(call: _Call) -> Iterator[_Call]:
+    """Other calls that the user may have meant by the same input.
+
+    A single list, dict or ``a,b`` may stand for all arguments, and ``7`` for ``"7"``.
+    """
     task, args, kwargs = call
     if len(args) == 1 and isinstance(args[0], list):
         yield _Call(task, args[0], kwargs)
@@ -155,16 +165,16 @@ def _spelled_otherwise(call: _Call) -> Iterator[_Call]:
 
 
 def _told(status: LockStatus, run_state: str) -> list[str]:
-    """A lock in a few sentences."""
-    who, pause = status.holder, status.pause
-    if who is None and pause is None:
+    """The lines to print about a lock: its holder, its pause, and how many runs wait."""
+    lock_holder, pause = status.holder, status.pause
+    if lock_holder is None and pause is None:
         return [f"Free. {counted(status.waiting)} for it" if status.waiting else "Free"]
     lines = []
-    if who:
-        has = has_been(who)
-        lines.append(f"{has[0].upper()}{has[1:]}")
-        if about := said_of(run_state, who):
-            lines.append(about)
+    if lock_holder:
+        phrase = has_been(lock_holder)
+        lines.append(f"{phrase[0].upper()}{phrase[1:]}")
+        if remark := said_of(run_state, lock_holder):
+            lines.append(remark)
     if pause:
         lines.append(f"Paused by {pause.worker}, for another {span(pause.ttl_left or 0.0)}")
     return [*lines, f"{counted(status.waiting)} for it"]

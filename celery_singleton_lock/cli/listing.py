@@ -19,7 +19,7 @@ from .showing import age, as_data, say, say_guess, say_json, short, span
 from .tables import Column, cut_middle, cut_start, say_table
 from .typed import duration, names_like
 
-#: The states that the store tells, and "dead", which workers and missed renewals tell.
+#: The states from the store, and "dead", derived from workers' answers and missed renewals.
 STATES = ("held", "handed_over", "reserved", "kept", "paused", "free", "dead")
 _COLUMNS = (
     Column("LOCK", least=22, cut=cut_start),
@@ -41,7 +41,7 @@ class _State(click.Choice):  # type: ignore[type-arg]
     """One of :data:`STATES`, as people write it: ``handed over``."""
 
     def convert(self, value: Any, param: Any, ctx: Any) -> Any:
-        """Click's hook."""
+        """Accept the state in any case, and with spaces or hyphens for underscores."""
         spelled = str(value).strip().lower().replace(" ", "_").replace("-", "_")
         return super().convert(spelled, param, ctx)
 
@@ -103,18 +103,22 @@ def _filtered(
     state: str | None,
     older_than: float | None,
 ) -> Iterator[LockStatus]:
+    """The locks that pass the filters of ``list``, each ``None`` if it was not given.
+
+    The state "dead" filters nothing here: the caller has to ask the workers for that.
+    """
     names = {name_and_digest(each.key)[0] for each in found}
-    wanted = _meant(ctx, task, names, _lock_name(ctx.obj.app, task))
-    workers = {who.worker for each in found if (who := each.holder or each.pause)}
-    theirs = _meant(ctx, worker, workers, worker)
+    wanted_names = _meant(ctx, task, names, _lock_name(ctx.obj.app, task))
+    workers = {holder.worker for each in found if (holder := each.holder or each.pause)}
+    wanted_workers = _meant(ctx, worker, workers, worker)
     for each in found:
-        who = each.holder or each.pause
+        holder = each.holder or each.pause
         states = {one.state for one in (each.holder, each.pause) if one} or {"free"}
         if (
-            (wanted is None or name_and_digest(each.key)[0] in wanted)
-            and (theirs is None or (who is not None and who.worker in theirs))
+            (wanted_names is None or name_and_digest(each.key)[0] in wanted_names)
+            and (wanted_workers is None or (holder is not None and holder.worker in wanted_workers))
             and (state in (None, "dead") or state in states)
-            and (older_than is None or (who is not None and age(who.since) > older_than))
+            and (older_than is None or (holder is not None and age(holder.since) > older_than))
         ):
             yield each
 
@@ -122,7 +126,7 @@ def _filtered(
 def _meant(
     ctx: click.Context, typed: str | None, known: set[str], exact: str | None
 ) -> Sequence[str] | None:
-    """The known names that the user means; ``None`` for all of them.
+    """The names in ``known`` that a filter selects; ``None`` without a filter. Prints any guess.
 
     ``exact`` is looked for first: the lock name of the task that was typed, or the text itself.
     """
@@ -144,8 +148,9 @@ def _lock_name(app: Any, typed: str | None) -> str | None:
 
 
 def _since(status: LockStatus) -> float:
-    who = status.holder or status.pause
-    return who.since if who else float("inf")  # a free lock comes last
+    """The sort key for oldest first: when the lock was taken, or else paused."""
+    holder = status.holder or status.pause
+    return holder.since if holder else float("inf")  # a free lock comes last
 
 
 def _state_of(status: LockStatus, states: RunStates) -> str:
@@ -157,31 +162,36 @@ def _state_of(status: LockStatus, states: RunStates) -> str:
 
 
 def _colour(status: LockStatus, states: RunStates) -> str:
+    """The colour of the lock's row; empty if it needs no attention."""
     return _COLOURS.get(states.of(status)) or ("yellow" if status.pause else "")
 
 
 def _data(
     status: LockStatus, states: RunStates, arguments: Mapping[str, str] | None
 ) -> dict[str, Any]:
+    """One lock for ``list --json``. ``arguments`` are by task id; ``None`` without ``--args``."""
     more = {} if arguments is None else {"arguments": _arguments(status, arguments)}
     return {**as_data(status), "is_alive": is_alive(states.of(status)), **more}
 
 
 def _arguments(status: LockStatus, arguments: Mapping[str, str]) -> str | None:
+    """The arguments of the holder's run, as text; ``None`` if no worker has reported any."""
     return arguments.get(status.holder.task_id) if status.holder else None
 
 
 def _row(
     status: LockStatus, states: RunStates, arguments: Mapping[str, str] | None
 ) -> tuple[str, ...]:
-    who = status.holder or status.pause
-    whose = ("-", "-", "-", "-")
-    if who:
-        whose = (
-            who.task_id or "-",
-            "-" if who.state == "reserved" else who.worker,  # reserved: only the publisher's host
-            span(age(who.since)),
-            span(who.ttl_left or 0.0),
+    """The cells of one lock, in the order of ``_COLUMNS``, then its arguments if asked for."""
+    holder = status.holder or status.pause
+    holder_cells = ("-", "-", "-", "-")
+    if holder:
+        holder_cells = (
+            holder.task_id or "-",
+            # For a reservation, `worker` is only the publisher's host.
+            "-" if holder.state == "reserved" else holder.worker,
+            span(age(holder.since)),
+            span(holder.ttl_left or 0.0),
         )
     more = () if arguments is None else (_arguments(status, arguments) or "-",)
-    return (short(status.key), _state_of(status, states), *whose, str(status.waiting), *more)
+    return (short(status.key), _state_of(status, states), *holder_cells, str(status.waiting), *more)

@@ -60,7 +60,7 @@ class Queues:
             return list(dict.fromkeys(filter(None, (*self._app.amqp.queues, *routed, *bound))))
 
     def count(self, name: str) -> int:
-        """How many messages wait in a queue; 0 if there is none."""
+        """How many messages wait in a queue; 0 if the queue does not exist."""
         with self._channel() as channel:
             try:
                 return int(channel.queue_declare(name, passive=True).message_count)
@@ -68,7 +68,10 @@ class Queues:
                 return 0
 
     def find(self, is_meant: Callable[[str], bool], names: Iterable[str]) -> list[Message] | None:
-        """The messages whose task ids are meant; ``None`` if this broker does not show messages."""
+        """The messages whose task id passes ``is_meant``: in the queues ``names``, or unacked.
+
+        ``None`` if the broker is not Redis, the only one whose messages can be listed.
+        """
         with self._channel() as channel:
             if not _is_redis(channel):
                 return None
@@ -94,11 +97,15 @@ def _is_redis(channel: Any) -> bool:
 
 
 def _bound(channel: Any) -> Iterator[str]:
-    """Every queue to which somebody has sent a task, those of calls with ``queue=`` included."""
+    """The names of the queues in kombu's binding sets in Redis.
+
+    That is every queue to which a task was sent, also by a call with ``queue=``.
+    """
     from ..locking.stores.redis import LISTED, as_pattern
 
     client, prefix = redis_client(channel), channel.global_keyprefix
     tables = prefix + channel.keyprefix_queue % "*"
+    # as_pattern() escapes glob characters, so the final "*" is kept out of it.
     for table in client.scan_iter(match=as_pattern(tables[:-1]) + "*", count=LISTED):
         for binding in map(bytes_to_str, client.smembers(table)):
             name = binding.rpartition(channel.sep)[2]
@@ -107,19 +114,22 @@ def _bound(channel: Any) -> Iterator[str]:
 
 
 def _all(channel: Any, names: Iterable[str]) -> Iterator[Message]:
+    """Yield the messages in these Redis queues in fetch order, then all unacknowledged ones."""
     client, prefix = redis_client(channel), channel.global_keyprefix
     for name in names:
         ahead = 0
         for key in lists_of(channel, name):
             count = client.llen(prefix + key)
             for last in range(count - 1, -1, -READ_AT_ONCE):  # workers fetch from the end
-                some = client.lrange(prefix + key, max(0, last - READ_AT_ONCE + 1), last)
-                for text in reversed(some):
+                batch = client.lrange(prefix + key, max(0, last - READ_AT_ONCE + 1), last)
+                for text in reversed(batch):
                     yield _read(json.loads(text))._replace(queue=name, ahead=ahead)
                     ahead += 1
-    index: Any = client.zrange(prefix + channel.unacked_index_key, 0, -1, withscores=True)
+    unacked: Any = client.zrange(prefix + channel.unacked_index_key, 0, -1, withscores=True)
     held_back: Any = client.zrange(list_of(channel), 0, -1, withscores=True)
-    due = {tag: since + channel.visibility_timeout for tag, since in index}
+    # Delivery tag → when the message is delivered again. A message that a dead worker held back for
+    # a lock does not wait for the visibility timeout: see worker/early_return.
+    due = {tag: since + channel.visibility_timeout for tag, since in unacked}
     due |= {tag: since + RETURNS_AFTER for tag, since in held_back if tag in due}
     for tag, text in client.hscan_iter(prefix + channel.unacked_key, count=READ_AT_ONCE):
         message, exchange, routing_key = json.loads(text)
@@ -128,6 +138,7 @@ def _all(channel: Any, names: Iterable[str]) -> Iterator[Message]:
 
 
 def _read(message: dict[str, Any]) -> Message:
+    """The task id and name of a raw kombu message. The caller fills in the queue."""
     headers, properties = message.get("headers") or {}, message.get("properties") or {}
     task_id = headers.get("id") or properties.get("correlation_id")
     return Message(str(task_id), str(headers.get("task") or ""), "")

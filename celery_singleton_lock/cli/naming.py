@@ -30,19 +30,19 @@ def key_of(locks: Locks, typed: str) -> str:
     """
     found = list(locks)
     named = named_in(typed, found, locks.key_prefix)
-    free = None if named else _free_lock(typed, locks.key_prefix, found)
-    if free:
-        return free
+    free_key = None if named else _free_lock(typed, locks.key_prefix, found)
+    if free_key:
+        return free_key
     if len(named) == 1 and not _has_several(typed):
         return named[0].key
-    told = _candidates(typed, named or _like(typed, found))
-    # Exit code 1 if it names several locks, or perhaps a free one, as "name:digest". Else it is
-    # mistyped, also if it begins like a whole key: that of a free lock was found above.
+    message = _candidates(typed, named or _like(typed, found))
+    # Exit code 1 if the text names several locks, or looks like the "name:digest" of a free one.
+    # Anything else is a usage error, also what begins like a whole key: a valid one returned above.
     if named or (
         ":" in bare(typed, has_end=True) and not typed.startswith(f"{locks.key_prefix}{{")
     ):
-        raise end_with_no(told)
-    raise click.UsageError(told)
+        raise end_with_no(message)
+    raise click.UsageError(message)
 
 
 def named_in(text: str, found: Sequence[LockStatus], prefix: str) -> list[LockStatus]:
@@ -52,6 +52,11 @@ def named_in(text: str, found: Sequence[LockStatus], prefix: str) -> list[LockSt
 
 
 def _is_named(status: LockStatus, text: str, prefix: str) -> bool:
+    """Whether the text names this lock, as ``shop.report:0d5f8a21`` or by the digest alone.
+
+    The name may be shortened to ``report`` or ``…port``. A reservation beside the lock has the same
+    digest, so it matches only with ``queued:`` and the whole name.
+    """
     name, digest = name_and_digest(status.key)
     for token in _DIGEST.finditer(text):
         before = text[: token.start()]
@@ -73,7 +78,12 @@ def _is_named(status: LockStatus, text: str, prefix: str) -> bool:
 
 
 def _may_stand(before: str, key: str, prefix: str) -> bool:
-    """Whether the text before a lock's name can stand there, and does not make it another name."""
+    """Whether ``before``, the text in front of a lock name, fits the lock with this key.
+
+    If it ends like the start of a key (``singleton:{7}:1:``), that must be this key's start.
+    Otherwise it must end in ``queued:`` exactly if the key has that, and must not make the name a
+    longer one, as ``daily_`` does to ``report``.
+    """
     in_key = re.search(r"([^\s'\"{]*)(\{\d+}:(?:queued:)?1:)$", before)
     if in_key:
         its_prefix, rest = in_key.groups()
@@ -84,14 +94,19 @@ def _may_stand(before: str, key: str, prefix: str) -> bool:
 
 
 def _has_several(text: str) -> bool:
-    """Whether a text names another lock as well, which may be free."""
+    """Whether the text has digests of different locks, each after a colon, held or not."""
     digests = sorted(set(_WITH_NAME.findall(text)))
     return any(not digest.startswith(digests[0]) for digest in digests)
 
 
 def _free_lock(typed: str, prefix: str, found: Sequence[LockStatus]) -> str | None:
-    """The key of a lock that is free, if the text is that key or the lock's name and digest."""
+    """The key of a free lock, typed as a whole key or as ``name:digest`` with the whole digest.
+
+    ``None`` if that is no valid key of this app, or is probably a typo for one of ``found``, the
+    locks that are in use.
+    """
     text = bare(typed, has_end=True)
+    # lock_told_by() returns its argument only if that has the form of a lock key of this app.
     key = text if lock_told_by(text, prefix) == text else ""
     if not key:
         is_queued = text.startswith("queued:")
@@ -100,32 +115,35 @@ def _free_lock(typed: str, prefix: str, found: Sequence[LockStatus]) -> str | No
         key = queued_key(key) if key and is_queued else key
     if not key or "{" in key.removeprefix(prefix)[1:] or lock_told_by(key, prefix) != key:
         return None
-    own_key = named_lock_key(prefix, *name_and_digest(key))
-    is_right = key in (own_key, queued_key(own_key))
+    # The hash tag, such as {7}, follows from the digest. Rebuild the key to check it.
+    rebuilt_key = named_lock_key(prefix, *name_and_digest(key))
+    is_valid = key in (rebuilt_key, queued_key(rebuilt_key))
     begin = name_and_digest(key)[1][:SHOWN]  # a known lock that begins alike is probably meant
     is_alone = not any(name_and_digest(each.key)[1].startswith(begin) for each in found)
-    return key if is_right and is_alone else None
+    return key if is_valid and is_alone else None
 
 
 def _like(typed: str, found: Sequence[LockStatus]) -> list[LockStatus]:
+    """The locks to suggest if the text names none: those of that task id, or of a similar name."""
     names = {name_and_digest(each.key)[0] for each in found}
     text = bare(typed, has_end=True)
-    theirs = [each for each in found if each.holder and each.holder.task_id == text]
-    if theirs:
-        return theirs
+    by_task_id = [each for each in found if each.holder and each.holder.task_id == text]
+    if by_task_id:
+        return by_task_id
     in_text = [name for name in names if name and name in text]
     meant = in_text or names_like(text, names) or names_like(text.rpartition(":")[0], names)
     return [each for each in found if name_and_digest(each.key)[0] in meant]
 
 
 def _candidates(typed: str, found: Sequence[LockStatus]) -> str:
+    """The error message for a text that does not name one lock, with ``found`` as suggestions."""
     if not found:
         return (
             f"No lock {plain(typed)} is held or waited for. 'singleton list' shows those that are, "
             "and 'singleton holder TASK ARGUMENTS' tells the key of a free one"
         )
     named = [short(each.key) for each in found[:MOST_NAMED]]
-    if len(set(named)) < len(named):
+    if len(set(named)) < len(named):  # two short forms are equal, so show whole keys
         named = [each.key for each in found[:MOST_NAMED]]
     more = f" and {len(found) - MOST_NAMED} more" if len(found) > MOST_NAMED else ""
     return f"{plain(typed)} does not name one lock. It may be {plain(', '.join(named))}{more}"

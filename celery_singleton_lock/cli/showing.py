@@ -20,7 +20,7 @@ _UNITS = {"d": 86400, "h": 3600, "m": 60, "s": 1}
 
 
 def is_in_queue(key: str) -> bool:
-    """Whether a key names a place in the queue, which was reserved beside the lock itself."""
+    """Whether this is the key of a queued run's reservation, and not of the lock beside it."""
     return "}:queued:" in key
 
 
@@ -42,7 +42,7 @@ def span(seconds: float) -> str:
 
 
 def age(since: float) -> float:
-    """Seconds since then."""
+    """Seconds since a Unix timestamp; never negative."""
     return max(0.0, time.time() - since)
 
 
@@ -52,15 +52,15 @@ def counted(waiting: int) -> str:
 
 
 def whom(holder: Holder) -> str:
-    """A holder in a sentence."""
-    who = f"task {holder.task_id}" if holder.task_id else "code that is no task"
+    """The holder as part of a sentence: ``task 42 on celery@host (pid 7)``."""
+    subject = f"task {holder.task_id}" if holder.task_id else "code that is no task"
     if holder.state == "reserved":
-        return f"{who}, which {holder.worker} has published"
-    return f"{who} on {holder.worker} (pid {holder.pid})"
+        return f"{subject}, which {holder.worker} has published"
+    return f"{subject} on {holder.worker} (pid {holder.pid})"
 
 
 def has_been(holder: Holder) -> str:
-    """A lock in a sentence, after "has been": ``held by task … for 3m``."""
+    """The words that follow "The lock has been": ``held by task … for 3m``."""
     if holder.state == "reserved":
         since = span(age(holder.since))
         return f"reserved for task {holder.task_id}, which {holder.worker} published {since} ago"
@@ -68,14 +68,14 @@ def has_been(holder: Holder) -> str:
 
 
 def whose(holder: Holder) -> str:
-    """A lock in a sentence, after "is": ``held by task …``."""
+    """The words that follow "The lock is": ``held by task …``."""
     state = (holder.state or "held").replace("_", " ")
-    link = {"held": "by", "handed over": "to"}.get(state, "for")
-    return f"{state} {link} {whom(holder)}"
+    preposition = {"held": "by", "handed over": "to"}.get(state, "for")
+    return f"{state} {preposition} {whom(holder)}"
 
 
 def as_data(status: LockStatus) -> dict[str, Any]:
-    """A lock for programs."""
+    """A lock's status as a dict for the JSON output."""
     name, _ = name_and_digest(status.key)
     return {
         "key": status.key,
@@ -87,17 +87,18 @@ def as_data(status: LockStatus) -> dict[str, Any]:
 
 
 def _who(holder: Holder | None) -> dict[str, Any] | None:
+    """A holder or a pause as a dict for the JSON output, with its age in seconds."""
     return {**asdict(holder), "age": round(age(holder.since), 3)} if holder else None
 
 
 def say(ctx: click.Context, *lines: str) -> None:
-    """Print lines for people."""
+    """Print lines, with unprintable characters escaped."""
     for line in lines:
         ctx.obj.echo(plain(line))
 
 
 def say_guess(ctx: click.Context, typed: str, meant: str) -> None:
-    """Tell the user what was understood, if that is not what was typed."""
+    """Print to stderr what was understood, if that is not what the user has typed."""
     if meant != typed and not ctx.obj.quiet:
         ctx.obj.error(plain(f"Took {typed} for {meant}"))
 

@@ -83,7 +83,11 @@ def say_table(
 def fitted(
     columns: Sequence[Column], rows: Sequence[Sequence[str]], width: int
 ) -> tuple[list[Column], list[tuple[str, ...]]]:
-    """The columns and rows, cut to ``width`` characters if that is possible."""
+    """The columns and rows, cut to ``width`` characters if that is possible.
+
+    Spare columns are dropped from the right until the minimum widths fit. Then the column that is
+    furthest above its minimum shrinks, one character at a time.
+    """
     columns, rows = list(columns), [tuple(row) for row in rows]
     while True:
         room = width - GAP * (len(columns) - 1)
@@ -97,7 +101,7 @@ def fitted(
         last = spares[-1]
         del columns[last]
         rows = [row[:last] + row[last + 1 :] for row in rows]
-    for number, column in enumerate(columns):  # an id that is not whole is as good when it is short
+    for number, column in enumerate(columns):  # an id is shown whole, or cut to its minimum
         if column.is_id:
             others = sum(least) - least[number]
             least[number] = widths[number] = (
@@ -128,6 +132,7 @@ def _say_rich_table(
     rows: Sequence[Sequence[str]],
     colours: Sequence[str],
 ) -> None:
+    """Print the table with rich. Raises ``ImportError`` if that is not installed."""
     from rich.box import SIMPLE_HEAD
     from rich.console import Console
     from rich.table import Table

@@ -48,12 +48,12 @@ _CURLY = str.maketrans("\u2018\u2019\u201c\u201d", "''\"\"")
 
 
 def duration(text: str) -> float:
-    """An option in seconds, with units or without: ``90``, ``10m``, ``1h 30m``, ``2 weeks``."""
+    """Parse a duration into seconds: ``90``, ``10m``, ``1h 30m``, ``2 weeks``."""
     typed = bare(text).lower()
     parts = _SPAN.findall(typed)
     units = [unit for _, unit in parts]
-    is_clear = parts and not _SPAN.sub("", typed) and all(unit in _SECONDS for unit in units)
-    if not is_clear or (len(parts) > 1 and "" in units):
+    is_valid = parts and not _SPAN.sub("", typed) and all(unit in _SECONDS for unit in units)
+    if not is_valid or (len(parts) > 1 and "" in units):
         raise click.BadParameter(f"{text!r} is no duration. Write 90s, 10m, 2h or 1d")
     seconds = sum(float(number) * _SECONDS[unit] for number, unit in parts)
     if not seconds:
@@ -64,7 +64,9 @@ def duration(text: str) -> float:
 
 
 def task_ids(text: str) -> list[str]:
-    """The task ids that may be meant: the text itself, and last what is most likely the id.
+    """Candidates for the task id in a pasted text, such as a log line or a URL of Flower.
+
+    They range from the text as it is to the most likely id, which comes last.
 
     Raises:
         click.UsageError: It names several runs.
@@ -77,13 +79,13 @@ def task_ids(text: str) -> list[str]:
         if named:
             break
     lower = [each.lower() for each in named]
-    shorn = bare(clean).strip("<>(){}[]*#!?|")
-    others = [bare(clean), shorn, bare(shorn, has_end=True)]
+    stripped = bare(clean).strip("<>(){}[]*#!?|")
+    others = [bare(clean), stripped, bare(stripped, has_end=True)]
     return _distinct([text, *others, *lower, *named])
 
 
 def names_like(text: str, known: Iterable[str]) -> list[str]:
-    """Which of these names a text means: the first of these matches that finds any.
+    """The names in ``known`` that the text may mean, by the first of these rules that applies.
 
     The name itself; a name that a terminal has cut in the middle; the name in other case; the last
     part, as ``report`` of ``shop.report``; any part.
@@ -103,7 +105,7 @@ def names_like(text: str, known: Iterable[str]) -> list[str]:
 
 
 def value_of(text: str) -> Any:
-    """One argument: as JSON, as Python, as a worker shows it, else the text itself."""
+    """Parse a typed argument as JSON, or as Python like ``Decimal('1.5')``; else keep the text."""
     straight = text.translate(_CURLY)
     for spelled in dict.fromkeys((text, straight)):
         try:
@@ -130,7 +132,7 @@ _WORDS = {"null": None, "true": True, "false": False}
 
 
 def _evaluated(node: ast.expr) -> Any:
-    """The value of an expression that is plain data, and of nothing else."""
+    """Evaluate literals and calls of ``_TYPES``, such as ``UUID(...)``; raise for other code."""
     if isinstance(node, (ast.List, ast.Tuple)):
         return [_evaluated(each) for each in node.elts]  # as JSON has it
     if isinstance(node, ast.Dict):
@@ -152,8 +154,8 @@ def _evaluated(node: ast.expr) -> Any:
 
 
 def arguments_of(text: str) -> list[Any]:
-    """Arguments: ``["May"]``, ``['May', None]``, ``("May",)``, ``[May]``, or one alone."""
-    value = value_of(text.rpartition(" {}")[0] or text)  # as `list --args` shows them
+    """Parse ``--args``: ``["May"]``, ``['May', None]``, ``("May",)``, ``[May]``, or one value."""
+    value = value_of(text.rpartition(" {}")[0] or text)  # `list --args` adds empty kwargs: " {}"
     if isinstance(value, list):
         return value
     if isinstance(value, str) and re.fullmatch(r"\s*[\[(].*[\])]\s*", value, re.DOTALL):
@@ -181,17 +183,19 @@ def keywords_of(text: str) -> dict[str, Any]:
 def other_spellings(values: Sequence[Any]) -> Iterator[list[Any]]:
     """The same arguments with text in place of other values, or the other way: ``"7"`` for ``7``.
 
-    A terminal cannot say that something is a date or a UUID.
+    A command line has no types, so a text may also stand for a date or a UUID.
     """
     choices, left = [], MOST_SPELLED
     for value in values:
         others = _spellings(value) if left > 0 else []
         left -= bool(others)
         choices.append([value, *others])
+    # Skip the first combination: it is the arguments as they were given.
     yield from itertools.islice(map(list, itertools.product(*choices)), 1, None)
 
 
 def _spellings(value: Any) -> list[Any]:
+    """The values of other types that the user may have meant, such as ``"7"`` for ``7``."""
     if type(value) is int:
         return [str(value)]
     if type(value) is float:
@@ -199,12 +203,12 @@ def _spellings(value: Any) -> list[Any]:
     if not isinstance(value, str):
         return []
     meant = []
-    for read in (int, float, UUID, date.fromisoformat, datetime.fromisoformat, Decimal):
+    for parse in (int, float, UUID, date.fromisoformat, datetime.fromisoformat, Decimal):
         with suppress(ValueError, ArithmeticError):
-            meant.append(read(value))
+            meant.append(parse(value))
     return meant
 
 
 def _distinct(texts: Iterable[str]) -> list[str]:
-    """Each text that is not empty once, at its last place."""
+    """The texts without empty ones and duplicates. Of duplicates, the last one stays."""
     return [each for each in dict.fromkeys(reversed([*texts])) if each][::-1]

@@ -61,6 +61,7 @@ class _Fetched(NamedTuple):
 
     @property
     def text(self) -> str:
+        """A sentence that says which worker has the message, and whether its run has started."""
         due = f", {self.eta[:19]}" if self.eta else ""
         return self.worker + {
             "active": " runs it",
@@ -70,6 +71,7 @@ class _Fetched(NamedTuple):
 
     @property
     def more(self) -> dict[str, Any]:
+        """The fields about this message in the JSON output."""
         return {"worker": self.worker, "how": self.state, "task": self.about.get("name")}
 
 
@@ -122,11 +124,15 @@ def _task_named(app: Any, typed: str) -> str:
 
 
 def _locks_named(app: Any, task: str, text: str) -> list[LockStatus]:
-    """The locks of the task, or without a task those that the text names, unless it names a run."""
+    """The locks to report on, if the user asks about a task or a lock and not about a run.
+
+    These are the locks of ``task``, or, if that is empty, the locks that ``text`` names.
+    """
     locks = Locks(app)
     if task:
         name = app.tasks[task]._singleton_options.lock_name
         return [each for each in locks if name_and_digest(each.key)[0] == name]
+    # The text has no digest of a lock, or it names a run: "name[id]", "task id", or a UUID.
     if not re.search(r"[0-9a-f]{8}(?!-)", text) or re.search(r"\[|\btask |[0-9a-f]{8}-", text):
         return []
     return named_in(text, list(locks), locks.key_prefix)
@@ -135,15 +141,16 @@ def _locks_named(app: Any, task: str, text: str) -> list[LockStatus]:
 def _tell_of_locks(
     ctx: click.Context, found: Sequence[LockStatus], is_json: bool, seconds: float
 ) -> None:
+    """Print who has each lock and how many runs wait. Workers have ``seconds`` to answer."""
     if is_json:
         say_json(ctx, {"state": "locks", "locks": [as_data(each) for each in found]})
         return
     run_states = RunStates(ctx.obj.app, found, seconds)
     for each in found[:MOST_NAMED]:
-        has = _who_has(each) or "The lock is free"
-        if each.holder and (about := said_of(run_states.of(each), each.holder)):
-            has += f". {about}"
-        say(ctx, f"{short(each.key)}: {has}. {counted(each.waiting)} for it")
+        text = _who_has(each) or "The lock is free"
+        if each.holder and (remark := said_of(run_states.of(each), each.holder)):
+            text += f". {remark}"
+        say(ctx, f"{short(each.key)}: {text}. {counted(each.waiting)} for it")
     if len(found) > MOST_NAMED:
         name = name_and_digest(found[0].key)[0]
         more = len(found) - MOST_NAMED
@@ -168,13 +175,18 @@ class _Search:
         self._workers: list[str] | None = None
 
     def _is_meant(self, task_id: str) -> bool:
+        """Whether this is one of the ids searched for. If so, also store it in ``self.task_id``."""
         if task_id in self._ids:
             self.task_id = task_id
             return True
         return False
 
     def _ask_all(self, command: str, **arguments: Any) -> dict[str, Any]:
-        """Ask all workers, where only the first question has to wait for the whole timeout."""
+        """Send a remote command to all workers, and return their answers by node name.
+
+        The first call waits for the whole timeout and remembers which workers have answered. Later
+        calls ask only those, and return as soon as all have answered.
+        """
         answers = ask_workers(self._app, command, self._seconds, self._workers, **arguments)
         if self._workers is None:
             self._workers = list(answers)
@@ -189,66 +201,72 @@ class _Search:
         return answer
 
     def answer_to_prefix(self) -> Answer | None:
-        """What became of the run whose id begins with what the user has typed.
+        """What became of the run whose id begins with the typed text; ``None`` if there is none.
+
+        From then on, this search looks for that run's whole id.
 
         Raises:
             CeleryCommandException: There are several such runs.
         """
-        begin = self._ids[-1]
-        is_part = SHORTEST <= len(begin) < LENGTH_OF_UUID
-        like = self._ids_like(begin) if is_part else []
-        if len(like) > 1:
-            told = ", ".join(like[:MOST_NAMED])
-            raise end_with_no(f"{begin} is the beginning of {len(like)} task ids: {told}")
-        if not like:
+        prefix = self._ids[-1]
+        is_prefix = SHORTEST <= len(prefix) < LENGTH_OF_UUID
+        matches = self._ids_like(prefix) if is_prefix else []
+        if len(matches) > 1:
+            listed = ", ".join(matches[:MOST_NAMED])
+            raise end_with_no(f"{prefix} is the beginning of {len(matches)} task ids: {listed}")
+        if not matches:
             return None
-        self._ids = like
+        self._ids = matches
         return self.answer()
 
     def _ids_like(self, begin: str) -> list[str]:
-        """The task ids that begin like this, as far as locks, workers and queues show any."""
-        known = [each.holder.task_id for each in self._locks if each.holder]
+        """The task ids that begin with ``begin``, or match it if it is cut like ``0d5f…8a21``.
+
+        Looks at holders, waiting runs and workers, and at the queues only if that finds none.
+        """
+        seen_ids = [each.holder.task_id for each in self._locks if each.holder]
         waited_for = [each.key for each in self._locks if each.waiting]
-        known += [waiter.task_id for _, line in self._lines(waited_for) for waiter in line]
+        seen_ids += [waiter.task_id for _, line in self._lines(waited_for) for waiter in line]
         for command in ("active", "reserved", "scheduled"):
-            for told in self._ask_all(command).values():
-                known += [each.get("request", each)["id"] for each in told]
+            for requests in self._ask_all(command).values():
+                seen_ids += [each.get("request", each)["id"] for each in requests]
         first, _, last = begin.replace("...", "\u2026").partition("\u2026")  # cut in the middle
 
         def is_like(task_id: Any) -> bool:
             return str(task_id).startswith(first) and str(task_id).endswith(last)
 
-        like = list(dict.fromkeys(filter(is_like, known)))
-        if not like:
+        matches = list(dict.fromkeys(filter(is_like, seen_ids)))
+        if not matches:
             _, names = self._queues()
             messages = Queues(self._app).find(is_like, names)
-            like = list(dict.fromkeys(each.task_id for each in messages or ()))
-        return sorted(like)
+            matches = list(dict.fromkeys(each.task_id for each in messages or ()))
+        return sorted(matches)
 
     # --- the lock store ---
 
     def in_store(self) -> Answer | None:
         """Look for the run in the lock store: it may hold a lock, or wait in line."""
         found = list(self._locks)
-        has = {
+        by_state = {
             each.holder.state: (each, each.holder)
             for each in found
             if each.holder and self._is_meant(each.holder.task_id)
         }
         # A run that holds a lock or waits for one may also have a reservation, for its retry. The
-        # lock that it holds tells most, and the reservation least.
-        if "held" in has:
-            return self._as_holder(*has["held"])
+        # answer is about the held lock first, then the place in line, then the reservation.
+        if "held" in by_state:
+            return self._as_holder(*by_state["held"])
         waiting = self._in_line(found)
-        return waiting or next((self._as_holder(*each) for each in has.values()), None)
+        return waiting or next((self._as_holder(*each) for each in by_state.values()), None)
 
     def _as_holder(self, status: LockStatus, who: Holder) -> Answer:
+        """The answer for a run that has a lock: held, handed over, reserved or kept for it."""
         lock, since, left = short(status.key), span(age(who.since)), span(who.ttl_left or 0.0)
         run_state = RunStates(self._app, [status], self._seconds).of(status)
         if who.state == "held":
             text = f"It has held {lock} for {since} on {who.worker} (pid {who.pid}). "
-            if about := said_of(run_state, who):
-                text += f"{about}. "
+            if remark := said_of(run_state, who):
+                text += f"{remark}. "
             text += f"{counted(status.waiting)} behind it"
         elif who.state == "handed_over":
             text = f"It is about to start on {who.worker}: {lock} was just handed to it"
@@ -259,14 +277,14 @@ class _Search:
             text += "lock_min_hold_from_start says"
         if status.pause:
             text += f". The lock is paused by {status.pause.worker}"
-        where = self._fetched() if who.state in ("reserved", "kept") else None
-        if where:
-            text += f". {where.text}"
+        fetched = self._fetched() if who.state in ("reserved", "kept") else None
+        if fetched:
+            text += f". {fetched.text}"
         elif who.state in ("reserved", "kept") or run_state in (DEAD, SILENT):
             text += self._on_message(status)
         more = {
             "lock": as_data(status),
-            "message": where.more if where else None,
+            "message": fetched.more if fetched else None,
             "is_alive": is_alive(run_state),
         }
         return Answer(who.state or "", text, more)
@@ -286,6 +304,11 @@ class _Search:
         return ""
 
     def _in_line(self, found: Sequence[LockStatus]) -> Answer | None:
+        """Look for the run among those that wait for these locks; ``None`` if it is not there.
+
+        The store lists only the first runs that a worker holds back. If it does not list this run,
+        ask the workers that hold back more.
+        """
         waited_for = {each.key: each for each in found if each.waiting}
         if not waited_for:
             return None
@@ -300,21 +323,24 @@ class _Search:
             answers = ask_workers(
                 self._app, COMMAND, self._seconds, list(holding_back), task_id=task_id
             )
-            for worker, told in answers.items():
-                if told.get("key"):
+            for worker, reply in answers.items():
+                if reply.get("key"):
                     self.task_id = task_id
-                    since = told["number"] / 1_000_000
-                    status = self._locks.status(told["key"])
+                    # The number in line is the time of arrival in µs. The reply has no pid, so 0.
+                    since = reply["number"] / 1_000_000
+                    status = self._locks.status(reply["key"])
                     waiter = Waiter(task_id, worker, 0, since, "parked")
                     return self._as_waiter(status, self._locks.line(status.key), waiter)
         return None
 
     def _lines(self, keys: list[str]) -> Iterator[tuple[str, list[Waiter]]]:
+        """Yield each lock key with the runs that wait for it, read from the store in batches."""
         for first in range(0, len(keys), _LINES):
-            some = keys[first : first + _LINES]
-            yield from zip(some, self._locks.lines(some), strict=True)
+            batch = keys[first : first + _LINES]
+            yield from zip(batch, self._locks.lines(batch), strict=True)
 
     def _as_waiter(self, status: LockStatus, line: Sequence[Waiter], waiter: Waiter) -> Answer:
+        """The answer for a run that waits in line: its position, and who has the lock."""
         number = 1 + self._ahead(status.key, line, waiter)
         how = {
             "parked": f"held back by {waiter.worker}, where it fills no slot",
@@ -327,31 +353,36 @@ class _Search:
         )
         text += _who_has(status) or "The lock is free, and goes to the next in line"
         run_state = RunStates(self._app, [status], self._seconds).of(status)
-        if status.holder and (about := said_of(run_state, status.holder)):
-            text += f". {about}"
-        is_led = self._is_led_by(status.holder, waiter.worker)
-        text += _IN_A_CIRCLE if is_led else ""
+        if status.holder and (remark := said_of(run_state, status.holder)):
+            text += f". {remark}"
+        is_led_by_holder = self._is_led_by(status.holder, waiter.worker)
+        text += _IN_A_CIRCLE if is_led_by_holder else ""
         more = {"number": number, "at": waiter.worker, "how": waiter.state, "since": waiter.since}
-        more["is_led_by_holder"] = is_led
+        more["is_led_by_holder"] = is_led_by_holder
         return Answer("waiting", text, {**more, "lock": as_data(status)})
 
     def _is_led_by(self, holder: Holder | None, worker: str) -> bool:
-        """Whether the holder has published the waiting run, directly or through other runs."""
+        """Whether the holder has published the waiting run, directly or through other runs.
+
+        Follows the chain of parent ids, and asks ``worker``, where the run waits, first.
+        """
         workers: list[str] | None = [worker]
         task_id = self.task_id if holder and holder.task_id != self.task_id else ""
         while holder and task_id:
             answers = ask_workers(self._app, COMMAND, self._seconds, workers, task_id=task_id)
-            told = next((each for each in answers.values() if each.get("parents")), None)
-            if told is None:
+            reply = next((each for each in answers.values() if each.get("parents")), None)
+            if reply is None:
                 return False
-            is_body = holder.worker == told["host"] and holder.pid in told["bodies"]
-            if holder.task_id in (*told["parents"], told["root"]):
+            # "bodies" are the pids of the parents that run on the answering worker.
+            is_in_parent_process = holder.worker == reply["host"] and holder.pid in reply["bodies"]
+            if holder.task_id in (*reply["parents"], reply["root"]):
                 return True
-            if not holder.task_id and is_body:  # a lock by hand
+            if not holder.task_id and is_in_parent_process:  # a parent took the lock by hand
                 return True
-            # This worker does not know who has published the last parent. Another one may.
-            last = told["parents"][-1]
-            task_id, workers = last if last != told["root"] else "", None
+            # This worker does not know who has published the last parent, so ask all (None).
+            # The chain ends at the root.
+            last = reply["parents"][-1]
+            task_id, workers = last if last != reply["root"] else "", None
         return False
 
     def _ahead(self, key: str, line: Sequence[Waiter], waiter: Waiter) -> int:
@@ -361,15 +392,17 @@ class _Search:
         """
         before = [each for each in line if each.since < waiter.since]
         asked = {each.worker for each in before if each.behind}
-        number = round(waiter.since * 1_000_000)
+        number = round(waiter.since * 1_000_000)  # a number in line is the arrival in µs
         answers = ask_workers(
             self._app, COMMAND, self._seconds, list(asked), key=key, number=number
         )
-        told: dict[str, int] = {
+        ahead_by_worker: dict[str, int] = {
             worker: each["ahead"] for worker, each in answers.items() if "ahead" in each
         }
-        known = [each for each in before if each.state != "parked" or each.worker not in told]
-        return len(known) + sum(told.values())
+        others = [
+            each for each in before if each.state != "parked" or each.worker not in ahead_by_worker
+        ]
+        return len(others) + sum(ahead_by_worker.values())
 
     # --- elsewhere ---
 
@@ -385,21 +418,22 @@ class _Search:
         return None
 
     def _in_result(self, task_id: str) -> Answer | None:
+        """How the run has ended, by the result backend; ``None`` if that has no final state."""
         result = self._app.AsyncResult(task_id)
         try:
             state, value = result.state, result.result
         except Exception as error:
-            told = f"The result backend did not answer: {error}"
-            raise CeleryCommandException(told, exit_code=UNAVAILABLE) from error
+            message = f"The result backend did not answer: {error}"
+            raise CeleryCommandException(message, exit_code=UNAVAILABLE) from error
         if state not in states.READY_STATES:
             return None
         if isinstance(value, LockHeldError):
-            did = "It was skipped" if state == states.REVOKED else "It has failed"
+            outcome = "It was skipped" if state == states.REVOKED else "It has failed"
             why = f", because {whom(value.holder)} had its lock" if value.holder else ""
-            reason = re.search(r" \(([^()]*)\)$", value.message)  # as the policy says it
+            reason = re.search(r" \(([^()]*)\)$", value.message)  # "... (the policy's reason)"
             why += f": {reason[1]}" if reason else ""
             more = {"holder": value.holder and vars(value.holder)}
-            return Answer("skipped" if state == states.REVOKED else "failed", did + why, more)
+            return Answer("skipped" if state == states.REVOKED else "failed", outcome + why, more)
         raised = f" with {type(value).__name__}" if state == states.FAILURE else ""
         return Answer("ended", f"It has ended: {state}{raised}", {"result": state})
 
@@ -419,11 +453,12 @@ class _Search:
         return Answer("at worker", text, {**message.more, "lock": status and as_data(status)})
 
     def _fetched(self) -> _Fetched | None:
+        """Ask the workers for the run's message; ``None`` if none that answers has it."""
         answers = self._ask_all("query_task", ids=list(self._ids))
         found = [
-            _Fetched(worker, *told[task_id])
-            for worker, told in answers.items()
-            for task_id in filter(self._is_meant, told)
+            _Fetched(worker, *by_id[task_id])
+            for worker, by_id in answers.items()
+            for task_id in filter(self._is_meant, by_id)
         ]
         if found and found[0].state != "scheduled":
             return found[0]
@@ -471,6 +506,7 @@ class _Search:
         """The answer if the run was not found: where it is not, and what may have become of it."""
         readers, names = self._queues()
         queues = Queues(self._app)
+        # find() returns None unless the broker shows messages, so that the queues were searched.
         if queues.find(lambda _: False, ()) is not None:
             text = (
                 "No lock, line, result, queue or worker knows it. Either it has ended and left no "
@@ -507,6 +543,7 @@ class _Search:
 
 
 def _who_has(status: LockStatus) -> str:
+    """Sentences on who has paused the lock and who has it; empty if neither applies."""
     parts = []
     if status.pause:
         parts.append(f"The lock is paused by {status.pause.worker}")

@@ -58,24 +58,25 @@ def settings(app: Any, **values: Any) -> Iterator[None]:
         ConfigurationError: There is no such setting, or tasks read it only once.
     """
     _check_names(values)
-    is_elsewhere = any(app.conf.get(name) != values[name] for name in _ADDRESS if name in values)
+    is_other_store = any(app.conf.get(name) != values[name] for name in _ADDRESS if name in values)
     if app.namespace:  # before 5.7, Celery reads a name with the namespace before one without it
-        longer = {f"{app.namespace}_{name}": value for name, value in values.items()}
+        prefixed = {f"{app.namespace}_{name}": value for name, value in values.items()}
         is_upper = app.namespace.isupper()
-        values |= {name.upper() if is_upper else name: longer[name] for name in longer}
-    changes = changes_of_settings(app)
+        values |= {name.upper() if is_upper else name: prefixed[name] for name in prefixed}
+    changes = changes_of_settings(app)  # the dict to which app.conf writes
     before = {name: changes[name] for name in values if name in changes}
     with ExitStack() as stack:
         changes.update(values)
         stack.callback(changes.update, before)
         for name in values.keys() - before.keys():
             stack.callback(changes.pop, name, None)
-        if is_elsewhere:
+        if is_other_store:
             stack.enter_context(AppLocks.found_anew(app))
         yield
 
 
 def _check_names(names: Iterable[str]) -> None:
+    """Refuse settings that tasks read only once, and unknown ``singleton_`` names."""
     for name in names:
         if name in ATTRIBUTES.values():
             option = next(option for option, setting in ATTRIBUTES.items() if setting == name)
@@ -110,6 +111,7 @@ def held(lock: Lock) -> Iterator[Holder]:
         ConfigurationError: ``singleton_enabled`` is ``False``.
     """
     _check_enabled(lock.app)
+    # Take the lock in an empty contextvars context, so that the test's calls cannot re-enter it.
     elsewhere = Context()
     lease = elsewhere.run(acquire_as_run, lock, uuid())
     try:
@@ -135,7 +137,7 @@ def lose(lock: Lock) -> None:
 
 
 def let_time_pass(app: Any, seconds: float | timedelta) -> None:
-    """Let so much time pass for the locks of ``app``, without a wait.
+    """Age the locks of ``app`` by ``seconds``, without a wait.
 
     ::
 
@@ -171,6 +173,7 @@ def store_away(app: Any) -> Iterator[None]:
         raise StoreError(f"{locks.store} does not answer: a test has store_away()", is_unsent=True)
 
     with ExitStack() as stack:
+        # After the block, record that the store answers again ("": about no lock in particular).
         stack.callback(locks.outages.note_presence, "")
         for verb in _VERBS:
             stack.enter_context(patch.object(locks.store, verb, raise_error))

@@ -41,11 +41,11 @@ class Runs:
         return answer
 
     def has(self, letter, **kwargs):
-        """Whether the run has the lock after it has asked for it."""
+        """Ask for the lock as this run, and return whether it was acquired."""
         return self.asks(letter, **kwargs).is_acquired
 
     def new_one_has(self, letter):
-        """Whether a run that does not wait in line has the lock after it has asked for it."""
+        """Ask for the lock without joining the line, and return whether it was acquired."""
         claimant = Claimant(f"task-{letter}", "celery@here", 7)
         return self._store.acquire(LockRequest(KEY, letter, LONG, claimant)).is_acquired
 
@@ -62,7 +62,7 @@ class Runs:
         return self._store.release(KEY, letter, **kwargs)
 
     def runs_out(self, letter, let_time_pass):
-        """The lease of the run ends by itself."""
+        """Let the run's lease expire: shorten its ttl, and let more time pass than that."""
         self._store.renew(KEY, letter, AFTER)
         let_time_pass(2 * AFTER)
 

@@ -14,6 +14,7 @@ FIRST, COPY, OTHER = (Claimant(name, "celery@here", 7) for name in ("same", "sam
 
 
 def asks(store, owner, claimant=COPY, place=None, mark=NEEDED, key=KEY):
+    """Ask for the lock with this owner token, by default as a second copy of a message."""
     return store.acquire(LockRequest(key, owner, LONG, claimant, place, mark=mark))
 
 

@@ -36,21 +36,25 @@ class Process:
 
     def shows(self, is_one_on_its_way=False):
         """Report to the store which runs wait here, and that the process is alive."""
-        who = self._name, "celery@here", 7
-        self._store.park([Parked(KEY, *who, self._runs, is_one_on_its_way)])
+        mailbox_worker_pid = self._name, "celery@here", 7
+        self._store.park([Parked(KEY, *mailbox_worker_pid, self._runs, is_one_on_its_way)])
 
     def leaves(self):
         """Report that no run waits here: there is no free slot, or the process has stopped."""
         self._store.park([Parked(KEY, self._name, "celery@here", 7, [])])
 
     def is_called(self):
-        """The run that the store calls, which leaves for a slot; ``None`` if it calls none."""
+        """Wait briefly for the store to hand the lock to a run, and stop holding that run back.
+
+        Returns the run's letter; ``None`` if the lock was handed to no run of this process.
+        """
         _, called = self._store.await_call(self._store.box_of(self._name, KEY), 0.05) or (KEY, None)
         self._runs = [each for each in self._runs if each.owner_token != called]
         return called
 
 
 def take(store, owner_token, place=None):
+    """Ask for the lock, and return whether it was acquired."""
     claimant = Claimant(f"task-{owner_token}", "celery@here", 8)
     return store.acquire(LockRequest(KEY, owner_token, LONG, claimant, place)).is_acquired
 

@@ -30,10 +30,12 @@ def take(store, task_id, key=KEY, place=None):
 
 
 def told(store, prefix=PREFIX):
+    """The statuses that the store lists under this prefix, by lock key."""
     return {each.key: each for each in store.statuses(prefix)}
 
 
 def park(store, task_ids, in_all=0):
+    """Report that a worker holds back these runs. ``in_all`` also counts runs not listed."""
     runs = [ParkedRun(n, f"by-{each}", each) for n, each in enumerate(task_ids, 1)]
     store.park([Parked(KEY, "there", "celery@there", 9, runs, in_all=in_all)])
 
