@@ -82,7 +82,7 @@ class Parameters:
         return name in self._positional or name == self._var_args
 
     def is_default(self, name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
-        """Whether the parameter of that name has its default in a bound call."""
+        """Whether a call leaves out the parameter of that name, so that it gets its default."""
         if name in kwargs and name in self._by_name:
             return False
         return name in self._defaults and name not in self._positional[: len(args)]
@@ -97,6 +97,7 @@ class Parameters:
         return inspect.BoundArguments(self.signature, bound.arguments)
 
     def _bind_what_fits(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> BoundCall:
+        """Bind any call, even one with missing or surplus arguments: the slow path of ``bind``."""
         given = dict(zip(self._positional, args, strict=False))
         by_name = {name: value for name, value in kwargs.items() if name in self._by_name}
         if not given.keys().isdisjoint(by_name):

@@ -33,29 +33,29 @@ class NoCanonicalFormError(Exception):
 
 
 def make_encode(make_c_encoder: Any) -> Callable[[Any], str]:
-    """Return the function that spells a form as JSON.
+    """Return a function that serializes a canonical form as compact JSON with sorted keys.
 
-    ``JSONEncoder.encode`` makes a new C encoder for each call, which takes longer than spelling a
-    small form. This function makes it once. Python does not document how to do that. If it fails,
-    ``JSONEncoder.encode`` is used.
+    ``JSONEncoder.encode`` makes a new C encoder for each call, which takes longer than encoding a
+    small value. This function makes it once, with the undocumented ``json.encoder.c_make_encoder``.
+    If that is ``None`` or takes other arguments, ``JSONEncoder.encode`` is used.
     """
     encoder = json.JSONEncoder(sort_keys=True, separators=(",", ":"))
     try:
-        spell = make_c_encoder(
-            None,
+        c_encoder = make_c_encoder(
+            None,  # no check for circular references
             encoder.default,
             json.encoder.encode_basestring_ascii,
-            None,
+            None,  # no indent
             ":",
             ",",
             encoder.sort_keys,
             encoder.skipkeys,
             encoder.allow_nan,
         )
-        spell({}, 0)
+        c_encoder({}, 0)  # fail now, not at the first lock key
     except TypeError:
         return encoder.encode
-    return lambda form: "".join(spell(form, 0))
+    return lambda form: "".join(c_encoder(form, 0))
 
 
 #: Spells a form as JSON. Lock keys are digests of this text, and members of sets are sorted by it.
@@ -85,6 +85,10 @@ def canonical(value: Any) -> Any:
 
 
 def _canonical_mapping(mapping: Mapping[Any, Any]) -> Any:
+    """The canonical form of a mapping: keys as JSON sends them, values in their canonical form.
+
+    kombu's envelope, ``{"__type__": …, "__value__": …}``, counts as the value that it encodes.
+    """
     if mapping.keys() == _ENVELOPE:
         return canonical(_decoded(mapping))
     if type(mapping) is not dict or not _has_plain_keys(mapping):
@@ -95,10 +99,12 @@ def _canonical_mapping(mapping: Mapping[Any, Any]) -> Any:
 
 
 def _has_plain_keys(mapping: dict[Any, Any]) -> bool:
+    """Whether all keys are ASCII and exactly of type ``str``, so that none has to be converted."""
     return _PLAIN_KEYS.issuperset(map(type, mapping)) and "".join(mapping).isascii()
 
 
 def _decoded(envelope: Mapping[Any, Any]) -> Any:
+    """The value that kombu decodes from ``{"__type__": …, "__value__": …}``."""
     try:
         return kombu_decode(dict(envelope))
     except Exception:
@@ -109,6 +115,7 @@ def _decoded(envelope: Mapping[Any, Any]) -> Any:
 
 
 def _member_name(key: Any) -> str:
+    """A mapping key after a round trip through JSON: for example, ``1`` becomes ``"1"``."""
     if isinstance(key, str):
         # JSON reads two escaped surrogates as one character. Join them here, too, because the order
         # of the keys depends on it.
@@ -131,6 +138,11 @@ def typed(marker: Any, value: Any) -> dict[str, Any]:
 
 
 def _canonical_object(value: Any) -> Any:
+    """The canonical form of a value that JSON has no type for, such as a date or a set.
+
+    Tries its ``__json__`` method, then our own forms, then kombu's encoder, which knows the types
+    that users have registered.
+    """
     reducer = getattr(value, "__json__", None)
     if reducer is not None:
         return canonical(_reduced(value, reducer))
@@ -151,6 +163,7 @@ def _canonical_object(value: Any) -> Any:
 
 
 def _reduced(value: Any, reducer: Callable[[], Any]) -> Any:
+    """Call ``reducer``, the value's ``__json__`` method. Of an error, only the type is named."""
     try:
         return reducer()
     except Exception as error:
@@ -160,11 +173,13 @@ def _reduced(value: Any, reducer: Callable[[], Any]) -> Any:
 
 
 def _members_in_order(members: Any) -> list[Any]:
+    """The canonical forms of a set's members, sorted by their JSON text for a stable order."""
     forms = [canonical(member) for member in members]
     return sorted(forms, key=lambda form: _spelt(encode, form))
 
 
 def _spelt(spell: Callable[[Any], str], form: Any) -> str:
+    """Serialize ``form`` as JSON with ``spell``. That fails for an integer with too many digits."""
     try:
         return spell(form)
     except ValueError:

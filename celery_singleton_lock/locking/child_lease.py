@@ -63,4 +63,4 @@ class ChildLease:
         return False
 
     def confirm(self, asked_at: float, is_ours: bool) -> None:
-        """Do nothing: only the child draws conclusions from an answer."""
+        """Ignore the store's answer to a renewal: only the child decides that its lease is lost."""

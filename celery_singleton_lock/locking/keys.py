@@ -69,7 +69,7 @@ def probe_key(prefix: str) -> str:
 
 
 def bucket_keys(prefix: str) -> list[str]:
-    """A key in each bucket."""
+    """One key for each bucket (cluster hash tag), such as ``singleton:{23}:``."""
     return [f"{prefix}{{{bucket}}}:" for bucket in range(BUCKETS)]
 
 
@@ -113,25 +113,31 @@ def call_key(
     """
     bound = parameters.bind(args, kwargs)
     if lock_args is None and bound.fits and are_plain(bound.arguments.values()):
-        values: CountedValues = bound.arguments  # as a rule
+        values: CountedValues = bound.arguments  # the usual case: nothing to convert
     else:
         values = _Call(task_name, parameters, bound, args, kwargs).counted_values(lock_args)
     try:
         return lock_key(prefix, lock_name, values)
-    except ValueError:
+    except ValueError:  # an integer has too many digits; it is not known in which argument
         argument = ", ".join(parameters.signature.parameters)
         raise KeyDerivationError(task_name, argument, TOO_LONG) from None
 
 
 def is_key_of(key: str, lock_name: str) -> bool:
-    """Whether ``key``, without the app's prefix, can be a lock key with this lock name."""
+    """Whether ``key``, without the app's prefix, can be a lock key with this lock name.
+
+    It has to read ``{<bucket>}:1:<lock name>:<digest>``, with the bucket of that digest.
+    """
     tag, _, rest = key.partition(f"}}:{FORMAT_VERSION}:{lock_name}:")
     is_digest = len(rest) == _DIGEST_SIZE * 2 and set(rest) <= set("0123456789abcdef")
     return is_digest and tag == f"{{{_bucket(rest)}"
 
 
 def beside(key: str, what: str) -> str:
-    """The key for other data of a lock, in the same bucket. It is never a lock key itself."""
+    """The key for other data of a lock, in the same bucket. It is never a lock key itself.
+
+    With ``"line"``, ``singleton:{23}:1:shop.buy:…`` becomes ``singleton:{23}:line:1:shop.buy:…``.
+    """
     prefix_and_tag, _, rest = key.partition("}")
     return f"{prefix_and_tag}}}:{what}{rest}"
 
@@ -164,24 +170,29 @@ def call_digest(
     Raises:
         KeyDerivationError: An argument has no canonical form.
     """
-    # The digest in the lock key of a task that sets neither lock_name nor lock_args.
+    # The digest in the lock key of a task that sets neither lock_name nor lock_args. The key prefix
+    # is no part of the digest, so it can be empty.
     return digest_in(call_key("", task_name, task_name, parameters, None, args, kwargs))
 
 
 def lock_told_by(key: str, prefix: str) -> str | None:
-    """The lock key, or key of a reserved place, that a key in the store belongs to.
+    """Derive from a key in the store which lock it belongs to, for listing all locks.
 
-    ``None`` if it belongs to no lock, or to another app.
+    A lock key, or the key of a reservation, is returned as it is. The key of a line or a pause
+    gives its lock key. Any other key gives ``None``, and so does a key of another app.
     """
     found = _TELLING.match(key, len(prefix)) if key.startswith(prefix) else None
     if found is None:
         return None
-    tag, in_line, own = found.groups()
-    return f"{prefix}{tag}{in_line or own}"
+    tag, lock_of_line, lock_itself = found.groups()
+    return f"{prefix}{tag}{lock_of_line or lock_itself}"
 
 
 def name_and_digest(key: str) -> tuple[str, str]:
-    """The lock name in a lock key, and the digest."""
+    """The lock name and the digest in a lock key, or in the key of a reservation.
+
+    ``singleton:{23}:1:shop.buy:0d5f…`` gives ``("shop.buy", "0d5f…")``.
+    """
     rest, _, digest = key.partition("}:")[2].rpartition(":")
     _, _, name = rest.removeprefix("queued:").partition(":")
     return name, digest
@@ -214,7 +225,7 @@ class _Call:
         self._bound = bound
 
     def counted_values(self, lock_args: LockArgs) -> CountedValues:
-        """The canonical forms of the values that count."""
+        """The canonical forms of the values that go into the lock key, as ``lock_args`` chooses."""
         if lock_args is None:
             return self._all_values()
         if callable(lock_args):
@@ -222,6 +233,7 @@ class _Call:
         return [self._form(name, self._argument(name)) for name in lock_args]
 
     def _all_values(self) -> dict[str, Any]:
+        """The canonical forms of all arguments, by name. Surplus ones go under ``*`` and ``**``."""
         values = self._bound.arguments
         if not are_plain(values.values()):
             values = {name: self._form(name, value) for name, value in values.items()}
@@ -235,6 +247,7 @@ class _Call:
         return values
 
     def _form(self, argument: str, value: Any) -> Any:
+        """The canonical form of an argument's value. An error names ``argument``, not the value."""
         try:
             return canonical(value)
         except NoCanonicalFormError as error:
@@ -249,6 +262,7 @@ class _Call:
         raise KeyDerivationError(self._task_name, argument, reason)
 
     def _argument(self, name: str) -> Any:
+        """The value that this call has for a name in ``lock_args``."""
         if name in self._kwargs and self._parameters.takes_by_name(name):
             return self._kwargs[name]
         if not self._bound.fits and self._args and self._parameters.takes_by_position(name):
@@ -270,6 +284,7 @@ class _Call:
         )
 
     def _chosen(self, lock_args: Callable[..., Any]) -> tuple[Any, ...]:
+        """Call the user's ``lock_args`` with the arguments, and return its values as a tuple."""
         args, kwargs = self._args, self._kwargs
         if self._bound.fits:
             as_given = self._parameters.as_given(self._bound)
@@ -280,10 +295,10 @@ class _Call:
             # Leave out the error itself, because its message may quote an argument. Name the line
             # in the user's callable, even if a library that it calls has raised the error. A
             # builtin has no line.
-            own = traceback.extract_tb(error.__traceback__)[1:2]
+            user_frames = traceback.extract_tb(error.__traceback__)[1:2]
             how = f"raised {type_name(error)}"
-            how += "".join(f" at {each.filename}:{each.lineno}" for each in own)
-            if isinstance(error, TypeError) and not own:
+            how += "".join(f" at {each.filename}:{each.lineno}" for each in user_frames)
+            if isinstance(error, TypeError) and not user_frames:
                 how = "does not take the arguments of this call"
             raise KeyDerivationError(self._task_name, "lock_args(...)", how) from None
         return chosen if isinstance(chosen, tuple) else (chosen,)

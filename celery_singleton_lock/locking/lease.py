@@ -11,7 +11,7 @@ class Lease(ABC):
     """A run's claim on its lock, renewed until it is released.
 
     If this process is paused for longer than two thirds of the ttl, another run can get the lock
-    before ``is_lost`` tells. To protect data from that, store ``fencing_token`` with it.
+    before ``is_lost`` is true. To protect data from that, store ``fencing_token`` with it.
     """
 
     @property
@@ -87,7 +87,7 @@ class LeaseView(Lease):
         return self._lease.is_lost
 
     def check(self) -> None:
-        """Check the lease."""
+        """Raise ``LeaseLostError`` if the wrapped lease was lost or released."""
         self._lease.check()
 
 
@@ -127,7 +127,7 @@ class UncertainLease(Lease):
         raise self._error()
 
     def release(self) -> bool:
-        """Raise the same error as :meth:`check`."""
+        """Always raise ``LeaseLostError``: this thread does not know which lease to release."""
         raise self._error()
 
     def _error(self) -> LeaseLostError:

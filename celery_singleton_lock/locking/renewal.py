@@ -156,6 +156,7 @@ class LeaseRenewer:
             self._renew(store, due)
 
     def _run(self) -> None:
+        """The renewal thread's loop. It ends when there has been no lease for a while."""
         pid = os.getpid()
         while os.getpid() == pid:  # with eventlet, a forked child has a copy of this greenlet
             with self._mutex:
@@ -169,16 +170,24 @@ class LeaseRenewer:
                 logger.exception("Renewing leases failed, and is tried again")
 
     def _wait_for_due(self) -> bool:
-        """Sleep until a lease may be due. Returns False if there has been no lease for a while."""
-        to_look = self._clock() + LOOK_EVERY if self._unanswered else None
+        """Sleep until a lease may be due. Returns False if there has been no lease for a while.
+
+        The caller holds the mutex. During an outage with no lease to renew, the sleep ends in time
+        for the next check whether the store is back.
+        """
+        check_store_at = self._clock() + LOOK_EVERY if self._unanswered else None
         dues = (_first(queue).due for queue in self._queues.values() if queue)
-        first = min(dues, default=to_look)
+        first = min(dues, default=check_store_at)
         self._wakes_at = self._clock() + IDLE if first is None else first
-        is_called = self._changed.wait(max(0.0, self._wakes_at - self._clock()))
+        is_notified = self._changed.wait(max(0.0, self._wakes_at - self._clock()))
         self._wakes_at = -math.inf
-        return is_called or first is not None or any(self._queues.values())
+        return is_notified or first is not None or any(self._queues.values())
 
     def _take_due(self) -> list[_Kept]:
+        """Remove the leases that are due from the schedule, and return those that are not over.
+
+        If any lease is due, those that are due soon are taken too, to share its round trip.
+        """
         now = self._clock()
         with self._mutex:
             taken = self._pop(lambda due, _: due <= now)
@@ -187,6 +196,10 @@ class LeaseRenewer:
         return [kept for kept in taken if not kept.lease.is_over]
 
     def _pop(self, is_due: Callable[[float, float], bool]) -> list[_Kept]:
+        """Remove and return the leases for which ``is_due(due time, renewal interval)`` is true.
+
+        Each queue is sorted by due time, so only its front has to be checked.
+        """
         popped = []
         for pause, queue in self._queues.items():
             while queue and is_due(_first(queue).due, pause):
@@ -194,6 +207,10 @@ class LeaseRenewer:
         return popped
 
     def _renew(self, store: LockStore, due: list[_Kept]) -> None:
+        """Renew leases of one server in one round trip, and schedule their next renewal.
+
+        If the store refuses a lease, try to restore its lock before reporting it as lost.
+        """
         asked_at = self._clock()
         try:
             answers: Sequence[bool] = store.renew_many([kept.lease.claim for kept in due])
@@ -227,8 +244,9 @@ class LeaseRenewer:
             self._note_answer(lease.store, lease.key)
 
     def _note_answer(self, store: LockStore, key: str) -> None:
-        away = self._unanswered
-        if away is None or away.store is not store or not store.is_same_server(away.key, key):
+        """The server of ``key`` has answered. If it is the one that was down, end the outage."""
+        down = self._unanswered
+        if down is None or down.store is not store or not store.is_same_server(down.key, key):
             return
         self._unanswered = None
         logger.info("The lock store %s answers again; leases are renewed", store)
@@ -247,6 +265,10 @@ class LeaseRenewer:
         return True
 
     def _put_off(self, due: list[_Kept], error: Exception, asked_at: float) -> None:
+        """After a failed renewal, schedule another try, or report an expired lease as lost.
+
+        Only the first ``StoreError`` of an outage is logged and passed to ``on_outage``.
+        """
         if not isinstance(error, StoreError):
             # A bug here or in the store. Log it, and go on renewing the leases.
             logger.error("Renewing %d leases failed", len(due), exc_info=error)
@@ -263,6 +285,7 @@ class LeaseRenewer:
                 self._push(kept, RETRY_AFTER)
 
     def _give_back(self, kept: _Kept) -> None:
+        """Release an abandoned lease. A failure is only logged."""
         logger.warning("Whoever held %s ended without releasing it", kept.lease.key)
         try:
             cast(StoreLease, kept.lease).release()  # a ChildLease is never abandoned
@@ -270,6 +293,7 @@ class LeaseRenewer:
             logger.warning("%s; the lock %s expires by itself", error, kept.lease.key)
 
     def _push(self, kept: _Kept, part_of_ttl: float) -> None:
+        """Schedule a renewal after that fraction of the ttl, and wake the thread if need be."""
         pause = min(kept.lease.ttl * part_of_ttl, LONGEST_PAUSE)
         with self._mutex:
             kept.due = self._clock() + pause

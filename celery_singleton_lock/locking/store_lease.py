@@ -124,24 +124,24 @@ class StoreLease(Lease):
     def is_lost(self) -> bool:
         """Whether the lease ended before it was released, so that another run may have the lock.
 
-        If only the lease's own clock says so, this asks the store. While the store does not answer,
-        the lease counts as lost.
+        If the lease has expired by its own clock, or if this is a forked child, this finds out by
+        renewing the lock in the store. While the store does not answer, the lease counts as lost.
         """
-        is_copy = self.pid != os.getpid()  # in a forked child, no thread renews the lease
-        if self._state is _State.HELD and (is_copy or self.seems_lost):
+        is_forked = self.pid != os.getpid()  # in a forked child, no thread renews the lease
+        if self._state is _State.HELD and (is_forked or self.seems_lost):
             asked_at = self._clock()
             try:
                 is_ours = self._store.renew(self.key, self._request.owner_token, self.ttl)
             except StoreError:
                 return True
-            if is_copy or not is_ours:
+            if is_forked or not is_ours:
                 return not is_ours  # after a no, the renewal thread gets one, too, and reports it
             self.confirm(asked_at, is_ours)
         return self.seems_lost
 
     @property
     def seems_lost(self) -> bool:
-        """The same as :attr:`is_lost`, but without asking the store."""
+        """Whether the lease is known to be lost, or has expired by its own clock. No round trip."""
         if self._state is _State.HELD:
             return self._clock() >= self._expires_at
         return self._state is _State.LOST
@@ -174,6 +174,11 @@ class StoreLease(Lease):
         return self._taken_note_of(answer, asked_at)
 
     def _taken_note_of(self, answer: Acquisition, asked_at: float) -> Acquisition:
+        """Update this lease from the store's answer to ``acquire``, and return that answer.
+
+        The ttl counts from ``asked_at``, when the request was sent. If the lock was acquired but
+        that ttl is over already, this raises ``StoreError``.
+        """
         generation = self._request.generation
         if generation:
             generation = generation._replace(number=answer.generation)
@@ -188,7 +193,7 @@ class StoreLease(Lease):
             raise StoreError(f"The lock store {self._store} took longer to answer than the ttl")
         self.fencing_token = answer.holder.fencing_token
         self._holder, self._epoch, self._place = answer.holder, answer.epoch, None
-        if self._store.is_shared_between_processes:  # else it never moves
+        if self._store.is_shared_between_processes:  # else there is no server to fail over
             self._server = self._store.server_of(self.key)
         self._state = _State.HELD
         return answer
@@ -203,6 +208,7 @@ class StoreLease(Lease):
             StoreError: The store did not answer.
         """
         place = self._place or Place()
+        # The store hands the lock only to a run that is in line, and not noted as in its queue.
         is_awake = place.number > 0 and place.due_in is None
         seconds = min(seconds, SHOW_EVERY, self._look_in + 0.001)
         if is_awake and seconds > 0:
@@ -211,13 +217,13 @@ class StoreLease(Lease):
 
     @property
     def generation(self) -> int:
-        """How new the run is, under ``"rerun"``, as the store has answered it; else 0."""
+        """Under ``"rerun"``, the time in µs by which the store finds the newest run; else 0."""
         return self._request.generation.number if self._request.generation else 0
 
     def keep_place(self) -> None:
-        """Keep the place in line after :meth:`release`, because the run will ask again."""
+        """Have a later :meth:`release` leave the run in line, because the run will ask again."""
         if self._state is _State.IN_LINE:
-            self._state = _State.REFUSED
+            self._state = _State.REFUSED  # in this state, release() does nothing
 
     def confirm(self, asked_at: float, is_ours: bool) -> None:
         """Take note of the store's answer to a renewal that was sent at ``asked_at``.

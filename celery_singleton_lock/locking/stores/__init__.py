@@ -92,6 +92,10 @@ def store_from_url(url: str, origin: str) -> LockStore:
 
 
 def _store_class(scheme: str, origin: str) -> type[LockStore] | None:
+    """Import the store class for a URL scheme; ``None`` if the scheme is unknown.
+
+    A scheme with a dot is the path of a user's class. ``origin`` names the setting, for errors.
+    """
     if scheme in STORES:
         module, name = STORES[scheme]
         return cast(type[LockStore], getattr(import_module(module, __name__), name))
@@ -101,8 +105,8 @@ def _store_class(scheme: str, origin: str) -> type[LockStore] | None:
     try:
         found = getattr(import_module(module), name)
     except (ImportError, AttributeError) as error:
-        told = f"{origin} names a class that cannot be imported: {error}"
-        raise ConfigurationError(told) from error
+        message = f"{origin} names a class that cannot be imported: {error}"
+        raise ConfigurationError(message) from error
     if isinstance(found, type) and issubclass(found, LockStore):
         return found
     raise ConfigurationError(f"{origin} names {scheme}, which is no subclass of LockStore")

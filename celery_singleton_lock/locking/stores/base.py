@@ -22,7 +22,7 @@ class WrongSpellingError(ValueError):
 
 
 class Claimant(NamedTuple):
-    """What a run tells about itself when it asks for a lock. Other runs that ask get to see it.
+    """How a run identifies itself when it asks for a lock. Other runs that ask get to see it.
 
     Attributes:
         task_id: The task id of the run; empty for code that is no task.
@@ -73,11 +73,13 @@ class Place(NamedTuple):
 class ParkedRun(NamedTuple):
     """A run that a worker's main process holds back until its lock is handed to it.
 
+    The field names are a wire format: the Redis store sends them as JSON keys to its scripts.
+
     Attributes:
         number: Its place in line: when it came, in µs since the epoch.
         owner_token: The secret of its execution.
         task_id: Its task id.
-        call: As in :class:`Claimant`.
+        call: Digest of its call, with the prefixes that :class:`Claimant` describes.
     """
 
     number: int
@@ -91,7 +93,7 @@ class Parked(NamedTuple):
 
     Attributes:
         key: The lock key.
-        mailbox: Name of the process. The store tells it there which run has got the lock: see
+        mailbox: Name of the process. The store posts there which run has got the lock: see
             :meth:`LockStore.await_call`.
         worker: The worker's name, for people.
         pid: The process id.
@@ -194,7 +196,7 @@ class Reservation(NamedTuple):
         is_reserved: Whether the lock is reserved for the asking task id now.
         holder: Who has the lock or the reservation now: the asking run, or another one.
         is_running: Whether the holder has taken the lock, so its body runs or has just ended.
-        is_same_call: Whether holder and asking run are the same call, as far as both tell theirs.
+        is_same_call: Whether holder and asking run are the same call, if both gave their digest.
         is_over: Whether the holder's last run has ended, and the lock is only kept for some time
             after it.
         is_stored: Whether the holder's outcome will be stored. True if it did not say.
@@ -231,7 +233,7 @@ class Acquisition(NamedTuple):
             that is in its queue.
         is_holder_queued: Whether the holder is in its queue: the lock is kept for its retry, or was
             reserved for it.
-        is_same_call: Whether holder and asking run are the same call, as far as both tell theirs.
+        is_same_call: Whether holder and asking run are the same call, if both gave their digest.
         generation: The number of the asking run's generation, if it gave one.
         is_newest: If refused: whether no newer run of the task waits for the lock. The lock will be
             kept for this run then, unless its message may expire or a newer run asks meanwhile.
@@ -241,8 +243,9 @@ class Acquisition(NamedTuple):
             already. The asking run has left the line, and all other fields are unset.
         is_paused: Whether the lock was refused because an operator has paused it; see
             :meth:`LockStore.pause`.
-        kept_since: As in :class:`Reservation`.
-        is_stored: If the lock is kept for a run in its queue: as in :class:`Reservation`.
+        kept_since: If the lock is kept for a run in its queue: since when, in seconds since the
+            epoch by the store's clock. Else 0.0.
+        is_stored: If the lock is kept for a run in its queue: whether its outcome will be stored.
     """
 
     is_acquired: bool
@@ -337,7 +340,7 @@ NEWEST_LIVES = 3600.0
 
 
 def is_same_call(one: str, other: str) -> bool:
-    """Whether two digests are of the same call; false if either is empty."""
+    """Whether two digests are of the same call, ignoring flag prefixes; false if one is empty."""
     return one.lstrip(UNSTORED + UNSURE) == other.lstrip(UNSTORED + UNSURE) != ""
 
 
@@ -410,7 +413,7 @@ class LockStore(ABC):
         """Sleep until a lock is handed to a run that this process holds back.
 
         Args:
-            box: What :meth:`box_of` returns.
+            box: The name of the process's queue of hand-overs, from :meth:`box_of`.
             seconds: How long at most.
 
         Returns:
@@ -418,7 +421,11 @@ class LockStore(ABC):
         """
 
     def box_of(self, mailbox: str, key: str) -> str:
-        """The box in which a process hears of this lock. One box may serve many locks."""
+        """The name of the queue in which a process learns that one of its runs has got this lock.
+
+        ``mailbox`` names the process, which reads the queue with :meth:`await_call`. One queue may
+        serve many locks.
+        """
         return mailbox
 
     @abstractmethod
@@ -431,7 +438,7 @@ class LockStore(ABC):
         """
 
     def renew(self, key: str, owner_token: str, ttl: float) -> bool:
-        """:meth:`renew_many` for one claim."""
+        """Set a lock's remaining life back to ``ttl``. False if it is not this owner's any more."""
         return self.renew_many([Claim(key, owner_token, ttl)])[0]
 
     @abstractmethod
@@ -467,7 +474,7 @@ class LockStore(ABC):
 
         Args:
             name: Identifies the run's message, on whichever worker it arrives.
-            owner_token: The secret of this execution. It counts once, however often it is told.
+            owner_token: The secret of this execution. It counts once, however often it is sent.
             seconds: How long all starts are remembered from now on.
 
         Returns:

@@ -67,7 +67,11 @@ class ClusterRoute(Route):
         ]
 
     def command(self, name: str, *words: Value) -> Any:
-        """A command without a key goes to any node."""
+        """Send a plain command to the node that has its key, and return the answer.
+
+        The key is the first of several words, as in ``BLPOP key 1``. A command with fewer words,
+        such as ``INFO memory``, counts as having no key and goes to any node.
+        """
 
         def command(node: Connections, is_moving: bool) -> Any:
             return node.command(name, *words, is_moving=is_moving)
@@ -75,16 +79,25 @@ class ClusterRoute(Route):
         return self._ask(str(words[0]) if len(words) > 1 else "", command)
 
     def to_each_server(self) -> list[Route]:
+        """Read the slot table anew, and return a route to each primary in it."""
         self._read_table()
         return [self._node(at) for at in dict.fromkeys(at for _, _, at in self._table)]
 
     def server_of(self, key: str) -> str:
+        """Identifies the node that has this key in the cached slot table; empty if none has.
+
+        Until that node was connected, this is only its ``host:port``.
+        """
         address = self._address_in_table(key_slot(key.encode()))
         if address is None:
             return ""
         return self._node(address).server_of(key) or f"{address[0]}:{address[1]}"
 
     def outlived(self, key: str, since: float) -> float | None:
+        """Seconds since the key's node started, if that is known to be after ``since``.
+
+        ``None`` otherwise. ``since`` is in seconds since the epoch, by the node's clock.
+        """
         address = self._address_in_table(key_slot(key.encode()))
         return self._node(address).outlived(key, since) if address else None
 
@@ -100,6 +113,11 @@ class ClusterRoute(Route):
             return error
 
     def _ask(self, key: str, ask: Callable[[Connections, bool], T]) -> T:
+        """Return ``ask(node, is_moving)`` for the node that has this key's slot.
+
+        Follows MOVED and ASK, and tries again after TRYAGAIN and CLUSTERDOWN, for about
+        :data:`FOUND_WITHIN` seconds. ``is_moving`` is true after ASK: the node needs ASKING first.
+        """
         slot = key_slot(key.encode())
         give_up_at = time.monotonic() + FOUND_WITHIN
         address, is_moving, tries = self._address_of(slot), False, 0
@@ -110,11 +128,11 @@ class ClusterRoute(Route):
                 kind = refusal_of_cluster(error)
                 if not kind or time.monotonic() > give_up_at:
                     raise
-                is_sent_on = kind in ("MOVED", "ASK")
+                is_redirect = kind in ("MOVED", "ASK")
                 tries += 1
-                if not is_sent_on or tries > SENT_ON:
+                if not is_redirect or tries > SENT_ON:
                     time.sleep(TRY_EVERY)  # the slot is on its way: each node has only some keys
-                if is_sent_on:
+                if is_redirect:
                     address, is_moving = _address_in(error, address), kind == "ASK"
                     if not is_moving:
                         self._moved[slot] = address
@@ -126,6 +144,7 @@ class ClusterRoute(Route):
                 raise
 
     def _node(self, address: Address) -> Connections:
+        """The connection pool for the node at this address, made on first use."""
         node = self._nodes.get(address)
         if node is None:
             to_node = partial(self._new_connection, host=address[0], port=address[1])
@@ -134,6 +153,7 @@ class ClusterRoute(Route):
         return node
 
     def _doubt(self, address: Address) -> None:
+        """After the node at ``address`` has failed, have the next command read a new slot table."""
         self._is_old, self._moved = True, {}
         others = tuple(each for each in self._known if each != address)
         self._known = (*others, address)  # ask it last: if it is cut off, its table is old
@@ -145,13 +165,14 @@ class ClusterRoute(Route):
         return next((at for first, last, at in self._table if first <= slot <= last), None)
 
     def _address_of(self, slot: int) -> Address:
+        """The node to ask about this slot. If the slot table is stale, a new one is read first."""
         if self._is_old:
             self._read_table()
         # Any node will do if the table lacks the slot: it answers which node has it, if one has.
         return self._address_in_table(slot) or self._known[0]
 
     def _read_table(self) -> None:
-        """Get a new table from the first node that answers.
+        """Cache which primary has which slots, from the first node that answers CLUSTER SLOTS.
 
         Raises:
             NotConnectedError: No node answers.
@@ -169,17 +190,19 @@ class ClusterRoute(Route):
             ]
             self._table = [(first, last, nodes[0]) for first, last, nodes in found]
             self._is_old, self._moved = False, {}
-            theirs = (each for _, _, nodes in found for each in nodes)
-            self._known = tuple(dict.fromkeys((asked, *theirs, *self._seeds)))
+            all_nodes = (each for _, _, nodes in found for each in nodes)
+            self._known = tuple(dict.fromkeys((asked, *all_nodes, *self._seeds)))
             return
         raise NotConnectedError from reason
 
 
 def _key_of(call: Call) -> str:
+    """The first key of a script call. All its keys lie in the same slot."""
     return str(call.values[0])
 
 
 def _address(node: Sequence[Any], asked: Address) -> Address:
+    """Host and port of a node in the answer that ``asked`` gave to CLUSTER SLOTS."""
     host, port, *_ = node
     return str(host or asked[0]), int(port)  # an empty host stands for the node that was asked
 
@@ -200,5 +223,6 @@ def refusal_of_cluster(answer: Any) -> str:
 
 
 def _address_in(error: ResponseError, asked: Address) -> Address:
+    """The target of a redirect like ``MOVED 3999 host:6381``. No host means that of ``asked``."""
     host, _, port = str(error).split(" ")[-1].rpartition(":")
     return host or asked[0], int(port)

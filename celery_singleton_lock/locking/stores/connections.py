@@ -119,7 +119,11 @@ class Route(ABC):
 
     @abstractmethod
     def outlived(self, key: str, since: float) -> float | None:
-        """As :meth:`LockStore.outlived`, but without regard to failovers."""
+        """Seconds since the key's server started, if that is known to be after ``since``.
+
+        ``None`` otherwise. ``since`` is in seconds since the epoch, by the server's clock.
+        Failovers are not taken into account.
+        """
 
     @abstractmethod
     def close(self) -> None:
@@ -157,7 +161,13 @@ class Connections(Route):
         self._started = 0.0, 0.0
 
     def run(self, call: Call, is_moving: bool = False) -> tuple[Any, bool]:
-        """``is_moving`` means that a cluster is moving the lock's slot to this server."""
+        """Call a script, by its source if the server does not know its digest.
+
+        ``is_moving`` means that a cluster is moving the lock's slot to this server.
+
+        Returns:
+            The answer, and whether the script may have run twice, because a connection broke.
+        """
         before, confirming = _ASKING if is_moving else (), self._confirming(call)
 
         answers, is_asked_twice = self._ask((*before, call.packed(), *confirming))
@@ -172,6 +182,10 @@ class Connections(Route):
         return answer, is_asked_twice
 
     def run_many(self, calls: Sequence[Call]) -> list[Any]:
+        """Call scripts in one pipeline. An error of the server stands in place of an answer.
+
+        If the server lacks a script, the scripts are loaded and the whole pipeline is sent again.
+        """
         confirming = self._confirming(calls[0])  # all calls are of one kind
         questions = [*(call.packed() for call in calls), *confirming]
         answers, _ = self._ask(questions)
@@ -184,7 +198,10 @@ class Connections(Route):
         return answers[: len(calls)]
 
     def command(self, name: str, *words: Value, is_moving: bool = False) -> Any:
-        """``is_moving`` is the same as for :meth:`run`."""
+        """Send a plain command, and return its answer.
+
+        ``is_moving`` means that a cluster is moving the key's slot to this server.
+        """
         questions = (*(_ASKING if is_moving else ()), packed((name, *words)))
         (*_, answer), _ = self._ask(questions)
         if isinstance(answer, RedisError):
@@ -195,13 +212,19 @@ class Connections(Route):
         return [self]
 
     def server_of(self, key: str) -> str:
+        """``run_id@host:port`` of the server that was last connected; empty before the first."""
         return self._server
 
     def outlived(self, key: str, since: float) -> float | None:
+        """Seconds since the server started, if that is known to be after ``since``.
+
+        ``None`` otherwise. ``since`` is in seconds since the epoch, by the server's clock.
+        """
         started, started_here = self._started
         return max(0.0, time.monotonic() - started_here) if since < started else None
 
     def close(self) -> None:
+        """Close the free connections now. Those in use are closed when their command ends."""
         self._start_anew_in_a_fork()
         self._era += 1
         with suppress(IndexError):  # another thread may take or close them at the same time
@@ -209,12 +232,21 @@ class Connections(Route):
                 self._free.pop()[0].disconnect()
 
     def _confirming(self, call: Call) -> tuple[bytes, ...]:
-        """The command that is sent after a call, so that replicas confirm what it writes."""
+        """The command to send after a call so that replicas confirm its writes; ``()`` if none.
+
+        That is WAIT. If all replicas have to confirm, it is ROLE, which lists them:
+        :meth:`_ask_over` then sends WAIT with their number.
+        """
         if not (self._confirmed_by and call.is_confirmed):
             return ()
         return (_ROLE if self._confirmed_by == ALL_REPLICAS else _waiting_for(self._confirmed_by),)
 
     def _check_confirmed(self, answer: Any) -> None:
+        """If too few replicas have confirmed a write, close the connections and raise.
+
+        Another server may have taken over then. ``answer`` is the reply to WAIT, or the pair
+        (confirmed, needed) if all replicas have to confirm.
+        """
         if isinstance(answer, RedisError):
             raise answer
         confirmed_by, needed = answer if isinstance(answer, tuple) else (answer, self._confirmed_by)
@@ -227,7 +259,14 @@ class Connections(Route):
             )
 
     def _ask(self, questions: Sequence[bytes]) -> tuple[list[Any], bool]:
-        """The answers, or errors in their place, and whether the questions were sent twice."""
+        """Send packed commands in one pipeline, and once more if a reused connection is broken.
+
+        Returns:
+            The answers, or errors in their place, and whether the commands were sent twice.
+
+        Raises:
+            NotConnectedError: No connection could be opened, and nothing was sent.
+        """
         connection, era = self._used_before(), self._era
         if connection is not None:
             try:
@@ -246,10 +285,15 @@ class Connections(Route):
         return self._ask_over(connection, self._era, questions), is_asked_again
 
     def _ask_over(self, connection: Any, era: int, questions: Sequence[bytes]) -> list[Any]:
+        """Send packed commands over a connection, and return the answers or errors in their place.
+
+        The connection then goes into the free list, unless :meth:`close` was called meanwhile.
+        ``era`` is the count of such calls when the connection was taken.
+        """
         try:
             connection.send_packed_command(questions)
             answers = [_answer_or_error(connection) for _ in questions]
-            if questions[-1] is _ROLE:
+            if questions[-1] is _ROLE:  # all replicas have to confirm, so WAIT follows now
                 answers[-1] = _confirmed_by_all(connection, answers[-1])
         except BaseException as error:
             connection.disconnect()
@@ -288,13 +332,14 @@ class Connections(Route):
         self._check_kind(hello)
         about = as_fields(info) if isinstance(info, str) else {}
         now, uptime = about.get("server_time_usec", ""), about.get("uptime_in_seconds", "")
-        if now.isdigit() and uptime.isdigit():  # some services that are like Redis do not tell
+        if now.isdigit() and uptime.isdigit():  # some Redis-like services lack these fields
             # The uptime is in whole seconds, so take the latest time at which it can have started.
             started = int(now) // 1_000_000 - int(uptime) + 1
             self._started = started, time.monotonic() - int(uptime)
         return about.get("run_id", "")
 
     def _check_kind(self, told: Any) -> None:
+        """Raise if ``told``, the reply to HELLO, shows a server in the wrong mode, or a replica."""
         if isinstance(told, ResponseError):
             return  # a Redis user that may lock need not be allowed to send HELLO
         about = as_mapping(told)
@@ -305,7 +350,10 @@ class Connections(Route):
             raise UnfitServerError(UNFIT["replica"])
 
     def _used_before(self) -> Any:
-        """A free connection that is still open; ``None`` if there is none."""
+        """Take a connection from the free list; ``None`` if none is left.
+
+        One that was idle for long is checked first, and dropped if the server has closed it.
+        """
         self._start_anew_in_a_fork()
         while True:
             try:
@@ -399,6 +447,7 @@ def is_of_a_replica(error: BaseException) -> bool:
 
 
 def _answer_or_error(connection: Any) -> Any:
+    """Read one reply. An error reply is returned instead of raised, except for READONLY."""
     try:
         return connection.read_response()
     except ResponseError as error:

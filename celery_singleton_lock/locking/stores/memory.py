@@ -53,6 +53,8 @@ _NOBODY = ""
 
 @dataclass
 class _Follower:
+    """Under "rerun", the newest refused run of a task, for which the lock will be kept."""
+
     claimant: Claimant
     generation: Generation
     since: float
@@ -60,9 +62,12 @@ class _Follower:
 
 @dataclass
 class _HeldLock:
+    """A lock that is not free: held, handed over to a waiting run, or kept for a task id."""
+
     owner_token: str
     expires_at: float
     holder: Holder
+    #: Seconds that the lock is kept for a run that is to come, such as a retry; 0.0 if none is.
     hold: float = 0.0
     call: str = ""
     #: Under "rerun": task name → the newest of its runs that was refused. It gets the lock next.
@@ -76,6 +81,7 @@ class _HeldLock:
 
     @property
     def state(self) -> str:
+        """The state that people see. Kept for a refused run under "rerun" is not "reserved"."""
         if self.owner_token != _NOBODY:
             return "held"
         if self.heir:
@@ -84,6 +90,7 @@ class _HeldLock:
 
     @property
     def is_kept(self) -> bool:
+        """Whether the lock is only kept for a task id: no run holds it, and none was handed it."""
         return self.owner_token == _NOBODY and not self.heir
 
     @property
@@ -104,12 +111,14 @@ class _HeldLock:
         return generation is not None and self._follows(generation, now)
 
     def _follows(self, generation: Generation, now: float) -> bool:
+        """Under "rerun": whether the lock is kept for a run of this task that is not newer."""
         kept_for = self.follows if self.is_kept else None
         if not kept_for or kept_for.task_name != generation.task_name:
             return False
         return not _is_newer(kept_for.number, generation, now)
 
     def grow_older(self, seconds: float) -> None:
+        """For tests: pretend that time has passed. A held lock counts as renewed meanwhile."""
         self.holder = replace(self.holder, since=self.holder.since - seconds)
         if self.owner_token == _NOBODY:
             self.expires_at -= seconds
@@ -122,8 +131,8 @@ class _HeldLock:
         name, newest = generation.task_name, self.next.get(generation.task_name)
         kept_for = self.follows if self.is_kept else None
         is_kept_for_task = kept_for and kept_for.task_name == name
-        known = (kept_for if is_kept_for_task else None, newest.generation if newest else None)
-        if any(each and _is_newer(each.number, generation, now) for each in known):
+        rivals = (kept_for if is_kept_for_task else None, newest.generation if newest else None)
+        if any(each and _is_newer(each.number, generation, now) for each in rivals):
             return False
         if not generation.may_expire:
             self.next[name] = _Follower(claimant, generation, newest.since if newest else now)
@@ -149,6 +158,7 @@ class _StandingPlace:
 
     @property
     def holder(self) -> Holder:
+        """This waiting run as a holder without a fencing token, for a lock that is left for it."""
         return _holder(self.claimant, self.number / 1_000_000, 0)
 
     @property
@@ -215,9 +225,13 @@ class MemoryStore(LockStore):
         return cls()
 
     def acquire(self, request: LockRequest) -> Acquisition:
+        """Take the lock if it is this run's turn; else join its line, if the run asks for a place.
+
+        The run's reservation is deleted if it gets the lock, and prolonged if it is refused.
+        """
         with self._mutex:
             self._sweep()
-            key, is_plain = request.key, not any(request[5:])
+            key, is_plain = request.key, not any(request[5:])  # no reservation, generation or mark
             if is_plain and not (key in self._locks or key in self._lines or key in self._pauses):
                 # As in acquire_free.lua: as a rule the lock is free, and no other run wants it.
                 held = self._locks[key] = self._taken_from(None, request, self._clock())
@@ -237,15 +251,21 @@ class MemoryStore(LockStore):
             return answer
 
     def await_turn(self, key: str, owner_token: str, seconds: float) -> None:
+        """Sleep until this owner is out of the line, as after a hand-over; ``seconds`` at most."""
         self._wait_until(lambda: owner_token not in self._lines.get(key, {}), seconds)
 
     def park(self, parked: Sequence[Parked]) -> Collection[str]:
+        """Have the runs that a worker holds back wait in line. Returns the keys of paused locks."""
         with self._mutex:
             for each in parked:
                 self._park(each)
         return {each.key for each in parked if self._pause_of(each.key)}
 
     def await_call(self, box: str, seconds: float) -> tuple[str, str] | None:
+        """Sleep until a lock is handed to a run that the process ``box`` holds back.
+
+        Returns the lock key and the run's owner token; ``None`` if no lock came in time.
+        """
         self._wait_until(lambda: bool(self._calls.get(box)), seconds)
         with self._mutex:
             calls = self._calls.pop(box, None)
@@ -267,6 +287,11 @@ class MemoryStore(LockStore):
         may_wait: bool = False,
         mark: Mark | None = None,
     ) -> bool:
+        """Release the lock and leave its line. False if the lock was not this owner's any more.
+
+        The lock is kept if it is promised to a retry, or until ``at_least_for`` is over. ``mark``
+        records the run's success, if it is needed or a copy of the message has asked for the lock.
+        """
         with self._mutex:
             self._leave(key, owner_token)
             held, now = self._living(key), self._clock()
@@ -285,6 +310,7 @@ class MemoryStore(LockStore):
             return True
 
     def count_start(self, name: str, owner_token: str, seconds: float) -> int:
+        """Record a start of the message ``name``, and return how many starts it has had."""
         with self._mutex:
             self._sweep()
             now = self._clock()
@@ -294,6 +320,7 @@ class MemoryStore(LockStore):
             return len(starts)
 
     def decline(self, key: str, owner_token: str) -> bool:
+        """Pass on a lock that was handed to this owner and is not taken yet; else return False."""
         with self._mutex:
             held = self._living(key)
             if held is None or held.heir != owner_token:
@@ -310,6 +337,10 @@ class MemoryStore(LockStore):
             return held is not None
 
     def reserve(self, key: str, claimant: Claimant, seconds: float) -> Reservation:
+        """Reserve a free lock for a run that is about to be published, for ``seconds``.
+
+        A run that waits in line comes first. Asking again with the same task id renews the time.
+        """
         with self._mutex:
             self._sweep()
             now = self._clock()
@@ -326,6 +357,7 @@ class MemoryStore(LockStore):
                     return _refusal(claimant, ahead.holder, ahead.claimant.call)
             if held.is_kept and held.holder.task_id == claimant.task_id:
                 held.hold, held.expires_at, held.call = seconds, now + seconds, claimant.call
+                # Reserved; the holder is not running, and is this same call.
                 return Reservation(True, held.holder, False, True)
             return _refusal(claimant, held.holder, held.call)._replace(
                 is_running=held.owner_token != _NOBODY, is_over=held.is_kept and not held.hold
@@ -334,6 +366,11 @@ class MemoryStore(LockStore):
     def cancel(
         self, key: str, task_id: str, at_least_for: float = 0.0, place: Place | None = None
     ) -> bool:
+        """Free a lock that is kept, or is to be kept, for this task id; False if there is none.
+
+        The run also leaves ``place``. If it has had the lock before, ``at_least_for`` still
+        applies.
+        """
         with self._mutex:
             standing = self._standing_at(key, place.number) if place else None
             if standing and standing.claimant.task_id == task_id:
@@ -352,6 +389,10 @@ class MemoryStore(LockStore):
     def restore(
         self, key: str, owner_token: str, ttl: float, holder: Holder, epoch: str, server: str = ""
     ) -> str | None:
+        """Put back a lock if it is free and the store has lost its data since ``epoch``.
+
+        Returns the epoch now; ``None`` if the lock is not this owner's afterwards.
+        """
         with self._mutex:
             held = self._living(key)
             if held is None and epoch != str(self._epoch):
@@ -368,10 +409,13 @@ class MemoryStore(LockStore):
         with self._mutex:
             for held in self._locks.values():
                 held.grow_older(seconds)
-            self._pauses = {key: (who, at - seconds) for key, (who, at) in self._pauses.items()}
+            self._pauses = {
+                key: (holder, at - seconds) for key, (holder, at) in self._pauses.items()
+            }
             self._marks = {key: at - seconds for key, at in self._marks.items()}
             self._newest = {
-                key: (number, who, at - seconds) for key, (number, who, at) in self._newest.items()
+                key: (number, holder, at - seconds)
+                for key, (number, holder, at) in self._newest.items()
             }
 
     def lose_data(self) -> None:
@@ -452,7 +496,10 @@ class MemoryStore(LockStore):
             self._bells.discard(bell)
 
     def _as_of_now(self, request: LockRequest) -> LockRequest:
-        """The request with the run's current place. A generation in the future becomes now."""
+        """The request with the run's current place, which it may take from an earlier delivery.
+
+        A generation that is 0 or in the future becomes now.
+        """
         generation, now_us = request.generation, int(self._clock() * 1_000_000)
         if generation and not 0 < generation.number <= now_us:
             generation = generation._replace(number=now_us)
@@ -517,7 +564,10 @@ class MemoryStore(LockStore):
         return self._stand(request, answer)
 
     def _taken_from(self, held: _HeldLock | None, request: LockRequest, now: float) -> _HeldLock:
-        """The lock as the asking run takes it. It was free, or kept for that run."""
+        """Make the lock entry for the asking run, with a new fencing token, and leave the line.
+
+        ``held`` is the entry that the caller replaces with it; ``None`` if the lock was free.
+        """
         key, owner_token, ttl, claimant, *_ = request
         self._leave(key, owner_token)
         self._last_fencing_token = max(self._last_fencing_token + 1, int(now * 1_000_000))
@@ -533,9 +583,10 @@ class MemoryStore(LockStore):
     def _refused_by_pause(
         self, request: LockRequest, held: _HeldLock | None, now: float
     ) -> Acquisition | None:
-        """The refusal if a pause keeps this run out, else ``None``.
+        """The refusal if a pause keeps this run out, else ``None``. The run may join the line.
 
-        A pause lets a run in that has the lock already, or was handed it before the pause.
+        A pause lets a run in that has the lock already, or was handed it before the pause. If the
+        lock is another run's, this returns ``None``, so that the caller's refusal names that run.
         """
         key, owner_token, _, claimant, _, _, generation, _ = request
         pause = self._pause_of(key)
@@ -563,6 +614,11 @@ class MemoryStore(LockStore):
     def _note_generation(
         self, request: LockRequest, generation: Generation, answer: Acquisition
     ) -> Acquisition:
+        """Under "rerun", record how new the asking run is, and add that to the answer.
+
+        A run that got the lock supersedes older runs of its task from now on. A refused run is
+        noted to get the lock next if it is the newest, unless the holder has its own task id.
+        """
         key, claimant = request.key, request.claimant
         answer = answer._replace(generation=generation.number)
         held = self._living(key)
@@ -570,8 +626,8 @@ class MemoryStore(LockStore):
             until = self._clock() + NEWEST_LIVES
             self._newest[key, generation.task_name] = (generation.number, answer.holder, until)
             return answer
-        is_with_itself = answer.holder.task_id == claimant.task_id != ""
-        if answer.is_superseded or is_with_itself:
+        is_own_task_id = answer.holder.task_id == claimant.task_id != ""
+        if answer.is_superseded or is_own_task_id:
             return answer
         is_newest = held is None or held.note_as_next(claimant, generation, self._clock())
         return answer._replace(is_newest=is_newest)
@@ -581,10 +637,10 @@ class MemoryStore(LockStore):
     ) -> tuple[_StandingPlace | None, bool]:
         """Which waiting run a free lock is for, and whether any run is in its queue.
 
-        ``None`` if the asking run may take the lock, or if no run waits.
+        ``None`` if the asking run may take the lock, or if no run waits. Drops lapsed places.
 
         The lock is for the first run that is awake, the asking run included. It is left free for
-        the first run in its queue in three cases, which ``next_in_line`` in line.lua explains.
+        the first run in its queue in three cases, so that this run does not starve.
         """
         line = self._lines.get(key, {})
         self._drop_lapsed(line)
@@ -599,23 +655,28 @@ class MemoryStore(LockStore):
         if queued is None:
             return ahead, False
         served = self._served.get(key, 0)
+        # 1. It is due to ask again, and the other run is new in line.
         is_due = first == math.inf and queued.due_at <= self._clock()
+        # 2. It was overtaken MOST_PASSES times, and the other run less often than that.
         passes = served - queued.served
         has_seen_enough = passes >= MOST_PASSES and (
             served_then is None or served - served_then < MOST_PASSES
         )
+        # 3. It was overtaken MOST_PASSES_IN_ALL times, and the other run came later.
         is_passed_no_more = passes >= MOST_PASSES_IN_ALL and first > queued.number
         if is_due or has_seen_enough or is_passed_no_more:
             return queued, True
         return ahead, True
 
     def _served_at(self, key: str, place: Place) -> int:
+        """The line's count of served runs when this run joined; for a new run, the count now."""
         served = self._served.get(key, 0)
         if not place.number:
             return served
         return place.served if place.served <= served else 0  # the count had lapsed, and restarted
 
     def _count_served(self, key: str, is_anybody_queued: bool) -> None:
+        """Count that a run gets the lock, to limit how often a run in its queue is overtaken."""
         if is_anybody_queued:
             self._served[key] = self._served.get(key, 0) + 1
             self._served_until[key] = self._clock() + SERVED_LIVES
@@ -625,12 +686,14 @@ class MemoryStore(LockStore):
         return next((each for each in line if each.number == number), None)
 
     def _leave(self, key: str, owner_token: str) -> None:
+        """Remove a place from the lock's line, if it is there."""
         line = self._lines.get(key, {})
         line.pop(owner_token, None)
         if not line:
             self._lines.pop(key, None)
 
     def _forget_follower(self, key: str, task_id: str) -> bool:
+        """Under "rerun", forget that this task id gets the lock next. False if it was not noted."""
         held = self._living(key)
         waiting = held.next if held else {}
         names = [name for name, each in waiting.items() if each.claimant.task_id == task_id]
@@ -675,11 +738,17 @@ class MemoryStore(LockStore):
             self._hand_over(key, ahead, is_anybody_queued)
 
     def _pause_of(self, key: str) -> Holder | None:
+        """Who has paused the lock, with the seconds left; ``None`` if it is not paused."""
         pause, until = self._pauses.get(key, (None, 0.0))
         left = until - self._clock()
         return replace(pause, ttl_left=left) if pause and left > 0 else None
 
     def _hand_over(self, key: str, ahead: _StandingPlace, is_anybody_queued: bool) -> _HeldLock:
+        """Hand a free lock to the waiting run ``ahead``, wake it, and return the new lock entry.
+
+        The run has :data:`HANDED_OVER_FOR` seconds to take the lock. If a worker holds it back,
+        that worker is notified, and its other runs stay in line.
+        """
         now = self._clock()
         holder, call = _holder(ahead.claimant, now, 0), ahead.claimant.call
         expires_at = now + HANDED_OVER_FOR
@@ -697,12 +766,17 @@ class MemoryStore(LockStore):
         return held
 
     def _park(self, parked: Parked) -> None:
+        """Replace a process's runs in a lock's line, and hand the lock on if it is free.
+
+        A free lock stays free if another run of that process is about to take it.
+        """
         self._leave(parked.key, parked.mailbox)
         self._stand_parked(parked, self._clock() + PLACE_LIVES)
         if parked.runs and not parked.is_one_on_its_way and self._living(parked.key) is None:
             self._hand_to_next(parked.key)
 
     def _stand_parked(self, parked: Parked, lapses_at: float) -> None:
+        """Give all runs that a process holds back one place in line, ranked by the first run."""
         if not parked.runs:
             return
         first, *behind = parked.runs
@@ -721,7 +795,10 @@ class MemoryStore(LockStore):
         )
 
     def _stand(self, request: LockRequest, answer: Acquisition) -> Acquisition:
-        """Have a refused run join the line, and add its place to the answer."""
+        """Have a refused run join the line, and add its place to the answer.
+
+        It does not join if it asks for no place, or if the holder has its own task id.
+        """
         key, owner_token, _, claimant, place, *_ = request
         if place is None or answer.holder.task_id == claimant.task_id != "":
             return answer
@@ -735,7 +812,7 @@ class MemoryStore(LockStore):
         served = self._served_at(key, place)
         seen = self._served.get(key, 0) - served
         answer = answer._replace(place=place._replace(number=number, served=served), seen=seen)
-        if place.due_in == 0:
+        if place.due_in == 0:  # on its way to where it will wait: it only gets its number
             self._leave(key, owner_token)
             return answer
         lapses_at = due_at + (PLACE_LIVES if is_awake else DUE_FOR)
@@ -745,7 +822,7 @@ class MemoryStore(LockStore):
         return answer
 
     def _sweep(self) -> None:
-        """Forget all entries that have lapsed."""
+        """Forget lapsed entries if a sweep is due. The more remain, the later the next one."""
         now = self._clock()
         if now < self._sweep_at:
             return
@@ -781,6 +858,7 @@ class MemoryStore(LockStore):
         return held if held is not None and held.owner_token == owner_token else None
 
     def _living(self, key: str) -> _HeldLock | None:
+        """The lock's entry; ``None`` if the lock is free. An expired entry is deleted."""
         held = self._locks.get(key)
         if held is not None and held.expires_at <= self._clock():
             del self._locks[key]
@@ -797,7 +875,10 @@ def _next_free(number: int, places: Iterable[_StandingPlace]) -> int:
 
 
 def _left_of(at_least_for: float, since: float, now: float) -> float:
-    """Seconds that a lock is still to be kept: never more than ``at_least_for``, by any clock."""
+    """Seconds left of the minimum time of a lock taken at ``since``; 0 or less if it is over.
+
+    Never more than ``at_least_for``, even if the clock has stepped back.
+    """
     return min(at_least_for, since + at_least_for - now)
 
 
@@ -814,6 +895,7 @@ def _holder(claimant: Claimant, since: float, fencing_token: int) -> Holder:
 
 
 def _refusal(claimant: Claimant, holder: Holder, call: str) -> Reservation:
+    """The answer to ``reserve`` if the lock is for ``holder``, whose call digest is ``call``."""
     return Reservation(
         False,
         holder,

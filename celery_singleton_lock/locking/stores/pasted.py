@@ -29,6 +29,8 @@ _ALIASES = {"tcp": "redis", "redis+tcp": "redis", "redis+ssl": "rediss", "redis+
 def as_url(text: str) -> str:
     """The URL in a pasted text, without the text around it, and with a scheme.
 
+    For example, ``REDIS_URL=redis://host:6379`` and ``host:6379`` both give ``redis://host:6379``.
+
     Raises:
         WrongSpellingError: The text is an address in another format.
     """
@@ -65,17 +67,17 @@ _SPEAKS_NO_TLS = ("timeout connecting", "timed out", "wrong version number", "wr
 
 
 def advice_on(refusal: str, connection_kwargs: Mapping[str, Any], is_tls: bool) -> str:
-    """What to change in an address, judging by the server's refusal; empty if that is unclear."""
-    told = refusal.lower()
-    if not connection_kwargs.get("password") and any(each in told for each in _WANTS_PASSWORD):
+    """Advice on the address, to append to the error text ``refusal``; empty if there is none."""
+    text = refusal.lower()
+    if not connection_kwargs.get("password") and any(each in text for each in _WANTS_PASSWORD):
         if connection_kwargs.get("username"):
             return (
                 ". Its address has a user and no password. Write a colon before the password: "
                 "redis://:PASSWORD@HOST"
             )
         return ". Its address has no password. Write redis://:PASSWORD@HOST"
-    if "certificate_verify_failed" in told:
+    if "certificate_verify_failed" in text:
         return ". Name the authority that has signed its certificate with ?ssl_ca_certs=FILE"
-    if is_tls and any(each in told for each in _SPEAKS_NO_TLS):
+    if is_tls and any(each in text for each in _SPEAKS_NO_TLS):
         return ". If it speaks no TLS at that port, write redis:// in place of rediss://"
     return ""

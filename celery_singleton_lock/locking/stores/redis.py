@@ -221,6 +221,7 @@ class RedisStore(LockStore):
         self._advice_on = partial(advice_on, connection_kwargs=kwargs, is_tls=is_tls)
 
     def _route(self, address: RedisAddress, new_connection: Callable[..., Any]) -> Route:
+        """Make the connection pool for a cluster, a primary behind Sentinel, or a single server."""
         confirmed_by = self._confirmed_by or 0
         if address.kind == CLUSTER:
             return ClusterRoute(address.hosts, new_connection, confirmed_by)
@@ -248,14 +249,15 @@ class RedisStore(LockStore):
             raise ValueError(str(error)) from None
 
     def acquire(self, request: LockRequest) -> Acquisition:
+        """Ask for the lock with acquire.lua, whose header lists the fields of the answer."""
         call = self._call(ACQUIRE, request.key, _asked_in(request))
         answer, _ = self._ask(self._connections.run, call)
-        if isinstance(answer, str):
+        if isinstance(answer, str):  # acquired
             since_us, fencing_token, epoch, generation = answer.split(" ")
             task_id, worker, pid, _ = request.claimant
             holder = _holder((task_id, worker, pid, since_us, fencing_token))
             return Acquisition(True, holder, epoch=epoch, generation=int(generation))
-        if len(answer) == 1:
+        if len(answer) == 1:  # a copy of the run's message has succeeded already
             return Acquisition(False, NO_HOLDER, is_done=True)
         place, holder = request.place, _holder(answer[:5])
         number, served, seen, look_in_ms, *more = (int(each) for each in answer[5:])
@@ -269,7 +271,7 @@ class RedisStore(LockStore):
             seen=seen,
             look_in=max(0, look_in_ms) / 1000,
             is_kept=bool(kept_for),
-            is_holder_queued=kept_for == 1,
+            is_holder_queued=kept_for == 1,  # 2: kept for a minimum time
             is_same_call=bool(is_same_call),
             generation=own_generation,
             is_newest=bool(is_newest),
@@ -279,15 +281,20 @@ class RedisStore(LockStore):
         )
 
     def await_turn(self, key: str, owner_token: str, seconds: float) -> None:
-        """One blocking command."""
+        """Block in BLPOP until the lock is handed to this owner, for ``seconds`` at most."""
         self._pop(f"{beside(key, 'line')}:{owner_token}:wake", seconds)
 
     def park(self, parked: Sequence[Parked]) -> Collection[str]:
-        """One pipelined round trip to each server."""
+        """Have the runs that a worker holds back wait in line. Returns the keys of paused locks.
+
+        One pipelined round trip to each server. park.lua answers with the lock key if the lock is
+        paused, else with 1.
+        """
         answers = self._run_many([self._parking(each) for each in parked])
         return {answer for answer in answers if isinstance(answer, str)}
 
     def _parking(self, parked: Parked) -> Call:
+        """The call of park.lua that puts one process's waiting runs in a lock's line."""
         # Numbers as strings: cjson would round them.
         runs = [{**each._asdict(), "number": str(each.number)} for each in parked.runs]
         named: dict[str, Value] = {
@@ -295,7 +302,7 @@ class RedisStore(LockStore):
             "party": parked.mailbox,
             "own_worker": parked.worker,
             "own_pid": parked.pid,
-            "packed_runs": json.dumps(runs) if runs else "",
+            "packed_runs": json.dumps(runs) if runs else "",  # "": leave the line
             "is_one_on_its_way": int(parked.is_one_on_its_way),
             "place_ms": _ms(PLACE_LIVES),
             "waiting": max(parked.in_all, len(runs)),
@@ -303,7 +310,10 @@ class RedisStore(LockStore):
         return self._call(PARK, parked.key, named)
 
     def await_call(self, box: str, seconds: float) -> tuple[str, str] | None:
-        """One blocking command."""
+        """Block in BLPOP on ``box`` until a lock is handed to a run that this process holds back.
+
+        Returns the lock key and the run's owner token; ``None`` if no lock came in time.
+        """
         popped = self._pop(box, seconds)
         if not popped:
             return None
@@ -311,7 +321,11 @@ class RedisStore(LockStore):
         return key, owner_token
 
     def box_of(self, mailbox: str, key: str) -> str:
-        """One box for all locks. In a cluster, one for each bucket, as a script needs one slot."""
+        """The Redis list in which the process ``mailbox`` learns which run has got this lock.
+
+        One list serves all locks. In a cluster there is one for each hash tag, because all keys of
+        a script must lie in one slot.
+        """
         prefix_and_tag, _, _ = key.partition("}")
         prefix, _, _ = key.partition("{")
         return (
@@ -321,6 +335,7 @@ class RedisStore(LockStore):
         )
 
     def _pop(self, name: str, seconds: float) -> Any:
+        """BLPOP a list for ``seconds`` at most. Returns its name and the item, or ``None``."""
         # Redis has to answer before the connection's own time limit. After that, redis-py would
         # take the connection for broken.
         longest = self._socket_timeout / 2 if self._socket_timeout else seconds
@@ -332,12 +347,17 @@ class RedisStore(LockStore):
         return self._connections.server_of(key)
 
     def outlived(self, key: str, since: float) -> float | None:
-        """No round trip: it goes by what the server said when it was last connected."""
+        """Seconds since the lock's server restarted, if after the time ``since``; else ``None``.
+
+        With Sentinel or a cluster, a restart gives 0.0: the server may have got its data from
+        another one since. No round trip: the start time was read when the server was last
+        connected.
+        """
         seconds = self._connections.outlived(key, since)
         return 0.0 if seconds and self._is_several else seconds
 
     def renew_many(self, claims: Sequence[Claim]) -> list[bool]:
-        """One pipelined round trip, however many claims."""
+        """Renew locks in one pipelined round trip. False for each that its owner no longer has."""
         if not claims:
             return []
         calls = [
@@ -358,6 +378,8 @@ class RedisStore(LockStore):
         may_wait: bool = False,
         mark: Mark | None = None,
     ) -> bool:
+        """Release the lock and leave its line. False if the lock was not this owner's any more."""
+        # Only trailing arguments can be left out, so a later one needs all those before it.
         named: dict[str, Value] = {"own_token": owner_token}
         if mark:
             named["mark"] = mark.key
@@ -374,19 +396,26 @@ class RedisStore(LockStore):
         return bool(is_ours or is_asked_twice)
 
     def count_start(self, name: str, owner_token: str, seconds: float) -> int:
+        """Record a start of the message ``name``, and return how many starts it has had."""
         lives_ms = _ms(seconds)
         return int(
             self._run(COUNT_START, name, starts=name, own_token=owner_token, lives_ms=lives_ms)
         )
 
     def decline(self, key: str, owner_token: str) -> bool:
+        """Pass on a lock that was handed to this owner and is not taken yet; else return False."""
         return bool(self._run(DECLINE, key, own_token=owner_token))
 
     def hold(self, key: str, owner_token: str, seconds: float) -> bool:
+        """Have the lock kept for a retry, ``seconds`` from its release. False if it was lost."""
         hold_ms = _ms_or_0(seconds)
         return bool(self._run(HOLD, key, own_token=owner_token, hold_ms=hold_ms))
 
     def reserve(self, key: str, claimant: Claimant, seconds: float) -> Reservation:
+        """Reserve a free lock for a run that is about to be published, for ``seconds``.
+
+        The header of reserve.lua lists the fields of the answer.
+        """
         task_id, worker, call, numbers = self._run(
             RESERVE,
             key,
@@ -412,19 +441,25 @@ class RedisStore(LockStore):
     def cancel(
         self, key: str, task_id: str, at_least_for: float = 0.0, place: Place | None = None
     ) -> bool:
+        """Free a lock that is kept, or is to be kept, for this task id; False if there is none."""
         answer = self._run(
             CANCEL,
             key,
             own_task_id=task_id,
             at_least_ms=_ms_or_0(at_least_for),
-            place_number=place.number if place else "",
+            place_number=place.number if place else "",  # "": no place in line to leave
         )
         return bool(answer)
 
     def restore(
         self, key: str, owner_token: str, ttl: float, holder: Holder, epoch: str, server: str = ""
     ) -> str | None:
-        now_at = self.server_of(key)
+        """Put back a lock that Redis has lost although its run goes on.
+
+        ``server`` last confirmed the lock; another one now means a failover or a restart. Returns
+        the epoch, which identifies the store's data, or ``None`` if the lock was not put back.
+        """
+        server_now = self.server_of(key)
         try:
             return self._run(  # type: ignore[no-any-return]
                 RESTORE,
@@ -437,7 +472,7 @@ class RedisStore(LockStore):
                 own_pid=holder.pid,
                 own_since_us=round(holder.since * 1_000_000),
                 own_fencing_token=holder.fencing_token,
-                has_moved=int(bool(server and now_at and server != now_at)),
+                has_moved=int(bool(server and server_now and server != server_now)),
             )
         except StoreError as error:
             if _is_written_over(error.__cause__):
@@ -448,14 +483,15 @@ class RedisStore(LockStore):
         return _status(key, self._run(STATUS, key, most=SWEPT))
 
     def statuses(self, prefix: str) -> Iterator[LockStatus]:
-        """One round trip for :data:`ASKED_AT_ONCE` locks, and one for :data:`LISTED` keys.
+        """Find all locks that are held, kept, paused or waited for, with SCAN.
 
-        All keys of the database count, also those of other programs.
+        One round trip for :data:`ASKED_AT_ONCE` locks, and one for :data:`LISTED` keys. All keys of
+        the database count, also those of other programs.
         """
         seen: set[str] = set()
         for keys in self._keys(prefix):
-            told = {lock_told_by(key, prefix) for key in keys}
-            new = [key for key in told if key and key not in seen]
+            lock_keys = {lock_told_by(key, prefix) for key in keys}
+            new = [key for key in lock_keys if key and key not in seen]
             seen.update(new)
             for key, answer in self._ask_each(STATUS, new, most=SWEPT):
                 status = _status(key, answer)
@@ -475,9 +511,12 @@ class RedisStore(LockStore):
                     break
 
     def lines(self, keys: Sequence[str]) -> list[list[Waiter]]:
-        """Two round trips for :data:`ASKED_AT_ONCE` locks; more if over :data:`SWEPT` runs wait."""
+        """The runs that wait for each of these locks, in the order in which they came.
+
+        Two round trips for :data:`ASKED_AT_ONCE` locks; more if over :data:`SWEPT` runs wait.
+        """
         found: dict[str, list[Waiter]] = {key: [] for key in keys}
-        for which in ("", ":queue"):
+        for which in ("", ":queue"):  # key suffixes: runs that are awake, runs in their queue
             first, left = 0, list(found)
             while left:
                 answers = self._ask_each(PLACES, left, which=which, first=first, count=SWEPT)
@@ -485,7 +524,7 @@ class RedisStore(LockStore):
                 for key, (count, *places) in answers:
                     for number, packed in zip(places[::2], places[1::2], strict=True):
                         found[key] += _waiters(float(number), json.loads(packed), bool(which))
-                    if count == SWEPT:
+                    if count == SWEPT:  # a full page, so there may be more
                         left.append(key)
         return [sorted(found[key], key=lambda each: each.since) for key in keys]
 
@@ -506,7 +545,10 @@ class RedisStore(LockStore):
         return bool(self._run(RESUME, key))
 
     def agree(self, keys: Sequence[str]) -> None:
-        """One pipelined round trip to each server."""
+        """Record our protocol version in the buckets of these keys; raise if one has a newer one.
+
+        One pipelined round trip to each server.
+        """
         calls = [self._call(AGREE, key, {"own_protocol": PROTOCOL}) for key in keys]
         newest = max(map(int, self._run_many(calls)))
         if newest > PROTOCOL:
@@ -516,15 +558,16 @@ class RedisStore(LockStore):
             )
 
     def concerns(self) -> list[str]:
-        """One round trip, and another one to a Sentinel."""
+        """Warnings about a set-up that may cost locks. One round trip, and one to a Sentinel."""
         return [*self._on_eviction(), *self._on_failover()]
 
     def _on_eviction(self) -> list[str]:
+        """A warning if Redis may evict locks when its memory is full; else an empty list."""
         try:
-            told = self._ask(self._connections.command, "INFO", "memory")
+            info = self._ask(self._connections.command, "INFO", "memory")
         except StoreError:
             return []  # a Redis user that may lock need not be allowed to send INFO
-        memory = as_fields(told)
+        memory = as_fields(info)
         policy = memory.get("maxmemory_policy", "noeviction")
         if policy == "noeviction" or memory.get("maxmemory", "0") == "0":
             return []
@@ -534,6 +577,7 @@ class RedisStore(LockStore):
         ]
 
     def _on_failover(self) -> list[str]:
+        """A warning if a failover may promote a replica that lacks a lock; else an empty list."""
         if not self._is_several:
             return []
         if not self._confirmed_by:
@@ -563,7 +607,10 @@ class RedisStore(LockStore):
         return self._address
 
     def _run(self, script: Script, key: str, **named: Value) -> Any:
-        """The answer of a script. The arguments are those of :meth:`_call`."""
+        """Run a script for the lock ``key``, and return its answer.
+
+        ``named`` has the script's other keys and its arguments, by their names in its header.
+        """
         return self._ask(self._connections.run, self._call(script, key, named))[0]
 
     def _call(self, script: Script, key: str, named: Mapping[str, Value]) -> Call:
@@ -607,7 +654,10 @@ class RedisStore(LockStore):
     def _ask_each(
         self, script: Script, keys: Sequence[str], **named: Value
     ) -> Iterator[tuple[str, Any]]:
-        """Ask the same of many locks, a few at a time, and yield each key with its answer."""
+        """Run a script for many locks, a few at a time, and yield each key with its answer.
+
+        A lock is skipped if another program has written data of another type to one of its keys.
+        """
         by_server = defaultdict(list)
         for key in keys:
             by_server[self.server_of(key)].append(key)
@@ -623,6 +673,7 @@ class RedisStore(LockStore):
                         yield key, answer
 
     def _ask(self, command: Callable[..., T], *args: Any) -> T:
+        """Return ``command(*args)``. Errors of Redis and of the network become ``StoreError``."""
         try:
             return command(*args)
         except ValueError as error:
@@ -634,6 +685,10 @@ class RedisStore(LockStore):
             raise self._error(error, is_unsent=False) from error
 
     def _error(self, error: BaseException | None, is_unsent: bool) -> StoreError:
+        """The ``StoreError`` for an error of Redis or the network, with advice if there is any.
+
+        ``is_unsent`` means that the command certainly has not reached Redis.
+        """
         reason = str(error).rstrip(".")
         kind = refusal_of_cluster(error)
         if kind in ("MOVED", "ASK") and not self._is_cluster:
@@ -649,7 +704,11 @@ class RedisStore(LockStore):
 
 
 def _asked_in(request: LockRequest) -> dict[str, Value]:
-    """The keys and arguments of acquire.lua for a request, without those that it does not need."""
+    """The keys and arguments of acquire.lua for a request, by their names in its header.
+
+    Redis passes them by position, so only trailing ones can be left out. Before a value that is
+    needed, the lock key stands for "no mark" or "no reservation", and ``""`` for "no place".
+    """
     key, owner_token, ttl, claimant, place, reserved, generation, mark = request
     task_id, worker, pid, call = claimant
     named: dict[str, Value] = {
@@ -667,6 +726,7 @@ def _asked_in(request: LockRequest) -> dict[str, Value]:
     if place or reserved or generation:
         number, served, due_in = place or ("", 0, 0.0)
         due_in_ms = _ms_or_0(due_in or 0.0)
+        # due_in is None for a run that waits awake. With 0.0, the run only gets a number in line.
         place_ms = due_in_ms + _ms(DUE_FOR) if due_in_ms else 0
         named["asked_place"] = number
         named["asked_served"] = served
@@ -701,11 +761,13 @@ def _is_written_over(answer: Any) -> bool:
 
 
 def _holder(fields: Sequence[Any]) -> Holder:
+    """Parse the five fields with which the scripts describe a holder."""
     task_id, worker, pid, since_us, fencing_token = fields
     return Holder(task_id, worker, int(pid), int(since_us) / 1_000_000, int(fencing_token))
 
 
 def _status(key: str, answer: Sequence[Any]) -> LockStatus:
+    """Parse the answer of status.lua. The state of a free lock is empty; item 9 is a pause."""
     state, *fields, ttl_ms, waiting = answer[:8]
     holder, pause = None, None
     if state:
@@ -718,12 +780,20 @@ def _status(key: str, answer: Sequence[Any]) -> LockStatus:
 
 
 def _kept(told: Sequence[Any]) -> dict[str, Any]:
-    """The fields that kept.lua adds to an answer if the lock is kept for a run in its queue."""
+    """Parse the end of acquire.lua's refusal into keyword arguments of ``Acquisition``.
+
+    ``told`` is empty unless the lock is kept for a run in its queue. Then it has since when, in µs,
+    and 1 if that run's outcome will be stored.
+    """
     return {"kept_since": int(told[0]) / 1_000_000, "is_stored": told[1] == 1} if told else {}
 
 
 def _waiters(number: float, place: Mapping[str, Any], is_queued: bool) -> list[Waiter]:
-    """The run or runs that wait at a place. line.lua describes its fields."""
+    """The runs that wait at one place in line. ``number`` is when the first one came, in µs.
+
+    A place with ``runs`` belongs to a worker that holds runs back, and lists only the first of
+    them. The last one listed says how many more wait. line.lua describes all fields.
+    """
     worker, pid = place["worker"], int(place["pid"])
     if "runs" not in place:
         state = "queued" if is_queued else "awake"
@@ -736,6 +806,7 @@ def _waiters(number: float, place: Mapping[str, Any], is_queued: bool) -> list[W
 
 
 def _ms(seconds: float) -> int:
+    """Seconds as whole milliseconds, at least 1."""
     ms = round(seconds * 1000)
     return ms if ms > 0 else 1
 
@@ -745,6 +816,7 @@ def _ms_or_0(seconds: float) -> int:
 
 
 def _to_sentinel(kwargs: Mapping[str, Any], host: str, port: int) -> Callable[[], Any]:
+    """A function that makes a connection to the Sentinel at ``host`` and ``port``."""
     limits = {"socket_timeout": SENTINEL_TIMEOUT, "socket_connect_timeout": SENTINEL_TIMEOUT}
     kwargs = {**limits, **kwargs, **_AS_SENT_ONCE, "host": host, "port": port}
     return partial(kwargs.pop("connection_class", redis.Connection), **kwargs)

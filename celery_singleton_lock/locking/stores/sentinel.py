@@ -59,7 +59,10 @@ class PrimaryBySentinel:
         return str(host), str(port)
 
     def _answer(self, question: str) -> Any:
-        """The answer of the first Sentinel that knows the primary."""
+        """Send ``SENTINEL <question> <primary's name>`` to each Sentinel until one has an answer.
+
+        That Sentinel is asked first next time.
+        """
         reasons = []
         for sentinel in self._sentinels:  # other threads replace this list, and never change it
             connection = sentinel()

@@ -75,6 +75,7 @@ def read_url(url: str) -> RedisAddress:
 
 
 def _of_one(url: str) -> RedisAddress:
+    """Parse the URL of a single server."""
     _, _, hosts = urlsplit(url).netloc.rpartition("@")
     if "," in hosts or ";" in hosts:
         raise WrongSpellingError(
@@ -86,6 +87,13 @@ def _of_one(url: str) -> RedisAddress:
 
 
 def _of_several(scheme: str, kind: str, rest: str) -> RedisAddress:
+    """Parse the URL of Sentinels or of a cluster.
+
+    Args:
+        scheme: ``"redis"`` or ``"rediss"``.
+        kind: ``"+sentinel"`` or ``"+cluster"``.
+        rest: What follows ``://``, such as ``:pw@a:26379,b:26379/NAME/0?confirm=1``.
+    """
     locations, slash, path_and_query = rest.partition("/")
     if not slash:
         locations, _, query = rest.partition("?")
@@ -100,6 +108,7 @@ def _of_several(scheme: str, kind: str, rest: str) -> RedisAddress:
             "does not say what the Sentinels call the primary: write "
             "redis+sentinel://A:26379,B:26379/MASTER_NAME"
         )
+    # redis-py parses only one host, so give it a dummy, and drop that from the result.
     url = f"{scheme}://{user_info}{at}host/{database}?{query}"
     url, options = _without_our_options(url)
     kwargs = _without_place(_connection_kwargs(_in_redis_py_words(url)))
@@ -110,15 +119,18 @@ def _of_several(scheme: str, kind: str, rest: str) -> RedisAddress:
 
 
 def _of_sentinel_as_celery_says(url: str) -> RedisAddress:
-    """One URL per Sentinel, separated by ``;``. An option in any of them counts for all."""
+    """Parse Celery's format: ``sentinel://a:26379;sentinel://b:26379?master_name=NAME``.
+
+    An option in any of these URLs counts for all.
+    """
     parts = re.split(";(?=[^@;]*(?:;|$)|sentinel://)", url)  # a password may contain a ; too
-    places = "".join(part.partition("?")[0].rpartition("@")[2] for part in parts)
-    if not all(part.lower().startswith("sentinel://") for part in parts) or "," in places:
+    locations = "".join(part.partition("?")[0].rpartition("@")[2] for part in parts)
+    if not all(part.lower().startswith("sentinel://") for part in parts) or "," in locations:
         raise WrongSpellingError(
             "is cut short: write sentinel:// before each Sentinel, as in "
             "sentinel://A:26379;sentinel://B:26379?master_name=NAME"
         )
-    said: dict[str, Any] = {}
+    merged: dict[str, Any] = {}
     options: dict[str, Any] = {}
     hosts: list[tuple[str, int]] = []
     for part in parts:
@@ -127,15 +139,15 @@ def _of_sentinel_as_celery_says(url: str) -> RedisAddress:
         kwargs = dict(_connection_kwargs(_in_redis_py_words(part)))
         hosts.append((kwargs.pop("host", "localhost"), kwargs.pop("port", SENTINEL_PORT)))
         for name, value in kwargs.items():
-            if said.setdefault(name, value) != value:
+            if merged.setdefault(name, value) != value:
                 raise WrongSpellingError(f"gives two different values for its {name}")
-    master_name = said.pop("master_name", "")
+    master_name = merged.pop("master_name", "")
     if not master_name:
         raise WrongSpellingError(
             "does not say what the Sentinels call the primary: add ?master_name=NAME"
         )
-    sentinel_kwargs = {**_shared(said), **options.pop("sentinel_kwargs", {})}
-    return RedisAddress(said, SENTINEL, tuple(hosts), master_name, sentinel_kwargs, **options)
+    sentinel_kwargs = {**_shared(merged), **options.pop("sentinel_kwargs", {})}
+    return RedisAddress(merged, SENTINEL, tuple(hosts), master_name, sentinel_kwargs, **options)
 
 
 def _host_and_port(text: str, default_port: int) -> tuple[str, int]:
@@ -146,6 +158,10 @@ def _host_and_port(text: str, default_port: int) -> tuple[str, int]:
 
 
 def _without_our_options(url: str) -> tuple[str, dict[str, Any]]:
+    """Take the query options that redis-py does not know out of a URL.
+
+    Returns the remaining URL, and those options as keyword arguments of :class:`RedisAddress`.
+    """
     address, _, query = url.partition("?")
     if "#" in url or "@" in query:
         raise ValueError("a password with '#' or '?' must be percent-encoded")
@@ -162,7 +178,7 @@ def _without_our_options(url: str) -> tuple[str, dict[str, Any]]:
 
 
 def confirmed_by(value: Any) -> int:
-    """A number of replicas, or :data:`ALL_REPLICAS`.
+    """Parse the option ``confirm``: a number of replicas, or ``"all"`` for :data:`ALL_REPLICAS`.
 
     Raises:
         WrongSpellingError: It is neither.

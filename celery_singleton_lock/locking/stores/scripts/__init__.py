@@ -43,9 +43,13 @@ class Script(NamedTuple):
         return _script(source, self.keys, self.args)
 
     def order_of(self, *names: str) -> Order:
-        """The order in which the script takes values of these names, and of the usual keys.
+        """How to put named values into the order of the script's KEYS and ARGV.
 
-        What a run does not need may be left out at the end, of the keys and of the arguments.
+        ``lock``, ``bucket`` and ``line`` need not be named. Redis passes values by position, so
+        only trailing keys and trailing arguments can be left out.
+
+        Returns:
+            The number of keys, and a function that picks keys, then arguments, from a mapping.
 
         Raises:
             TypeError: A name is not in the header, or one that comes before it is left out.
