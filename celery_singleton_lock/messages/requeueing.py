@@ -208,14 +208,11 @@ def _publish(app: Any, producer: Producer, delivery: Delivery, headers: dict[str
     # Keep the message id, by which copies of a message are known. If the queue gets this message
     # although it seemed to refuse it, there are two copies.
     properties["message_id"] = delivery.message_id or delivery.owner_token
-    content_type, encoding_options = delivery.content_type, {}
+    content_type, codec = delivery.content_type, {}
     if isinstance(delivery.body, tuple):  # protocol 1: the body is decoded, so encode it again
-        encoding_options["serializer"] = registry.type_to_name.get(content_type, "json")
+        codec["serializer"] = registry.type_to_name.get(content_type, "json")
     else:
-        encoding_options["content_type"], encoding_options["content_encoding"] = (
-            content_type,
-            delivery.content_encoding,
-        )
+        codec["content_type"], codec["content_encoding"] = content_type, delivery.content_encoding
     # Retry once, because a pooled connection may have been lost since its last use.
     retry_options = {
         "retry": True,
@@ -235,7 +232,7 @@ def _publish(app: Any, producer: Producer, delivery: Delivery, headers: dict[str
             mandatory=True,
             timeout=LONGEST_PUBLISH,
             **retry_options,
-            **encoding_options,
+            **codec,
             **properties,
         )
     if returned:  # no queue of that name exists

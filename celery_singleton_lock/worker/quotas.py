@@ -65,9 +65,7 @@ class Quotas:
         # did not notice a quorum queue. It would stay in force beside the quotas.
         if getattr(consumer, "qos_global", True):
             # Before the quota is set: a RabbitMQ without such limits takes this 0 for the quota.
-            consumer.task_consumer.channel.basic_qos(
-                0, 0, True
-            )  # global prefetch count 0: no limit
+            consumer.task_consumer.channel.basic_qos(0, 0, True)  # no global limit
         self._tell_quota()
         # Celery's own callback would set a higher limit for each message that waits.
         consumer.qos.callback = lambda prefetch_count: self._tell_quota()  # noqa: ARG005
@@ -165,10 +163,8 @@ class Quotas:
         if name is None:  # a remote command has cancelled it
             return
         channel = task_consumer.channel
-        if has_one_active_consumer(
-            queue_named(task_consumer, name)
-        ):  # it would go to another worker
-            return
+        if has_one_active_consumer(queue_named(task_consumer, name)):
+            return  # the queue would go to another worker
         # The new tag comes before the old one goes, because an auto-delete queue is deleted with
         # its last consumer. Neither command waits for an answer: the event loop must not stand
         # still, and during an alarm RabbitMQ does not answer.
