@@ -49,7 +49,7 @@ def find_store(app: Any) -> StoreAddress:
         StoreError: Only a connection to the broker shows the address, and the broker did not
             answer.
     """
-    with own_words(app):
+    with own_words(app):  # errors name settings with the app's namespace, such as CELERY_
         address = _find_store(app)
     return replace(address, origin=in_own_words(app, address.origin))
 
@@ -59,7 +59,8 @@ def _find_store(app: Any) -> StoreAddress:
     if url:
         url = _with_confirmation(app, tidied(url, "The setting singleton_store_url"))
         new_store = partial(store_from_url, url, "The setting singleton_store_url")
-        new_store()  # a wrong URL shows now
+        new_store()  # raises now if the URL is wrong; it does not connect
+        # "", "": no global_keyprefix of Celery applies here.
         return StoreAddress(new_store, key_prefix(app, "", ""), "singleton_store_url")
     if app.conf.task_always_eager:
         return _for_eager_runs(app)
@@ -82,7 +83,7 @@ def _for_eager_runs(app: Any) -> StoreAddress:
         address = _from_celery(app)
         if address is not None:
             store = address.new_store()
-            store.holder(probe_key(address.key_prefix))
+            store.holder(probe_key(address.key_prefix))  # only to see whether it answers
             store.close()
             return address
     except StoreError as error:
@@ -92,10 +93,12 @@ def _for_eager_runs(app: Any) -> StoreAddress:
             "tests, set singleton_store_url = 'memory://', or singleton_enabled = False",
             error,
         )
+    # "", "": no global_keyprefix of Celery applies here.
     return StoreAddress(MemoryStore, key_prefix(app, "", ""), "task_always_eager", reason)
 
 
 def _from_celery(app: Any) -> StoreAddress | None:
+    """The store in the Redis of the result backend or broker; ``None`` if neither is a Redis."""
     from ..locking.stores.urls import confirmed_by
     from .celery_redis import redis_of_celery
 
@@ -116,7 +119,7 @@ def _store_at(address: Any) -> LockStore:
 
 
 def _confirmation(app: Any) -> int | str | None:
-    """How many replicas have to confirm a lock, if the app says so; or "all"."""
+    """How many replicas have to confirm a lock: a number, "all", or ``None`` if it is not set."""
     value = app.conf.get("singleton_store_confirm")
     is_number = isinstance(value, int) and not isinstance(value, bool) and value >= 0
     if value in (None, "all") or is_number:
@@ -127,8 +130,12 @@ def _confirmation(app: Any) -> int | str | None:
 
 
 def _with_confirmation(app: Any, url: Any) -> Any:
-    """The URL with ``singleton_store_confirm`` added, unless the URL says it already."""
+    """The URL with ``singleton_store_confirm`` added, unless the URL says it already.
+
+    The URLs of the memory store and of a custom store (a dotted path as scheme) stay as they are.
+    """
     value, scheme = _confirmation(app), str(url).partition("://")[0]
     if value is None or "confirm=" in str(url) or scheme == "memory" or "." in scheme:
         return url
+    # A URL may list several hosts, separated by ";". The parameter goes after the last one.
     return f"{url}{'&' if '?' in url.rpartition(';')[2] else '?'}confirm={value}"

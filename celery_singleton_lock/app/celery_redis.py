@@ -63,6 +63,7 @@ def _of_result_backend(app: Any) -> CeleryRedis | None:
 
 
 def _of_broker(app: Any) -> CeleryRedis | None:
+    """Connect to the broker to learn its Redis address; ``None`` if the broker is no Redis."""
     with app.connection_for_write() as connection:
         if connection.transport.driver_type != "redis":
             return None
@@ -93,7 +94,7 @@ def _of_broker(app: Any) -> CeleryRedis | None:
 
 
 def _found_by_sentinel(pool: Any) -> RedisAddress:
-    """The primary to which a pool of redis-py connects."""
+    """The address in a Sentinel pool of redis-py: sentinels, name of the primary, and options."""
     sentinel_kwargs = dict(pool.sentinel_manager.sentinel_kwargs)
     if sentinel_kwargs.pop("ssl", False):
         sentinel_kwargs["connection_class"] = redis.SSLConnection
@@ -106,6 +107,7 @@ def _found_by_sentinel(pool: Any) -> RedisAddress:
 
 
 def _taken_over(kwargs: Mapping[str, Any], *others: str) -> dict[str, Any]:
+    """Celery's connection options without its timeouts, its pool size, and ``others``."""
     left_out = (*_NOT_TAKEN_OVER, *others)
     return {name: value for name, value in kwargs.items() if name not in left_out}
 

@@ -1,4 +1,4 @@
-"""What the worker's main process tells the store, in a thread, so that its loop does not wait."""
+"""Runs the store calls of the worker's main process in a thread, so that its loop does not wait."""
 
 from __future__ import annotations
 
@@ -34,10 +34,10 @@ class Errands:
         self._left: queue.SimpleQueue[tuple[Errand, Bell]] = queue.SimpleQueue()
         self._starting = new_mutex()
         self._pid: int | None = None
-        self._is_prompt = True
+        self._is_prompt = True  # whether errands end fast enough for run_first() to wait
 
     def run(self, errand: Errand) -> Bell:
-        """Have ``errand`` run soon; the bell rings once it has."""
+        """Queue ``errand`` for the background thread. The returned bell rings once it has run."""
         done = Bell()
         self._left.put((errand, done))
         with self._starting:
@@ -65,6 +65,7 @@ class Errands:
             self.run(lambda: None).wait(LONGEST_FAREWELL)
 
     def _run_all(self) -> None:
+        """The thread's loop. After a fast errand, :meth:`run_first` waits for errands again."""
         while True:
             errand, done = self._left.get()
             began = time.monotonic()

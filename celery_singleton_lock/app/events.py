@@ -1,4 +1,4 @@
-"""Tells programs about locks: signals, and the fields of log records.
+"""Sends the signals about locks, and makes the fields of log records.
 
 Each run sends signals, so an event is made only if the signal has a receiver.
 """
@@ -34,6 +34,7 @@ def tell(
     """
     if not signal.receivers:
         return
+    # No conflict policy applies to a lock that is taken by hand.
     if more.get("at") != "hand" and isinstance(options.on_conflict, str):
         more = {"policy": options.on_conflict, **more}
     event = LockEvent(options.task_name, task_id, key, scope=options.lock_scope, **more)
@@ -41,14 +42,14 @@ def tell(
 
 
 def warn_of_circle(task_name: str, task_id: str, key: str, holder: Holder) -> None:
-    """Log that a run may wait for ever, because the holder of its lock has led to it."""
-    said = task_name, task_id
+    """Warn of a possible deadlock: the run waits for a lock that one of its ancestors holds."""
+    name_and_id = task_name, task_id
     logger.warning(
         "Task %s[%s] waits for %s, which is held by %s, and that run has led to it. If that one "
         "waits for its result, neither ends. Publish it after the lock is released, or give it a "
         "lock of its own",
-        *said,
+        *name_and_id,
         key,
         holder,
-        extra=about(*said, key),
+        extra=about(*name_and_id, key),
     )

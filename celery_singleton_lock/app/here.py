@@ -37,23 +37,27 @@ _frames: ContextVar[tuple[_Frame, ...]] = ContextVar("frames", default=())
 
 
 def enter(run: Any) -> None:
-    """The code that runs here belongs to that run from now on, and has its lease."""
+    """Register the run with its task and the current context, where ``self.lease`` finds it."""
     run.task._singleton_runs.add(run)
     _frames.set((*_frames.get(), _Frame(run.task, run.lease, weakref.ref(run))))
 
 
 def leave(run: Any) -> None:
-    """The run has ended. Threads that it has left behind still see its lease."""
+    """Remove an ended run from its task and the current context.
+
+    Threads that it has left behind still see its lease.
+    """
     if run in run.task._singleton_runs:  # else it has left before
         run.task._singleton_runs.discard(run)
-        gone = None, run  # a signal can keep a run from leaving
-        left = [each for each in _frames.get() if each.lease is None or each.run() not in gone]
-        _frames.set(tuple(left))
+        # Also drop runs whose weak reference is dead: a signal can keep a run from leaving.
+        gone = None, run
+        kept = [each for each in _frames.get() if each.lease is None or each.run() not in gone]
+        _frames.set(tuple(kept))
 
 
 @contextmanager
 def calling_directly(task: Any) -> Iterator[None]:
-    """In this block a task is called as a function: its ``self.lease`` is none."""
+    """In this block a task is called as a function: its ``self.lease`` is the null lease."""
     outside = _frames.set((*_frames.get(), _Frame(task)))
     try:
         yield
@@ -64,7 +68,8 @@ def calling_directly(task: Any) -> Iterator[None]:
 def lease_here(task: Any) -> Lease:
     """The lease of the run of ``task`` that the caller belongs to.
 
-    Celery's request stack tells for the thread of a body, the context for what has inherited it.
+    In the body's own thread, Celery's request stack has the run. Other threads and asyncio tasks
+    find it in the context variable, if they have inherited the body's context.
 
     Returns:
         The null lease outside any run of the task in this process, and in a direct call. An
@@ -80,13 +85,17 @@ def lease_here(task: Any) -> Lease:
         return frame.lease or NO_LEASE
     if current_task and not current_task.request.called_directly:
         return NO_LEASE  # another task's run, which a worker has given to this thread
-    # celery-aio-pool runs a body beside its hooks. It tells all of them the request that Celery has
-    # for threads without one.
+    # celery-aio-pool runs a body apart from its hooks. They share the default request, which Celery
+    # uses for threads without one.
     shared = _lease_of([task.request], None)
     return shared or (UncertainLease(task.name) if task._singleton_runs else NO_LEASE)
 
 
 def _lease_of(stack: list[Any], frame: _Frame | None) -> Lease | None:
+    """The lease of the run on top of Celery's request stack; ``None`` if no run is there.
+
+    ``frame`` is the task's innermost entry in the current context, if it has one.
+    """
     top = stack[-1]
     if len(stack) > 1 and top.called_directly and frame:
         # The user's __call__ may have called Celery's, which hides the run's request behind a new
@@ -94,33 +103,34 @@ def _lease_of(stack: list[Any], frame: _Frame | None) -> Lease | None:
         below = vars(stack[-2]).get(RUN)
         top = stack[-2] if below is not None and frame.run() is below else top
     lease = getattr(vars(top).get(RUN), "lease", None)
-    # Celery makes attributes of headers, whoever has sent them.
+    # Check the type: Celery makes an attribute of each header, so a message can set this one.
     return lease if isinstance(lease, Lease) else None
 
 
 class Mark:
-    """Stands for one execution. A later thread with the same number has another mark."""
+    """Identifies a thread, greenlet or asyncio task. A reused thread id gets another mark."""
 
     def __init__(self, thread: int, task: Any) -> None:
         self._thread, self._task = thread, task and weakref.ref(task)
 
     def is_of(self, thread: int, task: Any) -> bool:
-        """Whether it is the mark of that execution, and was not inherited from another one."""
-        known = self._task and self._task()
-        return self._thread == thread and known is task and (known is None) == (self._task is None)
+        """Whether the mark was made for this thread and asyncio task, and not just inherited."""
+        own = self._task and self._task()
+        # The last test keeps a dead weak reference from passing for "no asyncio task".
+        return self._thread == thread and own is task and (own is None) == (self._task is None)
 
 
 _mark: ContextVar[Mark | None] = ContextVar("mark", default=None)
 
 
 def execution_here() -> tuple[int, Any]:
-    """What runs here: the number of a thread or greenlet, and a task of asyncio if it is one."""
-    is_in_loop = asyncio._get_running_loop() is not None  # to ask for a task would raise
+    """The id of the current thread or greenlet, and the current asyncio task or ``None``."""
+    is_in_loop = asyncio._get_running_loop() is not None  # current_task() raises outside a loop
     return threading.get_ident(), asyncio.current_task() if is_in_loop else None
 
 
 def mark_here() -> Mark:
-    """The mark of the execution around this call."""
+    """The object that identifies the current thread, greenlet or asyncio task; made on demand."""
     mark, execution = _mark.get(), execution_here()
     if mark is None or not mark.is_of(*execution):
         mark = Mark(*execution)
@@ -131,7 +141,7 @@ def mark_here() -> Mark:
 def tell_calls_apart(task_class: Any, run_of: Callable[[Any], Any]) -> None:
     """Give the class a ``__call__`` that tells the call of a run's body from a direct one.
 
-    Celery's request stack does not tell: a ``__call__`` of the user's need not make a request, and
+    Celery's request stack is no guide: a ``__call__`` of the user's need not make a request, and
     Celery's own makes one for some bodies too. In a worker Celery calls ``__call__`` for any task.
 
     Args:
@@ -141,25 +151,25 @@ def tell_calls_apart(task_class: Any, run_of: Callable[[Any], Any]) -> None:
     own = vars(task_class).get("__call__")
     if hasattr(own, "singleton_own"):
         return  # it was bound to another app before
-    theirs = _next_call(task_class)
+    user_call = _next_call(task_class)
 
     def __call__(self: Any, *args: Any, **kwargs: Any) -> Any:  # noqa: N807
         request = self.request_stack.top
-        if type(self) is not task_class:  # the one of a subclass was there before
-            return (theirs or Task.__call__)(self, *args, **kwargs)
+        if type(self) is not task_class:  # a subclass's wrapper has handled this call already
+            return (user_call or Task.__call__)(self, *args, **kwargs)
         run = None if request is None or request.called_directly else run_of(self)
         if run is None or run.is_in_body:
             # A call in a hook, before or after the body, is a part of the run.
             with calling_directly(self):
-                return (theirs or Task.__call__)(self, *args, **kwargs)
-        if run.shared:
+                return (user_call or Task.__call__)(self, *args, **kwargs)
+        if run.shared:  # it has joined another run: return that run's value, and skip the body
             return run.shared[0]
         if not run.is_started and self._singleton_options is not None:
             _warn_of_a_body_without_its_lock(self)
         run.is_in_body = True
         try:
             # Celery's own would cost 9 µs more, and give the body a copy of its request.
-            return theirs(self, *args, **kwargs) if theirs else self.run(*args, **kwargs)
+            return user_call(self, *args, **kwargs) if user_call else self.run(*args, **kwargs)
         finally:
             run.is_in_body = False
 
@@ -168,10 +178,10 @@ def tell_calls_apart(task_class: Any, run_of: Callable[[Any], Any]) -> None:
 
 
 def _next_call(task_class: Any) -> Callable[..., Any] | None:
-    """The ``__call__`` that ours comes before; ``None`` for Celery's own."""
+    """The first user-defined ``__call__`` in the MRO; ``None`` if Celery's own comes first."""
     for owner in task_class.__mro__:
         call = vars(owner).get("__call__")
-        call = getattr(call, "singleton_own", call)  # of another class of this kind
+        call = getattr(call, "singleton_own", call)  # for our wrapper: the method that it replaced
         if owner is Task or call is not None:
             return None if owner is Task else call
     return None

@@ -37,22 +37,22 @@ class KeptLock(NamedTuple):
 
 
 def is_left_over(locks: AppLocks, task: Any, options: LockOptions, kept: KeptLock) -> bool:
-    """Whether a lock is kept for a run that has ended.
+    """Whether a restart of Redis has brought back a lock that is kept for a run that has ended.
 
     A stored outcome proves that the run has ended. If its outcome is not stored, or was lost in the
     same restart, nothing can prove it. Then the run has one ttl after the restart to come.
     """
     if not kept.since or not kept.holder.task_id:
         return False
-    outlived = locks.store.outlived(kept.key, kept.since)
-    if outlived is None:
+    since_restart = locks.store.outlived(kept.key, kept.since)
+    if since_restart is None:  # no restart is known since the lock was kept
         return False
     if kept.is_stored and readers_of_results(type(task), task.app) == "all":
         if is_finished(task, kept.holder.task_id):
             return True
-        if outlived <= options.lock_ttl or not _are_results_lost_too(locks, task, kept.key):
+        if since_restart <= options.lock_ttl or not _are_results_lost_too(locks, task, kept.key):
             return False
-    return outlived > options.lock_ttl
+    return since_restart > options.lock_ttl
 
 
 def _are_results_lost_too(locks: AppLocks, task: Any, key: str) -> bool:

@@ -43,7 +43,7 @@ class AppLocks:
     Args:
         address: Where the store is.
         stop_flag: Set when the worker stops; shared with the processes that it forks.
-        told_keys: What these have told; shared likewise.
+        told_keys: The lock keys that those processes pass to the main process, in shared memory.
     """
 
     def __init__(self, address: StoreAddress, stop_flag: StopFlag, told_keys: ToldKeys) -> None:
@@ -52,12 +52,12 @@ class AppLocks:
         self.store: LockStore = address.new_store()
         self.stop_flag = stop_flag
         self.told_keys = told_keys
-        #: What this process knows of the store's silence.
+        #: What this process knows of the store's outages.
         self.outages = Outages(self.store)
-        #: By who has them: there, a lock is re-entrant.
+        #: Held locks, by thread (or greenlet, or asyncio task) and key. They are re-entrant there.
         self._holds: dict[tuple[Mark, str], Hold] = {}
         self._renewer = LeaseRenewer(on_outage=partial(self.outages.tell, "leases"))
-        #: What the worker's main process has to tell the store.
+        #: Runs the store calls of the worker's main process in a thread.
         self.errands = Errands()
         #: In the main process of a prefork worker: bodies run in children.
         self.runs_in_children = False
@@ -76,7 +76,7 @@ class AppLocks:
         name = f"{_LOCKS_OF}{os.getpid()}"
         found = vars(app).get(name)
         if found is None:
-            # What the main process found is found in its children, whatever is away by then.
+            # Children inherit the main process's address, so they need no broker to find it.
             address = vars(app).get(_ADDRESS) or find_store(app)
             vars(app)[_ADDRESS] = address
             stop_flag = vars(app).setdefault("_singleton_stop_flag", StopFlag())
@@ -87,7 +87,7 @@ class AppLocks:
     @staticmethod
     @contextmanager
     def found_anew(app: Any) -> Iterator[None]:
-        """In this block, the locks of ``app`` are where its settings say by now: for tests."""
+        """For tests: in this block, set the app's cached store aside, so new settings apply."""
         names = _ADDRESS, f"{_LOCKS_OF}{os.getpid()}"
         before = {name: vars(app).pop(name) for name in names if name in vars(app)}
         try:
@@ -99,12 +99,12 @@ class AppLocks:
                 found.store.close()
 
     def enclosing_lease(self, key: str) -> StoreLease | None:
-        """The lease on ``key`` that the execution around this call holds already."""
+        """The lease on ``key`` that this thread, greenlet or asyncio task holds, or ``None``."""
         hold = self._holds.get((mark_here(), key))
         return hold.lease if hold and hold.lease.is_held and not hold.is_abandoned() else None
 
     def prepare_to_hold(self) -> None:
-        """For a run that waits: have the thread that renews run before the lock is there."""
+        """Start the renewal thread while a run waits, so that it is ready when the lock comes."""
         self._renewer.start()
 
     def keep(self, hold: Hold) -> None:
@@ -113,22 +113,22 @@ class AppLocks:
         self._renewer.keep(hold.lease, hold.lose, hold.is_abandoned)
 
     def forget(self, hold: Hold) -> None:
-        """Nested calls do not find its lease any more."""
-        if self._holds.get(hold.here) is hold:  # else a later one has its place
+        """Unregister a hold, so that nested calls no longer find its lease. Releases nothing."""
+        if self._holds.get(hold.here) is hold:  # a later hold may have replaced it
             self._holds.pop(hold.here, None)
 
     def __str__(self) -> str:
         return f"{self.store} (from {self.address.origin})"
 
     def check(self) -> None:
-        """Return if the store keeps locks for us.
+        """Test that the store can keep locks, and set ``clock_ahead``.
 
         Raises:
-            StoreError: It does not; the message says which setting led there.
+            StoreError: It cannot; the message says which setting led there.
             ConfigurationError: A newer release keeps locks there.
         """
         try:
-            if self.address.stands_in_for:
+            if self.address.stands_in_for:  # the error of the Redis that memory has replaced
                 raise self.address.stands_in_for
             self.store.agree(bucket_keys(self.address.key_prefix))
             self.clock_ahead = self.store.check(probe_key(self.address.key_prefix))
@@ -148,9 +148,12 @@ class AppLocks:
     def renew_for_child(
         self, claim: Claim, claim_now: Callable[[], Claim], has_ended: Callable[[], bool]
     ) -> ChildLease:
-        """Renew from the main process what a child holds, until its body has ended."""
+        """From the main process, renew a child's lock until its body has ended.
+
+        ``claim_now`` returns the current claim, because the child may report its lock key later.
+        """
         lease = ChildLease(self.store, claim, claim_now, has_ended)
-        self._renewer.keep(lease, lambda _: None)
+        self._renewer.keep(lease, lambda _: None)  # only the child reacts to a lost lease
         return lease
 
     def take_away(self, key: str) -> bool:
@@ -162,23 +165,24 @@ class AppLocks:
         return self._renewer.take_away(key)
 
     def renew_no_more(self, lease: ChildLease) -> None:
-        """The body has ended: do not wait until the renewal is due to see that."""
+        """Stop renewing a child's lease at once, because its body has ended."""
         self._renewer.forget(lease)
 
     def cancel(
         self, key: str, task_id: str, at_least_for: float = 0.0, place: Place | None = None
     ) -> None:
-        """Give back what is kept under ``key`` for a run that will not come; it leaves the line.
+        """Release the lock or reservation kept for a run that will not come, and its ``place``.
 
-        Nothing happens to what is another task id's, whatever key a message has told.
+        A lock that the run has had before is still kept for its minimum time, ``at_least_for``. A
+        lock of another task id is left alone, so ``key`` may come from a message.
         """
         try:
             self.store.cancel(key, known_as(task_id), at_least_for, place)
-        except (StoreError, ValueError) as error:  # the latter: the message tells no key
+        except (StoreError, ValueError) as error:  # ValueError: a message named an invalid key
             logger.warning("%s; what is reserved for %s expires by itself", error, task_id)
 
     def let_go(self, lease: StoreLease, has_succeeded: bool = False) -> bool:
-        """Release a lease, whatever became of it, and renew it no more."""
+        """Release a lease in any state, and stop renewing it. Returns whether that freed it."""
         try:
             return lease.release(has_succeeded)
         finally:
@@ -188,7 +192,7 @@ class AppLocks:
 class Hold:
     """A lock that this process has, from :meth:`AppLocks.keep` to :meth:`end`.
 
-    Programs hear once that the lock is used, and once how that ended.
+    It sends ``lock_acquired`` once, and then either ``lock_released`` or ``lease_lost`` once.
 
     Args:
         locks: The app's.
@@ -214,13 +218,13 @@ class Hold:
         self._about = *about, lease.key
         self._fields: dict[str, Any] = {"fencing_token": lease.fencing_token, "at": at}
         self._began_at = time.monotonic()
-        #: Taken by the first that tells the end: the renewal thread, or the run.
+        #: Taken for good by the first to send the end signal: the renewal thread, or the run.
         self._end = threading.Lock()
 
     def is_abandoned(self) -> bool:
-        """Whether the owner is gone. If so, nested calls no longer find its lease.
+        """Whether the owner was garbage-collected. If so, this also unregisters the hold.
 
-        A signal such as a soft time limit can keep Celery from telling that a run has ended.
+        A signal such as a soft time limit can keep Celery from calling the hooks that end a run.
         """
         if self._owner() is not None:
             return False
@@ -228,13 +232,13 @@ class Hold:
         return True
 
     def begin(self, waited: float = 0.0, requeues: int = 0) -> None:
-        """The owner is about to use the lock, for which it has waited so long."""
+        """Send ``lock_acquired``, and have the lease send ``lock_released`` when it is freed."""
         self.lease.on_freed = partial(self._tell_end, lock_released)
         if lock_acquired.receivers:
             tell(lock_acquired, *self._about, **self._fields, waited=waited, requeues=requeues)
 
     def lose(self, _: object = None) -> None:
-        """The lease is lost: another run may have the lock."""
+        """Handle a lost lease: unregister the hold, call ``on_lost`` and send ``lease_lost``."""
         self._locks.forget(self)  # its owner may never call end()
         self._tell_end(lease_lost)
 
@@ -254,10 +258,13 @@ class Hold:
         return is_freed
 
     def _tell_end(self, signal: Signal) -> None:
-        """Tell how it ended, once: the renewal thread and the owner may both have noticed."""
+        """Send ``lock_released`` or ``lease_lost``, and call ``on_lost`` for a loss.
+
+        Only the first call does so: the renewal thread and the owner may both notice the end.
+        """
         if not self._end.acquire(blocking=False):
             return
-        # The lease refers to this object, and would be left for the garbage collector.
+        # Break the reference cycle between the lease and this object.
         vars(self.lease).pop("on_freed", None)
         if signal is lease_lost:
             self._on_lost()

@@ -1,4 +1,4 @@
-"""What a process knows of the silence of its lock store, and whom it has told."""
+"""Tracks the outages of a process's lock store, and logs and signals each of them once."""
 
 from __future__ import annotations
 
@@ -27,17 +27,18 @@ class Outages:
         self._store = store
         #: The first lock that a run has asked for in vain, until its server answers; else empty.
         self.unanswered = ""
-        self._without_answer: set[str] = set()
-        self._began = 0.0, ""
+        self._without_answer: set[str] = set()  # "runs", "leases", or both
+        self._began = 0.0, ""  # when the outage began, and its first error
         #: Until when eager runs need not ask the store again, and why.
         self.remembered: tuple[float, str] | None = None
 
     def note_absence(
         self, error: StoreError, key: str, meanwhile: str = "runs go back to their queue"
     ) -> None:
-        """Log that the store is away, once per outage.
+        """Log and signal that the store does not answer, once per outage.
 
-        The first key that was asked for tells where to look if the fault is what lies there.
+        The log line names ``key``, in case the data under it causes the error. ``meanwhile`` says
+        what happens to runs during the outage.
         """
         if not self.unanswered:
             self.unanswered = key
@@ -50,9 +51,9 @@ class Outages:
             self.tell("runs", error)
 
     def note_presence(self, key: str) -> None:
-        """The store has answered about a lock. Log that it is back, if it was away.
+        """Note that the store has answered for ``key``. If that ends an outage, log and signal it.
 
-        Of a cluster, other servers than the one that is away answer all the time.
+        Only the server that was away counts: in a cluster, the others answer all the time.
         """
         if self.unanswered and self._store.is_same_server(self.unanswered, key):
             self.unanswered, self.remembered = "", None
@@ -60,24 +61,20 @@ class Outages:
             self.tell("runs", None)
 
     def remember(self, error: StoreError, seconds: float) -> None:
-        """Have :meth:`raise_remembered` raise for so many seconds."""
+        """Cache the error for ``seconds``, so that eager runs fail without asking the store."""
         self.remembered = time.monotonic() + seconds, str(error)
 
     def raise_remembered(self) -> None:
-        """Return unless an eager run has found the store away a moment ago.
-
-        Raises:
-            StoreError: It has, so this one need not ask.
-        """
+        """Raise the cached ``StoreError`` if an eager run found the store away a moment ago."""
         until, reason = self.remembered or (0.0, "")
         if time.monotonic() < until:
             raise StoreError(reason, is_unsent=True)
 
     def tell(self, who: str, error: StoreError | None) -> None:
-        """Tell programs if this begins an outage, or ends it.
+        """Record whether ``who`` reaches the store, and send a signal if an outage begins or ends.
 
         Args:
-            who: "runs" or "leases".
+            who: "runs", or "leases" for the renewal thread. An outage lasts while either fails.
             error: Why it gets no answer; ``None`` if it does again.
         """
         was_away = bool(self._without_answer)

@@ -37,18 +37,19 @@ class ToldKeys:
         self._shared = mmap.mmap(-1, self._SLOTS * self._SIZE)  # costs memory only where it is used
 
     def tell(self, owner_token: str, key: str) -> None:
-        """Tell, from a child, which lock key the run with this owner token has."""
+        """In a child, write a run's lock key to shared memory for the main process, if it fits."""
         text = f"{owner_token} {key}\0".encode("utf-8", "surrogatepass")
         if len(text) <= self._SIZE:
             start = self._slot_of(os.getpid())
             self._shared[start : start + len(text)] = text
 
     def told(self, pid: int, owner_token: str) -> str | None:
-        """The key that this child has told for this owner token; ``None`` if it has told none."""
+        """The lock key that the child ``pid`` wrote for this owner token, or ``None``."""
         start = self._slot_of(pid)
         text, _, _ = self._shared[start : start + self._SIZE].partition(b"\0")
-        told_token, _, key = text.decode("utf-8", "replace").partition(" ")
-        return key if told_token == owner_token else None
+        written_token, _, key = text.decode("utf-8", "replace").partition(" ")
+        return key if written_token == owner_token else None
 
     def _slot_of(self, pid: int) -> int:
+        """The byte offset of this process's slot in the shared memory."""
         return pid % self._SLOTS * self._SIZE

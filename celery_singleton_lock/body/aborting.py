@@ -48,12 +48,12 @@ class Abort(ABC):
 
     @classmethod
     def here(cls, body: CodeType | None = None) -> Abort:
-        """For the body that is about to run in this thread or greenlet."""
+        """Make the kind of abort that can reach a body in the current thread or greenlet."""
         schedule = _greenlet_scheduler()
         if schedule is not None:
             return _GreenletAbort(body, schedule)
         is_in_main_thread = threading.current_thread() is threading.main_thread()
-        # Only in front of a handler of Celery's: the default one would end the process.
+        # Use SIGUSR1 only if Celery has set a handler: the default action ends the process.
         if is_in_main_thread and _SIGNAL and callable(signal.getsignal(_SIGNAL)):
             return _SignalAbort(body, _SIGNAL)
         return _ThreadAbort(body)
@@ -66,8 +66,8 @@ class Abort(ABC):
                 self._raise_in_body()
 
     def disarm(self) -> None:
-        """The body is over. To be called where it ran; nothing is raised there from now on."""
-        for _ in range(2):  # what was fired just now may come up here, but once only
+        """Prevent any later abort. Call this when the body is over, in its thread or greenlet."""
+        for _ in range(2):  # an abort that was just fired may raise in this block, but only once
             try:
                 self._is_over = True
                 with self._mutex:
@@ -77,6 +77,7 @@ class Abort(ABC):
                 continue
 
     def _is_in_body(self, frame: FrameType | None) -> bool:
+        """Whether the body is on the call stack of ``frame``. Assumed if its code is unknown."""
         while self._body is not None and frame is not None and frame.f_code is not self._body:
             frame = frame.f_back
         return frame is not None
@@ -96,13 +97,16 @@ class _SignalAbort(Abort):
         self._next_handler: Any = signal.signal(number, self._handle)
 
     def _raise_in_body(self) -> None:
+        """Signal the main thread, where :meth:`_handle` then raises the error."""
         self._is_pending = True
         signal.pthread_kill(threading.main_thread().ident or 0, self._number)
 
     def _call_off(self) -> None:
-        signal.signal(self._number, self._next_handler)  # what is pending is handled first
+        """Restore the previous signal handler."""
+        signal.signal(self._number, self._next_handler)  # a pending signal is handled first
 
     def _handle(self, number: int, frame: FrameType | None) -> None:
+        """Handle SIGUSR1: abort the body if we sent it, else call Celery's time limit handler."""
         if not self._is_pending:
             self._next_handler(number, frame)
             return
@@ -121,10 +125,13 @@ class _ThreadAbort(Abort):
             self._set(ctypes.py_object(LeaseLostError))
 
     def _call_off(self) -> None:
-        if self._is_fired:  # after this call, Python 3.11 hangs in the next sys.setprofile()
+        """Cancel the asynchronous exception, in case the thread has not raised it yet."""
+        # Only when needed: after _set(None), Python 3.11 hangs in the next sys.setprofile().
+        if self._is_fired:
             self._set(None)
 
     def _set(self, error: Any) -> None:
+        """Have the body's thread raise ``error`` asynchronously; ``None`` cancels that."""
         ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(self._thread), error)
 
 
@@ -140,9 +147,10 @@ class _GreenletAbort(Abort):
         self._schedule(self._throw)
 
     def _call_off(self) -> None:
-        """Nothing to do: what is scheduled looks first."""
+        """Do nothing: a scheduled :meth:`_throw` checks by itself whether the body is over."""
 
     def _throw(self) -> None:
+        """Raise ``LeaseLostError`` in the greenlet if it is still in the body. Runs in the hub."""
         if not self._is_over and self._is_in_body(self._greenlet.gr_frame):
             self._greenlet.throw(LeaseLostError)
 
@@ -153,7 +161,10 @@ def _current_greenlet() -> Any:
 
 
 def _greenlet_scheduler() -> Callable[[Callable[[], None]], object] | None:
-    """How to call something in the hub of the greenlet that runs here, if it is one's."""
+    """A function that schedules a callback in the hub (event loop) of gevent or eventlet.
+
+    ``None`` if the current greenlet belongs to neither hub, or if there is no greenlet.
+    """
     hub_greenlet = getattr(_current_greenlet(), "parent", None)
     if hub_greenlet is None:
         return None

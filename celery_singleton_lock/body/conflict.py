@@ -1,4 +1,7 @@
-"""A run meets a held lock: it waits for it, goes back to its queue, or ends, as its policy says."""
+"""A run meets a held lock: it waits for it, goes back to its queue, or ends, as its policy says.
+
+The policies themselves are in :mod:`..options.policies`. This module acts on what they decide.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +55,10 @@ _OVERTAKEN_LINE = "Task %s[%s] skipped: %s was taken since by the newer %s"
 
 
 def _as_told(kept: Acquisition) -> Holder:
-    """The holder of a lock that no run has: it says whether the lock is kept or reserved for it."""
+    """The holder of a lock that is set aside for a run, with its ``state`` filled in.
+
+    The state is "kept" if the holder has a fencing token, else "reserved".
+    """
     return replace(kept.holder, state="kept" if kept.holder.fencing_token else "reserved")
 
 
@@ -61,7 +67,7 @@ class Contender:
 
     def __init__(self, run: Run) -> None:
         self._run = run
-        self._looks = run.waiting.requeues
+        self._looks = run.waiting.requeues  # tries so far, for the backoff
         self._policy_name = ""
 
     def meet(self, answer: Acquisition) -> None:
@@ -71,9 +77,10 @@ class Contender:
             answer: How the store has refused the lock.
 
         Raises:
-            Ignore: The run was skipped, and its callers were told; or it went back to the queue.
+            Ignore: The run was skipped, and its callers get REVOKED; or it was requeued.
             LockHeldError: The run fails, because its policy says so.
         """
+        # If the holder is about to release the lock, wait briefly before the policy applies.
         if self._is_leaving(answer):
             leaving = answer.holder
             answer = self._stay(answer, lambda now: now.holder.task_id != leaving.task_id)
@@ -81,10 +88,11 @@ class Contender:
             answer = self._meet_conflict(answer)
 
     def _meet_conflict(self, answer: Acquisition) -> Acquisition:
-        """Act as the policy says.
+        """Apply the policy to one refusal: wait in the slot, requeue the run, or end it.
 
         Returns:
-            The store's last answer, if the run has not ended here.
+            The store's last answer, if the run got the lock or could not be requeued. A run that is
+            requeued, skipped or failed leaves by an exception.
         """
         conflict = self._conflict(answer)
         name = self._policy(conflict)
@@ -99,22 +107,23 @@ class Contender:
         if not isinstance(outcome, Requeue):
             self._end(conflict, outcome)
         if answer.seen >= MOST_PASSES or self._run.delivery.is_called:
-            # The lock goes from run to run. If this one is awake for a moment, it is likely to get
-            # the lock.
+            # This run was overtaken often, or was handed the lock while no slot was free. The lock
+            # changes hands, so a short wait in the slot is likely to get it.
             answer = self._stay(answer, self._is_pointless)
         return answer if answer.is_acquired else self._go_back(answer, outcome)
 
     # --- how it waits in its slot ---
 
     def _wait(self, seconds: float) -> Acquisition:
+        """Wait in line for up to ``seconds``, then ask for the lock again."""
         self._run.locks.prepare_to_hold()
         return self._run.acquire(seconds=seconds)
 
     def _wait_outside_the_line(self) -> Acquisition:
-        """Ask for the lock again after a pause, without a place in line.
+        """Sleep with a growing delay, then ask for the lock again, without a place in line.
 
-        That is for a run whose lock a copy or a retry of it has, and for all runs under "rerun",
-        where the newest one is next.
+        A run polls like this if its own copy or retry holds the lock. So do all runs under "rerun",
+        where the newest run is next.
         """
         time.sleep(self._run.delay)
         self._looks += 1
@@ -135,7 +144,10 @@ class Contender:
     def _wait_in_slot(
         self, name: str, conflict: Conflict, outcome: Wait
     ) -> tuple[Acquisition, Conflict, Outcome]:
-        """Wait until the lock is there, or the policy says something else."""
+        """Block until the run has the lock, or the policy ``name`` no longer answers ``Wait``.
+
+        Returns the store's last answer, the last conflict, and the policy's decision on it.
+        """
         self._tell(conflict, outcome)
         while True:
             if name == "join" and is_joinable(conflict):
@@ -148,14 +160,15 @@ class Contender:
             if answer.is_acquired:
                 return answer, conflict, outcome
             conflict = self._conflict(answer)
-            now = self._decide(name, conflict)
-            if not isinstance(now, Wait):
-                return answer, conflict, now
-            outcome = now
+            next_outcome = self._decide(name, conflict)
+            if not isinstance(next_outcome, Wait):
+                return answer, conflict, next_outcome
+            outcome = next_outcome
 
     # --- what is decided ---
 
     def _conflict(self, answer: Acquisition) -> Conflict:
+        """Describe the store's refusal for the policy. Also updates ``run.waiting``."""
         run = self._run
         waiting = run.waiting = self._waiting(answer)
         return Conflict(
@@ -182,16 +195,24 @@ class Contender:
         )
 
     def _waiting(self, answer: Acquisition) -> Waiting:
-        """How long the run has waited, now that it was refused."""
+        """The run's waiting state after this refusal: since when it waits, and its place in line.
+
+        The clock for ``lock_wait_timeout`` is reset if the run's own copy or retry holds the lock.
+        A paused lock resets it too, unless the run is eager.
+        """
         waiting = self._run.waiting
         if self._is_with_itself(answer):
             return waiting.uncounted()
         waiting = waiting.at_conflict(answer.place)
-        has_time = answer.is_paused and not self._run.is_eager
-        return waiting.uncounted() if has_time else waiting
+        waits_out_pause = answer.is_paused and not self._run.is_eager
+        return waiting.uncounted() if waits_out_pause else waiting
 
     def _policy(self, conflict: Conflict) -> str:
-        """The name of the policy. If a callable fails, so does what would follow the run."""
+        """Return the name of the policy for this conflict, and remember it for ``lock_refused``.
+
+        If an ``on_conflict`` callable raises or returns an unusable name, the run fails, and so do
+        the tasks that would have followed it.
+        """
         run = self._run
         try:
             name = policy_name(run.options.on_conflict, conflict)
@@ -208,6 +229,7 @@ class Contender:
         return name
 
     def _decide(self, name: str, conflict: Conflict) -> Outcome:
+        """The decision of the policy ``name``. A stopping worker requeues instead of waiting."""
         run, outcome = self._run, decide(name, conflict)
         has_to_leave = isinstance(outcome, Wait) and not run.is_eager and run.locks.is_stopping()
         return Requeue(run.delay) if has_to_leave else outcome
@@ -231,23 +253,23 @@ class Contender:
         return policy != "wait" and is_finished(run.task, holder.task_id)
 
     def _to_join(self, conflict: Conflict) -> str:
-        """The run whose outcome this one waits for: the holder, if it has taken the lock.
+        """The task id of the run whose outcome this run waits for: as a rule, the holder.
 
-        The lock may only have been handed to the holder, which may go back to its queue without it.
-        Then this run stays with the one that it has joined before.
+        A holder without a fencing token has not taken the lock yet, and may be requeued without it.
+        Then this run stays with the run that it has joined before, if there is one.
         """
         joined = self._run.waiting.joined
         return conflict.holder.task_id if conflict.holder.fencing_token or not joined else joined
 
     def _is_led_by(self, holder: Holder) -> bool:
-        """Whether the holder has published the run, or the first of those that led to it."""
+        """Whether the holder is another run that is this run's parent or root task."""
         return holder.task_id in {*map(known_as, self._run.parents)} - {"", self._run.id}
 
     def _is_pointless(self, answer: Acquisition) -> bool:
-        """Whether to stay in the slot is of no use: the lock will not be free soon."""
-        run, is_long = self._run, answer.is_holder_queued or answer.is_paused
+        """Whether waiting in the slot is useless: no release is near, or the worker stops."""
+        run, is_long_wait = self._run, answer.is_holder_queued or answer.is_paused
         is_stopping = not run.is_eager and run.locks.is_stopping()
-        return is_long or self._is_with_itself(answer) or is_stopping
+        return is_long_wait or self._is_with_itself(answer) or is_stopping
 
     def _is_with_itself(self, answer: Acquisition) -> bool:
         """Whether the lock is held under the run's own task id, by a copy of it or a retry."""
@@ -256,39 +278,45 @@ class Contender:
     # --- what is done ---
 
     def _tell(self, conflict: Conflict, outcome: Outcome) -> str:
-        """Log what becomes of the run, and return that line. Send a signal if it is news."""
+        """Log what becomes of the run, and return the logged text.
+
+        A new outcome is logged at INFO, sent as ``lock_refused``, and noted in ``run.waiting``. A
+        repeated one is logged at DEBUG. After a long wait for its own parent or root task, the run
+        warns once of a possible deadlock.
+        """
         run, holder, is_overtaken = self._run, conflict.holder, conflict.is_superseded
         line = _OVERTAKEN_LINE if is_overtaken else _LINES[type(outcome)]
-        said = run.task.name, run.id, run.key, holder if is_overtaken else holder.how_held()
-        told = run.waiting.told
-        if told.startswith(outcome.name):
-            logger.debug(line, *said, extra=run.fields)
-            is_first_long_wait = told == outcome.name and conflict.waited > LONG_WAIT
+        log_args = run.task.name, run.id, run.key, holder if is_overtaken else holder.how_held()
+        last_logged = run.waiting.told
+        if last_logged.startswith(outcome.name):
+            logger.debug(line, *log_args, extra=run.fields)
+            is_first_long_wait = last_logged == outcome.name and conflict.waited > LONG_WAIT
             if is_first_long_wait and self._is_led_by(holder):
                 warn_of_circle(run.task.name, run.id, run.key, holder)
                 run.waiting = run.waiting.with_told(f"{outcome.name}, in a circle")
-            return line % said
-        logger.info(line, *said, extra=run.fields)
+            return line % log_args
+        logger.info(line, *log_args, extra=run.fields)
         run.waiting = run.waiting.with_told(outcome.name)
         if lock_refused.receivers:
             what = {"policy": self._policy_name, "holder": holder, "outcome": outcome.name}
             how_long = {"waited": conflict.waited, "requeues": conflict.requeues}
             tell(lock_refused, run.task, run.options, run.id, run.key, **what, **how_long)
-        return line % said
+        return line % log_args
 
     def _go_back(self, answer: Acquisition, outcome: Requeue) -> Acquisition:
-        """Go back to the queue with a place in line.
+        """Record the run's place in line, if it needs one, and requeue it by raising ``PutBack``.
 
         Returns:
-            The store's answer: the lock is ours now, or no queue takes the run.
+            The store's answer, if the run got the lock after all, or could not be requeued.
         """
         run, conflict = self._run, self._conflict(answer)
         stands_in_line = run.options.on_conflict != "rerun" and not conflict.is_with_itself
+        # A parked run needs no countdown: the main process holds it back until its turn.
         is_parked = stands_in_line and run.delivery.can_be_parked
         countdown = 0.0 if is_parked else outcome.countdown
-        is_noted_so = answer.place is not None and answer.place.due_in == countdown
+        is_place_recorded = answer.place is not None and answer.place.due_in == countdown
         waiting = run.waiting
-        if stands_in_line and not is_noted_so:
+        if stands_in_line and not is_place_recorded:
             answer = run.acquire(Place(waiting.place, waiting.served, countdown))
             if answer.is_acquired:
                 return answer
@@ -308,6 +336,10 @@ class Contender:
         go_back(self._run, outcome.countdown, waiting, reason)
 
     def _end(self, conflict: Conflict, outcome: Outcome) -> NoReturn:
+        """End the run without its body: raise ``LockHeldError`` for ``Fail``, else ``Skipped``.
+
+        First release its reservation, and store the outcomes that Celery would not store.
+        """
         run, message = self._run, self._tell(conflict, outcome)
         if RESERVED in run.headers:
             run.give_back_reservation()

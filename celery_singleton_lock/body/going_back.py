@@ -1,6 +1,7 @@
 """A run leaves its slot without its lock: it goes back to its queue, and is not lost (R7).
 
 If its queue does not take it, the worker's main process does, or it waits in its slot.
+The message itself is published again in :mod:`..messages.requeueing`.
 """
 
 from __future__ import annotations
@@ -45,10 +46,11 @@ LONGEST_REMEMBERED = 10.0
 def go_back(run: Run, countdown: float, waiting: Waiting, reason: LockHeldError) -> None:
     """Put the run back into its queue.
 
-    Returns if nothing takes it: then it waits in its slot.
+    Returns only if neither the queue nor the worker's main process takes the run. It then has to
+    wait in its slot.
 
     Raises:
-        PutBack: It is there, or with the worker's main process.
+        PutBack: The run is in its queue, or with the worker's main process.
         Reject, LockHeldError: Nothing takes it, and the worker stops; see :func:`_lose`.
     """
     _put_back(run, countdown, waiting, reason)
@@ -59,15 +61,18 @@ def go_back(run: Run, countdown: float, waiting: Waiting, reason: LockHeldError)
 def ask_again(
     run: Run, question: Callable[[], Answer], error: StoreError, asked_at: float
 ) -> Answer:
-    """Ask until the store answers, or until the run is back in its queue.
+    """After a failed store call, requeue the run. While that fails too, repeat the call.
 
     Args:
-        run: The run; if it is eager, the error is its own.
-        question: What the store did not answer.
-        error: Why.
-        asked_at: When it was asked first, in seconds since the epoch.
+        run: The run; an eager one fails at once.
+        question: The call to the store.
+        error: What that call has raised.
+        asked_at: When it was first made, in seconds since the epoch.
 
-    Raises: as :meth:`Run.ask`.
+    Raises:
+        PutBack: The run was requeued.
+        StoreError: The run is eager.
+        Reject, StoreError: The run cannot be requeued, and the worker stops.
     """
     if run.is_eager:
         _fail_eager_run(run, error, time.time() - asked_at)
@@ -86,6 +91,7 @@ def ask_again(
 
 
 def _pause(run: Run, seconds: float, reason: SingletonError) -> None:
+    """Sleep for ``seconds``. If the worker stops meanwhile, end the run with an exception."""
     give_up_at = time.monotonic() + seconds
     while time.monotonic() < give_up_at and not run.locks.is_stopping():
         time.sleep(LOOK_EVERY)
@@ -94,15 +100,19 @@ def _pause(run: Run, seconds: float, reason: SingletonError) -> None:
 
 
 def _fail_eager_run(run: Run, error: StoreError, seconds: float) -> NoReturn:
-    outages, told = run.locks.outages, as_told_to_eager_run(error)
+    """Raise the store's error in an eager run. ``seconds`` is how long the failed call took.
+
+    With ``task_always_eager`` the error is cached for a while, so that a test suite fails fast.
+    """
+    outages, with_advice = run.locks.outages, as_told_to_eager_run(error)
     outages.note_absence(error, run.key, "eager runs fail")
     if run.task.app.conf.task_always_eager:
-        outages.remember(told, min(REMEMBERED_FOR * seconds, LONGEST_REMEMBERED))
-    raise told from error
+        outages.remember(with_advice, min(REMEMBERED_FOR * seconds, LONGEST_REMEMBERED))
+    raise with_advice from error
 
 
 def as_told_to_eager_run(error: StoreError) -> StoreError:
-    """The same error, which also says what to set."""
+    """A copy of the error whose message adds the settings that let tests run without Redis."""
     return StoreError(
         f"{error}. Eager runs need their locks too: in tests, set singleton_store_url = "
         "'memory://', or singleton_enabled = False",
@@ -111,33 +121,40 @@ def as_told_to_eager_run(error: StoreError) -> StoreError:
 
 
 def _put_back(run: Run, delay: float, waiting: Waiting, reason: SingletonError) -> None:
-    is_last = run.locks.is_stopping()
-    if not (run.can_go_back or is_last):
+    """Requeue the run and raise ``PutBack``, or raise ``Kept`` so that the main process keeps it.
+
+    Returns if neither is possible: the run stays in its slot. After a failed try, it makes no other
+    for :data:`UNTRIED_FOR` seconds, unless the worker stops.
+    """
+    is_last_try = run.locks.is_stopping()
+    if not (run.can_go_back or is_last_try):
         return
-    may_be_kept = run.delivery.can_be_kept and not is_last
-    told = told_next(run.headers, delay, waiting)
+    may_be_kept = run.delivery.can_be_kept and not is_last_try
+    new_headers = told_next(run.headers, delay, waiting)
+    # A new message would reset the queue's delivery count for a run that has died.
     if not (may_be_kept and is_counted_by_queue(run, reason)):
         try:
-            send(run.task.app, run.delivery, told, is_last)
+            send(run.task.app, run.delivery, new_headers, is_last_try)
         except CannotGoBackError as error:
             line = "Task %s[%s] cannot go back: %s"
             logger.debug(line, run.task.name, run.id, error, extra=run.fields)
+            # The main process does nothing while the broker is away, so it cannot keep the run.
             may_be_kept &= not isinstance(error, BrokerAwayError)
         else:
             raise PutBack(str(reason))
     if may_be_kept:
-        raise Kept(str(reason), told)
+        raise Kept(str(reason), new_headers)
     run.stays_until = time.monotonic() + UNTRIED_FOR
 
 
 def _lose(run: Run, reason: SingletonError) -> NoReturn:
-    """The worker stops while a run waits in its slot.
+    """End a run that waits in its slot and cannot be requeued, because its worker stops.
 
     Raises:
         Reject: With late acknowledgement the broker still has the message.
-        Skipped, SingletonError: It was acknowledged early: the run is lost, and logged whole. It
-            does not end as a failure if its message was in several queues: other copies with the
-            same task id may have succeeded.
+        Skipped, SingletonError: It was acknowledged early: the run is lost, and logged with its
+            arguments. If the lock is held and the message was in several queues, the run is skipped
+            and does not fail: other copies with the same task id may have succeeded.
     """
     task = run.task
     if task.acks_late:
@@ -146,6 +163,6 @@ def _lose(run: Run, reason: SingletonError) -> NoReturn:
     if run.delivery.is_alone or not isinstance(reason, LockHeldError):
         raise reason
     holder = reason.holder
-    if holder is None or holder.task_id != run.id:  # else that copy tells the outcome
+    if holder is None or holder.task_id != run.id:  # else the holder, a copy, stores the outcome
         store_skipped(task, DuplicateTaskError(str(reason), holder), run.is_ignored)
     raise Skipped(str(reason))

@@ -32,10 +32,13 @@ STAND_IN_LIVES = 600.0
 
 
 def await_outcome(run: Run) -> StoredOutcome | None:
-    """The outcome of the run that this one has joined; ``None``: ask for the lock.
+    """The outcome of the run that this one has joined; ``None`` if it should ask for the lock.
+
+    A stand-in is a run that took the place of a joined run which left no outcome. Its outcome
+    counts too.
 
     Raises:
-        PutBack: Neither yet; the run is in its queue again.
+        PutBack: The lock is free, but an outcome may still come. The run was requeued to wait.
     """
     outcome = stored_outcome(run.task, run.waiting.joined)
     if outcome.is_sharable:
@@ -44,61 +47,64 @@ def await_outcome(run: Run) -> StoredOutcome | None:
         return None
 
     def stand_in_for(task_id: str) -> str:
+        """The task id of the run that took the place of ``task_id``; empty if none did."""
         stand_in = run.ask(partial(run.locks.store.holder, _stand_in_key(run.key, task_id)))
         return stand_in.task_id if stand_in else ""
 
-    outcome = _outcome_of(run, stand_in_for)  # it may have ended in between
+    outcome = _outcome_of(run, stand_in_for)  # the joined run may have ended since the first read
     if outcome.is_sharable:
         return outcome
-    left = JOIN_GRACE - run.waiting.free_for
-    if not (outcome.is_none_ever or run.waiting.place or left <= 0):
-        _wait_with_lock_free(run, left)
+    grace_left = JOIN_GRACE - run.waiting.free_for
+    if not (outcome.is_none_ever or run.waiting.place or grace_left <= 0):
+        _wait_with_lock_free(run, grace_left)
     return None
 
 
 def _outcome_of(run: Run, stand_in_for: Callable[[str], str]) -> StoredOutcome:
     """The outcome of the joined run or, if it left none, of the run that took its place.
 
-    ``stand_in_for`` tells which run took the place of another. If it names none, this run, or one
+    ``stand_in_for`` says which run took the place of another. If it names none, this run, or one
     that was looked at before, the last outcome is returned, although it cannot be shared.
     """
-    joined, met = run.waiting.joined, {"", run.id}
+    joined, seen = run.waiting.joined, {"", run.id}
     while True:
-        met.add(joined)
+        seen.add(joined)
         outcome = stored_outcome(run.task, joined)
         if outcome.is_sharable:
             return outcome
         joined = stand_in_for(joined)
-        if joined in met:
+        if joined in seen:
             return outcome
 
 
 def _stand_in_key(key: str, joined: str) -> str:
-    """The key of a lock whose holder runs in the place of that run."""
+    """The key of a helper lock that records which run took the place of the run ``joined``."""
     return f"{beside(key, 'instead')}:{joined}"
 
 
 def _wait_with_lock_free(run: Run, left: float) -> None:
+    """Requeue the run for up to ``left`` seconds: the joined run's outcome may still come."""
     waiting = run.waiting
     countdown = min(requeue_delay(waiting.requeues), left)
     line = "Task %s[%s] waits for the outcome of %s, although the lock is free"
-    said = run.task.name, run.id, waiting.joined
-    logger.debug(line, *said, extra=run.fields)  # that it waits was told when it began to
+    log_args = run.task.name, run.id, waiting.joined
+    logger.debug(line, *log_args, extra=run.fields)  # the start of the wait was logged at INFO
     waiting = replace(waiting, free_for=waiting.free_for + countdown)
-    go_back(run, countdown, waiting, LockHeldError(line % said))
+    go_back(run, countdown, waiting, LockHeldError(line % log_args))
 
 
 def outcome_in_hand(run: Run) -> StoredOutcome | None:
-    """The same for a run that has the lock by now, and keeps others out; ``None``: run the body.
+    """The outcome to share for a joining run that has the lock; ``None`` if it must run its body.
 
-    Of many that have joined a run which left no outcome, the first runs in its place. Those that
-    come when that one is over find its name here.
+    If the joined run left no outcome, the first run to get here records itself in the store as its
+    stand-in, and runs the body. Later runs find that record, and share the stand-in's outcome.
     """
-    asked = run.own_lease.request
+    own_request = run.own_lease.request
 
     def stand_in_for(task_id: str) -> str:
+        """Try to become the stand-in for ``task_id``. If another run is, return its id, else ""."""
         key = _stand_in_key(run.key, task_id)
-        request = LockRequest(key, asked.owner_token, STAND_IN_LIVES, asked.claimant)
+        request = LockRequest(key, own_request.owner_token, STAND_IN_LIVES, own_request.claimant)
         try:
             answer = run.locks.store.acquire(request)
         except StoreError:
@@ -110,14 +116,14 @@ def outcome_in_hand(run: Run) -> StoredOutcome | None:
 
 
 def end_as(run: Run, outcome: StoredOutcome) -> None:
-    """Have the run end as the one that it has joined. Its value is returned in place of the body's.
+    """Give the run the joined run's outcome: raise its error, or put its value in ``run.shared``.
 
     Raises:
-        Exception: That one's; whoever would have followed this run is told.
+        Exception: The joined run's error. The tasks that would have followed this run fail too.
     """
-    said = run.task.name, run.id, run.waiting.joined
-    logger.info("Task %s[%s] ends with the outcome of %s", *said, extra=run.fields)
+    log_args = run.task.name, run.id, run.waiting.joined
+    logger.info("Task %s[%s] ends with the outcome of %s", *log_args, extra=run.fields)
     if outcome.state == states.FAILURE:
         fail_followers(run.task, outcome.result)
         raise outcome.result
-    run.shared = (outcome.result,)
+    run.shared = (outcome.result,)  # returned in place of the body's value, even if it is None

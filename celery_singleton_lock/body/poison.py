@@ -22,9 +22,10 @@ REMEMBERED_FOR = 86_400.0
 
 
 def fail_if_deadly(run: Run) -> None:
-    """Return if this redelivered run, which has its lock now, may start once more.
+    """Count this start of a redelivered run, and fail it above its queue's delivery limit.
 
-    A run that has come back to a queue with a limit pays a round trip for this.
+    This stops a poison message, which kills its worker each time. The run has its lock by now.
+    Counting costs a round trip to the store.
 
     Raises:
         DeliveryLimitError: It has started too often without an end.
@@ -36,7 +37,7 @@ def fail_if_deadly(run: Run) -> None:
     starts = 0
     with suppress(StoreError):
         starts = run.locks.store.count_start(name, delivery.owner_token, REMEMBERED_FOR)
-    if starts <= delivery.limit:  # the first one of all is not counted
+    if starts <= delivery.limit:  # the start at the first delivery is not counted
         return
     error = DeliveryLimitError(
         f"The worker of {task.name}[{run.id}] has died each time that it ran, and the delivery "
@@ -47,14 +48,15 @@ def fail_if_deadly(run: Run) -> None:
 
 
 def is_counted_by_queue(run: Run, reason: SingletonError) -> bool:
-    """Whether the run has died, and is to stay the same message, so that its queue counts.
+    """Whether a run that seems to have died should keep its message, and not publish a new one.
 
-    A policy of the broker may have set a limit of which no worker knows. Not for long: the lock of
-    a dead run expires, and a living one may outlast RabbitMQ's patience.
+    A new message would reset the queue's delivery count, and a broker policy may have set a limit
+    that no worker knows. This holds only for ``counted_for`` seconds: a dead run's lock expires,
+    but a living holder may outlast RabbitMQ's acknowledgement timeout.
     """
     delivery, holder = run.delivery, getattr(reason, "holder", None)
     if not (run.task.acks_late and delivery.counted_returns):
         return False
     is_with_itself = holder is not None and holder.task_id == run.id
-    is_soon = time.monotonic() - delivery.received_at < delivery.counted_for
-    return is_soon and (delivery.has_died or is_with_itself)
+    is_recent = time.monotonic() - delivery.received_at < delivery.counted_for
+    return is_recent and (delivery.has_died or is_with_itself)

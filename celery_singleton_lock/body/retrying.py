@@ -22,7 +22,7 @@ logger = logger_of(__name__)
 
 @contextmanager
 def passing_on(run: Run, call: Call, eta: Any, countdown: float | None) -> Iterator[None]:
-    """While a retry is published, keep the lock of this run for it, and what is reserved.
+    """While a retry is published, keep this run's lock or reservation for it.
 
     With ``lock_on_retry="hold"`` the lock is kept for the countdown and one ttl more. A later retry
     waits for it like any run. With a scope that begins at the publish, the retry is reserved for
@@ -39,7 +39,7 @@ def passing_on(run: Run, call: Call, eta: Any, countdown: float | None) -> Itera
         countdown = run.task.default_retry_delay
     seconds = seconds_until(run.task.app, eta, countdown)
     held_for = 0.0
-    if run.key.endswith(call.key):
+    if run.key.endswith(call.key):  # the retry needs the same lock; call.key has no prefix
         if options.lock_scope == "one_in_total" and not run.is_eager:
             held_for = seconds + options.lock_reservation_ttl
         elif options.lock_on_retry == "hold":
@@ -49,15 +49,16 @@ def passing_on(run: Run, call: Call, eta: Any, countdown: float | None) -> Itera
             stack.enter_context(run.with_header(KEPT_KEY, call.key))
         if held_for:
             stack.enter_context(_promising(run, held_for))
-        # The message tells what is kept for it, so that a worker which drops it can give it back.
+        # The message names the key kept for it, so that a worker which drops it can release that.
         if (call.is_to_be_reserved or held_for) and not run.is_eager:
             stack.enter_context(_reserving(run, call, seconds))
         yield
 
 
 def _tells_its_key(call: Call) -> bool:
-    """Whether the arguments of the call still tell its key: the body may have changed them."""
+    """Whether ``call.key`` can still be derived from the arguments: the body may change them."""
     try:
+        # The key prefix is "", because call.key has none.
         return call.options.key("", call.args, call.kwargs) == call.key
     except KeyDerivationError:
         return False
@@ -77,35 +78,37 @@ def _promising(run: Run, seconds: float) -> Iterator[None]:
 
 
 def _promise(run: Run, seconds: float) -> None:
+    """Have the store keep the lock for the retry for ``seconds`` after release; 0.0 cancels."""
     try:
         run.own_lease.hold(seconds)
     except StoreError as error:
-        # The retry is worth more than its place: it waits for the lock like any run.
+        # Publish the retry all the same: it then waits for the lock like any run.
         logger.warning("%s; %s is not held for a retry", error, run.key)
 
 
 @contextmanager
 def _reserving(run: Run, call: Call, seconds: float) -> Iterator[None]:
-    """Reserve for the retry, which is due after so many seconds.
+    """Reserve a key for the retry, due in ``seconds``, and name it in the retry's headers.
 
-    What is reserved for ``"one_in_total"`` is the lock that the run holds: that is promised.
+    If the block fails, cancel the reservation. If the key is the lock that this run holds, as with
+    ``"one_in_total"``, only set the header: :func:`_promising` keeps that lock for the retry.
     """
     options = call.options
     key = reserved_key(options, run.locks.address.key_prefix + call.key)
-    is_beside = key != run.key
-    if is_beside:
+    is_other_key = key != run.key
+    if is_other_key:
         claimant = call.claimant(run.id, run.is_ignored, run.may_expire)
-        lives = min(seconds + options.lock_reservation_ttl, LONGEST)
+        ttl = min(seconds + options.lock_reservation_ttl, LONGEST)
         try:
-            run.locks.store.reserve(key, claimant, lives)
+            run.locks.store.reserve(key, claimant, ttl)
         except StoreError as error:
             logger.warning("%s; nothing is reserved for a retry", error)
     try:
         with run.with_header(RESERVED, key):
             yield
     except Retry:
-        raise
+        raise  # Celery's sign that the retry goes ahead
     except BaseException:
-        if is_beside:
+        if is_other_key:
             run.locks.cancel(key, run.id)
         raise

@@ -98,7 +98,7 @@ class Run:
     _hold: Hold | None = None
     _abort: Abort | None = None
     _is_released = False
-    #: Whether the message tells the lock key of an earlier attempt, with other arguments.
+    #: Whether the message carries the lock key of an earlier attempt, with other arguments.
     _is_key_kept = False
     #: Seconds that the run has waited for its lock.
     _waited = 0.0
@@ -112,14 +112,14 @@ class Run:
         self.may_expire = request.expires is not None
         # Celery makes an attribute of each header. A header that is named "headers" hides all
         # others. And if there are no headers, Celery takes our attribute for one, so set them.
-        theirs = request.headers if isinstance(request.headers, Mapping) else {}
+        sent_headers = request.headers if isinstance(request.headers, Mapping) else {}
         attributes = vars(request)
-        self.headers: dict[str, Any] = dict(theirs)
+        self.headers: dict[str, Any] = dict(sent_headers)
         self.headers.update([(name, attributes[name]) for name in OWN if name in attributes])
         request.headers = self.headers
-        told = (request.properties or {}).get(DELIVERY)
-        # What comes over the wire is a list, and was not made by the worker's main process.
-        self.delivery = Delivery(*told) if isinstance(told, tuple) else UNSEEN
+        delivery = (request.properties or {}).get(DELIVERY)
+        # Trust only a tuple, which the main process has made. A value from the wire is a list.
+        self.delivery = Delivery(*delivery) if isinstance(delivery, tuple) else UNSEEN
         self.waiting = Waiting.told_by(self.headers) if HEADER in self.headers else NEVER
         if (request.delivery_info or {}).get("redelivered"):
             self.waiting = replace(self.waiting, is_redelivered=True)
@@ -139,11 +139,11 @@ class Run:
         Returns if the body may run, or if ``shared`` is set: then its call returns that value.
 
         Raises:
-            Ignore: The run was skipped, and its callers were told; or it went back to the queue;
+            Ignore: The run was skipped, and its callers get REVOKED; or it was requeued;
                 or its first copy has succeeded already.
             LockHeldError: The run fails, because its policy says so.
             DeliveryLimitError: The run fails, because its worker dies each time.
-            Exception: That of the run which this one has joined.
+            Exception: The error of the run that this one has joined.
         """
         self.options, self.locks, self.is_started = options, self._find_locks(), True
         if self.waiting.joined and not options.may_join:
@@ -177,19 +177,23 @@ class Run:
     def _find_locks(self) -> AppLocks:
         try:
             return AppLocks.of(self.task.app)
-        except StoreError as error:  # only the broker knows where they are, and it is away
+        except StoreError as error:  # the store's address comes from the broker, which is away
             if not self.is_eager:
                 raise
             raise as_told_to_eager_run(error) from error
 
     def _find_key(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
-        """The lock key. As a rule, the worker's main process has made it from the message."""
+        """The lock key. As a rule, the worker's main process has derived it from the message.
+
+        Otherwise use the key that a retry carries in a header, or derive one, and pass it to the
+        main process. That header is removed in any case.
+        """
         delivery, options, prefix = self.delivery, self.options, self.locks.address.key_prefix
         kept = kept_key_in(self.headers, options.lock_name) if KEPT_KEY in self.headers else None
         self.headers.pop(KEPT_KEY, None)  # a retry may have other arguments
         self._is_key_kept = bool(kept)
-        # A base class may have changed the arguments since. The main process, which frees the lock
-        # of a killed child, would not find the key of these.
+        # Prefer the main process's key, even if a base class has changed the arguments since. That
+        # process frees the lock of a killed child, so both must use the same key.
         if delivery.key:
             return delivery.key
         key = prefix + kept if kept else options.key(prefix, args, kwargs)
@@ -198,10 +202,10 @@ class Run:
         return key
 
     def _new_lease(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> StoreLease:
-        """The lease to ask the store for."""
+        """Build the run's lease, with its request to the store. This does not acquire the lock."""
         task, options, request = self.task, self.options, self.task.request
         call = options.told_call(
-            "" if self._is_key_kept else self.key,
+            "" if self._is_key_kept else self.key,  # a kept key is not derived from these arguments
             args,
             kwargs,
             is_ignored=ignores_result(task, vars(request)),
@@ -212,27 +216,28 @@ class Run:
             self.key, self.delivery.owner_token or new_owner_token(), options.lock_ttl, claimant
         )
         if RESERVED in self.headers and reserved_in(self.headers) == queued_key(self.key):
-            beside = Reserved(queued_key(self.key), options.lock_reservation_ttl)
-            asked = asked._replace(reserved=beside)
+            reservation = Reserved(queued_key(self.key), options.lock_reservation_ttl)
+            asked = asked._replace(reserved=reservation)
         if options.on_conflict == "rerun":
             number = generation_in(self.headers)
             asked = asked._replace(generation=Generation(task.name, number, self.may_expire))
         if self.delivery.message_id:
+            # After a success, this mark keeps other copies of the message from running.
             mark = mark_for(task, self.id, self.delivery, self.waiting, self.key)
             asked = asked._replace(mark=mark)
         return StoreLease(self.locks.store, asked, options.lock_min_hold_from_start)
 
     def _take(self) -> None:
-        """Return with the lock, or end the run."""
+        """Acquire the lock and drop the headers of the wait, or raise as the policy decides."""
         answer = self.acquire(self._place())
         if not answer.is_acquired:
             Contender(self).meet(answer)
         waiting = self.waiting
         self._waited = 0.0 if waiting.since is None else waiting.seconds()
-        if waiting.told:
-            said = self.task.name, self.id, self._waited, self.key
+        if waiting.told:  # the start of the wait was logged, so log its end
+            log_args = self.task.name, self.id, self._waited, self.key
             fields = {**self.fields, "waited": self._waited}
-            logger.info("Task %s[%s] has its lock after %.1f s: %s", *said, extra=fields)
+            logger.info("Task %s[%s] has its lock after %.1f s: %s", *log_args, extra=fields)
         self.headers.pop(HEADER, None)  # this wait is over: a later retry begins its own
         if RESERVED in self.headers:
             reserved = reserved_in(self.headers)
@@ -242,25 +247,29 @@ class Run:
                 self.locks.cancel(reserved, self.id)
 
     def _place(self) -> Place | None:
-        """Where to stand in line if the lock is held, as far as the policy is clear by now."""
+        """The place in line to ask for in case the lock is held; ``None`` to stay out of line.
+
+        An ``on_conflict`` callable has not been asked yet at this point.
+        """
         policy, waiting = self.options.on_conflict, self.waiting
         if policy == "rerun":  # the lock is kept for the newest run, and no other has to come again
             return None
         if policy == "join" or waiting.joined:
             wants_place = waiting.place > 0  # it must not lose the place that it has
         else:
-            # A run that was let in before is not sent away (R5), so it may wait in line as well.
-            is_promised = bool(self.retries or waiting.is_redelivered or waiting.requeues)
-            wants_place = policy == "wait" or (is_promised and not self.is_eager)
+            # A retried, redelivered or requeued run is not skipped (R5), so it waits in line too.
+            was_let_in = bool(self.retries or waiting.is_redelivered or waiting.requeues)
+            wants_place = policy == "wait" or (was_let_in and not self.is_eager)
         if not wants_place:
             return None
+        # None: it waits in its slot. 0.0: in the main process. Else: seconds in its queue.
         due_in = None
         if self.can_go_back:
             due_in = 0.0 if self.delivery.can_be_parked else self.delay
         return Place(waiting.place or self.delivery.number, waiting.served, due_in)
 
     def _start_renewal(self) -> Hold:
-        """Renew the lease for as long as the body lives, and tell the body when it is lost."""
+        """Renew the lease while the body runs. On a loss, warn, and abort if the task says so."""
         task, task_id, key = self.task, self.id, self.key  # on_lost() must not keep the run alive
         token, abort = self.own_lease.fencing_token, None
         if self.options.on_lease_lost == "abort":
@@ -279,13 +288,16 @@ class Run:
                 extra=about(task.name, task_id, key),
             )
 
-        told = task, self.options, task_id
-        hold = self._hold = Hold(self.locks, self.own_lease, self, told, "start", on_lost)
+        signal_args = task, self.options, task_id
+        hold = self._hold = Hold(self.locks, self.own_lease, self, signal_args, "start", on_lost)
         self.locks.keep(hold)
         return hold
 
     def _end_if_a_copy_has_succeeded(self) -> None:
-        """End the run if an earlier copy of its message has succeeded, and left no mark."""
+        """Raise ``Ignore`` if the result backend shows that a copy of this message has succeeded.
+
+        That copy may have died before it could record its success in the lock store.
+        """
         delivery = self.delivery
         if not has_a_copy_succeeded(self.task, self.id, delivery):
             return
@@ -299,7 +311,9 @@ class Run:
     # --- what it asks, and what others ask of it ---
 
     def acquire(self, place: Place | None = None, seconds: float | None = None) -> Acquisition:
-        """Ask for the lock; after a wait of so many seconds at most, if they are given.
+        """Ask for the lock, and stand in line at ``place`` if it is refused.
+
+        With ``seconds``, first wait in line for up to that long; ``place`` is not used then.
 
         Raises:
             Ignore: A copy of the message has succeeded.
@@ -309,16 +323,16 @@ class Run:
         answer = self.ask(ask)
         if answer.is_done:
             end_succeeded_copy(self.task)
-        if answer.generation:  # it stays as new as it is, and so do its retries
+        if answer.generation:  # under "rerun": requeues and retries must not count as newer calls
             self.headers[GENERATION] = answer.generation
-        if answer.kept_since:
+        if answer.kept_since:  # after a restart of Redis, it may be kept for a run that has ended
             kept = KeptLock(self.key, answer.holder, answer.kept_since, answer.is_stored)
             if self.ask(partial(give_back_left_over, self.locks, self.task, self.options, kept)):
                 return self.acquire(place, seconds)
         return answer
 
     def ask(self, question: Callable[[], Answer]) -> Answer:
-        """What the store answers. Without an answer the run goes back to its queue (R7).
+        """Return the result of the store call ``question``. If it fails, requeue the run (R7).
 
         An eager run has no queue, and asks once.
 
@@ -330,13 +344,13 @@ class Run:
         outages, asked_at = self.locks.outages, time.time()
         if outages.remembered and self.is_eager:
             outages.raise_remembered()
-        silence = None
+        failure = None
         try:
             answer = question()
         except StoreError as error:
-            silence = error
-        if silence:  # not above: the error that ends the run would take this one along
-            answer = ask_again(self, question, silence, asked_at)
+            failure = error
+        if failure:  # outside the except block, or the error that ends the run would chain it
+            answer = ask_again(self, question, failure, asked_at)
         if outages.unanswered:
             outages.note_presence(self.key)
         if self.waiting.away_since is not None:
@@ -345,7 +359,7 @@ class Run:
 
     @contextmanager
     def with_header(self, header: str, value: str) -> Iterator[None]:
-        """While the run is published once more, have that message say so in this header."""
+        """Add a header to the request in this block, so that a retry's message carries it."""
         request = self.task.request
         before = request.headers
         request.headers = {**(before or {}), header: value}  # a body may have cleared them
@@ -361,7 +375,7 @@ class Run:
 
     @property
     def is_ignored(self) -> bool:
-        """Whether nobody is to hear of its outcome."""
+        """Whether the run's result is not stored, as with ``ignore_result``."""
         return ignores_result(self.task, vars(self.task.request))
 
     @cached_property
@@ -387,7 +401,7 @@ class Run:
         try:
             self._release(has_succeeded)
         except BaseException:
-            # A time limit came up in there; the lock must not live on for it.
+            # A time limit has interrupted the release. Try again, or the lock would stay held.
             self._release(has_succeeded)
             raise
         finally:
@@ -403,11 +417,12 @@ class Run:
         reserved = reserved_in(self.headers)
         del self.headers[RESERVED]
         if reserved:
-            # A copy that ends without running must not end what its first one has kept.
+            # An earlier copy of the message may have run: do not cut its minimum hold short.
             min_hold = float(self.task.lock_min_hold_from_start or 0)
             AppLocks.of(self.task.app).cancel(reserved, self.id, min_hold)
 
     def _release(self, has_succeeded: bool) -> None:
+        """Release the run's own lease, once. If the store is away, log it: the lock expires."""
         lease = self.lease
         if self._is_released or not isinstance(lease, StoreLease) or lease.pid != os.getpid():
             return  # a process that the body has forked must not release its parent's lock
@@ -419,8 +434,8 @@ class Run:
             else:
                 self.locks.let_go(lease, has_succeeded)
         except StoreError as error:
-            # If the run has waited for the store, the outage's one warning has told already.
+            # Without a fencing token the run never got the lock, and the outage is logged already.
             level = logging.WARNING if lease.fencing_token else logging.DEBUG
-            said = error, lease.key
-            logger.log(level, "%s; the lock %s expires by itself", *said, extra=self.fields)
+            log_args = error, lease.key
+            logger.log(level, "%s; the lock %s expires by itself", *log_args, extra=self.fields)
         self._is_released = True

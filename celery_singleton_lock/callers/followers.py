@@ -23,7 +23,7 @@ TOLD_FOR = 60
 
 
 def store_skipped(task: Any, error: DuplicateTaskError, is_ignored: bool) -> None:
-    """Store REVOKED for the current run, and tell its chord and all that would have followed it.
+    """Store REVOKED for the current run, and end its chord and the tasks that would follow it.
 
     Celery's ``mark_as_revoked`` would store its own exception, without a holder.
     """
@@ -50,14 +50,14 @@ def fail_followers(task: Any, error: Exception, state: str = states.FAILURE) -> 
     request = task.request
     if request.is_eager:
         return  # its caller gets the error, and does not publish what would have followed
-    told = []
+    followers = []
     for follower in _followers(task, error, state):
         _store(task, follower)
-        told.append(follower)
-    request.chain = None  # else Celery would tell the chord about the same steps again
+        followers.append(follower)
+    request.chain = None  # else Celery would report the same steps to the chord again
     # Only after all outcomes are stored. When the last part of a header has ended, Celery fails the
     # chord's body, unless that has an outcome already.
-    for follower in told:
+    for follower in followers:
         _count_part(task, follower)
 
 
@@ -89,18 +89,20 @@ class _Follower(NamedTuple):
 def _followers(task: Any, error: Exception, state: str) -> Iterator[_Follower]:
     """All tasks that would have followed and have no outcome yet, each once.
 
-    The body of a chord gets Celery's own ``ChordError``.
-
     These are the steps of the run's chain, its links, and what follows those. If the run or a
     follower is a part of a chord, the chord's body is one, too. But if that follower has succeeded,
     its chord knows, and the body is left alone: the current run is a second copy of a run that
     ended long ago.
+
+    The body of a chord gets Celery's own ``ChordError``.
     """
     request, seen = task.request, set()
-    left: list[tuple[Mapping[str, Any], Exception, str]]
-    left = [(each, error, state) for each in (*(request.chain or ()), *(request.callbacks or ()))]
-    left += _body_of(request, error)
-    for signature, its_error, its_state in left:  # the loop appends to it
+    to_visit: list[tuple[Mapping[str, Any], Exception, str]]
+    to_visit = [
+        (each, error, state) for each in (*(request.chain or ()), *(request.callbacks or ()))
+    ]
+    to_visit += _body_of(request, error)
+    for signature, its_error, its_state in to_visit:  # the loop appends to it
         for follower in _single_tasks([signature]):
             if follower.id in seen:
                 continue
@@ -109,18 +111,20 @@ def _followers(task: Any, error: Exception, state: str) -> Iterator[_Follower]:
             if stored not in states.READY_STATES:
                 yield _Follower(follower, its_error, its_state)
             if stored != states.SUCCESS:
-                left += _body_of(follower, its_error)
+                to_visit += _body_of(follower, its_error)
 
 
 def _body_of(member: Any, error: Exception) -> list[tuple[Mapping[str, Any], Exception, str]]:
+    """``[(body, error, state)]`` with which to fail the chord of ``member``; ``[]`` without one."""
     if not member.chord:
         return []
-    if member.chord.get("subtask_type") != "group":  # to a group's members, Celery gives the error
+    if member.chord.get("subtask_type") != "group":  # Celery passes a group the error unwrapped
         error = ChordError(f"Dependency {member.id} raised {error!r}")
     return [(member.chord, error, states.FAILURE)]
 
 
 def _store(task: Any, follower: _Follower) -> None:
+    """Store the outcome of a task that will not run. Only log errors, so the others get theirs."""
     request, error, state = follower
     try:
         task.backend.store_result(request.id, error, state, request=request)
@@ -139,16 +143,16 @@ def _count_part(task: Any, follower: _Follower) -> None:
 
 
 def _is_first_to_tell(task: Any, part: Context) -> bool:
-    """Mark in Redis that the chord is told about this part; False if another run has just done so.
+    """Claim in Redis the right to report this part to its chord; False if another run has it.
 
     Before Celery 5.7, a chord in Redis never ends if one of its parts is counted twice.
     """
-    own = uuid4().hex.encode()
+    token = uuid4().hex.encode()
     try:
         client = task.backend.client
         key = task.backend.get_key_for_group(part.group, f".{part.id}")
         # If redis-py has sent the first command twice, the mark that is there is our own.
-        return bool(client.set(key, own, nx=True, ex=TOLD_FOR) or client.get(key) == own)
+        return bool(client.set(key, token, nx=True, ex=TOLD_FOR) or client.get(key) == token)
     except Exception:
         return True  # the result backend is no Redis, or is away
 

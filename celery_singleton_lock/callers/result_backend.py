@@ -62,6 +62,7 @@ def has_succeeded(task: Any, task_id: str, published_at: float = 0.0) -> bool:
 
 
 def _stored_at(task: Any, task_id: str, default: float) -> float:
+    """When the run's result was stored, in seconds since the epoch; ``default`` if unknown."""
     try:
         moment = task.backend.get_task_meta(task_id).get("date_done")
         if isinstance(moment, str):
@@ -89,14 +90,14 @@ def _zone_of_dates(task: Any) -> tzinfo:
 
 
 def run_id_with_snapshots(task: Any) -> str:
-    """The run id of the Redis that has the results, if a restart takes it back to a snapshot.
+    """The ``run_id`` (from INFO) of the result backend's Redis, if it runs without AOF.
 
-    Redis has another run id after each restart. Empty if the results are not in a Redis, or if it
-    logs each write, or does not answer.
+    A restart takes such a Redis back to a snapshot, and changes the id. Empty if the results are
+    not in a Redis, or if it has AOF on, or does not answer.
     """
     try:
-        told = task.backend.client.info()
-        return "" if told["aof_enabled"] else str(told["run_id"])
+        info = task.backend.client.info()
+        return "" if info["aof_enabled"] else str(info["run_id"])
     except Exception:
         return ""
 
@@ -143,8 +144,9 @@ def readers_of_results(task_class: Any, app: Any) -> str:
 
 
 def _backend_class(task_class: Any, app: Any) -> type:
+    """The class of the task's result backend, found without creating a backend."""
     own = task_class.backend
-    if not isinstance(own, property):
+    if not isinstance(own, property):  # the task has set a backend in place of Celery's property
         return type(own)
     return _backend_class_at(app.backend_cls or app.conf.result_backend, app.loader)
 

@@ -50,31 +50,32 @@ class SingletonResult(AsyncResult):
         return copied
 
     def __reduce__(self) -> Any:
-        # A combined class is made at run time, so no pickle can name it.
+        # Pickle cannot name a class that was combined with a custom result class at run time. So
+        # pickle that base class, and let _made_again() combine the two again.
         make, args, *rest = super().__reduce__()
         make = self._theirs if make is type(self) else make
         return SingletonResult._made_again, (make, args, self.is_duplicate, self.holder), *rest
 
     @classmethod
     def _made_again(cls, make: Any, args: Any, is_duplicate: bool, holder: Holder | None) -> Any:
-        """A result as it was pickled. Its name is in pickles, so it must not change."""
+        """Rebuild a pickled result. Pickles contain this method's name, so do not rename it."""
         result = singleton_result(make(*args))
         result.is_duplicate, result.holder = is_duplicate, holder
         return result
 
 
 def singleton_result(result: Any) -> Any:
-    """The same result, now also a :class:`SingletonResult`."""
+    """Make an ``AsyncResult`` a :class:`SingletonResult` too, in place. Leave others unchanged."""
     if isinstance(result, AsyncResult) and not isinstance(result, SingletonResult):
         result.__class__ = _combined_result(type(result))  # type: ignore[arg-type]
     return result
 
 
 def combine_results(task_class: Any) -> None:
-    """Have a task class return results of both kinds if another base hides our ``AsyncResult``."""
+    """If another base overrides ``AsyncResult()``, wrap it to return a ``SingletonResult`` too."""
     theirs = task_class.AsyncResult
     if hasattr(theirs, "singleton_own") or is_of_package(theirs, _PACKAGE):
-        return
+        return  # wrapped already, or our own method
 
     @wraps(theirs)
     def AsyncResult(self: Any, *args: Any, **kwargs: Any) -> Any:  # noqa: N802
@@ -86,7 +87,10 @@ def combine_results(task_class: Any) -> None:
 
 @lru_cache(maxsize=64)
 def _combined_result(theirs: type[AsyncResult]) -> type[SingletonResult]:
-    """Ours and theirs in one class. Ours comes first, and each of its methods calls theirs."""
+    """A subclass of both ``SingletonResult`` and the result class ``theirs``, in that order.
+
+    Each method of ``SingletonResult`` calls the one that it overrides.
+    """
     if theirs.__module__ == AsyncResult.__module__:  # Celery's own, which it derives for each app
         return SingletonResult
     name = f"{SingletonResult.__name__}+{theirs.__name__}"
@@ -148,9 +152,9 @@ def skipped_result(result: Any, throw: bool) -> EagerResult:
     """The result of a skipped eager run, as a worker stores it: REVOKED.
 
     Raises:
-        DuplicateTaskError: Errors are to be raised.
+        DuplicateTaskError: ``throw`` is true.
     """
-    error = result.result.error
+    error = result.result.error  # result.result is the Skipped exception that ended the run
     if throw:
         raise error
     return EagerResult(result.id, error, states.REVOKED)

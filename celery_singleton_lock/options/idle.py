@@ -37,25 +37,25 @@ _ABOUT_LOCKS = {"lock", "conflict", "lease"}
 def warnings_of_idle_options(
     app: Any, tasks: Sequence[Any], join_names: Callable[[Sequence[Any]], str]
 ) -> Iterator[str]:
-    """One line for each name that does nothing, for people.
+    """One warning for each attribute or setting that looks like a lock option but does nothing.
 
     Args:
         app: The app.
         tasks: The tasks that take locks.
         join_names: Makes the names of some tasks into a part of a sentence.
     """
-    found = defaultdict(list)
+    tasks_by_attribute = defaultdict(list)
     for task in tasks:
         for name in _own_names(type(task)):
-            found[name].append(task)
-    for name, theirs in found.items():
-        if meant := _meant_by(name):
-            yield f"{name} of {join_names(theirs)} does nothing to the lock. {meant}"
+            tasks_by_attribute[name].append(task)
+    for name, its_tasks in tasks_by_attribute.items():
+        if advice := _meant_by(name):
+            yield f"{name} of {join_names(its_tasks)} does nothing to the lock. {advice}"
     yield from _on_settings(app)
 
 
 def _own_names(task_class: type) -> Iterator[str]:
-    """What the user has set on a task, methods left out."""
+    """The public attributes that the user has set on a task, without methods and our options."""
     seen: set[str] = set()
     for owner in task_class.__mro__:
         if is_of_package(owner, "celery", "celery_singleton_lock", "builtins"):
@@ -68,7 +68,7 @@ def _own_names(task_class: type) -> Iterator[str]:
 
 
 def _meant_by(name: str) -> str:
-    """What to write, as a sentence; empty for a name that is the user's own."""
+    """A sentence that suggests the option to use for ``name``; empty if it resembles none."""
     if name in _OF_OTHERS:
         package, option = _OF_OTHERS[name]
         return f"It is an option of {package}. Here, write {option}"
@@ -77,7 +77,11 @@ def _meant_by(name: str) -> str:
 
 
 def option_like(name: str) -> str | None:
-    """The option that shares its words with a name: ``lock_timeout``, ``conflict``, ``lockTtl``."""
+    """The option that shares its words with ``name``, or ``None``.
+
+    For example, ``lock_timeout`` gives ``lock_wait_timeout``, ``conflict`` gives ``on_conflict``,
+    and ``lockTtl`` gives ``lock_ttl``.
+    """
     snake = re.sub(r"(?<=[a-z])(?=[A-Z])", "_", name).lower().removeprefix("singleton_")
     if snake in ATTRIBUTES:
         return snake
@@ -86,26 +90,28 @@ def option_like(name: str) -> str | None:
     if not words & _ABOUT_LOCKS or words == {"lock"}:
         return _OTHER_NAMES.get(snake)
     for option in ATTRIBUTES:
-        its = set(option.split("_"))
-        if words <= its or (len(its) > 2 and its < words):
+        option_words = set(option.split("_"))
+        if words <= option_words or (len(option_words) > 2 and option_words < words):
             return option
     return None
 
 
 def _on_settings(app: Any) -> Iterator[str]:
-    """Settings in a spelling that Celery does not read: ``SINGLETON_LOCK_TTL``, ``lock_ttl``."""
-    known = {name.removeprefix("singleton_"): name for name in SETTINGS}
-    about_locks = {name: known[name] for name in known if set(name.split("_")) & _ABOUT_LOCKS}
-    outer = f"{app.namespace}_".lower() if app.namespace else ""
+    """Warnings for settings spelled so that they are not read: SINGLETON_LOCK_TTL, lock_ttl."""
+    full_names = {name.removeprefix("singleton_"): name for name in SETTINGS}
+    about_locks = {
+        name: full_names[name] for name in full_names if set(name.split("_")) & _ABOUT_LOCKS
+    }
+    namespace = f"{app.namespace}_".lower() if app.namespace else ""
     keys = [str(key) for key in app.conf]
     for key in keys:
         name = key.lower()
-        short = name.removeprefix(outer or "celery_")
-        right = next(
+        short = name.removeprefix(namespace or "celery_")
+        meant = next(
             (each for each in (name, short) if each in SETTINGS), about_locks.get(short, "")
         )
-        if not right:
+        if not meant:
             continue
-        spelled = setting_name(app, right)
-        if key not in (spelled, right) and spelled not in keys:
+        spelled = setting_name(app, meant)
+        if key not in (spelled, meant) and spelled not in keys:
             yield f"The setting {key} does nothing. Write {spelled}"

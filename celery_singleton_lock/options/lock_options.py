@@ -67,7 +67,7 @@ class LockOptions:
 
     @cached_property
     def tells_its_call(self) -> bool:
-        """Whether a run tells the store which call it is, so that other runs can compare."""
+        """Whether a run sends the store a digest of its call, for other runs to compare."""
         return self.may_join or self.lock_scope != "one_running"
 
     @cached_property
@@ -83,21 +83,23 @@ class LockOptions:
         is_ignored: bool,
         may_expire: bool = False,
     ) -> str:
-        """What the store hears of a call: whether its result will be stored, and its run come.
+        """The text that describes a call to the store: flags, then a digest, as in "-~<digest>".
 
-        Where other runs compare it, also a digest of the call with all its arguments. ``key`` is
-        the lock key if it was made of these arguments, else empty: it may have the digest already,
-        which saves time.
+        "-" means that the result is not stored, and "~" that the message may expire. The digest
+        covers all arguments, and is only added if other runs compare calls.
+
+        ``key`` is the lock key if it was derived from these arguments, else empty. It may contain
+        the digest already, which saves time.
         """
-        told = UNSTORED * is_ignored + UNSURE * may_expire
+        flags = UNSTORED * is_ignored + UNSURE * may_expire
         if not self.tells_its_call:
-            return told
+            return flags
         if key and self.lock_args is None and self.lock_name == self.task_name:
-            return told + digest_in(key)
+            return flags + digest_in(key)
         try:
-            return told + call_digest(self.task_name, self._parameters, args, kwargs)
-        except KeyDerivationError:  # the lock key can leave out an argument without a form
-            return told
+            return flags + call_digest(self.task_name, self._parameters, args, kwargs)
+        except KeyDerivationError:  # an argument outside lock_args may have no canonical form
+            return flags
 
     def key(self, prefix: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
         """The lock key of one call; see :func:`celery_singleton_lock.locking.keys.call_key`."""
@@ -123,7 +125,7 @@ def is_enabled(app: Any) -> bool:
 
 
 def changed_settings(app: Any, *names: str) -> tuple[Any, ...]:
-    """A key under which to remember what was made of these settings.
+    """A cache key for a value that is computed from the settings ``names``.
 
     It holds what this process has changed since Celery has read its settings; all others stay as
     they are. That is much cheaper than to read a setting through all layers of ``app.conf``.
@@ -137,19 +139,19 @@ def changes_of_settings(app: Any) -> dict[str, Any]:
     changes = app.conf
     while not isinstance(changes, dict):  # Celery's layers; it writes to the first one
         layers = vars(changes).get("maps")
-        changes = layers[0] if layers else changes.data  # `data` has Celery read them first
+        changes = layers[0] if layers else changes.data  # `data` loads settings that are pending
     return changes
 
 
 def setting(app: Any, name: str) -> Any:
     """One setting, remembered until a setting changes, because each run asks for it."""
-    if app.namespace:  # the setting has two names
+    if app.namespace:  # not cached: it can be changed under two names, with and without namespace
         return app.conf.get(name)
-    changes, known = changes_of_settings(app), vars(app).setdefault(_KNOWN, {})
-    changed = changes.get(name), id(changes), len(changes)
-    if name not in known or known[name][0] != changed:
-        known[name] = changed, app.conf.get(name)
-    return known[name][1]
+    changes, cache = changes_of_settings(app), vars(app).setdefault(_KNOWN, {})
+    version = changes.get(name), id(changes), len(changes)
+    if name not in cache or cache[name][0] != version:
+        cache[name] = version, app.conf.get(name)
+    return cache[name][1]
 
 
 def longest_wait(app: Any) -> float:
@@ -168,7 +170,10 @@ def longest_wait(app: Any) -> float:
 
 
 def seconds_of(value: Any, origin: str, may_be_zero: bool) -> float | None:
-    """A duration that a user has set, checked; ``None`` if they have set none."""
+    """A user's number or timedelta as seconds, checked; ``None`` if it is not set.
+
+    ``origin`` names the option or setting in the error message.
+    """
     if value is None:
         return None
     number = value.total_seconds() if isinstance(value, timedelta) else value
@@ -189,10 +194,10 @@ def ignores_result(task: Any, message: Mapping[str, Any]) -> bool:
 
     Args:
         task: The task.
-        message: The options of the call; or the attributes of the run's request, as Celery's
-            ``Context`` has a default that looks like an explicit False.
+        message: The options of the call, or ``vars(request)`` of a run. Not the request itself:
+            its class has a default for ``ignore_result`` that looks like an explicit False.
     """
     if message.get("is_eager") and not task.app.conf.task_store_eager_result:
         return True
-    said_by_caller = message.get("ignore_result")
-    return bool(task.ignore_result if said_by_caller is None else said_by_caller)
+    per_call = message.get("ignore_result")
+    return bool(task.ignore_result if per_call is None else per_call)

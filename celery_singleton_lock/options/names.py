@@ -85,9 +85,10 @@ def option_meant(name: str) -> str | None:
 
 @lru_cache(maxsize=1024)
 def _misspelt_option(name: str) -> str | None:
+    """The option that ``name`` misspells, or is a likely wrong guess for; else ``None``."""
     # People rarely mistype the first letter, so clock_name and _lock_name are names of their own.
-    known = [each for each in (*ATTRIBUTES, *_EXPECTED) if each[0] == name[:1]]
-    near = get_close_matches(name, known, n=1, cutoff=_MISSPELT)
+    candidates = [each for each in (*ATTRIBUTES, *_EXPECTED) if each[0] == name[:1]]
+    near = get_close_matches(name, candidates, n=1, cutoff=_MISSPELT)
     return _EXPECTED.get(near[0], near[0]) if near else None
 
 
@@ -130,13 +131,16 @@ def setting_name(app: Any, name: str) -> str:
 
 
 def in_own_words(app: Any, text: str) -> str:
-    """The message, with each setting in it spelled as this app's user writes it."""
+    """The text with the app's namespace before each setting, as in ``CELERY_BROKER_URL``."""
     return _IN_MESSAGES.sub(lambda found: setting_name(app, found[0]), text)
 
 
 @contextmanager
 def own_words(app: Any) -> Iterator[None]:
-    """In this block, our errors spell settings as this app's user writes them."""
+    """Add the app's namespace to the settings named in any of our errors that this block raises.
+
+    With ``namespace="CELERY"``, ``singleton_lock_ttl`` becomes ``CELERY_SINGLETON_LOCK_TTL``.
+    """
     try:
         yield
     except SingletonError as error:

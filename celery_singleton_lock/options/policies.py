@@ -92,7 +92,7 @@ class Conflict:
         return self.was_under_way or self.requeues > 0
 
     def left(self, default: float = math.inf) -> float:
-        """Seconds that the run may still wait; ``default`` counts where its task says nothing."""
+        """Seconds that the run may still wait. ``default`` replaces an unset wait timeout."""
         timeout = default if self.lock_wait_timeout is None else self.lock_wait_timeout
         return min(timeout, self.longest_wait) - self.waited
 
@@ -147,7 +147,7 @@ def skip(conflict: Conflict) -> Outcome:
 
 
 def fail(conflict: Conflict) -> Outcome:
-    """A second run is a mistake: tell the caller."""
+    """A second run is a mistake: it fails, and its caller gets the error."""
     return Fail("its on_conflict is 'fail'")
 
 
@@ -225,7 +225,7 @@ def decide(name: str, conflict: Conflict) -> Outcome:
     - The lock is held under the run's own task id.
     - An operator has paused the lock.
     - The run is a retry or a redelivered copy.
-    - The run went back to its queue before, and the policy is none of :data:`_PATIENT`.
+    - The run went back to its queue before, and the policy is "skip" or "fail".
 
     ``expires`` bounds that waiting, and ``lock_wait_timeout`` does not. A run that has no queue to
     go back to waits in its slot. An update that a newer one has overtaken is always skipped: it

@@ -52,7 +52,7 @@ class AppLacksError(ConfigurationError):
 
 @contextmanager
 def errors_kept() -> Iterator[None]:
-    """In this block, Celery binds tasks with wrong options too. Each raises when it is used.
+    """In this block, a task with wrong options raises when it is used, not when it is bound.
 
     This way you learn of all such tasks, not only of the first.
     """
@@ -64,7 +64,7 @@ def errors_kept() -> Iterator[None]:
 
 
 def are_errors_kept() -> bool:
-    """Whether this code runs in a block of :func:`errors_kept`."""
+    """Whether errors in options are deferred until a task is used, by :func:`errors_kept`."""
     return _are_errors_kept.get()
 
 
@@ -74,7 +74,7 @@ def lock_options(task_class: Any, app: Any) -> LockOptions:
     Raises:
         ConfigurationError: Something makes no sense, or a name is misspelt.
     """
-    with own_words(app):  # errors spell settings as this app's user writes them
+    with own_words(app):  # errors name settings with the app's namespace, such as CELERY_
         return _lock_options(task_class, app)
 
 
@@ -114,6 +114,7 @@ def _lock_options(task_class: Any, app: Any) -> LockOptions:
 
 def _check_settings(app: Any) -> None:
     """Raise if the app has a setting of this package that does not exist."""
+    # These two are called only because they raise for a wrong value.
     is_enabled(app)
     longest_wait(app)
     namespace = f"{app.namespace}_" if app.namespace else ""
@@ -144,21 +145,22 @@ def named_lock_options(app: Any, lock_name: str, count: int) -> LockOptions:
     Raises:
         ConfigurationError: A setting makes no sense.
     """
-    known = vars(app).setdefault("_singleton_named_options", {})
+    cache = vars(app).setdefault("_singleton_named_options", {})
     settings = changed_settings(app, "singleton_lock_ttl", "singleton_lock_wait_timeout")
-    asked = lock_name, count, *settings
+    cache_key = lock_name, count, *settings
     try:
-        return known[asked]  # type: ignore[no-any-return]
+        return cache[cache_key]  # type: ignore[no-any-return]
     except (KeyError, TypeError):  # TypeError: the name or a setting is not even hashable
         with own_words(app):
             options = _named_lock_options(app, lock_name, count)
-    if len(known) >= MOST_NAMES:
-        known.clear()
-    known[asked] = options
+    if len(cache) >= MOST_NAMES:
+        cache.clear()
+    cache[cache_key] = options
     return options
 
 
 def _named_lock_options(app: Any, lock_name: str, count: int) -> LockOptions:
+    """Build the options of a lock without a task, as if for a body with ``count`` arguments."""
     _check_settings(app)
     if not isinstance(lock_name, str) or not lock_name:
         raise ConfigurationError(
@@ -186,7 +188,11 @@ def _named_lock_options(app: Any, lock_name: str, count: int) -> LockOptions:
 
 
 def key_prefix(app: Any, outer_prefix: str, outer_origin: str) -> str:
-    """The app's key prefix, after the ``global_keyprefix`` of the connection that it reuses."""
+    """The checked prefix of all lock keys: ``outer_prefix``, then ``singleton_key_prefix``.
+
+    ``outer_prefix`` is the ``global_keyprefix`` of the Redis that Celery uses, and ``outer_origin``
+    names it in error messages. Both are empty if the locks live elsewhere.
+    """
     prefix = app.conf.get("singleton_key_prefix")
     if prefix is None:
         prefix = DEFAULT_KEY_PREFIX
@@ -218,9 +224,13 @@ class _Reader:
         self._app = app
 
     def read(self, attribute: str) -> tuple[Any, str]:
+        """The option's value, and a phrase that names its origin for error messages.
+
+        The task and its bases come first, then the app's setting. ``None`` is the value if unset.
+        """
         for owner in self._task_class.__mro__:
-            # A bound class shows effective values, but its subclasses inherit only what its user
-            # has set.
+            # Binding overwrites a class's attributes with effective values, defaults included.
+            # Subclasses inherit only what the user has set, which is saved under GIVEN.
             value = vars(owner).get(GIVEN, vars(owner)).get(attribute)
             # A callable may be wrapped in staticmethod(), because an instance would pass itself to
             # a plain function.
@@ -262,6 +272,11 @@ class _Reader:
         return names
 
     def on_conflict(self, lock_scope: str) -> OnConflict | None:
+        """The task's policy, checked against its scope; ``None`` if neither sets one.
+
+        With "one_queued_one_running", later calls are not published because the queued run will do
+        their work. So that run must wait for the lock, and no policy may drop it.
+        """
         value, origin = self.read("on_conflict")
         if lock_scope == "one_queued_one_running" and value not in (None, "wait"):
             raise ConfigurationError(
@@ -302,7 +317,10 @@ class _Reader:
 
 
 def _several_names(text: str, signature: inspect.Signature) -> str:
-    """What to write, if the names of several arguments are in one string."""
+    """The end of an error message that corrects ``"a, b"`` to ``("a", "b")``.
+
+    Empty unless all words in ``text`` are parameters of the task.
+    """
     names = re.findall(r"\w+", text)
     if not names or not all(name in signature.parameters for name in names):
         return ""
@@ -311,6 +329,7 @@ def _several_names(text: str, signature: inspect.Signature) -> str:
 
 
 def _check_can_be_sent(text: str, origin: str) -> None:
+    """Raise if ``text``, a part of lock keys, cannot be encoded as UTF-8."""
     try:
         text.encode()
     except UnicodeEncodeError:
@@ -321,7 +340,7 @@ def _check_can_be_sent(text: str, origin: str) -> None:
 
 
 def _body_signature(task_class: Any) -> inspect.Signature:
-    """The parameters of the body, without the task; any parameters if Python cannot tell them."""
+    """The body's signature without ``self``; ``(*args, **kwargs)`` if it cannot be inspected."""
     try:
         return _told_signature(task_class)
     except (TypeError, ValueError):  # a built-in function, a property, a wrapper around itself
@@ -329,6 +348,7 @@ def _body_signature(task_class: Any) -> inspect.Signature:
 
 
 def _told_signature(task_class: Any) -> inspect.Signature:
+    """Inspect the task's ``run``: its signature without ``self``, with mutable defaults copied."""
     run = inspect.getattr_static(task_class, "run")
     if isinstance(run, partialmethod):
         return inspect.signature(run.__get__(object(), task_class))
@@ -341,9 +361,13 @@ def _told_signature(task_class: Any) -> inspect.Signature:
 
 
 def _takes_self(function: Any, parameters: Sequence[inspect.Parameter]) -> bool:
-    """Whether the task is the first of the body's parameters, perhaps behind a decorator."""
-    called = inspect.signature(function, follow_wrapped=False).parameters.values()
-    first = next(iter(called), None)
+    """Whether the first of ``parameters`` receives the task instance.
+
+    ``parameters`` belong to the innermost function. ``function`` may be a decorator's wrapper
+    around it, with other parameters.
+    """
+    outer_parameters = inspect.signature(function, follow_wrapped=False).parameters.values()
+    first = next(iter(outer_parameters), None)
     if not parameters or first is None:
         return bool(parameters)
     # A decorator that takes the task as a parameter of its own may not pass it on to the body. One
@@ -366,9 +390,10 @@ def _with_own_default(parameter: inspect.Parameter) -> inspect.Parameter:
 
 
 def _check_takes_no_self(value: Any, origin: str, what: str) -> None:
+    """Raise if a callable option is written as a method. ``what`` names what it is called with."""
     try:
         first = next(iter(inspect.signature(value).parameters), None)
-    except ValueError:  # some built-in functions do not tell
+    except ValueError:  # some built-in functions have no signature
         return
     if first == "self":
         raise ConfigurationError(f"{origin} is called with {what} and nothing else: drop 'self'")
@@ -377,6 +402,10 @@ def _check_takes_no_self(value: Any, origin: str, what: str) -> None:
 def _check_every_argument_counts(
     task_name: str, lock_args: LockArgs, signature: inspect.Signature
 ) -> None:
+    """For a task without ``on_conflict``, raise if ``lock_args`` may leave out an argument.
+
+    The default policy, "skip", would drop calls that differ only in that argument.
+    """
     if lock_args is None:
         return
     if callable(lock_args):
