@@ -45,7 +45,7 @@ from .options.policies import OnConflict
 from .options.reading import AppLacksError, are_errors_kept, lock_options
 from .plain_text import logger_of
 from .publishing.reservations import Call, publish
-from .worker.child_watch import DeadChildrenStep
+from .worker.dead_child import DeadChildrenStep
 from .worker.keeping import KeepingStep
 from .worker.monitoring import Monitoring
 from .worker.parking import ParkingStep, asked_before_the_pool
@@ -152,6 +152,7 @@ class SingletonTask(Task):
 
     @classmethod
     def _singleton_bind(cls, app: Any) -> None:
+        """Check and store the task's lock options, and add our steps to the app's workers."""
         if is_of_package(cls, "celery"):
             # This is one of Celery's own tasks, such as chord_unlock, and our class is the app's
             # task_cls. If that is bound, the task must not inherit its options.
@@ -289,7 +290,7 @@ class SingletonTask(Task):
         Raises:
             ConfigurationError: A lock option cannot be set for a single call.
         """
-        # The first of these raises if the options of the task itself are wrong.
+        # Reading the property raises if the task's own options are wrong, so it comes first.
         if self._singleton_own_options and options:
             options = self._singleton_checked_call(options)
         result = super().apply(
@@ -392,7 +393,8 @@ class SingletonTask(Task):
     ) -> Call | None:
         """One call of this task; ``None`` if it takes no lock.
 
-        The other arguments are those of :meth:`apply_async`.
+        ``is_follower`` says that the run which has just ended publishes it, such as the next step
+        of a chain. The other arguments are those of :meth:`apply_async`.
         """
         options, args, kwargs = self._singleton_options, args or (), kwargs or {}
         if options is None:
@@ -454,6 +456,7 @@ def _release_after_any_ending(task: Any, state: Any, retval: Any, **_: Any) -> N
 
 
 def _named(options: LockOptions, name: str) -> LockOptions:
+    """These options for a task of another name. A default ``lock_name`` changes with it."""
     is_default = options.lock_name == options.task_name
     return replace(options, task_name=name, lock_name=name if is_default else options.lock_name)
 

@@ -1,11 +1,7 @@
-"""The worker's main process receives a run, and frees its lock if the child that runs it dies."""
+"""The worker's main process receives a run, and hears from Celery how it goes on and ends."""
 
 from __future__ import annotations
 
-import os
-import threading
-import time
-import weakref
 from collections.abc import Callable
 from functools import cached_property, partial, wraps
 from typing import Any
@@ -19,30 +15,24 @@ from celery.worker import state as worker_state
 from celery.worker.request import Request
 from kombu.utils.imports import symbol_by_name
 
-from ..app.events import about, tell
 from ..app.locks import AppLocks
 from ..callers.results import Kept, PutBack, Skipped
-from ..errors import DeliveryLimitError, Holder, SingletonError, StoreError
+from ..errors import DeliveryLimitError, SingletonError
 from ..internals import context_of, pool_result_of
 from ..locking.child_lease import ChildLease
 from ..locking.store_lease import new_owner_token
 from ..locking.stores.base import Claim, Place
-from ..messages.copies import has_a_copy_succeeded, mark_for
 from ..messages.delivery import DELIVERY, Delivery, consumer_of
 from ..messages.headers import HEADER, Waiting, kept_key_in, reserved_in
 from ..options.lock_options import LockOptions, ignores_result
-from ..plain_text import known_as, logger_of
-from ..signals import lock_released
+from ..plain_text import known_as
 from .ack_timeout import ack_timeout_of
+from .dead_child import comes_again_after, end_check_for, release_lock, release_lock_when_gone
 from .forks import without_forks
 from .keeping import channel_of, keeper_of
 from .parking import parking_of
 from .received import note_received
 
-logger = logger_of(__name__)
-
-#: Seconds between two looks at a process that was told to die.
-LOOK_EVERY = 0.02
 #: Seconds for which a redelivered run may wait here for the lock that its dead process had. Its
 #: message stays the same meanwhile, so that its queue counts the returns. Then the run goes back to
 #: its queue as a new message, because the process may still be alive after all.
@@ -53,10 +43,11 @@ _have_died = LimitedSet(maxlen=10_000)
 
 
 class SingletonRequest(Request):
-    """Celery's request, which also makes the owner token, and frees the lock of a dead child.
+    """Celery's request, which also knows the owner token and the lock key of its run.
 
     Each delivery of a message has a request of its own, and so an owner token of its own. The main
-    process has to know the token, because a killed child cannot release its lock.
+    process has to know the token, because a killed child cannot release its lock: see
+    :mod:`.dead_child`.
     """
 
     _child_lease: ChildLease | None = None
@@ -106,6 +97,7 @@ class SingletonRequest(Request):
         self._tell_child()
 
     def _tell_child(self) -> None:
+        """Put the :class:`Delivery` into what Celery sends to the process of the body."""
         # In the properties, because these reach the child and, unlike headers, do not go out with a
         # retry. As a plain tuple, because to pickle an instance of a class costs half as much as
         # all that Celery sends.
@@ -120,8 +112,8 @@ class SingletonRequest(Request):
     @property
     def may_have_its_lock(self) -> bool:
         """Whether the lock may be kept for this run: since its publish, or for it as a retry."""
-        told = self._delivery
-        return bool(self.request_dict.get("retries") or reserved_in(told.headers) == told.key)
+        is_reserved = reserved_in(self._delivery.headers) == self._delivery.key
+        return bool(self.request_dict.get("retries") or is_reserved)
 
     @cached_property
     def told_call(self) -> str:
@@ -137,7 +129,7 @@ class SingletonRequest(Request):
                 is_ignored = ignores_result(self.task, vars(context_of(self)))
             may_expire = self.expires is not None
             return options.told_call("", self.args, self.kwargs, is_ignored, may_expire)
-        except Exception:  # as in _derived_key
+        except Exception:  # arguments from the wire can be anything, and must not end the worker
             return ""
 
     def prepare_for_pool(self, is_called: bool) -> None:
@@ -150,18 +142,22 @@ class SingletonRequest(Request):
         self._tell_child()
 
     def on_accepted(self, pid: int, time_accepted: float) -> None:
-        """Celery's hook: a process of the pool has taken the run."""
+        """Celery's hook: a process of the pool has taken the run.
+
+        If that is a child, this process renews the lock too. The child's own thread cannot while
+        the body holds the GIL.
+        """
         super().on_accepted(pid, time_accepted)
-        self._is_no_longer_kept()
+        self._stop_keeping()
         locks = self._locks()
         if locks is None or not locks.runs_in_children:
             return
-        claim = self._claim(locks)
+        claim = self.lock_claim(locks)
         if claim is not None:
-            token, told = self._owner_token, partial(locks.told_keys.told, pid)
+            token, key_of_child = self._owner_token, partial(locks.told_keys.told, pid)
 
             def claim_now() -> Claim:
-                return claim._replace(key=told(token) or claim.key)
+                return claim._replace(key=key_of_child(token) or claim.key)
 
             has_ended = end_check_for(self, pid)
             self._child_lease = locks.renew_for_child(claim, claim_now, has_ended)
@@ -176,14 +172,15 @@ class SingletonRequest(Request):
         comes_again = self.task.acks_late and not self.acknowledged
         if options and locks and comes_again and options.lock_scope == "one_in_total":
             self._is_for_copy = True
-            locks.errands.run_first(self._keep_for_copy)
+            locks.errands.run_first(self.keep_lock_for_copy)
         return super().cancel(*args, **kwargs)
 
     def on_timeout(self, soft: bool, timeout: float) -> None:
         """Celery's hook for time limits. At the hard limit, the pool kills the child after this."""
         super().on_timeout(soft, timeout)
         if not soft:
-            self._start_releasing_when_gone(self._comes_again(TimeLimitExceeded()))
+            comes_again = self._is_for_copy or comes_again_after(self, TimeLimitExceeded())
+            release_lock_when_gone(self, comes_again)
 
     def on_failure(self, exc_info: Any, *args: Any, **kwargs: Any) -> Any:
         """Celery's hook for every ending that is not a return, ``Ignore`` included."""
@@ -199,18 +196,18 @@ class SingletonRequest(Request):
         if isinstance(error, DeliveryLimitError):
             self.reject()  # not acknowledged: its queue may have a dead-letter exchange
         if isinstance(error, (WorkerLostError, Terminated)):
-            locks, comes_again = self._locks(), self._comes_again(error)
+            locks, comes_again = self._locks(), self._is_for_copy or comes_again_after(self, error)
             if comes_again and not self._is_for_copy:
                 _have_died.add(known_as(self.id))
             if locks is not None:
                 # Release before Celery requeues the message, because its next delivery may start at
                 # once. If the store takes too long, that delivery finds the lock held under its own
                 # task id, and waits.
-                locks.errands.run_first(lambda: self._release(comes_again))
+                locks.errands.run_first(partial(release_lock, self, comes_again))
         if isinstance(error, Retry) and self.id in worker_state.revoked:
             locks = self._locks()
             if locks is not None:  # the lock is kept for a retry that will not run
-                locks.errands.run(partial(self._cancel, is_retried=True))
+                locks.errands.run(partial(self.free_kept_locks, is_retried=True))
         known = worker_state.requests.get(self.id)
         try:
             result = super().on_failure(exc_info, *args, **kwargs)
@@ -229,9 +226,9 @@ class SingletonRequest(Request):
     def _announce_revoked(self, reason: Any, terminated: bool, signum: Any, expired: bool) -> None:
         """Celery's hook for a revoked, terminated or expired run."""
         super()._announce_revoked(reason, terminated, signum, expired)
-        self._is_no_longer_kept()
+        self._stop_keeping()
         if terminated:  # the child may survive, and the pool may notice its death seconds later
-            self._start_releasing_when_gone(comes_again=False, may_survive=True)
+            release_lock_when_gone(self, comes_again=False, may_survive=True)
         else:
             self.give_up()
             self._note_end()
@@ -240,7 +237,7 @@ class SingletonRequest(Request):
         """Free what is kept for this run, because it will not start. Does nothing if it has."""
         locks = self._locks()
         if locks is not None and self.time_start is None:
-            locks.errands.run(self._cancel)
+            locks.errands.run(self.free_kept_locks)
 
     @property
     def has_reported(self) -> bool:
@@ -248,16 +245,18 @@ class SingletonRequest(Request):
         result = pool_result_of(self)
         return result is None or result.ready()
 
-    def _is_no_longer_kept(self) -> None:
+    def _stop_keeping(self) -> None:
+        """Have :mod:`.keeping` forget the run, because it has started or was revoked."""
         keeper = keeper_of(consumer_of(self.app))
         if keeper:
             keeper.forget(self)
 
     def _note_end(self, comes_again: bool = False) -> None:
+        """Clean up after any ending of the run, and report it to :mod:`.parking`."""
         if self._is_for_copy and self.acknowledged and not comes_again:
             # The worker has cancelled the run, but the body went on to its end. So its message is
             # not delivered again, and the lock must not be kept for that.
-            AppLocks.of(self.app).errands.run(self._cancel)
+            AppLocks.of(self.app).errands.run(self.free_kept_locks)
         parking = parking_of(consumer_of(self.app))
         if parking and parking.is_in_use and self._delivery.key:
             parking.note_end(self, self._delivery.key)
@@ -294,29 +293,21 @@ class SingletonRequest(Request):
         except Exception:  # arguments from the wire can be anything, and must not end the worker
             return None  # the child gets the same error, and the run fails with it
 
-    def _claim(self, locks: AppLocks) -> Claim | None:
+    def lock_claim(self, locks: AppLocks) -> Claim | None:
+        """What it takes to renew or release the run's lock; ``None`` if the run has no lock key.
+
+        As a rule, the key comes from the message. If ``lock_args`` is a callable, the child derives
+        the key, and leaves it in shared memory. Until it has, this process tries the callable.
+        """
         key, options = self._delivery.key, self.lock_options
         if options is None:
             return None
         if not key:
-            told = self.worker_pid and locks.told_keys.told(self.worker_pid, self._owner_token)
-            key = told or self._derived_key(options, locks.address.key_prefix)
+            of_child = self.worker_pid and locks.told_keys.told(self.worker_pid, self._owner_token)
+            key = of_child or self._derived_key(options, locks.address.key_prefix)
         return Claim(key, self._owner_token, options.lock_ttl) if key else None
 
-    def _comes_again(self, error: BaseException) -> bool:
-        """Whether the run comes again, redelivered or as a retry, after its child died so."""
-        task = self.task
-        if self._is_for_copy:
-            return True
-        if isinstance(error, WorkerLostError):
-            if getattr(task, "retry_on_worker_lost", False):  # new in Celery 5.7
-                return task.max_retries is None or context_of(self).retries < task.max_retries
-            return bool(task.acks_late and task.reject_on_worker_lost)
-        if isinstance(error, TimeLimitExceeded):
-            return bool(task.acks_late and not _acks_on_timeout(task))
-        return False
-
-    def _cancel(self, is_retried: bool = False) -> None:
+    def free_kept_locks(self, is_retried: bool = False) -> None:
         """Free what is kept for this run, or for its retry, because that will not start."""
         options, locks = self.lock_options, self._locks()
         if options is None or locks is None:
@@ -332,94 +323,22 @@ class SingletonRequest(Request):
         # place has to leave the line.
         if not (is_held or is_for_copy or waiting.place or options.on_conflict == "rerun"):
             return
-        claim = self._claim(locks)
+        claim = self.lock_claim(locks)
         if claim is not None:
             place = Place(waiting.place) if waiting.place else None
             locks.cancel(claim.key, self.id, options.lock_min_hold_from_start, place)
 
-    def _keep_for_copy(self) -> None:
+    def keep_lock_for_copy(self) -> None:
         """Have the store keep the lock for the next delivery of the message."""
         options, locks = self.lock_options, self._locks()
-        claim = self._claim(locks) if locks else None
+        claim = self.lock_claim(locks) if locks else None
         if options and locks and claim:
             locks.store.hold(claim.key, claim.owner_token, options.lock_reservation_ttl)
 
-    def _release(self, comes_again: bool) -> None:
-        options, locks = self.lock_options, self._locks()
-        claim = self._claim(locks) if locks else None
-        if options is None or locks is None or claim is None:
-            return
-        key, owner_token = claim.key, claim.owner_token
-        # If the child has stored SUCCESS before it died, no copy of the message has to run. Since
-        # 5.7, Celery acknowledges the message then. A copy that comes all the same finds the mark.
-        told = self._delivery
-        with without_forks():
-            is_done = has_a_copy_succeeded(self.task, self.id, told)
-            mark = (
-                mark_for(self.task, known_as(self.id), told, self.waiting, key) if is_done else None
-            )
-        mark = mark and mark._replace(is_needed=True)
-        try:
-            if comes_again and not is_done and options.lock_scope == "one_in_total":
-                self._keep_for_copy()
-            # Ask before the release: the signal tells the fencing token, and the child, which knew
-            # it, is dead.
-            holder = locks.store.holder(key) if lock_released.receivers else None
-            # The run may have died while it was waiting in line.
-            if locks.store.release(key, owner_token, may_wait=True, mark=mark):
-                self._tell_release(locks, options, key, holder)
-            elif not comes_again:
-                self._cancel()  # it died before it had its lock
-        except StoreError as error:
-            logger.warning(
-                "%s; the lock of %s, whose child died, expires by itself",
-                error,
-                self.id,
-                extra=about(self.name, self.id, key),
-            )
-
-    def _tell_release(
-        self, locks: AppLocks, options: LockOptions, key: str, holder: Holder | None
-    ) -> None:
-        """Log the release, and send ``lock_released``, because the dead child cannot do so."""
-        task_id = known_as(self.id)
-        logger.info(
-            "Released %s, because the child that ran %s[%s] died",
-            key,
-            self.name,
-            task_id,
-            extra=about(self.name, task_id, key),
-        )
-        if holder:
-            # A retry may have a lock that was kept since the first attempt. Only the time of this
-            # attempt counts.
-            began_at = max(holder.since - locks.clock_ahead, self.time_start or 0.0)
-            held = max(0.0, time.time() - began_at)
-            token = holder.fencing_token
-            with without_forks():
-                tell(
-                    lock_released, self.task, options, task_id, key, fencing_token=token, held=held
-                )
-
-    def _start_releasing_when_gone(self, comes_again: bool, may_survive: bool = False) -> None:
-        locks = self._locks()
-        if locks is not None and locks.runs_in_children and self.worker_pid:
-            threading.Thread(
-                target=self._release_when_gone,
-                args=(comes_again, may_survive),
-                name="singleton-lock-release",
-                daemon=True,
-            ).start()
-
-    def _release_when_gone(self, comes_again: bool, may_survive: bool) -> None:
-        while not is_process_gone(self.worker_pid):
-            if may_survive and self.has_reported:
-                return  # the child lives on, and has ended the run itself
-            time.sleep(LOOK_EVERY)
-        self._release(comes_again)
-
 
 def _noting_the_end(on_success: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap Celery's ``on_success``, so that it also stops the renewal and calls ``_note_end``."""
+
     @wraps(on_success)
     def on_success_and_note(
         self: SingletonRequest, outcome: tuple[Any, ...], *args: Any, **kwargs: Any
@@ -458,32 +377,6 @@ def combined_request(task_class: type) -> type[Request]:
     return type("+".join(each.__name__ for each in bases), tuple(bases), {})
 
 
-def end_check_for(request: SingletonRequest, pid: int) -> Callable[[], bool]:
-    """A function that tells whether the body has ended: its child has reported, or is gone.
-
-    The function does not keep the request alive.
-    """
-    alive = weakref.ref(request)
-
-    def has_ended() -> bool:
-        request = alive()
-        return request is None or request.has_reported or is_process_gone(pid)
-
-    return has_ended
-
-
-def is_process_gone(pid: int) -> bool:
-    """Whether this child process has ended. The pool can still reap it afterwards."""
-    try:
-        if hasattr(os, "waitid"):
-            return os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
-        # macOS before Python 3.13: a dead child seems to live until the pool has reaped it.
-        os.kill(pid, 0)
-        return False
-    except (ChildProcessError, ProcessLookupError):  # reaped already
-        return True
-
-
 @task_unknown.connect
 def _cancel_what_nobody_knows(sender: Any, message: Any, **sent: Any) -> None:
     """Free the reservation of a message that Celery drops: this worker does not know its task.
@@ -494,9 +387,3 @@ def _cancel_what_nobody_knows(sender: Any, message: Any, **sent: Any) -> None:
     if reserved and isinstance(sent["id"], str):
         locks = AppLocks.of(sender.app)
         locks.errands.run(lambda: locks.cancel(reserved, sent["id"]))
-
-
-def _acks_on_timeout(task: Any) -> bool:
-    # Celery 5.7 has split the older option.
-    is_acked = getattr(task, "acks_on_timeout", None)
-    return bool(task.acks_on_failure_or_timeout if is_acked is None else is_acked)

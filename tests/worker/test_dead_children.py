@@ -14,7 +14,7 @@ from celery.exceptions import TimeLimitExceeded, WorkerLostError
 
 from asking import ask
 from celery_singleton_lock import locks
-from celery_singleton_lock.worker.request import is_process_gone
+from celery_singleton_lock.worker.dead_child import is_process_gone
 from timeline import overlaps
 from waiting import DEADLINE, wait_until
 from worker_app import (

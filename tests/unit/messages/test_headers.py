@@ -136,7 +136,7 @@ def test_a_message_that_is_thrown_away_frees_nothing_of_others(task, forged):
     key = request._delivery.key
     store.acquire(LockRequest(key, "other", 60.0, Claimant("other", "there", 7)))
 
-    request._cancel()
+    request.free_kept_locks()
 
     assert store.holder(key).task_id == "other"
     store.release(key, "other")
@@ -212,7 +212,7 @@ def test_a_run_that_is_thrown_away_before_it_started_leaves_what_was_kept_for_it
     store.release(key, "first")
     assert store.holder(key).task_id == request.id
 
-    request._cancel()
+    request.free_kept_locks()
 
     assert store.holder(key) is None
 
@@ -229,7 +229,7 @@ def test_a_run_that_is_thrown_away_in_its_queue_leaves_the_line(app):
     store.acquire(LockRequest(key, "last", 60.0, last, Place(due_in=5.0)))
     headers = {HEADER: Waiting(place=place.number).put_back(), "id": request.id}
 
-    received(task, headers)._cancel()
+    received(task, headers).free_kept_locks()
     store.release(key, "other")
 
     # Then the lock is not left for it

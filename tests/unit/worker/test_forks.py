@@ -16,6 +16,7 @@ from celery_singleton_lock import lock_released
 from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest
 from celery_singleton_lock.worker import forks
+from celery_singleton_lock.worker.dead_child import release_lock
 from celery_singleton_lock.worker.monitoring import Monitoring
 from hearing import hearing
 
@@ -26,7 +27,7 @@ def release(request):
         delivery.key, delivery.owner_token, 30.0, Claimant(request.id, "celery@here", 7)
     )
     AppLocks.of(request.app).store.acquire(asked)
-    request._release(comes_again=False)
+    release_lock(request, comes_again=False)
 
 
 def tell_monitors(request):

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import time
-from types import SimpleNamespace
 
 import pytest
 from billiard.einfo import ExceptionInfo
-from billiard.exceptions import WorkerLostError
 from celery import Task
 from celery.worker import state
 from celery.worker.request import Request
@@ -18,6 +16,7 @@ from celery_singleton_lock.errors import Holder
 from celery_singleton_lock.locking.keys import queued_key
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest
 from celery_singleton_lock.messages.headers import RESERVED
+from celery_singleton_lock.worker.dead_child import release_lock
 from celery_singleton_lock.worker.request import SingletonRequest, combined_request
 from hearing import hearing
 
@@ -78,27 +77,6 @@ def test_one_that_extends_ours_comes_first_as_ours_does():
     assert combined_request(Mixed).__bases__ == (CountsLocks, Counting)
 
 
-@pytest.mark.parametrize(("retries", "max_retries"), [(0, 1), (5, None)])
-def test_a_lost_run_that_celery_retries_comes_again(retries, max_retries):
-    assert _comes_again(retries, max_retries)
-
-
-def test_a_lost_run_whose_retries_are_used_up_does_not_come_again():
-    assert not _comes_again(1, 1)
-
-
-def _comes_again(retries, max_retries):
-    task = SimpleNamespace(
-        retry_on_worker_lost=True,
-        max_retries=max_retries,
-        acks_late=True,
-        reject_on_worker_lost=True,
-    )
-    context = SimpleNamespace(retries=retries)
-    request = SimpleNamespace(task=task, _context=context, _is_for_copy=False)
-    return SingletonRequest._comes_again(request, WorkerLostError())
-
-
 @pytest.fixture
 def received(receive):
     return receive()
@@ -148,7 +126,7 @@ def test_a_retry_that_died_has_held_its_lock_since_its_own_start(receive, monkey
     retry.time_start = now - 2
 
     with hearing(retry.app, lock_released) as told:
-        retry._release(comes_again=False)
+        release_lock(retry, comes_again=False)
 
     (released,) = told
     assert 2 <= released.event.held <= 2 + time.time() - now

@@ -1,0 +1,176 @@
+"""The worker's main process notices a killed child within a second, and frees its lock.
+
+``request`` is the run's ``SingletonRequest``. It has made the owner token, and its ``lock_claim``
+finds the lock key.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+import time
+import weakref
+from collections.abc import Callable
+from typing import Any
+
+from billiard.exceptions import TimeLimitExceeded, WorkerLostError
+from celery import bootsteps
+
+from ..app.events import about, tell
+from ..app.locks import AppLocks
+from ..errors import Holder, StoreError
+from ..internals import context_of
+from ..messages.copies import has_a_copy_succeeded, mark_for
+from ..options.lock_options import is_enabled
+from ..plain_text import known_as, logger_of
+from ..signals import lock_released
+from .forks import without_forks
+
+logger = logger_of(__name__)
+
+#: Seconds between two looks at the pool's processes.
+LOOK_EVERY = 0.5
+#: Seconds between two looks at a process that the pool is killing.
+LOOK_AT_DYING_EVERY = 0.02
+
+
+class DeadChildrenStep(bootsteps.StartStopStep):
+    """Has a prefork pool look for dead processes more often than Celery does.
+
+    Celery hears that a child has ended a moment before it can reap the child. If it looks too
+    early, it finds nothing, and looks again up to 5 s later.
+    """
+
+    _looks: Any = None
+    requires = ("celery.worker.components:Pool",)
+
+    def include_if(self, worker: Any) -> bool:
+        """Celery's hook: leave this step out where locks are switched off."""
+        return is_enabled(worker.app)
+
+    def register_with_event_loop(self, worker: Any, hub: Any) -> None:
+        """Celery's hook, called for each new connection to the broker: start the timer anew."""
+        if self._looks:
+            self._looks.cancel()
+        self._looks = hub.call_repeatedly(LOOK_EVERY, worker.pool.maintain_pool)
+
+
+def release_lock(request: Any, comes_again: bool) -> None:
+    """Release the lock of a run whose child is dead. This blocks, so call it in a thread.
+
+    ``comes_again`` says that the run will be redelivered or retried. With ``"one_in_total"``, the
+    lock is then kept for it.
+    """
+    task, delivery, locks = request.task, request.delivery, AppLocks.of(request.app)
+    claim = request.lock_claim(locks)
+    if claim is None:
+        return
+    key, mark = claim.key, None
+    # If the child has stored SUCCESS before it died, no copy of the message has to run. Since
+    # 5.7, Celery acknowledges the message then. A copy that comes all the same finds the mark.
+    with without_forks():
+        is_done = has_a_copy_succeeded(task, request.id, delivery)
+        if is_done:
+            mark = mark_for(task, known_as(request.id), delivery, request.waiting, key)
+    mark = mark and mark._replace(is_needed=True)
+    try:
+        if comes_again and not is_done and request.lock_options.lock_scope == "one_in_total":
+            request.keep_lock_for_copy()
+        # Ask before the release: the signal has the fencing token, which only the child knew.
+        holder = locks.store.holder(key) if lock_released.receivers else None
+        # The run may have died while it was waiting in line.
+        if locks.store.release(key, claim.owner_token, may_wait=True, mark=mark):
+            _announce_release(request, locks, key, holder)
+        elif not comes_again:
+            request.free_kept_locks()  # it died before it had its lock
+    except StoreError as error:
+        logger.warning(
+            "%s; the lock of %s, whose child died, expires by itself",
+            error,
+            request.id,
+            extra=about(request.name, request.id, key),
+        )
+
+
+def release_lock_when_gone(request: Any, comes_again: bool, may_survive: bool = False) -> None:
+    """Start a thread that releases the run's lock once its child, which is being killed, is dead.
+
+    ``may_survive`` says that the child can catch the signal. Does nothing on a pool without
+    children.
+    """
+
+    def wait_and_release() -> None:
+        while not is_process_gone(request.worker_pid):
+            if may_survive and request.has_reported:
+                return  # the child lives on, and has ended the run itself
+            time.sleep(LOOK_AT_DYING_EVERY)
+        release_lock(request, comes_again)
+
+    if request.lock_options and AppLocks.of(request.app).runs_in_children and request.worker_pid:
+        threading.Thread(
+            target=wait_and_release, name="singleton-lock-release", daemon=True
+        ).start()
+
+
+def _announce_release(request: Any, locks: AppLocks, key: str, holder: Holder | None) -> None:
+    """Log the release, and send ``lock_released``, because the dead child cannot do so."""
+    task, options, task_id = request.task, request.lock_options, known_as(request.id)
+    logger.info(
+        "Released %s, because the child that ran %s[%s] died",
+        key,
+        request.name,
+        task_id,
+        extra=about(request.name, task_id, key),
+    )
+    if holder:
+        # A retry may have a lock that was kept since the first attempt. Only the time of this
+        # attempt counts.
+        began_at = max(holder.since - locks.clock_ahead, request.time_start or 0.0)
+        held = max(0.0, time.time() - began_at)
+        token = holder.fencing_token
+        with without_forks():
+            tell(lock_released, task, options, task_id, key, fencing_token=token, held=held)
+
+
+def comes_again_after(request: Any, error: BaseException) -> bool:
+    """Whether Celery has the run redelivered or retried after its child died with this error."""
+    task = request.task
+    if isinstance(error, WorkerLostError):
+        if getattr(task, "retry_on_worker_lost", False):  # new in Celery 5.7
+            return task.max_retries is None or context_of(request).retries < task.max_retries
+        return bool(task.acks_late and task.reject_on_worker_lost)
+    if isinstance(error, TimeLimitExceeded):
+        return bool(task.acks_late and not _acks_on_timeout(task))
+    return False
+
+
+def _acks_on_timeout(task: Any) -> bool:
+    # Celery 5.7 has split the older option.
+    is_acked = getattr(task, "acks_on_timeout", None)
+    return bool(task.acks_on_failure_or_timeout if is_acked is None else is_acked)
+
+
+def end_check_for(request: Any, pid: int) -> Callable[[], bool]:
+    """A function that tells whether the body has ended: its child has reported, or is gone.
+
+    The function does not keep the request alive.
+    """
+    alive = weakref.ref(request)
+
+    def has_ended() -> bool:
+        request = alive()
+        return request is None or request.has_reported or is_process_gone(pid)
+
+    return has_ended
+
+
+def is_process_gone(pid: int) -> bool:
+    """Whether this child process has ended. The pool can still reap it afterwards."""
+    try:
+        if hasattr(os, "waitid"):
+            return os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
+        # macOS before Python 3.13: a dead child seems to live until the pool has reaped it.
+        os.kill(pid, 0)
+        return False
+    except (ChildProcessError, ProcessLookupError):  # reaped already
+        return True
