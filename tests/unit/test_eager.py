@@ -224,7 +224,7 @@ def test_an_eager_run_whose_store_is_away_fails(app, locks, store, caplog):
         a_task(app, body).delay("anvil").get()
 
     assert "eager runs fail" in caplog.text
-    assert "queue" not in caplog.text
+    assert "queue" not in " ".join(caplog.messages)  # the text has tracebacks, with paths and code
 
 
 def test_with_always_eager_a_store_that_is_away_is_not_asked_each_time(
