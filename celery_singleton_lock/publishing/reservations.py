@@ -180,7 +180,7 @@ def reserved_key(options: LockOptions, lock_key: str) -> str:
 
 def seconds_until(app: Any, eta: Any, countdown: Any) -> float:
     """Seconds until a message with these options is due, as Celery reads them."""
-    if countdown is not None:
+    if countdown:  # with a countdown of 0, Celery keeps the eta
         return max(0.0, float(countdown))
     return _seconds_to(app, eta) if eta is not None else 0.0
 

@@ -432,6 +432,8 @@ def in_future(seconds):
         ({"eta": lambda: in_future(50)}, 150.0),
         ({"eta": lambda: in_future(50).isoformat()}, 150.0),
         ({"eta": lambda: in_future(50).replace(tzinfo=None)}, 150.0),
+        ({"eta": lambda: in_future(50), "countdown": 0}, 150.0),
+        ({"eta": lambda: in_future(50), "countdown": 20}, 120.0),
         ({"expires": 70}, 70.0),
         ({"expires": lambda: in_future(70)}, 70.0),
         ({"expires": 700}, 100.0),
