@@ -9,7 +9,6 @@ CONTRIBUTING.md.
 
 from __future__ import annotations
 
-import math
 import time
 from collections.abc import Callable, Mapping
 from dataclasses import astuple, dataclass, fields, replace
@@ -50,7 +49,7 @@ def _is_count(value: Any) -> bool:
 
 
 def _is_seconds(value: Any) -> bool:
-    return type(value) in (int, float) and math.isfinite(value) and 0 <= value < _LARGEST
+    return type(value) in (int, float) and 0 <= value < _LARGEST
 
 
 def _is_moment(value: Any) -> bool:

@@ -102,6 +102,10 @@ def _store_class(scheme: str, origin: str) -> type[LockStore] | None:
     module, dot, name = scheme.rpartition(".")
     if not dot:
         return None
+    if scheme.startswith("."):
+        raise ConfigurationError(
+            f"{origin} names the class {scheme}: write its full path, as in shop.locks.Store://"
+        )
     try:
         found = getattr(import_module(module), name)
     except (ImportError, AttributeError) as error:

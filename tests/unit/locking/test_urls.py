@@ -54,6 +54,8 @@ def test_spellings_and_what_people_are_shown_of_them(url, shown):
         ("redis://a,b", "names several servers"),
         ("redis://a?confirm=most", "neither a number of replicas nor all"),
         ("shop.locks.Store://", "cannot be imported"),
+        (".locks.Store://", "write its full path"),
+        (".Store://", "write its full path"),
         ("fake_clock.FakeClock://", "fake_clock.FakeClock, which is no subclass of LockStore"),
     ],
 )

@@ -157,6 +157,17 @@ def test_what_cannot_be_read_is_logged_without_its_value(app, caplog, name, valu
     assert "xxx" not in caplog.text
 
 
+@pytest.mark.parametrize("field", range(len(Waiting().put_back())))
+@pytest.mark.parametrize(
+    "number", [10**400, -(10**400), float("inf"), float("nan")], ids=["huge", "-huge", "inf", "nan"]
+)
+def test_a_number_out_of_range_makes_the_waiting_header_unreadable_in_any_field(field, number):
+    header = Waiting(requeues=7).put_back()
+    header[field] = number
+
+    assert Waiting.told_by({HEADER: header}) == Waiting(requeues=1)
+
+
 @given(told=ANYTHING.filter(lambda each: each is not None) | NEARLY_RIGHT)
 def test_a_waiting_header_that_cannot_be_read_still_says_that_the_run_was_put_back(told):
     waiting = Waiting.told_by({HEADER: told})
