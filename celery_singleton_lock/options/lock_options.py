@@ -131,6 +131,8 @@ def changed_settings(app: Any, *names: str) -> tuple[Any, ...]:
     they are. That is much cheaper than to read a setting through all layers of ``app.conf``.
     """
     changes = changes_of_settings(app)
+    if app.namespace:  # each has a second name, such as CELERY_SINGLETON_LOCK_TTL
+        names += tuple(setting_name(app, name) for name in names)
     return (*(changes.get(name) for name in names), id(changes), len(changes))
 
 
@@ -178,7 +180,7 @@ def seconds_of(value: Any, origin: str, may_be_zero: bool) -> float | None:
         return None
     number = value.total_seconds() if isinstance(value, timedelta) else value
     is_number = isinstance(number, (int, float)) and not isinstance(number, bool)
-    is_in_range = is_number and math.isfinite(number) and number >= 0
+    is_in_range = is_number and 0 <= number < math.inf
     if not is_in_range or (number == 0 and not may_be_zero):
         least = "from 0 on" if may_be_zero else "above 0"
         raise ConfigurationError(

@@ -126,7 +126,7 @@ def setting_name(app: Any, name: str) -> str:
     """A setting as this app's user writes it: with Django, ``CELERY_SINGLETON_LOCK_TTL``."""
     if not app.namespace:
         return name
-    name = f"{app.namespace}_{name}"
+    name = f"{app.namespace.rstrip('_')}_{name}"
     return name.upper() if app.namespace.isupper() else name
 
 

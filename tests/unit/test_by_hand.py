@@ -206,6 +206,25 @@ def test_a_setting_that_is_changed_later_counts_from_then_on(app):
         lock(app, "inventory", "anvil")
 
 
+@pytest.mark.parametrize(
+    ("namespace", "name"),
+    [
+        ("CELERY", "CELERY_SINGLETON_LOCK_TTL"),
+        ("CELERY_", "CELERY_SINGLETON_LOCK_TTL"),
+        ("celery", "celery_singleton_lock_ttl"),
+        ("CELERY", "singleton_lock_ttl"),
+    ],
+)
+def test_a_setting_with_a_namespace_counts_each_time_it_is_changed(namespace, name):
+    app = Celery("by-hand", set_as_current=False, broker="memory://", namespace=namespace)
+    app.conf.singleton_store_url = "memory://"
+
+    for ttl in (70, 80):
+        app.conf[name] = ttl
+        with lock(app, "inventory", "anvil") as lease:
+            assert lease._lease.ttl == ttl
+
+
 def test_who_waits_has_the_thread_that_renews_run_before_the_lock_is_there(app, monkeypatch):
     renewer, started = AppLocks.of(app)._renewer, []
     held = elsewhere(lock(app, "inventory", "anvil").acquire)

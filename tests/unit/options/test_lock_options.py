@@ -331,6 +331,7 @@ WRONG_OPTIONS = [
     ({"lock_ttl": 0}, r"lock_ttl of task shop\.buy must be a number of seconds above 0"),
     ({"lock_ttl": "30"}, "lock_ttl"),
     ({"lock_ttl": 1e11}, "lock_ttl of task shop.buy must not be longer than a year"),
+    ({"lock_ttl": 10**400}, "lock_ttl of task shop.buy must not be longer than a year"),
     ({"lock_args": {"sku", "order_id"}}, "lock_args"),
     ({"lock_args": (name for name in ["sku"])}, "lock_args"),
     ({"on_conflict": lambda self, conflict: "skip"}, "on_conflict .* drop 'self'"),
