@@ -75,7 +75,7 @@ def assert_not_run(task: Any) -> Iterator[None]:
     started: list[str] = []
 
     def note(event: LockEvent, **_: Any) -> None:
-        if event.task_name == task.name:
+        if event.task_name == task.name and event.at == "start":
             started.append(event.task_id)
 
     lock_acquired.connect(note, weak=False)

@@ -264,6 +264,13 @@ def test_whether_a_task_has_run_is_told_without_its_result(app):
         pay.delay(7)
 
 
+def test_a_lock_that_is_staged_or_taken_by_hand_is_no_run(app):
+    pay = new_task(app)
+
+    with assert_not_run(pay), held(pay.lock(7)), pay.lock(8):
+        assert_duplicate(pay.delay(7))
+
+
 def test_a_lock_that_is_kept_is_not_free(app):
     pay = new_task(app, lock_min_hold_from_start=3600)
     pay.delay(7)
