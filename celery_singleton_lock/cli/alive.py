@@ -11,6 +11,7 @@ from celery.exceptions import CeleryCommandException
 from ..errors import Holder
 from ..locking.keys import name_and_digest
 from ..locking.stores.base import LockStatus
+from ..options.reading import named_lock_options
 from ..worker.advice import tasks_that_lock
 from .asking import ask_workers
 from .showing import span
@@ -34,10 +35,12 @@ class RunStates:
     """
 
     def __init__(self, app: Any, found: Iterable[LockStatus], seconds: float) -> None:
-        self._ttls = {
-            task._singleton_options.lock_name: task._singleton_options.lock_ttl
-            for task in tasks_that_lock(app)
-        }
+        self._app = app
+        #: Lock name → the ttls of the tasks that have it.
+        self._ttls: dict[str, list[float]] = {}
+        for task in tasks_that_lock(app):
+            options = task._singleton_options
+            self._ttls.setdefault(options.lock_name, []).append(options.lock_ttl)
         holders = [each.holder for each in found if each.holder and each.holder.state == "held"]
         asked = [each for each in holders if each.task_id]
         workers, ids = [each.worker for each in asked], [each.task_id for each in asked]
@@ -69,28 +72,37 @@ class RunStates:
     def watched(self, status: LockStatus, look: Callable[[], LockStatus]) -> str:
         """The state of the holder's run. While its worker is silent, poll the lock for up to a ttl.
 
-        A renewal then means ``RUNS``, a missed one ``DEAD``, and another holder or none ``GONE``.
+        A renewal then means ``RUNS``, and a missed one ``DEAD``. Empty if the run has the lock no
+        longer.
 
         Args:
             status: The lock.
             look: Returns the status of the lock by now.
         """
-        name, _ = name_and_digest(status.key)
-        give_up_at = time.monotonic() + self._ttls.get(name, 0.0)
+        give_up_at = time.monotonic() + _left(status)
         while (run_state := self.of(status)) == SILENT and time.monotonic() < give_up_at:
             time.sleep(LOOK_EVERY)
             latest = look()
             if latest.holder != status.holder:
-                return GONE
+                return ""
             if _left(latest) > _left(status):
                 return RUNS
             status = latest
         return run_state
 
     def _has_missed(self, status: LockStatus) -> bool:
-        """Whether a renewal of the lock is overdue; false if no task here gives its ttl."""
+        """Whether a renewal of the lock is overdue; false if no task here gives its ttl.
+
+        The store does not know the holder's ttl. Assume the shortest that it can have, or a holder
+        that lives would be taken for dead.
+        """
         name, _ = name_and_digest(status.key)
-        return name in self._ttls and _left(status) < self._ttls[name] * RENEWED
+        if name not in self._ttls:
+            return False
+        ttl = min(self._ttls[name])
+        if status.holder and not status.holder.task_id:  # lock(app, name) has the app's ttl
+            ttl = min(ttl, named_lock_options(self._app, name, count=0).lock_ttl)
+        return _left(status) < ttl * RENEWED
 
 
 def _left(status: LockStatus) -> float:

@@ -7,9 +7,15 @@ import json
 import pytest
 from celery import states
 
-from celery_singleton_lock import DuplicateTaskError, locks
+from celery_singleton_lock import DuplicateTaskError, SingletonTask, lock, locks
 from celery_singleton_lock.cli import alive
-from celery_singleton_lock.locking.stores.base import Claimant, Parked, ParkedRun, Place
+from celery_singleton_lock.locking.stores.base import (
+    Claimant,
+    LockRequest,
+    Parked,
+    ParkedRun,
+    Place,
+)
 from cli_of_one_app import HERE, THERE
 
 
@@ -144,16 +150,50 @@ def all_are_overdue(monkeypatch):
     monkeypatch.setattr(alive, "RENEWED", 2.0)
 
 
-def test_a_worker_that_is_silent_and_renews_its_lock_is_alive(
+def share_lock_name(app, *ttls):
+    """Add a task for each of these ttls, all with one lock name. Returns a key of that name."""
+    for ttl in ttls:
+
+        @app.task(base=SingletonTask, name=f"t{ttl}", lock_name="stock", lock_ttl=ttl, shared=False)
+        def count(sku):
+            """Does nothing."""
+
+    return lock(app, "stock", "anvil").key
+
+
+def test_a_lock_by_hand_is_not_judged_by_the_ttl_of_a_task(singleton_says, app):
+    key = share_lock_name(app, 300)
+
+    with lock(app, "stock", "anvil"):
+        code, said = singleton_says("release", key, "-y")
+
+    assert (code, "No worker can tell whether that code still runs" in said) == (1, True)
+
+
+def test_a_silent_worker_that_releases_its_lock_is_not_said_to_answer(
     singleton_says, take, store, monkeypatch
 ):
     key = take("a")
+    monkeypatch.setattr(alive.time, "sleep", lambda _: store.release(key, "by-a"))
+
+    code, said = singleton_says("release", key, answer="y\n")
+
+    assert (code, "nothing was released" in said) == (1, True)
+    assert "Its worker answers" not in said
+
+
+@pytest.mark.parametrize("ttls", [(30,), (30, 300), (300, 30), ()], ids=str)
+def test_a_worker_that_is_silent_and_renews_its_lock_is_alive(
+    singleton_says, app, store, monkeypatch, ttls
+):
+    key = share_lock_name(app, *ttls)
+    store.acquire(LockRequest(key, "by-a", 30.0, Claimant("a", HERE, 7)))
 
     def renew(_):
-        store.renew(key, "by-a", 30.0)
+        store.renew(key, "by-a", 60.0)  # more is left than before, even if the next look is late
 
     monkeypatch.setattr(alive.time, "sleep", renew)
-    code, said = singleton_says("release", short(key), "-y")
+    code, said = singleton_says("release", key, "-y")
 
     assert (code, "renews the lock, so its run goes on" in said) == (1, True)
     assert store.holder(key).task_id == "a"
