@@ -43,8 +43,14 @@ def release(
         say(ctx, f"{short(key)} is {has_been(holder)}", explanation)
         click.confirm("Release it?", abort=True)
     if not locks.force_release(key, holder):
-        raise end_with_no(f"{short(key)} has changed hands meanwhile, so nothing was released")
+        raise _too_late(locks, key)
     _say(ctx, f"Released {short(key)}")
+
+
+def _too_late(locks: Locks, key: str) -> Exception:
+    """The error for a lock that its holder has no longer by the time it would be released."""
+    what = "has changed hands" if locks.status(key).holder else "has become free"
+    return end_with_no(f"{short(key)} {what} meanwhile, so nothing was released")
 
 
 def _what_goes_on(
@@ -52,8 +58,9 @@ def _what_goes_on(
 ) -> tuple[bool, str]:
     """Whether to treat the holder as still running, and a sentence that explains it.
 
-    True also if no worker can be asked. The holder's worker has ``seconds`` to answer. If it does
-    not and ``may_wait`` is set, watch the lock for up to a ttl to see whether it is renewed.
+    True also if no worker can be asked, unless a renewal was missed. The holder's worker has
+    ``seconds`` to answer. If it does not and ``may_wait`` is set, watch the lock for up to a ttl
+    to see whether it is renewed. The command ends if the holder has it no longer by then.
     """
     app, holder = ctx.obj.app, status.holder
     if holder is None or holder.state != "held":
@@ -63,6 +70,8 @@ def _what_goes_on(
     if run_state == SILENT and may_wait:
         ctx.obj.error(f"{plain(holder.worker)} does not answer. Looking whether it renews the lock")
         run_state = run_states.watched(status, lambda: Locks(app).status(status.key))
+        if not run_state:
+            raise _too_late(Locks(app), status.key)
         if run_state == RUNS:
             return True, "Its worker does not answer, but renews the lock, so its run goes on"
     if run_state == UNKNOWN and holder.task_id:

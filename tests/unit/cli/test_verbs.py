@@ -176,9 +176,10 @@ def test_a_silent_worker_that_releases_its_lock_is_not_said_to_answer(
     key = take("a")
     monkeypatch.setattr(alive.time, "sleep", lambda _: store.release(key, "by-a"))
 
-    code, said = singleton_says("release", key, answer="y\n")
+    code, said = singleton_says("release", key)
 
-    assert (code, "nothing was released" in said) == (1, True)
+    assert (code, "has become free meanwhile" in said) == (1, True)
+    assert "Release it?" not in said
     assert "Its worker answers" not in said
 
 
