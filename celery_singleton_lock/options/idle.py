@@ -102,7 +102,7 @@ def _on_settings(app: Any) -> Iterator[str]:
     about_locks = {
         name: full_names[name] for name in full_names if set(name.split("_")) & _ABOUT_LOCKS
     }
-    namespace = f"{app.namespace}_".lower() if app.namespace else ""
+    namespace = setting_name(app, "").lower()
     keys = [str(key) for key in app.conf]
     for key in keys:
         name = key.lower()

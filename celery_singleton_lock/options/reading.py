@@ -25,7 +25,7 @@ from .lock_options import (
     longest_wait,
     seconds_of,
 )
-from .names import ATTRIBUTES, GIVEN, SETTINGS, check_attribute_names, hint, own_words
+from .names import ATTRIBUTES, GIVEN, SETTINGS, check_attribute_names, hint, own_words, setting_name
 from .policies import POLICIES, OnConflict, policy_names
 
 DEFAULT_KEY_PREFIX = "singleton:"
@@ -117,7 +117,7 @@ def _check_settings(app: Any) -> None:
     # These two are called only because they raise for a wrong value.
     is_enabled(app)
     longest_wait(app)
-    namespace = f"{app.namespace}_" if app.namespace else ""
+    namespace = setting_name(app, "")
     for key in app.conf:
         name = str(key)
         if namespace and name.startswith(namespace):

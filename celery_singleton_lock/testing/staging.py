@@ -18,7 +18,7 @@ from ..errors import ConfigurationError, Holder, StoreError
 from ..locking.stores.base import LockStore
 from ..locking.stores.memory import MemoryStore
 from ..options.lock_options import changes_of_settings, is_enabled
-from ..options.names import ATTRIBUTES, SETTINGS, hint
+from ..options.names import ATTRIBUTES, SETTINGS, hint, setting_name
 
 #: The settings that say which store an app has.
 _ADDRESS = ("singleton_store_url", "singleton_store_confirm", "singleton_key_prefix")
@@ -60,9 +60,7 @@ def settings(app: Any, **values: Any) -> Iterator[None]:
     _check_names(values)
     is_other_store = any(app.conf.get(name) != values[name] for name in _ADDRESS if name in values)
     if app.namespace:  # before 5.7, Celery reads a name with the namespace before one without it
-        prefixed = {f"{app.namespace}_{name}": value for name, value in values.items()}
-        is_upper = app.namespace.isupper()
-        values |= {name.upper() if is_upper else name: prefixed[name] for name in prefixed}
+        values |= {setting_name(app, name): value for name, value in values.items()}
     changes = changes_of_settings(app)  # the dict to which app.conf writes
     before = {name: changes[name] for name in values if name in changes}
     with ExitStack() as stack:

@@ -225,6 +225,15 @@ def test_a_setting_with_a_namespace_counts_each_time_it_is_changed(namespace, na
             assert lease._lease.ttl == ttl
 
 
+@pytest.mark.parametrize("namespace", ["CELERY", "CELERY_"])
+def test_a_misspelt_setting_is_named_with_either_spelling_of_its_namespace(namespace):
+    app = Celery("by-hand", set_as_current=False, broker="memory://", namespace=namespace)
+    app.conf.CELERY_SINGLETON_LOCK_TLL = 7
+
+    with pytest.raises(ConfigurationError, match="CELERY_SINGLETON_LOCK_TTL"):
+        lock(app, "inventory", "anvil")
+
+
 def test_who_waits_has_the_thread_that_renews_run_before_the_lock_is_there(app, monkeypatch):
     renewer, started = AppLocks.of(app)._renewer, []
     held = elsewhere(lock(app, "inventory", "anvil").acquire)
