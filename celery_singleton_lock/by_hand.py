@@ -198,9 +198,9 @@ class Lock:
         enclosing = locks.enclosing_lease(self.key)
         if enclosing is not None:
             return NestedLease(enclosing), None
-        # Only tests pass a task id, to pose as a run (False: its result is not ignored). Otherwise
-        # a lock by hand belongs to no run, even if the body of a run takes it.
-        call = self._options.told_call(self._call_key, *self._call, False) if task_id else ""
+        # Only tests pass a task id, to pose as a run. Otherwise a lock by hand belongs to no run,
+        # even if the body of a run takes it.
+        call = task_id and self._options.told_call(self._call_key, *self._call, is_ignored=False)
         claimant = Claimant(task_id, socket.gethostname(), os.getpid(), call)
         request = LockRequest(self.key, new_owner_token(), self._options.lock_ttl, claimant)
         lease = StoreLease(locks.store, request)
@@ -222,7 +222,7 @@ class Lock:
                 else:
                     locks.prepare_to_hold()
                     answer = lease.wait(seconds - waited)
-            waited = waited and time.monotonic() - asked_at  # stays 0.0 if there was no wait
+            waited = time.monotonic() - asked_at if waited else 0.0
             held = _HandLease(lease).begin(self, locks, lease, waited)
         except BaseException:
             with suppress(StoreError):

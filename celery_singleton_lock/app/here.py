@@ -58,11 +58,11 @@ def leave(run: Any) -> None:
 @contextmanager
 def calling_directly(task: Any) -> Iterator[None]:
     """In this block a task is called as a function: its ``self.lease`` is the null lease."""
-    outside = _frames.set((*_frames.get(), _Frame(task)))
+    token = _frames.set((*_frames.get(), _Frame(task)))  # a frame without a lease
     try:
         yield
     finally:
-        _frames.reset(outside)
+        _frames.reset(token)
 
 
 def lease_here(task: Any) -> Lease:

@@ -42,7 +42,7 @@ from ..options.lock_options import LockOptions, ignores_result
 from ..options.policies import requeue_delay
 from ..plain_text import known_as, logger_of
 from .aborting import Abort
-from .conflict import Contender
+from .contender import Contender
 from .going_back import as_told_to_eager_run, ask_again
 from .joining import await_outcome, end_as, outcome_in_hand
 from .poison import fail_if_deadly

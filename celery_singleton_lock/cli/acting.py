@@ -6,6 +6,7 @@ from typing import Any
 
 import click
 from celery.bin.base import CeleryOption
+from celery.exceptions import CeleryCommandException
 
 from ..locking.stores.base import LockStatus
 from ..overview import Locks
@@ -47,7 +48,7 @@ def release(
     _say(ctx, f"Released {short(key)}")
 
 
-def _too_late(locks: Locks, key: str) -> Exception:
+def _too_late(locks: Locks, key: str) -> CeleryCommandException:
     """The error for a lock that its holder has no longer by the time it would be released."""
     what = "has changed hands" if locks.status(key).holder else "has become free"
     return end_with_no(f"{short(key)} {what} meanwhile, so nothing was released")

@@ -1,7 +1,8 @@
 """What becomes of a run that meets a held lock.
 
 A policy sees one frozen :class:`Conflict` and answers with an outcome; it touches no store,
-no broker and no task. The caller acts on the outcome.
+no broker and no task. ``body/contender`` acts on the outcome. Whether a duplicate is published at
+all is decided earlier, in ``publishing/reservations``.
 """
 
 from __future__ import annotations

@@ -140,8 +140,8 @@ def _reserve_and_send(
 ) -> Any:
     """Reserve the call under a new task id, publish it, and return its result.
 
-    If an earlier run covers the call, nothing is published: the caller gets that run's result, or
-    ``LockHeldError`` under the policy "fail".
+    If the call is a duplicate of an earlier run, nothing is published: the caller gets that run's
+    result, or ``LockHeldError`` under the policy "fail".
     """
     locks, options = AppLocks.of(task.app), call.options
     if not locks.store.is_shared_between_processes:
@@ -159,9 +159,9 @@ def _reserve_and_send(
         locks.cancel(key, claimant.task_id)
         raise
     locks.outages.note_presence(key)
-    if reservation is None:  # the lock is taken, but its holder does not cover this call
+    if reservation is None:  # the lock is taken, but this call is no duplicate of its holder
         return send()
-    if not reservation.is_reserved:
+    if not reservation.is_reserved:  # a duplicate
         return _first_result(task, options, key, reservation.holder)
     try:
         return send(task_id=claimant.task_id, headers=headers)

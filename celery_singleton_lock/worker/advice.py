@@ -118,7 +118,7 @@ def _on_waiting(app: Any, tasks: Sequence[Any], is_amqp: bool, names: Names) -> 
 
 
 def _may_wait(task: Any) -> bool:
-    """Whether a run of this task may wait at a conflict, for the lock or the holder's outcome."""
+    """Whether the task's policy is "wait" or "join", or a callable that may choose them."""
     options: LockOptions = task._singleton_options
     return options.on_conflict == "wait" or options.may_join
 

@@ -40,8 +40,8 @@ class Mailbox:
         mailbox: Names this process to the store, which sends its calls there.
         waiting: Given a lock key, returns the first runs that wait for the lock here; whether
             another run of this process has just gone to take it; and how many wait here in all.
-        on_call: Called in a thread when the store has handed a lock to a run that waits here. Gets
-            the lock key, and the owner token of that run.
+        on_handover: Called in a thread when the store has handed a lock to a run that waits here.
+            Gets the lock key, and the owner token of that run.
         worker: The Celery node name, for people.
     """
 
@@ -50,13 +50,13 @@ class Mailbox:
         locks: AppLocks,
         mailbox: str,
         waiting: Callable[[str], tuple[Sequence[ParkedRun], bool, int]],
-        on_call: Callable[[str, str], None],
+        on_handover: Callable[[str, str], None],
         worker: str = "",
     ) -> None:
         self._store, self._errands = locks.store, locks.errands
         self._mailbox = mailbox
         self._waiting = waiting
-        self._on_call = on_call
+        self._on_handover = on_handover
         self._worker = worker
         #: Lock key for which runs wait here → the box in which the store calls them.
         self._boxes: dict[str, str] = {}
@@ -64,7 +64,7 @@ class Mailbox:
         self._untold: set[str] = set()
         #: Boxes with a listener thread. The thread starts with the first lock key of its box, and
         #: ends after the last.
-        self._heard: set[str] = set()
+        self._boxes_with_listener: set[str] = set()
         self._mutex = new_mutex()
         self._is_over = False
         #: Lock key → seconds in all, up to now, for which no run could get the lock; and since when
@@ -161,22 +161,22 @@ class Mailbox:
                 self._boxes.pop(key, None)
                 return
             box = self._boxes[key] = self._store.box_of(self._mailbox, key)
-            if box in self._heard:
+            if box in self._boxes_with_listener:
                 return
-            self._heard.add(box)
+            self._boxes_with_listener.add(box)
         listen = partial(self._listen, box)
         threading.Thread(target=listen, name="singleton-parking", daemon=True).start()
 
     def _listen(self, box: str) -> None:
-        """A thread's loop: pass each handover of a lock that arrives in ``box`` to ``on_call``.
+        """A thread's loop: pass each handover of a lock that arrives in ``box`` to ``on_handover``.
 
         It ends when no run waits here for a lock of this box any more, or the mailbox is closed.
         """
         while not self._is_over:
             try:
-                call = self._store.await_call(box, LISTEN_FOR)
-                if call:
-                    self._on_call(*call)
+                handover = self._store.await_call(box, LISTEN_FOR)
+                if handover:
+                    self._on_handover(*handover)
                     time.sleep(ASIDE)  # leave the GIL to the main loop, which starts the run
                     continue
             except StoreError:
@@ -188,5 +188,5 @@ class Mailbox:
                 continue
             with self._mutex:
                 if box not in self._boxes.values():
-                    self._heard.discard(box)
+                    self._boxes_with_listener.discard(box)
                     return

@@ -5,7 +5,7 @@ from __future__ import annotations
 import ast
 import re
 
-from celery_singleton_lock.body import conflict
+from celery_singleton_lock.body import contender
 from pages import ROOT
 
 FIELD = re.compile(r"%(\.\d)?[a-z]")
@@ -23,7 +23,7 @@ def logged(path):
 def test_each_line_that_is_logged_is_explained_and_no_other():
     modules = (ROOT / "celery_singleton_lock").rglob("*.py")
     lines = {line for module in modules for line in logged(module)}
-    lines |= {*conflict._LINES.values(), conflict._OVERTAKEN_LINE}
+    lines |= {*contender._LINES.values(), contender._OVERTAKEN_LINE}
 
     page = (ROOT / "docs" / "operations" / "log-lines.md").read_text("utf-8")
     explained = re.findall(r"^(?:\| |- )`([^`]{20,})`", page, re.MULTILINE)

@@ -339,7 +339,7 @@ class Connections(Route):
         return about.get("run_id", "")
 
     def _check_kind(self, told: Any) -> None:
-        """Raise if ``told``, the reply to HELLO, shows a server in the wrong mode, or a replica."""
+        """Raise if the reply to HELLO shows the wrong mode, or a replica outside a cluster."""
         if isinstance(told, ResponseError):
             return  # a Redis user that may lock need not be allowed to send HELLO
         about = as_mapping(told)

@@ -641,6 +641,7 @@ class MemoryStore(LockStore):
 
         The lock is for the first run that is awake, the asking run included. It is left free for
         the first run in its queue in three cases, so that this run does not starve.
+        ``next_in_line`` in line.lua has the same rules.
         """
         line = self._lines.get(key, {})
         self._drop_lapsed(line)

@@ -211,7 +211,7 @@ class RedisStore(LockStore):
         check_tls(kwargs, is_tls)
         connection_class(**kwargs)  # raises for a misspelt option now, not at the first lock
         self._socket_timeout: float | None = kwargs["socket_timeout"]
-        self._is_several, self._is_cluster = bool(address.kind), address.kind == CLUSTER
+        self._can_fail_over, self._is_cluster = bool(address.kind), address.kind == CLUSTER
         self._confirmed_by = address.confirmed_by
         if self._confirmed_by is None:
             self._confirmed_by = 1 if address.kind else 0
@@ -288,7 +288,7 @@ class RedisStore(LockStore):
         """Have the runs that a worker holds back wait in line. Returns the keys of paused locks.
 
         One pipelined round trip to each server. park.lua answers with the lock key if the lock is
-        paused, else with 1.
+        paused and the process has reported runs for it, else with 1.
         """
         answers = self._run_many([self._parking(each) for each in parked])
         return {answer for answer in answers if isinstance(answer, str)}
@@ -354,7 +354,7 @@ class RedisStore(LockStore):
         connected.
         """
         seconds = self._connections.outlived(key, since)
-        return 0.0 if seconds and self._is_several else seconds
+        return 0.0 if seconds and self._can_fail_over else seconds
 
     def renew_many(self, claims: Sequence[Claim]) -> list[bool]:
         """Renew locks in one pipelined round trip. False for each that its owner no longer has."""
@@ -456,8 +456,9 @@ class RedisStore(LockStore):
     ) -> str | None:
         """Put back a lock that Redis has lost although its run goes on.
 
-        ``server`` last confirmed the lock; another one now means a failover or a restart. Returns
-        the epoch, which identifies the store's data, or ``None`` if the lock was not put back.
+        ``server`` is the one that last confirmed the lock. If another answers now, there was a
+        failover or a restart. Returns the epoch, which identifies the store's data, or ``None`` if
+        the lock was not put back.
         """
         server_now = self.server_of(key)
         try:
@@ -475,7 +476,7 @@ class RedisStore(LockStore):
                 has_moved=int(bool(server and server_now and server != server_now)),
             )
         except StoreError as error:
-            if _is_written_over(error.__cause__):
+            if _is_wrong_type(error.__cause__):
                 return None
             raise
 
@@ -559,9 +560,9 @@ class RedisStore(LockStore):
 
     def concerns(self) -> list[str]:
         """Warnings about a set-up that may cost locks. One round trip, and one to a Sentinel."""
-        return [*self._on_eviction(), *self._on_failover()]
+        return [*self._eviction_warnings(), *self._failover_warnings()]
 
-    def _on_eviction(self) -> list[str]:
+    def _eviction_warnings(self) -> list[str]:
         """A warning if Redis may evict locks when its memory is full; else an empty list."""
         try:
             info = self._ask(self._connections.command, "INFO", "memory")
@@ -576,9 +577,9 @@ class RedisStore(LockStore):
             f"{policy}. Set it to noeviction, or give locks a Redis of their own"
         ]
 
-    def _on_failover(self) -> list[str]:
+    def _failover_warnings(self) -> list[str]:
         """A warning if a failover may promote a replica that lacks a lock; else an empty list."""
-        if not self._is_several:
+        if not self._can_fail_over:
             return []
         if not self._confirmed_by:
             return [
@@ -592,7 +593,8 @@ class RedisStore(LockStore):
         except (RedisError, OSError):
             return []  # no Sentinel answers, so nothing can be said
         first = min((each for each in priorities if each), default=0)  # 0: never becomes primary
-        if sum(each != first for each in priorities) < (self._confirmed_by or 0):
+        less_preferred = sum(each != first for each in priorities)
+        if less_preferred < self._confirmed_by:
             return []  # each lock was confirmed by at least one of the replicas that go first
         return [
             f"The replicas of the lock store {self} differ in their replica-priority "
@@ -667,7 +669,7 @@ class RedisStore(LockStore):
                 calls = [self._call(script, key, named) for key in some]
                 answers = self._ask(self._connections.run_many, calls)
                 for key, answer in zip(some, answers, strict=True):
-                    if isinstance(answer, RedisError) and not _is_written_over(answer):
+                    if isinstance(answer, RedisError) and not _is_wrong_type(answer):
                         raise self._error(answer, is_unsent=False)
                     if not isinstance(answer, RedisError):
                         yield key, answer
@@ -748,14 +750,14 @@ def as_pattern(text: str) -> str:
 
 
 def _is_renewed(answer: Any) -> bool:
-    if _is_written_over(answer):
+    if _is_wrong_type(answer):
         return False  # this lease is lost, but the others of the same trip are renewed
     if isinstance(answer, Exception):
         raise answer
     return bool(answer)
 
 
-def _is_written_over(answer: Any) -> bool:
+def _is_wrong_type(answer: Any) -> bool:
     """Whether another program has written data of another type to a lock's key."""
     return isinstance(answer, ResponseError) and "WRONGTYPE" in str(answer)
 

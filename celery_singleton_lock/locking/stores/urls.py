@@ -158,7 +158,7 @@ def _host_and_port(text: str, default_port: int) -> tuple[str, int]:
 
 
 def _without_our_options(url: str) -> tuple[str, dict[str, Any]]:
-    """Take the query options that redis-py does not know out of a URL.
+    """Take ``confirm``, ``sentinel_username`` and ``sentinel_password`` out of a URL.
 
     Returns the remaining URL, and those options as keyword arguments of :class:`RedisAddress`.
     """

@@ -23,7 +23,7 @@ from kombu import Queue
 
 from celery_singleton_lock import SingletonTask
 from celery_singleton_lock.app.locks import AppLocks
-from celery_singleton_lock.body import conflict
+from celery_singleton_lock.body import contender
 from celery_singleton_lock.body import run as run_module
 from celery_singleton_lock.locking.keys import beside
 from celery_singleton_lock.locking.stores import redis as redis_store
@@ -78,11 +78,11 @@ end
 
 def in_ticks(monkeypatch: Any) -> None:
     """Have what is not to be configured last whole ticks, or no time at all."""
-    for module in (conflict, run_module):
+    for module in (contender, run_module):
         monkeypatch.setattr(module, "requeue_delay", lambda requeues: REQUEUE_DELAY * TICK)
     monkeypatch.setattr(redis_store, "DUE_FOR", TICK)
     monkeypatch.setattr(reservations, "LEAVING_FOR", 0.0)
-    monkeypatch.setattr(conflict, "LONGEST_STAY", 0.0)
+    monkeypatch.setattr(contender, "LONGEST_STAY", 0.0)
 
 
 @dataclass

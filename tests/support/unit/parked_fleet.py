@@ -36,9 +36,11 @@ def _at_once(seconds: float, call: Any, args: Any = ()) -> Any:
 class Mailbox:
     """As the package's, but without threads."""
 
-    def __init__(self, locks: Any, mailbox: str, waiting: Any, on_call: Any, worker: str) -> None:
+    def __init__(
+        self, locks: Any, mailbox: str, waiting: Any, on_handover: Any, worker: str
+    ) -> None:
         self.store, self.mailbox, self._worker = locks.store, mailbox, worker
-        self._waiting, self._on_call = waiting, on_call
+        self._waiting, self._on_handover = waiting, on_handover
         self._late: list[tuple[str, str]] = []
 
     seconds_away = 0.0
@@ -67,12 +69,12 @@ class Mailbox:
         """What the store has said since; what is late is followed the next time."""
         late, self._late = self._late, []
         for each in late:
-            self._on_call(*each)
+            self._on_handover(*each)
         while call := self.store.await_call(self.store.box_of(self.mailbox, KEY), 0.0):
             if is_late:
                 self._late.append(call)
             elif not is_lost:
-                self._on_call(*call)
+                self._on_handover(*call)
 
     def show_all(self) -> None:
         """Only a clock that goes on by itself makes that necessary."""

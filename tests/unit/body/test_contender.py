@@ -14,7 +14,7 @@ from celery.backends.cache import DummyClient
 
 from celery_singleton_lock import SingletonTask, lock_refused
 from celery_singleton_lock.app.locks import AppLocks
-from celery_singleton_lock.body import conflict
+from celery_singleton_lock.body import contender
 from celery_singleton_lock.callers import followers
 from celery_singleton_lock.locking.stores.base import (
     MOST_PASSES,
@@ -281,7 +281,7 @@ def test_who_stays_awake_goes_when_another_copy_of_its_message_has_the_lock(
 def test_who_was_called_in_vain_and_is_held_back_again_leaves_no_place_in_its_queue(
     new_booking, store, clock, monkeypatch
 ):
-    monkeypatch.setattr(conflict, "LONGEST_STAY", 0.001)
+    monkeypatch.setattr(contender, "LONGEST_STAY", 0.001)
     booking = new_booking(on_conflict="wait")
 
     fate = booking.deliver(how={"number": 7, "can_be_parked": True, "is_called": True})
