@@ -111,6 +111,7 @@ class Mark:
     """Identifies a thread, greenlet or asyncio task. A reused thread id gets another mark."""
 
     def __init__(self, thread: int, task: Any) -> None:
+        # ``task`` is an asyncio task, or None outside of one. The mark must not keep it alive.
         self._thread, self._task = thread, task and weakref.ref(task)
 
     def is_of(self, thread: int, task: Any) -> bool:

@@ -164,9 +164,9 @@ def rerun(conflict: Conflict) -> Outcome:
 
 
 def join(conflict: Conflict) -> Outcome:
-    """One run is enough, and all share its outcome: wait for it in the queue.
+    """One run is enough, and all share its outcome: requeue until that outcome is there.
 
-    If the holder is no run of the same call, there is no outcome to share: wait for the lock.
+    If the holder is not a run of the same call, there is no outcome to share: wait for the lock.
     """
     outcome = wait(conflict)
     if isinstance(outcome, Requeue) and is_joinable(conflict):

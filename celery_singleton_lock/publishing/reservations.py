@@ -2,6 +2,8 @@
 
 A reservation belongs to a task id, and has a digest of the call's arguments. Its key travels in the
 message, because during a deploy the worker may derive another key from the same call.
+
+What becomes of a duplicate that reaches a worker is decided in ``options/policies``.
 """
 
 from __future__ import annotations

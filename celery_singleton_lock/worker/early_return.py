@@ -30,7 +30,7 @@ logger = logger_of(__name__)
 RETURNS_AFTER = 30.0
 #: Seconds between two looks at what is held back here, and the number of looks after which this
 #: worker renews all its entries.
-LOOK_EVERY, SAID_AGAIN_AFTER = 1.0, 10
+LOOK_EVERY, RENEW_ALL_EVERY = 1.0, 10
 #: How many messages one command names at most, and how many are put back in one go, which blocks
 #: the main loop.
 NAMED_AT_ONCE, PUT_BACK_AT_ONCE = 1000, 100
@@ -81,21 +81,21 @@ class EarlyReturn:
         while not self._is_over:
             try:
                 with without_forks():
-                    self._look(is_all_said=looks % SAID_AGAIN_AFTER == 0)
+                    self._look(renews_all=looks % RENEW_ALL_EVERY == 0)
                 looks += 1
             except Exception as error:  # whatever the broker's client raises
                 logger.debug("What is held back was not noted in the broker: %r", error)
             self._end.wait(LOOK_EVERY)
 
-    def _look(self, is_all_said: bool) -> None:
+    def _look(self, renews_all: bool) -> None:
         """Update the broker's list of held-back messages with what has come and gone here.
 
-        With ``is_all_said``, also renew all entries of this worker, and have the main loop requeue
+        With ``renews_all``, also renew all entries of this worker, and have the main loop requeue
         the messages whose entries have lapsed, because their worker is dead.
         """
         tags = set(self._held_back())
-        new, gone = tags if is_all_said else tags - self._known, self._known - tags
-        if not (new or gone or is_all_said):
+        new, gone = tags if renews_all else tags - self._known, self._known - tags
+        if not (new or gone or renews_all):
             return
         client = redis_client(self._channel)
         seconds, microseconds = client.time()
@@ -105,7 +105,7 @@ class EarlyReturn:
         for batch in _in_parts(gone):
             client.zrem(self._list, *batch)
         self._known = tags
-        if is_all_said:
+        if renews_all:
             client.expire(self._list, LIST_LIVES)
             if client.zcount(self._list, "-inf", now - RETURNS_AFTER):
                 self._consumer.call_soon(self._put_back, now - RETURNS_AFTER)

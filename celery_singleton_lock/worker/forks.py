@@ -35,27 +35,27 @@ class _Gate:
         """Start with a free mutex and no thread in the block. Also runs in each forked child."""
         self._mutex = new_mutex()
         #: Id of each thread that is in the block → a bell that rings when it leaves.
-        self._beyond: dict[int, Bell] = {}
+        self._inside: dict[int, Bell] = {}
 
     def __enter__(self) -> None:
         """Register this thread, so that a fork waits for it. Blocks while a fork is under way."""
         with self._mutex:
-            self._beyond[get_ident()] = Bell()
+            self._inside[get_ident()] = Bell()
 
     def __exit__(self, *_: object) -> None:
         """Unregister this thread, and wake a fork that waits for it."""
-        has_left = self._beyond.pop(get_ident(), None)
+        has_left = self._inside.pop(get_ident(), None)
         if has_left:  # else this is a child that was forked in the block
             has_left.ring()
 
     def _close(self) -> None:
-        """Before a fork: let no thread enter the block, and wait for other threads to leave it.
+        """Before a fork: let no thread enter ``without_forks()``, and wait for those inside.
 
         The mutex stays locked until :meth:`_open` releases it after the fork.
         """
         self._mutex.acquire()
         give_up_at = time.monotonic() + LONGEST_WAIT
-        for thread, has_left in self._beyond.copy().items():
+        for thread, has_left in self._inside.copy().items():
             if thread != get_ident():
                 has_left.wait(give_up_at - time.monotonic())
 

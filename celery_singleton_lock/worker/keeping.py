@@ -68,6 +68,7 @@ class Keeper:
         if AppLocks.of(self._consumer.app).is_stopping():
             return
         for message in messages:
+            # A message that exists only here counts as acknowledged, but its run has yet to start.
             # After a lost connection, a thread of the pool may have started the run meanwhile. Then
             # the message is acknowledged, and is kept no longer.
             if id(message) in self._only_here or not message.acknowledged:

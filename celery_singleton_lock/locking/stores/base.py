@@ -512,13 +512,13 @@ class LockStore(ABC):
     def cancel(
         self, key: str, task_id: str, at_least_for: float = 0.0, place: Place | None = None
     ) -> bool:
-        """Free a lock that is kept, or is to be kept, for a run that will not come.
+        """Free a lock that is kept for a run that will not come, or promised to it as the next.
 
-        If the run has had the lock before, it is still kept for ``at_least_for``; see
+        If the run has had the lock before, its minimum hold ``at_least_for`` still applies; see
         :meth:`release`. The run also leaves ``place``, if that belongs to its task id.
 
         Returns:
-            False if the lock is neither kept nor to be kept for that task id, or if a run of it
+            False if the lock is neither kept for that task id nor promised to it, or if a run of it
             holds the lock. The lock was not changed then.
         """
 

@@ -137,7 +137,8 @@ class Connections(Route):
         new_connection: Makes a redis-py connection, which connects later.
         mode: The mode that the server must have: ``"standalone"`` or ``"cluster"``.
         confirmed_by: How many replicas have to confirm a lock, or :data:`ALL_REPLICAS`.
-        doubt: Called if too few replicas confirm a lock. Another server may have taken over.
+        on_unconfirmed: Called if too few replicas confirm a lock. Another server may have taken
+            over.
     """
 
     def __init__(
@@ -145,12 +146,13 @@ class Connections(Route):
         new_connection: Callable[[], Any],
         mode: str = "standalone",
         confirmed_by: int = 0,
-        doubt: Callable[[], object] = lambda: None,
+        on_unconfirmed: Callable[[], object] = lambda: None,
     ) -> None:
         self._new_connection = new_connection
         self._mode = mode
         self._confirmed_by = confirmed_by
-        self._doubt = doubt
+        self._on_unconfirmed = on_unconfirmed
+        #: Idle connections, each with when it was last used, by the monotonic clock.
         self._free: deque[tuple[Any, float]] = deque()
         #: Grows with each close(). A connection of an earlier era is closed after its use, and does
         #: not go back into the free list.
@@ -252,7 +254,7 @@ class Connections(Route):
         confirmed_by, needed = answer if isinstance(answer, tuple) else (answer, self._confirmed_by)
         if confirmed_by < needed:
             self.close()
-            self._doubt()
+            self._on_unconfirmed()
             raise NotConfirmedError(
                 f"has too few replicas: {confirmed_by} of {needed} have confirmed the "
                 "lock, so a failover could free it"

@@ -231,7 +231,9 @@ class RedisStore(LockStore):
                 address.master_name,
                 new_connection,
             )
-            return Connections(to_primary, confirmed_by=confirmed_by, doubt=to_primary.doubt)
+            return Connections(
+                to_primary, confirmed_by=confirmed_by, on_unconfirmed=to_primary.doubt
+            )
         return Connections(new_connection, confirmed_by=confirmed_by)
 
     @classmethod

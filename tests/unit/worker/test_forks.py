@@ -46,7 +46,7 @@ def test_a_thread_looks_at_kombu_s_cached_properties_only_where_forks_wait_for_i
 
     def note_looks(frame, event, _):
         if frame.f_code is cached_property.__get__.__code__:
-            looks.append(threading.get_ident() in forks._gate()._beyond)
+            looks.append(threading.get_ident() in forks._gate()._inside)
 
     with hearing(request.app, lock_released):
         before = sys.gettrace()

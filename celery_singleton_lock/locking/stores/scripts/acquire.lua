@@ -231,6 +231,7 @@ local is_for_us = owner_token == own_token
   or is_heir
   or (is_kept and task_id == own_task_id and task_id ~= "")
   or (follows_us and not is_newer(kept_generation))
+-- This check makes two runs exclusive (R1). On the fast path, EXISTS in acquire_free.lua does.
 if owner_token and not is_for_us then
   local kept_for = is_kept and (tonumber(hold_ms or 0) > 0 and 1 or 2) or 0
   return refuse({task_id, worker, pid, since_us, fencing_token}, call,
