@@ -177,13 +177,13 @@ def test_who_waits_costs_little_memory_and_keeps_nobody_waiting(
     wait_until(lambda: "waits in line" in worker.logs(), "one waits")
     before, memory = [ping() for _ in range(PINGS)], main.memory_full_info().uss
 
-    # When many others want it
-    results = [send(run_in_line, label) for _ in range(given.parked_at_once)]
+    # When many others want it: with the one above, the long form has all that a worker holds back
+    results = [send(run_in_line, label) for _ in range(given.parked_at_once - 1)]
     log = f"[{results[-1].id}] waits in line"
     wait_until(lambda: log in worker.logs(), "all wait", timeout=4 * DEADLINE)
 
     # Then each costs little, and others run meanwhile
-    each = (main.memory_full_info().uss - memory) / given.parked_at_once
+    each = (main.memory_full_info().uss - memory) / len(results)
     after = [ping() for _ in range(PINGS)]
     print(f"{given.parked_at_once} held back: {each / 1000:.1f} kB each; an unrelated task takes")
     print(f"  before: {figures(before)}\n   after: {figures(after)}")
