@@ -15,6 +15,7 @@ What you use:
 - ``SingletonTask``: the base class of tasks that lock; its attributes are the options.
 - ``lock``: a ``Lock`` outside a task. Acquired, it is a ``Lease``, as ``self.lease`` is in a task.
 - ``locks``: all ``Locks`` of an app, each a ``LockStatus``, and the line of each, of ``Waiter``.
+  With ``lock_limit``, each holder has a ``Seat``.
 - ``SingletonResult``: what ``delay()`` returns: ``is_duplicate`` and ``holder``.
 - ``Conflict``: what an ``on_conflict`` callable gets. ``Holder``: who has a lock.
 - ``lock_acquired``, ``lock_refused``, ``lock_released``, ``lease_lost``: signals, each with a
@@ -41,7 +42,7 @@ from .errors import (
     StoreError,
 )
 from .locking.lease import Lease
-from .locking.stores.base import LockStatus, Waiter
+from .locking.stores.base import LockStatus, Seat, Waiter
 from .options.policies import Conflict
 from .overview import Locks, locks
 from .signals import (
@@ -73,6 +74,7 @@ __all__ = [
     "LockStatus",
     "Locks",
     "OutageEvent",
+    "Seat",
     "SingletonError",
     "SingletonResult",
     "SingletonTask",

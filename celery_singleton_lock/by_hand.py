@@ -7,6 +7,7 @@ import socket
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from types import TracebackType
@@ -21,7 +22,7 @@ from .locking.lease import Lease, LeaseView, NestedLease, NullLease
 from .locking.store_lease import StoreLease, new_owner_token
 from .locking.stores.base import Claimant, LockRequest, Place
 from .mutexes import new_mutex
-from .options.lock_options import LockOptions, is_enabled, longest_wait
+from .options.lock_options import LockOptions, is_enabled, limit_of, longest_wait
 from .options.policies import CUT_SHORT, LONGEST_WAIT
 from .options.reading import named_lock_options
 from .plain_text import logger_of
@@ -134,6 +135,16 @@ class Lock:
             return None
         return AppLocks.of(self.app).store.holder(self.key)
 
+    def holders(self) -> list[Holder]:
+        """All who have the lock, the first one first. With ``lock_limit``, there can be several.
+
+        Raises:
+            StoreError: The store did not answer.
+        """
+        if not is_enabled(self.app):
+            return []
+        return [seat.holder for seat in AppLocks.of(self.app).store.seats([self.key])[0]]
+
     def __enter__(self) -> Lease:
         """Take the lock, and wait for it for ``lock_wait_timeout`` seconds at most.
 
@@ -195,15 +206,10 @@ class Lock:
         if not is_enabled(self.app):
             return NullLease(), None
         locks = AppLocks.of(self.app)
-        enclosing = locks.enclosing_lease(self.key)
+        enclosing = locks.enclosing_lease(self.key, self._options.lock_limit)
         if enclosing is not None:
             return NestedLease(enclosing), None
-        # Only tests pass a task id, to pose as a run. Otherwise a lock by hand belongs to no run,
-        # even if the body of a run takes it.
-        call = task_id and self._options.told_call(self._call_key, *self._call, is_ignored=False)
-        claimant = Claimant(task_id, socket.gethostname(), os.getpid(), call)
-        request = LockRequest(self.key, new_owner_token(), self._options.lock_ttl, claimant)
-        lease = StoreLease(locks.store, request)
+        lease = self._new_lease(locks, task_id)
         try:
             asked_at, waited = time.monotonic(), 0.0
             answer = lease.acquire(Place() if seconds > 0 else None)  # Place(): join the line
@@ -230,6 +236,19 @@ class Lock:
             raise
         return held, None
 
+    def _new_lease(self, locks: AppLocks, task_id: str) -> StoreLease:
+        """Build a lease, with its request to the store. This does not acquire the lock."""
+        options = self._options
+        locks.check_limit(options)
+        # Only tests pass a task id, to pose as a run. Otherwise a lock by hand belongs to no run,
+        # even if the body of a run takes it.
+        call = task_id and options.told_call(self._call_key, *self._call, is_ignored=False)
+        claimant = Claimant(task_id, socket.gethostname(), os.getpid(), call)
+        request = LockRequest(
+            self.key, new_owner_token(options.lock_limit), options.lock_ttl, claimant
+        )
+        return StoreLease(locks.store, request)
+
     def _tell_refusal(self, outcome: str, holder: Holder, waited: float = 0.0) -> None:
         """Send the signal ``lock_refused``, with an empty task id because this is no run."""
         fields = {"holder": holder, "outcome": outcome, "waited": waited, "at": "hand"}
@@ -248,12 +267,15 @@ def acquire_as_run(lock: Lock, task_id: str) -> Lease:
     return lease
 
 
-def lock(app: Any, lock_name: str, *args: Any) -> Lock:
+def lock(app: Any, lock_name: str, *args: Any, lock_limit: int = 1) -> Lock:
     """The lock with this name and these arguments, for code outside tasks.
 
     A task has the same lock if it has this ``lock_name``, and ``lock_args`` that name as many
     arguments. The settings ``singleton_lock_ttl`` (30 s) and ``singleton_lock_wait_timeout``
     (60 s) apply.
+
+    ``lock_limit`` is how many may have the lock at once. With 1, you have it alone, whatever the
+    limit of a task with the same lock is.
 
     Raises:
         ConfigurationError: A setting is wrong, or the app is missing.
@@ -264,7 +286,9 @@ def lock(app: Any, lock_name: str, *args: Any) -> Lock:
             f"The first argument of lock() is the Celery app, not a {type(app).__name__}: write "
             'lock(app, "inventory", sku)'
         )
-    return Lock(app, named_lock_options(app, lock_name, len(args)), args, {})
+    options = named_lock_options(app, lock_name, len(args))
+    limit = limit_of(lock_limit, "lock_limit of lock()")
+    return Lock(app, options if limit == 1 else replace(options, lock_limit=limit), args, {})
 
 
 def _report_loss(lease: StoreLease) -> None:

@@ -11,7 +11,7 @@ from typing import Any
 
 from .app.locks import AppLocks
 from .errors import ConfigurationError, Holder
-from .locking.stores.base import LockStatus, Waiter
+from .locking.stores.base import LockStatus, Seat, Waiter
 
 
 class Locks:
@@ -50,6 +50,14 @@ class Locks:
     def status(self, key: str) -> LockStatus:
         """Who has the lock, and how many wait for it."""
         return self._locks.store.status(key)
+
+    def holders(self, key: str) -> list[Holder]:
+        """All who have the lock, the first one first. With ``lock_limit``, there can be several."""
+        return [seat.holder for seat in self.seats([key])[0]]
+
+    def seats(self, keys: list[str]) -> list[list[Seat]]:
+        """The holders of several locks, each with its ``lock_limit``."""
+        return self._locks.store.seats(keys)
 
     def line(self, key: str) -> list[Waiter]:
         """Who waits for the lock, first come first."""

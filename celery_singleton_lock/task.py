@@ -105,6 +105,9 @@ class SingletonTask(Task):
     #: ``"one_in_total"``: a run, from its publish to its end. With the last two,
     #: :meth:`apply_async` may publish nothing. Default: ``"one_running"``.
     lock_scope: ClassVar[str | None] = None
+    #: How many runs may have one lock at once. If tasks with different limits share a lock, the
+    #: smallest limit among the runs concerned applies. Default: 1.
+    lock_limit: ClassVar[int | None] = None
     #: Longest time in seconds that a run waits for its lock. Then it fails with ``LockHeldError``,
     #: unless it is a retry or a redelivered copy. Default: ``singleton_lock_wait_timeout``;
     #: ``None`` means no limit, and 60 s for locks by hand and eager runs.
@@ -227,7 +230,8 @@ class SingletonTask(Task):
     def holder(self, *args: Any, **kwargs: Any) -> Holder | None:
         """Who has the lock of a call with these arguments; ``None`` if it is free.
 
-        A lock that is kept for a run has a holder too.
+        A lock that is kept for a run has a holder too. If several runs have the lock, this is
+        the first of them. ``task.lock(...).holders()`` has all.
 
         Raises:
             StoreError: The store did not answer.

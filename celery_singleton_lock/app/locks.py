@@ -14,12 +14,12 @@ from typing import Any
 from celery.utils.dispatch import Signal
 from celery.worker import state as worker_state
 
-from ..errors import StoreError
+from ..errors import ConfigurationError, StoreError
 from ..locking.child_lease import ChildLease
 from ..locking.keys import bucket_keys, probe_key
 from ..locking.renewal import LeaseRenewer
 from ..locking.store_lease import StoreLease
-from ..locking.stores.base import Claim, LockStore, Place
+from ..locking.stores.base import Claim, LockStore, Place, limit_in
 from ..options.lock_options import LockOptions
 from ..plain_text import known_as, logger_of
 from ..signals import lease_lost, lock_acquired, lock_released
@@ -98,10 +98,32 @@ class AppLocks:
             if found:
                 found.store.close()
 
-    def enclosing_lease(self, key: str) -> StoreLease | None:
-        """The lease on ``key`` that this thread, greenlet or asyncio task holds, or ``None``."""
+    def enclosing_lease(self, key: str, limit: int = 1) -> StoreLease | None:
+        """The lease on ``key`` that this thread, greenlet or asyncio task holds, or ``None``.
+
+        Raises:
+            ConfigurationError: That lease allows more runs than ``limit``.
+        """
         hold = self._holds.get((mark_here(), key))
-        return hold.lease if hold and hold.lease.is_held and not hold.is_abandoned() else None
+        if not (hold and hold.lease.is_held and not hold.is_abandoned()):
+            return None
+        outer = limit_in(hold.lease.request.owner_token)
+        if limit < outer:
+            raise ConfigurationError(
+                f"This code has {key} with lock_limit={outer}, and asks for it again with "
+                f"lock_limit={limit}. Two runs that did so would wait for each other for ever. "
+                f"Release it first, or write lock_limit={outer} in both places"
+            )
+        return hold.lease
+
+    def check_limit(self, options: LockOptions) -> None:
+        """Raise ``ConfigurationError`` if the store cannot let so many runs have one lock."""
+        if options.lock_limit > 1 and not self.store.knows_limits:
+            raise ConfigurationError(
+                f"lock_limit of {options.task_name} is {options.lock_limit}, but the lock store "
+                f"{self.store} lets only one run have a lock: its knows_limits is False. Leave "
+                "out lock_limit, or set singleton_store_url to a Redis"
+            )
 
     def prepare_to_hold(self) -> None:
         """Start the renewal thread while a run waits, so that it is ready when the lock comes."""

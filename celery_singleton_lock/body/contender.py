@@ -8,6 +8,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, NoReturn
 
 from ..app.events import LONG_WAIT, tell, warn_of_circle
@@ -43,6 +44,8 @@ logger = logger_of(__name__)
 #: Seconds that a run waits in its slot although its policy does not say so: because the body of the
 #: holder is over, or because others have gone first too often while the run was in its queue.
 LONGEST_STAY = 1.0
+#: Of how many holders a refused run reads the result at most, to see whether one is about to leave.
+MOST_LOOKED_AT = 100
 
 _LINES = {
     Skip: "Task %s[%s] skipped: %s is %s",
@@ -60,6 +63,10 @@ def _as_told(kept: Acquisition) -> Holder:
     The state is "kept" if the holder has a fencing token, else "reserved".
     """
     return replace(kept.holder, state="kept" if kept.holder.fencing_token else "reserved")
+
+
+def _has_left(holder: Holder, answer: Acquisition) -> bool:
+    return answer.holder.task_id != holder.task_id
 
 
 class Contender:
@@ -80,10 +87,7 @@ class Contender:
             Ignore: The run was skipped, and its callers get REVOKED; or it was requeued.
             LockHeldError: The run fails, because its policy says so.
         """
-        # If the holder is about to release the lock, wait briefly before the policy applies.
-        if self._is_leaving(answer):
-            leaving = answer.holder
-            answer = self._stay(answer, lambda now: now.holder.task_id != leaving.task_id)
+        answer = self._see_off(answer)
         while not answer.is_acquired:  # more than once if no queue takes the run back
             answer = self._meet_conflict(answer)
 
@@ -98,7 +102,7 @@ class Contender:
         name = self._policy(conflict)
         outcome = self._decide(name, conflict)
         if isinstance(outcome, Wait):
-            answer, conflict, outcome = self._wait_in_slot(name, conflict, outcome)
+            answer, conflict, outcome = self._wait_in_slot(name, answer, conflict, outcome)
         if answer.is_acquired:
             return answer
         if isinstance(outcome, Join):
@@ -114,18 +118,54 @@ class Contender:
 
     # --- how it waits in its slot ---
 
+    def _see_off(self, answer: Acquisition) -> Acquisition:
+        """While a holder is about to release the lock, wait briefly before the policy applies.
+
+        A run that needs the whole lock may have to wait for several holders, one after the other.
+        """
+        give_up_at = time.monotonic() + LONGEST_STAY
+        while not answer.is_acquired and time.monotonic() < give_up_at:
+            if self._run.options.lock_limit > 1:
+                answer, is_one_leaving = self._look_at_all_holders(answer)
+                if not is_one_leaving:
+                    break
+                answer = self._wait(give_up_at - time.monotonic())
+            elif self._is_leaving(answer):
+                answer = self._stay(answer, partial(_has_left, answer.holder))
+            else:
+                break
+        return answer
+
+    def _look_at_all_holders(self, answer: Acquisition) -> tuple[Acquisition, bool]:
+        """For a run with a limit: the store's last answer, and whether a holder's body is over.
+
+        A refusal names only one holder, so this costs a round trip. Under "wait", it is saved.
+        """
+        run = self._run
+        if run.options.on_conflict == "wait" or answer.is_paused or self._is_with_itself(answer):
+            return answer, False
+        if answer.is_kept and not answer.is_holder_queued:
+            return answer, False  # its minimum hold has outlasted a body, as it will the others
+        (seats,) = run.ask(partial(run.locks.store.seats, [run.key]))
+        held = [seat.holder for seat in seats if seat.holder.state == "held"]
+        if any(map(self._is_body_over, held[-MOST_LOOKED_AT:])):
+            return answer, True
+        if len(seats) < run.options.lock_limit:  # a holder may have left since the refusal
+            answer = run.acquire(answer.place)
+        return answer, False
+
     def _wait(self, seconds: float) -> Acquisition:
         """Wait in line for up to ``seconds``, then ask for the lock again."""
         self._run.locks.prepare_to_hold()
         return self._run.acquire(seconds=seconds)
 
-    def _wait_outside_the_line(self) -> Acquisition:
+    def _wait_outside_the_line(self, answer: Acquisition) -> Acquisition:
         """Sleep with a growing delay, then ask for the lock again, without a place in line.
 
         A run polls like this if its own copy or retry holds the lock. So do all runs under "rerun",
         where the newest run is next.
         """
-        time.sleep(self._run.delay)
+        time.sleep(self._on_time(answer, self._run.delay))
         self._looks += 1
         self._run.delay = requeue_delay(self._looks)
         return self._run.acquire()
@@ -142,7 +182,7 @@ class Contender:
         return answer
 
     def _wait_in_slot(
-        self, name: str, conflict: Conflict, outcome: Wait
+        self, name: str, answer: Acquisition, conflict: Conflict, outcome: Wait
     ) -> tuple[Acquisition, Conflict, Outcome]:
         """Block until the run has the lock, or the policy ``name`` no longer answers ``Wait``.
 
@@ -154,7 +194,7 @@ class Contender:
                 joined = self._to_join(conflict)
                 self._run.waiting = replace(self._run.waiting, joined=joined)
             if conflict.is_with_itself or name == "rerun":
-                answer = self._wait_outside_the_line()
+                answer = self._wait_outside_the_line(answer)
             else:
                 answer = self._wait(outcome.seconds)
             if answer.is_acquired:
@@ -176,7 +216,7 @@ class Contender:
             task_id=run.id,
             lock_key=run.key,
             holder=_as_told(answer) if answer.is_kept else answer.holder,
-            is_holder_queued=answer.is_holder_queued,
+            is_holder_queued=self._is_kept_for_a_queued_run(answer),
             is_same_call=answer.is_same_call and run.delivery.is_alone,
             is_newest=answer.is_newest,
             is_superseded=answer.is_superseded,
@@ -217,7 +257,7 @@ class Contender:
         try:
             name = policy_name(run.options.on_conflict, conflict)
             reason = run.options.why_no_join
-            if name == "join" and reason and not run.is_eager:
+            if name == "join" and reason and not (run.is_eager and run.options.may_join):
                 raise ConfigurationError(
                     f"The on_conflict callable of task {run.task.name} returned 'join', but "
                     f"{reason}"
@@ -235,15 +275,19 @@ class Contender:
         return Requeue(run.delay) if has_to_leave else outcome
 
     def _is_leaving(self, answer: Acquisition) -> bool:
-        """Whether the holder's body is over, so that the lock is free in a moment (R5).
+        """Whether the holder that the store has named releases the lock in a moment."""
+        if self._run.options.on_conflict == "rerun" or answer.is_kept:
+            return False
+        return not self._is_with_itself(answer) and self._is_body_over(answer.holder)
+
+    def _is_body_over(self, holder: Holder) -> bool:
+        """Whether a holder's body is over, although it has not released the lock yet (R5).
 
         Celery stores the result, and publishes what follows, before it calls the hook that releases
         the lock. This reads the result backend, except under "wait", where the run waits anyway.
         """
-        run, holder, policy = self._run, answer.holder, self._run.options.on_conflict
-        if policy == "rerun" or answer.is_kept:
-            return False
-        if not holder.task_id or not holder.fencing_token or self._is_with_itself(answer):
+        run, policy = self._run, self._run.options.on_conflict
+        if not holder.task_id or not holder.fencing_token:
             return False
         if holder.task_id == run.waiting.joined:
             return False  # this run waits for the holder's outcome, and not for the lock
@@ -267,9 +311,13 @@ class Contender:
 
     def _is_pointless(self, answer: Acquisition) -> bool:
         """Whether waiting in the slot is useless: no release is near, or the worker stops."""
-        run, is_long_wait = self._run, answer.is_holder_queued or answer.is_paused
+        run, is_long_wait = self._run, self._is_kept_for_a_queued_run(answer) or answer.is_paused
         is_stopping = not run.is_eager and run.locks.is_stopping()
         return is_long_wait or self._is_with_itself(answer) or is_stopping
+
+    def _is_kept_for_a_queued_run(self, answer: Acquisition) -> bool:
+        """Whether this run has to wait for one in its queue. With a limit, any seat will do."""
+        return answer.is_holder_queued and self._run.options.lock_limit == 1
 
     def _is_with_itself(self, answer: Acquisition) -> bool:
         """Whether the lock is held under the run's own task id, by a copy of it or a retry."""
@@ -313,7 +361,7 @@ class Contender:
         stands_in_line = run.options.on_conflict != "rerun" and not conflict.is_with_itself
         # A parked run needs no countdown: the main process holds it back until its turn.
         is_parked = stands_in_line and run.delivery.can_be_parked
-        countdown = 0.0 if is_parked else outcome.countdown
+        countdown = 0.0 if is_parked else self._on_time(answer, outcome.countdown)
         is_place_recorded = answer.place is not None and answer.place.due_in == countdown
         waiting = run.waiting
         if stands_in_line and not is_place_recorded:
@@ -325,6 +373,22 @@ class Contender:
         reason = LockHeldError(self._tell(conflict, outcome), conflict.holder)
         go_back(run, countdown, waiting.with_told(run.waiting.told), reason)
         return answer
+
+    def _on_time(self, answer: Acquisition, delay: float) -> float:
+        """Shorten the delay of a run that no worker calls, so that it is back when a hold ends.
+
+        Under "rerun", only one run waits, so it comes for the end of this minimum hold. Other runs
+        come for the last one within their delay. Otherwise a whole crowd would come for each.
+        """
+        options = self._run.options
+        hold, left = options.lock_min_hold_from_start, 0.0
+        if answer.is_kept and not answer.is_holder_queued:
+            left = answer.look_in + 0.001
+        elif hold and answer.holder.fencing_token:  # the holder may be done by then
+            left = answer.holder.since + hold - time.time()
+        if not 0 < left < delay:
+            return delay
+        return delay - (delay - left) % hold if hold and options.on_conflict != "rerun" else left
 
     def _join(self, conflict: Conflict, outcome: Join) -> None:
         """Go back to the queue for the holder's outcome, without a place in line.

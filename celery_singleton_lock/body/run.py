@@ -153,7 +153,7 @@ class Run:
         if is_copy:
             self._end_if_a_copy_has_succeeded()
         self.key = self._find_key(args, kwargs)
-        enclosing = self.locks.enclosing_lease(self.key)
+        enclosing = self.locks.enclosing_lease(self.key, options.lock_limit)
         if enclosing:  # the code that has called this run has its lock already
             self.lease = NestedLease(enclosing)
             enter(self)
@@ -212,9 +212,11 @@ class Run:
             may_expire=self.may_expire,
         )
         claimant = Claimant(self.id, request.hostname or socket.gethostname(), os.getpid(), call)
-        asked = LockRequest(
-            self.key, self.delivery.owner_token or new_owner_token(), options.lock_ttl, claimant
-        )
+        owner_token = self.delivery.owner_token
+        if not owner_token:  # an eager run. A worker has checked the store when it started
+            self.locks.check_limit(options)
+            owner_token = new_owner_token(options.lock_limit)
+        asked = LockRequest(self.key, owner_token, options.lock_ttl, claimant)
         if RESERVED in self.headers and reserved_in(self.headers) == queued_key(self.key):
             reservation = Reserved(queued_key(self.key), options.lock_reservation_ttl)
             asked = asked._replace(reserved=reservation)

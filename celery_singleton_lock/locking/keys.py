@@ -203,6 +203,11 @@ def named_lock_key(prefix: str, name: str, digest: str) -> str:
     return f"{prefix}{{{_bucket(digest)}}}:{FORMAT_VERSION}:{name}:{digest}"
 
 
+def wildcard_of(key: str) -> str:
+    """The key that stands for all locks with the name and the bucket of this one, in a pause."""
+    return f"{key.rpartition(':')[0]}:*"
+
+
 def digest_in(key: str) -> str:
     """The digest that a lock key ends with."""
     return key.rpartition(":")[2]

@@ -21,11 +21,17 @@ from .stores.base import PLACE_LIVES, Acquisition, Claim, LockRequest, LockStore
 #: Seconds after which a run that waits in line asks again, to keep its place. It asks at least
 #: twice before the place would lapse.
 SHOW_EVERY = PLACE_LIVES / 3
+#: Seconds by which Redis may be late to end a blocking command: it looks ten times a second.
+BLOCKS_LATE_BY = 0.11
 
 
-def new_owner_token() -> str:
-    """A secret for one execution. A redelivered run has the same task id, but another token."""
-    return secrets.token_hex(16)
+def new_owner_token(limit: int = 1) -> str:
+    """A secret for one execution. A redelivered run has the same task id, but another token.
+
+    A ``limit`` above 1 comes first, as in ``"3.<hex>"``. That is how the store learns of it.
+    """
+    secret = secrets.token_hex(16)
+    return secret if limit == 1 else f"{limit}.{secret}"
 
 
 class _State(Enum):
@@ -84,7 +90,7 @@ class StoreLease(Lease):
         self._holder: Holder | None = None
         self._epoch = ""
         self._server = ""
-        self._look_in = 0.0
+        self._look_in, self._is_kept = 0.0, False
         self.pid = os.getpid()
         # release() runs in the body's thread, and the renewal thread calls confirm() and restore().
         # Without this mutex, restore() could put back a lock that release() is freeing.
@@ -183,8 +189,8 @@ class StoreLease(Lease):
         if generation:
             generation = generation._replace(number=answer.generation)
             self._request = self._request._replace(generation=generation)
-        self._look_in = answer.look_in
         if not answer.is_acquired:
+            self._look_in, self._is_kept = answer.look_in, answer.is_kept
             self._place = answer.place
             self._state = _State.IN_LINE if answer.place else _State.REFUSED
             return answer
@@ -212,8 +218,17 @@ class StoreLease(Lease):
         is_awake = place.number > 0 and place.due_in is None
         seconds = min(seconds, SHOW_EVERY, self._look_in + 0.001)
         if is_awake and seconds > 0:
-            self._store.await_turn(self.key, self._request.owner_token, seconds)
+            self._await_turn(seconds)
         return self.acquire(place._replace(due_in=None))
+
+    def _await_turn(self, seconds: float) -> None:
+        """Sleep until the store wakes this run. Wake up on time for the expiry of a kept lock."""
+        if self._is_kept and self._store.is_shared_between_processes:
+            if self._look_in <= BLOCKS_LATE_BY:
+                time.sleep(seconds)
+                return
+            seconds = min(seconds, self._look_in - BLOCKS_LATE_BY)
+        self._store.await_turn(self.key, self._request.owner_token, seconds)
 
     @property
     def generation(self) -> int:

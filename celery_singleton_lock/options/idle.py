@@ -28,6 +28,7 @@ _OTHER_NAMES = {"on_duplicate": "on_conflict", "on_locked": "on_conflict"}
 _OTHER_WORDS = {
     **dict.fromkeys(("key", "keys", "by", "arg"), "args"),
     **dict.fromkeys(("expires", "expire", "duration"), "ttl"),
+    **dict.fromkeys(("limits", "concurrency", "slots", "seats"), "limit"),
     "policy": "conflict",
 }
 #: A name of several words is about the lock if it has one of these.

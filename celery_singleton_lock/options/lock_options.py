@@ -26,6 +26,8 @@ SCOPES = ("one_running", "one_queued_one_running", "one_in_total")
 #: The longest time in seconds that an option can say. Longer ones are mistakes, and break the
 #: arithmetic of servers and threads.
 LONGEST = 366 * 24 * 3600.0
+#: The highest ``lock_limit``. One script may have to look at each seat, and Redis waits for it.
+HIGHEST_LIMIT = 10_000
 #: Where an app remembers the settings that :func:`setting` has read.
 _KNOWN = "_singleton_settings"
 
@@ -49,6 +51,7 @@ class LockOptions:
         signature: The body's signature, without a bound ``self``.
         why_no_join: Why an ``on_conflict`` callable must not return "join"; empty if it may, and
             where ``on_conflict`` is no callable.
+        lock_limit: How many runs may have the lock at once.
     """
 
     task_name: str
@@ -64,16 +67,17 @@ class LockOptions:
     on_lease_lost: str
     signature: inspect.Signature
     why_no_join: str = ""
+    lock_limit: int = 1
 
     @cached_property
     def tells_its_call(self) -> bool:
         """Whether a run sends the store a digest of its call, for other runs to compare."""
-        return self.may_join or self.lock_scope != "one_running"
+        return self.may_join or callable(self.on_conflict) or self.lock_scope != "one_running"
 
     @cached_property
     def may_join(self) -> bool:
         """Whether a run may end with the outcome of another one."""
-        return self.on_conflict == "join" or callable(self.on_conflict)
+        return self.on_conflict == "join" or (callable(self.on_conflict) and self.lock_limit == 1)
 
     def told_call(
         self,
@@ -189,6 +193,25 @@ def seconds_of(value: Any, origin: str, may_be_zero: bool) -> float | None:
     if number > LONGEST:
         raise ConfigurationError(f"{origin} must not be longer than a year; it is {value!r}")
     return float(number)
+
+
+def limit_of(value: Any, origin: str) -> int:
+    """A user's ``lock_limit``, checked; 1 if it is not set. ``origin`` names it in an error."""
+    if value is None:
+        return 1
+    is_number = isinstance(value, int) and not isinstance(value, bool)
+    if is_number and 1 <= value <= HIGHEST_LIMIT:
+        return int(value)
+    advice = ""
+    if isinstance(value, str) and "/" in value:
+        advice = ". For 10 starts a minute, write lock_limit=10, lock_min_hold_from_start=60"
+    elif isinstance(value, str) and value.strip().isdecimal():
+        advice = f". Write lock_limit={value.strip()}, or convert the text with int()"
+    elif is_number and value == 0:
+        advice = ". To let no run start for a while, use `celery singleton pause`"
+    raise ConfigurationError(
+        f"{origin} must be a whole number from 1 to {HIGHEST_LIMIT}, not {value!r}{advice}"
+    )
 
 
 def ignores_result(task: Any, message: Mapping[str, Any]) -> bool:

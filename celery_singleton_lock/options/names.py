@@ -22,6 +22,7 @@ ATTRIBUTES: Mapping[str, str | None] = {
     "lock_args": None,
     "on_conflict": "singleton_on_conflict",
     "lock_scope": None,
+    "lock_limit": None,
     "lock_wait_timeout": "singleton_lock_wait_timeout",
     "lock_name": None,
     "lock_ttl": "singleton_lock_ttl",
@@ -86,6 +87,8 @@ def option_meant(name: str) -> str | None:
 @lru_cache(maxsize=1024)
 def _misspelt_option(name: str) -> str | None:
     """The option that ``name`` misspells, or is a likely wrong guess for; else ``None``."""
+    if name.startswith("lock_limit"):
+        return None  # lock_limits and lock_limiter are names of their own
     # People rarely mistype the first letter, so clock_name and _lock_name are names of their own.
     candidates = [each for each in (*ATTRIBUTES, *_EXPECTED) if each[0] == name[:1]]
     near = get_close_matches(name, candidates, n=1, cutoff=_MISSPELT)

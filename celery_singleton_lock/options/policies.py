@@ -34,7 +34,7 @@ class Conflict:
         task_name: The task of the run.
         task_id: The run.
         lock_key: The lock.
-        holder: Who has the lock, or is next in line for it.
+        holder: Who has the lock, or is next in line for it. If several runs have it, one of them.
         is_holder_queued: Whether the holder is still in its queue, and the lock is kept for it.
         is_same_call: Whether the holder is the same task with all arguments equal. Always False
             for a broadcast, which runs once per worker.
@@ -192,6 +192,11 @@ POLICIES: dict[str, Policy] = {
     "wait": wait,
     "rerun": rerun,
     "join": join,
+}
+#: Policy that takes no ``lock_limit`` above 1 → why, for the error message.
+FOR_ONE_HOLDER = {
+    "rerun": "an older call could end after the newest one",
+    "join": "a duplicate shares the outcome of that run",
 }
 #: Policies that may end a run which went back to its queue before. Under the others, it goes back
 #: again.

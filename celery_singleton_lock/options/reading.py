@@ -22,11 +22,12 @@ from .lock_options import (
     LockOptions,
     changed_settings,
     is_enabled,
+    limit_of,
     longest_wait,
     seconds_of,
 )
 from .names import ATTRIBUTES, GIVEN, SETTINGS, check_attribute_names, hint, own_words, setting_name
-from .policies import POLICIES, OnConflict, policy_names
+from .policies import FOR_ONE_HOLDER, POLICIES, OnConflict, policy_names
 
 DEFAULT_KEY_PREFIX = "singleton:"
 
@@ -91,6 +92,7 @@ def _lock_options(task_class: Any, app: Any) -> LockOptions:
     if lock_name is not None:  # else only the task's instance will have a name
         _check_can_be_sent(lock_name, f"The lock name of task {task_class.name!r}")
     lock_ttl = reader.seconds("lock_ttl")
+    lock_limit = reader.lock_limit(lock_scope, on_conflict)
     reason = why_no_join(task_class, app) if on_conflict == "join" or callable(on_conflict) else ""
     if on_conflict == "join" and reason:
         raise AppLacksError(f"on_conflict of task {task_class.name} is 'join', but {reason}")
@@ -108,7 +110,8 @@ def _lock_options(task_class: Any, app: Any) -> LockOptions:
         on_conflict=on_conflict or "skip",
         lock_wait_timeout=reader.seconds("lock_wait_timeout"),
         signature=signature,
-        why_no_join=reason,
+        why_no_join=reason if lock_limit == 1 else f"its lock_limit is {lock_limit}, and not 1",
+        lock_limit=lock_limit,
     )
 
 
@@ -299,6 +302,23 @@ class _Reader:
             f"{origin} must be one of {policy_names()}, or a callable that returns one of them, "
             f"not {value!r}" + hint(str(value), POLICIES)
         )
+
+    def lock_limit(self, lock_scope: str, on_conflict: OnConflict | None) -> int:
+        """The task's limit, checked against the options that promise one run."""
+        value, origin = self.read("lock_limit")
+        limit = limit_of(value, origin)
+        if limit > 1 and lock_scope != "one_running":
+            raise ConfigurationError(
+                f"{origin} is {limit}, but lock_scope={lock_scope!r} promises one run at a time. "
+                "Leave out one of the two"
+            )
+        if limit > 1 and isinstance(on_conflict, str) and on_conflict in FOR_ONE_HOLDER:
+            raise ConfigurationError(
+                f"{origin} is {limit}, but on_conflict={on_conflict!r} needs one run at a time: "
+                f"{FOR_ONE_HOLDER[on_conflict]}. Leave out lock_limit, or set on_conflict to "
+                "'wait', 'skip' or 'fail'"
+            )
+        return limit
 
     def one_of(self, attribute: str, default: str, *others: str) -> str:
         value, origin = self.read(attribute)

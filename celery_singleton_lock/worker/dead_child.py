@@ -77,7 +77,7 @@ def release_lock(request: Any, comes_again: bool) -> None:
         if comes_again and not is_done and request.lock_options.lock_scope == "one_in_total":
             request.keep_lock_for_copy()
         # Ask before the release: the signal has the fencing token, which only the child knew.
-        holder = locks.store.holder(key) if lock_released.receivers else None
+        holder = _holder_of(request, locks, key) if lock_released.receivers else None
         # The run may have died while it was waiting in line.
         if locks.store.release(key, claim.owner_token, may_wait=True, mark=mark):
             _announce_release(request, locks, key, holder)
@@ -90,6 +90,14 @@ def release_lock(request: Any, comes_again: bool) -> None:
             request.id,
             extra=about(request.name, request.id, key),
         )
+
+
+def _holder_of(request: Any, locks: AppLocks, key: str) -> Holder | None:
+    """The run as a holder of its lock, which other runs may have too."""
+    if request.lock_limit == 1:
+        return locks.store.holder(key)
+    holders = (seat.holder for seat in locks.store.seats([key])[0])
+    return next((each for each in holders if each.task_id == known_as(request.id)), None)
 
 
 def release_lock_when_gone(request: Any, comes_again: bool, may_survive: bool = False) -> None:

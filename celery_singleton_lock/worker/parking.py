@@ -8,8 +8,8 @@ released, the store calls the run, and the run goes to the pool.
 Two kinds of runs are held back:
 
 - A run that has met the held lock before.
-- A new run under the policy "wait", if another run with the same lock is in the pool, or if one was
-  held back a moment ago.
+- A new run under the policy "wait", if the runs in the pool fill its lock, or if one was held back
+  for that lock a moment ago.
 
 All other runs go to the pool at once, which costs nothing. So does a new run for which the lock may
 be kept. It has to take the lock itself, because no release would ever call it.
@@ -21,7 +21,6 @@ import logging
 import os
 import secrets
 import time
-import weakref
 from bisect import bisect_left, insort
 from collections import Counter
 from collections.abc import Iterator
@@ -35,8 +34,8 @@ from celery.worker import state
 
 from ..app.events import LONG_WAIT, about, tell
 from ..app.locks import AppLocks
-from ..internals import has_gone_to_pool, note_timer_entry
-from ..locking.stores.base import ParkedRun, Place
+from ..internals import note_timer_entry
+from ..locking.stores.base import ParkedRun, Place, announced_in, limit_in
 from ..messages.broker import visibility_timeout_in
 from ..mutexes import new_mutex
 from ..options.lock_options import is_enabled, longest_wait
@@ -45,9 +44,10 @@ from ..plain_text import known_as, logger_of
 from ..signals import lock_refused
 from .ack_timeout import ack_timeout_of, go_on_after_timeouts
 from .early_return import EarlyReturn
+from .in_pool import ON_ITS_WAY_TO_A_SEAT, InPool
 from .long_waits import LongWaits
 from .mailbox import SHOW_EVERY, Mailbox
-from .quotas import Quotas, counts_per_consumer, slots_of
+from .quotas import Quotas, counts_per_consumer
 from .tls_buffer import TlsBuffer
 
 logger = logger_of(__name__)
@@ -56,17 +56,16 @@ logger = logger_of(__name__)
 MOST_PARKED = 10_000
 #: How many waiting runs of a lock the store knows. More than it can call between two reports.
 TOLD = 10
+#: With a ``lock_limit``, the store knows a further run for each free slot, up to so many in all.
+MOST_TOLD = 100
 #: Seconds for which a lock counts as contended after a run was held back for it. New runs are held
 #: back at once meanwhile.
 CONTENDED_FOR = 5.0
 #: How many contended locks are remembered before the process looks which of them still are.
 REMEMBERED = 1000
-#: Seconds that a run takes at most from its start to its lock, if that is free.
-ON_ITS_WAY = 1.0
-#: Seconds. A run that is in the pool for longer, and has not started, waits for another run in the
-#: same child. Before 5.7, Celery's pool forgets which children are busy when the worker loses its
-#: connection. With ``-O fast``, the pool does not look whether they are.
-STUCK_AFTER = 5.0
+#: Seconds that a run which was handed a seat waits for a slot, before another worker gets the seat.
+#: If a run of this worker has released that seat, its slot is free within this time.
+SLOT_COMES_WITHIN = 0.025
 
 
 class _Waiter(NamedTuple):
@@ -84,6 +83,13 @@ class _Waiter(NamedTuple):
     until: float
 
 
+def _as_parked(request: Any) -> ParkedRun:
+    """A run as the store knows it while it waits."""
+    delivery, task_id = request.delivery, known_as(request.id)
+    number = request.waiting.place or delivery.number
+    return ParkedRun(number, delivery.owner_token, task_id, request.told_call)
+
+
 class Parking:
     """The runs that a worker's main process holds back during one connection to the broker.
 
@@ -97,8 +103,7 @@ class Parking:
         #: Lock key → the runs that wait for it here, in order.
         self._lines: dict[str, list[_Waiter]] = {}
         self._by_token: dict[str, tuple[str, _Waiter]] = {}
-        #: Lock key → the last run that went to the pool.
-        self._sent: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
+        self._in_pool = InPool(consumer)
         self._contended_until: dict[str, float] = {}
         #: Lock key → how many runs the store has called since our last report of waiting runs.
         self._called: Counter[str] = Counter()
@@ -106,6 +111,10 @@ class Parking:
         self._left_free: set[str] = set()
         #: Lock key → a run that was called when there was no slot, and waits for one.
         self._without_slot: dict[str, Any] = {}
+        #: Owner token of a run that was handed a seat, and waits here for a slot → the lock key.
+        self._seated: dict[str, str] = {}
+        #: Owner tokens of runs that have met a pause while their lock may be kept for them.
+        self._paused_holders: set[str] = set()
         #: Whether the timer that repeats the reports to the store is set.
         self._is_showing = False
         # Our own threads report runs and hear of calls, while Celery's event loop or its threads
@@ -128,8 +137,8 @@ class Parking:
 
     @property
     def is_in_use(self) -> bool:
-        """Whether a run waits here, or was called from here and still waits for a slot."""
-        return bool(self._lines or self._without_slot)
+        """Whether :meth:`note_end` has to hear of runs that end."""
+        return bool(self._lines or self._without_slot or self._in_pool.with_limit)
 
     def told_to(self, task_name: str) -> dict[str, Any]:
         """Fields for the :class:`Delivery` of a message that has just come.
@@ -157,13 +166,14 @@ class Parking:
         if delivery.is_to_be_sent_anew and request.delivery_info["redelivered"]:
             return False  # if its lock is held, the run itself sends its message anew
         with self._mutex:
-            is_new = not request.waiting.place
+            is_new, limit = not request.waiting.place, limit_in(delivery.owner_token)
             # A new run waits here only if its lock is in demand. If the lock may be kept for it, it
             # goes to the pool and takes the lock itself, because no release would ever call it.
-            if is_new and (request.may_have_its_lock or not self._is_contended(key)):
-                self._sent[key] = request
+            if is_new and (request.may_have_its_lock or not self._is_contended(key, limit)):
+                self._in_pool.add(key, request)
                 return False
-            self._note_contention(key)
+            if limit == 1 or not is_new:  # or a stream of runs would wait beside free seats
+                self._note_contention(key)
             self._hold_back(request, key)
         return True
 
@@ -175,46 +185,17 @@ class Parking:
                 del until[each]
         until[key] = now + CONTENDED_FOR
 
-    def _is_contended(self, key: str) -> bool:
-        """Whether a run was held back for this lock lately, or one with it is in the pool."""
+    def _is_contended(self, key: str, limit: int) -> bool:
+        """Whether runs wait for this lock, or did so lately, or the runs in the pool fill it."""
         was_held_back = self._contended_until.get(key, 0.0) > time.monotonic()
-        return was_held_back or self._is_one_under_way(key)
+        has_line = limit > 1 and key in self._lines  # new runs with a limit leave no mark
+        return was_held_back or has_line or self._in_pool.fills(key, limit)
 
-    def _under_way(self, key: str) -> Any:
-        """The last run with this lock that went to the pool, if it has not ended."""
-        sent = self._sent.get(key)
-        return sent if sent in state.reserved_requests else None
-
-    def _is_one_under_way(self, key: str) -> bool:
-        """Whether the last run with this lock that went to the pool has not ended yet."""
-        return self._under_way(key) is not None
-
-    def _is_one_on_its_way(self, key: str) -> bool:
-        """Whether a run in the pool is about to take the lock.
-
-        A run that started over :data:`ON_ITS_WAY` seconds ago has taken it already.
-        """
-        run = self._under_way(key)
-        if run is None:
-            return False
-        if run.time_start is None:
-            return not self._is_stuck(run)
-        return bool(time.time() - run.time_start < ON_ITS_WAY)
-
-    def _is_stuck(self, request: Any) -> bool:
-        """Whether a run in the pool has not started for long: it waits behind another in its child.
-
-        The time counts from the first call that finds it in the pool, which is noted on the
-        request.
-        """
-        # With an event loop, Celery gives such a pool no more runs than it has processes, so each
-        # of them should start at once.
-        is_in_pool = self._consumer.pool.uses_semaphore and has_gone_to_pool(request)
-        if not is_in_pool or self._consumer.hub is None or request.time_start is not None:
-            return False
-        now = time.monotonic()
-        request.seen_in_pool_at = request.seen_in_pool_at or now
-        return bool(now - request.seen_in_pool_at > STUCK_AFTER)
+    def _first_of(self, line: list[_Waiter]) -> list[_Waiter]:
+        """The runs of a line that the store gets to know: more than it can call at once."""
+        limit = max((limit_in(each.owner_token) for each in line[:2]), default=1)
+        at_once = min(limit, max(0, self._in_pool.free_slots)) if limit > 1 else 0
+        return line[: min(TOLD + at_once, MOST_TOLD)]
 
     def _hold_back(self, request: Any, key: str) -> None:
         """Put a run in this process's line for its lock. The caller has the mutex.
@@ -236,6 +217,8 @@ class Parking:
         if meets_pause:
             # By then, the store has told us whether the lock is still paused.
             patience = max(patience, 2 * SHOW_EVERY)
+            if request.may_have_its_lock:
+                self._paused_holders.add(request.delivery.owner_token)
         entry = self._set_timer(request, min(longest, patience))
         token, before = request.delivery.owner_token, self._mailbox.out_of_reach_for(key)
         until = time.monotonic() + longest
@@ -243,7 +226,7 @@ class Parking:
         line = self._lines.setdefault(key, [])
         insort(line, waiter)
         self._by_token[waiter.owner_token] = key, waiter
-        if waiter in line[:TOLD]:  # the store knows only the first runs of a line
+        if waiter in self._first_of(line):
             self._mailbox.tell(key)
         if not self._is_showing:
             self._is_showing = True
@@ -255,10 +238,16 @@ class Parking:
         It also checks on runs that are stuck in the pool, or have waited for long.
         """
         with self._mutex:
-            stuck = tuple(key for key, run in self._without_slot.items() if self._is_stuck(run))
+            is_stuck = self._in_pool.is_stuck
+            stuck = tuple(key for key, run in self._without_slot.items() if is_stuck(run))
             for key in stuck:  # let the runs that still wait here have the lock meanwhile
                 del self._without_slot[key]
                 self._mailbox.tell(key)
+            paused_holders = tuple(self._by_token[each] for each in self._paused_holders)
+        for key, waiter in paused_holders:
+            # No release would call a run whose lock is kept for it. After the pause, it has to ask.
+            if not self._mailbox.is_out_of_reach(key):
+                self.send_without_lock(waiter.request)
         self._mailbox.show_all()  # also once after the last run has left, to end the listeners
         if self._long_waits.is_due:
             self._long_waits.look(self._waiting_for(LONG_WAIT))
@@ -354,6 +343,18 @@ class Parking:
             self._take_out(*found)
         self._to_pool(request)
 
+    def note_start(self, request: Any, key: str) -> None:
+        """Note that a run with a limit has a slot. The runs behind it need not wait for its end."""
+        with self._mutex:
+            if self._without_slot.get(key) is request:
+                del self._without_slot[key]
+                self._mailbox.tell(key)
+
+    def note_refusal(self, key: str) -> None:
+        """Note that a run with a limit went back to its queue, so that new runs wait here."""
+        with self._mutex:
+            self._note_contention(key)
+
     def note_end(self, request: Any, key: str) -> None:
         """Note that a run has left the pool, and report the waiting runs to the store if needed.
 
@@ -362,12 +363,17 @@ class Parking:
         than half of the :data:`TOLD` runs that a report can name.
         """
         with self._mutex:
+            self._in_pool.remove(key, request)
             had_no_slot = self._without_slot.get(key) is request
             if had_no_slot:
                 del self._without_slot[key]
             needs_report = had_no_slot or key in self._left_free or self._called[key] > TOLD / 2
             if key in self._lines and needs_report:
                 self._mailbox.tell(key)
+            seated = next(iter(self._seated), "")
+            its_key = self._seated.pop(seated, "")
+        if seated:  # it gets the slot of the run that has left
+            self._hear(its_key, seated)
 
     # --- what the store says ---
 
@@ -405,14 +411,46 @@ class Parking:
             self._follow(*self._heard.get())
 
     def _follow(self, key: str, owner_token: str) -> None:
-        """Send a run to the pool, because the store has handed the lock to it."""
+        """Act on the store's word: it has handed the lock to a run, or a kept lock expires soon."""
+        later, expires_in = self._consumer.timer.call_after, announced_in(owner_token)
+        if expires_in is not None:
+            later(expires_in, self._ask_on_time, (key,))
+            return
         with self._mutex:
-            found = self._by_token.get(owner_token)
-            if found is None:  # the run has left meanwhile
+            if owner_token in self._in_pool.with_limit.get(key, ()):
+                # We have reported this run on its way. Pass the seat on if it does not take it.
+                later(ON_ITS_WAY_TO_A_SEAT, self._mailbox.decline, (key, owner_token))
+                return
+            is_seat = limit_in(owner_token) > 1 and owner_token in self._by_token
+            if is_seat and self._in_pool.free_slots <= 0:
+                self._seated[owner_token] = key
+                later(SLOT_COMES_WITHIN, self._stop_waiting_for_slot, (owner_token,))
+                return
+        self._send_heir(key, owner_token)
+
+    def _ask_on_time(self, key: str) -> None:
+        """Celery's timer: a kept lock has expired. Our report has the store hand it over."""
+        with self._mutex:
+            self._in_pool.note_kept(key)
+        self._mailbox.tell(key)
+
+    def _stop_waiting_for_slot(self, owner_token: str) -> None:
+        """Celery's timer: if the run still has its seat and no slot, it gives up the seat."""
+        with self._mutex:
+            key = self._seated.pop(owner_token, "")
+        if key:
+            self._send_heir(key, owner_token)
+
+    def _send_heir(self, key: str, owner_token: str) -> None:
+        """Send a run to the pool, because the store has handed the lock or a seat to it."""
+        with self._mutex:
+            found, limit = self._by_token.get(owner_token), limit_in(owner_token)
+            has_slot = self._in_pool.has_slot(key, limit)
+            if found is None or (not has_slot and key in self._without_slot):
+                # The run has left meanwhile, or an earlier one is first for the next slot.
                 self._mailbox.decline(key, owner_token)
                 return
             self._called[key] += 1
-            has_slot = self._has_slot(key)
             if not has_slot:
                 # Let the runs of other workers have the lock until this one has a slot. It keeps
                 # its place in line.
@@ -420,7 +458,9 @@ class Parking:
                 self._mailbox.tell(key)
                 self._mailbox.decline(key, owner_token)
             self._forget(found[1].entry)
-            self._take_out(*found, is_called=not has_slot)
+            self._take_out(*found, is_heir=has_slot, is_called=not has_slot)
+            if limit > 1 and self._called[key] > TOLD / 2:  # more seats may be free
+                self._mailbox.tell(key)
         self._to_pool(found[1].request)
 
     def _to_pool(self, request: Any) -> None:
@@ -445,19 +485,17 @@ class Parking:
         with suppress(AttributeError):  # with gevent, the entry is a greenlet, and gone by now
             entry.args = ()  # frees the request: kombu keeps the entry until it would be due
 
-    def _has_slot(self, key: str) -> bool:
-        """Whether the pool has a slot for the run that was just handed this lock."""
-        # The run that has just released this lock leaves its slot in a moment.
-        busy = len(state.reserved_requests) - self._is_one_under_way(key)
-        return busy < slots_of(self._consumer)
-
-    def _take_out(self, key: str, waiter: _Waiter, is_called: bool = False) -> None:
+    def _take_out(
+        self, key: str, waiter: _Waiter, is_heir: bool = False, is_called: bool = False
+    ) -> None:
         """Remove a run from its line here, and prepare it for the pool. The caller has the mutex.
 
-        ``is_called`` means that the lock was handed to it while no slot was free. Time in which the
-        lock was paused, or the store away, is taken off its waiting time.
+        ``is_heir`` means that the lock is set aside for it. ``is_called`` means that it gave the
+        lock back, because no slot was free. Time in which the lock was paused, or the store away,
+        is taken off its waiting time.
         """
         del self._by_token[waiter.owner_token]
+        self._paused_holders.discard(waiter.owner_token)
         line = self._lines[key]
         line.remove(waiter)
         uncounted = self._uncounted(key, waiter)
@@ -466,7 +504,8 @@ class Parking:
             del self._lines[key]
             del self._called[key]
             self._left_free.discard(key)
-        request = self._sent[key] = waiter.request
+        request = waiter.request
+        self._in_pool.add(key, request, is_heir)
         request.waiting = request.waiting.without(uncounted)
         request.prepare_for_pool(is_called)
 
@@ -483,15 +522,16 @@ class Parking:
         with self._mutex:
             # While a run that was handed this lock waits for a slot, leave it to other workers.
             line = [] if key in self._without_slot else self._lines.get(key, [])
-            runs = [
-                ParkedRun(number, owner_token, known_as(request.id), request.told_call)
-                for number, owner_token, request, *_ in line[:TOLD]
-            ]
-            is_one_on_its_way = self._is_one_on_its_way(key)
-            is_left_free = is_one_on_its_way and key in self._lines
+            runs = [_as_parked(each.request) for each in self._first_of(line)]
+            # Earlier runs that are about to ask for a seat come first. Otherwise, the store would
+            # give their seats to the runs that wait here.
+            asking = map(_as_parked, self._in_pool.on_their_way_to_seats(key))
+            ahead = sorted(each for each in asking if runs and each < runs[0])
+            is_one_on_its_way = self._in_pool.is_one_on_its_way(key)
+            is_left_free = (is_one_on_its_way or ahead) and key in self._lines
             (self._left_free.add if is_left_free else self._left_free.discard)(key)
             self._called.pop(key, None)
-            return runs, is_one_on_its_way, len(line)
+            return ahead + runs, is_one_on_its_way, len(ahead) + len(line)
 
     def place_of(self, task_id: str) -> dict[str, Any]:
         """The lock key and the number with which this run waits here; empty if it does not."""
@@ -520,6 +560,7 @@ class Parking:
                 self._forget(waiter.entry)
             self._by_token.clear()
             self._lines.clear()
+            self._paused_holders.clear()
         if self._quotas:
             self._quotas.close()
         if self._tls_buffer:

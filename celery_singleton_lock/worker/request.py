@@ -59,6 +59,8 @@ class SingletonRequest(Request):
     seen_in_pool_at = 0.0
     #: The options of the run's task; ``None`` if that takes no lock.
     lock_options: LockOptions | None = None
+    #: How many runs may have the run's lock at once.
+    lock_limit = 1
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         """Wrap the ``on_success`` of a class that Celery derives from this one.
@@ -73,7 +75,8 @@ class SingletonRequest(Request):
         super().__init__(*args, **kwargs)
         note_received(self)
         message, headers = self.message, kwargs.get("headers")
-        self._owner_token, consumer = new_owner_token(), consumer_of(self.app)
+        key, consumer = self._key_of_message(), consumer_of(self.app)
+        self._owner_token = new_owner_token(self.lock_limit)
         keeper = keeper_of(consumer)
         self.acknowledged = keeper is not None and keeper.is_only_here(self)
         parking = parking_of(consumer)
@@ -81,7 +84,7 @@ class SingletonRequest(Request):
             consumer,
             message,
             self._owner_token,
-            self._key_of_message(),
+            key,
             **(parking.told_to(self.task.name) if parking else {}),
             can_be_kept=keeper is not None and keeper.has_room,
             counted_for=min(COUNTED_FOR, ack_timeout_of(consumer) / 3),
@@ -149,6 +152,8 @@ class SingletonRequest(Request):
         """
         super().on_accepted(pid, time_accepted)
         self._stop_keeping()
+        if self.lock_limit > 1 and (parking := parking_of(consumer_of(self.app))):
+            parking.note_start(self, self._delivery.key or "")
         locks = self._locks()
         if locks is None or not locks.runs_in_children:
             return
@@ -217,7 +222,7 @@ class SingletonRequest(Request):
                 # just removed the task id of both from its list. Without it, revoke(terminate=True)
                 # would not find the body of the next one.
                 worker_state.requests[self.id] = known
-            self._note_end(comes_again=isinstance(error, (Retry, PutBack)))
+            self._note_end(isinstance(error, (Retry, PutBack)), isinstance(error, PutBack))
         if isinstance(error, Skipped):
             # After Ignore, Flower would show STARTED for ever: it reads events only.
             self.send_event("task-revoked", terminated=False, signum=None, expired=False)
@@ -251,7 +256,7 @@ class SingletonRequest(Request):
         if keeper:
             keeper.forget(self)
 
-    def _note_end(self, comes_again: bool = False) -> None:
+    def _note_end(self, comes_again: bool = False, is_refused: bool = False) -> None:
         """Clean up after any ending of the run, and report it to :mod:`.parking`."""
         if self._is_for_copy and self.acknowledged and not comes_again:
             # The worker has cancelled the run, but the body went on to its end. So its message is
@@ -259,6 +264,8 @@ class SingletonRequest(Request):
             AppLocks.of(self.app).errands.run(self.free_kept_locks)
         parking = parking_of(consumer_of(self.app))
         if parking and parking.is_in_use and self._delivery.key:
+            if is_refused and self.lock_limit > 1:
+                parking.note_refusal(self._delivery.key)
             parking.note_end(self, self._delivery.key)
 
     def _renew_no_more(self) -> None:
@@ -279,6 +286,7 @@ class SingletonRequest(Request):
             options = self.lock_options = self.task._singleton_options
             if options is None:
                 return None
+            self.lock_limit = options.lock_limit
             prefix = AppLocks.of(self.app).address.key_prefix
         except SingletonError:  # worker_check tells what is wrong
             return None

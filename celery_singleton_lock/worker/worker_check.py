@@ -50,6 +50,9 @@ class StoreCheck(bootsteps.StartStopStep):
                     "singleton_store_url to a Redis, or use --pool threads or solo",
                     exit_code=1,
                 )
+            for task in worker.app.tasks.values():
+                if options := getattr(task, "_singleton_checked", None):
+                    locks.check_limit(options)
             locks.check()
             concerns = locks.store.concerns()
         except SingletonError as error:

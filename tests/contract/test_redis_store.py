@@ -245,6 +245,8 @@ ASKED = {
         LockRequest(KEY, "a", 60.0, ME, PLACE, RESERVED, UPDATE, MARK)
     ),
     redis_store.RENEW: lambda store: store.renew(KEY, "a", 60.0),
+    redis_store.RENEW_SEAT: lambda store: store.renew(KEY, "2.a", 60.0),
+    redis_store.HOLDERS: lambda store: store.seats([KEY]),
     redis_store.RELEASE: lambda store: store.release(KEY, "a", 1.0, True, MARK),
     redis_store.DECLINE: lambda store: store.decline(KEY, "a"),
     redis_store.COUNT_START: lambda store: store.count_start("singleton:{7}:starts:abc", "a", 60.0),

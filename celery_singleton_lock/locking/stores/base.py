@@ -8,6 +8,7 @@ was lost can be repeated. A value that cannot be sent raises ``ValueError``, not
 from __future__ import annotations
 
 import os
+import re
 import secrets
 import time
 from abc import ABC, abstractmethod
@@ -271,7 +272,8 @@ class LockStatus(NamedTuple):
 
     Attributes:
         key: The lock key. For a reservation that lies beside its lock, the reservation's key.
-        holder: Who has the lock, with state and ttl; ``None`` if it is free.
+        holder: Who has the lock, with state and ttl; ``None`` if it is free. If several runs have
+            it, the one that took it first.
         waiting: How many runs wait for it: held back by their worker, awake, or in their queue.
             Runs that died within the last seconds may still count.
         pause: If an operator has paused the lock: who and why, as a holder whose state is
@@ -282,6 +284,18 @@ class LockStatus(NamedTuple):
     holder: Holder | None
     waiting: int = 0
     pause: Holder | None = None
+
+
+class Seat(NamedTuple):
+    """One of the holders of a lock.
+
+    Attributes:
+        holder: The run, with state and ttl.
+        limit: How many runs it allows at once, itself included: its ``lock_limit``.
+    """
+
+    holder: Holder
+    limit: int = 1
 
 
 class Waiter(NamedTuple):
@@ -322,6 +336,9 @@ PLACE_LIVES = 2.0
 DUE_FOR = 2.0
 #: Seconds that a waiting run has to take a lock which was handed to it.
 HANDED_OVER_FOR = 2.0
+#: Seconds. If a kept lock expires within this time, the store announces that to the first run in
+#: line. Longer than a waiting run takes to ask again, so that no expiry is missed.
+ANNOUNCED_WITHIN = PLACE_LIVES / 2
 #: Seconds that a lock is kept for the newest run that was refused under "rerun".
 FOLLOW_UP_FOR = 10.0
 #: How many later runs may overtake a run that waits in its queue. Then the lock is left for it.
@@ -337,6 +354,19 @@ SERVED_LIVES = 600.0
 #: Seconds that the newest run of a task is remembered under "rerun". Longer than an older run is
 #: likely to be still on its way.
 NEWEST_LIVES = 3600.0
+
+_WITH_LIMIT = re.compile(r"([1-9][0-9]*)\.[^.]*")
+
+
+def limit_in(owner_token: str) -> int:
+    """How many runs this owner allows at once: 3 for ``"3.<hex>"``, and 1 for ``"<hex>"``."""
+    found = "." in owner_token and _WITH_LIMIT.fullmatch(owner_token)
+    return int(found[1]) if found else 1
+
+
+def announced_in(word: str) -> float | None:
+    """The seconds in an announcement from :meth:`LockStore.await_call`; ``None`` for a token."""
+    return int(word[1:]) / 1000 if word[:1] == "+" and word[1:].isdecimal() else None
 
 
 def is_same_call(one: str, other: str) -> bool:
@@ -360,12 +390,26 @@ class LockStore(ABC):
 
     This ends when the run asks for the lock, or when its place lapses.
 
+    In a store that :attr:`knows_limits`, several runs can have one lock. Each has a seat, which is
+    held, handed over, kept and restored as a lock is. Four more rules apply:
+
+    - A run gets a seat if all seats together stay within its own limit, and within the limit of
+      each other seat. :func:`limit_in` reads the limit from an owner token.
+    - Free seats go to the first runs in line, and never past a run that does not fit.
+    - A run in its queue has one seat left for it, and not the whole lock.
+    - A task id has one seat at most.
+
     Every method raises :class:`~celery_singleton_lock.errors.StoreError` if the store does not
     answer. What was asked may or may not have happened then.
     """
 
     #: Whether two processes that use this store see each other's locks.
     is_shared_between_processes: bool
+    #: Whether several runs can have one lock. If not, a ``lock_limit`` above 1 is an error.
+    knows_limits = False
+    #: Whether the pause of a key with ``*`` as its digest holds for all locks of that name and
+    #: bucket. If not, the pause of a whole task is an error.
+    knows_wildcards = False
 
     @classmethod
     @abstractmethod
@@ -417,7 +461,9 @@ class LockStore(ABC):
             seconds: How long at most.
 
         Returns:
-            The lock key and the run's owner token; ``None`` if no lock was handed over.
+            The lock key and the run's owner token; ``None`` if no lock was handed over. In place of
+            the token, a store may announce in how many ms a kept lock expires, as in ``"+250"``.
+            The process then reports its runs again at that time.
         """
 
     def box_of(self, mailbox: str, key: str) -> str:
@@ -586,6 +632,11 @@ class LockStore(ABC):
     @abstractmethod
     def status(self, key: str) -> LockStatus:
         """Who has the lock, and how many runs wait for it."""
+
+    def seats(self, keys: Sequence[str]) -> list[list[Seat]]:
+        """All holders of each of these locks, in the order in which they took it."""
+        holders = (self.status(key).holder for key in keys)
+        return [[Seat(holder)] if holder else [] for holder in holders]
 
     @abstractmethod
     def statuses(self, prefix: str) -> Iterator[LockStatus]:

@@ -25,6 +25,10 @@ key                                   type   content                   lives
 ``…:line:…:<owner token>``            string one place, as JSON        until the place lapses
 ``…:line:…:paused``                   string who has paused the lock,  as long as the pause
                                              as JSON
+``…:line:1:shop.buy:*:paused``        string the same, for all locks   as long as the pause
+                                             of that name
+``…:line:…:seat…``                    any    the seats of a lock with  as long as the seat, or
+                                             a limit: see seats.lua    as the last seat
 ``…:line:…:<owner token>:wake``       list   wakes a waiting run       2 s, or until it is read
 ``singleton:calls:<process>``         list   tells a process which of  2 s, or until it is read
                                              its runs has got a lock;
@@ -66,6 +70,7 @@ from ...errors import ConfigurationError, Holder, StoreError
 from ..keys import beside, lock_told_by
 from .base import (
     ALL_REPLICAS,
+    ANNOUNCED_WITHIN,
     DUE_FOR,
     FOLLOW_UP_FOR,
     HANDED_OVER_FOR,
@@ -87,7 +92,9 @@ from .base import (
     Parked,
     Place,
     Reservation,
+    Seat,
     Waiter,
+    limit_in,
 )
 from .cluster import ClusterRoute, refusal_of_cluster
 from .connections import (
@@ -137,28 +144,33 @@ _LINE = {
     "LINE_LIVES_MS": round(LINE_LIVES * 1000),
     "SERVED_LIVES_MS": round(SERVED_LIVES * 1000),
     "SWEPT": SWEPT,
+    "ANNOUNCED_MS": round(ANNOUNCED_WITHIN * 1000),
 }
-ACQUIRE = load_script(
-    "clock", "acquire_free", "trace", "kept", "line", "succession", "acquire", **_LINE
-)
+#: The files with the functions that read a lock's line; and with those that pass a lock on, too.
+_READING = ("clock", "kept", "seats", "paused", "line")
+_PASSING = (*_READING, "succession", "guard")
+ACQUIRE = load_script("acquire_free", "trace", *_PASSING, "choose_seat", "acquire", **_LINE)
 RENEW = load_script("trace", "renew", IS_CONFIRMED=0)
-RELEASE = load_script("release_alone", "clock", "kept", "line", "succession", "release", **_LINE)
-HOLD = load_script("hold")
+RENEW_SEAT = load_script("trace", *_PASSING, "renew_seat", **_LINE)
+RELEASE = load_script("release_alone", *_PASSING, "release", **_LINE)
+HOLD = load_script("clock", "seats", "hold")
 COUNT_START = load_script("count_start")
-RESERVE = load_script("clock", "trace", "kept", "line", "reserve", **_LINE)
+RESERVE = load_script("trace", *_READING, "reserve", **_LINE)
 AGREE = load_script("agree")
-DECLINE = load_script("clock", "line", "succession", "decline", **_LINE)
-PARK = load_script("clock", "line", "park", **_LINE)
+DECLINE = load_script(*_PASSING, "decline", **_LINE)
+PARK = load_script(*_PASSING, "park", **_LINE)
 PAUSE = load_script("clock", "pause")
-RESUME = load_script("clock", "line", "resume", **_LINE)
-FORCE_RELEASE = load_script("clock", "line", "succession", "force_release", **_LINE)
-STATUS = load_script("status")
+RESUME = load_script(*_PASSING, "resume", **_LINE)
+FORCE_RELEASE = load_script(*_PASSING, "force_release", **_LINE)
+STATUS = load_script("clock", "seats", "paused", "shown", "status")
+HOLDERS = load_script("clock", "seats", "shown", "holders")
 PLACES = load_script("places")
-CANCEL = load_script("clock", "kept", "line", "succession", "cancel", **_LINE)
-RESTORE = load_script("clock", "trace", "restore", IS_CONFIRMED=0)
+CANCEL = load_script(*_PASSING, "cancel", **_LINE)
+RESTORE = load_script("trace", *_PASSING, "restore", **_LINE)
 #: Script → its variant for stores in which replicas have to confirm a lock.
 _CONFIRMED = {
-    each: each.with_constant("IS_CONFIRMED", 1) for each in (ACQUIRE, RENEW, RESERVE, RESTORE)
+    each: each.with_constant("IS_CONFIRMED", 1)
+    for each in (ACQUIRE, RENEW, RENEW_SEAT, RESERVE, RESTORE)
 }
 #: Digest of a script, and the names that a call gives → their order. It is found only once,
 #: because each run needs it twice.
@@ -199,6 +211,8 @@ class RedisStore(LockStore):
     """
 
     is_shared_between_processes = True
+    knows_limits = True
+    knows_wildcards = True
 
     def __init__(self, address: RedisAddress) -> None:
         kwargs = dict(address.connection_kwargs)
@@ -363,7 +377,11 @@ class RedisStore(LockStore):
         if not claims:
             return []
         calls = [
-            self._call(RENEW, key, {"own_token": owner_token, "ttl_ms": _ms(ttl)})
+            self._call(
+                RENEW if limit_in(owner_token) == 1 else RENEW_SEAT,
+                key,
+                {"own_token": owner_token, "ttl_ms": _ms(ttl)},
+            )
             for key, owner_token, ttl in claims
         ]
 
@@ -484,6 +502,14 @@ class RedisStore(LockStore):
 
     def status(self, key: str) -> LockStatus:
         return _status(key, self._run(STATUS, key, most=SWEPT))
+
+    def seats(self, keys: Sequence[str]) -> list[list[Seat]]:
+        """All holders of each of these locks. One round trip for :data:`ASKED_AT_ONCE` locks."""
+        answers = dict(self._ask_each(HOLDERS, keys))
+        return [
+            [Seat(_shown_holder(shown), int(limit)) for *shown, limit in answers.get(key, ())]
+            for key in keys
+        ]
 
     def statuses(self, prefix: str) -> Iterator[LockStatus]:
         """Find all locks that are held, kept, paused or waited for, with SCAN.
@@ -770,12 +796,16 @@ def _holder(fields: Sequence[Any]) -> Holder:
     return Holder(task_id, worker, int(pid), int(since_us) / 1_000_000, int(fencing_token))
 
 
+def _shown_holder(shown: Sequence[Any]) -> Holder:
+    """Parse what shown.lua returns: a holder with its state and ttl."""
+    state, *fields, ttl_ms = shown
+    return replace(_holder(fields), state=state, ttl_left=ttl_ms / 1000)
+
+
 def _status(key: str, answer: Sequence[Any]) -> LockStatus:
     """Parse the answer of status.lua. The state of a free lock is empty; item 9 is a pause."""
-    state, *fields, ttl_ms, waiting = answer[:8]
-    holder, pause = None, None
-    if state:
-        holder = replace(_holder(fields), state=state, ttl_left=ttl_ms / 1000)
+    holder = _shown_holder(answer[:7]) if answer[0] else None
+    waiting, pause = answer[7], None
     if len(answer) > 8:
         worker, pid, since_us, pause_ms = answer[8]
         pause = _holder(("", worker, pid, since_us, 0))

@@ -26,14 +26,17 @@ Import them into a test module, and write three fixtures::
 - ``store`` is a new store without locks.
 - ``let_time_pass(seconds)`` lets its locks grow older. If your store has a clock, turn that.
 - ``lose_data()`` deletes all data, as a restart without a disk does.
+
+The tests of ``lock_limit`` are skipped unless your store has ``knows_limits = True``.
 """
 
 import pytest
 
-_MODULES = ("generations", "line", "locks", "marks", "parking", "reservations", "telling")
+_MODULES = ("generations", "limits", "line", "locks", "marks", "parking", "reservations", "telling")
 pytest.register_assert_rewrite(*(f"{__name__}.{name}" for name in _MODULES))
 
 from .generations import *  # noqa: E402, F403
+from .limits import *  # noqa: E402, F403
 from .line import *  # noqa: E402, F403
 from .locks import *  # noqa: E402, F403
 from .marks import *  # noqa: E402, F403

@@ -9,6 +9,9 @@
 -- the task id that it is kept for, and a lock that was handed over for its heir. If a free lock is
 -- another run's turn, this script hands it to that run, or leaves it free for a run in its queue.
 --
+-- If the lock has seats (see seats.lua), the script first chooses one: the run's own, a free one, or
+-- one that is in the way. It then treats that seat as it treats a lock.
+--
 -- KEYS  lock              lock key
 -- KEYS  bucket            the lock's bucket
 -- KEYS  line              the lock's line
@@ -54,14 +57,30 @@
 mark, reserved, newest = mark or lock, reserved or lock, newest or lock
 asked_place, keep_ms = asked_place or "", keep_ms or 0
 
-local owner_token, heir, task_id, worker, pid, call, since_us, fencing_token, hold_ms, packed_next,
-  follows, kept_generation, met, others = unpack(redis.call("HMGET", lock, "owner_token", "heir",
-    "task_id", "worker", "pid", "call", "since_us", "fencing_token", "hold_ms", "next", "follows",
-    "generation", "met", "others"))
-local is_kept = is_kept_lock(owner_token, heir)
-local is_handed_over = owner_token == "" and not is_kept
+local entry, owner_token, heir, task_id, worker, pid, call, since_us, fencing_token, hold_ms
+local packed_next, follows, kept_generation, met, others, is_kept, is_handed_over, is_heir
 
-local is_heir = is_handed_over and heir == own_token
+-- Read the lock key or a seat into the variables above.
+local function look_at(key)
+  entry = key
+  owner_token, heir, task_id, worker, pid, call, since_us, fencing_token, hold_ms, packed_next,
+    follows, kept_generation, met, others = unpack(redis.call("HMGET", entry, "owner_token", "heir",
+      "task_id", "worker", "pid", "call", "since_us", "fencing_token", "hold_ms", "next", "follows",
+      "generation", "met", "others"))
+  if entry ~= lock then
+    packed_next = redis.call("HGET", lock, "next")
+  end
+  is_kept = is_kept_lock(owner_token, heir)
+  is_handed_over = owner_token == "" and not is_kept
+  is_heir = is_handed_over and heir == own_token
+end
+
+look_at(lock)
+local limit = limit_of(own_token)
+local may_have_seats = limit > 1 or owner_token == GUARD
+if may_have_seats then
+  look_at(tidy_seats() and own_entry(own_token, own_task_id) or lock)
+end
 
 -- The asking run's number in line, and the line's count of served runs when it joined; nil if it
 -- has no place. A redelivered run has a new owner token, so it takes over the place of its earlier
@@ -139,7 +158,9 @@ if mark ~= lock and owner_token ~= own_token and redis.call("EXISTS", mark) == 1
     leave_line(line, own_token)
   end
   if is_heir then
-    free(lock, line, packed_next)
+    pass_on(entry, packed_next)
+  elseif may_have_seats then
+    settle_seats()
   end
   leave_trace()
   return {1}
@@ -203,7 +224,7 @@ local function refuse(holder, call, free_in_ms, kept_for, is_superseded, is_paus
   end
   if has_reserved then
     redis.call("PEXPIRE", reserved, keep_ms)
-    redis.call("HSET", reserved, "hold_ms", keep_ms)  -- after PEXPIRE: see hand_over in line.lua
+    redis.call("HSET", reserved, "hold_ms", keep_ms)  -- after PEXPIRE: see move_up in line.lua
   end
   if is_with_itself and owner_token and owner_token ~= "" then
     -- A copy of the holder's message has come. The holder's release has to leave the mark for it.
@@ -217,7 +238,10 @@ local function refuse(holder, call, free_in_ms, kept_for, is_superseded, is_paus
     is_same_call(call, own_call) and 1 or 0,
     generation, is_newest and 1 or 0, is_superseded and 1 or 0, is_paused and 1 or 0}
   if kept_for == 1 then
-    answer[16], answer[17] = unpack(kept_since(lock, owner_token, heir, hold_ms, call))
+    answer[16], answer[17] = unpack(kept_since(entry, owner_token, heir, hold_ms, call))
+  end
+  if may_have_seats then
+    settle_seats()
   end
   return answer
 end
@@ -227,6 +251,13 @@ if newest then
   return refuse({newest.task_id, newest.worker, newest.pid, newest.since_us, newest.fencing_token},
     "", 0, 0, true)
 end
+if limit > 1 and not owner_token and hand_to_next(own_number, own_served, limit) then
+  tidy_seats()  -- an earlier run has got the free lock, and may allow this one beside it
+  look_at(lock)
+end
+if owner_token == GUARD then
+  look_at(seat_to_ask_for(own_token, own_number, own_served))
+end
 local is_for_us = owner_token == own_token
   or is_heir
   or (is_kept and task_id == own_task_id and task_id ~= "")
@@ -235,13 +266,13 @@ local is_for_us = owner_token == own_token
 if owner_token and not is_for_us then
   local kept_for = is_kept and (tonumber(hold_ms or 0) > 0 and 1 or 2) or 0
   return refuse({task_id, worker, pid, since_us, fencing_token}, call,
-    redis.call("PTTL", lock), kept_for)
+    redis.call("PTTL", entry == lock and lock or first_seat(by_expiry)), kept_for)
 end
-local pause = owner_token ~= own_token and not is_heir and redis.call("GET", line .. ":paused")
-if pause then
-  local by = cjson.decode(pause)
-  return refuse({"", by.worker, by.pid, by.since_us, "0"}, "", redis.call("PTTL", line .. ":paused"),
-    0, false, true)
+if owner_token ~= own_token and not is_heir then
+  local by, pause_ms = pause_of(line)
+  if by then
+    return refuse({"", by.worker, by.pid, by.since_us, "0"}, "", pause_ms, 0, false, true)
+  end
 end
 local is_started_again = owner_token == own_token and pid ~= own_pid
 local epoch
@@ -250,11 +281,11 @@ if owner_token == own_token and not is_started_again then
 else
   local now_us = now_in_us()
   if not owner_token then
-    local place, is_anybody_queued = next_in_line(line, own_number, own_served)
-    if place then
+    local place, is_anybody_queued = next_in_line(line, own_number, own_served, limit)
+    if place and entry == lock then  -- for a seat, seat_to_ask_for has looked at the line
       local free_in_ms = HANDED_OVER_MS
       if place.due_ms == 0 then
-        hand_over(lock, line, place, is_anybody_queued)
+        may_have_seats = limit_of(hand_over(lock, line, place, is_anybody_queued)) > 1
       else
         free_in_ms = redis.call("PTTL", line .. ":" .. place.owner_token)
       end
@@ -284,21 +315,31 @@ else
   local concerns_others = is_handed_over or (packed_next or "") ~= "" or (met or "") ~= ""
     or redis.call("EXISTS", line, line .. ":queue") > 0
   task_id, worker, pid = own_task_id, own_worker, own_pid
-  redis.call("HSET", lock,
+  if entry ~= lock and is_kept then  -- a seat is named after its owner, and a retry is a new one
+    remove_seat(entry)
+    entry = seat_key(own_token)
+  end
+  redis.call("HSET", entry,
     "owner_token", own_token, "heir", "", "task_id", task_id, "worker", worker, "pid", pid,
     "call", own_call, "since_us", since_us, "fencing_token", fencing_token, "hold_ms", 0,
     "others", concerns_others and 1 or "")
   if (follows or "") ~= "" or (met or "") ~= "" then
-    redis.call("HSET", lock, "follows", "", "met", is_started_again and met or "")
+    redis.call("HSET", entry, "follows", "", "met", is_started_again and met or "")
   end
   if name ~= "" then
     note_as_newest()
   end
 end
-local expiry = redis.pcall("PEXPIRE", lock, ttl_ms)
+local expiry = redis.pcall("PEXPIRE", entry, ttl_ms)
 if expiry ~= 1 then
-  redis.call("DEL", lock)  -- scripts are not rolled back: it would be held for ever
+  redis.call("DEL", entry)  -- scripts are not rolled back: it would be held for ever
   return expiry
+end
+if entry ~= lock then
+  index_seat(entry)
+end
+if may_have_seats then
+  settle_seats()
 end
 if has_reserved then
   redis.call("DEL", reserved)

@@ -11,9 +11,10 @@
 
 local call = redis.call
 
-if not update_of
-    and call("EXISTS", lock, line, line .. ":queue", line .. ":paused", mark or lock,
-      reserved or lock) == 0 then
+-- An owner token with a dot asks for a seat. paused.lua says what the key with "*" is.
+if not update_of and not string.find(own_token, ".", 1, true)
+    and call("EXISTS", lock, line, line .. ":queue", line .. ":paused",
+      string.match(line, "^.*:") .. "*:paused", mark or lock, reserved or lock) == 0 then
   local time = call("TIME")
   local now = time[1] .. string.sub("00000" .. time[2], -6)
   local fencing_token = now

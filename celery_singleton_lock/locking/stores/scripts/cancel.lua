@@ -13,25 +13,35 @@ if place_number ~= "" then
     leave_line(line, owner_token)
   end
 end
-local owner_token, heir, task_id, since_us, fencing_token, packed_next = unpack(
-  redis.call("HMGET", lock, "owner_token", "heir", "task_id", "since_us", "fencing_token",
-    "next"))
+local function fields_of(entry)
+  return unpack(redis.call("HMGET", entry, "owner_token", "heir", "task_id", "since_us",
+    "fencing_token", "next"))
+end
+
+local entry, owner_token, heir, task_id, since_us, fencing_token, packed_next = lock, fields_of(lock)
+local has_seats = owner_token == GUARD
+if has_seats then
+  entry = seat_of_task(own_task_id) or lock
+  owner_token, heir, task_id, since_us, fencing_token = fields_of(entry)
+end
 if not is_kept_lock(owner_token, heir) or task_id ~= own_task_id then
-  local followers = decoded(packed_next)
+  local followers, was_follower = decoded(packed_next), 0
   for name, each in pairs(followers) do
     if each.task_id == own_task_id then
-      followers[name] = nil
+      followers[name], was_follower = nil, 1
       redis.call("HSET", lock, "next", encoded(followers))
-      return 1
     end
   end
-  return 0
+  if has_seats then
+    settle_seats()  -- the run may have kept the runs behind it from free seats
+  end
+  return was_follower
 end
 local keep_ms = tonumber(fencing_token) > 0 and left_of(tonumber(at_least_ms), since_us) or 0
 if keep_ms > 0 then
-  keep(lock, keep_ms)
-  redis.call("HSET", lock, "hold_ms", 0)
+  keep_entry(entry, keep_ms, true)
+  redis.call("HSET", entry, "hold_ms", 0)
 else
-  free(lock, line, packed_next)
+  pass_on(entry, packed_next)
 end
 return 1

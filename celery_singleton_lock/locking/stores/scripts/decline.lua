@@ -4,10 +4,11 @@
 -- KEYS  line       the lock's line
 -- ARGV  own_token  owner token of that run
 -- Returns  1 passed on, 0 the run has taken the lock meanwhile, or it is another run's
+local entry = entry_of(own_token)
 local owner_token, heir, packed_next = unpack(
-  redis.call("HMGET", lock, "owner_token", "heir", "next"))
+  redis.call("HMGET", entry, "owner_token", "heir", "next"))
 if owner_token ~= "" or heir ~= own_token then
   return 0
 end
-free(lock, line, packed_next)
+pass_on(entry, packed_next)
 return 1

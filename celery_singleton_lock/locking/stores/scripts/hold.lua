@@ -1,11 +1,13 @@
 -- Promise the lock to the owner's next attempt: release.lua will keep it for the same task id.
 --
 -- KEYS  lock       lock key
+-- KEYS  line       the lock's line
 -- ARGV  own_token  owner token
 -- ARGV  hold_ms    ms that the lock shall be kept after its release; 0 cancels the promise
 -- Returns  1 promised, 0 not ours any more (expired, or another run holds it)
-if redis.call("HGET", lock, "owner_token") ~= own_token then
+local entry = entry_of(own_token)
+if redis.call("HGET", entry, "owner_token") ~= own_token then
   return 0
 end
-redis.call("HSET", lock, "hold_ms", hold_ms, "others", 1)
+redis.call("HSET", entry, "hold_ms", hold_ms, "others", 1)
 return 1

@@ -7,7 +7,7 @@ end
 
 -- Keep the lock for so long after its release.
 local function keep(lock, keep_ms)
-  -- PEXPIRE comes first, because it needs no memory: see hand_over in line.lua.
+  -- PEXPIRE comes first, because it needs no memory: see move_up in line.lua.
   redis.call("PEXPIRE", lock, string.format("%.0f", keep_ms))
   redis.call("HSET", lock, "owner_token", "")
 end

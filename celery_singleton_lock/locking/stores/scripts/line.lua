@@ -12,7 +12,7 @@
 --                             due_ms: when the run asks again, 0 if it is awake. served: what
 --                             <line>:served was when the run came. Expires when the place lapses
 -- <line>:<owner token>:wake   list: gets the owner token and the lock key when the lock is handed
---                             to the run
+--                             to the run; see also announce_expiry
 -- <line>:paused               string: an operator has paused the lock, in JSON: worker, pid,
 --                             since_us
 --
@@ -23,8 +23,8 @@
 -- waiting  how many runs wait there
 -- calls    the list in which the process is told which run the lock was handed to
 --
--- MOST_PASSES, MOST_PASSES_IN_ALL, HANDED_OVER_MS, LINE_LIVES_MS, SERVED_LIVES_MS, SWEPT
---                             see stores/base.py and stores/redis.py
+-- MOST_PASSES, MOST_PASSES_IN_ALL, HANDED_OVER_MS, LINE_LIVES_MS, SERVED_LIVES_MS, SWEPT,
+-- ANNOUNCED_MS                see stores/base.py and stores/redis.py
 
 -- Whether two digests are of the same call. Each may have the prefixes UNSTORED and UNSURE of
 -- stores/base.py.
@@ -87,7 +87,7 @@ end
 
 -- Which run a free lock is for: its place, or nil if the asking run may take the lock, or if no run
 -- waits. Also returns whether any run is in its queue. own_number and own_served are those of the
--- asking run, nil if it has no place.
+-- asking run, nil if it has no place. own_limit is its limit.
 --
 -- The lock is for the first run that is awake, the asking run included. There are three exceptions,
 -- in which the lock is left free for the first run in its queue:
@@ -95,7 +95,9 @@ end
 -- is_due               it is due to ask again, and the other run is new in line
 -- has_seen_enough      MOST_PASSES runs have overtaken it, and fewer have overtaken the other run
 -- is_passed_no_more    MOST_PASSES_IN_ALL runs have overtaken it, and the other run came later
-local function next_in_line(line, own_number, own_served)
+--
+-- If there are seats for both runs, only one seat is left free, and the other run may take its own.
+local function next_in_line(line, own_number, own_served, own_limit)
   local place = first_alive(line, line)
   local first, served_then = place and place.number, place and place.served
   if own_number and not (first and first < own_number) then
@@ -112,16 +114,20 @@ local function next_in_line(line, own_number, own_served)
   local has_seen_enough = passes >= MOST_PASSES
     and not (served_then and served - served_then >= MOST_PASSES)
   local is_passed_no_more = passes >= MOST_PASSES_IN_ALL and first > absent.number
-  if is_due or has_seen_enough or is_passed_no_more then
-    return absent, true
+  if not (is_due or has_seen_enough or is_passed_no_more) then
+    return place, true
   end
-  return place, true
+  local limit = place and limit_of(place.owner_token) or own_limit or 1
+  if has_room(math.min(limit, limit_of(absent.owner_token)), 2) then
+    return place, true
+  end
+  return absent, true
 end
 
 -- Whether a free lock can be handed to that place now: its run is awake, and the lock is not
 -- paused.
 local function is_to_have_it(line, place)
-  return place and place.due_ms == 0 and redis.call("EXISTS", line .. ":paused") == 0
+  return place and place.due_ms == 0 and not pause_of(line)
 end
 
 local function count_served(line)
@@ -155,8 +161,8 @@ local function stand_as_party(line, name, party, ...)
   redis.call("PEXPIRE", line, LINE_LIVES_MS)
 end
 
--- Give the lock to a waiting run and wake it. The run has HANDED_OVER_MS to take the lock.
-local function hand_over(lock, line, place, is_anybody_queued)
+-- Take the first run of a place out of the line. If its process holds back more, the next moves up.
+local function move_up(line, place)
   -- ZREM comes first. When memory is short, Redis refuses commands that need more of it, but only
   -- until the script has written something. So a command that frees memory lets the others pass.
   redis.call("ZREM", line, place.name)
@@ -167,16 +173,52 @@ local function hand_over(lock, line, place, is_anybody_queued)
   else
     redis.call("DEL", line .. ":" .. place.name)
   end
-  redis.call("HSET", lock,
+end
+
+-- Give an entry to a waiting run. The run has HANDED_OVER_MS to take it.
+local function set_aside_for(entry, line, place, is_anybody_queued)
+  move_up(line, place)
+  redis.call("HSET", entry,
     "owner_token", "", "heir", place.owner_token,
     "task_id", place.task_id, "worker", place.worker, "pid", place.pid, "call", place.call or "",
     "since_us", string.format("%.0f", now_in_us()), "fencing_token", 0, "hold_ms", 0,
     "met", "")
-  redis.call("PEXPIRE", lock, HANDED_OVER_MS)
-  local wake = place.calls or line .. ":" .. place.owner_token .. ":wake"
-  redis.call("LPUSH", wake, place.owner_token .. " " .. lock)
-  redis.call("PEXPIRE", wake, HANDED_OVER_MS)
+  redis.call("PEXPIRE", entry, HANDED_OVER_MS)
   if is_anybody_queued then
     count_served(line)
+  end
+end
+
+-- Send a word and the lock key to a waiting run, or to the process that holds it back.
+local function wake(line, place, word)
+  local list = place.calls or line .. ":" .. place.owner_token .. ":wake"
+  redis.call("LPUSH", list, word .. " " .. lock)
+  redis.call("PEXPIRE", list, HANDED_OVER_MS)
+end
+
+-- Give the lock to a waiting run and wake it. Returns the run's owner token.
+local function hand_over(lock, line, place, is_anybody_queued)
+  set_aside_for(lock, line, place, is_anybody_queued)
+  wake(line, place, place.owner_token)
+  return place.owner_token
+end
+
+-- Hand a free lock to the next run in line, if that run can take it now, and return its owner
+-- token. The arguments are those of next_in_line.
+local function hand_to_next(...)
+  local place, is_anybody_queued = next_in_line(line, ...)
+  return is_to_have_it(line, place) and hand_over(lock, line, place, is_anybody_queued)
+end
+
+-- No script runs when a kept entry expires. So shortly before, send "+<ms left>" to the first run in
+-- line, which asks again on time. An older release takes that for the owner token of a run that has
+-- left. Each run hears it once, or a run that asks when it is woken would wake itself for ever.
+local function announce_expiry(entry)
+  local left_ms = redis.call("PTTL", entry)
+  local place = left_ms <= ANNOUNCED_MS and first_alive(line, line)
+  local announced = place and place.name .. " " .. redis.call("HGET", entry, "fencing_token")
+  if place and redis.call("HGET", entry, "announced") ~= announced then
+    redis.call("HSET", entry, "announced", announced)
+    wake(line, place, "+" .. left_ms)
   end
 end

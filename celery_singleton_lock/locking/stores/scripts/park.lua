@@ -14,20 +14,25 @@
 -- ARGV  waiting            how many runs wait in the process, including those not in packed_runs
 -- Returns  the lock key if an operator has paused the lock, else 1
 if packed_runs == "" then
-  leave_line(line, party)
+  redis.call("ZREM", line, party)
+  redis.call("DEL", line .. ":" .. party)
+  if redis.call("HGET", lock, "owner_token") == GUARD then
+    settle_seats()  -- these runs may have kept the runs behind them from free seats
+  end
   return 1
 end
 stand_as_party(line, party, {
   worker = own_worker, pid = own_pid, due_ms = 0, served = 0, calls = calls,
   runs = cjson.decode(packed_runs), waiting = tonumber(waiting),
 }, "PX", place_ms)
-local owner_token = redis.call("HGET", lock, "owner_token")
-if not owner_token and is_one_on_its_way == "0" then
-  local place, is_anybody_queued = next_in_line(line)
-  if is_to_have_it(line, place) then
-    hand_over(lock, line, place, is_anybody_queued)
+local owner_token, heir = unpack(redis.call("HMGET", lock, "owner_token", "heir"))
+if is_kept_lock(owner_token, heir) then
+  announce_expiry(lock)
+elseif not owner_token or owner_token == GUARD then
+  if is_one_on_its_way == "0" then
+    serve_line(owner_token)
   end
-elseif (owner_token or "") ~= "" then
+elseif owner_token ~= "" then
   redis.call("HSET", lock, "others", 1)
 end
-return redis.call("EXISTS", line .. ":paused") == 1 and lock or 1
+return pause_of(line) and lock or 1

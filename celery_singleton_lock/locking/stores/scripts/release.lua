@@ -17,7 +17,8 @@
 -- Returns  1 released, 0 not ours any more (expired, or another run holds it)
 
 local function leave_mark(owner_token, met)
-  local is_met = met and met ~= "" and owner_token == own_token
+  -- A copy that an older release has refused leaves no trace in a seat, so assume that there is one.
+  local is_met = (met and met ~= "" and owner_token == own_token) or limit_of(own_token) > 1
   if mark and (is_marked == "1" or is_met) then
     -- SET comes after the lock is freed. When memory is short, Redis refuses commands that need
     -- more of it, but only until the script has written something.
@@ -28,10 +29,14 @@ end
 if may_wait == "1" then
   leave_line(line, own_token)
 end
-local owner_token, heir, since_us, hold_ms, packed_next, met = unpack(
-  redis.call("HMGET", lock, "owner_token", "heir", "since_us", "hold_ms", "next", "met"))
+local entry = entry_of(own_token)
+local owner_token, heir, since_us, hold_ms, packed_next, met, others = unpack(
+  redis.call("HMGET", entry, "owner_token", "heir", "since_us", "hold_ms", "next", "met", "others"))
 local is_never_taken = owner_token == "" and heir == own_token
 if owner_token ~= own_token and not is_never_taken then
+  if owner_token == GUARD then
+    settle_seats()  -- the caller may have kept the runs behind it from free seats
+  end
   leave_mark(owner_token, met)
   return 0
 end
@@ -41,9 +46,9 @@ if at_least_ms > 0 and not is_never_taken then
   keep_ms = math.max(keep_ms, left_of(at_least_ms, since_us))
 end
 if keep_ms > 0 then
-  keep(lock, keep_ms)
+  keep_entry(entry, keep_ms, (others or "") ~= "")
 else
-  free(lock, line, packed_next)
+  pass_on(entry, packed_next)
 end
 leave_mark(owner_token, met)
 return 1

@@ -11,8 +11,11 @@
 -- An old snapshot may have an earlier holder under the lock key. Its fencing token is lower then,
 -- and it is overwritten. The lock keeps its fencing token, and the bucket's is raised to it.
 --
+-- A seat is put back beside other seats, and never over a run that has the whole lock.
+--
 -- KEYS  lock               lock key
 -- KEYS  bucket             the lock's bucket
+-- KEYS  line               the lock's line
 -- ARGV  own_token          owner token
 -- ARGV  ttl_ms             ttl in ms
 -- ARGV  own_epoch          epoch of the bucket when the lock was taken
@@ -24,19 +27,53 @@
 -- ARGV  has_moved          1 if the lock was last confirmed by another server, or by this one
 --                          before it restarted
 -- Returns  the bucket's epoch now, or nil if the lock was not put back
+local own_number, limit = tonumber(own_fencing_token), limit_of(own_token)
+
+-- When an entry was taken. If it was reserved or handed over, it has no fencing token yet. Then its
+-- time counts, because a fencing token is a time in µs, too.
+local function number_of(fencing_token, since_us)
+  return tonumber(fencing_token or 0) > 0 and tonumber(fencing_token) or tonumber(since_us or 0)
+end
+
+-- Whether the caller's seat fits in. A snapshot may have brought back seats of runs that had ended
+-- when the caller began. So older seats do not count, unless a run has taken a seat since the loss.
+local function fits_among_seats()
+  if has_room(limit, 1) then
+    return true
+  end
+  local restored, smallest = 0, limit
+  for _, seat in ipairs(redis.call("ZRANGE", by_age, 0, -1)) do
+    local fencing_token, since_us, is_restored = unpack(
+      redis.call("HMGET", seat, "fencing_token", "since_us", "restored"))
+    if is_restored == "1" then
+      restored, smallest = restored + 1, math.min(smallest, redis.call("ZSCORE", by_limit, seat))
+    elseif number_of(fencing_token, since_us) >= own_number then
+      return false
+    end
+  end
+  return restored < smallest
+end
+
+local has_seats = limit > 1 and tidy_seats()
+local entry = entry_of(own_token)
 local last, epoch = unpack(redis.call("HMGET", bucket, "fencing_token", "epoch"))
 local owner_token, fencing_token, since_us = unpack(
-  redis.call("HMGET", lock, "owner_token", "fencing_token", "since_us"))
+  redis.call("HMGET", entry, "owner_token", "fencing_token", "since_us"))
 if owner_token ~= own_token then
-  local own_number, number = tonumber(own_fencing_token), tonumber(fencing_token or 0)
-  local is_behind = tonumber(last or 0) < own_number or (number > 0 and number < own_number)
-  local is_loss = epoch ~= own_epoch or is_behind or has_moved == "1"
-  if number == 0 then
-    -- The key has a lock that was reserved or handed over, which has no fencing token yet. Compare
-    -- its time instead, because a fencing token is a time in µs, too.
-    number = tonumber(since_us or 0)
+  local is_older = owner_token and number_of(fencing_token, since_us) < own_number
+  local is_loss = epoch ~= own_epoch or tonumber(last or 0) < own_number or has_moved == "1"
+  local is_free = not owner_token
+  if limit == 1 then
+    is_loss, is_free = is_loss or (is_older and tonumber(fencing_token) > 0), is_free or is_older
+  elseif has_seats then
+    -- If the caller has a seat, the snapshot is from the moment when that was handed over.
+    is_free = (entry ~= lock and fencing_token == "0") or (entry == lock and fits_among_seats())
+    entry = seat_key(own_token)
   end
-  if not is_loss or (owner_token and number >= own_number) then
+  if not (is_loss and is_free) then
+    if has_seats then
+      settle_seats()
+    end
     leave_trace()
     return nil
   end
@@ -45,10 +82,20 @@ if owner_token ~= own_token then
     last = own_fencing_token
   end
   redis.call("HSET", bucket, "fencing_token", last, "epoch", epoch)
-  redis.call("DEL", lock)
-  redis.call("HSET", lock,
+  redis.call("DEL", entry)
+  redis.call("HSET", entry,
     "owner_token", own_token, "task_id", own_task_id, "worker", own_worker, "pid", own_pid,
     "since_us", own_since_us, "fencing_token", own_fencing_token, "hold_ms", 0, "others", 1)
+  if limit > 1 then
+    redis.call("HSET", entry, "restored", 1)
+  end
 end
-redis.call("PEXPIRE", lock, ttl_ms)
+redis.call("PEXPIRE", entry, ttl_ms)
+if entry ~= lock then
+  index_seat(entry)
+end
+-- Free seats are not handed over here: other runs may be about to put theirs back.
+if limit > 1 and tidy_seats() then
+  update_guard()
+end
 return epoch

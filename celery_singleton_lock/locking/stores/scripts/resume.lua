@@ -6,10 +6,5 @@
 if redis.call("DEL", line .. ":paused") == 0 then
   return 0
 end
-if redis.call("EXISTS", lock) == 0 then
-  local place, is_anybody_queued = next_in_line(line)
-  if is_to_have_it(line, place) then
-    hand_over(lock, line, place, is_anybody_queued)
-  end
-end
+serve_line(redis.call("HGET", lock, "owner_token"))
 return 1

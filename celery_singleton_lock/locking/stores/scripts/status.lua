@@ -4,21 +4,17 @@
 -- KEYS  line  the lock's line
 -- ARGV  most  how many places to look at. Each further place counts as one waiting run, although a
 --             process that holds back many runs has only one place
--- Returns  {state, task id, worker, pid, since in µs, fencing token, ms left} of the holder, with
---          the state "" if the lock is free; how many runs wait; and, if the lock is paused,
---          {worker, pid, since in µs, ms left} of the pause
-local owner_token, heir, task_id, worker, pid, since_us, fencing_token, follows = unpack(
-  redis.call("HMGET", lock, "owner_token", "heir", "task_id", "worker", "pid", "since_us",
-    "fencing_token", "follows"))
-local state = "kept"
-if not owner_token then
-  state = ""
-elseif owner_token ~= "" then
-  state = "held"
-elseif (heir or "") ~= "" then
-  state = "handed_over"
-elseif fencing_token == "0" and (follows or "") == "" then
-  state = "reserved"
+-- Returns  what shown.lua returns of the oldest holder; how many runs wait; and, if the lock is
+--          paused, {worker, pid, since in µs, ms left} of the pause
+local answer = shown(lock)
+if answer[1] == "guard" then
+  answer[1] = ""
+  for rank = 0, redis.call("ZCARD", by_age) - 1 do
+    answer = shown(redis.call("ZRANGE", by_age, rank, rank)[1])
+    if answer[1] ~= "" then
+      break
+    end
+  end
 end
 
 local waiting, places = redis.call("ZCARD", line .. ":queue"), {}
@@ -35,11 +31,9 @@ if #places > 0 then
   waiting = waiting + math.max(0, redis.call("ZCARD", line) - most)
 end
 
-local answer = {state, task_id or "", worker or "", pid or "0", since_us or "0",
-  fencing_token or "0", redis.call("PTTL", lock), waiting}
-local pause = redis.call("GET", line .. ":paused")
-if pause then
-  local by = cjson.decode(pause)
-  answer[9] = {by.worker, by.pid, by.since_us, redis.call("PTTL", line .. ":paused")}
+answer[8] = waiting
+local by, pause_ms = pause_of(line)
+if by then
+  answer[9] = {by.worker, by.pid, by.since_us, pause_ms}
 end
 return answer

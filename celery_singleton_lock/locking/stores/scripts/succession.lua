@@ -32,7 +32,7 @@ end
 local function keep_for_follower(lock, followers, name)
   local run = followers[name]
   followers[name] = nil
-  redis.call("PEXPIRE", lock, FOLLOW_UP_MS)  -- first, as it needs no memory: see hand_over
+  redis.call("PEXPIRE", lock, FOLLOW_UP_MS)  -- first, as it needs no memory: see move_up
   redis.call("HSET", lock,
     "owner_token", "", "heir", "", "task_id", run.task_id, "worker", run.worker, "pid", run.pid,
     "call", run.call, "since_us", string.format("%.0f", now_in_us()), "fencing_token", "0",
@@ -41,7 +41,8 @@ local function keep_for_follower(lock, followers, name)
 end
 
 -- Pass the lock on to a follower or to the first run in line, whichever has waited for longer. If
--- there is neither, delete the lock. packed_next is the lock's field next.
+-- there is neither, delete the lock. packed_next is the lock's field next. Returns the owner token
+-- that the lock was handed to, or nil.
 local function free(lock, line, packed_next)
   local place, is_anybody_queued = next_in_line(line)
   local followers = decoded(packed_next)
@@ -49,7 +50,7 @@ local function free(lock, line, packed_next)
   if name and not (place and place.number < tonumber(run.since_us)) then
     keep_for_follower(lock, followers, name)
   elseif is_to_have_it(line, place) then
-    hand_over(lock, line, place, is_anybody_queued)
+    return hand_over(lock, line, place, is_anybody_queued)
   else
     redis.call("DEL", lock)
   end

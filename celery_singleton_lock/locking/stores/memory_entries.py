@@ -1,0 +1,160 @@
+"""What the store in memory keeps of a lock that is not free."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
+
+from ...errors import Holder
+from .base import (
+    Claimant,
+    Generation,
+    limit_in,
+)
+
+#: The owner token of a lock that is kept after its release.
+NOBODY = ""
+#: The owner token of a lock that has seats.
+GUARD = "*"
+
+
+@dataclass
+class Follower:
+    """Under "rerun", the newest refused run of a task, for which the lock will be kept."""
+
+    claimant: Claimant
+    generation: Generation
+    since: float
+
+
+@dataclass(eq=False)
+class Entry:
+    """A lock or a seat that is not free: held, handed over to a waiting run, or kept for a task id.
+
+    If a lock has seats, its own entry is their guard. That has only ``seats`` and ``next``.
+    """
+
+    owner_token: str
+    expires_at: float
+    holder: Holder
+    #: Seconds that the lock is kept for a run that is to come, such as a retry; 0.0 if none is.
+    hold: float = 0.0
+    call: str = ""
+    #: Under "rerun": task name → the newest of its runs that was refused. It gets the lock next.
+    next: dict[str, Follower] = field(default_factory=dict)
+    #: Under "rerun": the generation of the run that the lock is kept for now.
+    follows: Generation | None = None
+    #: The owner token that the lock was handed to, until that owner takes it.
+    heir: str = ""
+    #: Whether a copy of the holder's message has asked for the lock.
+    is_met: bool = False
+    #: The owner token that has taken the entry or was handed it. It stays after a release.
+    made_for: str = ""
+    #: Of a guard: the seats, the oldest first.
+    seats: Sequence[Entry] = ()
+    #: The run in line, or its process, that knows when this kept entry expires.
+    announced_to: str = ""
+
+    @property
+    def limit(self) -> int:
+        """How many runs the holder allows at once. Above 1, this entry is a seat."""
+        return limit_in(self.made_for)
+
+    def shown_at(self, now: float) -> Holder:
+        """The holder as people see it, with state and ttl."""
+        return replace(self.holder, state=self.state, ttl_left=self.expires_at - now)
+
+    def admits(self, limit: int, number: float) -> bool:
+        """Of a guard: whether a run with this limit and this number in line may take a seat.
+
+        A follower under "rerun" needs the whole lock, so later runs have to wait for it.
+        """
+        is_first = all(number / 1_000_000 < each.since for each in self.next.values())
+        return is_first and has_room(self.seats, limit)
+
+    @property
+    def state(self) -> str:
+        """The state that people see. Kept for a refused run under "rerun" is not "reserved"."""
+        if self.owner_token != NOBODY:
+            return "held"
+        if self.heir:
+            return "handed_over"
+        return "reserved" if self.is_reserved and not self.follows else "kept"
+
+    @property
+    def is_kept(self) -> bool:
+        """Whether the lock is only kept for a task id: no run holds it, and none was handed it."""
+        return self.owner_token == NOBODY and not self.heir
+
+    @property
+    def is_reserved(self) -> bool:
+        """Whether the lock is kept for a run that has never had it."""
+        return self.is_kept and not self.holder.fencing_token
+
+    def is_for(
+        self, owner_token: str, task_id: str, generation: Generation | None, now: float
+    ) -> bool:
+        """Whether this run may take the lock although it is not free.
+
+        It may if the lock was handed to it, or is kept for its task id. Under "rerun", it also may
+        if the lock is kept for a run of the same task that is not newer.
+        """
+        if self.heir == owner_token or (self.holder.task_id == task_id != "" and self.is_kept):
+            return True
+        return generation is not None and self._follows(generation, now)
+
+    def _follows(self, generation: Generation, now: float) -> bool:
+        """Under "rerun": whether the lock is kept for a run of this task that is not newer."""
+        kept_for = self.follows if self.is_kept else None
+        if not kept_for or kept_for.task_name != generation.task_name:
+            return False
+        return not is_newer(kept_for.number, generation, now)
+
+    def grow_older(self, seconds: float) -> None:
+        """For tests: pretend that time has passed. A held lock counts as renewed meanwhile."""
+        self.holder = replace(self.holder, since=self.holder.since - seconds)
+        if self.owner_token == NOBODY:
+            self.expires_at -= seconds
+        for seat in self.seats:
+            seat.grow_older(seconds)
+
+    def note_as_next(self, claimant: Claimant, generation: Generation, now: float) -> bool:
+        """Have the lock go to this run next, unless a newer run of its task waits for it.
+
+        If the run's message may expire, nothing is noted. Returns whether the run is the newest.
+        """
+        name, newest = generation.task_name, self.next.get(generation.task_name)
+        kept_for = self.follows if self.is_kept else None
+        is_kept_for_task = kept_for and kept_for.task_name == name
+        rivals = (kept_for if is_kept_for_task else None, newest.generation if newest else None)
+        if any(each and is_newer(each.number, generation, now) for each in rivals):
+            return False
+        if not generation.may_expire:
+            self.next[name] = Follower(claimant, generation, newest.since if newest else now)
+        return True
+
+
+def has_room(seats: Sequence[Entry], limit: int, runs: int = 1) -> bool:
+    """Whether so many more runs with this limit fit in. The smallest limit of all runs counts."""
+    return len(seats) + runs <= min([limit, *(each.limit for each in seats)])
+
+
+def left_of(at_least_for: float, since: float, now: float) -> float:
+    """Seconds left of the minimum time of a lock taken at ``since``; 0 or less if it is over.
+
+    Never more than ``at_least_for``, even if the clock has stepped back.
+    """
+    return min(at_least_for, since + at_least_for - now)
+
+
+def is_newer(number: int, generation: Generation, now: float) -> bool:
+    """Whether a recorded generation is newer than this one.
+
+    One that is later than now does not count: the clock has stepped back since.
+    """
+    return generation.number < number <= int(now * 1_000_000)
+
+
+def as_holder(claimant: Claimant, since: float, fencing_token: int) -> Holder:
+    """The run that has asked, as the holder of a lock."""
+    return Holder(claimant.task_id, claimant.worker, claimant.pid, since, fencing_token)

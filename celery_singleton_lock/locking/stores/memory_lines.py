@@ -1,0 +1,250 @@
+"""The lines of the store in memory: which runs wait for a lock, and whose turn it is."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+
+from ...errors import Holder
+from .base import (
+    DUE_FOR,
+    MOST_PASSES,
+    MOST_PASSES_IN_ALL,
+    PLACE_LIVES,
+    SERVED_LIVES,
+    Acquisition,
+    Claimant,
+    LockRequest,
+    Parked,
+    ParkedRun,
+    Place,
+    Waiter,
+    limit_in,
+)
+from .memory_entries import Entry, as_holder, has_room
+
+
+@dataclass
+class StandingPlace:
+    """A place in a lock's line: that of one run, or of all runs that one process holds back."""
+
+    number: int  # the lowest goes first; it is the time at which the run came, in µs
+    owner_token: str
+    claimant: Claimant
+    is_awake: bool
+    due_at: float
+    lapses_at: float
+    served: int  # the line's count of served runs when this run joined
+    #: The process that holds the run back, if one does, and the runs that wait there behind it.
+    mailbox: str = ""
+    behind: Sequence[ParkedRun] = ()
+    #: How many runs wait at this place, including those that only their process knows.
+    count: int = 1
+    #: Whether the run, which is awake, is to ask again because a kept lock expires soon.
+    is_woken: bool = False
+
+    @property
+    def name(self) -> str:
+        """What the line knows this place by: its process if it has one, else its owner token."""
+        return self.mailbox or self.owner_token
+
+    @property
+    def holder(self) -> Holder:
+        """This waiting run as a holder without a fencing token, for a lock that is left for it."""
+        return as_holder(self.claimant, self.number / 1_000_000, 0)
+
+    @property
+    def waiters(self) -> list[Waiter]:
+        """The runs at this place, as far as the store knows them.
+
+        The last one also says how many more wait behind it, which only their process knows.
+        """
+        task_id, worker, pid, _ = self.claimant
+        since = self.number / 1_000_000
+        if not self.mailbox:
+            state = "awake" if self.is_awake else "queued"
+            return [Waiter(task_id, worker, pid, since, state)]
+        first = Waiter(task_id, worker, pid, since, "parked")
+        others = [
+            Waiter(each.task_id, worker, pid, each.number / 1_000_000, "parked")
+            for each in self.behind
+        ]
+        *runs, last = [first, *others]
+        return [*runs, last._replace(behind=self.count - len(runs) - 1)]
+
+
+class MemoryLines:
+    """The part of the store that keeps lines, as line.lua does. Callers have its mutex."""
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock = clock
+        #: Lock key → owner token → place.
+        self._lines: dict[str, dict[str, StandingPlace]] = {}
+        #: Lock key → how many runs got the lock while another run was in its queue.
+        self._served: dict[str, int] = {}
+        #: Lock key → when to forget that count.
+        self._served_until: dict[str, float] = {}
+
+    def _own_place(self, request: LockRequest) -> Place | None:
+        """The asking run's place in line.
+
+        A redelivered run has a new owner token, so it takes over the place of its earlier delivery.
+        If another task id has the place that it asks for, it gets a new one.
+        """
+        place, task_id = request.place, request.claimant.task_id
+        if place is None:
+            return None
+        own = self._lines.get(request.key, {}).get(request.owner_token)
+        if own:
+            return place._replace(number=own.number, served=own.served)
+        former = self._standing_at(request.key, place.number) if place.number else None
+        if former and former.claimant.task_id == task_id != "":
+            self._leave(request.key, former.owner_token)
+        elif former:
+            return place._replace(number=0)
+        return place
+
+    def _next_in_line(
+        self, key: str, asker: Place | None = None, limit: int = 1, seats: Sequence[Entry] = ()
+    ) -> tuple[StandingPlace | None, bool]:
+        """Which waiting run a free lock is for, and whether any run is in its queue.
+
+        ``None`` if the asking run may take the lock, or if no run waits. Drops lapsed places.
+
+        The lock is for the first run that is awake, the asking run included, unless it is left free
+        for the first run in its queue. If there is room for both beside ``seats``, only one seat is
+        left free. ``asker`` and ``limit`` are the place and the limit of the asking run.
+        """
+        line = self._lines.get(key, {})
+        self._drop_lapsed(line)
+        in_order = sorted(line.values(), key=lambda each: each.number)
+        ahead = next((each for each in in_order if each.is_awake), None)
+        first, served_then = math.inf, None
+        if ahead:
+            first, served_then = ahead.number, ahead.served
+        if asker and asker.number and asker.number <= first:
+            ahead, first, served_then = None, asker.number, self._served_at(key, asker)
+        queued = next((each for each in in_order if not each.is_awake), None)
+        if queued is None:
+            return ahead, False
+        if not self._goes_first(key, queued, first, served_then):
+            return ahead, True
+        limit = min(limit_in(ahead.owner_token) if ahead else limit, limit_in(queued.owner_token))
+        return ahead if has_room(seats, limit, runs=2) else queued, True
+
+    def _goes_first(
+        self, key: str, queued: StandingPlace, first: float, served_then: int | None
+    ) -> bool:
+        """Whether a run in its queue goes before another run, so that it does not starve.
+
+        ``first`` and ``served_then`` are the number of the other run's place, and the count of
+        served runs when it came. ``next_in_line`` in line.lua has the same rules.
+        """
+        served = self._served.get(key, 0)
+        # 1. It is due to ask again, and the other run is new in line.
+        is_due = first == math.inf and queued.due_at <= self._clock()
+        # 2. It was overtaken MOST_PASSES times, and the other run less often than that.
+        passes = served - queued.served
+        has_seen_enough = passes >= MOST_PASSES and (
+            served_then is None or served - served_then < MOST_PASSES
+        )
+        # 3. It was overtaken MOST_PASSES_IN_ALL times, and the other run came later.
+        is_passed_no_more = passes >= MOST_PASSES_IN_ALL and first > queued.number
+        return is_due or has_seen_enough or is_passed_no_more
+
+    def _served_at(self, key: str, place: Place) -> int:
+        """The line's count of served runs when this run joined; for a new run, the count now."""
+        served = self._served.get(key, 0)
+        if not place.number:
+            return served
+        return place.served if place.served <= served else 0  # the count had lapsed, and restarted
+
+    def _count_served(self, key: str, is_anybody_queued: bool) -> None:
+        """Count that a run gets the lock, to limit how often a run in its queue is overtaken."""
+        if is_anybody_queued:
+            self._served[key] = self._served.get(key, 0) + 1
+            self._served_until[key] = self._clock() + SERVED_LIVES
+
+    def _standing_at(self, key: str, number: int) -> StandingPlace | None:
+        line = self._lines.get(key, {}).values()
+        return next((each for each in line if each.number == number), None)
+
+    def _leave(self, key: str, owner_token: str) -> None:
+        """Remove a place from the lock's line, if it is there."""
+        line = self._lines.get(key, {})
+        line.pop(owner_token, None)
+        if not line:
+            self._lines.pop(key, None)
+
+    def _move_up(self, key: str, place: StandingPlace) -> None:
+        """Take a place's first run out of the line. The next one of its process moves up."""
+        self._leave(key, place.name)
+        worker, pid = place.claimant.worker, place.claimant.pid
+        rest = Parked(key, place.mailbox, worker, pid, place.behind, in_all=place.count - 1)
+        self._stand_parked(rest, place.lapses_at)
+
+    def _first_awake(self, key: str) -> StandingPlace | None:
+        line = self._lines.get(key, {})
+        self._drop_lapsed(line)
+        awake = (each for each in line.values() if each.is_awake)
+        return min(awake, key=lambda each: each.number, default=None)
+
+    def _stand_parked(self, parked: Parked, lapses_at: float) -> None:
+        """Give all runs that a process holds back one place in line, ranked by the first run."""
+        if not parked.runs:
+            return
+        first, *behind = parked.runs
+        claimant = Claimant(first.task_id, parked.worker, parked.pid, first.call)
+        self._lines.setdefault(parked.key, {})[parked.mailbox] = StandingPlace(
+            first.number,
+            first.owner_token,
+            claimant,
+            is_awake=True,
+            due_at=0.0,
+            lapses_at=lapses_at,
+            served=0,
+            mailbox=parked.mailbox,
+            behind=behind,
+            count=max(parked.in_all, len(parked.runs)),
+        )
+
+    def _stand(self, request: LockRequest, answer: Acquisition) -> Acquisition:
+        """Have a refused run join the line, and add its place to the answer.
+
+        It does not join if it asks for no place, or if the holder has its own task id.
+        """
+        key, owner_token, _, claimant, place, *_ = request
+        if place is None or answer.holder.task_id == claimant.task_id != "":
+            return answer
+        now = self._clock()
+        line = self._lines.setdefault(key, {})
+        number = place.number or _next_free(int(now * 1_000_000), line.values())
+        is_awake = place.due_in is None
+        if not is_awake and key in self._served:
+            self._served_until[key] = now + SERVED_LIVES
+        due_at = now if place.due_in is None else now + place.due_in
+        served = self._served_at(key, place)
+        seen = self._served.get(key, 0) - served
+        answer = answer._replace(place=place._replace(number=number, served=served), seen=seen)
+        if place.due_in == 0:  # on its way to where it will wait: it only gets its number
+            self._leave(key, owner_token)
+            return answer
+        lapses_at = due_at + (PLACE_LIVES if is_awake else DUE_FOR)
+        line[owner_token] = StandingPlace(
+            number, owner_token, claimant, is_awake, due_at, lapses_at, served
+        )
+        return answer
+
+    def _drop_lapsed(self, line: dict[str, StandingPlace]) -> None:
+        now = self._clock()
+        for owner_token in [owner for owner, each in line.items() if each.lapses_at <= now]:
+            del line[owner_token]
+
+
+def _next_free(number: int, places: Iterable[StandingPlace]) -> int:
+    """The first free number from this one on. Many runs can come in the same µs."""
+    taken = {place.number for place in places}
+    while number in taken:
+        number += 1
+    return number

@@ -1,0 +1,38 @@
+-- Which seat acquire.lua looks at, for a lock that has seats.
+
+-- The seat that the run has by its owner token or by its task id; else the lock key. A task id has
+-- one seat at most, so that two copies of a message never run side by side (R5).
+local function own_entry(owner_token, task_id)
+  local own, of_task = entry_of(owner_token), seat_of_task(task_id)
+  if not of_task or of_task == own or redis.call("HGET", own, "owner_token") == owner_token then
+    return own
+  end
+  if own ~= lock then
+    remove_seat(own)  -- it was handed to this run, but a copy of the run has taken another seat
+  end
+  local limit = limit_of(owner_token)
+  local is_kept = redis.call("HGET", of_task, "owner_token") == ""
+  if is_kept and (limit == 1 or redis.call("ZCARD", by_limit) > limit) then
+    -- The retry has a lower limit than the attempt before it. It has to wait like any run.
+    remove_seat(of_task)
+    tidy_seats()
+    return entry_of(owner_token)
+  end
+  return of_task
+end
+
+-- For a run without a seat: a free one if it may take one, else a seat that is in its way. Earlier
+-- runs in line get their seats first. number and served are those of the run's place, or nil.
+local function seat_to_ask_for(owner_token, number, served)
+  local limit, own = limit_of(owner_token), seat_key(owner_token)
+  local is_first = fill_seats(number, served, limit)
+  if is_seat(own) then
+    return own  -- its process had put it in line
+  end
+  -- If only a pause keeps the line from a free seat, the run has to hear of the pause.
+  if (is_first and may_sit(limit, number)) or (has_room(limit, 1) and pause_of(line)) then
+    redis.call("DEL", own)  -- it may be left from a guard that was deleted
+    return own
+  end
+  return ending_seat() or oldest_seat()
+end

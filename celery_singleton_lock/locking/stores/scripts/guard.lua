@@ -1,0 +1,150 @@
+-- Keeps a lock's seats filled, and their guard up to date. For the scripts that come after
+-- seats.lua, line.lua, succession.lua and this one.
+--
+-- A script that has changed a seat ends with settle_seats().
+
+-- If the lock key is held by a run that allows others beside it, or was handed to one, move that
+-- run to a seat. Returns whether the lock key is a guard then.
+local function seat_the_holder()
+  local names = {"owner_token", "heir", "task_id", "worker", "pid", "call", "since_us",
+    "fencing_token", "hold_ms", "restored"}
+  local values, fields = redis.call("HMGET", lock, unpack(names)), {}
+  local owner_token = values[1] == "" and values[2] or values[1]
+  if limit_of(owner_token) == 1 then
+    return false
+  end
+  for i, name in ipairs(names) do
+    fields[2 * i - 1], fields[2 * i] = name, values[i] or ""
+  end
+  local seat = seat_key(owner_token)
+  redis.call("DEL", by_expiry, by_age, by_limit)  -- seats whose guard was deleted do not count
+  redis.call("HSET", seat, unpack(fields))
+  redis.call("PEXPIRE", seat, math.max(1, redis.call("PTTL", lock)))
+  redis.call("HSET", lock, "owner_token", GUARD, "heir", "", "call", "", "hold_ms", 0,
+    "restored", "")
+  index_seat(seat)
+  return true
+end
+
+-- Forget the seats that have expired. After the last one, pass the lock on as any release does.
+-- Returns whether the lock has seats now.
+local function tidy_seats()
+  if redis.call("HGET", lock, "owner_token") == GUARD then
+    for seat in each_first_seat(by_expiry) do
+      if redis.call("EXISTS", seat) == 1 then
+        return true
+      end
+      remove_seat(seat)
+    end
+    free(lock, line, redis.call("HGET", lock, "next"))
+  end
+  return seat_the_holder()
+end
+
+-- Whether a run may take a further seat. number is that of its place in line, or nil. A follower
+-- under "rerun" has no place, but needs the whole lock, so later runs have to wait for it.
+local function may_sit(limit, number)
+  if not has_room(limit, 1) then
+    return false
+  end
+  local _, follower = first_follower(decoded(redis.call("HGET", lock, "next")))
+  return not follower or (number or math.huge) < tonumber(follower.since_us)
+end
+
+-- Hand seats to the first runs in line, up to the first one that does not fit, or up to the asking
+-- run. The arguments are those of next_in_line. Returns whether no run is left before the asking one.
+local function fill_seats(...)
+  local heirs = {}
+  local place, is_anybody_queued = next_in_line(line, ...)
+  while place do
+    local seat = seat_key(place.owner_token)
+    if place.runs and is_seat(seat) then
+      move_up(line, place)  -- its process has reported the run before it heard of the seat
+    elseif is_to_have_it(line, place) and may_sit(limit_of(place.owner_token), place.number) then
+      set_aside_for(seat, line, place, is_anybody_queued)
+      index_seat(seat)
+      heirs[#heirs + 1] = place
+    else
+      break
+    end
+    place, is_anybody_queued = next_in_line(line, ...)
+  end
+  for i = #heirs, 1, -1 do  -- a process reads first what was written last
+    wake(line, heirs[i], heirs[i].owner_token)
+  end
+  return not place
+end
+
+-- The kept seat that expires first, if it does so within ANNOUNCED_MS.
+local function ending_seat()
+  for _, seat in ipairs(redis.call("ZRANGE", by_expiry, 0, 9)) do
+    if redis.call("PTTL", seat) > ANNOUNCED_MS then
+      return nil
+    elseif is_kept_lock(unpack(redis.call("HMGET", seat, "owner_token", "heir"))) then
+      return seat
+    end
+  end
+end
+
+local function oldest_seat()
+  for seat in each_first_seat(by_age) do
+    if redis.call("EXISTS", seat) == 1 then
+      return seat
+    end
+    remove_seat(seat)
+  end
+end
+
+-- Show the oldest seat in the guard, for older releases, and let the guard outlive all seats.
+local function update_guard()
+  local task_id, worker, pid, since_us, fencing_token = unpack(
+    redis.call("HMGET", oldest_seat(), "task_id", "worker", "pid", "since_us", "fencing_token"))
+  local last_ms = redis.call("ZRANGE", by_expiry, -1, -1, "WITHSCORES")[2]
+  local left_ms = math.max(0, math.ceil(last_ms - now_in_us() / 1000)) + 2  -- 2: times are rounded
+  for _, key in ipairs({lock, by_expiry, by_age, by_limit}) do
+    redis.call("PEXPIRE", key, left_ms)
+  end
+  -- An older force_release.lua compares the numbers as text. Without the leading zeros, it would
+  -- delete the guard for one holder, while all others go on.
+  redis.call("HSET", lock, "task_id", task_id, "worker", worker, "pid", pid,
+    "since_us", "0" .. since_us, "fencing_token", "0" .. fencing_token)
+end
+
+local function settle_seats()
+  if not tidy_seats() then
+    return
+  end
+  local ending = not fill_seats() and ending_seat()
+  update_guard()
+  if ending then
+    announce_expiry(ending)
+  end
+end
+
+-- Release an entry: a seat, or the lock key. packed_next is the lock's field next.
+local function pass_on(entry, packed_next)
+  if entry ~= lock then
+    remove_seat(entry)
+  end
+  if entry ~= lock or limit_of(free(lock, line, packed_next)) > 1 then
+    settle_seats()
+  end
+end
+
+-- Keep an entry for so long after its release. may_be_awaited is false if no run can be in line.
+local function keep_entry(entry, keep_ms, may_be_awaited)
+  keep(entry, keep_ms)
+  if entry ~= lock then
+    index_seat(entry)
+    settle_seats()
+  elseif may_be_awaited then
+    announce_expiry(lock)
+  end
+end
+
+-- Hand what is free of the lock to the first runs in line. owner_token is the lock's field.
+local function serve_line(owner_token)
+  if owner_token == GUARD or (not owner_token and limit_of(hand_to_next()) > 1) then
+    settle_seats()
+  end
+end
