@@ -95,9 +95,10 @@ class SingletonTask(Task):
     #: function in ``staticmethod()``.
     lock_args: ClassVar[str | Sequence[str] | Callable[..., Any] | None] = None
     #: What becomes of a run when it finds the lock held: ``"skip"``, ``"fail"``, ``"wait"``,
-    #: ``"rerun"``, ``"join"``, or a callable that gets the ``Conflict`` and returns one of them,
-    #: except ``"rerun"``. Required where ``lock_args`` leaves arguments out. ``"join"``
-    #: needs a result backend, and results that are not ignored. Default:
+    #: ``"join"``, or a callable that gets the ``Conflict`` and returns one of these; ``"rerun"``,
+    #: or ``"debounce"``, under which a call with a countdown also gives way to a newer one.
+    #: Required where ``lock_args`` leaves arguments out. ``"join"`` needs a result backend, and
+    #: results that are not ignored. Default:
     #: ``singleton_on_conflict``, ``"skip"``; with ``"one_queued_one_running"`` it is ``"wait"``.
     on_conflict: ClassVar[OnConflict | None] = None
     #: What there is at most one of: ``"one_running"``: a run, from its start to its end;
@@ -467,11 +468,11 @@ def _named(options: LockOptions, name: str) -> LockOptions:
 
 def _warn_if_updates_can_be_lost(task_class: Any, options: LockOptions) -> None:
     is_safe = task_class.acks_late and task_class.reject_on_worker_lost
-    if options.on_conflict == "rerun" and not is_safe:
+    if options.is_for_the_newest and not is_safe:
         warnings.warn(
-            f"Task {options.task_name} has on_conflict='rerun', but its newest update is lost if a "
-            "worker dies with its message. Set acks_late=True and reject_on_worker_lost=True to "
-            "have the message delivered again",
+            f"Task {options.task_name} has on_conflict={options.on_conflict!r}, but its newest "
+            "update is lost if a worker dies with its message. Set acks_late=True and "
+            "reject_on_worker_lost=True to have the message delivered again",
             stacklevel=3,
         )
 

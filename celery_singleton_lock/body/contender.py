@@ -20,6 +20,7 @@ from ..locking.stores.base import MOST_PASSES, Acquisition, Place
 from ..messages.headers import RESERVED, Waiting
 from ..options.lock_options import longest_wait
 from ..options.policies import (
+    FOR_THE_NEWEST,
     Conflict,
     Fail,
     Join,
@@ -55,6 +56,7 @@ _LINES = {
     Join: "Task %s[%s] waits in the queue for the outcome of the same call: %s is %s",
 }
 _OVERTAKEN_LINE = "Task %s[%s] skipped: %s was taken since by the newer %s"
+_DEBOUNCED_LINE = "Task %s[%s] skipped: %s is left to the newer %s"
 
 
 def _as_told(kept: Acquisition) -> Holder:
@@ -193,7 +195,7 @@ class Contender:
             if name == "join" and is_joinable(conflict):
                 joined = self._to_join(conflict)
                 self._run.waiting = replace(self._run.waiting, joined=joined)
-            if conflict.is_with_itself or name == "rerun":
+            if conflict.is_with_itself or name in FOR_THE_NEWEST:
                 answer = self._wait_outside_the_line(answer)
             else:
                 answer = self._wait(outcome.seconds)
@@ -276,7 +278,7 @@ class Contender:
 
     def _is_leaving(self, answer: Acquisition) -> bool:
         """Whether the holder that the store has named releases the lock in a moment."""
-        if self._run.options.on_conflict == "rerun" or answer.is_kept:
+        if self._run.options.is_for_the_newest or answer.is_kept:
             return False
         return not self._is_with_itself(answer) and self._is_body_over(answer.holder)
 
@@ -334,6 +336,8 @@ class Contender:
         """
         run, holder, is_overtaken = self._run, conflict.holder, conflict.is_superseded
         line = _OVERTAKEN_LINE if is_overtaken else _LINES[type(outcome)]
+        if is_overtaken and not holder.fencing_token:  # the newer call is still to come
+            line = _DEBOUNCED_LINE
         log_args = run.task.name, run.id, run.key, holder if is_overtaken else holder.how_held()
         last_logged = run.waiting.told
         if last_logged.startswith(outcome.name):
@@ -358,7 +362,7 @@ class Contender:
             The store's answer, if the run got the lock after all, or could not be requeued.
         """
         run, conflict = self._run, self._conflict(answer)
-        stands_in_line = run.options.on_conflict != "rerun" and not conflict.is_with_itself
+        stands_in_line = not run.options.is_for_the_newest and not conflict.is_with_itself
         # A parked run needs no countdown: the main process holds it back until its turn.
         is_parked = stands_in_line and run.delivery.can_be_parked
         countdown = 0.0 if is_parked else self._on_time(answer, outcome.countdown)
@@ -388,7 +392,7 @@ class Contender:
             left = answer.holder.since + hold - time.time()
         if not 0 < left < delay:
             return delay
-        return delay - (delay - left) % hold if hold and options.on_conflict != "rerun" else left
+        return delay - (delay - left) % hold if hold and not options.is_for_the_newest else left
 
     def _join(self, conflict: Conflict, outcome: Join) -> None:
         """Go back to the queue for the holder's outcome, without a place in line.

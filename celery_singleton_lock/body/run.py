@@ -25,6 +25,7 @@ from ..locking.lease import Lease, NestedLease
 from ..locking.store_lease import StoreLease, new_owner_token
 from ..locking.stores.base import Acquisition, Claimant, Generation, LockRequest, Place, Reserved
 from ..messages.copies import has_a_copy_succeeded, mark_for
+from ..messages.delayed import delayed_call
 from ..messages.delivery import DELIVERY, UNSEEN, Delivery
 from ..messages.headers import (
     GENERATION,
@@ -220,7 +221,7 @@ class Run:
         if RESERVED in self.headers and reserved_in(self.headers) == queued_key(self.key):
             reservation = Reserved(queued_key(self.key), options.lock_reservation_ttl)
             asked = asked._replace(reserved=reservation)
-        if options.on_conflict == "rerun":
+        if options.is_for_the_newest:
             number = generation_in(self.headers)
             asked = asked._replace(generation=Generation(task.name, number, self.may_expire))
         if self.delivery.message_id:
@@ -231,6 +232,8 @@ class Run:
 
     def _take(self) -> None:
         """Acquire the lock and drop the headers of the wait, or raise as the policy decides."""
+        if self.options.on_conflict == "debounce":
+            self._end_if_a_newer_call_comes()
         answer = self.acquire(self._place())
         if not answer.is_acquired:
             Contender(self).meet(answer)
@@ -248,14 +251,22 @@ class Run:
                 # Another version of the app published this run, and reserved another key.
                 self.locks.cancel(reserved, self.id)
 
+    def _end_if_a_newer_call_comes(self) -> None:
+        """Skip a delayed call if a worker has a newer one that is due soon."""
+        claimant = self.own_lease.request.claimant
+        call = delayed_call(self.task, self.key, claimant, self.delivery.headers)
+        newer = self.ask(partial(self.locks.store.newer_delayed, call)) if call else None
+        if newer:
+            Contender(self).meet(Acquisition(False, newer, is_superseded=True))
+
     def _place(self) -> Place | None:
         """The place in line to ask for in case the lock is held; ``None`` to stay out of line.
 
         An ``on_conflict`` callable has not been asked yet at this point.
         """
         policy, waiting = self.options.on_conflict, self.waiting
-        if policy == "rerun":  # the lock is kept for the newest run, and no other has to come again
-            return None
+        if self.options.is_for_the_newest:
+            return None  # the lock is kept for the newest run, and no other has to come again
         if policy == "join" or waiting.joined:
             wants_place = waiting.place > 0  # it must not lose the place that it has
         else:

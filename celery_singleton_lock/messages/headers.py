@@ -32,6 +32,9 @@ RESERVED = "singleton_reserved"
 #: Message header of a retry: the lock key of its first attempt, without the app's prefix. Only if
 #: the retry's arguments give another key, because the body or a base class has changed them.
 KEPT_KEY = "singleton_key"
+#: Message header under "debounce", if ``lock_args`` is a callable: the lock key as the caller has
+#: derived it, without the app's prefix. The main process cannot, because it knows no tenant.
+CALLERS_KEY = "singleton_callers_key"
 
 #: Numbers in Lua are doubles, which are exact for integers below this one.
 _LARGEST = 2**53
@@ -39,7 +42,7 @@ _LONGEST_KEY = 4096
 _LONGEST_ID = 1024
 
 
-#: All headers of this package.
+#: The headers of this package that a run reads.
 OWN = (HEADER, GENERATION, RESERVED, KEPT_KEY)
 
 
@@ -214,10 +217,15 @@ def reserved_in(headers: Mapping[str, Any] | None) -> str | None:
 
 def kept_key_in(headers: Mapping[str, Any] | None, lock_name: str) -> str | None:
     """The lock key that a retry keeps from its first attempt, if these headers name one."""
-    key = (headers or {}).get(KEPT_KEY)
+    return lock_key_in(headers, KEPT_KEY, lock_name) if headers and KEPT_KEY in headers else None
+
+
+def lock_key_in(headers: Mapping[str, Any], header: str, lock_name: str) -> str | None:
+    """The key in this header, if it is there and is one of a lock with this name."""
+    key = headers.get(header)
     if key is None or (isinstance(key, str) and is_key_of(key, lock_name)):
         return key
-    _log_unreadable(KEPT_KEY)
+    _log_unreadable(header)
     return None
 
 

@@ -18,7 +18,7 @@ from ..locking.binding import Parameters
 from ..locking.keys import LockArgs, call_digest, call_key, digest_in
 from ..locking.stores.base import UNSTORED, UNSURE
 from .names import setting_name
-from .policies import OnConflict
+from .policies import FOR_THE_NEWEST, OnConflict
 
 #: What there is at most one of, in this order: a run that runs; a run in its queue, and another one
 #: that runs; a run from its publish to its end.
@@ -78,6 +78,11 @@ class LockOptions:
     def may_join(self) -> bool:
         """Whether a run may end with the outcome of another one."""
         return self.on_conflict == "join" or (callable(self.on_conflict) and self.lock_limit == 1)
+
+    @cached_property
+    def is_for_the_newest(self) -> bool:
+        """Whether only the newest call counts, as under "rerun" and "debounce"."""
+        return self.on_conflict in FOR_THE_NEWEST
 
     def told_call(
         self,

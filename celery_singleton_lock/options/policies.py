@@ -192,18 +192,19 @@ POLICIES: dict[str, Policy] = {
     "wait": wait,
     "rerun": rerun,
     "join": join,
+    "debounce": rerun,  # and before that, a delayed call may give way: see messages/delayed
 }
+#: Policies under which only the newest call counts. A callable cannot return them: the store has to
+#: know of them before the first conflict, and a callable is asked only then.
+FOR_THE_NEWEST = ("rerun", "debounce")
 #: Policy that takes no ``lock_limit`` above 1 → why, for the error message.
 FOR_ONE_HOLDER = {
-    "rerun": "an older call could end after the newest one",
+    **dict.fromkeys(FOR_THE_NEWEST, "an older call could end after the newest one"),
     "join": "a duplicate shares the outcome of that run",
 }
 #: Policies that may end a run which went back to its queue before. Under the others, it goes back
 #: again.
 _PATIENT = (wait, rerun, join)
-#: Policies that a callable cannot return. The store has to know of them before the first conflict,
-#: and a callable is asked only then.
-_NOT_FOR_CALLABLES = ("rerun",)
 
 
 def policy_name(on_conflict: OnConflict, conflict: Conflict) -> str:
@@ -271,7 +272,7 @@ def requeue_delay(requeues: int) -> float:
 
 def names_for_callables() -> list[str]:
     """The names of the policies that a callable may return."""
-    return [name for name in POLICIES if name not in _NOT_FOR_CALLABLES]
+    return [name for name in POLICIES if name not in FOR_THE_NEWEST]
 
 
 def policy_names() -> str:

@@ -27,7 +27,7 @@ from .lock_options import (
     seconds_of,
 )
 from .names import ATTRIBUTES, GIVEN, SETTINGS, check_attribute_names, hint, own_words, setting_name
-from .policies import FOR_ONE_HOLDER, POLICIES, OnConflict, policy_names
+from .policies import FOR_ONE_HOLDER, FOR_THE_NEWEST, POLICIES, OnConflict, policy_names
 
 DEFAULT_KEY_PREFIX = "singleton:"
 
@@ -289,9 +289,9 @@ class _Reader:
             )
         if lock_scope == "one_queued_one_running":
             return value or "wait"
-        if lock_scope == "one_in_total" and value == "rerun":
+        if lock_scope == "one_in_total" and value in FOR_THE_NEWEST:
             raise ConfigurationError(
-                f"{origin} is 'rerun', which needs the message of each call; a task with "
+                f"{origin} is {value!r}, which needs the message of each call; a task with "
                 "lock_scope='one_in_total' publishes no second one. Leave out one of the two"
             )
         if callable(value):

@@ -30,7 +30,7 @@ from ..errors import Holder, LockHeldError, StoreError
 from ..locking.keys import queued_key
 from ..locking.stores.base import Claimant, Reservation
 from ..messages.delivery import new_message_id
-from ..messages.headers import GENERATION, RESERVED, generation_now
+from ..messages.headers import CALLERS_KEY, GENERATION, RESERVED, generation_now
 from ..options.lock_options import LONGEST, LockOptions, ignores_result, setting
 from ..plain_text import known_as, logger_of
 from ..signals import lock_refused
@@ -123,8 +123,10 @@ def publish(task: Any, call: Call, message: Mapping[str, Any], send: Callable[..
     Raises:
         LockHeldError: The call is a duplicate, and the policy is "fail".
     """
-    if call.options.on_conflict == "rerun":
+    if call.options.is_for_the_newest:
         headers = {GENERATION: generation_now(), **(message.get("headers") or {})}
+        if call.options.on_conflict == "debounce" and callable(call.options.lock_args):
+            headers[CALLERS_KEY] = call.key
         message = {**message, "headers": headers}
 
     def send_signed(**more: Any) -> Any:

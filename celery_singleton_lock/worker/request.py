@@ -28,6 +28,7 @@ from ..options.lock_options import LockOptions, ignores_result
 from ..plain_text import known_as
 from .ack_timeout import ack_timeout_of
 from .dead_child import comes_again_after, end_check_for, release_lock, release_lock_when_gone
+from .debouncing import note_delayed
 from .forks import without_forks
 from .keeping import channel_of, keeper_of
 from .parking import parking_of
@@ -98,6 +99,12 @@ class SingletonRequest(Request):
         if HEADER in self._delivery.headers:
             self.waiting = Waiting.told_by(self._delivery.headers)
         self._tell_child()
+        if self.eta and self._is_debounced:
+            note_delayed(self)
+
+    @property
+    def _is_debounced(self) -> bool:
+        return self.lock_options is not None and self.lock_options.on_conflict == "debounce"
 
     def _tell_child(self) -> None:
         """Put the :class:`Delivery` into what Celery sends to the process of the body."""
@@ -243,6 +250,8 @@ class SingletonRequest(Request):
         locks = self._locks()
         if locks is not None and self.time_start is None:
             locks.errands.run(self.free_kept_locks)
+            if self.eta and self._is_debounced:
+                note_delayed(self, is_revoked=True)
 
     @property
     def has_reported(self) -> bool:
@@ -329,7 +338,7 @@ class SingletonRequest(Request):
         is_for_copy = options.lock_scope == "one_in_total"
         # Under "rerun", the lock may be kept for this run because it is the newest. A run with a
         # place has to leave the line.
-        if not (is_held or is_for_copy or waiting.place or options.on_conflict == "rerun"):
+        if not (is_held or is_for_copy or waiting.place or options.is_for_the_newest):
             return
         claim = self.lock_claim(locks)
         if claim is not None:

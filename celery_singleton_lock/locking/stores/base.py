@@ -129,6 +129,42 @@ class Generation(NamedTuple):
     may_expire: bool = False
 
 
+class DelayedCall(NamedTuple):
+    """A call with a countdown, under ``"debounce"``.
+
+    When it is due, it gives way to the newest call that was noted, if all of these are true:
+
+    - That call is newer, was not revoked, and is due within :attr:`soon` seconds.
+    - That call starts within :attr:`longest` seconds after the first call gave way.
+    - Neither this call nor a newer one has been let through before.
+
+    Attributes:
+        key: The lock key.
+        task_name: The task. Calls of other tasks with the same lock do not count.
+        generation: When it was published, in µs since the epoch by its caller's clock.
+        claimant: Its task id, and the worker that has received it.
+        countdown: Seconds from its publish until it is due.
+        due_in: Seconds from now until it is due; 0.0 if it is.
+    """
+
+    key: str
+    task_name: str
+    generation: int
+    claimant: Claimant
+    countdown: float
+    due_in: float = 0.0
+
+    @property
+    def soon(self) -> float:
+        """One countdown, and a second for clocks that differ."""
+        return self.countdown + 1.0
+
+    @property
+    def longest(self) -> float:
+        """What is left of :data:`MOST_COUNTDOWNS` when this call is due."""
+        return (MOST_COUNTDOWNS - 1) * self.countdown
+
+
 class Reserved(NamedTuple):
     """A reservation that lies beside the lock: one run may wait in the queue while another runs.
 
@@ -354,6 +390,8 @@ SERVED_LIVES = 600.0
 #: Seconds that the newest run of a task is remembered under "rerun". Longer than an older run is
 #: likely to be still on its way.
 NEWEST_LIVES = 3600.0
+#: Under "debounce", a call runs at the latest so many countdowns after the first of its burst.
+MOST_COUNTDOWNS = 10
 
 _WITH_LIMIT = re.compile(r"([1-9][0-9]*)\.[^.]*")
 
@@ -527,6 +565,17 @@ class LockStore(ABC):
             How many starts there were, including this one; 0 if the store does not count them.
         """
         return 0
+
+    def note_delayed(self, call: DelayedCall, is_revoked: bool = False) -> None:
+        """Remember that a worker has this call, or has revoked it, unless a newer one was noted."""
+        return
+
+    def newer_delayed(self, call: DelayedCall) -> Holder | None:
+        """The newer call that this one gives way to, now that it is due; ``None`` if it is to run.
+
+        If a store notes no calls, all of them run as they do under ``"rerun"``.
+        """
+        return None
 
     @abstractmethod
     def decline(self, key: str, owner_token: str) -> bool:

@@ -26,6 +26,7 @@ from .base import (
     Acquisition,
     Claim,
     Claimant,
+    DelayedCall,
     Generation,
     LockRequest,
     LockStatus,
@@ -39,6 +40,7 @@ from .base import (
     is_same_call,
     limit_in,
 )
+from .memory_bursts import Burst
 from .memory_entries import GUARD, NOBODY, Entry, Follower, as_holder, has_room, is_newer, left_of
 from .memory_lines import MemoryLines, StandingPlace
 
@@ -65,6 +67,8 @@ class MemoryStore(MemoryLines, LockStore):
         self._locks: dict[str, Entry] = {}
         #: Lock key, task name → the newest of its runs that has had the lock; when to forget it.
         self._newest: dict[tuple[str, str], tuple[int, Holder, float]] = {}
+        #: Lock key, task name → its delayed calls.
+        self._bursts: dict[tuple[str, str], Burst] = {}
         #: Lock key → who has paused it; until when.
         self._pauses: dict[str, tuple[Holder, float]] = {}
         #: Key of a mark → when it lapses.
@@ -190,6 +194,17 @@ class MemoryStore(MemoryLines, LockStore):
             self._starts[name] = starts, now + seconds
             return len(starts)
 
+    def note_delayed(self, call: DelayedCall, is_revoked: bool = False) -> None:
+        with self._mutex:
+            self._sweep()
+            burst = self._bursts.setdefault((call.key, call.task_name), Burst())
+            burst.note(call, is_revoked, self._clock())
+
+    def newer_delayed(self, call: DelayedCall) -> Holder | None:
+        with self._mutex:
+            burst = self._bursts.get((call.key, call.task_name))
+            return burst.newer_than(call, self._clock()) if burst else None
+
     def decline(self, key: str, owner_token: str) -> bool:
         """Pass on a lock that was handed to this owner and is not taken yet; else return False."""
         with self._mutex:
@@ -302,6 +317,7 @@ class MemoryStore(MemoryLines, LockStore):
             self._served.clear()
             self._served_until.clear()
             self._newest.clear()
+            self._bursts.clear()
             self._pauses.clear()
             self._marks.clear()
             self._starts.clear()
@@ -696,8 +712,9 @@ class MemoryStore(MemoryLines, LockStore):
         self._marks = {key: until for key, until in self._marks.items() if until > now}
         self._starts = {key: each for key, each in self._starts.items() if each[1] > now}
         self._pauses = {key: each for key, each in self._pauses.items() if each[1] > now}
+        self._bursts = {key: each for key, each in self._bursts.items() if each.expires_at > now}
         left = len(self._locks) + len(self._lines) + len(self._newest) + len(self._served)
-        left += len(self._marks) + len(self._starts)
+        left += len(self._marks) + len(self._starts) + len(self._bursts)
         self._sweep_at = now + max(SWEEP_EVERY, left / SWEPT_PER_SECOND)
 
     def _renew(self, claim: Claim) -> bool:

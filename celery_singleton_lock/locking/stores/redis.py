@@ -36,6 +36,8 @@ key                                   type   content                   lives
                                              one for each bucket
 ``singleton:{23}:newest:1:shop.buy…`` hash   "rerun": task name → the  1 h from the last run
                                              newest of its runs
+``singleton:{23}:burst:1:shop.buy:…:  hash   "debounce": the newest    1 h from when that
+<task name>``                                delayed call              call is due
 ``singleton:{23}:queued:1:shop.buy…`` hash   a reservation; its fields until its run starts, or
                                              are those of a lock       as long as asked
 ``singleton:{23}:instead:1:shop.buy:  hash   which run ran in place of 10 min
@@ -85,6 +87,7 @@ from .base import (
     Acquisition,
     Claim,
     Claimant,
+    DelayedCall,
     LockRequest,
     LockStatus,
     LockStore,
@@ -156,6 +159,7 @@ RELEASE = load_script("release_alone", *_PASSING, "release", **_LINE)
 HOLD = load_script("clock", "seats", "hold")
 COUNT_START = load_script("count_start")
 RESERVE = load_script("trace", *_READING, "reserve", **_LINE)
+DEBOUNCE = load_script("clock", "debounce", NEWEST_LIVES_MS=round(NEWEST_LIVES * 1000))
 AGREE = load_script("agree")
 DECLINE = load_script(*_PASSING, "decline", **_LINE)
 PARK = load_script(*_PASSING, "park", **_LINE)
@@ -420,6 +424,28 @@ class RedisStore(LockStore):
         lives_ms = _ms(seconds)
         return int(
             self._run(COUNT_START, name, starts=name, own_token=owner_token, lives_ms=lives_ms)
+        )
+
+    def note_delayed(self, call: DelayedCall, is_revoked: bool = False) -> None:
+        self._debounce(call, "revoked" if is_revoked else "received")
+
+    def newer_delayed(self, call: DelayedCall) -> Holder | None:
+        newer = self._debounce(call, "due")
+        return _holder((*newer, 0)) if newer else None
+
+    def _debounce(self, call: DelayedCall, event: str) -> Any:
+        return self._run(
+            DEBOUNCE,
+            call.key,
+            burst=f"{beside(call.key, 'burst')}:{call.task_name}",
+            event=event,
+            own_generation=call.generation,
+            own_task_id=call.claimant.task_id,
+            own_worker=call.claimant.worker,
+            own_pid=call.claimant.pid,
+            due_in_ms=_ms_or_0(call.due_in),
+            soon_ms=_ms(call.soon),
+            longest_ms=_ms(call.longest),
         )
 
     def decline(self, key: str, owner_token: str) -> bool:
