@@ -5,7 +5,8 @@ from __future__ import annotations
 import random
 import time
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from typing import Any, NamedTuple
 
 import psutil
@@ -13,7 +14,7 @@ import psutil
 from fleets import SentinelFleet
 from history import Run
 from rabbitmq_server import RabbitmqServer
-from random_kills import Broker, Killer, Load, Step, suspended
+from random_kills import Broker, Killer, Load, Step, has_an_answer, suspended
 from redis_server import RedisServer
 from waiting import wait_until
 
@@ -21,6 +22,8 @@ from waiting import wait_until
 AFTERMATH = 15.0
 #: Seconds until the next accident is due.
 LONGEST_WAY = 600.0
+#: Lua that moves all of one list to another, from and to the ends that its arguments name.
+MOVE_ALL = "while redis.call('LMOVE', KEYS[1], KEYS[2], ARGV[1], ARGV[2]) do end"
 
 
 class Accident(NamedTuple):
@@ -61,7 +64,11 @@ class RabbitmqQueue:
         """Who stops gets nothing more."""
         return False
 
-    def cut_off(self, process: psutil.Process, task_ids: set[str]) -> bool:
+    def lull(self, *consumers: psutil.Process) -> AbstractContextManager[None]:
+        """Any moment is safe for a kill."""
+        return nullcontext()
+
+    def cut_off(self, consumers: Sequence[psutil.Process], load: Load) -> bool:
         """It sees by itself whose connection is gone."""
         return True
 
@@ -81,6 +88,26 @@ class RedisQueue(Broker):
         super().__init__(*args)
         self._server = server
 
+    @contextmanager
+    def lull(self, *consumers: psutil.Process) -> Iterator[None]:
+        """Hide the queued messages, and wait until these workers have noted all that they fetched.
+
+        While the queue is long, Redis answers each fetch at once, so no moment is safe for a kill.
+        Afterwards the messages are at the front of the queue again, in their order.
+        """
+        ports = self._ports_of(*consumers)
+
+        def is_settled() -> bool:
+            # At each look, because the workers requeue runs meanwhile.
+            self._client.eval(MOVE_ALL, 2, self._queue, self._hidden, "RIGHT", "LEFT")
+            return not any(has_an_answer(each, ports) for each in self._client.client_list())
+
+        try:
+            wait_until(is_settled, "no message is on its way to these workers")
+            yield
+        finally:
+            self._client.eval(MOVE_ALL, 2, self._hidden, self._queue, "LEFT", "RIGHT")
+
     def restart(self, workers: Sequence[psutil.Process], load: Load) -> None:
         """Kill it, and start it with what it had.
 
@@ -88,9 +115,11 @@ class RedisQueue(Broker):
         """
 
         def kill() -> bool:
-            with suspended(workers):
-                if not all(self.cut_off(each, load.undone()) for each in workers):
-                    return False
+            with ExitStack() as until_restarted:
+                with self.lull(*workers):
+                    until_restarted.enter_context(suspended(workers))
+                    if not self.cut_off(workers, load):
+                        return False
                 self._server.restart()
                 return True
 

@@ -8,7 +8,7 @@ import random
 import signal
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from itertools import chain
 from typing import NamedTuple, TypeVar
 
@@ -88,6 +88,8 @@ class Broker:
         unacked_keys: Collection[str] = ("unacked",),
     ) -> None:
         self._queue = queue
+        #: Where queued messages lie during a lull, out of the workers' sight.
+        self._hidden = f"{queue}.hidden"
         self._unacked_keys = unacked_keys
         self._connection = connection
         self._client = client
@@ -102,66 +104,81 @@ class Broker:
     def task_ids(self) -> set[str]:
         """Of all messages that are not acknowledged, be they delivered or not."""
         with self._client.pipeline() as pipeline:
-            pipeline.lrange(self._queue, 0, -1)
+            pipeline.lrange(self._queue, 0, -1).lrange(self._hidden, 0, -1)
             for key in self._unacked_keys:
                 pipeline.hvals(key)
-            return _task_ids(*pipeline.execute())
+            queued, hidden, *unacknowledged = pipeline.execute()
+        return _task_ids(queued + hidden, *unacknowledged)
 
     def is_empty(self, *consumers: psutil.Process) -> bool:
         """Whether all messages are acknowledged, and none is on its way to one of ``consumers``."""
-        ports = [port for each in consumers for port in self._ports_of(each)]
+        ports = self._ports_of(*consumers)
         with self._client.pipeline() as pipeline:  # at one moment: a message can move
             pipeline.client_list().llen(self._queue)
             for key in self._unacked_keys:
                 pipeline.hlen(key)
             clients, *counts = pipeline.execute()
-        return not (any(counts) or any(_has_an_answer(each, ports) for each in clients))
+        return not (any(counts) or any(has_an_answer(each, ports) for each in clients))
 
     def asks_for_more(self, process: psutil.Process) -> bool:
         """Whether the next message may go to that worker, which stops: kombu may have asked."""
         ports = self._ports_of(process)
         return any(
-            int(each["addr"].rpartition(":")[2]) in ports and "b" in each["flags"]
-            for each in self._client.client_list()
+            _port(each) in ports and "b" in each["flags"] for each in self._client.client_list()
         )
 
-    def cut_off(self, process: psutil.Process, task_ids: set[str]) -> bool:
-        """Close the connections from ``process``, if the messages of these tasks are all here.
+    def lull(self, *consumers: psutil.Process) -> AbstractContextManager[None]:
+        """A moment for :meth:`cut_off`. A short queue needs no help: it is often empty."""
+        return nullcontext()
 
-        If not, or if messages come and go just now, does nothing and returns False.
+    def cut_off(self, consumers: Sequence[psutil.Process], load: Load) -> bool:
+        """Close the connections of these suspended workers, if each undone task has a message here.
+
+        If not, or if a message may be on its way to one of them, closes none and returns False.
         """
-        ports = self._ports_of(process)
-        with self._client.pipeline() as pipeline:
-            pipeline.watch(self._queue)
-            unacknowledged = map(pipeline.hvals, self._unacked_keys)
-            if task_ids - _task_ids(pipeline.lrange(self._queue, 0, -1), *unacknowledged):
-                return False
-            # Of a run that was put back, the delivery that is not acknowledged yet says nothing of
-            # the new message: see that none has been handed out.
-            if any(_has_an_answer(each, ports) for each in pipeline.client_list()):
-                return False
-            pipeline.multi()
-            for port in ports:
-                pipeline.client_kill_filter(addr=f"127.0.0.1:{port}")
-            try:
-                pipeline.execute()
-            except redis.WatchError:
-                return False
+        ports = self._ports_of(*consumers)
+        # Of a run that was put back, the delivery that is not acknowledged yet says nothing of
+        # the new message: see that none has been handed out.
+        if not self._end_fetches(ports):
+            return False
+        # Messages first: a task that another worker ends between the two reads would look lost.
+        with_a_message = self.task_ids()
+        if load.undone() - with_a_message:
+            return False
+        for port in ports:
+            self._client.client_kill_filter(addr=f"127.0.0.1:{port}")
         return True
 
-    def _ports_of(self, process: psutil.Process) -> list[int]:
+    def _end_fetches(self, ports: Collection[int]) -> bool:
+        """Have each BRPOP from these ports time out now; False if Redis had answered one before.
+
+        A suspended worker cannot ask again, so it gets no message however long the test looks.
+        """
+        ids = [each["id"] for each in self._client.client_list() if _port(each) in ports]
+        with self._client.pipeline() as pipeline:  # at one moment: a message can come
+            pipeline.client_list()
+            for client_id in ids:
+                pipeline.client_unblock(client_id)
+            clients, *_ = pipeline.execute()
+        return not any(has_an_answer(each, ports) for each in clients)
+
+    def _ports_of(self, *processes: psutil.Process) -> list[int]:
         own_port = self._client.get_connection_kwargs()["port"]
         return [
             each.laddr.port
+            for process in processes
             for each in process.net_connections("tcp")
             if each.raddr and each.raddr.port == own_port
         ]
 
 
-def _has_an_answer(client: Mapping[str, str], ports: Collection[int]) -> bool:
+def _port(client: Mapping[str, str]) -> int:
+    return int(client["addr"].rpartition(":")[2])
+
+
+def has_an_answer(client: Mapping[str, str], ports: Collection[int]) -> bool:
     """Whether Redis has answered one of these connections, which asked for the next message."""
-    is_one_of_them = int(client["addr"].rpartition(":")[2]) in ports
-    return is_one_of_them and client["cmd"] == "brpop" and "b" not in client["flags"]
+    return _port(client) in ports and client["cmd"] == "brpop" and "b" not in client["flags"]
 
 
 def _task_ids(queued: Iterable[str], *unacknowledged: Iterable[str]) -> set[str]:
@@ -298,10 +315,11 @@ class Killer:
         main = psutil.Process(worker.container.process.pid)
         # From when Redis has handed out a message until the worker has noted it as delivered, it
         # is nowhere but in the worker: kombu would lose it. Such a moment is let pass.
-        main.suspend()
-        if not self._broker.cut_off(main, self._load.undone()):
-            main.resume()
-            return False
+        with self._broker.lull(main):
+            main.suspend()
+            if not self._broker.cut_off([main], self._load):
+                main.resume()
+                return False
         # All of them: what is stopped forks no more.
         self._kill(True, (main.pid, *children_of(worker)), worker.kill)
         return True
