@@ -17,7 +17,7 @@ from pathlib import Path
 
 from redis_server import RedisServer
 
-from . import brokers, keys, leases, pairs, plots, publishing, replicas, runs, waiting
+from . import brokers, keys, leases, limits, pairs, plots, publishing, replicas, runs, waiting
 from .contenders import BROKER, LOCKS
 from .effort import QUICK, Effort, tell
 from .report import Section, markdown, write_into
@@ -55,7 +55,17 @@ def _arguments() -> argparse.Namespace:
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    names = ("runs", "pairs", "replicas", "publishing", "keys", "waiting", "leases", "brokers")
+    names = (
+        "runs",
+        "pairs",
+        "replicas",
+        "publishing",
+        "keys",
+        "waiting",
+        "leases",
+        "brokers",
+        "limits",
+    )
     parser.add_argument("--rounds", type=int, help="interleaved rounds (15; --quick: 3)")
     parser.add_argument("--only", choices=names, action="append", help="may be repeated")
     parser.add_argument("--quick", action="store_true", help="a look: few rounds, short turns")
@@ -87,6 +97,7 @@ def _measurements(
         "waiting": lambda: waiting.measure(effort),
         "leases": lambda: leases.measure(locks, effort),
         "brokers": lambda: brokers.measure(locks, effort),
+        "limits": lambda: limits.measure(servers.broker, effort),
     }
     return measurements, str(servers.locks.info("server")["redis_version"])
 

@@ -1,0 +1,50 @@
+"""Three ways to run three at a time, tasks with a minimum hold, and a debounced one."""
+
+from __future__ import annotations
+
+import json
+import random
+import time
+from functools import partial
+from typing import Any
+
+import redis
+
+from celery_singleton_lock import SingletonTask, lock
+
+from .apps import BROKER_URL, new_app
+
+#: A list on the broker: when each body began and ended, by ``time.monotonic()``, and its number.
+RAN = "ran"
+AT_ONCE = 3
+HOLDS = (0.1, 1.0, 3.0)
+
+app = new_app("limited")
+client = redis.Redis.from_url(BROKER_URL)
+locked = partial(app.task, base=SingletonTask, shared=False, lock_args=(), on_conflict="wait")
+
+
+def work(number: int, seconds: float, shard: int = 0) -> None:  # noqa: ARG001  # it chooses a lock
+    """Take so long, and write that down."""
+    began = time.monotonic()
+    time.sleep(seconds)
+    client.rpush(RAN, json.dumps([began, time.monotonic(), number]))
+
+
+with_limit = locked(name="with_limit", lock_limit=AT_ONCE)(work)
+in_shards = locked(name="in_shards", lock_args="shard")(work)
+spaced = {each: locked(name=f"{each}s", lock_min_hold_from_start=each)(work) for each in HOLDS}
+debounced = locked(
+    name="debounced", on_conflict="debounce", acks_late=True, reject_on_worker_lost=True
+)(work)
+
+
+@app.task(bind=True, shared=False, max_retries=None)
+def by_hand(self: Any, number: int, seconds: float, shard: int) -> None:
+    """Take any of three locks, or try again in about a second."""
+    for each in range(AT_ONCE):
+        if lease := lock(app, "by_hand", each).acquire():
+            work(number, seconds, shard)
+            lease.release()
+            return
+    raise self.retry(countdown=random.uniform(0.5, 1.5))
