@@ -136,7 +136,7 @@ class DelayedCall(NamedTuple):
 
     - That call is newer, was not revoked, and is due within :attr:`soon` seconds.
     - That call starts within :attr:`longest` seconds after the first call gave way.
-    - Neither this call nor a newer one has been let through before.
+    - This call is not the last one that was let through. Else a copy of it may be running (R5).
 
     Attributes:
         key: The lock key.

@@ -41,11 +41,13 @@ class Burst:
 
     def newer_than(self, call: DelayedCall, now: float) -> Holder | None:
         """The call that a due one gives way to. If there is none, note that it was let through."""
-        if call.generation <= self.passed:
+        if call.generation == self.passed:
             return None
-        self.until = self.until or now + call.longest
-        is_in_time = max(now, self.due_at) <= min(now + call.soon, self.until)
-        if call.generation < self.generation and is_in_time:
-            return self.newest
-        self.passed, self.until = call.generation, 0.0
-        return None
+        starts_at = max(now, self.due_at)
+        gives_way = call.generation < self.generation and starts_at <= now + call.soon
+        if call.generation > self.passed:  # else a newer call does its work already
+            self.until = self.until or now + call.longest
+            gives_way = gives_way and starts_at <= self.until
+            if not gives_way:
+                self.passed, self.until = call.generation, 0.0
+        return self.newest if gives_way else None

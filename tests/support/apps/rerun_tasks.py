@@ -49,3 +49,6 @@ def update_soon(self, label, number):
         time.sleep(0.2)
         _client(os.getpid()).set(_effect(label), number, ex=KEPT_FOR)
     return number
+
+
+debounced = by_label(name="rerun_tasks.debounced", **{**newest, "on_conflict": "debounce"})(_update)

@@ -25,13 +25,18 @@ if event == "received" and own > newest then
   redis.call("PEXPIRE", burst, due_in_ms + NEWEST_LIVES_MS)
 elseif event == "revoked" and own == newest then
   redis.call("HSET", burst, "due_ms", "", "until_ms", "")
-elseif event == "due" and generation and own > tonumber(passed or 0) then
-  until_ms = tonumber(until_ms or "") or now_ms + longest_ms
+elseif event == "due" and generation and own_generation ~= passed then
   local starts_ms = math.max(now_ms, tonumber(due_ms) or math.huge)
-  if own < newest and starts_ms <= math.min(now_ms + soon_ms, until_ms) then
-    redis.call("HSET", burst, "until_ms", until_ms)
-    return {task_id, worker, pid, generation}
+  local gives_way = own < newest and starts_ms <= now_ms + soon_ms
+  if own > tonumber(passed or 0) then  -- else a newer call does its work already
+    until_ms = tonumber(until_ms or "") or now_ms + longest_ms
+    gives_way = gives_way and starts_ms <= until_ms
+    if gives_way then
+      redis.call("HSET", burst, "until_ms", until_ms)
+    else
+      redis.call("HSET", burst, "passed", own_generation, "until_ms", "")
+    end
   end
-  redis.call("HSET", burst, "passed", own_generation, "until_ms", "")
+  return gives_way and {task_id, worker, pid, generation} or nil
 end
 return nil

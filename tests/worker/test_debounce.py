@@ -1,0 +1,61 @@
+"""Of many delayed calls the newest runs, and a stream that never ends does not starve."""
+
+from __future__ import annotations
+
+import time
+from itertools import count, cycle
+
+import pytest
+from celery import states
+
+from rerun_tasks import debounced, effect_of, update
+from waiting import DEADLINE, wait_until
+from worker_app import open_gate
+
+
+def test_of_a_burst_on_two_workers_the_newest_runs(shared_worker, history, label, lock_server):
+    queues = cycle([shared_worker(pool).worker_queue for pool in ("prefork", "threads")])
+    open_gate(label)
+    began, countdown = time.monotonic(), 2.0
+
+    calls = [
+        debounced.apply_async((label, number), countdown=countdown, queue=next(queues))
+        for number in range(1, 43)
+    ]
+    with lock_server.client() as client:
+        burst = debounced.lock(label, 0).key.replace("}:", "}:burst:") + f":{debounced.name}"
+        wait_until(lambda: client.hget(burst, "task_id") == calls[-1].id, "the last is noted")
+        assert client.ttl(burst) > 0
+    is_one_burst = time.monotonic() - began < countdown  # on a busy machine it may be two
+
+    assert calls[-1].get(timeout=DEADLINE) == 42
+    wait_until(lambda: all(each.ready() for each in calls), "each caller has an answer")
+    assert effect_of(label) == 42
+    skipped = sum(each.state == states.REVOKED for each in calls)
+    assert skipped + len(history.runs(label)) == 42
+    assert skipped >= (41 if is_one_burst else 1)
+
+
+@pytest.mark.parametrize("worker", ["prefork", "gevent"], indirect=True)
+def test_a_call_runs_while_a_steady_stream_goes_on(worker, history, label):
+    open_gate(label)
+    numbers, calls = count(1), []
+
+    def call_and_look():
+        options = {"countdown": 0.25, "queue": worker.worker_queue}
+        calls.append(debounced.apply_async((label, next(numbers)), **options))
+        return history.runs(label)
+
+    wait_until(call_and_look, "a call has run")
+
+    wait_until(lambda: all(each.ready() for each in calls), "each caller has an answer")
+    assert effect_of(label) == len(calls)
+
+
+def test_under_rerun_a_delayed_call_gives_way_to_none_that_is_still_to_come(worker, label):
+    open_gate(label)
+    first = update.apply_async((label, 1), countdown=0.5, queue=worker.worker_queue)
+    second = update.apply_async((label, 2), countdown=1.5, queue=worker.worker_queue)
+
+    assert second.get(timeout=DEADLINE) == 2
+    assert "left to the newer" not in str(first.get(timeout=DEADLINE, propagate=False))
