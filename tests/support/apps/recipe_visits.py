@@ -1,0 +1,108 @@
+"""Visits to the views of ``docs/how-to/admin-page.md``, for ``test_recipes.py``.
+
+Each framework has a function ``visit(method, query, who, form)``, which returns status and text.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+from base64 import b64encode
+from unittest.mock import patch
+
+from on_call import app
+
+from celery_singleton_lock import lock, locks
+from celery_singleton_lock.by_hand import acquire_as_run
+from waiting import LOCK_TTL
+
+PATH = "/admin/locks/"
+os.environ.update(ON_CALL_SECRET="secret", ON_CALL_PASSWORD="staff")
+app.conf.singleton_lock_ttl = LOCK_TTL
+urlpatterns = []
+
+
+def _login(who):
+    return {"authorization": "Basic " + b64encode(f"me:{who}".encode()).decode()} if who else {}
+
+
+def with_django():
+    import django
+    from django.conf import settings
+    from django.contrib import admin, auth
+    from django.core.management import call_command
+    from django.test import Client
+    from django.urls import include, path
+
+    os.environ["DJANGO_SETTINGS_MODULE"] = "project.settings"
+    settings.ROOT_URLCONF, settings.ALLOWED_HOSTS = __name__, ["testserver"]
+    settings.DATABASES["default"]["NAME"] = ":memory:"
+    django.setup()
+    urlpatterns.extend([path("", include("django_locks")), path("admin/", admin.site.urls)])
+    call_command("migrate", verbosity=0)
+    clients = {who: Client(enforce_csrf_checks=True) for who in ("", "customer", "staff")}
+    for who in ("customer", "staff"):
+        user = auth.get_user_model().objects.create(username=who, is_staff=who == "staff")
+        clients[who].force_login(user)
+
+    def visit(method, query, who, form):
+        client = clients[who]
+        answer = client.post(PATH + query, form) if method == "POST" else client.get(PATH + query)
+        return answer.status_code, answer.content.decode()
+
+    return visit
+
+
+def with_flask():
+    from flask_locks import web
+
+    def visit(method, query, who, form):
+        answer = web.test_client().open(PATH + query, method=method, headers=_login(who))
+        return answer.status_code, answer.text
+
+    return visit
+
+
+def with_fastapi():
+    from fastapi_locks import web
+
+    def visit(method, query, who, form):  # FastAPI's own test client needs another package
+        headers = [(name.encode(), value.encode()) for name, value in _login(who).items()]
+        scope = {"type": "http", "method": method, "path": PATH, "headers": headers}
+        sent = asyncio.Queue()
+        asyncio.run(web({**scope, "query_string": query[1:].encode()}, None, sent.put))
+        return sent.get_nowait()["status"], sent.get_nowait()["body"].decode()
+
+    return visit
+
+
+def release_a_stuck_lock(visit):
+    anvil = lock(app, "inventory", "anvil")
+    stuck = acquire_as_run(anvil, "<i>id")
+    locks(app).pause(lock(app, "inventory", "rope").key, LOCK_TTL, "<i>reason")
+
+    _, html = visit("GET", "", "staff", {})
+    assert "<i>" not in html
+    assert "&lt;i&gt;id" in html
+    assert "&lt;i&gt;reason" in html
+    (button,) = re.findall('formaction="(.*?)"', html)
+    form = dict(re.findall('name="(.*?)" value="(.*?)"', html))
+
+    for who in ("", "customer"):
+        assert visit("GET", "", who, {})[0] in (302, 401)
+        assert visit("POST", button, who, form)[0] in (401, 403)
+    assert visit("GET", button, "staff", {})[0] == 200
+    for wrong in ("", "?token=%C3%A4"):
+        assert "is gone" in visit("POST", wrong, "staff", form)[1]
+    with patch.dict(os.environ, ON_CALL_SECRET="another"):
+        assert "is gone" in visit("POST", button, "staff", form)[1]
+    assert anvil.holder()
+
+    assert "Released" in visit("POST", button, "staff", form)[1]
+    assert anvil.holder() is None
+    stuck.release()
+
+    retry = acquire_as_run(anvil, "<i>id")
+    assert "is gone" in visit("POST", button, "staff", form)[1]
+    assert retry.release()

@@ -1,0 +1,82 @@
+"""The recipes of the how-to pages keep their promises, also in bursts from several callers.
+
+Each test saves the files of a page, and calls them from a new process. The calls and what is
+asserted of them are in ``recipe_bursts.py`` and ``recipe_visits.py``.
+"""
+
+from __future__ import annotations
+
+import pytest
+
+from pages import ROOT, Block, blocks
+from reader import Reader
+from servers import redis_or_skip
+
+pytestmark = pytest.mark.matrix
+
+WORKERS = ("one@shop", "two@shop")
+
+
+class Caller(Reader):
+    _played = 0  # each script gets a file of its own
+
+    def saves(self, page, *only):
+        for block in blocks(ROOT / "docs" / "how-to" / page):
+            if block.name and (not only or block.name in only):
+                self.does(block)
+
+    def starts_workers(self):
+        for name in WORKERS:
+            command = f"celery -A recipe_bursts worker --concurrency 2 --hostname {name}"
+            self.does(Block("sh", command, 0, None, False))
+        self.plays(f"await_workers{WORKERS}")
+
+    def plays(self, *calls, of="recipe_bursts"):
+        self._played += 1
+        text = "\n".join([f"from {of} import *", *calls])
+        self.does(Block("python", text, self._played, None, False))
+
+
+@pytest.fixture
+def caller(tmp_path):
+    with redis_or_skip() as server, Caller(tmp_path, server) as caller:
+        yield caller
+
+
+@pytest.mark.by_version
+def test_the_newest_call_stops_all_others_and_runs_to_its_end(caller):
+    caller.saves("replace-the-running-run.md")
+    caller.plays("replace_before_any_worker_starts()")
+    caller.starts_workers()
+    caller.plays(
+        "only_the_newest_early_call_starts()",
+        "replace_in_a_burst(1, callers=1)",
+        "replace_in_a_burst(2, callers=4)",
+    )
+
+
+@pytest.mark.by_version
+def test_chains_run_one_after_the_other_also_if_steps_fail(caller):
+    caller.saves("lock-a-workflow.md")
+    caller.starts_workers()
+    caller.plays("chains_in_a_burst(7)")
+
+
+def test_runs_that_need_two_locks_neither_overlap_nor_deadlock(caller):
+    caller.saves("lock-by-hand.md")
+    caller.starts_workers()
+    caller.plays("opposite_moves_in_a_burst()")
+
+
+def test_exactly_five_runs_of_each_burst_wait_and_the_others_fail(caller):
+    caller.saves("wait-in-line.md")
+    caller.starts_workers()
+    caller.plays(*["too_many_in_a_burst()"] * 3)
+
+
+@pytest.mark.parametrize("web", ["django", "flask", "fastapi"])
+def test_only_staff_release_a_lock_and_only_from_the_holder_that_they_saw(caller, web):
+    if web == "django":
+        caller.does(Block("sh", "django-admin startproject project .", 0, None, False))
+    caller.saves("admin-page.md", "on_call.py", f"{web}_locks.py")
+    caller.plays(f"release_a_stuck_lock(with_{web}())", of="recipe_visits")
