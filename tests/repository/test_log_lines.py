@@ -23,7 +23,7 @@ def logged(path):
 def test_each_line_that_is_logged_is_explained_and_no_other():
     modules = (ROOT / "celery_singleton_lock").rglob("*.py")
     lines = {line for module in modules for line in logged(module)}
-    lines |= {*contender._LINES.values(), contender._OVERTAKEN_LINE}
+    lines |= {*contender._LINES.values(), contender._OVERTAKEN_LINE, contender._DEBOUNCED_LINE}
 
     page = (ROOT / "docs" / "operations" / "log-lines.md").read_text("utf-8")
     explained = re.findall(r"^(?:\| |- )`([^`]{20,})`", page, re.MULTILINE)
