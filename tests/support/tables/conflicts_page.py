@@ -25,7 +25,7 @@ Nobody waits for ever. That is true for the result of the whole, and for the res
 | `fail` | {fail.state} | raises `{fail.answer}` | at once, while the other run goes on |
 | `wait` | that of its own run | as that run ends | [after its turn](#under-wait) |
 | `join` | that of the other run | as the other run ends | [within 5 s after that](#under-join) |
-| `rerun` | as under `skip` or `wait` | as there | as there |
+| `rerun`, `debounce` | as under `skip` or `wait` | as there | as there |
 
 A test plays all {count} places with a real worker and a real Redis, on Celery 5.4 to 5.7. The other
 run succeeds, fails, or is killed. Another test plays 300 random combinations of groups, chords and
