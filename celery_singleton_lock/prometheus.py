@@ -175,13 +175,18 @@ class _Watch(Collector):
         oldest = GaugeMetricFamily(
             "celery_singleton_oldest_hold_seconds", "Of the locks held now", labels=["task"]
         )
-        by_name = defaultdict(list)
-        for lock in Locks(self._app):
-            by_name[plain(name_and_digest(lock.key)[0])].append(lock)
-        for name, locks in by_name.items():
-            holders = [each.holder for each in locks if each.holder]
-            since = [each.since for each in holders if each.state == "held"]
-            held.add_metric([name], len(since))
-            waiting.add_metric([name], sum(each.waiting for each in locks))
+        holders = GaugeMetricFamily(
+            "celery_singleton_holders", "Runs that hold a lock now", labels=["task"]
+        )
+        by_name, locks = defaultdict(list), Locks(self._app)
+        found = list(locks)
+        for lock, seats in zip(found, locks.seats([each.key for each in found]), strict=True):
+            starts = [seat.holder.since for seat in seats if seat.holder.state == "held"]
+            by_name[plain(name_and_digest(lock.key)[0])].append((lock, starts))
+        for name, its_locks in by_name.items():
+            since = [each for _, starts in its_locks for each in starts]
+            held.add_metric([name], sum(bool(starts) for _, starts in its_locks))
+            holders.add_metric([name], len(since))
+            waiting.add_metric([name], sum(lock.waiting for lock, _ in its_locks))
             oldest.add_metric([name], max(0.0, time.time() - min(since)) if since else 0.0)
-        return iter((held, waiting, oldest))
+        return iter((held, waiting, oldest, holders))

@@ -37,7 +37,8 @@ class LockEvent:
         scope: The task's ``lock_scope``.
         policy: The task's ``on_conflict``, or what its callable has returned. ``None`` if the
             callable was not asked, and for a lock by hand.
-        holder: Only in ``lock_refused``: who has the lock, if that is known.
+        holder: Only in ``lock_refused``: who has the lock, if that is known. If several runs have
+            it, one of them. For a debounced call, the newer call.
         outcome: Only in ``lock_refused``: what happens to the run. ``"skip"``, ``"fail"``,
             ``"wait"`` or ``"join"``.
         waited: Only in ``lock_acquired`` and ``lock_refused``: how many seconds the run has waited

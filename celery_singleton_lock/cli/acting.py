@@ -8,35 +8,43 @@ import click
 from celery.bin.base import CeleryOption
 from celery.exceptions import CeleryCommandException
 
-from ..locking.stores.base import LockStatus
 from ..overview import Locks
 from ..plain_text import plain
 from .alive import RUNS, SILENT, UNKNOWN, RunStates, said_of
 from .asking import Verb, end_with_no, timeout
-from .naming import key_of
-from .showing import has_been, is_in_queue, say, short, span, whose
+from .naming import holder_of, key_of
+from .seen import SeenLock, look_at
+from .showing import has_been, is_in_queue, say, short, span, whom, whose
 from .typed import duration
 
 
 @click.command(cls=Verb)
 @click.argument("lock")
+@click.option("--holder", "named", cls=CeleryOption, help="Which of several: its task id.")
 @click.option("--force", cls=CeleryOption, is_flag=True, help="Also while its run goes on.")
 @click.option("-y", "--yes", cls=CeleryOption, is_flag=True, help="Do not ask.")
 @timeout
 @click.pass_context
 def release(
-    ctx: click.Context, /, lock: str, force: bool, yes: bool, timeout: float, **_: Any
+    ctx: click.Context,
+    /,
+    lock: str,
+    named: str | None,
+    force: bool,
+    yes: bool,
+    timeout: float,
+    **_: Any,
 ) -> None:
     """Release LOCK in the place of its holder; the next in line gets it.
 
     A lock whose run goes on is not released without --force: a second run would start beside it.
+    If several runs have the lock, one is released at a time.
     """
     locks = Locks(ctx.obj.app)
     key = key_of(locks, lock)
-    status = locks.status(key)
-    holder = status.holder
-    if holder is None:
-        raise end_with_no(f"Nobody has {short(key)}")
+    status = look_at(locks, key)
+    holder = holder_of(status, named)
+    status = status.about(holder)
     may_still_run, explanation = _what_goes_on(ctx, status, timeout, may_wait=not force)
     if may_still_run and not force:
         raise end_with_no(f"{short(key)} is {whose(holder)}. {explanation}")
@@ -44,18 +52,22 @@ def release(
         say(ctx, f"{short(key)} is {has_been(holder)}", explanation)
         click.confirm("Release it?", abort=True)
     if not locks.force_release(key, holder):
-        raise _too_late(locks, key)
-    _say(ctx, f"Released {short(key)}")
+        raise _too_late(locks, status)
+    seat = f"the seat of {whom(holder)} in " if status.limit > 1 else ""
+    _say(ctx, f"Released {seat}{short(key)}")
 
 
-def _too_late(locks: Locks, key: str) -> CeleryCommandException:
+def _too_late(locks: Locks, status: SeenLock) -> CeleryCommandException:
     """The error for a lock that its holder has no longer by the time it would be released."""
+    key = status.key
+    if status.limit > 1:
+        return end_with_no(f"That holder has left {short(key)} meanwhile, so nothing was released")
     what = "has changed hands" if locks.status(key).holder else "has become free"
     return end_with_no(f"{short(key)} {what} meanwhile, so nothing was released")
 
 
 def _what_goes_on(
-    ctx: click.Context, status: LockStatus, seconds: float, may_wait: bool
+    ctx: click.Context, status: SeenLock, seconds: float, may_wait: bool
 ) -> tuple[bool, str]:
     """Whether to treat the holder as still running, and a sentence that explains it.
 
@@ -70,9 +82,11 @@ def _what_goes_on(
     run_state = run_states.of(status)
     if run_state == SILENT and may_wait:
         ctx.obj.error(f"{plain(holder.worker)} does not answer. Looking whether it renews the lock")
-        run_state = run_states.watched(status, lambda: Locks(app).status(status.key))
+        run_state = run_states.watched(
+            status, lambda: look_at(Locks(app), status.key).about(holder)
+        )
         if not run_state:
-            raise _too_late(Locks(app), status.key)
+            raise _too_late(Locks(app), status)
         if run_state == RUNS:
             return True, "Its worker does not answer, but renews the lock, so its run goes on"
     if run_state == UNKNOWN and holder.task_id:
@@ -83,7 +97,7 @@ def _what_goes_on(
             "lock within a ttl; or use --force, and a second one may run beside it"
         )
     if run_state != RUNS:
-        return False, said_of(run_state, holder)
+        return False, said_of(run_state, status)
     app_option = ctx.find_root().params.get("app")
     # In Celery 5.4, the value of -A is the app itself, not the name that was typed.
     name = app_option if isinstance(app_option, str) else ctx.obj.app.main or "proj"
@@ -116,10 +130,10 @@ def pause(ctx: click.Context, /, lock: str, seconds: float, reason: str, **_: An
     if is_in_queue(key):
         raise click.UsageError(f"{short(key)} is a place in the queue. Pause its lock instead")
     locks.pause(key, seconds, reason)
-    holder = locks.status(key).holder
     _say(ctx, f"Paused {short(key)} for {span(seconds)}")
-    if holder and holder.state in ("held", "handed_over"):
-        _say(ctx, f"Until that run ends, it is still {whose(holder)}")
+    for holder in locks.holders(key):
+        if holder.state in ("held", "handed_over"):
+            _say(ctx, f"Until that run ends, it is still {whose(holder)}")
 
 
 @click.command(cls=Verb)

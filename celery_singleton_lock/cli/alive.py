@@ -8,13 +8,12 @@ from typing import Any
 
 from celery.exceptions import CeleryCommandException
 
-from ..errors import Holder
 from ..locking.keys import name_and_digest
-from ..locking.stores.base import LockStatus
 from ..options.reading import named_lock_options
 from ..worker.advice import tasks_that_lock
 from .asking import ask_workers
-from .showing import span
+from .seen import SeenLock
+from .showing import as_data, span
 
 #: What may be known of a run: it goes on; its worker is dead; its worker does not answer, and may
 #: be busy or dead; its worker answers and does not run it; nobody can be asked.
@@ -30,11 +29,11 @@ class RunStates:
 
     Args:
         app: The app.
-        found: The locks.
+        found: The locks, each with the ``holder`` to ask about.
         seconds: How long workers have to answer.
     """
 
-    def __init__(self, app: Any, found: Iterable[LockStatus], seconds: float) -> None:
+    def __init__(self, app: Any, found: Iterable[SeenLock], seconds: float) -> None:
         self._app = app
         #: Lock name → the ttls of the tasks that have it.
         self._ttls: dict[str, list[float]] = {}
@@ -52,7 +51,19 @@ class RunStates:
             except CeleryCommandException:  # without the broker, the store still shows the holders
                 self._has_asked = False
 
-    def of(self, status: LockStatus) -> str:
+    @classmethod
+    def of_all_holders(cls, app: Any, found: Iterable[SeenLock], seconds: float) -> RunStates:
+        """Ask about each holder of these locks."""
+        return cls(app, [one for each in found for one in each.per_holder()], seconds)
+
+    def as_data(self, status: SeenLock) -> dict[str, Any]:
+        """A lock for the JSON output, with ``is_alive`` for each holder."""
+        data = as_data(status)
+        for holder, each in zip(data["holders"], status.per_holder(), strict=False):
+            holder["is_alive"] = is_alive(self.of(each))
+        return {**data, "is_alive": is_alive(self.of(status))}
+
+    def of(self, status: SeenLock) -> str:
         """Whether the lock's holder still runs; empty unless the lock's state is ``"held"``.
 
         If its worker has answered: ``RUNS`` or ``GONE``. Otherwise ``DEAD`` if a renewal was
@@ -69,7 +80,7 @@ class RunStates:
             return DEAD
         return SILENT if self._has_asked else UNKNOWN
 
-    def watched(self, status: LockStatus, look: Callable[[], LockStatus]) -> str:
+    def watched(self, status: SeenLock, look: Callable[[], SeenLock]) -> str:
         """The state of the holder's run. While its worker is silent, poll the lock for up to a ttl.
 
         A renewal then means ``RUNS``, and a missed one ``DEAD``. Empty if the run has the lock no
@@ -77,7 +88,7 @@ class RunStates:
 
         Args:
             status: The lock.
-            look: Returns the status of the lock by now.
+            look: Returns the lock by now, with the same ``holder`` if that still has it.
         """
         give_up_at = time.monotonic() + _left(status)
         while (run_state := self.of(status)) == SILENT and time.monotonic() < give_up_at:
@@ -90,7 +101,7 @@ class RunStates:
             status = latest
         return run_state
 
-    def _has_missed(self, status: LockStatus) -> bool:
+    def _has_missed(self, status: SeenLock) -> bool:
         """Whether a renewal of the lock is overdue; false if no task here gives its ttl.
 
         The store does not know the holder's ttl. Assume the shortest that it can have, or a holder
@@ -105,7 +116,7 @@ class RunStates:
         return _left(status) < ttl * RENEWED
 
 
-def _left(status: LockStatus) -> float:
+def _left(status: SeenLock) -> float:
     """Seconds until the lock expires unless it is renewed; 0.0 if it has no holder."""
     return (status.holder and status.holder.ttl_left) or 0.0
 
@@ -115,11 +126,11 @@ def is_alive(run_state: str) -> bool | None:
     return {RUNS: True, DEAD: False, GONE: False}.get(run_state)
 
 
-def said_of(run_state: str, holder: Holder) -> str:
+def said_of(run_state: str, status: SeenLock) -> str:
     """What became of the run, in a sentence; empty if it goes on, and if nothing is known."""
-    left = span(holder.ttl_left or 0.0)
+    left, what = span(_left(status)), "its seat" if status.limit > 1 else "the lock"
     return {
-        DEAD: f"Its process is dead: it has not renewed the lock, which is free in {left}",
-        SILENT: f"Its worker does not answer. If it is dead, the lock is free in {left}",
+        DEAD: f"Its process is dead: it has not renewed {what}, which is free in {left}",
+        SILENT: f"Its worker does not answer. If it is dead, {what} is free in {left}",
         GONE: "Its worker answers, and does not run it",
     }.get(run_state, "")

@@ -59,9 +59,9 @@ class Verb(CeleryCommand):
             raise CeleryCommandException(str(error), exit_code=NO) from error
 
 
-def end_with_no(message: str) -> CeleryCommandException:
-    """The exception to raise so that the command prints ``message`` and exits with code 1."""
-    return CeleryCommandException(plain(message), exit_code=NO)
+def end_with_no(*lines: str) -> CeleryCommandException:
+    """The exception to raise so that the command prints ``lines`` and exits with code 1."""
+    return CeleryCommandException("\n".join(map(plain, lines)), exit_code=NO)
 
 
 @contextmanager

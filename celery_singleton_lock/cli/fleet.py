@@ -18,6 +18,7 @@ from ..overview import Locks
 from ..worker.remote_command import COMMAND
 from ..worker.setup import setup_of
 from .asking import ask_workers
+from .seen import look_at_all
 
 #: Seconds by which two clocks may differ without a warning.
 CLOCKS_DIFFER = 1.0
@@ -105,9 +106,9 @@ def _probe(app: Any) -> Iterator[tuple[str, str]]:
 def _with_locks_now(app: Any) -> set[str]:
     """The workers with a lock, or with runs that wait for one."""
     locks = Locks(app)
-    found = list(locks)
-    holders = (each.holder for each in found)
-    workers = {each.worker for each in holders if each and each.task_id and each.state == "held"}
+    found = look_at_all(locks)
+    holders = (holder for each in found for holder in each.holders)
+    workers = {each.worker for each in holders if each.task_id and each.state == "held"}
     waited_for = [each.key for each in found if each.waiting][:500]
     lines = locks.lines(waited_for) if waited_for else []
     return workers | {each.worker for line in lines for each in line if each.task_id}
@@ -133,6 +134,7 @@ def differences(fleet: Fleet) -> Iterator[str]:
     yield from _on_switched_off(fleet)
     yield from _on_releases(fleet)
     yield from _on_tasks(fleet)
+    yield from _on_limits(fleet)
     yield from _on_clocks(fleet)
     yield from _on_timeouts(fleet)
     yield from _on_results(fleet)
@@ -211,6 +213,26 @@ def _on_tasks(fleet: Fleet) -> Iterator[str]:
             yield (
                 f"Runs of {name} can overlap, because its workers take different locks. {how}. "
                 "Restart those that run older code"
+            )
+
+
+def _on_limits(fleet: Fleet) -> Iterator[str]:
+    """Warn of tasks whose ``lock_limit`` differs between workers.
+
+    Workers report only limits above 1. An earlier release reports none, and its runs have a lock
+    alone. Nothing is known of a worker that reports no settings: :func:`_on_releases` names it.
+    """
+    limits = {worker: setup.get("lock_limits", {}) for worker, setup in fleet.setups.items()}
+    for name in sorted({name for each in limits.values() for name in each}):
+        groups = defaultdict(list)
+        for worker, by_task in limits.items():
+            if fleet.tasks[worker].get(name) and fleet.setups[worker]["is_enabled"]:
+                groups[by_task.get(name, 1)].append(worker)
+        if len(groups) > 1:
+            which = "; ".join(f"{', '.join(workers)}: {each}" for each, workers in groups.items())
+            yield (
+                f"The lock_limit of {name} differs, and the smallest among the runs of a lock "
+                f"counts. {which}. Restart the workers that run older code"
             )
 
 

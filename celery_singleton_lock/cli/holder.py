@@ -11,13 +11,23 @@ from celery.bin.base import CeleryOption
 
 from ..errors import KeyDerivationError
 from ..locking.keys import name_and_digest
-from ..locking.stores.base import LockStatus
 from ..options.lock_options import LockOptions
 from ..overview import Locks
-from .alive import RunStates, is_alive, said_of
+from .alive import RunStates, said_of
 from .asking import NO, Verb, as_json, timeout
 from .fleet import why_locks_may_be_elsewhere
-from .showing import as_data, counted, has_been, say, say_guess, say_json, short, span, whose
+from .seen import SeenLock, look_at
+from .showing import (
+    counted,
+    has_been,
+    say,
+    say_guess,
+    say_json,
+    seats_taken,
+    short,
+    span,
+    whose,
+)
 from .typed import arguments_of, keywords_of, names_like, other_spellings, value_of
 
 
@@ -53,13 +63,13 @@ def holder(ctx: click.Context, /, task: str, is_json: bool, timeout: float, **ty
     """  # noqa: D301 - click wants that character
     app = ctx.obj.app
     call = _typed_call(_task(ctx, task), **typed)
-    status = Locks(app).status(_key(call))
-    run_state = RunStates(app, [status], timeout).of(status)
+    status = look_at(Locks(app), _key(call))
+    run_states = RunStates.of_all_holders(app, [status], timeout)
     is_free = not (status.holder or status.pause)
     if is_json:
-        say_json(ctx, {**as_data(status), "is_alive": is_alive(run_state)})
+        say_json(ctx, run_states.as_data(status))
     else:
-        say(ctx, status.key, *_told(status, run_state))
+        say(ctx, status.key, *_told(status, run_states))
         if is_free:
             say(ctx, *_others_like(call), *why_locks_may_be_elsewhere(app, timeout))
     if is_free:
@@ -164,17 +174,15 @@ def _spelled_otherwise(call: _Call) -> Iterator[_Call]:
         )
 
 
-def _told(status: LockStatus, run_state: str) -> list[str]:
-    """The lines to print about a lock: its holder, its pause, and how many runs wait."""
-    lock_holder, pause = status.holder, status.pause
-    if lock_holder is None and pause is None:
+def _told(status: SeenLock, run_states: RunStates) -> list[str]:
+    """The lines to print about a lock: its holders, its pause, and how many runs wait."""
+    pause = status.pause
+    if status.holder is None and pause is None:
         return [f"Free. {counted(status.waiting)} for it" if status.waiting else "Free"]
-    lines = []
-    if lock_holder:
-        phrase = has_been(lock_holder)
-        lines.append(f"{phrase[0].upper()}{phrase[1:]}")
-        if remark := said_of(run_state, lock_holder):
-            lines.append(remark)
+    lines = [seats_taken(status)]
+    for each in status.per_holder():
+        phrase = has_been(each.holder) if each.holder else ""
+        lines += [phrase[:1].upper() + phrase[1:], said_of(run_states.of(each), each)]
     if pause:
         lines.append(f"Paused by {pause.worker}, for another {span(pause.ttl_left or 0.0)}")
-    return [*lines, f"{counted(status.waiting)} for it"]
+    return [*filter(None, lines), f"{counted(status.waiting)} for it"]

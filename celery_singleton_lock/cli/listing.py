@@ -9,13 +9,13 @@ import click
 from celery.bin.base import CeleryOption
 
 from ..locking.keys import name_and_digest
-from ..locking.stores.base import LockStatus
 from ..overview import Locks
 from ..worker.advice import tasks_that_lock
 from .alive import DEAD, GONE, SILENT, RunStates, is_alive
 from .asking import Verb, arguments_of, as_json, timeout
 from .fleet import why_locks_may_be_elsewhere
-from .showing import age, as_data, say, say_guess, say_json, short, span
+from .seen import SeenLock, look_at_all
+from .showing import age, say, say_guess, say_json, short, span
 from .tables import Column, cut_middle, cut_start, say_table
 from .typed import duration, names_like
 
@@ -30,6 +30,7 @@ _COLUMNS = (
     Column("TTL", is_spare=True),
     Column("WAITING"),
 )
+_SEATS = Column("SEATS")
 _ARGUMENTS = Column("ARGUMENTS", least=12)
 #: What became of the holder's run → the state in the table, and the colour of a row that needs
 #: attention.
@@ -69,24 +70,25 @@ def list_(
 ) -> None:
     """List locks that are not free or have a line, oldest first.
 
-    TASK ID and WORKER are those of the run that has the lock. A part of a name is enough for --task
-    and --worker.
+    Each holder has a row, with its TASK ID and WORKER. A part of a name is enough for --task and
+    --worker.
     """
     app = ctx.obj.app
-    every = list(Locks(app))
-    found = sorted(_filtered(ctx, every, **filters), key=_since)
-    states = RunStates(app, found if filters["state"] == "dead" else found[:limit], timeout)
+    every = look_at_all(Locks(app))
+    rows = list(_filtered(ctx, [one for each in every for one in each.per_holder()], **filters))
+    found = _by_lock(rows)
+    asked = found if filters["state"] == "dead" else found[:limit]
+    states = RunStates.of_all_holders(app, [each[0] for each in asked], timeout)
     if filters["state"] == "dead":
-        found = [each for each in found if is_alive(states.of(each)) is False]
+        found = _by_lock([each for each in rows if is_alive(states.of(each)) is False])
     shown = found[:limit]
-    arguments = arguments_of(app, [each.holder for each in shown], timeout) if with_args else None
+    holders = [holder for each in shown for holder in each[0].holders]
+    arguments = arguments_of(app, holders, timeout) if with_args else None
     if is_json:
-        say_json(ctx, [_data(each, states, arguments) for each in shown])
+        say_json(ctx, [_data(each[0], states, arguments) for each in shown])
         return
     if shown:
-        rows = [_row(each, states, arguments) for each in shown]
-        columns = (*_COLUMNS, _ARGUMENTS) if with_args else _COLUMNS
-        say_table(ctx, columns, rows, [_colour(each, states) for each in shown])
+        _say_rows(ctx, shown, states, arguments)
     elif every and not ctx.obj.quiet:
         say(ctx, f"None of {len(every)} locks is like that")
     elif not ctx.obj.quiet:
@@ -95,15 +97,46 @@ def list_(
         ctx.obj.error(f"{len(found) - limit} more. Write --limit {len(found)} to see them")
 
 
+def _by_lock(rows: Sequence[SeenLock]) -> list[list[SeenLock]]:
+    """The rows of each lock. The oldest lock comes first, and so does its oldest holder."""
+    by_key: dict[str, list[SeenLock]] = {}
+    for row in sorted(rows, key=_since):
+        by_key.setdefault(row.key, []).append(row)
+    return list(by_key.values())
+
+
+def _say_rows(
+    ctx: click.Context,
+    by_lock: Sequence[Sequence[SeenLock]],
+    states: RunStates,
+    arguments: Mapping[str, str] | None,
+) -> None:
+    """Print the table. It has the column SEATS only if one of the locks allows several holders."""
+    has_seats = any(rows[0].limit > 1 for rows in by_lock)
+    columns = [*_COLUMNS, _SEATS] if has_seats else [*_COLUMNS]
+    if arguments is not None:
+        columns.append(_ARGUMENTS)
+    cells, colours = [], []
+    for rows in by_lock:
+        seats = f"{len(rows[0].seats)} of {rows[0].limit}" if rows[0].seats else "-"
+        for row in rows:
+            more = [seats] if has_seats else []
+            if arguments is not None:
+                more.append(_arguments(row, arguments) or "-")
+            cells.append((*_row(row, states), *more))
+            colours.append(_colour(row, states))
+    say_table(ctx, columns, cells, colours)
+
+
 def _filtered(
     ctx: click.Context,
-    found: Sequence[LockStatus],
+    found: Sequence[SeenLock],
     task: str | None,
     worker: str | None,
     state: str | None,
     older_than: float | None,
-) -> Iterator[LockStatus]:
-    """The locks that pass the filters of ``list``, each ``None`` if it was not given.
+) -> Iterator[SeenLock]:
+    """The rows that pass the filters of ``list``, each ``None`` if it was not given.
 
     The state "dead" filters nothing here: the caller has to ask the workers for that.
     """
@@ -147,13 +180,13 @@ def _lock_name(app: Any, typed: str | None) -> str | None:
     return tasks[meant[0]]._singleton_options.lock_name if len(meant) == 1 else typed
 
 
-def _since(status: LockStatus) -> float:
+def _since(status: SeenLock) -> float:
     """The sort key for oldest first: when the lock was taken, or else paused."""
     holder = status.holder or status.pause
     return holder.since if holder else float("inf")  # a free lock comes last
 
 
-def _state_of(status: LockStatus, states: RunStates) -> str:
+def _state_of(status: SeenLock, states: RunStates) -> str:
     """The lock's state in a word, and "paused" as a second one if it has a holder and a pause."""
     if status.holder is None:
         return "paused" if status.pause else "free"
@@ -161,28 +194,30 @@ def _state_of(status: LockStatus, states: RunStates) -> str:
     return f"{state}, paused" if status.pause else state
 
 
-def _colour(status: LockStatus, states: RunStates) -> str:
+def _colour(status: SeenLock, states: RunStates) -> str:
     """The colour of the lock's row; empty if it needs no attention."""
     return _COLOURS.get(states.of(status)) or ("yellow" if status.pause else "")
 
 
 def _data(
-    status: LockStatus, states: RunStates, arguments: Mapping[str, str] | None
+    status: SeenLock, states: RunStates, arguments: Mapping[str, str] | None
 ) -> dict[str, Any]:
     """One lock for ``list --json``. ``arguments`` are by task id; ``None`` without ``--args``."""
-    more = {} if arguments is None else {"arguments": _arguments(status, arguments)}
-    return {**as_data(status), "is_alive": is_alive(states.of(status)), **more}
+    data = states.as_data(status)
+    if arguments is not None:
+        data["arguments"] = _arguments(status, arguments)
+        for holder in data["holders"]:
+            holder["arguments"] = arguments.get(holder["task_id"])
+    return data
 
 
-def _arguments(status: LockStatus, arguments: Mapping[str, str]) -> str | None:
+def _arguments(status: SeenLock, arguments: Mapping[str, str]) -> str | None:
     """The arguments of the holder's run, as text; ``None`` if no worker has reported any."""
     return arguments.get(status.holder.task_id) if status.holder else None
 
 
-def _row(
-    status: LockStatus, states: RunStates, arguments: Mapping[str, str] | None
-) -> tuple[str, ...]:
-    """The cells of one lock, in the order of ``_COLUMNS``, then its arguments if asked for."""
+def _row(status: SeenLock, states: RunStates) -> tuple[str, ...]:
+    """The cells of one row, in the order of ``_COLUMNS``."""
     holder = status.holder or status.pause
     holder_cells = ("-", "-", "-", "-")
     if holder:
@@ -193,5 +228,4 @@ def _row(
             span(age(holder.since)),
             span(holder.ttl_left or 0.0),
         )
-    more = () if arguments is None else (_arguments(status, arguments) or "-",)
-    return (short(status.key), _state_of(status, states), *holder_cells, str(status.waiting), *more)
+    return (short(status.key), _state_of(status, states), *holder_cells, str(status.waiting))

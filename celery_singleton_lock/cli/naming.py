@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import re
+import shlex
 from collections.abc import Sequence
 
 import click
 
+from ..errors import Holder
 from ..locking.keys import lock_told_by, name_and_digest, named_lock_key, queued_key
-from ..locking.stores.base import LockStatus
 from ..overview import Locks
 from ..plain_text import bare, plain
 from .asking import end_with_no
-from .showing import SHOWN, is_in_queue, short
-from .typed import names_like
+from .seen import SeenLock, look_at_all
+from .showing import SHOWN, has_been, is_in_queue, short
+from .typed import names_like, task_ids
 
 #: How many locks an error names at most, if several may be meant.
 MOST_NAMED = 10
@@ -28,7 +30,7 @@ def key_of(locks: Locks, typed: str) -> str:
     Raises:
         CeleryCommandException, click.UsageError: It names none, or several. They are listed.
     """
-    found = list(locks)
+    found = look_at_all(locks)
     named = named_in(typed, found, locks.key_prefix)
     free_key = None if named else _free_lock(typed, locks.key_prefix, found)
     if free_key:
@@ -45,13 +47,47 @@ def key_of(locks: Locks, typed: str) -> str:
     raise click.UsageError(message)
 
 
-def named_in(text: str, found: Sequence[LockStatus], prefix: str) -> list[LockStatus]:
+def holder_of(status: SeenLock, typed: str | None) -> Holder:
+    """The holder that ``--holder`` names; without that option, the only one.
+
+    Raises:
+        CeleryCommandException: That is not one holder. The message says what to type for each.
+    """
+    lock, holders = short(status.key), status.holders
+    if not holders:
+        raise end_with_no(f"Nobody has {lock}")
+    meant = holders if typed is None else _holders_named(typed, holders)
+    if len(meant) == 1:
+        return meant[0]
+    fault = f"{lock} has {len(holders)} holders"
+    if typed is not None:
+        fault = f"{typed!r} does not name one holder of {lock}"
+    choices = (f"  --holder {shlex.quote(_name_of(each))}  ({has_been(each)})" for each in holders)
+    raise end_with_no(f"{fault}, so nothing was released. Choose one:", *choices)
+
+
+def _name_of(holder: Holder) -> str:
+    """Its task id. Holders by hand have none, and may share a process, but never a lease."""
+    return plain(holder.task_id) or f"lease:{holder.fencing_token}"
+
+
+def _holders_named(typed: str, holders: Sequence[Holder]) -> list[Holder]:
+    """The holders that a text names in full, or as a narrow terminal has cut them."""
+    if exact := [each for each in holders if _name_of(each) == plain(typed)]:
+        return exact
+    if cut := re.fullmatch(r"(.+)(?:\u2026|\.\.\.)", bare(typed)):
+        return [each for each in holders if _name_of(each).startswith(cut[1])]
+    ids = task_ids(typed)
+    return [each for each in holders if _name_of(each) in ids]
+
+
+def named_in(text: str, found: Sequence[SeenLock], prefix: str) -> list[SeenLock]:
     """The locks that a text names in full: by name and digest, or by the digest alone."""
     text = text.replace("\\{", "{").replace("\\}", "}")  # as redis-cli shows a key in a list
     return [each for each in found if _is_named(each, text, prefix)]
 
 
-def _is_named(status: LockStatus, text: str, prefix: str) -> bool:
+def _is_named(status: SeenLock, text: str, prefix: str) -> bool:
     """Whether the text names this lock, as ``shop.report:0d5f8a21`` or by the digest alone.
 
     The name may be shortened to ``report`` or ``…port``. A reservation beside the lock has the same
@@ -99,7 +135,7 @@ def _has_several(text: str) -> bool:
     return any(not digest.startswith(digests[0]) for digest in digests)
 
 
-def _free_lock(typed: str, prefix: str, found: Sequence[LockStatus]) -> str | None:
+def _free_lock(typed: str, prefix: str, found: Sequence[SeenLock]) -> str | None:
     """The key of a free lock, typed as a whole key or as ``name:digest`` with the whole digest.
 
     ``None`` if that is no valid key of this app, or is probably a typo for one of ``found``, the
@@ -123,11 +159,11 @@ def _free_lock(typed: str, prefix: str, found: Sequence[LockStatus]) -> str | No
     return key if is_valid and is_alone else None
 
 
-def _like(typed: str, found: Sequence[LockStatus]) -> list[LockStatus]:
+def _like(typed: str, found: Sequence[SeenLock]) -> list[SeenLock]:
     """The locks to suggest if the text names none: those of that task id, or of a similar name."""
     names = {name_and_digest(each.key)[0] for each in found}
     text = bare(typed, has_end=True)
-    by_task_id = [each for each in found if each.holder and each.holder.task_id == text]
+    by_task_id = [each for each in found if any(one.task_id == text for one in each.holders)]
     if by_task_id:
         return by_task_id
     in_text = [name for name in names if name and name in text]
@@ -135,7 +171,7 @@ def _like(typed: str, found: Sequence[LockStatus]) -> list[LockStatus]:
     return [each for each in found if name_and_digest(each.key)[0] in meant]
 
 
-def _candidates(typed: str, found: Sequence[LockStatus]) -> str:
+def _candidates(typed: str, found: Sequence[SeenLock]) -> str:
     """The error message for a text that does not name one lock, with ``found`` as suggestions."""
     if not found:
         return (

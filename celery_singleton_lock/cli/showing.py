@@ -11,8 +11,8 @@ import click
 
 from ..errors import Holder
 from ..locking.keys import name_and_digest
-from ..locking.stores.base import LockStatus
 from ..plain_text import plain
+from .seen import SeenLock
 
 #: Characters of a digest that are shown: enough to tell ten thousand locks apart, as a rule.
 SHOWN = 8
@@ -74,21 +74,29 @@ def whose(holder: Holder) -> str:
     return f"{state} {preposition} {whom(holder)}"
 
 
-def as_data(status: LockStatus) -> dict[str, Any]:
+def seats_taken(status: SeenLock) -> str:
+    """The sentence ``2 of 3 seats are taken``; empty unless the holders share the lock."""
+    count, limit = len(status.seats), status.limit
+    return f"{count} of {limit} seats {'is' if count == 1 else 'are'} taken" if limit > 1 else ""
+
+
+def as_data(status: SeenLock) -> dict[str, Any]:
     """A lock's status as a dict for the JSON output."""
     name, _ = name_and_digest(status.key)
     return {
         "key": status.key,
         "lock_name": name,
         "waiting": status.waiting,
-        "holder": _who(status.holder),
-        "pause": _who(status.pause),
+        "holder": status.holder and _who(status.holder),
+        "holders": [{**_who(seat.holder), "limit": seat.limit} for seat in status.seats],
+        "limit": status.limit or None,
+        "pause": status.pause and _who(status.pause),
     }
 
 
-def _who(holder: Holder | None) -> dict[str, Any] | None:
+def _who(holder: Holder) -> dict[str, Any]:
     """A holder or a pause as a dict for the JSON output, with its age in seconds."""
-    return {**asdict(holder), "age": round(age(holder.since), 3)} if holder else None
+    return {**asdict(holder), "age": round(age(holder.since), 3)}
 
 
 def say(ctx: click.Context, *lines: str) -> None:

@@ -15,7 +15,7 @@ from celery.exceptions import CeleryCommandException
 
 from ..errors import Holder, KeyDerivationError, LockHeldError
 from ..locking.keys import name_and_digest
-from ..locking.stores.base import LockStatus, Waiter
+from ..locking.stores.base import Waiter
 from ..overview import Locks
 from ..plain_text import bare
 from ..worker.advice import tasks_that_lock
@@ -24,13 +24,27 @@ from .alive import DEAD, SILENT, RunStates, is_alive, said_of
 from .asking import NO, UNAVAILABLE, Verb, as_json, ask_workers, end_with_no, timeout
 from .messages import Queues
 from .naming import MOST_NAMED, named_in
-from .showing import age, as_data, counted, has_been, say, say_guess, say_json, short, span, whom
+from .obstacles import in_a_circle, tell_of_locks, who_has, why_no_seat
+from .seen import SeenLock, look_at, look_at_all
+from .showing import (
+    age,
+    as_data,
+    counted,
+    say,
+    say_guess,
+    say_json,
+    seats_taken,
+    short,
+    span,
+    whom,
+)
 from .typed import names_like, task_ids
 
 #: Seconds until a second look at the store. During the first, the run may have been on its way from
 #: one place to another, and so in neither.
 LOOK_AGAIN_AFTER = 0.2
-_IN_A_CIRCLE = ". That run has led to this one. If it waits for its result, neither ends"
+#: What the error of a debounced call says, in body/contender.
+_DEBOUNCED = " is left to the newer "
 #: Characters of an id that are enough to look for it.
 SHORTEST, LENGTH_OF_UUID = 3, 36
 #: Locks whose lines are read at once.
@@ -93,7 +107,7 @@ def why(ctx: click.Context, /, task_id: str, is_json: bool, timeout: float, **_:
         raise click.UsageError("Give the id of a run, or the name of a task")
     task = _task_named(app, typed)
     if locks := _locks_named(app, task, task_id):
-        _tell_of_locks(ctx, locks, is_json, timeout)
+        tell_of_locks(ctx, locks, is_json, timeout)
         return
     search = _Search(app, task_ids(task_id), timeout)
     answer = search.answer() or search.answer_to_prefix()
@@ -123,7 +137,7 @@ def _task_named(app: Any, typed: str) -> str:
     return meant[0] if is_whole else ""
 
 
-def _locks_named(app: Any, task: str, text: str) -> list[LockStatus]:
+def _locks_named(app: Any, task: str, text: str) -> list[SeenLock]:
     """The locks to report on, if the user asks about a task or a lock and not about a run.
 
     These are the locks of ``task``, or, if that is empty, the locks that ``text`` names.
@@ -131,30 +145,11 @@ def _locks_named(app: Any, task: str, text: str) -> list[LockStatus]:
     locks = Locks(app)
     if task:
         name = app.tasks[task]._singleton_options.lock_name
-        return [each for each in locks if name_and_digest(each.key)[0] == name]
+        return [each for each in look_at_all(locks) if name_and_digest(each.key)[0] == name]
     # The text has no digest of a lock, or it names a run: "name[id]", "task id", or a UUID.
     if not re.search(r"[0-9a-f]{8}(?!-)", text) or re.search(r"\[|\btask |[0-9a-f]{8}-", text):
         return []
-    return named_in(text, list(locks), locks.key_prefix)
-
-
-def _tell_of_locks(
-    ctx: click.Context, found: Sequence[LockStatus], is_json: bool, seconds: float
-) -> None:
-    """Print who has each lock and how many runs wait. Workers have ``seconds`` to answer."""
-    if is_json:
-        say_json(ctx, {"state": "locks", "locks": [as_data(each) for each in found]})
-        return
-    run_states = RunStates(ctx.obj.app, found, seconds)
-    for each in found[:MOST_NAMED]:
-        text = _who_has(each) or "The lock is free"
-        if each.holder and (remark := said_of(run_states.of(each), each.holder)):
-            text += f". {remark}"
-        say(ctx, f"{short(each.key)}: {text}. {counted(each.waiting)} for it")
-    if len(found) > MOST_NAMED:
-        name = name_and_digest(found[0].key)[0]
-        more = len(found) - MOST_NAMED
-        say(ctx, f"{more} more locks: celery singleton list --task {name}")
+    return named_in(text, look_at_all(locks), locks.key_prefix)
 
 
 class _Search:
@@ -224,8 +219,9 @@ class _Search:
 
         Looks at holders, waiting runs and workers, and at the queues only if that finds none.
         """
-        seen_ids = [each.holder.task_id for each in self._locks if each.holder]
-        waited_for = [each.key for each in self._locks if each.waiting]
+        found = look_at_all(self._locks)
+        seen_ids = [holder.task_id for each in found for holder in each.holders]
+        waited_for = [each.key for each in found if each.waiting]
         seen_ids += [waiter.task_id for _, line in self._lines(waited_for) for waiter in line]
         for command in ("active", "reserved", "scheduled"):
             for requests in self._ask_all(command).values():
@@ -246,11 +242,12 @@ class _Search:
 
     def in_store(self) -> Answer | None:
         """Look for the run in the lock store: it may hold a lock, or wait in line."""
-        found = list(self._locks)
+        found = look_at_all(self._locks)
         by_state = {
-            each.holder.state: (each, each.holder)
+            holder.state: (each.about(holder), holder)
             for each in found
-            if each.holder and self._is_meant(each.holder.task_id)
+            for holder in each.holders
+            if self._is_meant(holder.task_id)
         }
         # A run that holds a lock or waits for one may also have a reservation, for its retry. The
         # answer is about the held lock first, then the place in line, then the reservation.
@@ -259,13 +256,13 @@ class _Search:
         waiting = self._in_line(found)
         return waiting or next((self._as_holder(*each) for each in by_state.values()), None)
 
-    def _as_holder(self, status: LockStatus, who: Holder) -> Answer:
+    def _as_holder(self, status: SeenLock, who: Holder) -> Answer:
         """The answer for a run that has a lock: held, handed over, reserved or kept for it."""
         lock, since, left = short(status.key), span(age(who.since)), span(who.ttl_left or 0.0)
         run_state = RunStates(self._app, [status], self._seconds).of(status)
         if who.state == "held":
             text = f"It has held {lock} for {since} on {who.worker} (pid {who.pid}). "
-            if remark := said_of(run_state, who):
+            for remark in filter(None, (said_of(run_state, status), seats_taken(status))):
                 text += f"{remark}. "
             text += f"{counted(status.waiting)} behind it"
         elif who.state == "handed_over":
@@ -273,8 +270,9 @@ class _Search:
         elif who.state == "reserved":
             text = f"It was published {since} ago. {lock} is reserved for it for another {left}"
         else:
-            text = f"{lock} is kept after its run for another {left}: for its retry, or as long as "
-            text += "lock_min_hold_from_start says"
+            text = "A seat of " if status.limit > 1 else ""
+            text += f"{lock} is kept after its run for another {left}: for its retry, or as long "
+            text += "as lock_min_hold_from_start says"
         if status.pause:
             text += f". The lock is paused by {status.pause.worker}"
         fetched = self._fetched() if who.state in ("reserved", "kept") else None
@@ -289,7 +287,7 @@ class _Search:
         }
         return Answer(who.state or "", text, more)
 
-    def _on_message(self, status: LockStatus) -> str:
+    def _on_message(self, status: SeenLock) -> str:
         """What to add about the run's message: where it is, or that it is lost; else empty."""
         message = self.in_queue()
         if message:
@@ -303,7 +301,7 @@ class _Search:
             )
         return ""
 
-    def _in_line(self, found: Sequence[LockStatus]) -> Answer | None:
+    def _in_line(self, found: Sequence[SeenLock]) -> Answer | None:
         """Look for the run among those that wait for these locks; ``None`` if it is not there.
 
         The store lists only the first runs that a worker holds back. If it does not list this run,
@@ -328,7 +326,7 @@ class _Search:
                     self.task_id = task_id
                     # The number in line is the time of arrival in µs. The reply has no pid, so 0.
                     since = reply["number"] / 1_000_000
-                    status = self._locks.status(reply["key"])
+                    status = look_at(self._locks, reply["key"])
                     waiter = Waiter(task_id, worker, 0, since, "parked")
                     return self._as_waiter(status, self._locks.line(status.key), waiter)
         return None
@@ -339,7 +337,7 @@ class _Search:
             batch = keys[first : first + _LINES]
             yield from zip(batch, self._locks.lines(batch), strict=True)
 
-    def _as_waiter(self, status: LockStatus, line: Sequence[Waiter], waiter: Waiter) -> Answer:
+    def _as_waiter(self, status: SeenLock, line: Sequence[Waiter], waiter: Waiter) -> Answer:
         """The answer for a run that waits in line: its position, and who has the lock."""
         number = 1 + self._ahead(status.key, line, waiter)
         how = {
@@ -351,33 +349,35 @@ class _Search:
             f"It waits for {short(status.key)}, number {number} of {max(number, status.waiting)} "
             f"in line, for {span(age(waiter.since))}: {how}. "
         )
-        text += _who_has(status) or "The lock is free, and goes to the next in line"
-        run_state = RunStates(self._app, [status], self._seconds).of(status)
-        if status.holder and (remark := said_of(run_state, status.holder)):
-            text += f". {remark}"
-        is_led_by_holder = self._is_led_by(status.holder, waiter.worker)
-        text += _IN_A_CIRCLE if is_led_by_holder else ""
+        run_states = RunStates.of_all_holders(self._app, [status], self._seconds)
+        text += who_has(status, run_states) or "The lock is free, and goes to the next in line"
+        first = line[0] if line else waiter
+        if reason := why_no_seat(self._app, status, first, self.task_id, self._seconds):
+            text += f". {reason}"
+        is_led_by_holder = self._is_led_by(status.holders, waiter.worker)
+        text += f". {in_a_circle(status)}" if is_led_by_holder else ""
         more = {"number": number, "at": waiter.worker, "how": waiter.state, "since": waiter.since}
         more["is_led_by_holder"] = is_led_by_holder
         return Answer("waiting", text, {**more, "lock": as_data(status)})
 
-    def _is_led_by(self, holder: Holder | None, worker: str) -> bool:
-        """Whether the holder has published the waiting run, directly or through other runs.
+    def _is_led_by(self, holders: Sequence[Holder], worker: str) -> bool:
+        """Whether a holder has published the waiting run, directly or through other runs.
 
         Follows the chain of parent ids, and asks ``worker``, where the run waits, first.
         """
         workers: list[str] | None = [worker]
-        task_id = self.task_id if holder and holder.task_id != self.task_id else ""
-        while holder and task_id:
+        task_id = self.task_id
+        holders = [each for each in holders if each.task_id != task_id]
+        by_hand = {(each.worker, each.pid) for each in holders if not each.task_id}
+        while holders and task_id:
             answers = ask_workers(self._app, COMMAND, self._seconds, workers, task_id=task_id)
             reply = next((each for each in answers.values() if each.get("parents")), None)
             if reply is None:
                 return False
-            # "bodies" are the pids of the parents that run on the answering worker.
-            is_in_parent_process = holder.worker == reply["host"] and holder.pid in reply["bodies"]
-            if holder.task_id in (*reply["parents"], reply["root"]):
+            if any(each.task_id in (*reply["parents"], reply["root"]) for each in holders):
                 return True
-            if not holder.task_id and is_in_parent_process:  # a parent took the lock by hand
+            # "bodies" are the pids of the parents that run on the answering worker.
+            if any((reply["host"], pid) in by_hand for pid in reply["bodies"]):
                 return True
             # This worker does not know who has published the last parent, so ask all (None).
             # The chain ends at the root.
@@ -430,6 +430,8 @@ class _Search:
         if isinstance(value, LockHeldError):
             outcome = "It was skipped" if state == states.REVOKED else "It has failed"
             why = f", because {whom(value.holder)} had its lock" if value.holder else ""
+            if value.holder and _DEBOUNCED in value.message:
+                why = f", because it was debounced: it gave way to task {value.holder.task_id}"
             reason = re.search(r" \(([^()]*)\)$", value.message)  # "... (the policy's reason)"
             why += f": {reason[1]}" if reason else ""
             more = {"holder": value.holder and vars(value.holder)}
@@ -443,13 +445,16 @@ class _Search:
         if message is None:
             return None
         status = None if message.state == "active" else self._lock_needed_by(message.about)
-        text = message.text
+        text, task = message.text, self._app.tasks.get(message.about.get("name"))
+        if message.state == "scheduled" and getattr(task, "on_conflict", None) == "debounce":
+            text += ". It is debounced, so it may give way to a newer call"
         # in_store() has not found the run, so it has no lock in the store that we ask.
         if message.state == "active" and message.about.get("name") in _task_names(self._app):
             text += ", and has no lock here. 'singleton doctor' tells where its worker keeps locks"
         if status and (status.holder or status.pause):
-            text += f". It needs {short(status.key)}. {_who_has(status)}"
-            text += _IN_A_CIRCLE if self._is_led_by(status.holder, message.worker) else ""
+            text += f". It needs {short(status.key)}. {who_has(status)}"
+            if self._is_led_by(status.holders, message.worker):
+                text += f". {in_a_circle(status)}"
         return Answer("at worker", text, {**message.more, "lock": status and as_data(status)})
 
     def _fetched(self) -> _Fetched | None:
@@ -526,7 +531,7 @@ class _Search:
         )
         return Answer("unknown", text, {"unread": unread})
 
-    def _lock_needed_by(self, about: dict[str, Any]) -> LockStatus | None:
+    def _lock_needed_by(self, about: dict[str, Any]) -> SeenLock | None:
         """The status of the lock that a message needs.
 
         ``None`` if the task takes no lock, or if the arguments make no lock key: Celery does not
@@ -539,14 +544,4 @@ class _Search:
             key = task.lock(*about["args"], **about["kwargs"]).key
         except (TypeError, KeyDerivationError):
             return None
-        return self._locks.status(key)
-
-
-def _who_has(status: LockStatus) -> str:
-    """Sentences on who has paused the lock and who has it; empty if neither applies."""
-    parts = []
-    if status.pause:
-        parts.append(f"The lock is paused by {status.pause.worker}")
-    if status.holder:
-        parts.append(f"The lock has been {has_been(status.holder)}")
-    return ". ".join(parts)
+        return look_at(self._locks, key)

@@ -25,7 +25,7 @@ def assert_duplicate(result: Any, of: Any = None, timeout: float = 10.0) -> None
     Args:
         result: What ``delay()`` returned.
         of: The run that must have the lock: the holder from :func:`held`, or the result of another
-            call. By default any run.
+            call. By default any run. If several have the lock, a duplicate knows only one of them.
         timeout: Seconds to wait for a worker.
 
     Raises:
@@ -102,5 +102,6 @@ def assert_free(lock: Lock, timeout: float = 10.0) -> None:
     give_up_at = time.monotonic() + (0.0 if lock.app.conf.task_always_eager else timeout)
     while holder := lock.holder():
         if time.monotonic() >= give_up_at:
-            raise AssertionError(f"{lock.key} is {holder.how_held()}")
+            how = ", and ".join(each.how_held() for each in lock.holders() or [holder])
+            raise AssertionError(f"{lock.key} is {how}")
         time.sleep(LOOK_EVERY)

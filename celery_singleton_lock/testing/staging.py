@@ -6,6 +6,8 @@ from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from contextvars import Context
+from copy import copy
+from dataclasses import replace
 from datetime import timedelta
 from typing import Any, NoReturn, cast
 from unittest.mock import patch
@@ -23,7 +25,8 @@ from ..options.names import ATTRIBUTES, SETTINGS, hint, setting_name
 #: The settings that say which store an app has.
 _ADDRESS = ("singleton_store_url", "singleton_store_confirm", "singleton_key_prefix")
 #: The methods that need an answer from the store.
-_VERBS = (LockStore.__abstractmethods__ | {"agree"}) - {"close", "__str__"}
+_VERBS = LockStore.__abstractmethods__ - {"close", "__str__"}
+_VERBS |= {"agree", "seats", "note_delayed", "newer_delayed"}
 
 
 @contextmanager
@@ -87,7 +90,7 @@ def _check_names(names: Iterable[str]) -> None:
 
 
 @contextmanager
-def held(lock: Lock) -> Iterator[Holder]:
+def held(lock: Lock, *, seats: int | None = None) -> Iterator[Holder]:
     """Let another run hold a lock for a ``with`` block.
 
     ::
@@ -100,29 +103,38 @@ def held(lock: Lock) -> Iterator[Holder]:
 
     Args:
         lock: ``task.lock(...)``, with the arguments of the other run; or ``lock(app, name, ...)``.
+        seats: So many other runs take one seat each. By default, one run has the whole lock, so
+            your call meets a conflict whatever its ``lock_limit`` is.
 
     Returns:
-        The other run, as errors and results name it in ``holder``.
+        The other run, as errors and results name it in ``holder``. Of several, the first.
 
     Raises:
-        LockHeldError: The lock is already held.
-        ConfigurationError: ``singleton_enabled`` is ``False``.
+        LockHeldError: The lock is already held, or has not so many free seats.
+        ConfigurationError: ``singleton_enabled`` is ``False``, or ``seats`` is below 1.
     """
     _check_enabled(lock.app)
-    # Take the lock in an empty contextvars context, so that the test's calls cannot re-enter it.
-    elsewhere = Context()
-    lease = elsewhere.run(acquire_as_run, lock, uuid())
-    try:
-        yield cast(Holder, lock.holder())
-    finally:
-        elsewhere.run(lease.release)
+    if seats is None:
+        lock = copy(lock)
+        lock._options = replace(lock._options, lock_limit=1)
+    elif seats < 1:
+        raise ConfigurationError(f"held() takes at least 1 seat, not {seats}")
+    task_ids = [uuid() for _ in range(seats or 1)]
+    with ExitStack() as stack:
+        for task_id in task_ids:
+            # In an empty contextvars context, so that the test's calls cannot re-enter the lock.
+            elsewhere = Context()
+            lease = elsewhere.run(acquire_as_run, lock, task_id)
+            stack.callback(elsewhere.run, lease.release)
+        yield next(each for each in lock.holders() if each.task_id == task_ids[0])
 
 
 def lose(lock: Lock) -> None:
     """Take a lock away from the run that holds it, as if its process had hung for too long.
 
     The lock is free then. The run notices as in production: ``self.lease.check()`` raises, the
-    signal ``lease_lost`` is sent, and ``on_lease_lost="abort"`` stops the body.
+    signal ``lease_lost`` is sent, and ``on_lease_lost="abort"`` stops the body. If several runs of
+    this process have the lock, all lose it.
 
     Raises:
         AssertionError: No run in this process holds the lock.

@@ -120,7 +120,7 @@ def _on_waiting(app: Any, tasks: Sequence[Any], is_amqp: bool, names: Names) -> 
 def _may_wait(task: Any) -> bool:
     """Whether the task's policy is "wait" or "join", or a callable that may choose them."""
     options: LockOptions = task._singleton_options
-    return options.on_conflict == "wait" or options.may_join
+    return options.on_conflict in ("wait", "join") or callable(options.on_conflict)
 
 
 def _on_visibility(
@@ -150,7 +150,9 @@ def _on_visibility(
 def _on_losses(app: Any, names: Names) -> Iterator[str]:
     """Warn of tasks that cannot use "join", and of those that lose a run with a killed process."""
     tasks = tasks_that_lock(app)
-    unshared = [task for task in tasks if task._singleton_options.why_no_join]
+    # With a limit, "join" is never possible, so there is nothing to mend.
+    exclusive = [task for task in tasks if task._singleton_options.lock_limit == 1]
+    unshared = [task for task in exclusive if task._singleton_options.why_no_join]
     if unshared:
         yield (
             f"An on_conflict callable of {names(unshared)} must not return 'join', because "

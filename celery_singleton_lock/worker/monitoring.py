@@ -39,9 +39,10 @@ class Monitoring(bootsteps.StartStopStep):
         lock_refused.connect(self._on_refused)
         lease_lost.connect(self._on_lost)
 
-    def _on_refused(self, event: LockEvent, **_: Any) -> None:
+    def _on_refused(self, sender: Any, event: LockEvent, **_: Any) -> None:
         holder = event.holder.task_id if event.holder else None
-        self._send("singleton-refused", event, outcome=event.outcome, holder=holder)
+        limit = getattr(sender, "lock_limit", None) or 1  # the app sends for a lock by hand
+        self._send("singleton-refused", event, outcome=event.outcome, holder=holder, limit=limit)
 
     def _on_lost(self, event: LockEvent, **_: Any) -> None:
         self._send("singleton-lost", event, fencing_token=event.fencing_token)

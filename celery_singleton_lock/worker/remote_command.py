@@ -32,7 +32,7 @@ def _tell(
     """Answer one question of ``celery singleton``. The arguments that are given select it.
 
     - ``probe``, the key of a lock that the asking process holds: what are this worker's settings?
-    - ``task_id``: where does this run wait here, and which runs have led to it?
+    - ``task_id``: where does this run wait here, what is its limit, and which runs have led to it?
     - ``key`` and ``number``: how many runs wait here for this lock before that place?
     """
     if probe:
@@ -44,4 +44,5 @@ def _tell(
     if request:
         parents = parents_of(request)
         answer.update(parents=parents, root=request.root_id, bodies=list(bodies_of(parents)))
+        answer["lock_limit"] = getattr(request, "lock_limit", None)  # a plain task has none
     return {**answer, "host": socket.gethostname()}

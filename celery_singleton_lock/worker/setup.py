@@ -11,7 +11,7 @@ from ..errors import SingletonError
 from ..locking.keys import probe_key
 from ..messages.broker import visibility_timeout_in
 from ..options.lock_options import is_enabled
-from .advice import on_setup
+from .advice import on_setup, tasks_that_lock
 
 PACKAGES = ("celery-singleton-lock", "celery", "kombu", "redis")
 #: Seconds that the lock store has to answer. A worker's main loop waits for that long.
@@ -46,12 +46,14 @@ def _on_worker(app: Any, worker: Any) -> dict[str, Any]:
     if worker is None:
         return {}
     runs_in_children = AppLocks.of(app).runs_in_children if is_enabled(app) else False
+    limits = {task.name: task._singleton_options.lock_limit for task in tasks_that_lock(app)}
     return {
         "pool": worker.pool_cls.__module__.rpartition(".")[2],
         "slots": worker.concurrency,
         "prefetched": worker.concurrency * worker.prefetch_multiplier,
         "time_limit": worker.time_limit or worker.soft_time_limit,
         "acks_late": bool(app.conf.task_acks_late),
+        "lock_limits": {name: limit for name, limit in limits.items() if limit > 1},
         "concerns": list(on_setup(worker, runs_in_children)),
     }
 

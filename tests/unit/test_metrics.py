@@ -22,6 +22,7 @@ from celery_singleton_lock import (
     prometheus,
 )
 from celery_singleton_lock.app.locks import AppLocks
+from celery_singleton_lock.locking.stores.base import Claimant, LockRequest
 
 PAGE = (Path(__file__).parents[2] / "docs" / "operations" / "metrics.md").read_text("utf-8")
 
@@ -142,3 +143,13 @@ def test_a_name_with_control_characters_is_a_label_that_can_be_read(counted):
     shown = "customer \\x1b]0;title\\x07\\n"
     assert counted("acquired_total", task=shown) == 1
     assert [each.labels["task"] for each in held] == [shown]
+
+
+def test_each_holder_counts_also_if_the_oldest_seat_is_only_kept(watched):
+    key, store = lock(watched, "sync").key, AppLocks.of(watched).store
+    for run in "abc":
+        store.acquire(LockRequest(key, f"3.{run}", 600.0, Claimant(run, "celery@here", 7)))
+    store.release(key, "3.a", at_least_for=600.0)
+
+    assert REGISTRY.get_sample_value("celery_singleton_held", {"task": "sync"}) == 1
+    assert REGISTRY.get_sample_value("celery_singleton_holders", {"task": "sync"}) == 2

@@ -300,3 +300,45 @@ def test_time_ends_what_is_kept_and_nothing_that_is_in_progress(app):
 def test_time_does_not_pass_in_a_real_store():
     with pytest.raises(ConfigurationError, match="fresh_locks"):
         let_time_pass(new_app(singleton_store_url="redis://localhost:1/0"), 1)
+
+
+# several holders ------------------------------------------------------------------------------
+
+
+def test_a_held_lock_keeps_out_a_task_with_a_limit(app):
+    pay = new_task(app, lock_limit=3, on_conflict="skip")
+
+    with held(pay.lock(7)) as holder:
+        assert_duplicate(pay.delay(7), of=holder)
+
+
+def test_other_runs_can_take_some_seats(app):
+    pay = new_task(app, lock_limit=3, on_conflict="skip")
+
+    with held(pay.lock(7), seats=2) as first:
+        assert pay.delay(7).get() == 7
+        with held(pay.lock(7), seats=1) as third:
+            assert_duplicate(pay.delay(7))
+            with pytest.raises(AssertionError, match=f"{first.task_id}.*{third.task_id}"):
+                assert_free(pay.lock(7))
+        lose(pay.lock(7))
+        assert_free(pay.lock(7))
+
+
+@pytest.mark.parametrize(("seats", "error"), [(0, ConfigurationError), (3, LockHeldError)])
+def test_seats_that_a_lock_has_not_leave_it_free(app, seats, error):
+    with pytest.raises(error), held(lock(app, "stock", lock_limit=2), seats=seats):
+        pass
+
+    assert_free(lock(app, "stock"))
+
+
+def test_time_passes_for_each_seat_and_none_is_seen_while_the_store_is_away(app):
+    pay = new_task(app, lock_limit=2, on_conflict="skip", lock_min_hold_from_start=3600)
+    assert [pay.delay(7).state for _ in range(3)] == ["SUCCESS", "SUCCESS", "REVOKED"]
+
+    with store_away(app), pytest.raises(StoreError):
+        pay.lock(7).holders()
+    let_time_pass(app, 3600)
+
+    assert_free(pay.lock(7))

@@ -75,6 +75,7 @@ def test_a_skipped_run_is_revoked_and_the_holder_is_named(monitor, worker, histo
     )
     (event,) = monitor.told_of(skipped)
     assert (event["type"], event["outcome"]) == ("singleton-refused", "skip")
+    assert event["limit"] == 1
     assert (event["holder"], event["hostname"]) == (holder.id, worker.hostname())
 
 

@@ -276,7 +276,7 @@ def test_a_lock_that_is_not_named_clearly_is_not_touched(singleton_says, take):
     for typed in ("buy:", "buy", "buy:1", "nonsense", "buy:xyz"):
         code, said = singleton_says("release", typed, "-y")
         assert (code in (1, 2), "Error: " in said) == (True, True)
-    assert singleton_says("list", "--json")[1].count("held") == 2
+    assert singleton_says("list")[1].count("held") == 2
 
 
 @pytest.mark.parametrize("words", [("list",), ("why", "a"), ("release", "buy:1")])

@@ -1,0 +1,94 @@
+"""What keeps a run from its lock, in sentences for ``why``."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import click
+
+from ..locking.keys import name_and_digest
+from ..locking.stores.base import Waiter
+from ..worker.advice import tasks_that_lock
+from ..worker.remote_command import COMMAND
+from .alive import RunStates, said_of
+from .asking import ask_workers
+from .naming import MOST_NAMED
+from .seen import SeenLock
+from .showing import as_data, counted, has_been, say, say_json, seats_taken, short
+
+
+def tell_of_locks(
+    ctx: click.Context, found: Sequence[SeenLock], is_json: bool, seconds: float
+) -> None:
+    """Print who has each lock and how many runs wait. Workers have ``seconds`` to answer."""
+    if is_json:
+        say_json(ctx, {"state": "locks", "locks": [as_data(each) for each in found]})
+        return
+    run_states = RunStates.of_all_holders(ctx.obj.app, found, seconds)
+    for each in found[:MOST_NAMED]:
+        text = who_has(each, run_states) or "The lock is free"
+        say(ctx, f"{short(each.key)}: {text}. {counted(each.waiting)} for it")
+    if len(found) > MOST_NAMED:
+        name = name_and_digest(found[0].key)[0]
+        more = len(found) - MOST_NAMED
+        say(ctx, f"{more} more locks: celery singleton list --task {name}")
+
+
+def who_has(status: SeenLock, run_states: RunStates | None = None) -> str:
+    """Sentences on who has paused the lock and who has it; empty if neither applies.
+
+    With ``run_states``, they also say which holders run no more.
+    """
+    parts = [f"The lock is paused by {status.pause.worker}"] if status.pause else []
+    parts.append(seats_taken(status))
+    subject = "One" if status.limit > 1 else "The lock"
+    for holder in status.holders[:MOST_NAMED]:
+        parts.append(f"{subject} has been {has_been(holder)}")
+        if run_states:
+            its_own = status.about(holder)
+            parts.append(said_of(run_states.of(its_own), its_own))
+    if len(status.seats) > MOST_NAMED:
+        parts.append(f"'singleton list' shows {len(status.seats) - MOST_NAMED} more")
+    return ". ".join(filter(None, parts))
+
+
+def why_no_seat(app: Any, status: SeenLock, first: Waiter, task_id: str, seconds: float) -> str:
+    """Why a run waits although its lock seems to have room; empty if it has none, or is paused.
+
+    Args:
+        app: The app.
+        status: The lock.
+        first: The first run in its line.
+        task_id: The run that was asked about.
+        seconds: How long the worker of ``first`` has to answer.
+    """
+    if status.limit == 1 and _has_a_limit(app, name_and_digest(status.key)[0]):
+        return "That holder needs the whole lock"
+    if status.pause or len(status.seats) >= status.limit:
+        return ""
+    if not first.task_id:  # it waits awake, so it would have got a seat if its limit allowed that
+        code = f"code that is no task on {first.worker} (pid {first.pid})"
+        return f"First in line is {code}, which needs the whole lock or has a lower limit"
+    answers = ask_workers(app, COMMAND, seconds, [first.worker], task_id=first.task_id)
+    limit = answers.get(first.worker, {}).get("lock_limit")
+    is_first = first.task_id == task_id
+    subject = "This run" if is_first else f"First in line is task {first.task_id}, which"
+    if limit is None:  # its worker is busy, or runs an earlier release
+        return f"{subject} may need the whole lock"
+    if limit > len(status.seats):
+        return f"{subject} gets a free seat as soon as a worker has a slot for it"
+    return f"{subject} needs the whole lock" if limit == 1 else f"{subject} has lock_limit={limit}"
+
+
+def _has_a_limit(app: Any, lock_name: str) -> bool:
+    """Whether a task lets several runs have a lock of this name."""
+    options = (task._singleton_options for task in tasks_that_lock(app))
+    return any(each.lock_name == lock_name and each.lock_limit > 1 for each in options)
+
+
+def in_a_circle(status: SeenLock) -> str:
+    """The warning for a run that a holder of its lock has published."""
+    if status.limit > 1:
+        return "A holder has led to this run. If it waits for its result, both may wait for ever"
+    return "That run has led to this one. If it waits for its result, neither ends"
