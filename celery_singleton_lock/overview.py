@@ -4,14 +4,20 @@ from __future__ import annotations
 
 import getpass
 import os
+import re
 import socket
 from collections.abc import Iterator
 from datetime import timedelta
 from typing import Any
 
+from celery import Task
+
 from .app.locks import AppLocks
+from .app.task_pauses import MARKER, TaskPauses, is_lock, task_pauses_in
 from .errors import ConfigurationError, Holder
+from .locking.keys import is_wildcard
 from .locking.stores.base import LockStatus, Seat, Waiter
+from .plain_text import bare, plain
 
 
 class Locks:
@@ -32,6 +38,7 @@ class Locks:
 
     def __init__(self, app: Any) -> None:
         self._locks = AppLocks.of(app)
+        self._task_pauses = TaskPauses(app)
 
     @property
     def key_prefix(self) -> str:
@@ -45,7 +52,15 @@ class Locks:
 
     def __iter__(self) -> Iterator[LockStatus]:
         """Each lock that is not free, or that somebody waits for, in any order."""
+        return filter(is_lock, self._statuses())
+
+    def _statuses(self) -> Iterator[LockStatus]:
+        """All that the store finds: locks, and the keys that make up the pauses of whole tasks."""
         return self._locks.store.statuses(self.key_prefix)
+
+    def paused_tasks(self) -> dict[str, Holder]:
+        """The lock names that are paused as a whole, each with who did it and the seconds left."""
+        return {each.lock_name: each.pause for each in task_pauses_in(self._statuses())}
 
     def status(self, key: str) -> LockStatus:
         """Who has the lock, and how many wait for it."""
@@ -83,26 +98,54 @@ class Locks:
         """
         return self._locks.store.force_release(key, holder)
 
-    def pause(self, key: str, seconds: float | timedelta, reason: str = "") -> None:
+    def pause(self, key: str | Task, seconds: float | timedelta, reason: str = "") -> None:
         """Let nobody take the lock for so long; its present holder goes on until the end.
 
         Runs that meet a paused lock wait, whatever their ``on_conflict`` says. A new pause replaces
         an earlier one.
+
+        Args:
+            key: A lock key. Or a task, a task name or a lock name, to pause all locks of that lock
+                name: also those of later calls, and of other tasks that share the name. Workers of
+                release 0.1.0 then pause only the locks that are known now.
+            seconds: How long at most.
+            reason: Logs and ``celery singleton`` show it.
+
+        Raises:
+            ConfigurationError: The name is unknown, or the store cannot pause a whole task.
         """
         if isinstance(seconds, timedelta):
             seconds = seconds.total_seconds()
         if not seconds > 0:
             raise ConfigurationError(f"A pause takes some seconds, not {seconds}")
-        operator = f"{_user()}@{socket.gethostname()}"
-        paused_by = f"{operator}: {reason}" if reason else operator
-        self._locks.store.pause(key, paused_by, os.getpid(), seconds)
+        operator, why = f"{_user()}@{socket.gethostname()}", f": {reason}" if reason else ""
+        if _is_one_lock(key):
+            self._locks.store.pause(key, operator + why, os.getpid(), seconds)
+        elif name := self._task_pauses.lock_name_of(key):
+            self._task_pauses.pause(name, f"{operator}{MARKER}{name}{why}", seconds)
+        else:
+            raise ConfigurationError(
+                f"Nothing was paused: {key!r} is no lock key, no imported task that locks, and no "
+                f"lock name in use{plain(self._task_pauses.hint(str(key)))}"
+            )
 
-    def resume(self, key: str) -> bool:
+    def resume(self, key: str | Task) -> bool:
         """End a pause at once; the next in line gets the lock.
 
+        Args:
+            key: What you have given to :meth:`pause`. If you resume a whole task, the pauses of
+                single locks stay.
+
         Returns:
-            False if the lock was not paused.
+            False if that was not paused. Also False if the lock stays paused, because its whole
+            task is. It then resumes with its task.
         """
+        if not _is_one_lock(key):
+            name = self._task_pauses.lock_name_of(key)
+            return name is not None and self._task_pauses.resume(name)
+        if whole := self._task_pauses.over(key):
+            self._task_pauses.copy_to(key, whole)  # or a worker of an earlier release would go on
+            return False
         return self._locks.store.resume(key)
 
 
@@ -113,6 +156,11 @@ def locks(app: Any) -> Locks:
         ConfigurationError: The app has no store.
     """
     return Locks(app)
+
+
+def _is_one_lock(key: str | Task) -> bool:
+    """Whether this is a lock key, and does not stand for a whole task."""
+    return isinstance(key, str) and bool(re.search(r"\{\d+}:", key)) and not is_wildcard(bare(key))
 
 
 def _user() -> str:

@@ -10,10 +10,11 @@ from typing import Any
 
 import click
 
-from .acting import pause, release, resume
+from .acting import release
 from .doctor import doctor
 from .holder import holder
 from .listing import list_
+from .pausing import pause, resume
 from .why import why
 
 
@@ -21,7 +22,8 @@ from .why import why
 def singleton(**_: Any) -> None:
     """Look at the locks of singleton tasks, and repair them.
 
-    A LOCK is given as "list" shows it, as NAME:DIGEST, or as its whole key.
+    A LOCK is given as "list" shows it, as NAME:DIGEST, or as its whole key. "pause" and "resume"
+    also take the name of a task.
     """
     # For `_`: before 5.7, Celery passes the options that the app has added to all its commands.
 

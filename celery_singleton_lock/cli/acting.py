@@ -1,4 +1,4 @@
-"""``release``, ``pause`` and ``resume``: what an operator may do to a lock."""
+"""``release``: an operator frees a lock in the place of its holder."""
 
 from __future__ import annotations
 
@@ -14,8 +14,7 @@ from .alive import RUNS, SILENT, UNKNOWN, RunStates, said_of
 from .asking import Verb, end_with_no, timeout
 from .naming import holder_of, key_of
 from .seen import SeenLock, look_at
-from .showing import has_been, is_in_queue, say, short, span, whom, whose
-from .typed import duration
+from .showing import confirm, has_been, say, short, whom, whose
 
 
 @click.command(cls=Verb)
@@ -54,7 +53,7 @@ def release(
     if not locks.force_release(key, holder):
         raise _too_late(locks, status)
     seat = f"the seat of {whom(holder)} in " if status.limit > 1 else ""
-    _say(ctx, f"Released {seat}{short(key)}")
+    confirm(ctx, f"Released {seat}{short(key)}")
 
 
 def _too_late(locks: Locks, status: SeenLock) -> CeleryCommandException:
@@ -105,49 +104,3 @@ def _what_goes_on(
         "It still runs, so a second run would start beside it. To end it, which releases the lock: "
         f"celery -A {name} control terminate SIGTERM {holder.task_id}"
     )
-
-
-@click.command(cls=Verb)
-@click.argument("lock")
-@click.option(
-    "--for",
-    "seconds",
-    cls=CeleryOption,
-    type=duration,
-    default="1h",
-    show_default=True,
-    help="How long at most.",
-)
-@click.option("--reason", cls=CeleryOption, default="", help="Shown to whoever meets the pause.")
-@click.pass_context
-def pause(ctx: click.Context, /, lock: str, seconds: float, reason: str, **_: Any) -> None:
-    """Let nobody take LOCK for a while; runs that meet it wait, whatever their policy says.
-
-    The run that has the lock now goes on until its end.
-    """
-    locks = Locks(ctx.obj.app)
-    key = key_of(locks, lock)
-    if is_in_queue(key):
-        raise click.UsageError(f"{short(key)} is a place in the queue. Pause its lock instead")
-    locks.pause(key, seconds, reason)
-    _say(ctx, f"Paused {short(key)} for {span(seconds)}")
-    for holder in locks.holders(key):
-        if holder.state in ("held", "handed_over"):
-            _say(ctx, f"Until that run ends, it is still {whose(holder)}")
-
-
-@click.command(cls=Verb)
-@click.argument("lock")
-@click.pass_context
-def resume(ctx: click.Context, /, lock: str, **_: Any) -> None:
-    """End the pause of LOCK; the next in line gets it."""
-    locks = Locks(ctx.obj.app)
-    key = key_of(locks, lock)
-    if not locks.resume(key):
-        raise end_with_no(f"{short(key)} is not paused")
-    _say(ctx, f"Resumed {short(key)}")
-
-
-def _say(ctx: click.Context, message: str) -> None:
-    if not ctx.obj.quiet:
-        say(ctx, message)

@@ -8,14 +8,16 @@ from typing import Any
 import click
 from celery.bin.base import CeleryOption
 
-from ..locking.keys import name_and_digest
+from ..app.task_pauses import is_of_task
+from ..locking.keys import is_wildcard, name_and_digest, wildcard_keys
 from ..overview import Locks
+from ..plain_text import plain
 from ..worker.advice import tasks_that_lock
 from .alive import DEAD, GONE, SILENT, RunStates, is_alive
 from .asking import Verb, arguments_of, as_json, timeout
 from .fleet import why_locks_may_be_elsewhere
-from .seen import SeenLock, look_at_all
-from .showing import age, say, say_guess, say_json, short, span
+from .seen import SeenLock, locks_and_pauses
+from .showing import age, said_of_task, say, say_guess, say_json, short, span
 from .tables import Column, cut_middle, cut_start, say_table
 from .typed import duration, names_like
 
@@ -74,7 +76,7 @@ def list_(
     --worker.
     """
     app = ctx.obj.app
-    every = look_at_all(Locks(app))
+    every = _all_to_list(ctx)
     rows = list(_filtered(ctx, [one for each in every for one in each.per_holder()], **filters))
     found = _by_lock(rows)
     asked = found if filters["state"] == "dead" else found[:limit]
@@ -95,6 +97,18 @@ def list_(
         say(ctx, f"No locks in {Locks(app).place}", *why_locks_may_be_elsewhere(app, timeout))
     if len(found) > limit and not ctx.obj.quiet:
         ctx.obj.error(f"{len(found) - limit} more. Write --limit {len(found)} to see them")
+
+
+def _all_to_list(ctx: click.Context) -> list[SeenLock]:
+    """All locks, and one ``name:*`` for each paused task. Warns of a task paused only in part."""
+    locks = Locks(ctx.obj.app)
+    found, paused = locks_and_pauses(locks)
+    for each in paused:
+        key = wildcard_keys(locks.key_prefix, each.lock_name)[0]
+        found.append(SeenLock(key, None, pause=each.pause))
+        if not each.is_complete:
+            ctx.obj.error(plain(said_of_task(each)))
+    return found
 
 
 def _by_lock(rows: Sequence[SeenLock]) -> list[list[SeenLock]]:
@@ -218,7 +232,9 @@ def _arguments(status: SeenLock, arguments: Mapping[str, str]) -> str | None:
 
 def _row(status: SeenLock, states: RunStates) -> tuple[str, ...]:
     """The cells of one row, in the order of ``_COLUMNS``."""
-    holder = status.holder or status.pause
+    is_task = is_wildcard(status.key)  # only this row says who has paused the whole task
+    holder = status.holder or (status.pause if is_task or not is_of_task(status.pause) else None)
+    waiting = "-" if is_task else str(status.waiting)
     holder_cells = ("-", "-", "-", "-")
     if holder:
         holder_cells = (
@@ -228,4 +244,4 @@ def _row(status: SeenLock, states: RunStates) -> tuple[str, ...]:
             span(age(holder.since)),
             span(holder.ttl_left or 0.0),
         )
-    return (short(status.key), _state_of(status, states), *holder_cells, str(status.waiting))
+    return (short(status.key), _state_of(status, states), *holder_cells, waiting)

@@ -5,15 +5,17 @@ from __future__ import annotations
 import re
 import shlex
 from collections.abc import Sequence
+from typing import Any
 
 import click
 
+from ..app.task_pauses import TaskPauses
 from ..errors import Holder
-from ..locking.keys import lock_told_by, name_and_digest, named_lock_key, queued_key
+from ..locking.keys import is_wildcard, lock_told_by, name_and_digest, named_lock_key, queued_key
 from ..overview import Locks
 from ..plain_text import bare, plain
 from .asking import end_with_no
-from .seen import SeenLock, look_at_all
+from .seen import SeenLock, with_seats
 from .showing import SHOWN, has_been, is_in_queue, short
 from .typed import names_like, task_ids
 
@@ -30,7 +32,8 @@ def key_of(locks: Locks, typed: str) -> str:
     Raises:
         CeleryCommandException, click.UsageError: It names none, or several. They are listed.
     """
-    found = look_at_all(locks)
+    # Also the idle locks of a paused task, which an earlier list may have shown.
+    found = with_seats(locks, (each for each in locks._statuses() if not is_wildcard(each.key)))
     named = named_in(typed, found, locks.key_prefix)
     free_key = None if named else _free_lock(typed, locks.key_prefix, found)
     if free_key:
@@ -45,6 +48,17 @@ def key_of(locks: Locks, typed: str) -> str:
     ):
         raise end_with_no(message)
     raise click.UsageError(message)
+
+
+def lock_name_in(app: Any, typed: str) -> str | None:
+    """The lock name, if a text names a whole task: by a name, or as ``list`` shows its pause."""
+    pauses = TaskPauses(app)
+    in_row = re.match(r"(\u2026|\.\.\.)?(.+):\*(?: .*)?$", bare(typed))
+    if not in_row:
+        return pauses.lock_name_of(typed)
+    is_cut, name = in_row.groups()
+    meant = [each for each in pauses.lock_names() if each.endswith(name)] if is_cut else [name]
+    return pauses.lock_name_of(f"{meant[0]}:*") if len(meant) == 1 else None
 
 
 def holder_of(status: SeenLock, typed: str | None) -> Holder:
@@ -142,6 +156,8 @@ def _free_lock(typed: str, prefix: str, found: Sequence[SeenLock]) -> str | None
     locks that are in use.
     """
     text = bare(typed, has_end=True)
+    if is_wildcard(text):
+        return None
     # lock_told_by() returns its argument only if that has the form of a lock key of this app.
     key = text if lock_told_by(text, prefix) == text else ""
     if not key:

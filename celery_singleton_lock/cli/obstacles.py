@@ -7,6 +7,7 @@ from typing import Any
 
 import click
 
+from ..app.task_pauses import TaskPause, is_of_task
 from ..locking.keys import name_and_digest
 from ..locking.stores.base import Waiter
 from ..worker.advice import tasks_that_lock
@@ -15,19 +16,43 @@ from .alive import RunStates, said_of
 from .asking import ask_workers
 from .naming import MOST_NAMED
 from .seen import SeenLock
-from .showing import as_data, counted, has_been, say, say_json, seats_taken, short
+from .showing import (
+    as_data,
+    counted,
+    has_been,
+    said_of_task,
+    say,
+    say_json,
+    seats_taken,
+    short,
+    task_pause_as_data,
+)
 
 
 def tell_of_locks(
-    ctx: click.Context, found: Sequence[SeenLock], is_json: bool, seconds: float
+    ctx: click.Context,
+    found: Sequence[SeenLock],
+    paused: TaskPause | None,
+    is_json: bool,
+    seconds: float,
 ) -> None:
-    """Print who has each lock and how many runs wait. Workers have ``seconds`` to answer."""
+    """Print who has each lock and how many runs wait. Workers have ``seconds`` to answer.
+
+    ``paused`` is the pause of their whole task, which is printed once.
+    """
     if is_json:
-        say_json(ctx, {"state": "locks", "locks": [as_data(each) for each in found]})
+        pause = paused and task_pause_as_data(paused)
+        say_json(
+            ctx,
+            {"state": "locks", "locks": [as_data(each) for each in found], "paused_task": pause},
+        )
         return
+    if paused:
+        say(ctx, said_of_task(paused))
+        found = [each._replace(pause=None) if is_of_task(each.pause) else each for each in found]
     run_states = RunStates.of_all_holders(ctx.obj.app, found, seconds)
     for each in found[:MOST_NAMED]:
-        text = who_has(each, run_states) or "The lock is free"
+        text = who_has(each, run_states) or ("Nobody has it" if paused else "The lock is free")
         say(ctx, f"{short(each.key)}: {text}. {counted(each.waiting)} for it")
     if len(found) > MOST_NAMED:
         name = name_and_digest(found[0].key)[0]

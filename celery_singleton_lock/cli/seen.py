@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
+from ..app.task_pauses import TaskPause, is_lock, task_pauses_in
 from ..errors import Holder
 from ..locking.stores.base import LockStatus, Seat
 from ..overview import Locks
@@ -67,3 +68,9 @@ def look_at(locks: Locks, key: str) -> SeenLock:
 def look_at_all(locks: Locks) -> list[SeenLock]:
     """All locks that are not free, or have a line."""
     return with_seats(locks, locks)
+
+
+def locks_and_pauses(locks: Locks) -> tuple[list[SeenLock], list[TaskPause]]:
+    """Those locks and the pauses of whole tasks, with one look through the store."""
+    found = list(locks._statuses())
+    return with_seats(locks, filter(is_lock, found)), task_pauses_in(found)

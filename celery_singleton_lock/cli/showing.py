@@ -9,6 +9,7 @@ from typing import Any
 
 import click
 
+from ..app.task_pauses import TaskPause
 from ..errors import Holder
 from ..locking.keys import name_and_digest
 from ..plain_text import plain
@@ -74,6 +75,22 @@ def whose(holder: Holder) -> str:
     return f"{state} {preposition} {whom(holder)}"
 
 
+def paused_by(pause: Holder) -> str:
+    """The words that follow "The lock is": ``paused for another 5m by ann@host: deploy``."""
+    return f"paused for another {span(pause.ttl_left or 0.0)} by {pause.worker}"
+
+
+def said_of_task(paused: TaskPause) -> str:
+    """The pause of a whole task, in a sentence."""
+    text = f"{paused.lock_name} is {paused_by(paused.pause)}"
+    return text if paused.is_complete else f"Only a part of {text}. Pause it again, or resume it"
+
+
+def task_pause_as_data(paused: TaskPause) -> dict[str, Any]:
+    """The pause of a whole task as a dict for the JSON output."""
+    return {**paused._asdict(), "pause": _who(paused.pause)}
+
+
 def seats_taken(status: SeenLock) -> str:
     """The sentence ``2 of 3 seats are taken``; empty unless the holders share the lock."""
     count, limit = len(status.seats), status.limit
@@ -103,6 +120,12 @@ def say(ctx: click.Context, *lines: str) -> None:
     """Print lines, with unprintable characters escaped."""
     for line in lines:
         ctx.obj.echo(plain(line))
+
+
+def confirm(ctx: click.Context, *lines: str) -> None:
+    """Print what a verb has done, unless ``celery -q`` leaves that out."""
+    if not ctx.obj.quiet:
+        say(ctx, *lines)
 
 
 def say_guess(ctx: click.Context, typed: str, meant: str) -> None:

@@ -13,6 +13,7 @@ from celery import states
 from celery.backends.base import DisabledBackend
 from celery.exceptions import CeleryCommandException
 
+from ..app.task_pauses import TaskPause
 from ..errors import Holder, KeyDerivationError, LockHeldError
 from ..locking.keys import name_and_digest
 from ..locking.stores.base import Waiter
@@ -23,9 +24,9 @@ from ..worker.remote_command import COMMAND
 from .alive import DEAD, SILENT, RunStates, is_alive, said_of
 from .asking import NO, UNAVAILABLE, Verb, as_json, ask_workers, end_with_no, timeout
 from .messages import Queues
-from .naming import MOST_NAMED, named_in
+from .naming import MOST_NAMED, lock_name_in, named_in
 from .obstacles import in_a_circle, tell_of_locks, who_has, why_no_seat
-from .seen import SeenLock, look_at, look_at_all
+from .seen import SeenLock, locks_and_pauses, look_at, look_at_all
 from .showing import (
     age,
     as_data,
@@ -106,8 +107,9 @@ def why(ctx: click.Context, /, task_id: str, is_json: bool, timeout: float, **_:
     if not typed:
         raise click.UsageError("Give the id of a run, or the name of a task")
     task = _task_named(app, typed)
-    if locks := _locks_named(app, task, task_id):
-        tell_of_locks(ctx, locks, is_json, timeout)
+    locks, paused = _locks_named(app, task, task_id)
+    if locks or paused:
+        tell_of_locks(ctx, locks, paused, is_json, timeout)
         return
     search = _Search(app, task_ids(task_id), timeout)
     answer = search.answer() or search.answer_to_prefix()
@@ -137,19 +139,20 @@ def _task_named(app: Any, typed: str) -> str:
     return meant[0] if is_whole else ""
 
 
-def _locks_named(app: Any, task: str, text: str) -> list[SeenLock]:
+def _locks_named(app: Any, task: str, text: str) -> tuple[list[SeenLock], TaskPause | None]:
     """The locks to report on, if the user asks about a task or a lock and not about a run.
 
-    These are the locks of ``task``, or, if that is empty, the locks that ``text`` names.
+    These are the locks of ``task`` and its pause, or, if that is empty, what ``text`` names.
     """
+    if not task and re.search(r"\[|\btask |[0-9a-f]{8}-", text):
+        return [], None  # it names a run: "name[id]", "task id", or a UUID
     locks = Locks(app)
-    if task:
-        name = app.tasks[task]._singleton_options.lock_name
-        return [each for each in look_at_all(locks) if name_and_digest(each.key)[0] == name]
-    # The text has no digest of a lock, or it names a run: "name[id]", "task id", or a UUID.
-    if not re.search(r"[0-9a-f]{8}(?!-)", text) or re.search(r"\[|\btask |[0-9a-f]{8}-", text):
-        return []
-    return named_in(text, look_at_all(locks), locks.key_prefix)
+    found, pauses = locks_and_pauses(locks)
+    name = lock_name_in(app, task or text) if task or pauses else None
+    paused = next((each for each in pauses if each.lock_name == name), None)
+    if task or paused:
+        return [each for each in found if name_and_digest(each.key)[0] == name], paused
+    return named_in(text, found, locks.key_prefix), None
 
 
 class _Search:

@@ -42,7 +42,7 @@ from .canonical import (
 FORMAT_VERSION = 1
 BUCKETS = 64
 _DIGEST_SIZE = 20
-_LOCK = rf"{FORMAT_VERSION}:.*:[0-9a-f]{{{_DIGEST_SIZE * 2}}}"
+_LOCK = rf"{FORMAT_VERSION}:.*:(?:[0-9a-f]{{{_DIGEST_SIZE * 2}}}|\*)"
 #: What follows the prefix in the keys of a lock and of its line: the bucket, then the lock.
 _TELLING = re.compile(
     rf"(\{{\d+}}:)(?:line:({_LOCK})(?::queue|:paused)?|((?:queued:)?{_LOCK}))\Z", re.DOTALL
@@ -179,7 +179,8 @@ def lock_told_by(key: str, prefix: str) -> str | None:
     """Derive from a key in the store which lock it belongs to, for listing all locks.
 
     A lock key, or the key of a reservation, is returned as it is. The key of a line or a pause
-    gives its lock key. Any other key gives ``None``, and so does a key of another app.
+    gives its lock key. Any other key gives ``None``, and so does a key of another app. The
+    pause of a whole task gives a key with the digest ``*``.
     """
     found = _TELLING.match(key, len(prefix)) if key.startswith(prefix) else None
     if found is None:
@@ -206,6 +207,16 @@ def named_lock_key(prefix: str, name: str, digest: str) -> str:
 def wildcard_of(key: str) -> str:
     """The key that stands for all locks with the name and the bucket of this one, in a pause."""
     return f"{key.rpartition(':')[0]}:*"
+
+
+def wildcard_keys(prefix: str, name: str) -> list[str]:
+    """The keys that together stand for all locks with this name: one for each bucket."""
+    return [f"{bucket}{FORMAT_VERSION}:{name}:*" for bucket in bucket_keys(prefix)]
+
+
+def is_wildcard(key: str) -> bool:
+    """Whether the key has the digest ``*``."""
+    return key.endswith(":*")
 
 
 def digest_in(key: str) -> str:

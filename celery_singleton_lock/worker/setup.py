@@ -54,6 +54,7 @@ def _on_worker(app: Any, worker: Any) -> dict[str, Any]:
         "time_limit": worker.time_limit or worker.soft_time_limit,
         "acks_late": bool(app.conf.task_acks_late),
         "lock_limits": {name: limit for name, limit in limits.items() if limit > 1},
+        "knows_task_pauses": True,
         "concerns": list(on_setup(worker, runs_in_children)),
     }
 

@@ -12,6 +12,7 @@ from click.testing import CliRunner
 
 from celery_singleton_lock.cli import singleton
 from celery_singleton_lock.worker.mailbox import SHOW_EVERY
+from paused_tasks import BY_POLICY, one_of_three
 from rerun_tasks import update
 from waiting import DEADLINE, wait_until
 from worker_app import (
@@ -166,3 +167,24 @@ def test_a_run_that_its_lock_holder_waits_for_is_named(operator, worker, new_log
     open_gate(label)
     assert first.get(timeout=DEADLINE) == label
     history.wait_for_ends(label, count=2)
+
+
+def test_an_operator_sees_several_holders_and_releases_one(operator, start_worker, label):
+    def call(task):
+        return task.apply_async((label,), queue=queue)
+
+    # Given two of three seats taken, and a run that needs the whole lock
+    worker = start_worker(concurrency=3, include=["paused_tasks"])
+    queue, lock = worker.worker_queue, one_of_three.lock(label)
+    results = [call(one_of_three), call(one_of_three)]
+    wait_until(lambda: len(lock.holders()) == 2, "both run")
+    alone = call(BY_POLICY["wait"])
+    wait_until(lambda: "1 waits" in operator("holder", one_of_three.name, label)[1], "it waits")
+
+    # Then why says so, and the younger holder can be released alone
+    wait_until(lambda: "This run needs the whole" in operator("why", alone.id)[1], "why says so")
+    older, younger = lock.holders()
+    assert operator("release", lock.key, "--holder", younger.task_id, "-y", "--force")[0] == 0
+    assert lock.holders() == [older]
+    open_gate(label)
+    assert all(each.get(timeout=DEADLINE) for each in (*results, alone))

@@ -27,12 +27,23 @@ Import them into a test module, and write three fixtures::
 - ``let_time_pass(seconds)`` lets its locks grow older. If your store has a clock, turn that.
 - ``lose_data()`` deletes all data, as a restart without a disk does.
 
-The tests of ``lock_limit`` are skipped unless your store has ``knows_limits = True``.
+The tests of ``lock_limit`` are skipped unless your store has ``knows_limits = True``. The tests of
+the pause of a whole task need ``knows_wildcards = True``.
 """
 
 import pytest
 
-_MODULES = ("generations", "limits", "line", "locks", "marks", "parking", "reservations", "telling")
+_MODULES = (
+    "generations",
+    "limits",
+    "line",
+    "locks",
+    "marks",
+    "parking",
+    "reservations",
+    "telling",
+    "wildcards",
+)
 pytest.register_assert_rewrite(*(f"{__name__}.{name}" for name in _MODULES))
 
 from .generations import *  # noqa: E402, F403
@@ -43,3 +54,4 @@ from .marks import *  # noqa: E402, F403
 from .parking import *  # noqa: E402, F403
 from .reservations import *  # noqa: E402, F403
 from .telling import *  # noqa: E402, F403
+from .wildcards import *  # noqa: E402, F403

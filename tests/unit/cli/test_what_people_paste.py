@@ -120,9 +120,14 @@ def test_a_lock_that_is_named_in_full_is_released(singleton_says, take, store, t
 
 
 @pytest.mark.parametrize(
-    "typed", ["buy", "buy:", "buy:a5cf", "BUY:a5cfe8b4", "a5cf", "uy:a5cfe8b4"]
+    ("verb", "typed"),
+    [("release", "buy"), ("release", "buy:*"), ("release", "singleton:{0}:1:buy:*")]
+    + [
+        (verb, typed)
+        for verb in ("release", "pause", "resume")
+        for typed in ("buy:", "buy:a5cf", "BUY:a5cfe8b4", "a5cf", "uy:a5cfe8b4")
+    ],
 )
-@pytest.mark.parametrize("verb", ["release", "pause", "resume"])
 def test_a_lock_that_is_not_is_left_alone_and_those_like_it_are_named(
     singleton_says, take, store, typed, verb
 ):

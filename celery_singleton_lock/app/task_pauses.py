@@ -1,0 +1,176 @@
+"""The pause of a whole task: of all locks with one lock name, also those of later calls.
+
+The store keeps it once in each bucket, under the digest ``*``. Workers of earlier releases do not
+look there, so each lock that is known gets a copy. All of these have a marker in the text that says
+who has paused them: ``ann@host, for all of shop.report: deploy``.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections import defaultdict
+from collections.abc import Iterable
+from difflib import get_close_matches
+from typing import Any, NamedTuple
+
+from ..errors import ConfigurationError, Holder, StoreError
+from ..locking.keys import (
+    BUCKETS,
+    is_wildcard,
+    name_and_digest,
+    named_lock_key,
+    wildcard_keys,
+    wildcard_of,
+)
+from ..locking.stores.base import LockStatus
+from ..options.lock_options import LockOptions
+from ..plain_text import bare
+from .locks import AppLocks
+
+MARKER = ", for all of "
+#: Seconds. Redis takes no shorter ttl.
+_SHORTEST = 0.001
+
+
+class TaskPause(NamedTuple):
+    """The pause of all locks with one name.
+
+    Attributes:
+        lock_name: That name.
+        pause: Who has paused them and why, with the seconds left.
+        is_complete: False if some buckets lack it, as after a pause or a resume that has failed.
+    """
+
+    lock_name: str
+    pause: Holder
+    is_complete: bool
+
+
+def is_of_task(pause: Holder | None) -> bool:
+    """Whether this is the pause of a whole task, or a copy of one."""
+    return pause is not None and MARKER in pause.worker.partition(": ")[0]  # before the reason
+
+
+def is_lock(status: LockStatus) -> bool:
+    """Whether the store has found a lock in use, and not only the pause of a whole task."""
+    is_idle = is_of_task(status.pause) and not (status.holder or status.waiting)
+    return not (is_idle or is_wildcard(status.key))
+
+
+def task_pauses_in(statuses: Iterable[LockStatus]) -> list[TaskPause]:
+    """The pauses of whole tasks among all that the store has found, each once."""
+    pauses: dict[str, Holder] = {}
+    buckets: dict[str, int] = defaultdict(int)
+    for each in statuses:
+        if each.pause and is_of_task(each.pause):
+            name = name_and_digest(each.key)[0]
+            pauses[name] = max(each.pause, pauses.get(name, each.pause), key=lambda one: one.since)
+            buckets[name] += is_wildcard(each.key)
+    return [TaskPause(name, pauses[name], buckets[name] == BUCKETS) for name in sorted(pauses)]
+
+
+class TaskPauses:
+    """Sets and ends the pauses of an app's whole tasks."""
+
+    def __init__(self, app: Any) -> None:
+        locks = AppLocks.of(app)
+        self._app, self._store, self._prefix = app, locks.store, locks.address.key_prefix
+
+    def lock_name_of(self, task: Any) -> str | None:
+        """The lock name of a task, a task name, a lock name, or ``name:*``; ``None`` if unknown."""
+        if not isinstance(task, str):
+            options = getattr(task, "_singleton_own_options", None)
+            return options.lock_name if isinstance(options, LockOptions) else None
+        by_task = {each.task_name: each.lock_name for each in self._options()}
+        spellings = [task, bare(task), bare(bare(task).removesuffix("."))]
+        if found := next((by_task[each] for each in spellings if each in by_task), None):
+            return found
+        if is_wildcard(text := spellings[-1]):
+            is_key = text.startswith(f"{self._prefix}{{")
+            spellings.append(name_and_digest(text)[0] if is_key else text.removesuffix(":*"))
+        known = self.lock_names()
+        return next((each for each in spellings if each in known), None)
+
+    def lock_names(self) -> set[str]:
+        """The lock names of all tasks, and all others that the store has now."""
+        in_store = {name_and_digest(each.key)[0] for each in self._store.statuses(self._prefix)}
+        return in_store | {each.lock_name for each in self._options()}
+
+    def hint(self, typed: str) -> str:
+        """A question that names what a misspelt name may mean; empty if nothing is like it."""
+        text = bare(typed)
+        known = sorted(self.lock_names() | {each.task_name for each in self._options()})
+        meant = [each for each in known if each.endswith(f".{text}")]
+        meant = meant or get_close_matches(text, known)
+        return f". Did you mean {' or '.join(meant)}?" if meant else ""
+
+    def tasks_of(self, lock_name: str) -> list[LockOptions]:
+        """The options of all tasks with this lock name."""
+        return [each for each in self._options() if each.lock_name == lock_name]
+
+    def _options(self) -> list[LockOptions]:
+        """The options of all tasks that lock. A task with a wrong option is left out."""
+        return [
+            task._singleton_own_options
+            for _, task in sorted(self._app.tasks.items())
+            if isinstance(getattr(task, "_singleton_checked", None), LockOptions)
+        ]
+
+    def over(self, key: str) -> Holder | None:
+        """The pause of a whole task that holds for this lock."""
+        return self._store.status(wildcard_of(key)).pause if self._store.knows_wildcards else None
+
+    def copy_to(self, key: str, pause: Holder) -> None:
+        """Replace the pause of one lock with a copy of its task's pause."""
+        self._store.pause(key, pause.worker, pause.pid, pause.ttl_left or _SHORTEST)
+
+    def pause(self, lock_name: str, paused_by: str, seconds: float) -> None:
+        """Pause all locks of that name. ``paused_by`` must have the :data:`MARKER`."""
+        if not self._store.knows_wildcards:
+            raise ConfigurationError(
+                f"The lock store {self._store} cannot pause all of {lock_name}: its "
+                "knows_wildcards is False. Pause each lock by its key"
+            )
+        until = time.monotonic() + seconds
+
+        def write(keys: Iterable[str]) -> None:
+            for key in keys:
+                left = max(_SHORTEST, until - time.monotonic())  # so that all end together
+                self._store.pause(key, paused_by, os.getpid(), left)
+
+        try:
+            write(wildcard_keys(self._prefix, lock_name))
+            write(self._keys_for_copies(lock_name))
+        except StoreError as error:
+            message = f"{error}. {lock_name} may be paused in part. Pause it again, or resume it"
+            raise StoreError(message) from error
+
+    def _keys_for_copies(self, lock_name: str) -> set[str]:
+        """The known locks of a name that was just paused, without those paused for longer."""
+        found = self._locks_named(lock_name)
+        # A reservation beside a lock has the lock's name and digest.
+        keys = {named_lock_key(self._prefix, *name_and_digest(each.key)) for each in found}
+        for task in self.tasks_of(lock_name):
+            if task.lock_args == () or (task.lock_args is None and not task.signature.parameters):
+                keys.add(task.key(self._prefix, (), {}))
+        # Of two pauses, a status shows the longer one.
+        return keys - {each.key for each in found if each.pause and not is_of_task(each.pause)}
+
+    def resume(self, lock_name: str) -> bool:
+        """End the pause and its copies, but no pause of a single lock. False if there was none."""
+        if not self._store.knows_wildcards:
+            return False
+        try:
+            # These first. After that, each lock shows its own pause, and can be handed over.
+            ended = [self._store.resume(key) for key in wildcard_keys(self._prefix, lock_name)]
+            copies = [each.key for each in self._locks_named(lock_name) if is_of_task(each.pause)]
+            ended += [self._store.resume(key) for key in copies]
+        except StoreError as error:
+            message = f"{error}. {lock_name} may still be paused in part. Resume it again"
+            raise StoreError(message) from error
+        return any(ended)
+
+    def _locks_named(self, lock_name: str) -> list[LockStatus]:
+        locks = (each for each in self._store.statuses(self._prefix) if not is_wildcard(each.key))
+        return [each for each in locks if name_and_digest(each.key)[0] == lock_name]

@@ -1,0 +1,88 @@
+"""The pause of all locks with one name and bucket. Skipped for a store that knows no wildcards."""
+
+from __future__ import annotations
+
+import pytest
+
+from ...locking.stores.base import Claimant, LockRequest, Parked, ParkedRun
+
+_ALL = "singleton:{7}:1:report:*"
+_ONE = f"singleton:{{7}}:1:report:{'a' * 40}"
+
+
+def _ask(store, owner="first", key=_ONE):
+    return store.acquire(LockRequest(key, owner, 600.0, Claimant(owner, "celery@here", 7)))
+
+
+@pytest.fixture
+def pause_all(store):
+    if not store.knows_wildcards:
+        pytest.skip("this store pauses only single locks: its knows_wildcards is False")
+    return lambda seconds=600.0: store.pause(_ALL, "ann", 7, seconds)
+
+
+@pytest.mark.parametrize("owner", ["first", "3.with-a-limit"])
+def test_a_wildcard_pauses_a_new_lock_until_it_is_resumed(store, pause_all, owner):
+    pause_all()
+
+    answer = _ask(store, owner)
+
+    assert (answer.is_acquired, answer.is_paused, answer.holder.worker) == (False, True, "ann")
+    assert [store.resume(key) for key in (_ONE, _ALL, _ALL)] == [False, True, False]
+    assert _ask(store, owner).is_acquired
+
+
+@pytest.mark.parametrize("name", ["reports", "report:daily", "daily:report"])
+def test_a_wildcard_pauses_no_other_name(store, pause_all, name):
+    pause_all()
+
+    assert _ask(store, key=_ONE.replace("report", name)).is_acquired
+
+
+def test_under_a_wildcard_a_holder_goes_on_and_hands_nothing_over(store, pause_all):
+    parked = [Parked(_ONE, "one", "celery@here", 7, [ParkedRun(1, "second", "second")])]
+    _ask(store)
+    pause_all()
+
+    paused = store.park(parked)
+
+    assert paused is None or _ONE in paused
+    assert store.renew(_ONE, "first", 600.0)
+    assert store.release(_ONE, "first")
+    assert store.status(_ONE).holder is None
+    store.resume(_ALL)
+    store.park(parked)
+    assert store.await_call(store.box_of("one", _ONE), 1.0) == (_ONE, "second")
+
+
+def test_under_a_wildcard_a_lock_is_reserved_but_not_taken(store, pause_all):
+    pause_all()
+
+    assert store.reserve(_ONE, Claimant("first", "here", 7), 600.0).is_reserved
+    assert _ask(store).is_paused
+
+
+@pytest.mark.parametrize(("seconds", "shown"), [(300.0, "ann"), (900.0, "bob")])
+def test_of_a_wildcard_and_a_single_pause_the_longer_is_shown(store, pause_all, seconds, shown):
+    pause_all()
+    store.pause(_ONE, "bob", 7, seconds)
+
+    assert store.status(_ONE).pause.worker == shown
+    store.resume(_ALL)
+    assert store.status(_ONE).pause.worker == "bob"
+
+
+def test_a_wildcard_is_found_while_there_is_no_lock(store, pause_all):
+    pause_all()
+
+    assert [(each.key, each.pause.worker) for each in store.statuses("singleton:")] == [
+        (_ALL, "ann")
+    ]
+
+
+def test_a_shorter_wildcard_replaces_a_longer_one_and_ends(store, pause_all, let_time_pass):
+    pause_all()
+    pause_all(0.05)
+    let_time_pass(0.1)
+
+    assert _ask(store).is_acquired

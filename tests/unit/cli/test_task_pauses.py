@@ -1,0 +1,197 @@
+"""The pause of a whole task, on the command line and in Python."""
+
+from __future__ import annotations
+
+import itertools
+import json
+
+import pytest
+
+from celery_singleton_lock import (
+    ConfigurationError,
+    SingletonTask,
+    StoreError,
+    lock,
+    locks,
+    prometheus,
+)
+from celery_singleton_lock.locking.keys import queued_key
+from celery_singleton_lock.locking.stores.base import Claimant, Place
+from cli_of_one_app import HERE, THERE
+
+
+def paused(app):
+    """Whether new calls are paused, for calls in all buckets."""
+    return {bool(locks(app).status(app.tasks["buy"].lock(sku).key).pause) for sku in range(500)}
+
+
+def copies(store):
+    """The locks that a worker of 0.1.0 sees as paused."""
+    return {key for key in store._pauses if not key.endswith("*")}
+
+
+def with_argument(sku):
+    """Does nothing."""
+
+
+def without_arguments():
+    """Does nothing."""
+
+
+def new_task(app, name, body=with_argument, **options):
+    return app.task(base=SingletonTask, name=name, shared=False, **options)(body)
+
+
+@pytest.mark.parametrize(
+    "typed",
+    [
+        "buy",
+        " 'buy' ",
+        "\u201cbuy\u201d.",
+        "buy:*  paused  -",
+        "\u2026uy:*",
+        "singleton:{0}:1:buy:*",
+    ],
+)
+def test_all_calls_of_a_task_are_paused_and_resumed(singleton_says, app, typed):
+    assert singleton_says("pause", typed, "--for", "20m")[1].startswith("Paused all of buy for 20m")
+    assert paused(app) == {True}
+    assert singleton_says("resume", typed) == (0, "Resumed all of buy\n")
+    assert paused(app) == {False}
+    assert singleton_says("resume", typed)[0] == 1
+
+
+def test_a_task_its_name_and_its_lock_name_mean_the_same(singleton_says, app):
+    sell, _ = (new_task(app, name, lock_name="stock") for name in ("sell", "count"))
+
+    for one, other in itertools.permutations([sell, " count ", "stock"], 2):
+        locks(app).pause(one, 600)
+        assert list(locks(app).paused_tasks()) == ["stock"]
+        assert locks(app).resume(other)
+    assert "lock_name: count, sell" in singleton_says("pause", "sell")[1]
+    assert "stock is paused" in singleton_says("why", "stock")[1]
+
+
+def test_locks_by_hand_are_paused_by_their_name(app):
+    with lock(app, "stock: east", 1):
+        locks(app).pause("stock: east", 600)
+
+    assert lock(app, "stock: east", 2).acquire() is None
+    assert locks(app).resume("stock: east")
+    assert lock(app, "stock: east", 1).holder() is None
+
+
+def test_an_unknown_name_is_an_error(singleton_says, app):
+    code, said = singleton_says("pause", "byu")
+
+    assert (code, "Did you mean buy?" in said) == (2, True)
+    for wrong in ("byu", "byu:*", "", None, app.tasks["celery.chord"]):
+        with pytest.raises(ConfigurationError, match="Nothing was paused"):
+            locks(app).pause(wrong, 600)
+    assert locks(app).paused_tasks() == {}
+
+
+def test_known_locks_are_paused_for_earlier_releases(singleton_says, app, store, take):
+    held, queued = take("a"), app.tasks["buy"].lock("rope").key
+    store.reserve(queued_key(queued), Claimant("b", "here", 7), 600.0)
+    no_arguments = new_task(app, "sweep", without_arguments, lock_name="buy")
+    none_counted = new_task(app, "count", lock_name="buy", lock_args=(), on_conflict="wait")
+
+    said = singleton_says("pause", "buy")[1]
+
+    assert "1 run goes on until its end\nWorkers of release 0.1.0" in said
+    assert copies(store) == {held, queued, no_arguments.lock().key, none_counted.lock(1).key}
+    locks(app).resume("buy")
+    assert copies(store) == set()
+
+
+@pytest.mark.parametrize("words", [("list",), ("why", "buy"), ("doctor",)])
+def test_the_pause_is_shown_once_with_and_without_locks(singleton_says, app, take, words):
+    locks(app).pause("buy", 600, "migration")
+
+    code, said = singleton_says(*words)
+
+    assert (code, said.count("for all of buy: migration")) == (0, 1)
+    assert singleton_says(*words, "--json")[1].count("migration") == 1
+    take("a", place=Place())
+    take("b", "rope", place=Place())
+    assert singleton_says(*words)[1].count("migration") == 1
+    assert "for all of buy: migration" in singleton_says("why", "b")[1]
+
+
+def test_neither_the_pause_nor_its_copies_count_as_locks(singleton_says, app, store, take):
+    key = take("a")
+    locks(app).pause("buy", 600)
+    store.release(key, "by-a")
+
+    assert list(locks(app)) == []
+    assert not any(each.samples for each in prometheus._Watch(app).collect())
+    assert len(json.loads(singleton_says("list", "--json")[1])) == 1
+
+
+def test_one_lock_stays_paused_with_its_task(singleton_says, app, store, take):
+    key = take("a")
+    locks(app).pause("buy", 600)
+    assert "It is also paused" in singleton_says("pause", key, "--for", "1m")[1]
+
+    code, said = singleton_says("resume", key)
+
+    assert (code, "stays paused" in said, copies(store)) == (1, True, {key})
+    locks(app).resume("buy")
+    assert store.status(key).pause is None
+
+
+def test_a_longer_pause_of_one_lock_survives(singleton_says, app, take):
+    locks(app).pause(take("a"), 3600, "broken, for all of buy")
+    locks(app).pause("buy", 600)
+
+    assert "buy:a5cfe8b4 stays paused" in singleton_says("resume", "buy")[1]
+
+
+def test_a_shorter_pause_replaces_a_longer_one_and_ends_by_itself(app, store, take):
+    key = take("a")
+    locks(app).pause("buy", 3600)
+    store.release(key, "by-a")
+    locks(app).pause("buy", 600)
+
+    assert paused(app) == {True}
+    store.grow_older(601)
+
+    assert (paused(app), store.status(key).pause) == ({False}, None)
+
+
+@pytest.mark.parametrize(("verb", "written"), [("pause", 30), ("resume", 30), ("resume", 64)])
+def test_a_failure_half_way_says_so(singleton_says, app, store, take, monkeypatch, verb, written):
+    def fail_later(*args):
+        if next(calls) == written:
+            raise StoreError("away")
+        return original(*args)
+
+    take("a")
+    if verb == "resume":
+        locks(app).pause("buy", 600)
+    calls, original = itertools.count(), getattr(store, verb)
+    monkeypatch.setattr(store, verb, fail_later)
+
+    code, said = singleton_says(verb, "buy")
+
+    assert (code, "paused in part" in said) == (69, True)
+    assert all("Only a part of buy" in singleton_says(each)[1] for each in ("list", "doctor"))
+    assert singleton_says(verb, "buy")[0] == 0
+    assert singleton_says("doctor")[0] == 0
+
+
+def test_doctor_names_workers_that_may_not_know_the_pause(singleton_says, app):
+    app.control.say["registered"][THERE] = app.control.say["registered"][HERE]
+    locks(app).pause("buy", 600)
+
+    assert f"- {THERE} may run new calls of buy" in singleton_says("doctor")[1]
+
+
+def test_a_store_without_wildcards_pauses_only_single_locks(singleton_says, store, take):
+    key, store.knows_wildcards = take("a"), False
+
+    code, said = singleton_says("pause", "buy")
+
+    assert (code, "knows_wildcards is False" in said, store.status(key).pause) == (1, True, None)
+    assert [singleton_says(verb, key)[0] for verb in ("pause", "resume")] == [0, 0]

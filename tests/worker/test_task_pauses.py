@@ -1,0 +1,49 @@
+"""The pause of a whole task, on a real worker."""
+
+from __future__ import annotations
+
+import pytest
+
+from celery_singleton_lock import locks
+from paused_tasks import BY_POLICY, LOCK_NAME, one_of_three, pause_and_retry, reserved
+from waiting import DEADLINE, wait_until
+from worker_app import open_gate
+
+
+@pytest.fixture
+def all_locks(app, new_label):
+    """Ends the pause before ``new_label`` waits for all locks to go."""
+    yield locks(app)
+    locks(app).resume(LOCK_NAME)
+
+
+def test_a_paused_task_waits_through_a_restart_and_then_all_runs_start(
+    all_locks, start_worker, new_label
+):
+    def call(task):
+        label = new_label()
+        open_gate(label)
+        results[label] = task.apply_async((label,), queue=worker.worker_queue)
+        its_id = results[label].id
+        wait_until(
+            lambda: any(
+                its_id in each and "for all of" in each for each in worker.logs().split("\n")
+            ),
+            f"{task.name} meets the pause",
+        )
+
+    # Given a pause that a retry and a reserved run have met
+    worker, results = start_worker(include=["paused_tasks"]), {}
+    call(pause_and_retry)
+    call(reserved)
+
+    # When the worker restarts, and calls with new arguments come
+    worker.container.restart()
+    worker.ready()
+    for task in (reserved, one_of_three, *BY_POLICY.values()):
+        call(task)
+
+    # Then all run, but only after the pause
+    assert not any(each.ready() for each in results.values())
+    assert all_locks.resume(reserved)
+    assert [each.get(timeout=DEADLINE) for each in results.values()] == list(results)
