@@ -23,6 +23,7 @@ def store(request, redis_server, client, release, monkeypatch):
     url = patient(redis_server.url())
     stores = [store_from_url(url, "the test"), ReleasedStore(release, url)]
     store = StoresInTurn(*(stores if request.param == "current" else reversed(stores)))
+    store.knows_limits = store.knows_wildcards = False  # the released store knows neither
     yield store
     store.close()
 
