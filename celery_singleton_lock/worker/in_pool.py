@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 from typing import Any
-from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary
+from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from celery.worker import state
 
@@ -43,8 +43,6 @@ class InPool:
         self._last: WeakValueDictionary[str, Any] = WeakValueDictionary()
         #: Runs with a limit that have to ask for a seat → whether a slot was free for them.
         self._asking: WeakKeyDictionary[Any, bool] = WeakKeyDictionary()
-        #: Runs that had started when their lock was kept, so they are not on their way to it.
-        self._arrived: WeakSet[Any] = WeakSet()
 
     @property
     def free_slots(self) -> int:
@@ -72,15 +70,19 @@ class InPool:
         """Whether the runs in the pool leave no room in this lock for a run with this limit."""
         return self._alone(key) is not None or len(self.with_limit.get(key, ())) >= limit
 
-    def has_slot(self, key: str, limit: int) -> bool:
-        """Whether there is a slot for a run with this limit that was just handed the lock."""
-        # If the run gets the whole lock, the run before it has ended, and is leaving its slot.
-        return self.free_slots + (limit == 1 and self.fills(key, 1)) > 0
+    def has_slot(self, key: str, request: Any) -> bool:
+        """Whether there is a slot for a run that was just handed the lock."""
+        # If runs do not overlap, the run before it has ended, and is leaving its slot.
+        return self.free_slots + (not request.may_overlap and self.fills(key, 1)) > 0
 
     def is_one_on_its_way(self, key: str) -> bool:
         """Whether a run in the pool is about to take the whole lock."""
         run = self._alone(key)
-        return run is not None and run not in self._arrived and self._is_early(run, ON_ITS_WAY)
+        if run is None:
+            return False
+        # After its minimum hold, a run may have had the lock already, and go on without it.
+        hold = run.lock_options.lock_min_hold_from_start
+        return self._is_early(run, min(hold or ON_ITS_WAY, ON_ITS_WAY))
 
     def on_their_way_to_seats(self, key: str) -> list[Any]:
         """The runs that have a slot, and are about to ask for a seat of this lock."""
@@ -88,12 +90,6 @@ class InPool:
         asking = (run for run in runs if run in self._asking)
         in_slots = (run for run in asking if self._asking[run] or run.time_start is not None)
         return [run for run in in_slots if self._is_early(run, ON_ITS_WAY_TO_A_SEAT)]
-
-    def note_kept(self, key: str) -> None:
-        """Note that the lock was kept until now. A run that has started will not ask any more."""
-        run = self._alone(key)
-        if run is not None and run.time_start is not None:
-            self._arrived.add(run)
 
     def is_stuck(self, request: Any) -> bool:
         """Whether a run in the pool has not started for long: it waits behind another in its child.

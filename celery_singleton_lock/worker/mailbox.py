@@ -76,8 +76,9 @@ class Mailbox:
         with self._mutex:
             is_errand_due = not self._untold  # else a report is pending, and covers these too
             self._untold.update(keys)
+            untold = self._untold
         if is_errand_due and keys:
-            self._errands.run(self._show)
+            self._errands.run(partial(self._show, untold))
 
     def show_all(self) -> None:
         """Report all waiting runs again, so that the store keeps them in line.
@@ -104,8 +105,11 @@ class Mailbox:
     def decline(self, key: str, owner_token: str) -> None:
         """Have the store pass on a lock that it handed to a run here which cannot take it.
 
-        The store hears this after all earlier reports, so it knows which runs wait here now.
+        The store hears this after all earlier reports, so it knows which runs wait here now. It
+        hears it before all later reports, which put the run back in line if it still waits.
         """
+        with self._mutex:
+            self._untold = set()  # a pending report comes too early to cover later ones
         self._errands.run(partial(self._store.decline, key, owner_token))
 
     def close(self) -> None:
@@ -114,14 +118,15 @@ class Mailbox:
         self._is_over, self._waiting = True, lambda _: ((), False, 0)
         self.show_all()
 
-    def _show(self) -> None:
+    def _show(self, keys: set[str]) -> None:
         """In a thread: report to the store which runs wait here for the locks that are due.
 
         It sleeps first to leave the GIL to the main loop, which may have a run to send to the pool.
         """
         time.sleep(ASIDE)
         with self._mutex:
-            keys, self._untold = self._untold, set()
+            if keys is self._untold:
+                self._untold = set()
         parked = []
         for key in keys:
             this_process = self._mailbox, self._worker, os.getpid()

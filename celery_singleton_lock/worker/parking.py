@@ -30,6 +30,7 @@ from queue import SimpleQueue
 from typing import Any, NamedTuple
 
 from celery import bootsteps
+from celery.concurrency import solo
 from celery.worker import state
 
 from ..app.events import LONG_WAIT, about, tell
@@ -104,12 +105,15 @@ class Parking:
         self._lines: dict[str, list[_Waiter]] = {}
         self._by_token: dict[str, tuple[str, _Waiter]] = {}
         self._in_pool = InPool(consumer)
+        #: Whether bodies run in the main loop, which then cannot answer the store's calls.
+        self._is_solo = isinstance(consumer.pool, solo.TaskPool)
         self._contended_until: dict[str, float] = {}
         #: Lock key → how many runs the store has called since our last report of waiting runs.
         self._called: Counter[str] = Counter()
         #: Locks that the store may have left free, because we reported a run on its way to them.
         self._left_free: set[str] = set()
-        #: Lock key → a run that was called when there was no slot, and waits for one.
+        #: Lock key → a run that was called when there was no slot, and waits for one. With the
+        #: solo pool, also a run that has the only slot while others may get the lock.
         self._without_slot: dict[str, Any] = {}
         #: Owner token of a run that was handed a seat, and waits here for a slot → the lock key.
         self._seated: dict[str, str] = {}
@@ -193,6 +197,9 @@ class Parking:
 
     def _first_of(self, line: list[_Waiter]) -> list[_Waiter]:
         """The runs of a line that the store gets to know: more than it can call at once."""
+        if self._is_solo:  # while one run has the slot, a seat for the next one would be idle
+            ends = (n for n, each in enumerate(line[:TOLD], 1) if each.request.may_overlap)
+            return line[: next(ends, TOLD)]
         limit = max((limit_in(each.owner_token) for each in line[:2]), default=1)
         at_once = min(limit, max(0, self._in_pool.free_slots)) if limit > 1 else 0
         return line[: min(TOLD + at_once, MOST_TOLD)]
@@ -338,15 +345,19 @@ class Parking:
             found = self._by_token.get(request.delivery.owner_token)
             if found is None:
                 return
+            key, waiter = found
             if not is_due:  # with gevent, a due entry is the greenlet that runs this very code
-                self._forget(found[1].entry)
-            self._take_out(*found)
+                self._forget(waiter.entry)
+            was_told = waiter in self._first_of(self._lines[key])
+            self._take_out(key, waiter)
+            if was_told:  # in the store's line, it would keep later runs from free seats
+                self._mailbox.tell(key)
         self._to_pool(request)
 
     def note_start(self, request: Any, key: str) -> None:
-        """Note that a run with a limit has a slot. The runs behind it need not wait for its end."""
+        """Note that a run which may overlap has a slot. Later runs need not wait for its end."""
         with self._mutex:
-            if self._without_slot.get(key) is request:
+            if self._without_slot.get(key) is request and not self._is_solo:
                 del self._without_slot[key]
                 self._mailbox.tell(key)
 
@@ -414,25 +425,19 @@ class Parking:
         """Act on the store's word: it has handed the lock to a run, or a kept lock expires soon."""
         later, expires_in = self._consumer.timer.call_after, announced_in(owner_token)
         if expires_in is not None:
-            later(expires_in, self._ask_on_time, (key,))
+            later(expires_in, self._mailbox.tell, (key,))  # our report has the store hand it over
             return
         with self._mutex:
             if owner_token in self._in_pool.with_limit.get(key, ()):
                 # We have reported this run on its way. Pass the seat on if it does not take it.
                 later(ON_ITS_WAY_TO_A_SEAT, self._mailbox.decline, (key, owner_token))
                 return
-            is_seat = limit_in(owner_token) > 1 and owner_token in self._by_token
-            if is_seat and self._in_pool.free_slots <= 0:
+            found = self._by_token.get(owner_token)
+            if found and found[1].request.may_overlap and self._in_pool.free_slots <= 0:
                 self._seated[owner_token] = key
                 later(SLOT_COMES_WITHIN, self._stop_waiting_for_slot, (owner_token,))
                 return
         self._send_heir(key, owner_token)
-
-    def _ask_on_time(self, key: str) -> None:
-        """Celery's timer: a kept lock has expired. Our report has the store hand it over."""
-        with self._mutex:
-            self._in_pool.note_kept(key)
-        self._mailbox.tell(key)
 
     def _stop_waiting_for_slot(self, owner_token: str) -> None:
         """Celery's timer: if the run still has its seat and no slot, it gives up the seat."""
@@ -444,24 +449,27 @@ class Parking:
     def _send_heir(self, key: str, owner_token: str) -> None:
         """Send a run to the pool, because the store has handed the lock or a seat to it."""
         with self._mutex:
-            found, limit = self._by_token.get(owner_token), limit_in(owner_token)
-            has_slot = self._in_pool.has_slot(key, limit)
+            found = self._by_token.get(owner_token)
+            has_slot = found is not None and self._in_pool.has_slot(key, found[1].request)
             if found is None or (not has_slot and key in self._without_slot):
                 # The run has left meanwhile, or an earlier one is first for the next slot.
                 self._mailbox.decline(key, owner_token)
                 return
+            request = found[1].request
             self._called[key] += 1
             if not has_slot:
                 # Let the runs of other workers have the lock until this one has a slot. It keeps
                 # its place in line.
-                self._without_slot[key] = found[1].request
+                self._without_slot[key] = request
                 self._mailbox.tell(key)
                 self._mailbox.decline(key, owner_token)
+            elif self._is_solo and request.may_overlap:
+                self._without_slot[key] = request  # its end brings the next report
             self._forget(found[1].entry)
             self._take_out(*found, is_heir=has_slot, is_called=not has_slot)
-            if limit > 1 and self._called[key] > TOLD / 2:  # more seats may be free
+            if request.may_overlap and self._called[key] > TOLD / 2:  # its end may come too late
                 self._mailbox.tell(key)
-        self._to_pool(found[1].request)
+        self._to_pool(request)
 
     def _to_pool(self, request: Any) -> None:
         """Send a run to the pool. The caller must not have the mutex.

@@ -62,6 +62,9 @@ class SingletonRequest(Request):
     lock_options: LockOptions | None = None
     #: How many runs may have the run's lock at once.
     lock_limit = 1
+    #: Whether the next run may get the lock long before this one ends: because of a limit, or
+    #: because a minimum hold keeps only their starts apart.
+    may_overlap = False
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         """Wrap the ``on_success`` of a class that Celery derives from this one.
@@ -159,7 +162,7 @@ class SingletonRequest(Request):
         """
         super().on_accepted(pid, time_accepted)
         self._stop_keeping()
-        if self.lock_limit > 1 and (parking := parking_of(consumer_of(self.app))):
+        if self.may_overlap and (parking := parking_of(consumer_of(self.app))):
             parking.note_start(self, self._delivery.key or "")
         locks = self._locks()
         if locks is None or not locks.runs_in_children:
@@ -193,6 +196,7 @@ class SingletonRequest(Request):
         if not soft:
             comes_again = self._is_for_copy or comes_again_after(self, TimeLimitExceeded())
             release_lock_when_gone(self, comes_again)
+            self._leave_pool()  # gevent's pool reports no other ending
 
     def on_failure(self, exc_info: Any, *args: Any, **kwargs: Any) -> Any:
         """Celery's hook for every ending that is not a return, ``Ignore`` included."""
@@ -271,6 +275,10 @@ class SingletonRequest(Request):
             # The worker has cancelled the run, but the body went on to its end. So its message is
             # not delivered again, and the lock must not be kept for that.
             AppLocks.of(self.app).errands.run(self.free_kept_locks)
+        self._leave_pool(is_refused)
+
+    def _leave_pool(self, is_refused: bool = False) -> None:
+        """Tell :mod:`.parking` that the run has left its slot. A second call does no harm."""
         parking = parking_of(consumer_of(self.app))
         if parking and parking.is_in_use and self._delivery.key:
             if is_refused and self.lock_limit > 1:
@@ -296,6 +304,7 @@ class SingletonRequest(Request):
             if options is None:
                 return None
             self.lock_limit = options.lock_limit
+            self.may_overlap = options.lock_limit > 1 or bool(options.lock_min_hold_from_start)
             prefix = AppLocks.of(self.app).address.key_prefix
         except SingletonError:  # worker_check tells what is wrong
             return None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Sequence
 from itertools import count
@@ -20,17 +21,39 @@ from celery_singleton_lock.locking.stores.base import (
 )
 from celery_singleton_lock.messages.delivery import Delivery
 from celery_singleton_lock.messages.headers import Waiting
-from celery_singleton_lock.worker import parking
+from celery_singleton_lock.worker import in_pool, parking
 from celery_singleton_lock.worker.parking import Parking
+from celery_singleton_lock.worker.quotas import slots_of
 
 KEY = "singleton:{7}:1:report:42"
 TTL = 6.0
 
 
-def _at_once(seconds: float, call: Any, args: Any = ()) -> Any:
-    if seconds == 0:
-        call(*args)
-    return SimpleNamespace(args=())
+class Timer:
+    """Celery's, by the fleet's clock. Tests themselves repeat reports, and end long waits."""
+
+    def __init__(self, clock: Any) -> None:
+        self._clock = clock
+        self._entries: list[tuple[float, Any, Any]] = []
+
+    def call_after(self, seconds: float, call: Any, args: Any = ()) -> Any:
+        """Call at once, or in :meth:`fire`."""
+        if seconds == 0:
+            call(*args)
+        elif call.__name__ not in ("_show_again", "_send_when_due"):
+            self._entries.append((self._clock() + seconds, call, args))
+        return SimpleNamespace(args=())
+
+    def cancel(self, entry: Any) -> None:
+        """Only the end of a long wait is ever cancelled."""
+
+    def fire(self) -> None:
+        """Make the calls that are due."""
+        now, entries = self._clock(), self._entries
+        self._entries = [each for each in entries if each[0] > now]
+        for due, call, args in entries:
+            if due <= now:
+                call(*args)
 
 
 class Mailbox:
@@ -43,7 +66,7 @@ class Mailbox:
         self._waiting, self._on_handover = waiting, on_handover
         self._late: list[tuple[str, str]] = []
 
-    seconds_away = 0.0
+    seconds_away, is_paused = 0.0, False
 
     def out_of_reach_for(self, key: str) -> float:
         """As long as a test says."""
@@ -53,13 +76,13 @@ class Mailbox:
         """It is as a test says all the time."""
 
     def is_out_of_reach(self, key: str) -> bool:
-        """Never when a run is due."""
-        return False
+        """Whether the lock was paused at the last report."""
+        return self.is_paused
 
     def tell(self, key: str) -> None:
         """Tell the store at once."""
         who = self.mailbox, self._worker, 7
-        self.store.park([Parked(key, *who, *self._waiting(key))])
+        self.is_paused = bool(self.store.park([Parked(key, *who, *self._waiting(key))]))
 
     def decline(self, key: str, owner_token: str) -> None:
         """Decline at once."""
@@ -88,17 +111,27 @@ class Mailbox:
 class Run:
     """One delivery of a message: what Celery's request is to the parking."""
 
-    lock_options = SimpleNamespace(on_conflict="wait", lock_wait_timeout=None)
     task = SimpleNamespace(name="report")
     name, expires, time_start, told_call = "report", None, None, ""
     may_have_its_lock, seen_in_pool_at, _apply_result = False, 0.0, None
     _tokens = count(1)
 
-    def __init__(self, run_id: int, waiting: Waiting, number: int) -> None:
+    def __init__(
+        self, run_id: int, waiting: Waiting, number: int, limit: int = 1, hold: float = 0.0
+    ) -> None:
         self.id, self.waiting = run_id, waiting
         self.is_revoked = False
+        self.lock_limit, self.may_overlap = limit, limit > 1 or hold > 0
+        self.lock_options = SimpleNamespace(
+            on_conflict="wait", lock_wait_timeout=None, lock_min_hold_from_start=hold
+        )
+        token = f"token-{next(self._tokens)}"
         self.delivery = Delivery(
-            f"token-{next(self._tokens)}", KEY, number=number, can_go_back=True, can_be_parked=True
+            f"{limit}.{token}" if limit > 1 else token,
+            KEY,
+            number=number,
+            can_go_back=True,
+            can_be_parked=True,
         )
 
     def prepare_for_pool(self, is_called: bool) -> None:
@@ -125,10 +158,12 @@ class Worker:
         self.pool = SimpleNamespace(limit=slots, uses_semaphore=False)
         self.qos = SimpleNamespace(increment_eventually=lambda: None)
         self.call_soon = lambda call, *args: call(*args)
-        self.timer = SimpleNamespace(call_after=_at_once, cancel=lambda entry: None)
+        self.timer = Timer(fleet.clock)
         self.task_buckets: defaultdict[str, None] = defaultdict(lambda: None)
         self.in_pool: list[Run] = []
-        self.body: Run | None = None
+        #: The runs of the pool that have the lock, and those that go on after their release.
+        self.bodies: list[Run] = []
+        self.released: list[Run] = []
         self.connect()
 
     def connect(self) -> None:
@@ -147,18 +182,25 @@ class Worker:
         self.in_pool.append(run)
 
     def works(self) -> None:
-        """Those in the slots ask for the lock, if nobody has it here."""
+        """The runs that have got a slot start, and ask for the lock."""
         for run in self.in_pool[: self.pool.limit]:
-            if run is self.body:
+            if run in self.bodies or run in self.released:
                 continue
             if run.is_revoked:
                 self._ends(run)
-            elif self._asks(run):
-                assert self._fleet.bodies() == [], "two bodies at once"
-                self.body = run
-            else:
-                self._ends(run)
-                self._fleet.queue.append((run.id, run.waiting))
+                continue
+            run.time_start = math.inf  # just now, however slow this machine is
+            if run.may_overlap:
+                self.parking.note_start(run, KEY)
+            if self._asks(run):
+                self.bodies.append(run)
+                limits = [each.lock_limit for each in self._fleet.bodies()]
+                assert len(limits) <= min(limits), "too many bodies at once"
+                continue
+            if run.lock_limit > 1:
+                self.parking.note_refusal(KEY)
+            self._ends(run)
+            self._fleet.queue.append((run.id, run.waiting))
 
     def _asks(self, run: Run) -> bool:
         place = Place(run.waiting.place or run.delivery.number, 0, 0.0)
@@ -169,11 +211,18 @@ class Worker:
         run.waiting = run.waiting.at_conflict(answer.place)
         return answer.is_acquired
 
-    def finishes(self, is_retried: bool = False) -> None:
-        """The body is over, or to run again."""
-        if run := self.body:
-            self.body = None
-            self._fleet.store.release(KEY, run.delivery.owner_token)
+    def releases(self, which: int = 0) -> None:
+        """A body releases the lock, and still has its slot."""
+        run = self.bodies.pop(which % len(self.bodies))
+        self.released.append(run)
+        self._fleet.store.release(KEY, run.delivery.owner_token, self._fleet.hold)
+
+    def finishes(self, is_retried: bool = False, which: int = 0) -> None:
+        """A body is over, or to run again. One that has released the lock is first."""
+        if self.bodies and not self.released:
+            self.releases(which)
+        if self.released:
+            run = self.released.pop(0)
             if is_retried:
                 self._fleet.redeliver(run)
             else:
@@ -192,17 +241,19 @@ class Worker:
 
     def loses_its_broker(self) -> None:
         """What is in no body comes again, as it was first sent."""
-        again = [*self.held_back, *(run for run in self.in_pool if run is not self.body)]
+        started = self.bodies + self.released
+        again = [*self.held_back, *(run for run in self.in_pool if run not in started)]
         self.parking.close()
         for run in again:
             state.reserved_requests.discard(run)
             self._fleet.redeliver(run)
-        self.in_pool = [self.body] if self.body else []
+        self.in_pool = started
         self.connect()
 
     def stops(self) -> None:
         """A warm shutdown, and a new start."""
-        self.finishes()
+        while self.bodies or self.released:
+            self.finishes()
         self.loses_its_broker()
 
     def dies(self) -> None:
@@ -210,7 +261,8 @@ class Worker:
         for run in [*self.held_back, *self.in_pool]:
             state.reserved_requests.discard(run)
             self._fleet.redeliver(run)
-        self.in_pool, self.body = [], None
+        self.in_pool, self.bodies, self.released = [], [], []
+        self.timer = Timer(self._fleet.clock)
         self.connect()
 
 
@@ -218,11 +270,21 @@ class Fleet:
     """Workers, one queue, and one lock that all its runs want.
 
     Attributes:
+        limits: The ``lock_limit`` of run 0, run 1 and so on. After the last, they repeat.
+        hold: The ``lock_min_hold_from_start`` of all runs.
         queue: Messages: the id of a run, and what it has waited for.
         done: The ids of those whose body has ended.
     """
 
-    def __init__(self, store: LockStore, clock: Any, slots: Sequence[int]) -> None:
+    def __init__(
+        self,
+        store: LockStore,
+        clock: Any,
+        slots: Sequence[int],
+        limits: Sequence[int] = (1,),
+        hold: float = 0.0,
+    ) -> None:
+        self.limits, self.hold = limits, hold
         self.store, self.clock = store, clock
         self.queue: list[tuple[int, Waiting]] = []
         self.done: list[int] = []
@@ -234,7 +296,8 @@ class Fleet:
         if self.queue:
             run_id, waiting = self.queue.pop(0)
             self.clock.advance(0.000_01)
-            worker.receives(Run(run_id, waiting, round(self.clock() * 1_000_000)))
+            limit = self.limits[run_id % len(self.limits)]
+            worker.receives(Run(run_id, waiting, round(self.clock() * 1_000_000), limit, self.hold))
 
     def redeliver(self, run: Run) -> None:
         """The message as it was: what it has waited for since is not in it."""
@@ -242,7 +305,7 @@ class Fleet:
 
     def bodies(self) -> list[Run]:
         """Those that run."""
-        return [worker.body for worker in self.workers if worker.body]
+        return [run for worker in self.workers for run in worker.bodies]
 
     def lets_time_pass(self, seconds: float) -> None:
         """Processes show that they live, and renew what they hold."""
@@ -250,10 +313,21 @@ class Fleet:
             self.clock.advance(min(seconds, 1.0))
             seconds -= 1.0
             for worker in self.workers:
-                if worker.body:
-                    assert self.store.renew(KEY, worker.body.delivery.owner_token, TTL)
+                for run in worker.bodies:
+                    assert self.store.renew(KEY, run.delivery.owner_token, TTL)
+                for run in worker.bodies + worker.released:
+                    run.time_start = 0.0  # long ago
+                worker.timer.fire()
                 if worker.held_back:
                     worker.parking._mailbox.tell(KEY)
+
+    def settles(self, seconds: float = 0.0) -> None:
+        """Timers fire, and called runs start. No report is repeated, so a stall lasts for ever."""
+        self.clock.advance(seconds)
+        for worker in self.workers * 3:
+            worker.timer.fire()
+            worker.parking._mailbox.hear()
+            worker.works()
 
     def goes_on(self) -> None:
         """One round without any mishap."""
@@ -264,7 +338,14 @@ class Fleet:
             worker.finishes()
 
 
+def _slots_of(worker: Worker) -> int:
+    """Celery has one set of runs for the process. Make up for those of the other workers in it."""
+    others = (each for each in worker._fleet.workers if each is not worker)
+    return slots_of(worker) + sum(len(each.in_pool) for each in others)
+
+
 @pytest.fixture
 def without_threads(monkeypatch: pytest.MonkeyPatch) -> None:
     """Have all of it happen when it is told to."""
     monkeypatch.setattr(parking, "Mailbox", Mailbox)
+    monkeypatch.setattr(in_pool, "slots_of", _slots_of)

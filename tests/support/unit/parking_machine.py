@@ -9,7 +9,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, rule
 
 from celery_singleton_lock.locking.stores.base import HANDED_OVER_FOR, LockStore
 from celery_singleton_lock.messages.headers import Waiting
-from parked_fleet import TTL, Fleet
+from parked_fleet import KEY, TTL, Fleet
 
 
 class AskedTwice:
@@ -46,9 +46,12 @@ class ParkingMachine(RuleBasedStateMachine):
         self.store, self.clock = AskedTwice(store), clock
         self.published = 0
 
-    @initialize(slots=st.lists(st.integers(1, 2), min_size=3, max_size=3))
-    def begin(self, slots):
-        self.fleet = Fleet(self.store, self.clock, slots)
+    @initialize(
+        slots=st.lists(st.integers(1, 3), min_size=3, max_size=3),
+        limits=st.just([1]) | st.lists(st.integers(1, 4), min_size=1, max_size=3),
+    )
+    def begin(self, slots, limits):
+        self.fleet = Fleet(self.store, self.clock, slots, limits)
 
     @rule(count=st.integers(1, 5))
     def publish(self, count):
@@ -64,9 +67,9 @@ class ParkingMachine(RuleBasedStateMachine):
     def work(self, number):
         self.fleet.workers[number].works()
 
-    @rule(number=workers)
-    def finish(self, number):
-        self.fleet.workers[number].finishes()
+    @rule(number=workers, which=st.integers(0, 2))
+    def finish(self, number, which):
+        self.fleet.workers[number].finishes(which=which)
 
     @rule(number=workers)
     def retry(self, number):
@@ -115,3 +118,6 @@ class ParkingMachine(RuleBasedStateMachine):
             fleet.lets_time_pass(1.0)
             rounds += 1
             assert rounds < 3 * TTL + 5 * self.published, "somebody waits beside a free lock"
+        for worker in fleet.workers:
+            noted = worker.parking._in_pool.with_limit.get(KEY, {})
+            assert set(noted.values()) <= set(worker.in_pool), "an end was not noted"

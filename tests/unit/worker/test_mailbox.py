@@ -49,6 +49,27 @@ def test_an_error_that_nobody_expects_ends_no_thread(monkeypatch, verb):
     calls.close()
 
 
+def test_a_report_that_is_asked_for_after_a_decline_comes_after_it(monkeypatch):
+    # The store ignores a run in a report while it has a seat, and forgets it with that seat.
+    store, errands, heard = MemoryStore(), [], []
+    store.park = lambda parked: heard.extend("report" for _ in parked)
+    store.decline = lambda *_: heard.append("decline")
+    monkeypatch.setattr(
+        mailbox, "time", SimpleNamespace(monotonic=FakeClock(), sleep=lambda _: None)
+    )
+    locks = SimpleNamespace(store=store, errands=SimpleNamespace(run=errands.append))
+    calls = mailbox.Mailbox(locks, "here", lambda _: ([], False, 0), lambda *_: None)
+
+    calls.tell(KEY)
+    calls.decline(KEY, "3.a")
+    calls.tell(KEY)
+    calls.tell(KEY)
+    for errand in errands:
+        errand()
+
+    assert heard == ["report", "decline", "report"]
+
+
 @pytest.mark.parametrize("how", ["the store is away", "the lock is paused"])
 def test_it_is_known_how_long_nobody_could_have_the_lock_while_somebody_waited(monkeypatch, how):
     # Given a store that answers, is away or has the lock paused for a minute, and answers again

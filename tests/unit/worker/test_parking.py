@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import random
 import time
 
 import pytest
+from celery.concurrency import solo
 from hypothesis import settings
 from hypothesis.stateful import run_state_machine_as_test
 
 from celery_singleton_lock.locking.stores.memory import MemoryStore
 from celery_singleton_lock.messages.headers import Waiting
+from celery_singleton_lock.worker.in_pool import ON_ITS_WAY_TO_A_SEAT
+from celery_singleton_lock.worker.parking import SLOT_COMES_WITHIN, TOLD
 from fake_clock import FakeClock
 from parked_fleet import KEY, Fleet, Run, without_threads
 from parking_machine import ParkingMachine
@@ -20,7 +24,24 @@ pytestmark = pytest.mark.usefixtures(without_threads.__name__)
 @pytest.fixture
 def new_fleet():
     clock = FakeClock()
-    return lambda *slots: Fleet(MemoryStore(clock=clock), clock, slots)
+    return lambda *slots, **options: Fleet(MemoryStore(clock=clock), clock, slots, **options)
+
+
+def ids(runs):
+    return sorted(run.id for run in runs)
+
+
+def seated(fleet):
+    """The ids of the runs that have a seat, or were handed one."""
+    (seats,) = fleet.store.seats([KEY])
+    return sorted(int(str(seat.holder.task_id).removeprefix("task-")) for seat in seats)
+
+
+def send(fleet, worker, *run_ids):
+    """Deliver these runs one after the other, until each runs, or waits in that worker."""
+    for run_id in run_ids:
+        fleet.queue.append((run_id, Waiting()))
+        hold_back_all(fleet, worker)
 
 
 def publish(fleet, count):
@@ -90,7 +111,7 @@ def test_who_is_called_without_a_slot_gives_the_lock_back_and_has_it_in_its_slot
     assert [(run.id, run.delivery.is_called) for run in full.in_pool] == [(1, True)]
     full.pool.limit = 1
     full.works()
-    assert full.body.id == 1
+    assert ids(full.bodies) == [1]
     for _ in range(4):
         fleet.goes_on()
     assert fleet.done == [0, 1, 2, 3]
@@ -181,7 +202,243 @@ def test_who_may_have_its_lock_already_is_not_held_back_for_it(new_fleet):
     assert retry in worker.in_pool
 
 
-def test_nobody_is_lost_and_no_two_have_the_lock_whatever_happens():
+def test_a_run_whose_lock_may_be_kept_for_it_asks_again_after_a_pause(new_fleet):
+    fleet = new_fleet(3)
+    worker = hold_back_behind_one_that_runs(fleet, 0)
+    fleet.store.pause(KEY, "ann", 7, 60.0)
+    other, retry = (Run(n, Waiting(requeues=1, place=n), number=n) for n in (1, 2))
+    retry.may_have_its_lock = True
+    worker.receives(other)
+    worker.receives(retry)
+    worker.parking._show_again()
+    assert ids(worker.held_back) == [1, 2]
+
+    fleet.store.resume(KEY)
+    fleet.lets_time_pass(0.5)
+    for _ in range(2):
+        worker.parking._show_again()
+
+    assert ids(worker.held_back) == [1]
+
+
+# --- with a limit ---
+
+
+def test_runs_on_their_way_get_their_seats_before_runs_that_are_held_back(new_fleet):
+    fleet = new_fleet(5, limits=[3])
+    (worker,) = fleet.workers
+    publish(fleet, 5)
+
+    for _ in range(5):
+        fleet.delivers_to(worker)
+    fleet.settles()
+
+    assert (ids(worker.bodies), ids(worker.held_back), fleet.queue) == ([0, 1, 2], [3, 4], [])
+
+
+def test_a_seat_passes_on_if_a_run_on_its_way_does_not_take_it(new_fleet):
+    fleet = new_fleet(3, limits=[2])
+    (worker,) = fleet.workers
+    publish(fleet, 3)
+    for _ in range(3):
+        fleet.delivers_to(worker)
+    worker.in_pool[0].is_revoked = True
+    fleet.settles()
+
+    fleet.settles(ON_ITS_WAY_TO_A_SEAT)
+
+    assert ids(worker.bodies) == [1, 2]
+
+
+def test_a_run_that_waits_in_the_pool_for_a_slot_is_not_on_its_way(new_fleet):
+    fleet = new_fleet(1, limits=[2])
+
+    send(fleet, fleet.workers[0], 0, 1, 2)
+
+    assert 1 not in seated(fleet)
+
+
+@pytest.mark.parametrize(("seconds", "heir"), [(0, 2), (SLOT_COMES_WITHIN, 3)])
+def test_a_run_keeps_its_seat_only_if_a_slot_comes_soon(new_fleet, seconds, heir):
+    fleet = new_fleet(2, 2, limits=[2])
+    full, free = fleet.workers
+    send(fleet, full, 0, 1, 2)
+    send(fleet, free, 3)
+    full.releases()
+    fleet.settles()
+
+    fleet.settles(seconds)
+    full.finishes()
+    fleet.settles()
+
+    assert ids(fleet.bodies()) == [1, heir]
+
+
+def test_runs_behind_one_without_a_slot_are_called_when_it_starts(new_fleet):
+    fleet = new_fleet(1, 3, limits=[1, 3, 3, 3])
+    full = call_without_a_slot(fleet, 3)
+    fleet.settles(SLOT_COMES_WITHIN)
+    assert (seated(fleet), ids(full.in_pool)) == ([], [1])
+
+    full.pool.limit = 3
+    fleet.settles()
+
+    assert ids(full.bodies) == [1, 2, 3]
+
+
+def test_after_a_refusal_new_runs_are_held_back_at_once(new_fleet):
+    fleet = new_fleet(2, 2, limits=[2])
+    first, second = fleet.workers
+    send(fleet, first, 0, 1)
+    second.receives(Run(2, Waiting(), number=2, limit=2))
+    second.works()
+
+    second.receives(Run(3, Waiting(), number=3, limit=2))
+
+    assert ids(second.held_back) == [3]
+
+
+def test_new_runs_go_to_the_pool_again_once_the_line_is_gone(new_fleet):
+    fleet = new_fleet(3, limits=[2])
+    (worker,) = fleet.workers
+    send(fleet, worker, 0, 1, 2)
+    for _ in range(2):
+        fleet.goes_on()
+
+    send(fleet, worker, 3)
+
+    assert ids(worker.bodies) == [2, 3]
+
+
+@pytest.mark.parametrize(("limit", "at_once"), [(3 * TOLD, 3 * TOLD), (120, 100)])
+def test_one_release_calls_as_many_runs_as_fit(new_fleet, limit, at_once):
+    fleet = new_fleet(150, limits=[1, *[limit] * 130])
+    worker = hold_back_behind_one_that_runs(fleet, 130)
+
+    worker.releases()
+    assert len(seated(fleet)) == at_once
+    fleet.settles()
+
+    assert ids(worker.bodies) == list(range(1, limit + 1))
+
+
+def test_a_revoked_run_that_needs_the_whole_lock_keeps_no_run_from_a_seat(new_fleet):
+    fleet = new_fleet(3, limits=[3, 1, 3])
+    (worker,) = fleet.workers
+    send(fleet, worker, 0, 1, 2)
+    fleet.lets_time_pass(0.5)
+    worker.held_back[0].is_revoked = True
+
+    worker.parking.send_without_lock(worker.held_back[0])
+    fleet.settles()
+
+    assert ids(worker.bodies) == [0, 2]
+
+
+def test_a_solo_worker_is_handed_no_seat_that_it_cannot_pass_on(new_fleet):
+    fleet = new_fleet(1, 3, limits=[1, *[3] * 5])
+    blocked, free = fleet.workers
+    blocked.pool = solo.TaskPool.__new__(solo.TaskPool)
+    blocked.pool.limit = 1
+    blocked.connect()
+    for worker, run_ids in ((free, [0]), (blocked, [1, 2, 3]), (free, [4, 5])):
+        send(fleet, worker, *run_ids)
+
+    free.finishes()
+    assert seated(fleet) == [1, 4, 5]
+    fleet.settles()
+    free.finishes()
+    assert seated(fleet) == [1, 5]
+
+    blocked.finishes()
+    assert seated(fleet) == [2, 5]
+
+
+def test_no_seat_is_idle_while_a_run_waits_beside_a_free_slot(new_fleet):
+    for seed in range(30):
+        chance = random.Random(seed)
+        limit, slots = chance.choice([2, 3, 12]), chance.choices([1, 2, 14], k=2)
+        fleet = new_fleet(*slots, limits=[1, *[limit] * 30])
+        for run_id in range(31):
+            send(fleet, chance.choice(fleet.workers), run_id)
+        fleet.lets_time_pass(3.0)  # no run has a place in its queue any more
+        while len(fleet.done) < 31:
+            for worker in chance.choices(fleet.workers, k=chance.randint(1, 8)):
+                worker.finishes(which=chance.randrange(limit))
+            for _ in range(3):
+                fleet.settles(SLOT_COMES_WITHIN)
+                hold_back_all(fleet, chance.choice(fleet.workers))
+            fleet.settles(ON_ITS_WAY_TO_A_SEAT)
+            if fleet.done and len(fleet.bodies()) < limit:
+                waiting = (each for each in fleet.workers if each.held_back)
+                assert all(len(each.in_pool) >= each.pool.limit for each in waiting), seed
+            fleet.lets_time_pass(0.001)
+
+
+# --- with a minimum hold ---
+
+
+@pytest.mark.parametrize("limit", [1, 3])
+def test_the_end_of_a_minimum_hold_calls_the_next_runs_without_a_beat(new_fleet, limit):
+    fleet = new_fleet(9, limits=[limit], hold=0.2)
+    (worker,) = fleet.workers
+    send(fleet, worker, *range(3 * limit))
+
+    for first in (limit, 2 * limit):
+        for run in tuple(worker.bodies):
+            worker.releases()
+            run.time_start = time.time() - 0.2
+        fleet.settles()
+        fleet.settles(0.19)
+        assert worker.bodies == []
+        fleet.settles(0.02)
+        assert ids(worker.bodies) == list(range(first, first + limit))
+
+
+def test_a_run_that_comes_after_the_hold_does_not_wait_for_a_body_that_goes_on(new_fleet):
+    fleet = new_fleet(2, hold=0.1)
+    worker = hold_back_behind_one_that_runs(fleet, 0)
+    worker.releases()
+    fleet.settles(0.2)
+    worker.released[0].time_start = time.time() - 0.2
+
+    send(fleet, worker, 1)
+    fleet.settles()
+
+    assert ids(worker.bodies) == [1]
+
+
+def test_a_body_that_goes_on_after_its_release_is_not_taken_for_a_free_slot(new_fleet):
+    fleet = new_fleet(1, 1, hold=0.1)
+    full, free = fleet.workers
+    send(fleet, full, 0, 1)
+    send(fleet, free, 2)
+    full.releases()
+    full.released[0].time_start = time.time() - 0.1
+
+    for seconds in (0, 0.11, SLOT_COMES_WITHIN):
+        fleet.settles(seconds)
+
+    assert ids(fleet.bodies()) == [2]
+
+
+def test_a_run_that_had_no_slot_keeps_no_run_waiting_after_its_release(new_fleet):
+    fleet = new_fleet(1, 2, hold=0.1)
+    full = call_without_a_slot(fleet, 2)
+    for seconds in (0.11, SLOT_COMES_WITHIN):
+        fleet.settles(seconds)
+    full.pool.limit = 2
+    full.works()
+
+    full.releases()
+    full.released[0].time_start = time.time() - 0.1
+    for seconds in (0, 0.11):
+        fleet.settles(seconds)
+
+    assert ids(full.bodies) == [2]
+
+
+def test_nobody_is_lost_and_never_too_many_have_the_lock_whatever_happens():
     def machine():
         clock = FakeClock()
         return ParkingMachine(MemoryStore(clock=clock), clock)
