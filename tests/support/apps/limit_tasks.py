@@ -1,0 +1,83 @@
+"""Tasks of which several runs may have one lock; see worker_app.
+
+Workers have this module as their app. The setting ``limit`` changes the limit of ``wait``, and
+``broker_kind`` says which kind of queue they have.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from functools import partial
+
+from celery.worker.control import inspect_command
+
+from celery_singleton_lock.worker.parking import parking_of
+from worker_app import LONGEST_HOLD, SlowToLeave, _client, _gate, _recorded, app, by_label
+
+#: How many runs have a lock at once.
+LIMIT = 3
+#: Seconds in which so many runs start.
+PERIOD = 0.3
+
+limited = partial(by_label, lock_limit=LIMIT, on_conflict="wait")
+
+if app.conf.get("broker_kind"):
+    from broker_tasks import queues_of
+
+    app.conf.task_queues = queues_of(app.conf.broker_kind, app.conf.task_default_queue)
+
+
+def _wait_at_gates(self, label):
+    """Wait until the label's gate is open, or the one that is named by the run's task id."""
+    deadline, gates = time.monotonic() + LONGEST_HOLD, (_gate(label), _gate(self.request.id))
+    while time.monotonic() < deadline and not _client(os.getpid()).exists(*gates):
+        time.sleep(0.02)
+
+
+def _hold(self, label):
+    """Runs until one of its gates is open. Fails if it has lost its seat by then."""
+    with _recorded(self, label):
+        _wait_at_gates(self, label)
+    self.lease.check()
+
+
+def _start_and_release(self, label):
+    """Releases its lock at once, and runs until one of its gates is open."""
+    self.lease.release()
+    with _recorded(self, label):
+        _wait_at_gates(self, label)
+
+
+wait = limited(name="limit_tasks.wait", lock_limit=app.conf.get("limit", LIMIT))(_hold)
+skip = limited(name="limit_tasks.skip", on_conflict="skip")(_hold)
+fail = limited(name="limit_tasks.fail", on_conflict="fail")(_hold)
+late = limited(name="limit_tasks.late", on_conflict="skip", acks_late=True)(_hold)
+alone = limited(name="limit_tasks.alone", lock_limit=1)(_hold)
+many = limited(name="limit_tasks.many", lock_limit=100)(_hold)
+by_callable = limited(name="limit_tasks.by_callable", lock_args=lambda label: label)(_hold)
+
+periodic = partial(limited, lock_min_hold_from_start=PERIOD)
+paced = periodic(name="limit_tasks.paced")(_hold)
+paced_starts = periodic(name="limit_tasks.paced_starts")(_start_and_release)
+single_starts = periodic(name="limit_tasks.single_starts", lock_limit=1)(_start_and_release)
+
+
+@limited(base=SlowToLeave, on_conflict="skip")
+def leave_slowly(self, label):
+    with _recorded(self, label):
+        return label
+
+
+@limited(lock_on_retry="hold")
+def retry_in_seat(self, label, queue):
+    """Keeps its seat for one retry, which goes to another queue."""
+    _hold(self, label)
+    if not self.request.retries:
+        raise self.retry(countdown=0, queue=queue)
+
+
+@inspect_command()
+def locks_in_pool(state):
+    """The lock keys for which this worker believes that runs with a limit are in its pool."""
+    return list(parking_of(state.consumer)._in_pool.with_limit)
