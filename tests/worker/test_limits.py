@@ -90,6 +90,7 @@ def finish(label, results):
     """Let all runs end. Each has to succeed."""
     open_gate(label)
     for each in results:
+        wait_until(each.ready, "it has ended")  # on Celery 5.4, get() alone may take a second
         each.get(timeout=DEADLINE)
 
 

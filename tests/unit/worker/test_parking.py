@@ -298,6 +298,18 @@ def test_after_a_refusal_new_runs_are_held_back_at_once(new_fleet):
     assert ids(second.held_back) == [3]
 
 
+def test_a_new_run_waits_behind_the_line_while_a_seat_changes_hands(new_fleet):
+    fleet = new_fleet(3, limits=[2])
+    (worker,) = fleet.workers
+    send(fleet, worker, 0, 1, 2)
+    worker.finishes()
+
+    fleet.queue.append((3, Waiting()))
+    fleet.delivers_to(worker)
+
+    assert ids(worker.in_pool) == [1]
+
+
 def test_new_runs_go_to_the_pool_again_once_the_line_is_gone(new_fleet):
     fleet = new_fleet(3, limits=[2])
     (worker,) = fleet.workers
