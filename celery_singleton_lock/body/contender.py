@@ -21,6 +21,7 @@ from ..messages.headers import RESERVED, Waiting
 from ..options.lock_options import longest_wait
 from ..options.policies import (
     FOR_THE_NEWEST,
+    SHORTEST_DELAY,
     Conflict,
     Fail,
     Join,
@@ -381,8 +382,8 @@ class Contender:
     def _on_time(self, answer: Acquisition, delay: float) -> float:
         """Shorten the delay of a run that no worker calls, so that it is back when a hold ends.
 
-        Under "rerun", only one run waits, so it comes for the end of this minimum hold. Other runs
-        come for the last one within their delay. Otherwise a whole crowd would come for each.
+        Under "rerun", a run comes for the end of this minimum hold. Other runs come for the last
+        one within their delay, because otherwise a whole crowd would come for each.
         """
         options = self._run.options
         hold, left = options.lock_min_hold_from_start, 0.0
@@ -390,9 +391,15 @@ class Contender:
             left = answer.look_in + 0.001
         elif hold and answer.holder.fencing_token:  # the holder may be done by then
             left = answer.holder.since + hold - time.time()
-        if not 0 < left < delay:
+        if left <= 0:
             return delay
-        return delay - (delay - left) % hold if hold and not options.is_for_the_newest else left
+        if options.is_for_the_newest:
+            # The store forgets the newest run when the lock expires. So come once before that: an
+            # outdated run is skipped then, and does not race with the newest one.
+            return min(delay, left - SHORTEST_DELAY if left > 2 * SHORTEST_DELAY else left)
+        if left >= delay:
+            return delay
+        return delay - (delay - left) % hold if hold else left
 
     def _join(self, conflict: Conflict, outcome: Join) -> None:
         """Go back to the queue for the holder's outcome, without a place in line.

@@ -15,7 +15,7 @@ from celery.exceptions import Reject
 from ..callers.followers import store_skipped
 from ..callers.results import DuplicateTaskError, Kept, PutBack, Skipped
 from ..errors import LockHeldError, SingletonError, StoreError
-from ..messages.headers import Waiting
+from ..messages.headers import KEPT_KEY, Waiting
 from ..messages.requeueing import (
     UNTRIED_FOR,
     BrokerAwayError,
@@ -131,6 +131,8 @@ def _put_back(run: Run, delay: float, waiting: Waiting, reason: SingletonError) 
         return
     may_be_kept = run.delivery.can_be_kept and not is_last_try
     new_headers = told_next(run.headers, delay, waiting)
+    if waiting.place and not run.delivery.key:  # the main process needs it to hold the run back
+        new_headers[KEPT_KEY] = run.key.removeprefix(run.locks.address.key_prefix)
     # A new message would reset the queue's delivery count for a run that has died.
     if not (may_be_kept and is_counted_by_queue(run, reason)):
         try:

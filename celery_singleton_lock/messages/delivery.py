@@ -117,8 +117,7 @@ class Delivery(NamedTuple):
             bool(name) and is_alone(consumer, queue, is_amqp),
             _message_id(properties) if name else "",
             received_at,
-            can_be_parked=bool(key)
-            and can_go_back
+            can_be_parked=can_go_back
             and can_be_parked
             # Only this worker gets such a queue's messages. If held-back ones used up its prefetch
             # quota, the one that they wait for, such as the holder's retry, could not come.

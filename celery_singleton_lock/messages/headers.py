@@ -31,6 +31,7 @@ RESERVED = "singleton_reserved"
 
 #: Message header of a retry: the lock key of its first attempt, without the app's prefix. Only if
 #: the retry's arguments give another key, because the body or a base class has changed them.
+#: Also of a run that waits in line, if only the run could derive its key.
 KEPT_KEY = "singleton_key"
 #: Message header under "debounce", if ``lock_args`` is a callable: the lock key as the caller has
 #: derived it, without the app's prefix. The main process cannot, because it knows no tenant.

@@ -164,7 +164,7 @@ class Parking:
         """
         delivery, options = request.delivery, request.lock_options
         key, waits = delivery.key, options is not None and options.on_conflict == "wait"
-        if not (delivery.can_be_parked and (waits or request.waiting.place)):
+        if not (key and delivery.can_be_parked and (waits or request.waiting.place)):
             return False
         # The message has come back so often that its queue may soon drop it.
         if delivery.is_to_be_sent_anew and request.delivery_info["redelivered"]:

@@ -23,7 +23,7 @@ from ..locking.child_lease import ChildLease
 from ..locking.store_lease import new_owner_token
 from ..locking.stores.base import Claim, Place
 from ..messages.delivery import DELIVERY, Delivery, consumer_of
-from ..messages.headers import HEADER, Waiting, kept_key_in, reserved_in
+from ..messages.headers import HEADER, KEPT_KEY, Waiting, kept_key_in, reserved_in
 from ..options.lock_options import LockOptions, ignores_result
 from ..plain_text import known_as
 from .ack_timeout import ack_timeout_of
@@ -308,7 +308,9 @@ class SingletonRequest(Request):
             prefix = AppLocks.of(self.app).address.key_prefix
         except SingletonError:  # worker_check tells what is wrong
             return None
-        kept = kept_key_in(self.message.headers, options.lock_name)
+        # With protocol 1, a header is in one of the two: keeping.py writes it into the body.
+        headers = self.request_dict if KEPT_KEY in self.request_dict else self.message.headers
+        kept = kept_key_in(headers, options.lock_name)
         if kept:
             return prefix + kept
         return None if callable(options.lock_args) else self._derived_key(options, prefix)

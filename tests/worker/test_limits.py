@@ -160,7 +160,7 @@ def test_exactly_so_many_run_at_a_time_on_rabbitmq(new_queue, history, label, ne
 def test_a_callable_may_name_the_lock(pair, seat, history, label):
     holders = seat(tasks.by_callable, *pair)
     waiting = send(tasks.by_callable, label, *pair)
-    wait_until(lambda: ids(waiting) <= logged("goes back", pair), "it is refused")
+    wait_until(lambda: ids(waiting) <= logged("waits in line for", pair), "it is held back")
 
     end_one_by_one(history, label, holders + waiting)
 

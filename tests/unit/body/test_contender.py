@@ -23,7 +23,7 @@ from celery_singleton_lock.locking.stores.base import (
     LockRequest,
     Place,
 )
-from celery_singleton_lock.messages.headers import HEADER, Waiting
+from celery_singleton_lock.messages.headers import HEADER, KEPT_KEY, Waiting
 from delivered import delivered
 from hearing import hearing
 
@@ -95,6 +95,7 @@ class Booking:
                 return None
             message = queue.get_nowait()
             message.ack()
+            self.headers = message.headers
             return Waiting(*message.headers[HEADER])
 
     def new_one_is_let_in(self) -> bool:
@@ -464,3 +465,38 @@ def test_the_outcome_of_who_has_had_its_turn_already_stays(new_booking, new_link
     booking.deliver(callbacks=[booking.task.si().set(task_id=link.id)])
 
     assert link.state == states.FAILURE
+
+
+@pytest.mark.filterwarnings("ignore:.*newest update is lost")
+@pytest.mark.parametrize(
+    ("policy", "hold", "left", "countdown"),
+    [
+        ("wait", 60.0, 30.0, 4.0),
+        ("wait", 60.0, 1.0, 1.0),
+        ("wait", 1.0, 0.5, 3.5),
+        ("rerun", 60.0, 30.0, 4.0),
+        ("rerun", 1.0, 0.5, 0.4),  # a last look whether it is still the newest
+        ("rerun", 1.0, 0.1, 0.1),
+    ],
+)
+def test_a_run_that_no_worker_calls_is_back_when_a_minimum_hold_ends(
+    new_booking, store, monkeypatch, policy, hold, left, countdown
+):
+    booking, asked = new_booking(on_conflict=policy, lock_min_hold_from_start=hold), []
+    store.release(booking.key, "other", at_least_for=left)
+    go_back = contender.go_back
+    monkeypatch.setattr("celery_singleton_lock.body.run.requeue_delay", lambda _: 4.0)
+    monkeypatch.setattr(contender, "go_back", lambda *args: asked.append(args[1]) or go_back(*args))
+
+    booking.deliver()
+
+    assert asked == [pytest.approx(countdown, abs=0.01)]
+
+
+def test_a_run_takes_a_key_along_that_its_main_process_cannot_derive(new_booking):
+    booking = new_booking(on_conflict="wait", lock_args=lambda: "acme")
+
+    booking.deliver(how={"can_be_parked": True})
+
+    assert f"singleton:{booking.headers[KEPT_KEY]}" == booking.key
+    assert booking.headers["eta"] is None

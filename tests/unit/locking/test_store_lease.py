@@ -6,10 +6,12 @@ import os
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import contextmanager
 from threading import Event
+from types import SimpleNamespace
 
 import pytest
 
 from celery_singleton_lock.errors import LeaseLostError, StoreError
+from celery_singleton_lock.locking import store_lease
 from celery_singleton_lock.locking.lease import NestedLease, NullLease
 from celery_singleton_lock.locking.store_lease import SHOW_EVERY
 from celery_singleton_lock.locking.stores.base import Place
@@ -462,3 +464,21 @@ def test_who_stands_nowhere_takes_a_place_before_it_sleeps(new_lease, sleeps):
     assert sleeps == []
     second.wait(60.0)
     assert len(sleeps) == 1
+
+
+def test_a_run_sleeps_by_itself_for_the_last_of_a_minimum_hold(
+    new_lease, store, clock, monkeypatch
+):
+    # Given a store that is late to end a wait, as Redis is
+    store.is_shared_between_processes = True
+    store.await_turn = lambda key, owner, seconds: clock.advance(seconds + 0.1)
+    monkeypatch.setattr(store_lease, "time", SimpleNamespace(sleep=clock.advance))
+    first, second, began = new_lease(), new_lease(task_id="second"), clock()
+    first.at_least_for = 3.0
+    first.acquire()
+    first.release()
+
+    while not second.wait(60.0).is_acquired:
+        pass
+
+    assert clock() - began == pytest.approx(3.0, abs=0.005)
