@@ -11,13 +11,16 @@ import random
 import subprocess
 import sys
 import time
+from contextlib import closing
 from itertools import pairwise
 from statistics import median
 
 import pytest
 
 import lock_users
-from celery_singleton_lock.locking.stores import connections
+from celery_singleton_lock.errors import StoreError
+from celery_singleton_lock.locking.stores import connections, store_from_url
+from celery_singleton_lock.testing.store_suite.limits import KEY, Room
 from fleets import ClusterFleet, SentinelFleet
 from lock_users import Use
 from patience import patient
@@ -227,3 +230,32 @@ def test_no_lock_has_two_holders_while_nodes_die_and_slots_move(tmp_path, given)
     assert len(uses) > 10 * given.failovers
     assert overlaps(uses) == []
     assert out_of_order(uses) == []
+
+
+@pytest.mark.usefixtures("long_lines")
+@pytest.mark.parametrize("is_cluster", [False, True], ids=["sentinel", "cluster"])
+def test_seats_outlive_their_primary(is_cluster, monkeypatch):
+    def is_renewed():
+        try:
+            return all(store.renew(KEY, owner, 600.0) for owner in ("3.a", "3.b", "3.c"))
+        except StoreError:
+            return False
+
+    monkeypatch.setattr(connections, "CONFIRMED_WITHIN", 10.0)
+    fleet = ClusterFleet(replicas=2, late=LATE) if is_cluster else SentinelFleet(late=LATE)
+    with fleet, closing(store_from_url(patient(fleet.url() + SURE), "the test")) as store:
+        room = Room(store)
+        assert room.enter("3.a 3.b 3.c", ttl=600.0) == "abc"
+        server = store.server_of(KEY)
+
+        if is_cluster:
+            kill_primary_of(fleet, KEY)
+        else:
+            kill(fleet, fleet.primary())
+        wait_until(fleet.is_settled, "the new primary has its replicas", 3 * DEADLINE)
+
+        wait_until(is_renewed, "the new primary renews all seats")
+        assert store.server_of(KEY) != server
+        room.wait("3.d 3.e f")
+        room.leave("3.a")
+        assert room.enter("f 3.e 3.d") == "d"

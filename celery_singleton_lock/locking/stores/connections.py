@@ -195,7 +195,9 @@ class Connections(Route):
             for script in {call.script for call in calls}:
                 self.command("SCRIPT", "LOAD", script.source)
             answers, _ = self._ask(questions)
-        if confirming:
+        # A former primary in a cluster answers each call with MOVED, and refuses WAIT. The caller
+        # has to see MOVED, or it would ask this node for ever.
+        if confirming and not all(isinstance(answer, RedisError) for answer in answers):
             self._check_confirmed(answers[-1])
         return answers[: len(calls)]
 
@@ -424,7 +426,8 @@ def _confirmed_by_all(connection: Any, role: Any) -> Any:
     """
     if isinstance(role, RedisError):
         return role
-    replicas = max(1, sum(offset not in (0, "0") for *_, offset in role[2]))
+    listed = role[2] if role[0] == "master" else ()  # a former primary lists none, and refuses WAIT
+    replicas = max(1, sum(offset not in (0, "0") for *_, offset in listed))
     connection.send_packed_command([_waiting_for(replicas)])
     confirmed_by = _answer_or_error(connection)
     return confirmed_by if isinstance(confirmed_by, RedisError) else (confirmed_by, replicas)
