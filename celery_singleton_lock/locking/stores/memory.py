@@ -132,7 +132,7 @@ class MemoryStore(MemoryLines, LockStore):
         with self._mutex:
             for each in parked:
                 self._park(each)
-        return {each.key for each in parked if self._pause_of(each.key)}
+        return {each.key for each in parked if each.runs and self._pause_of(each.key)}
 
     def await_call(self, box: str, seconds: float) -> tuple[str, str] | None:
         """Sleep until a lock is handed to a run that the process ``box`` holds back.
@@ -179,6 +179,7 @@ class MemoryStore(MemoryLines, LockStore):
                 keep = max(keep, left_of(at_least_for, held.holder.since, now))
             if keep > 0 and not held.heir:
                 held.owner_token, held.expires_at = NOBODY, now + keep
+                self._settle_seats(key)
                 self._announce_expiry(key)
             else:
                 self._free(key, held)
@@ -272,6 +273,7 @@ class MemoryStore(MemoryLines, LockStore):
             keep = left_of(at_least_for, held.holder.since, now)
             if keep > 0 and not held.is_reserved:
                 held.hold, held.expires_at = 0.0, now + keep
+                self._settle_seats(key)
                 self._announce_expiry(key)
             else:
                 self._free(key, held)
@@ -286,7 +288,8 @@ class MemoryStore(MemoryLines, LockStore):
         """
         with self._mutex:
             held, limit = self._entry_of(key, owner_token), limit_in(owner_token)
-            if held is None and epoch != str(self._epoch) and has_room(self._entries(key), limit):
+            fits = has_room(self._entries(key), limit) and not self._seat_of(key, holder.task_id)
+            if held is None and epoch != str(self._epoch) and fits:
                 held = self._enter(key, Entry(owner_token, math.inf, holder, made_for=owner_token))
                 last = max(self._last_fencing_token, holder.fencing_token)
                 self._last_fencing_token = last
@@ -434,9 +437,7 @@ class MemoryStore(MemoryLines, LockStore):
         A task id has one seat at most, so that two copies of a message never run side by side (R5).
         """
         key, task_id, limit = request.key, request.claimant.task_id, limit_in(request.owner_token)
-        own = self._entry_of(key, request.owner_token)
-        taken = (each for each in self._entries(key) if each.limit > 1 and not each.heir)
-        of_task = next((each for each in taken if each.holder.task_id == task_id != ""), None)
+        own, of_task = self._entry_of(key, request.owner_token), self._seat_of(key, task_id)
         if of_task is None or (own and not own.heir):
             return own
         if own:  # it was handed to this run, but a copy of the run has taken another seat
@@ -446,6 +447,11 @@ class MemoryStore(MemoryLines, LockStore):
             self._remove(key, of_task)
             return None
         return of_task
+
+    def _seat_of(self, key: str, task_id: str) -> Entry | None:
+        """The seat that is held or kept under this task id."""
+        taken = (each for each in self._entries(key) if each.limit > 1 and not each.heir)
+        return next((each for each in taken if each.holder.task_id == task_id != ""), None)
 
     def _entry_in_the_way(self, request: LockRequest) -> Entry | None:
         """Serve the runs that are earlier in line, and return an entry that keeps this run out."""
@@ -624,7 +630,7 @@ class MemoryStore(MemoryLines, LockStore):
             if ahead is None:
                 return True
             fits = lock is None or lock.admits(limit_in(ahead.owner_token), ahead.number)
-            if ahead.mailbox and any(each.made_for == ahead.owner_token for each in seats):
+            if any(each.made_for == ahead.owner_token for each in seats):
                 self._move_up(key, ahead)  # its process reported it before it heard of the seat
             elif fits and ahead.is_awake and not self._pause_of(key):
                 self._hand_over(key, ahead, is_anybody_queued)

@@ -149,9 +149,10 @@ class MemoryLines:
         has_seen_enough = passes >= MOST_PASSES and (
             served_then is None or served - served_then < MOST_PASSES
         )
-        # 3. It was overtaken MOST_PASSES_IN_ALL times, and the other run came later.
-        is_passed_no_more = passes >= MOST_PASSES_IN_ALL and first > queued.number
-        return is_due or has_seen_enough or is_passed_no_more
+        # 3. It was overtaken MOST_PASSES_IN_ALL times.
+        is_passed_no_more = passes >= MOST_PASSES_IN_ALL
+        # An earlier run never gives way. Otherwise each of the two would wait for the other.
+        return first > queued.number and (is_due or has_seen_enough or is_passed_no_more)
 
     def _served_at(self, key: str, place: Place) -> int:
         """The line's count of served runs when this run joined; for a new run, the count now."""

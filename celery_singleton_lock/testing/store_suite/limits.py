@@ -9,6 +9,7 @@ import pytest
 
 from ...locking.stores.base import (
     HANDED_OVER_FOR,
+    MOST_PASSES,
     MOST_PASSES_IN_ALL,
     Claimant,
     Generation,
@@ -215,6 +216,20 @@ def test_one_seat_is_left_for_a_run_in_its_queue_and_not_the_whole_lock(room):
     assert room.enter("3.q", place=place) == "q"
 
 
+def test_an_earlier_run_and_one_in_its_queue_do_not_wait_for_each_other(room):
+    room.enter("a")
+    place = room.ask("q", place=Place(due_in=LONG)).place
+    for _ in range(MOST_PASSES):
+        room.leave("a")
+        room.enter("a")
+    # Its count of served runs is from before a loss of data, so it seems less often overtaken.
+    room.ask("b", place=Place(place.number - 1000, served=1))
+
+    room.leave("a")
+
+    assert room.who("handed_over") == "b"
+
+
 def test_a_process_hears_of_its_seats_in_order_and_once(room):
     room.enter("4.a")
 
@@ -342,3 +357,12 @@ def test_a_seat_that_was_released_is_not_put_back(room, store):
     store.force_release(KEY, taken.holder)
 
     assert store.restore(KEY, "2.b", LONG, taken.holder, taken.epoch) is None
+
+
+def test_a_seat_is_not_put_back_beside_a_copy_of_its_run(room, store, lose_data):
+    taken = room.ask("2.a")
+    lose_data()
+    room.enter("2.copy", task_id="a")
+
+    assert store.restore(KEY, "2.a", LONG, taken.holder, taken.epoch) is None
+    assert store.renew(KEY, "2.copy", LONG)

@@ -90,7 +90,7 @@ local function take_own_place()
     or redis.call("ZSCORE", line .. ":queue", own_token)
   if number then
     local place = place_of(line, own_token)
-    return tonumber(number), place and place.served or 0
+    return tonumber(number), place and place.served or tonumber(asked_served or 0)
   end
   number = tonumber(asked_place)
   if not number or number == 0 then

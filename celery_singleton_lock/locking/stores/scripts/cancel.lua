@@ -39,8 +39,7 @@ if not is_kept_lock(owner_token, heir) or task_id ~= own_task_id then
 end
 local keep_ms = tonumber(fencing_token) > 0 and left_of(tonumber(at_least_ms), since_us) or 0
 if keep_ms > 0 then
-  keep_entry(entry, keep_ms, true)
-  redis.call("HSET", entry, "hold_ms", 0)
+  keep_entry(entry, keep_ms, true, "hold_ms", 0)
 else
   pass_on(entry, packed_next)
 end

@@ -4,21 +4,22 @@
 -- one seat at most, so that two copies of a message never run side by side (R5).
 local function own_entry(owner_token, task_id)
   local own, of_task = entry_of(owner_token), seat_of_task(task_id)
-  if not of_task or of_task == own or redis.call("HGET", own, "owner_token") == owner_token then
+  local seat = of_task or own
+  if seat == lock or redis.call("HGET", own, "owner_token") == owner_token then
     return own
   end
-  if own ~= lock then
+  if own ~= lock and own ~= seat then
     remove_seat(own)  -- it was handed to this run, but a copy of the run has taken another seat
   end
   local limit = limit_of(owner_token)
-  local is_kept = redis.call("HGET", of_task, "owner_token") == ""
-  if is_kept and (limit == 1 or redis.call("ZCARD", by_limit) > limit) then
-    -- The retry has a lower limit than the attempt before it. It has to wait like any run.
-    remove_seat(of_task)
+  if redis.call("HGET", seat, "owner_token") == "" and (limit == 1 or not has_room(limit, 0)) then
+    -- A retry has a lower limit than the attempt before it, or a snapshot has brought back too many
+    -- seats. The run has to wait like any other.
+    remove_seat(seat)
     tidy_seats()
     return entry_of(owner_token)
   end
-  return of_task
+  return seat
 end
 
 -- For a run without a seat: a free one if it may take one, else a seat that is in its way. Earlier

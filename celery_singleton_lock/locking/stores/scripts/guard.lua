@@ -19,7 +19,7 @@ local function seat_the_holder()
   local seat = seat_key(owner_token)
   redis.call("DEL", by_expiry, by_age, by_limit)  -- seats whose guard was deleted do not count
   redis.call("HSET", seat, unpack(fields))
-  redis.call("PEXPIRE", seat, math.max(1, redis.call("PTTL", lock)))
+  redis.call("PEXPIRE", seat, math.max(100, redis.call("PTTL", lock)))  -- 100: see keep
   redis.call("HSET", lock, "owner_token", GUARD, "heir", "", "call", "", "hold_ms", 0,
     "restored", "")
   index_seat(seat)
@@ -58,8 +58,9 @@ local function fill_seats(...)
   local place, is_anybody_queued = next_in_line(line, ...)
   while place do
     local seat = seat_key(place.owner_token)
-    if place.runs and is_seat(seat) then
-      move_up(line, place)  -- its process has reported the run before it heard of the seat
+    if is_seat(seat) then
+      -- Its process has reported the run before it heard of the seat, or a snapshot has it in line.
+      move_up(line, place)
     elseif is_to_have_it(line, place) and may_sit(limit_of(place.owner_token), place.number) then
       set_aside_for(seat, line, place, is_anybody_queued)
       index_seat(seat)
@@ -132,9 +133,12 @@ local function pass_on(entry, packed_next)
 end
 
 -- Keep an entry for so long after its release. may_be_awaited is false if no run can be in line.
-local function keep_entry(entry, keep_ms, may_be_awaited)
-  keep(entry, keep_ms)
-  if entry ~= lock then
+-- Further arguments are fields to set.
+local function keep_entry(entry, keep_ms, may_be_awaited, ...)
+  keep(entry, keep_ms, ...)
+  if entry ~= lock and not is_seat(entry) then
+    pass_on(entry)  -- it has expired at once: see keep
+  elseif entry ~= lock then
     index_seat(entry)
     settle_seats()
   elseif may_be_awaited then
@@ -142,9 +146,13 @@ local function keep_entry(entry, keep_ms, may_be_awaited)
   end
 end
 
--- Hand what is free of the lock to the first runs in line. owner_token is the lock's field.
-local function serve_line(owner_token)
-  if owner_token == GUARD or (not owner_token and limit_of(hand_to_next()) > 1) then
+-- Hand what is free of the lock to the first runs in line. The arguments are the lock's fields.
+-- An older release hands over the whole lock, even if its heir allows other runs beside it.
+local function serve_line(owner_token, heir)
+  if not owner_token then
+    heir = hand_to_next()
+  end
+  if owner_token == GUARD or limit_of(heir) > 1 then
     settle_seats()
   end
 end

@@ -5,11 +5,16 @@ local function is_kept_lock(owner_token, heir)
   return owner_token == "" and (heir or "") == ""
 end
 
--- Keep the lock for so long after its release.
-local function keep(lock, keep_ms)
-  -- PEXPIRE comes first, because it needs no memory: see move_up in line.lua.
+-- Keep the lock for so long after its release. Further arguments are fields to set.
+--
+-- The lock may be gone afterwards: Redis 6.2 deletes a key at once if its last ms ends during
+-- PEXPIRE. A later HSET would create the key anew, without an expiry.
+local function keep(lock, keep_ms, ...)
+  if not tonumber(redis.pcall("HSET", lock, "owner_token", "", ...)) then
+    redis.call("PEXPIRE", lock, HANDED_OVER_MS)  -- memory is short: see move_up in line.lua
+    redis.call("HSET", lock, "owner_token", "", ...)
+  end
   redis.call("PEXPIRE", lock, string.format("%.0f", keep_ms))
-  redis.call("HSET", lock, "owner_token", "")
 end
 
 -- How much of a minimum time is left for a lock that was taken at since_us. If the clock has

@@ -90,11 +90,11 @@ end
 -- asking run, nil if it has no place. own_limit is its limit.
 --
 -- The lock is for the first run that is awake, the asking run included. There are three exceptions,
--- in which the lock is left free for the first run in its queue:
+-- in which the lock is left free for the first run in its queue, if that came earlier:
 --
 -- is_due               it is due to ask again, and the other run is new in line
 -- has_seen_enough      MOST_PASSES runs have overtaken it, and fewer have overtaken the other run
--- is_passed_no_more    MOST_PASSES_IN_ALL runs have overtaken it, and the other run came later
+-- is_passed_no_more    MOST_PASSES_IN_ALL runs have overtaken it
 --
 -- If there are seats for both runs, only one seat is left free, and the other run may take its own.
 local function next_in_line(line, own_number, own_served, own_limit)
@@ -113,8 +113,8 @@ local function next_in_line(line, own_number, own_served, own_limit)
   local passes = served - absent.served
   local has_seen_enough = passes >= MOST_PASSES
     and not (served_then and served - served_then >= MOST_PASSES)
-  local is_passed_no_more = passes >= MOST_PASSES_IN_ALL and first > absent.number
-  if not (is_due or has_seen_enough or is_passed_no_more) then
+  local is_passed_no_more = passes >= MOST_PASSES_IN_ALL
+  if first <= absent.number or not (is_due or has_seen_enough or is_passed_no_more) then
     return place, true
   end
   local limit = place and limit_of(place.owner_token) or own_limit or 1
@@ -215,7 +215,7 @@ end
 -- left. Each run hears it once, or a run that asks when it is woken would wake itself for ever.
 local function announce_expiry(entry)
   local left_ms = redis.call("PTTL", entry)
-  local place = left_ms <= ANNOUNCED_MS and first_alive(line, line)
+  local place = left_ms >= 0 and left_ms <= ANNOUNCED_MS and first_alive(line, line)
   local announced = place and place.name .. " " .. redis.call("HGET", entry, "fencing_token")
   if place and redis.call("HGET", entry, "announced") ~= announced then
     redis.call("HSET", entry, "announced", announced)

@@ -25,14 +25,14 @@ stand_as_party(line, party, {
   worker = own_worker, pid = own_pid, due_ms = 0, served = 0, calls = calls,
   runs = cjson.decode(packed_runs), waiting = tonumber(waiting),
 }, "PX", place_ms)
-local owner_token, heir = unpack(redis.call("HMGET", lock, "owner_token", "heir"))
+local owner_token, heir, others = unpack(redis.call("HMGET", lock, "owner_token", "heir", "others"))
 if is_kept_lock(owner_token, heir) then
   announce_expiry(lock)
-elseif not owner_token or owner_token == GUARD then
+elseif (owner_token or "") == "" or owner_token == GUARD then
   if is_one_on_its_way == "0" then
-    serve_line(owner_token)
+    serve_line(owner_token, heir)
   end
-elseif owner_token ~= "" then
+elseif (others or "") == "" then
   redis.call("HSET", lock, "others", 1)
 end
 return pause_of(line) and lock or 1

@@ -11,7 +11,8 @@
 -- An old snapshot may have an earlier holder under the lock key. Its fencing token is lower then,
 -- and it is overwritten. The lock keeps its fencing token, and the bucket's is raised to it.
 --
--- A seat is put back beside other seats, and never over a run that has the whole lock.
+-- A seat is put back beside other seats, and never over a run that has the whole lock. Its field
+-- restored says when, in µs. A whole lock is put back over seats if all of them are older.
 --
 -- KEYS  lock               lock key
 -- KEYS  bucket             the lock's bucket
@@ -29,51 +30,71 @@
 -- Returns  the bucket's epoch now, or nil if the lock was not put back
 local own_number, limit = tonumber(own_fencing_token), limit_of(own_token)
 
--- When an entry was taken. If it was reserved or handed over, it has no fencing token yet. Then its
--- time counts, because a fencing token is a time in µs, too.
-local function number_of(fencing_token, since_us)
-  return tonumber(fencing_token or 0) > 0 and tonumber(fencing_token) or tonumber(since_us or 0)
+-- Whether an entry was taken before the caller's. If it was reserved or handed over, it has no
+-- fencing token yet. Then its time counts, because a fencing token is a time in µs, too.
+local function is_older(entry)
+  local fencing_token, since_us = unpack(redis.call("HMGET", entry, "fencing_token", "since_us"))
+  return tonumber(tonumber(fencing_token or 0) > 0 and fencing_token or since_us or 0) < own_number
 end
 
--- Whether the caller's seat fits in. A snapshot may have brought back seats of runs that had ended
--- when the caller began. So older seats do not count, unless a run has taken a seat since the loss.
+-- Whether the caller fits in. A snapshot may have brought back seats of runs that had ended when
+-- the caller began. So older seats do not count, unless a run has taken a seat since the loss. A
+-- seat does count if its run has put it back since the caller began.
 local function fits_among_seats()
   if has_room(limit, 1) then
     return true
   end
   local restored, smallest = 0, limit
   for _, seat in ipairs(redis.call("ZRANGE", by_age, 0, -1)) do
-    local fencing_token, since_us, is_restored = unpack(
-      redis.call("HMGET", seat, "fencing_token", "since_us", "restored"))
-    if is_restored == "1" then
+    if (tonumber(redis.call("HGET", seat, "restored")) or 0) >= own_number then
       restored, smallest = restored + 1, math.min(smallest, redis.call("ZSCORE", by_limit, seat))
-    elseif number_of(fencing_token, since_us) >= own_number then
+    elseif not is_older(seat) then
       return false
     end
   end
   return restored < smallest
 end
 
-local has_seats = limit > 1 and tidy_seats()
+-- Remove the older seats that the caller replaces: all for a whole lock, else that of its task id.
+-- Returns false, and removes none, if the caller may not come back. entry is from entry_of.
+local function make_room(entry)
+  local of_task = seat_of_task(own_task_id)
+  if of_task and not is_older(of_task) then
+    return false  -- a copy of the run has taken a seat since the loss (R5)
+  end
+  -- If the caller has a seat, the snapshot is from the moment when that was handed over.
+  if entry == lock and not fits_among_seats() then
+    return false
+  end
+  for _, seat in ipairs(limit == 1 and redis.call("ZRANGE", by_age, 0, -1) or {of_task or nil}) do
+    remove_seat(seat)
+  end
+  return true
+end
+
+-- Free seats are not handed over here: other runs may be about to put theirs back.
+local function guard_seats()
+  if limit > 1 and tidy_seats() then
+    update_guard()
+  end
+end
+
+guard_seats()
 local entry = entry_of(own_token)
 local last, epoch = unpack(redis.call("HMGET", bucket, "fencing_token", "epoch"))
-local owner_token, fencing_token, since_us = unpack(
-  redis.call("HMGET", entry, "owner_token", "fencing_token", "since_us"))
+local owner_token, fencing_token = unpack(
+  redis.call("HMGET", entry, "owner_token", "fencing_token"))
 if owner_token ~= own_token then
-  local is_older = owner_token and number_of(fencing_token, since_us) < own_number
   local is_loss = epoch ~= own_epoch or tonumber(last or 0) < own_number or has_moved == "1"
   local is_free = not owner_token
-  if limit == 1 then
-    is_loss, is_free = is_loss or (is_older and tonumber(fencing_token) > 0), is_free or is_older
-  elseif has_seats then
-    -- If the caller has a seat, the snapshot is from the moment when that was handed over.
-    is_free = (entry ~= lock and fencing_token == "0") or (entry == lock and fits_among_seats())
-    entry = seat_key(own_token)
+  if limit == 1 and owner_token and is_older(lock) then
+    is_loss, is_free = is_loss or tonumber(fencing_token) > 0, true
+  end
+  if is_loss and (owner_token == GUARD or (entry ~= lock and fencing_token == "0")) then
+    is_free = make_room(entry)
+    entry = limit > 1 and seat_key(own_token) or lock
   end
   if not (is_loss and is_free) then
-    if has_seats then
-      settle_seats()
-    end
     leave_trace()
     return nil
   end
@@ -87,15 +108,13 @@ if owner_token ~= own_token then
     "owner_token", own_token, "task_id", own_task_id, "worker", own_worker, "pid", own_pid,
     "since_us", own_since_us, "fencing_token", own_fencing_token, "hold_ms", 0, "others", 1)
   if limit > 1 then
-    redis.call("HSET", entry, "restored", 1)
+    -- Not before the bucket's last fencing token, because this server's clock may be behind.
+    redis.call("HSET", entry, "restored", string.format("%.0f", math.max(now_in_us(), last)))
   end
 end
 redis.call("PEXPIRE", entry, ttl_ms)
 if entry ~= lock then
   index_seat(entry)
 end
--- Free seats are not handed over here: other runs may be about to put theirs back.
-if limit > 1 and tidy_seats() then
-  update_guard()
-end
+guard_seats()
 return epoch

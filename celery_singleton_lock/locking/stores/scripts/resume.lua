@@ -6,5 +6,5 @@
 if redis.call("DEL", line .. ":paused") == 0 then
   return 0
 end
-serve_line(redis.call("HGET", lock, "owner_token"))
+serve_line(unpack(redis.call("HMGET", lock, "owner_token", "heir")))
 return 1

@@ -1,0 +1,231 @@
+"""What only Redis promises of seats: snapshots, full memory, an earlier release, and the cost."""
+
+from __future__ import annotations
+
+from contextlib import closing
+
+import pytest
+
+import released
+from celery_singleton_lock.locking.stores import redis as redis_store
+from celery_singleton_lock.locking.stores import store_from_url
+from celery_singleton_lock.locking.stores.base import LockStatus, Mark
+from celery_singleton_lock.testing.store_suite.limits import KEY, LONG, Room
+from patience import have_the_line_live_long, patient
+from released_store import ReleasedStore
+from stopped_time import StoppedTime
+
+pytestmark = pytest.mark.usefixtures("long_lines")
+
+
+@pytest.fixture
+def client(private_server):
+    with private_server.client() as client:
+        yield client
+
+
+@pytest.fixture
+def room(private_server):
+    with closing(store_from_url(private_server.url(), "the test")) as store:
+        yield Room(store)
+
+
+@pytest.fixture
+def old_room(release, private_server, monkeypatch):
+    """The same lock, as workers of the earlier release use it."""
+    have_the_line_live_long(monkeypatch.setattr, released.module(release, "locking.stores.redis"))
+    with closing(ReleasedStore(release, patient(private_server.url()))) as store:
+        yield Room(store)
+
+
+def restore(room, owner, taken):
+    return room.store.restore(KEY, owner, LONG, taken.holder, taken.epoch, "the server before")
+
+
+@pytest.mark.parametrize(("newcomer", "holders"), [("", "b"), ("2.c", "ac")])
+def test_a_whole_lock_is_put_back_over_seats_unless_one_was_taken_since(
+    room, client, private_server, newcomer, holders
+):
+    room.enter("2.a")
+    client.save()
+    room.leave("2.a")
+    taken = room.ask("b")
+    private_server.restart()
+    room.enter(newcomer)
+
+    restore(room, "b", taken)
+
+    assert room.who() == holders
+    assert bool(client.keys("*:seat*")) == bool(newcomer)
+
+
+def test_a_run_keeps_its_seat_although_a_snapshot_has_it_in_line(room, client, private_server):
+    room.enter("3.a 3.b 3.c")
+    room.wait("3.d")
+    client.save()
+    room.leave("3.a")
+    taken = room.ask("3.d")
+    private_server.restart()
+    assert restore(room, "3.d", taken)
+
+    room.leave("3.b 3.c")
+
+    assert room.store.renew(KEY, "3.d", LONG)
+
+
+def test_seats_that_were_put_back_and_have_ended_are_in_no_later_runs_way(
+    room, client, private_server
+):
+    earlier = {owner: room.ask(owner) for owner in ("2.a", "2.b")}
+    client.flushall()
+    assert all(restore(room, *each) for each in earlier.items())
+    client.save()
+    room.leave("2.a 2.b")
+    taken = room.ask("2.c")
+    private_server.restart()
+
+    assert restore(room, "2.c", taken)
+
+
+@pytest.mark.parametrize("state", ["kept", "handed_over"])
+def test_no_run_starts_on_a_seat_that_a_snapshot_has_too_many(room, client, private_server, state):
+    # Given a seat for b, which an operator has freed since the snapshot
+    room.enter("2.a")
+    if state == "kept":
+        room.enter("2.b")
+        room.leave("2.b", at_least_for=LONG)
+    else:
+        room.park("3.b")
+    client.save()
+    assert room.store.force_release(KEY, room.store.seats([KEY])[0][1].holder)
+    taken = room.ask("2.c")
+
+    private_server.restart()
+    assert restore(room, "2.c", taken)
+
+    assert room.enter("3.b") == ""
+    assert room.who() == "ac"
+
+
+def test_a_server_without_memory_renews_keeps_hands_over_and_frees_seats(room, client):
+    store, mark = room.store, Mark("singleton:{7}:done:a", LONG)
+    room.enter("3.a 3.b")
+    holder = room.ask("3.c").holder
+    room.park("3.d 3.e 3.f")
+    client.config_set("maxmemory", 1)
+
+    assert store.renew(KEY, "3.a", LONG)
+    room.leave("3.a", mark=mark)
+    assert not store.release(KEY, "3.a", mark=mark)
+    room.leave("3.b", at_least_for=LONG)
+    assert store.force_release(KEY, holder)
+    assert (room.who("kept"), room.who("handed_over")) == ("b", "de")
+    assert store.cancel(KEY, "b")
+    assert all(store.decline(KEY, owner) for owner in ("3.d", "3.e", "3.f"))
+
+    assert client.keys("*:report:*") == []
+    assert client.exists(mark.key)
+
+
+@pytest.mark.parametrize("state", ["held", "kept", "handed_over"])
+def test_an_old_operator_never_deletes_the_guard(room, old_room, state):
+    room.park("2.a")
+    if state != "handed_over":
+        room.enter("2.a")
+    if state == "kept":
+        room.leave("2.a", at_least_for=LONG)
+    room.enter("2.b")
+    holder = old_room.store.holder(KEY)
+
+    assert holder.task_id == "a"
+    assert not old_room.store.force_release(KEY, holder)
+    assert old_room.enter("c") == ""
+    assert room.store.renew(KEY, "2.b", LONG)
+
+
+def test_a_report_fills_the_seats_beside_a_run_that_an_old_worker_has_called(room, old_room):
+    old_room.enter("a")
+    room.wait("2.b")
+    old_room.leave("a")
+
+    room.park("2.c")
+
+    assert room.who("handed_over") == "bc"
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True], ids=["released", "cancelled"])
+@pytest.mark.parametrize("owner", ["a", "2.a"])
+def test_what_is_kept_for_its_last_millisecond_is_not_kept_for_ever(
+    room, client, monkeypatch, owner, is_cancelled
+):
+    clock = StoppedTime(client)
+    clock.govern(redis_store, monkeypatch)
+    room.enter(owner)
+    room.wait("b")
+    clock.advance(0.9995)
+
+    room.store.hold(KEY, owner, LONG * is_cancelled)
+    room.leave(owner, at_least_for=1.0)
+    if is_cancelled:
+        assert room.store.cancel(KEY, "a", at_least_for=1.0)
+
+    clock.advance(2 * LONG)
+    assert client.keys("*:report:*") == []
+
+
+#: The life of a lock with the limit 1.
+STEPS = {
+    "free lock": lambda room: room.enter("a"),
+    "refusal": lambda room: room.enter("b"),
+    "renewal": lambda room: room.store.renew(KEY, "a", LONG),
+    "release": lambda room: room.leave("a"),
+    "free lock again": lambda room: room.enter("b"),
+    "first report": lambda room: room.park("c"),
+    "later report": lambda room: room.park("c"),
+    "joining the line": lambda room: room.wait("d"),
+    "hand-over to a parked run": lambda room: room.leave("b"),
+    "last report": lambda room: room.park(""),
+    "taking it": lambda room: room.enter("c"),
+    "hand-over to a run that is awake": lambda room: room.leave("c"),
+}
+
+
+def commands_by_step(room, client):
+    counts = {}
+    for _ in range(2):  # the first round connects, and loads the scripts
+        client.flushall()
+        for name, step in STEPS.items():
+            client.config_resetstat()
+            step(room)
+            counts[name] = sum(each["calls"] for each in client.info("commandstats").values()) - 1
+    return counts
+
+
+def test_a_limit_of_one_costs_no_more_commands_than_in_the_earlier_release(room, old_room, client):
+    before, now = commands_by_step(old_room, client), commands_by_step(room, client)
+
+    # The one command tells the worker whether the lock is paused.
+    assert {name: now[name] - before[name] for name in STEPS if now[name] > before[name]} == {
+        "first report": 1
+    }
+
+
+@pytest.mark.long
+def test_a_hundred_seats_serve_a_crowd_in_order(room, client, given, monkeypatch):
+    monkeypatch.setattr(redis_store, "PLACE_LIVES", 3600.0)
+    crowd = [f"100.{number}" for number in range(given.parked_at_once)]
+    room.enter("alone", ttl=3600.0)
+    room.wait(" ".join(crowd))
+    client.persist("singleton:{7}:line:1:report:42")  # these runs do not ask again while they wait
+
+    room.leave("alone")
+
+    assert all(room.enter(owner) for owner in crowd[:100])
+    for first, owner in enumerate(crowd):
+        if first % 50 == 0:
+            seated = [f"100.{each.holder.task_id}" for each in room.store.seats([KEY])[0]]
+            assert seated == crowd[first : first + 100]
+        room.leave(owner)
+        for turn, asker in reversed([*enumerate(crowd[first + 100 : first + 102])]):
+            assert room.ask(asker).is_acquired == (turn == 0)  # the second in line asks first
+    assert room.store.status(KEY) == LockStatus(KEY, None, 0)
