@@ -640,7 +640,7 @@ class MemoryStore(MemoryLines, LockStore):
 
     def _settle_seats(self, key: str) -> None:
         """If the lock has seats, hand the free ones over, and announce the next to be free."""
-        lock = self._locks.get(key)
+        lock = self._living(key)
         if lock and lock.seats and not self._serve_line(key):
             self._announce_expiry(key)
 
