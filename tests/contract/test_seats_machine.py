@@ -45,11 +45,20 @@ def store(private_server):
         yield store
 
 
+class OrderedAsRedis(MemoryStore):
+    """While the clock stands still, seats have the same age. Redis orders those by owner token."""
+
+    def _living(self, key):
+        if lock := super()._living(key):
+            lock.seats = sorted(lock.seats, key=lambda each: (each.holder.since, each.made_for))
+        return lock
+
+
 class Twins:
     """Asks Redis and the store in memory. Both must give the same answer, and show the same."""
 
     def __init__(self, store, clock):
-        self._redis, self._memory, self._clock = store, MemoryStore(clock), clock
+        self._redis, self._memory, self._clock = store, OrderedAsRedis(clock), clock
         #: An epoch of Redis → that of the store in memory.
         self._epochs = {}
 
