@@ -55,9 +55,9 @@ inline next_in_line(s, own_number, own_seen) {
     fi
   }
   if
-  :: absent && ((s.seen[absent] >= MOST_PASSES && !has_seen_enough)
+  :: absent && first > number[absent] && ((s.seen[absent] >= MOST_PASSES && !has_seen_enough)
 #ifndef NO_SECOND_BOUND
-       || (s.seen[absent] >= MOST_PASSES_IN_ALL && first > number[absent])
+       || s.seen[absent] >= MOST_PASSES_IN_ALL
 #endif
      ) ->
      assert(LEFT(absent)); next = 0; is_left = 1

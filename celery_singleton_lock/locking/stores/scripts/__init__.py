@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 
 #: A line of a header: ``-- KEYS  lock  the lock key``.
 _NAMED = re.compile(r"^-- (KEYS|ARGV) +(\w+) ", re.MULTILINE)
+_FUNCTION = re.compile(r"^local function (\w+)", re.MULTILINE)
 #: Keys that need not be given, because the store derives them from the lock key.
 _USUAL_KEYS = ("lock", "bucket", "line")
 
@@ -67,14 +68,31 @@ def _script(source: str, keys: tuple[str, ...], args: tuple[str, ...]) -> Script
     return Script(source, sha1(source.encode(), usedforsecurity=False).hexdigest(), keys, args)
 
 
-def load_script(*names: str, **constants: int) -> Script:
+def _text_of(name: str | tuple[str, ...]) -> str:
+    """The text of a file. For several files, that of ``seats()``, which defines their functions.
+
+    Redis defines a script's functions anew at each call, and that costs about as much as the
+    script's commands do.
+    """
+    if isinstance(name, str):
+        return files(__package__).joinpath(f"{name}.lua").read_text("utf-8")
+    text = "".join(map(_text_of, name))
+    table = ", ".join(f"{each} = {each}" for each in _FUNCTION.findall(text))
+    return (
+        f"function seats()\n{text}local defined = {{{table}}}\n"
+        "function seats() return defined end\nreturn defined\nend\n"
+    )
+
+
+def load_script(*names: str | tuple[str, ...], **constants: int) -> Script:
     """Join .lua files of this package into one script. The last file has the header.
 
     Args:
-        names: The files, without their ending. They may lie in a zip file.
+        names: The files, without their ending. They may lie in a zip file. The functions of the
+            files in a tuple are defined only if the script calls ``seats()``.
         constants: Values for the constants that the files use.
     """
-    texts = [files(__package__).joinpath(f"{name}.lua").read_text("utf-8") for name in names]
+    texts = [_text_of(name) for name in names]
     named = _NAMED.findall(texts[-1])
     keys = tuple(name for kind, name in named if kind == "KEYS")
     args = tuple(name for kind, name in named if kind == "ARGV")

@@ -79,7 +79,7 @@ look_at(lock)
 local limit = limit_of(own_token)
 local may_have_seats = limit > 1 or owner_token == GUARD
 if may_have_seats then
-  look_at(tidy_seats() and own_entry(own_token, own_task_id) or lock)
+  look_at(seats().tidy() and seats().own_entry(own_token, own_task_id) or lock)
 end
 
 -- The asking run's number in line, and the line's count of served runs when it joined; nil if it
@@ -160,7 +160,7 @@ if mark ~= lock and owner_token ~= own_token and redis.call("EXISTS", mark) == 1
   if is_heir then
     pass_on(entry, packed_next)
   elseif may_have_seats then
-    settle_seats()
+    seats().settle()
   end
   leave_trace()
   return {1}
@@ -177,43 +177,48 @@ if name ~= "" then
 end
 local follows_us = is_kept and name ~= "" and follows == name
 
--- Whether a recorded generation is newer than this run's. One that is later than now does not
--- count: the server's clock has stepped back since.
-local function is_newer(recorded)
-  return tonumber(recorded) > tonumber(generation) and tonumber(recorded) <= asked_us
-end
-
--- Have the lock kept for this run after its release, unless a newer run of the task waits for it.
--- Returns whether this run is the newest. If its message may expire, nothing is noted.
-local function note_as_next()
-  local followers = decoded(packed_next)
-  local newest = followers[name]
-  if follows_us and is_newer(kept_generation) then
-    return false
-  elseif newest and is_newer(newest.generation) then
-    return false
-  elseif may_expire == "0" and redis.call("EXISTS", lock) == 1 then
-    followers[name] = {
-      generation = generation, task_id = own_task_id, worker = own_worker, pid = own_pid, call = own_call,
-      since_us = newest and newest.since_us or string.format("%.0f", now_in_us()),
-    }
-    redis.call("HSET", lock, "next", encoded(followers), "others", 1)
+-- Only runs under "rerun" pay for the definition of these.
+local is_newer, note_as_next, superseding, note_as_newest
+if name ~= "" then
+  -- Whether a recorded generation is newer than this run's. One that is later than now does not
+  -- count: the server's clock has stepped back since.
+  function is_newer(recorded)
+    return tonumber(recorded) > tonumber(generation) and tonumber(recorded) <= asked_us
   end
-  return true
-end
 
-local function superseding()
-  local newest = name ~= "" and redis.call("HGET", newest, name)
-  newest = newest and cjson.decode(newest)
-  return newest and is_newer(newest.generation) and newest
-end
+  -- Have the lock kept for this run after its release, unless a newer run of the task waits for it.
+  -- Returns whether this run is the newest. If its message may expire, nothing is noted.
+  function note_as_next()
+    local followers = decoded(packed_next)
+    local newest = followers[name]
+    if follows_us and is_newer(kept_generation) then
+      return false
+    elseif newest and is_newer(newest.generation) then
+      return false
+    elseif may_expire == "0" and redis.call("EXISTS", lock) == 1 then
+      followers[name] = {
+        generation = generation, task_id = own_task_id, worker = own_worker, pid = own_pid,
+        call = own_call,
+        since_us = newest and newest.since_us or string.format("%.0f", now_in_us()),
+      }
+      redis.call("HSET", lock, "next", encoded(followers), "others", 1)
+    end
+    return true
+  end
 
-local function note_as_newest()
-  redis.call("HSET", newest, name, cjson.encode({
-    generation = generation, task_id = task_id, worker = worker, pid = pid, since_us = since_us,
-    fencing_token = fencing_token,
-  }))
-  redis.call("PEXPIRE", newest, newest_ms)
+  function superseding()
+    local newest = redis.call("HGET", newest, name)
+    newest = newest and cjson.decode(newest)
+    return newest and is_newer(newest.generation) and newest
+  end
+
+  function note_as_newest()
+    redis.call("HSET", newest, name, cjson.encode({
+      generation = generation, task_id = task_id, worker = worker, pid = pid, since_us = since_us,
+      fencing_token = fencing_token,
+    }))
+    redis.call("PEXPIRE", newest, newest_ms)
+  end
 end
 
 local function refuse(holder, call, free_in_ms, kept_for, is_superseded, is_paused)
@@ -241,22 +246,26 @@ local function refuse(holder, call, free_in_ms, kept_for, is_superseded, is_paus
     answer[16], answer[17] = unpack(kept_since(entry, owner_token, heir, hold_ms, call))
   end
   if may_have_seats then
-    settle_seats()
+    seats().settle()
   end
   return answer
 end
 
-local newest = owner_token ~= own_token and superseding()
+local newest = name ~= "" and owner_token ~= own_token and superseding()
 if newest then
   return refuse({newest.task_id, newest.worker, newest.pid, newest.since_us, newest.fencing_token},
     "", 0, 0, true)
 end
-if limit > 1 and not owner_token and hand_to_next(own_number, own_served, limit) then
-  tidy_seats()  -- an earlier run has got the free lock, and may allow this one beside it
-  look_at(lock)
+if limit > 1 and not owner_token then
+  local place, is_anybody_queued = next_in_line(line, own_number, own_served, limit)
+  if is_to_have_it(line, place) then  -- an earlier run, which may allow this one beside it
+    hand_over(lock, line, place, is_anybody_queued)
+    seats().tidy()
+    look_at(lock)
+  end
 end
 if owner_token == GUARD then
-  look_at(seat_to_ask_for(own_token, own_number, own_served))
+  look_at(seats().seat_to_ask_for(own_token, own_number, own_served))
 end
 local is_for_us = owner_token == own_token
   or is_heir
@@ -266,7 +275,7 @@ local is_for_us = owner_token == own_token
 if owner_token and not is_for_us then
   local kept_for = is_kept and (tonumber(hold_ms or 0) > 0 and 1 or 2) or 0
   return refuse({task_id, worker, pid, since_us, fencing_token}, call,
-    redis.call("PTTL", entry == lock and lock or first_seat(by_expiry)), kept_for)
+    redis.call("PTTL", entry == lock and lock or seats().next_to_expire()), kept_for)
 end
 if owner_token ~= own_token and not is_heir then
   local by, pause_ms = pause_of(line)
@@ -316,8 +325,8 @@ else
     or redis.call("EXISTS", line, line .. ":queue") > 0
   task_id, worker, pid = own_task_id, own_worker, own_pid
   if entry ~= lock and is_kept then  -- a seat is named after its owner, and a retry is a new one
-    remove_seat(entry)
-    entry = seat_key(own_token)
+    seats().remove(entry)
+    entry = seats().seat_key(own_token)
   end
   redis.call("HSET", entry,
     "owner_token", own_token, "heir", "", "task_id", task_id, "worker", worker, "pid", pid,
@@ -336,10 +345,10 @@ if expiry ~= 1 then
   return expiry
 end
 if entry ~= lock then
-  index_seat(entry)
+  seats().index(entry)
 end
 if may_have_seats then
-  settle_seats()
+  seats().settle()
 end
 if has_reserved then
   redis.call("DEL", reserved)

@@ -21,7 +21,7 @@ end
 local entry, owner_token, heir, task_id, since_us, fencing_token, packed_next = lock, fields_of(lock)
 local has_seats = owner_token == GUARD
 if has_seats then
-  entry = seat_of_task(own_task_id) or lock
+  entry = seats().seat_of_task(own_task_id) or lock
   owner_token, heir, task_id, since_us, fencing_token = fields_of(entry)
 end
 if not is_kept_lock(owner_token, heir) or task_id ~= own_task_id then
@@ -33,7 +33,7 @@ if not is_kept_lock(owner_token, heir) or task_id ~= own_task_id then
     end
   end
   if has_seats then
-    settle_seats()  -- the run may have kept the runs behind it from free seats
+    seats().settle()  -- the run may have kept the runs behind it from free seats
   end
   return was_follower
 end

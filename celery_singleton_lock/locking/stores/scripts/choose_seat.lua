@@ -9,14 +9,14 @@ local function own_entry(owner_token, task_id)
     return own
   end
   if own ~= lock and own ~= seat then
-    remove_seat(own)  -- it was handed to this run, but a copy of the run has taken another seat
+    remove(own)  -- it was handed to this run, but a copy of the run has taken another seat
   end
   local limit = limit_of(owner_token)
   if redis.call("HGET", seat, "owner_token") == "" and (limit == 1 or not has_room(limit, 0)) then
     -- A retry has a lower limit than the attempt before it, or a snapshot has brought back too many
     -- seats. The run has to wait like any other.
-    remove_seat(seat)
-    tidy_seats()
+    remove(seat)
+    tidy()
     return entry_of(owner_token)
   end
   return seat
@@ -36,4 +36,8 @@ local function seat_to_ask_for(owner_token, number, served)
     return own
   end
   return ending_seat() or oldest_seat()
+end
+
+local function next_to_expire()
+  return first_seat(by_expiry)
 end

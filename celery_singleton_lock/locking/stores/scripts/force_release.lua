@@ -8,7 +8,7 @@
 -- Returns  1 released, 0 the lock has another holder by now, or is free
 local entries = {lock}
 if redis.call("HGET", lock, "owner_token") == GUARD then
-  entries = redis.call("ZRANGE", by_age, their_since_us, their_since_us, "BYSCORE")
+  entries = seats().oldest_first(their_since_us, their_since_us, "BYSCORE")
 end
 for _, entry in ipairs(entries) do
   local task_id, since_us, fencing_token, packed_next = unpack(

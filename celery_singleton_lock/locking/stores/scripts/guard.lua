@@ -1,7 +1,7 @@
--- Keeps a lock's seats filled, and their guard up to date. For the scripts that come after
--- seats.lua, line.lua, succession.lua and this one.
+-- Keeps a lock's seats filled, and their guard up to date. Builds on seats.lua, line.lua and
+-- succession.lua.
 --
--- A script that has changed a seat ends with settle_seats().
+-- A script that has changed a seat ends with settle().
 
 -- If the lock key is held by a run that allows others beside it, or was handed to one, move that
 -- run to a seat. Returns whether the lock key is a guard then.
@@ -22,19 +22,19 @@ local function seat_the_holder()
   redis.call("PEXPIRE", seat, math.max(100, redis.call("PTTL", lock)))  -- 100: see keep
   redis.call("HSET", lock, "owner_token", GUARD, "heir", "", "call", "", "hold_ms", 0,
     "restored", "")
-  index_seat(seat)
+  index(seat)
   return true
 end
 
 -- Forget the seats that have expired. After the last one, pass the lock on as any release does.
 -- Returns whether the lock has seats now.
-local function tidy_seats()
+local function tidy()
   if redis.call("HGET", lock, "owner_token") == GUARD then
     for seat in each_first_seat(by_expiry) do
       if redis.call("EXISTS", seat) == 1 then
         return true
       end
-      remove_seat(seat)
+      remove(seat)
     end
     free(lock, line, redis.call("HGET", lock, "next"))
   end
@@ -52,7 +52,7 @@ local function may_sit(limit, number)
 end
 
 -- Hand seats to the first runs in line, up to the first one that does not fit, or up to the asking
--- run. The arguments are those of next_in_line. Returns whether no run is left before the asking one.
+-- run. The arguments are those of next_in_line. Returns whether it is the asking run's turn.
 local function fill_seats(...)
   local heirs = {}
   local place, is_anybody_queued = next_in_line(line, ...)
@@ -63,7 +63,7 @@ local function fill_seats(...)
       move_up(line, place)
     elseif is_to_have_it(line, place) and may_sit(limit_of(place.owner_token), place.number) then
       set_aside_for(seat, line, place, is_anybody_queued)
-      index_seat(seat)
+      index(seat)
       heirs[#heirs + 1] = place
     else
       break
@@ -92,7 +92,7 @@ local function oldest_seat()
     if redis.call("EXISTS", seat) == 1 then
       return seat
     end
-    remove_seat(seat)
+    remove(seat)
   end
 end
 
@@ -111,48 +111,13 @@ local function update_guard()
     "since_us", "0" .. since_us, "fencing_token", "0" .. fencing_token)
 end
 
-local function settle_seats()
-  if not tidy_seats() then
+local function settle()
+  if not tidy() then
     return
   end
   local ending = not fill_seats() and ending_seat()
   update_guard()
   if ending then
     announce_expiry(ending)
-  end
-end
-
--- Release an entry: a seat, or the lock key. packed_next is the lock's field next.
-local function pass_on(entry, packed_next)
-  if entry ~= lock then
-    remove_seat(entry)
-  end
-  if entry ~= lock or limit_of(free(lock, line, packed_next)) > 1 then
-    settle_seats()
-  end
-end
-
--- Keep an entry for so long after its release. may_be_awaited is false if no run can be in line.
--- Further arguments are fields to set.
-local function keep_entry(entry, keep_ms, may_be_awaited, ...)
-  keep(entry, keep_ms, ...)
-  if entry ~= lock and not is_seat(entry) then
-    pass_on(entry)  -- it has expired at once: see keep
-  elseif entry ~= lock then
-    index_seat(entry)
-    settle_seats()
-  elseif may_be_awaited then
-    announce_expiry(lock)
-  end
-end
-
--- Hand what is free of the lock to the first runs in line. The arguments are the lock's fields.
--- An older release hands over the whole lock, even if its heir allows other runs beside it.
-local function serve_line(owner_token, heir)
-  if not owner_token then
-    heir = hand_to_next()
-  end
-  if owner_token == GUARD or limit_of(heir) > 1 then
-    settle_seats()
   end
 end

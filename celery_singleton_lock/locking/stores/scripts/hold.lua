@@ -5,7 +5,7 @@
 -- ARGV  own_token  owner token
 -- ARGV  hold_ms    ms that the lock shall be kept after its release; 0 cancels the promise
 -- Returns  1 promised, 0 not ours any more (expired, or another run holds it)
-local entry = entry_of(own_token)
+local entry = limit_of(own_token) > 1 and seats().entry_of(own_token) or lock
 if redis.call("HGET", entry, "owner_token") ~= own_token then
   return 0
 end

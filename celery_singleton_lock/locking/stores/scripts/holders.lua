@@ -9,10 +9,10 @@ if only[1] ~= "guard" then
   return only[1] == "" and {} or {only}
 end
 local holders = {}
-for _, seat in ipairs(redis.call("ZRANGE", by_age, 0, -1)) do
+for _, seat in ipairs(seats().oldest_first(0, -1)) do
   local holder = shown(seat)
   if holder[1] ~= "" then
-    holder[8] = redis.call("ZSCORE", by_limit, seat)
+    holder[8] = seats().limit_of_seat(seat)
     holders[#holders + 1] = holder
   end
 end

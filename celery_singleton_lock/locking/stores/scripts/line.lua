@@ -118,7 +118,8 @@ local function next_in_line(line, own_number, own_served, own_limit)
     return place, true
   end
   local limit = place and limit_of(place.owner_token) or own_limit or 1
-  if has_room(math.min(limit, limit_of(absent.owner_token)), 2) then
+  limit = math.min(limit, limit_of(absent.owner_token))
+  if limit > 1 and seats().has_room(limit, 2) then
     return place, true
   end
   return absent, true
@@ -201,13 +202,6 @@ local function hand_over(lock, line, place, is_anybody_queued)
   set_aside_for(lock, line, place, is_anybody_queued)
   wake(line, place, place.owner_token)
   return place.owner_token
-end
-
--- Hand a free lock to the next run in line, if that run can take it now, and return its owner
--- token. The arguments are those of next_in_line.
-local function hand_to_next(...)
-  local place, is_anybody_queued = next_in_line(line, ...)
-  return is_to_have_it(line, place) and hand_over(lock, line, place, is_anybody_queued)
 end
 
 -- No script runs when a kept entry expires. So shortly before, send "+<ms left>" to the first run in

@@ -17,7 +17,7 @@ if packed_runs == "" then
   redis.call("ZREM", line, party)
   redis.call("DEL", line .. ":" .. party)
   if redis.call("HGET", lock, "owner_token") == GUARD then
-    settle_seats()  -- these runs may have kept the runs behind them from free seats
+    seats().settle()  -- these runs may have kept the runs behind them from free seats
   end
   return 1
 end

@@ -2,13 +2,11 @@
 -- none. A pause of the digest "*" holds for all locks of that name in the bucket. Of two pauses, the
 -- one that ends later counts.
 local function pause_of(line)
-  local keys = {line .. ":paused", string.match(line, "^.*:") .. "*:paused"}
-  local found, longest_ms = nil, -1
-  for i, packed in ipairs(redis.call("MGET", unpack(keys))) do
-    local left_ms = packed and redis.call("PTTL", keys[i])
-    if packed and left_ms >= longest_ms then
-      found, longest_ms = cjson.decode(packed), left_ms
-    end
+  local of_lock, of_name = line .. ":paused", string.match(line, "^.*:") .. "*:paused"
+  if redis.call("EXISTS", of_lock, of_name) == 0 then
+    return nil
   end
-  return found, longest_ms
+  local lock_ms, name_ms = redis.call("PTTL", of_lock), redis.call("PTTL", of_name)
+  local packed = redis.call("GET", lock_ms > name_ms and of_lock or of_name)
+  return cjson.decode(packed), math.max(lock_ms, name_ms)
 end

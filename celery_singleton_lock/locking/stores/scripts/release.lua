@@ -29,13 +29,13 @@ end
 if may_wait == "1" then
   leave_line(line, own_token)
 end
-local entry = entry_of(own_token)
+local entry = limit_of(own_token) > 1 and seats().entry_of(own_token) or lock
 local owner_token, heir, since_us, hold_ms, packed_next, met, others = unpack(
   redis.call("HMGET", entry, "owner_token", "heir", "since_us", "hold_ms", "next", "met", "others"))
 local is_never_taken = owner_token == "" and heir == own_token
 if owner_token ~= own_token and not is_never_taken then
   if owner_token == GUARD then
-    settle_seats()  -- the caller may have kept the runs behind it from free seats
+    seats().settle()  -- the caller may have kept the runs behind it from free seats
   end
   leave_mark(owner_token, met)
   return 0

@@ -5,12 +5,12 @@
 -- ARGV  own_token  owner token
 -- ARGV  ttl_ms     ttl in ms
 -- Returns  1 renewed, 0 not ours any more (expired, or released by an operator)
-local seat = entry_of(own_token)
+local seat = seats().entry_of(own_token)
 if seat == lock or redis.call("HGET", seat, "owner_token") ~= own_token then
   leave_trace()
   return 0
 end
 redis.call("PEXPIRE", seat, ttl_ms)
-index_seat(seat)
-settle_seats()
+seats().index(seat)
+seats().settle()
 return 1

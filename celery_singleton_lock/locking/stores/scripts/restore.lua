@@ -41,13 +41,13 @@ end
 -- the caller began. So older seats do not count, unless a run has taken a seat since the loss. A
 -- seat does count if its run has put it back since the caller began.
 local function fits_among_seats()
-  if has_room(limit, 1) then
+  if seats().has_room(limit, 1) then
     return true
   end
   local restored, smallest = 0, limit
-  for _, seat in ipairs(redis.call("ZRANGE", by_age, 0, -1)) do
+  for _, seat in ipairs(seats().oldest_first(0, -1)) do
     if (tonumber(redis.call("HGET", seat, "restored")) or 0) >= own_number then
-      restored, smallest = restored + 1, math.min(smallest, redis.call("ZSCORE", by_limit, seat))
+      restored, smallest = restored + 1, math.min(smallest, seats().limit_of_seat(seat))
     elseif not is_older(seat) then
       return false
     end
@@ -58,7 +58,7 @@ end
 -- Remove the older seats that the caller replaces: all for a whole lock, else that of its task id.
 -- Returns false, and removes none, if the caller may not come back. entry is from entry_of.
 local function make_room(entry)
-  local of_task = seat_of_task(own_task_id)
+  local of_task = seats().seat_of_task(own_task_id)
   if of_task and not is_older(of_task) then
     return false  -- a copy of the run has taken a seat since the loss (R5)
   end
@@ -66,21 +66,21 @@ local function make_room(entry)
   if entry == lock and not fits_among_seats() then
     return false
   end
-  for _, seat in ipairs(limit == 1 and redis.call("ZRANGE", by_age, 0, -1) or {of_task or nil}) do
-    remove_seat(seat)
+  for _, seat in ipairs(limit == 1 and seats().oldest_first(0, -1) or {of_task or nil}) do
+    seats().remove(seat)
   end
   return true
 end
 
 -- Free seats are not handed over here: other runs may be about to put theirs back.
 local function guard_seats()
-  if limit > 1 and tidy_seats() then
-    update_guard()
+  if limit > 1 and seats().tidy() then
+    seats().update_guard()
   end
 end
 
 guard_seats()
-local entry = entry_of(own_token)
+local entry = limit_of(own_token) > 1 and seats().entry_of(own_token) or lock
 local last, epoch = unpack(redis.call("HMGET", bucket, "fencing_token", "epoch"))
 local owner_token, fencing_token = unpack(
   redis.call("HMGET", entry, "owner_token", "fencing_token"))
@@ -92,7 +92,7 @@ if owner_token ~= own_token then
   end
   if is_loss and (owner_token == GUARD or (entry ~= lock and fencing_token == "0")) then
     is_free = make_room(entry)
-    entry = limit > 1 and seat_key(own_token) or lock
+    entry = limit > 1 and seats().seat_key(own_token) or lock
   end
   if not (is_loss and is_free) then
     leave_trace()
@@ -114,7 +114,7 @@ if owner_token ~= own_token then
 end
 redis.call("PEXPIRE", entry, ttl_ms)
 if entry ~= lock then
-  index_seat(entry)
+  seats().index(entry)
 end
 guard_seats()
 return epoch

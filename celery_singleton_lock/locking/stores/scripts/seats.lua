@@ -1,4 +1,4 @@
--- The seats of a lock that several runs may have at once. For the scripts that come after this one.
+-- The seats of a lock that several runs may have at once.
 --
 -- An owner token says how many runs may have the lock: "3.<hex>" allows three. A run that allows
 -- only one has the lock key itself. Each other run has a seat: a hash with the fields and the expiry
@@ -14,12 +14,7 @@
 -- <line>:seats:since          sorted set: the same, by the time in µs at which they were taken
 -- <line>:seats:limits         sorted set: the same, by the limit of their runs
 
-local GUARD = "*"
 local by_expiry, by_age, by_limit = line .. ":seats", line .. ":seats:since", line .. ":seats:limits"
-
-local function limit_of(owner_token)
-  return tonumber(string.match(owner_token or "", "^([1-9]%d*)%.[^.]*$") or 1)
-end
 
 local function seat_key(owner_token)
   return line .. ":seat:" .. owner_token
@@ -53,15 +48,12 @@ end
 
 -- Whether so many more runs with this limit fit in. The smallest limit of all runs counts.
 local function has_room(limit, runs)
-  if limit < runs then
-    return false
-  end
   local smallest = redis.call("ZRANGE", by_limit, 0, 0, "WITHSCORES")[2]
   return redis.call("ZCARD", by_limit) + runs <= math.min(limit, tonumber(smallest or limit))
 end
 
 -- Enter a seat into the sorted sets. Call this whenever its owner or its expiry has changed.
-local function index_seat(seat)
+local function index(seat)
   local task_id, since_us, heir = unpack(redis.call("HMGET", seat, "task_id", "since_us", "heir"))
   local left_ms = math.max(1, redis.call("PTTL", seat))
   redis.call("ZADD", by_expiry, string.format("%.0f", now_in_us() / 1000 + left_ms), seat)
@@ -72,7 +64,7 @@ local function index_seat(seat)
   end
 end
 
-local function remove_seat(seat)
+local function remove(seat)
   local task_id = redis.call("HGET", seat, "task_id")
   if task_id and redis.call("GET", line .. ":seat-of:" .. task_id) == seat then
     redis.call("DEL", line .. ":seat-of:" .. task_id)
@@ -81,4 +73,13 @@ local function remove_seat(seat)
   for _, order in ipairs({by_expiry, by_age, by_limit}) do
     redis.call("ZREM", order, seat)
   end
+end
+
+-- The keys of the seats, the oldest first. The arguments are those of ZRANGE.
+local function oldest_first(...)
+  return redis.call("ZRANGE", by_age, ...)
+end
+
+local function limit_of_seat(seat)
+  return tonumber(redis.call("ZSCORE", by_limit, seat))
 end

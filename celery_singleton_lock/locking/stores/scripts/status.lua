@@ -9,12 +9,11 @@
 local answer = shown(lock)
 if answer[1] == "guard" then
   answer[1] = ""
-  for rank = 0, redis.call("ZCARD", by_age) - 1 do
-    answer = shown(redis.call("ZRANGE", by_age, rank, rank)[1])
-    if answer[1] ~= "" then
-      break
-    end
-  end
+  local rank = 0
+  repeat
+    local seat = seats().oldest_first(rank, rank)[1]
+    answer, rank = seat and shown(seat) or answer, rank + 1
+  until not seat or answer[1] ~= ""
 end
 
 local waiting, places = redis.call("ZCARD", line .. ":queue"), {}

@@ -55,3 +55,13 @@ local function free(lock, line, packed_next)
     redis.call("DEL", lock)
   end
 end
+
+-- Release an entry: a seat, or the lock key. packed_next is the lock's field next.
+local function pass_on(entry, packed_next)
+  if entry ~= lock then
+    seats().remove(entry)
+  end
+  if entry ~= lock or limit_of(free(lock, line, packed_next)) > 1 then
+    seats().settle()
+  end
+end
