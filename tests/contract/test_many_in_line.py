@@ -35,7 +35,7 @@ TAKE = commands("evalsha exists hmget hmget time hset hset pexpire")
 # The heads of those who are awake and of those in their queue; the lock is handed to the first,
 # which leaves the line, unless an operator has paused it:
 RELEASE = commands(
-    "evalsha hmget hmget zrange get zrange mget time hset pexpire zrem del lpush pexpire"
+    "evalsha hmget hmget zrange get zrange exists time hset pexpire zrem del lpush pexpire"
 )
 # Of the last one: nobody is in line.
 RELEASE_FOR_GOOD = commands("evalsha hmget hmget zrange zrange del")
