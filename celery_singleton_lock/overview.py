@@ -107,7 +107,7 @@ class Locks:
         Args:
             key: A lock key. Or a task, a task name or a lock name, to pause all locks of that lock
                 name: also those of later calls, and of other tasks that share the name. Workers of
-                release 0.1.0 then pause only the locks that are known now.
+                earlier releases then pause only the locks that are known now.
             seconds: How long at most.
             reason: Logs and ``celery singleton`` show it.
 

@@ -113,7 +113,7 @@ def _not_stopped(locks: Locks, name: str) -> Iterator[str]:
     count = sum(holder.state in _GOES_ON for each in found for holder in each.holders)
     if count:
         yield "1 run goes on until its end" if count == 1 else f"{count} runs go on until their end"
-    yield "Workers of release 0.1.0 pause only the locks that are known now, and run other calls"
+    yield "Workers of earlier releases pause only the locks that are known now, and run other calls"
 
 
 def _still_paused(locks: Locks, name: str) -> Iterator[str]:

@@ -15,7 +15,7 @@ from celery.utils.time import maybe_iso8601, maybe_make_aware
 
 from ..locking.stores.base import Claimant, DelayedCall
 from ..options.lock_options import LONGEST
-from .headers import HEADER, generation_in
+from .headers import Waiting, generation_in
 
 
 def delayed_call(
@@ -23,12 +23,15 @@ def delayed_call(
 ) -> DelayedCall | None:
     """The call of a message with these headers; ``None`` if it is not debounced.
 
-    It is not if its caller has not delayed it: the delay of a retry, or of a run that went back to
-    its queue, is no new call. Nor is it without a publish time, which ``send_task`` does not add.
+    It is not if it has no delay, if it is a retry, or if it has no publish time, which
+    ``send_task`` does not add. A run that went back to its queue has no countdown left, so it gives
+    way only to a call that is about due. That thins out the calls that a pause has held up.
     """
-    generation = generation_in(headers)
-    if not (generation and headers.get("eta")) or headers.get("retries") or headers.get(HEADER):
+    generation, waiting = generation_in(headers), Waiting.told_by(headers)
+    if not (generation and headers.get("eta")) or headers.get("retries") or waiting.is_redelivered:
         return None
+    if waiting.requeues:
+        return DelayedCall(key, task.name, generation, claimant, countdown=0.0)
     try:
         due_at = maybe_make_aware(maybe_iso8601(headers["eta"]), task.app.timezone).timestamp()
     except (ValueError, OverflowError):  # a year that has no timestamp

@@ -28,7 +28,7 @@ def note_delayed(request: Any, is_revoked: bool = False) -> None:
 
     def note() -> None:
         call = delayed_call(task, key, claimant, delivery.headers)
-        if call:
+        if call and (call.countdown or is_revoked):  # a run that comes again is no new call
             with suppress(StoreError):  # without the note, older calls run too
                 locks.store.note_delayed(call, is_revoked)
 

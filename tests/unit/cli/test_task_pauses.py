@@ -99,7 +99,7 @@ def test_known_locks_are_paused_for_earlier_releases(singleton_says, app, store,
 
     said = singleton_says("pause", "buy")[1]
 
-    assert "1 run goes on until its end\nWorkers of release 0.1.0" in said
+    assert "1 run goes on until its end\nWorkers of earlier releases" in said
     assert copies(store) == {held, queued, no_arguments.lock().key, none_counted.lock(1).key}
     locks(app).resume("buy")
     assert copies(store) == set()

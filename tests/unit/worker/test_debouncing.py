@@ -9,7 +9,7 @@ import pytest
 from celery import Celery
 from celery.app.trace import build_tracer
 
-from celery_singleton_lock import SingletonTask
+from celery_singleton_lock import SingletonTask, locks
 from celery_singleton_lock.app.locks import AppLocks
 from messages import LATER, Hands
 from waiting import DEADLINE
@@ -92,6 +92,18 @@ def test_no_call_is_lost_if_the_publish_of_a_newer_one_fails(index, monkeypatch)
         index.publish(2)
 
     assert index.run(first) == [1]
+
+
+def test_of_the_calls_that_a_pause_has_held_up_only_the_newest_runs(index):
+    locks(index.task.app).pause(index.task, 600)
+    held_up = []
+    for number in range(4):  # each is due before the next one comes
+        assert index.run(index.call(number, countdown=0.5)) == []
+        held_up.append(index.receive())
+
+    locks(index.task.app).resume(index.task)
+
+    assert index.run(*held_up) == [3]
 
 
 def test_a_call_runs_if_the_newer_one_is_revoked(index):
