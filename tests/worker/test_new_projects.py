@@ -52,7 +52,7 @@ def test_the_examples_run_with_both_test_runners(project):
     told, _ = run(project, "-m", "pytest", "-p", "no:celery")
     told_by_django, _ = run(project, "manage.py", "test", "-p", "test_unittest.py")
 
-    assert "9 passed" in told, told
+    assert "10 passed" in told, told
     assert "System check identified no issues" in told_by_django
     assert re.search(r"Ran 1 test .*\n\nOK", told_by_django), told_by_django
 
