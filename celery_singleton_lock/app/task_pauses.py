@@ -164,8 +164,11 @@ class TaskPauses:
         try:
             # These first. After that, each lock shows its own pause, and can be handed over.
             ended = [self._store.resume(key) for key in wildcard_keys(self._prefix, lock_name)]
-            copies = [each.key for each in self._locks_named(lock_name) if is_of_task(each.pause)]
-            ended += [self._store.resume(key) for key in copies]
+            for each in self._locks_named(lock_name):
+                if is_of_task(each.pause):
+                    ended.append(self._store.resume(each.key))
+                elif each.waiting:  # its runs came during the pause, so it has no copy
+                    self._store.rouse(each.key)
         except StoreError as error:
             message = f"{error}. {lock_name} may still be paused in part. Resume it again"
             raise StoreError(message) from error

@@ -90,7 +90,8 @@ class StoreLease(Lease):
         self._holder: Holder | None = None
         self._epoch = ""
         self._server = ""
-        self._look_in, self._is_kept = 0.0, False
+        self._look_in, self._is_kept, self._kept_since = 0.0, False, 0.0
+        self._is_drowsy = False
         self.pid = os.getpid()
         # release() runs in the body's thread, and the renewal thread calls confirm() and restore().
         # Without this mutex, restore() could put back a lock that release() is freeing.
@@ -191,7 +192,7 @@ class StoreLease(Lease):
             self._request = self._request._replace(generation=generation)
         if not answer.is_acquired:
             self._look_in, self._is_kept = answer.look_in, answer.is_kept
-            self._place = answer.place
+            self._place, self._kept_since = answer.place, answer.kept_since
             self._state = _State.IN_LINE if answer.place else _State.REFUSED
             return answer
         self._expires_at = asked_at + self.ttl
@@ -216,10 +217,26 @@ class StoreLease(Lease):
         place = self._place or Place()
         # The store hands the lock only to a run that is in line, and not noted as in its queue.
         is_awake = place.number > 0 and place.due_in is None
-        seconds = min(seconds, SHOW_EVERY, self._look_in + 0.001)
-        if is_awake and seconds > 0:
-            self._await_turn(seconds)
+        if is_awake and seconds > 0 and not self._doze(seconds):
+            self._await_turn(min(seconds, SHOW_EVERY, self._look_in + 0.001))
         return self.acquire(place._replace(due_in=None))
+
+    def _doze(self, seconds: float) -> bool:
+        """Sleep for as long as the store allows, and return whether it has allowed any.
+
+        Only a lock by hand dozes, because a run has to notice that its worker stops. It stays alert
+        for one wait before each doze, so a line that moves costs no further round trip.
+        """
+        store, request = self._store, self._request
+        has_dozed = (
+            self._is_drowsy
+            and not request.claimant.task_id
+            # After a restart, the caller has to look whether the lock is kept in vain.
+            and (not self._kept_since or store.outlived(self.key, self._kept_since) is None)
+            and store.doze(self.key, request.owner_token, seconds)
+        )
+        self._is_drowsy = not has_dozed
+        return has_dozed
 
     def _await_turn(self, seconds: float) -> None:
         """Sleep until the store wakes this run. Wake up on time for the expiry of a kept lock."""

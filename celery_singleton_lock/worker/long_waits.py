@@ -23,12 +23,13 @@ from ..app.left_over import KeptLock, is_left_over
 from ..app.locks import AppLocks
 from ..errors import Holder, StoreError
 from ..plain_text import known_as, logger_of
+from .dozes import Dozes
 from .forks import without_forks
 from .received import bodies_of, parents_of
 
 logger = logger_of(__name__)
 
-#: How many locks are looked at in one go. Each costs a round trip.
+#: How many locks are looked at in one go. Each may cost a round trip.
 MOST = 20
 
 
@@ -38,10 +39,11 @@ class LongWaits:
     Args:
         locks: The app's locks.
         look_again: Called in a thread with a run that is to ask for its lock in a slot.
+        dozes: The dozes of this process, with the holders that the store has named.
     """
 
-    def __init__(self, locks: AppLocks, look_again: Callable[[Any], object]) -> None:
-        self._locks = locks
+    def __init__(self, locks: AppLocks, look_again: Callable[[Any], object], dozes: Dozes) -> None:
+        self._locks, self._dozes = locks, dozes
         self._look_again = look_again
         self._due = time.monotonic() + LONG_WAIT
         self._is_looking = False
@@ -79,11 +81,17 @@ class LongWaits:
             self._locks.errands.run(partial(self._look_at, {key: waiting[key] for key in keys}))
 
     def _look_at(self, waiting: Mapping[str, Sequence[Any]]) -> None:
-        """In a thread: ask the store for each lock's holder, and check if runs wait in vain."""
+        """In a thread: check for each lock's holder whether runs wait in vain.
+
+        The answer to a report names a holder, which may have left since. The store is asked only
+        if that holder is suspect, or each process of a large fleet would ask every few seconds.
+        """
         try:
             for key, requests in waiting.items():
-                holder = self._locks.store.status(key).holder
-                if holder:
+                doze = self._dozes.of(key)
+                if doze and not (doze.holder and self._waiting_in_vain(key, doze.holder, requests)):
+                    continue
+                if holder := self._locks.store.status(key).holder:
                     self._judge(key, holder, requests)
         except StoreError as error:
             logger.debug("%s; long waits are looked at later", error)
@@ -97,15 +105,20 @@ class LongWaits:
         the lock seems kept for a run that has ended, send the first waiting run to the pool, once
         per holder. There, it asks for the lock again, and can free it.
         """
-        is_new_holder = self._doubted.get(key) != holder.task_id
+        for request in self._waiting_in_vain(key, holder, requests):
+            if holder.state == "held":
+                self._told.add(request)
+                warn_of_circle(request.name, known_as(request.id), key, holder)
+            else:
+                self._doubted[key] = holder.task_id
+                self._look_again(request)
+
+    def _waiting_in_vain(self, key: str, holder: Holder, requests: Sequence[Any]) -> Sequence[Any]:
+        """The runs for which :meth:`_judge` has to act."""
         if holder.state == "held":
-            for request in requests:
-                if request not in self._told and _has_led_to(holder, request):
-                    self._told.add(request)
-                    warn_of_circle(request.name, known_as(request.id), key, holder)
-        elif is_new_holder and self._seems_over(key, holder, requests[0]):
-            self._doubted[key] = holder.task_id
-            self._look_again(requests[0])
+            return [run for run in requests if run not in self._told and _has_led_to(holder, run)]
+        is_new_holder = self._doubted.get(key) != holder.task_id
+        return requests[:1] if is_new_holder and self._seems_over(key, holder, requests[0]) else ()
 
     def _seems_over(self, key: str, holder: Holder, request: Any) -> bool:
         """Whether the lock may be kept for a run that has ended.

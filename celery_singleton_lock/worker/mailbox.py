@@ -3,6 +3,9 @@
 The main process tells the store which runs it holds back. When the store hands a lock to one of
 them, it calls that run. Both happen in threads, so that the main loop never waits for the store:
 reports are errands, and a thread of its own listens for calls while runs wait.
+
+Celery's timer repeats the reports. While the process dozes, the listener does so instead, between
+two of its waits. So a process that only waits needs one connection.
 """
 
 from __future__ import annotations
@@ -11,24 +14,23 @@ import os
 import threading
 import time
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
 from ..app.locks import AppLocks
 from ..errors import StoreError
-from ..locking.stores.base import PLACE_LIVES, Parked, ParkedRun
+from ..locking.store_lease import SHOW_EVERY
+from ..locking.stores.base import PLACE_LIVES, ROUSED, Doze, Parked, ParkedRun
 from ..mutexes import new_mutex
 from ..plain_text import logger_of
+from .dozes import EARLY, Dozes
 
 logger = logger_of(__name__)
 
-#: Seconds between two reports. The store drops the waiting runs of a process that is silent for
-#: :data:`PLACE_LIVES` seconds.
-SHOW_EVERY = PLACE_LIVES / 3
 #: Seconds that a thread sleeps to leave the interpreter to the main loop, which may have a run to
 #: send to the pool.
 ASIDE = 0.002
-#: Seconds that a listener waits for a call before it looks whether it is still needed.
+#: Seconds that a listener waits for a call while the process is alert.
 LISTEN_FOR = 1.0
 
 
@@ -43,6 +45,9 @@ class Mailbox:
         on_handover: Called in a thread when the store has handed a lock to a run that waits here.
             Gets the lock key, and the owner token of that run.
         worker: The Celery node name, for people.
+
+    Attributes:
+        dozes: For which locks no report is due. End a doze when other runs wait for its lock.
     """
 
     def __init__(
@@ -67,9 +72,14 @@ class Mailbox:
         self._boxes_with_listener: set[str] = set()
         self._mutex = new_mutex()
         self._is_over = False
+        self.dozes = Dozes()
+        #: When Celery's timer has last called :meth:`show_all`.
+        self._shown_at = time.monotonic()
         #: Lock key → seconds in all, up to now, for which no run could get the lock; and since when
         #: that is so again, or ``None`` if runs can get it now.
         self._out_of_reach: dict[str, tuple[float, float | None]] = {}
+        #: Lock key → when its last report was sent, if that has begun a doze.
+        self._dozed_at: dict[str, float] = {}
 
     def tell(self, *keys: str) -> None:
         """Have a thread report to the store which runs wait for these locks now."""
@@ -81,13 +91,12 @@ class Mailbox:
             self._errands.run(partial(self._show, untold))
 
     def show_all(self) -> None:
-        """Report all waiting runs again, so that the store keeps them in line.
+        """Report waiting runs again where that is due, so that the store keeps them in line.
 
         To be called every :data:`SHOW_EVERY` seconds.
         """
-        with self._mutex:
-            keys = tuple(self._boxes)
-        self.tell(*keys)
+        self._shown_at = time.monotonic()
+        self.tell(*self.dozes.due(self._keys()))
 
     def out_of_reach_for(self, key: str) -> float:
         """Seconds in all for which the lock was paused, or its server away, while runs waited."""
@@ -116,7 +125,12 @@ class Mailbox:
         """Tell the store that no run waits here any more, and end the listeners."""
         # From now on, each lock's report is: no first runs, none on its way, 0 in all.
         self._is_over, self._waiting = True, lambda _: ((), False, 0)
-        self.show_all()
+        self.tell(*self._keys())
+
+    def _keys(self, box: str | None = None) -> list[str]:
+        """The locks for which runs wait here: all, or those of one box."""
+        with self._mutex:
+            return [key for key, its_box in self._boxes.items() if box in (None, its_box)]
 
     def _show(self, keys: set[str]) -> None:
         """In a thread: report to the store which runs wait here for the locks that are due.
@@ -127,71 +141,105 @@ class Mailbox:
         with self._mutex:
             if keys is self._untold:
                 self._untold = set()
-        parked = []
+        reports = defaultdict(list)  # one server of a cluster may be away, and the others not
         for key in keys:
-            this_process = self._mailbox, self._worker, os.getpid()
-            parked.append(Parked(key, *this_process, *self._waiting(key)))
-            self._listen_for(key, is_needed=bool(parked[-1].runs))
-        by_server = defaultdict(list)  # one server of a cluster may be away, and the others not
-        for each in parked:
-            by_server[self._store.server_of(each.key)].append(each)
-        for together in by_server.values():
-            self._tell_server(together)
+            may_doze = self.dozes.ask(key)  # first, so that a later change of the runs ends it
+            parked = Parked(key, self._mailbox, self._worker, os.getpid(), *self._waiting(key))
+            reports[self._store.server_of(key), may_doze].append(parked)
+            with self._mutex:
+                self._boxes.pop(key, None)
+                if parked.runs:
+                    self._boxes[key] = self._store.box_of(self._mailbox, key)
+        for (_, may_doze), together in reports.items():
+            self._tell_server(together, may_doze)
+            for each in together:  # only now, so that the listener gets the report's connection
+                self._listen_for(each.key)
 
-    def _tell_server(self, parked: Sequence[Parked]) -> None:
+    def _tell_server(self, parked: Sequence[Parked], may_doze: bool) -> None:
         """Report waiting runs to one server of the store, and time how long locks are out of reach.
 
-        A lock is out of reach while an operator has paused it, or its server does not answer.
+        A lock is out of reach while an operator has paused it, or its server does not answer. If
+        the process has dozed, the server may have been away since the last report.
         """
         asked_at = time.monotonic()
+        dozed_at = {each.key: self._dozed_at.pop(each.key, asked_at) for each in parked}
+        dozes: Mapping[str, Doze] = {}
         try:
-            out_of_reach = self._store.park(parked) or ()
+            if may_doze:
+                dozes = self._store.park_and_doze(parked)
+                out_of_reach = {key: asked_at for key, doze in dozes.items() if doze.is_paused}
+            else:
+                out_of_reach = dict.fromkeys(self._store.park(parked) or (), asked_at)
         except StoreError as error:
             logger.debug("%s; those who are held back wait until it does", error)
-            out_of_reach = [each.key for each in parked]
-        for each in parked:
-            seconds, since = self._out_of_reach.get(each.key, (0.0, None))
-            if each.key in out_of_reach:
-                self._out_of_reach[each.key] = seconds, asked_at if since is None else since
+            out_of_reach = dozed_at
+        for key in dozed_at:
+            self.dozes.begin(key, dozes.get(key, Doze()))
+            if self.dozes.of(key):
+                self._dozed_at[key] = asked_at
+            seconds, since = self._out_of_reach.get(key, (0.0, None))
+            if key in out_of_reach:
+                self._out_of_reach[key] = seconds, out_of_reach[key] if since is None else since
             elif since is not None:
-                self._out_of_reach[each.key] = self.out_of_reach_for(each.key), None
+                self._out_of_reach[key] = self.out_of_reach_for(key), None
 
-    def _listen_for(self, key: str, is_needed: bool) -> None:
-        """Start or stop listening for the store to hand this lock to a run that waits here.
+    def _listen_for(self, key: str) -> None:
+        """If runs wait here for this lock, listen for the store to hand it to one of them.
 
         Several locks may share a box. Each box has one thread, which ends when no lock needs it.
         """
         with self._mutex:
-            if not is_needed:
-                self._boxes.pop(key, None)
-                return
-            box = self._boxes[key] = self._store.box_of(self._mailbox, key)
-            if box in self._boxes_with_listener:
+            box = self._boxes.get(key)
+            if box is None or box in self._boxes_with_listener:
                 return
             self._boxes_with_listener.add(box)
         listen = partial(self._listen, box)
         threading.Thread(target=listen, name="singleton-parking", daemon=True).start()
 
     def _listen(self, box: str) -> None:
-        """A thread's loop: pass each handover of a lock that arrives in ``box`` to ``on_handover``.
+        """A thread's loop: follow each word of the store that arrives in ``box``.
 
         It ends when no run waits here for a lock of this box any more, or the mailbox is closed.
         """
         while not self._is_over:
             try:
-                handover = self._store.await_call(box, LISTEN_FOR)
-                if handover:
-                    self._on_handover(*handover)
-                    time.sleep(ASIDE)  # leave the GIL to the main loop, which starts the run
-                    continue
-            except StoreError:
+                seconds = self._doze_on(box)
+                while not self._is_over and (call := self._store.await_call(box, seconds)):
+                    self._follow(*call)
+                    seconds = LISTEN_FOR
+            except Exception as error:
+                if not isinstance(error, StoreError):
+                    logger.exception("A run was not called; its lock goes to the next in line")
+                for key in self._keys(box):  # a word may be lost, or the store has restarted
+                    self.dozes.end(key)
                 time.sleep(SHOW_EVERY)
-                continue
-            except Exception:
-                logger.exception("A run was not called; its lock goes to the next in line")
-                time.sleep(SHOW_EVERY)
-                continue
+                self._report_between_waits(self.dozes.due(self._keys(box)))
             with self._mutex:
                 if box not in self._boxes.values():
                     self._boxes_with_listener.discard(box)
                     return
+
+    def _follow(self, key: str, word: str) -> None:
+        """End the doze for this lock. Pass on a word that says more than that."""
+        self.dozes.end(key)
+        if word != ROUSED:
+            self._on_handover(key, word)
+            time.sleep(ASIDE)  # leave the GIL to the main loop, which starts the run
+
+    def _doze_on(self, box: str) -> float:
+        """Renew the dozes of this box if one is about to end. Returns how long to listen next."""
+        keys = self._keys(box)
+        left = self.dozes.left(keys)
+        if left is not None and left < EARLY / 2:
+            self._report_between_waits(self.dozes.half_over(keys))
+            left = self.dozes.left(keys)
+        return left if left and left > 0 else LISTEN_FOR
+
+    def _report_between_waits(self, keys: Sequence[str]) -> None:
+        """Have runs reported while the listener's connection is free.
+
+        Not if Celery's timer stands still: then no run could start, so the places are to lapse.
+        """
+        if keys and time.monotonic() - self._shown_at < PLACE_LIVES:
+            self.tell(*keys)
+            self._errands.run(lambda: None).wait(EARLY)

@@ -36,6 +36,7 @@ from celery.worker import state
 from ..app.events import LONG_WAIT, about, tell
 from ..app.locks import AppLocks
 from ..internals import note_timer_entry
+from ..locking.store_lease import SHOW_EVERY
 from ..locking.stores.base import ParkedRun, Place, announced_in, limit_in
 from ..messages.broker import visibility_timeout_in
 from ..mutexes import new_mutex
@@ -47,7 +48,7 @@ from .ack_timeout import ack_timeout_of, go_on_after_timeouts
 from .early_return import EarlyReturn
 from .in_pool import ON_ITS_WAY_TO_A_SEAT, InPool
 from .long_waits import LongWaits
-from .mailbox import SHOW_EVERY, Mailbox
+from .mailbox import Mailbox
 from .quotas import Quotas, counts_per_consumer
 from .tls_buffer import TlsBuffer
 
@@ -67,6 +68,9 @@ REMEMBERED = 1000
 #: Seconds that a run which was handed a seat waits for a slot, before another worker gets the seat.
 #: If a run of this worker has released that seat, its slot is free within this time.
 SLOT_COMES_WITHIN = 0.025
+#: Seconds before the end of a run's wait in which its process does not doze. If the store has
+#: fallen silent, a report finds that out in this time, and the outage does not count as waiting.
+ALERT_AT_THE_END = 3.0
 
 
 class _Waiter(NamedTuple):
@@ -132,7 +136,8 @@ class Parking:
         self._heard: SimpleQueue[tuple[str, str]] = SimpleQueue()
         self._pipe: tuple[int, int] | None = None
         self._is_amqp = consumer.connection.transport.driver_type == "amqp"
-        self._long_waits = LongWaits(locks, partial(consumer.call_soon, self.send_without_lock))
+        look_again = partial(consumer.call_soon, self.send_without_lock)
+        self._long_waits = LongWaits(locks, look_again, self._mailbox.dozes)
         self._quotas = Quotas(consumer) if counts_per_consumer(consumer) else None
         self._tls_buffer = TlsBuffer(consumer) if self._is_amqp else None
         self._most = MOST_PARKED
@@ -226,13 +231,14 @@ class Parking:
             patience = max(patience, 2 * SHOW_EVERY)
             if request.may_have_its_lock:
                 self._paused_holders.add(request.delivery.owner_token)
-        entry = self._set_timer(request, min(longest, patience))
+        entry = self._set_timer(request, key, min(longest, patience))
         token, before = request.delivery.owner_token, self._mailbox.out_of_reach_for(key)
         until = time.monotonic() + longest
         waiter = _Waiter(place.number, token, request, entry, before, until)
         line = self._lines.setdefault(key, [])
         insort(line, waiter)
         self._by_token[waiter.owner_token] = key, waiter
+        self._mailbox.dozes.end(key)  # the store also knows how many wait
         if waiter in self._first_of(line):
             self._mailbox.tell(key)
         if not self._is_showing:
@@ -250,6 +256,8 @@ class Parking:
             for key in stuck:  # let the runs that still wait here have the lock meanwhile
                 del self._without_slot[key]
                 self._mailbox.tell(key)
+            for key in self._left_free:  # a run is on its way only for some time
+                self._mailbox.dozes.end(key)
             paused_holders = tuple(self._by_token[each] for each in self._paused_holders)
         for key, waiter in paused_holders:
             # No release would call a run whose lock is kept for it. After the pause, it has to ask.
@@ -286,8 +294,12 @@ class Parking:
             options = request.lock_options
             tell(lock_refused, task, options, task_id, key, outcome="wait", **how_long)
 
-    def _set_timer(self, request: Any, seconds: float) -> Any:
+    def _set_timer(self, request: Any, key: str, seconds: float) -> Any:
         """Schedule the end of a held-back run's wait, and return Celery's timer entry."""
+        if seconds > ALERT_AT_THE_END + SHOW_EVERY:
+            seconds -= ALERT_AT_THE_END  # _send_when_due() sets another timer for the rest
+        else:
+            self._mailbox.dozes.end(key, alert_for=seconds)
         entry = self._consumer.timer.call_after(seconds, self._send_when_due, (request,))
         note_timer_entry(request, entry)
         return entry
@@ -329,7 +341,7 @@ class Parking:
             left = min(left, waiter.until - time.monotonic())
             if left > 0:
                 line = self._lines[key]
-                rescheduled = waiter._replace(entry=self._set_timer(request, left))
+                rescheduled = waiter._replace(entry=self._set_timer(request, key, left))
                 line[bisect_left(line, waiter)] = rescheduled
                 self._by_token[waiter.owner_token] = key, rescheduled
                 return
@@ -506,6 +518,8 @@ class Parking:
         self._paused_holders.discard(waiter.owner_token)
         line = self._lines[key]
         line.remove(waiter)
+        # While the line moves, the store would only have to rouse this process again.
+        self._mailbox.dozes.end(key, alert_for=SHOW_EVERY)
         uncounted = self._uncounted(key, waiter)
         if not line:
             self._mailbox.forget(key)

@@ -258,6 +258,11 @@ ASKED = {
     redis_store.PARK: lambda store: store.park(
         [Parked(KEY, "m", "w", 7, [ParkedRun(1, "a", "task")])]
     ),
+    redis_store.PARK_AND_DOZE: lambda store: store.park_and_doze(
+        [Parked(KEY, "m", "w", 7, [ParkedRun(1, "a", "task")])]
+    ),
+    redis_store.DOZE: lambda store: store.doze(KEY, "a", 60.0),
+    redis_store.ROUSE: lambda store: store.rouse(KEY),
     redis_store.CANCEL: lambda store: store.cancel(KEY, "a", 1.0, PLACE),
     redis_store.RESTORE: lambda store: store.restore(KEY, "a", 60.0, HOLDER, "4"),
     redis_store.STATUS: lambda store: store.status(KEY),

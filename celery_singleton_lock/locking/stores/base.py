@@ -12,7 +12,7 @@ import re
 import secrets
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from ...errors import Holder
@@ -111,6 +111,20 @@ class Parked(NamedTuple):
     runs: Sequence[ParkedRun]
     is_one_on_its_way: bool = False
     in_all: int = 0
+
+
+class Doze(NamedTuple):
+    """The answer to ``park_and_doze`` for one lock.
+
+    Attributes:
+        seconds: For how long the process need not report its runs again; 0.0 if it stays alert.
+        is_paused: Whether an operator has paused the lock.
+        holder: If it dozes: who has the lock, with state and ttl; ``None`` if it is free.
+    """
+
+    seconds: float = 0.0
+    is_paused: bool = False
+    holder: Holder | None = None
 
 
 class Generation(NamedTuple):
@@ -366,8 +380,10 @@ UNSTORED = "-"
 #: comparisons ignore it, too.
 UNSURE = "~"
 #: Seconds. A run that waits awake, or a process that holds runs back, loses its place if it does
-#: not ask again within this time.
+#: not ask again within this time. If it dozes, the time counts from the end of its doze.
 PLACE_LIVES = 2.0
+#: From :meth:`LockStore.await_call`, in place of an owner token: the doze for this lock is over.
+ROUSED = "!"
 #: Seconds. A run that waits in its queue loses its place if it is so late to ask again.
 DUE_FOR = 2.0
 #: Seconds that a waiting run has to take a lock which was handed to it.
@@ -490,6 +506,29 @@ class LockStore(ABC):
             The keys of the locks that an operator has paused; ``None`` if the store cannot tell.
         """
 
+    def park_and_doze(self, parked: Sequence[Parked]) -> Mapping[str, Doze]:
+        """As :meth:`park`, but the store may let the process doze, and keep its place for longer.
+
+        Thousands of processes can wait then without keeping the store busy. Any word about the
+        lock from :meth:`await_call` ends the doze. By default, no process dozes.
+
+        Returns:
+            Lock key → the answer. It is left out if the lock is not paused, and there is no doze.
+        """
+        return dict.fromkeys(self.park(parked) or (), Doze(is_paused=True))
+
+    def doze(self, key: str, owner_token: str, seconds: float) -> bool:
+        """As :meth:`await_turn`, but keep the run's place for as long as it sleeps.
+
+        Returns:
+            False if the run has not slept, because it has to stay alert. That is the default.
+        """
+        return False
+
+    def rouse(self, key: str) -> None:
+        """End the dozes of the first processes that wait for this lock."""
+        return
+
     @abstractmethod
     def await_call(self, box: str, seconds: float) -> tuple[str, str] | None:
         """Sleep until a lock is handed to a run that this process holds back.
@@ -501,7 +540,7 @@ class LockStore(ABC):
         Returns:
             The lock key and the run's owner token; ``None`` if no lock was handed over. In place of
             the token, a store may announce in how many ms a kept lock expires, as in ``"+250"``.
-            The process then reports its runs again at that time.
+            The process then reports its runs again at that time. See also :data:`ROUSED`.
         """
 
     def box_of(self, mailbox: str, key: str) -> str:

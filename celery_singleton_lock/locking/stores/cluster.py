@@ -78,6 +78,16 @@ class ClusterRoute(Route):
 
         return self._ask(str(words[0]) if len(words) > 1 else "", command)
 
+    def await_item(self, name: str, seconds: float) -> Any:
+        """Wait in BLPOP on the node that has this list; only briefly while its slot moves."""
+
+        def await_item(node: Connections, is_moving: bool) -> Any:
+            if is_moving:
+                return node.command("BLPOP", name, str(TRY_EVERY), is_moving=True)
+            return node.await_item(name, seconds)
+
+        return self._ask(name, await_item)
+
     def to_each_server(self) -> list[Route]:
         """Read the slot table anew, and return a route to each primary in it."""
         self._read_table()

@@ -31,6 +31,11 @@ from .scripts import Script
 
 #: Seconds. A connection that was not in use for longer is checked before it is used again.
 LOOKED_AT_AFTER = 10.0
+#: Seconds. A process that begins a long wait closes the connections that were not in use for
+#: longer. That spares the one which renews leases every 10 s.
+SPARE_AFTER = 12.0
+#: Seconds between two checks, during a long wait, whether its server is still ours.
+CHECKED_EVERY = 2.0
 #: Seconds that replicas have to confirm a write. Well below the time limit of a command.
 CONFIRMED_WITHIN = 0.5
 
@@ -97,6 +102,16 @@ class Route(ABC):
     @abstractmethod
     def command(self, name: str, *words: Value) -> Any:
         """The answer to a plain command. If it has a key, that is the first word.
+
+        Raises:
+            NotConnectedError, RedisError, OSError: See :meth:`run`.
+        """
+
+    @abstractmethod
+    def await_item(self, name: str, seconds: float) -> Any:
+        """The answer to BLPOP, which may take longer than the time limit of a command.
+
+        It is never sent twice: after a broken connection, the caller may have missed an item.
 
         Raises:
             NotConnectedError, RedisError, OSError: See :meth:`run`.
@@ -212,6 +227,25 @@ class Connections(Route):
             raise answer
         return answer
 
+    def await_item(self, name: str, seconds: float) -> Any:
+        """Wait in BLPOP, and give up if another thread finds that the server has failed."""
+        connection = self._used_before() or self._connected()
+        era, until = self._era, time.monotonic() + seconds
+        try:
+            self._close_spares()
+            connection.send_packed_command([packed(("BLPOP", name, f"{seconds:.3f}"))])
+            while (left := until - time.monotonic()) > 0:
+                if connection.can_read(timeout=min(left, CHECKED_EVERY)):
+                    break
+                if era != self._era:
+                    raise RedisConnectionError("Another connection to it has failed")
+            answer = connection.read_response()
+        except BaseException:
+            connection.disconnect()
+            raise
+        self._put_back(connection, era)
+        return answer
+
     def to_each_server(self) -> list[Route]:
         return [self]
 
@@ -304,11 +338,21 @@ class Connections(Route):
             if isinstance(error, (RedisError, OSError)):
                 self.close()  # the free connections lead to the same server, and may be dead, too
             raise
+        self._put_back(connection, era)
+        return answers
+
+    def _put_back(self, connection: Any, era: int) -> None:
+        """Add a connection to the free list, unless :meth:`close` was called since ``era``."""
         if era == self._era:
             self._free.append((connection, time.monotonic()))
         else:
             connection.disconnect()
-        return answers
+
+    def _close_spares(self) -> None:
+        """Close the free connections that were idle for long, so that others can connect."""
+        with suppress(IndexError):  # none is left
+            while time.monotonic() - self._free[0][1] > SPARE_AFTER:
+                self._free.popleft()[0].disconnect()
 
     def _connected(self) -> Any:
         """A new connection, to a server of the right kind."""

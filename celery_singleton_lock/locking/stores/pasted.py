@@ -76,6 +76,8 @@ def advice_on(refusal: str, connection_kwargs: Mapping[str, Any], is_tls: bool) 
                 "redis://:PASSWORD@HOST"
             )
         return ". Its address has no password. Write redis://:PASSWORD@HOST"
+    if "max number of clients" in text:
+        return ". Raise its maxclients, or set its timeout so that it closes idle connections"
     if "certificate_verify_failed" in text:
         return ". Name the authority that has signed its certificate with ?ssl_ca_certs=FILE"
     if is_tls and any(each in text for each in _SPEAKS_NO_TLS):

@@ -23,6 +23,7 @@ key                                   type   content                   lives
 ``…:line:…:served``                   string how many runs were let    10 min from its last
                                              in: see line.lua          change
 ``…:line:…:<owner token>``            string one place, as JSON        until the place lapses
+``…:line:…:roll-call``                string see rousing.lua           4 s
 ``…:line:…:paused``                   string who has paused the lock,  as long as the pause
                                              as JSON
 ``…:line:1:shop.buy:*:paused``        string the same, for all locks   as long as the pause
@@ -57,8 +58,10 @@ from __future__ import annotations
 
 import json
 import re
+import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any, TypeVar
@@ -88,6 +91,7 @@ from .base import (
     Claim,
     Claimant,
     DelayedCall,
+    Doze,
     LockRequest,
     LockStatus,
     LockStore,
@@ -127,8 +131,13 @@ COMMAND_TIMEOUT = 2.0
 #: Seconds that each Sentinel has to answer. It can be short, because there are others to ask.
 SENTINEL_TIMEOUT = 0.5
 
-#: Seconds that a line is kept after the last question. Longer than any of its places lives.
+#: Seconds that a line is kept after the last question. No place lives longer. Workers of
+#: all releases set this expiry, so it cannot be raised.
 LINE_LIVES = 10.0
+#: Seconds that a waiting process dozes at most: see dozing.lua.
+LONGEST_DOZE = LINE_LIVES - PLACE_LIVES
+#: How many processes at the front of a line watch for the lock's expiry.
+WATCHERS = 3
 
 #: How many places a script looks at in one go. That takes Redis well below 1 ms.
 SWEPT = 200
@@ -148,9 +157,11 @@ _LINE = {
     "SERVED_LIVES_MS": round(SERVED_LIVES * 1000),
     "SWEPT": SWEPT,
     "ANNOUNCED_MS": round(ANNOUNCED_WITHIN * 1000),
+    "DOZE_MS": round(LONGEST_DOZE * 1000),
+    "WATCHERS": WATCHERS,
 }
 #: The files with the functions that read a lock's line; and with those that pass a lock on, too.
-_READING = ("clock", "kept", "limit", "paused", "line")
+_READING = ("clock", "kept", "limit", "paused", "rousing", "line")
 _PASSING = (*_READING, "succession", ("seats", "guard", "choose_seat"))
 ACQUIRE = load_script("acquire_free", "trace", *_PASSING, "acquire", **_LINE)
 RENEW = load_script("trace", "renew", IS_CONFIRMED=0)
@@ -162,8 +173,12 @@ RESERVE = load_script("trace", *_READING, ("seats",), "reserve", **_LINE)
 DEBOUNCE = load_script("clock", "debounce", NEWEST_LIVES_MS=round(NEWEST_LIVES * 1000))
 AGREE = load_script("agree")
 DECLINE = load_script(*_PASSING, "decline", **_LINE)
-PARK = load_script(*_PASSING, "serve", "park", **_LINE)
-PAUSE = load_script("clock", "pause")
+PARK = load_script("party", *_PASSING, "serve", "park", **_LINE)
+_DOZING = ("limit", "paused", "rousing", "shown", "dozing")
+PARK_AND_DOZE = load_script("party", *_DOZING, "park_dozing", *_PASSING, "serve", "park", **_LINE)
+DOZE = load_script(*_DOZING, "doze", **_LINE)
+ROUSE = load_script("rousing", "rouse", **_LINE)
+PAUSE = load_script("clock", "rousing", "pause", **_LINE)
 RESUME = load_script(*_PASSING, "serve", "resume", **_LINE)
 FORCE_RELEASE = load_script(*_PASSING, "force_release", **_LINE)
 STATUS = load_script("clock", "limit", ("seats",), "paused", "shown", "status")
@@ -228,7 +243,8 @@ class RedisStore(LockStore):
         is_tls = issubclass(connection_class, redis.SSLConnection)
         check_tls(kwargs, is_tls)
         connection_class(**kwargs)  # raises for a misspelt option now, not at the first lock
-        self._socket_timeout: float | None = kwargs["socket_timeout"]
+        #: Seconds that a plain command may block. It has to end before the connection's time limit.
+        self._longest_command: float = (kwargs["socket_timeout"] or COMMAND_TIMEOUT) / 2
         self._can_fail_over, self._is_cluster = bool(address.kind), address.kind == CLUSTER
         self._confirmed_by = address.confirmed_by
         if self._confirmed_by is None:
@@ -302,7 +318,24 @@ class RedisStore(LockStore):
 
     def await_turn(self, key: str, owner_token: str, seconds: float) -> None:
         """Block in BLPOP until the lock is handed to this owner, for ``seconds`` at most."""
-        self._pop(f"{beside(key, 'line')}:{owner_token}:wake", seconds)
+        self._pop(_wake_list(key, owner_token), min(seconds, self._longest_command))
+
+    def doze(self, key: str, owner_token: str, seconds: float) -> bool:
+        """Sleep until the run is woken, or has to be alert. Two round trips for each doze."""
+        until, has_slept = time.monotonic() + seconds, False
+        while (left := until - time.monotonic()) > 0:
+            answer = self._run(DOZE, key, own_token=owner_token, place_ms=_ms(PLACE_LIVES))
+            if not answer:
+                break
+            has_slept = True
+            with suppress(StoreError):  # the run asks for its lock next, which may well work
+                if not self._pop(_wake_list(key, owner_token), min(left, _doze(answer).seconds)):
+                    continue
+            break
+        return has_slept
+
+    def rouse(self, key: str) -> None:
+        self._run(ROUSE, key)
 
     def park(self, parked: Sequence[Parked]) -> Collection[str]:
         """Have the runs that a worker holds back wait in line. Returns the keys of paused locks.
@@ -310,10 +343,16 @@ class RedisStore(LockStore):
         One pipelined round trip to each server. park.lua answers with the lock key if the lock is
         paused and the process has reported runs for it, else with 1.
         """
-        answers = self._run_many([self._parking(each) for each in parked])
+        answers = self._run_many([self._parking(PARK, each) for each in parked])
         return {answer for answer in answers if isinstance(answer, str)}
 
-    def _parking(self, parked: Parked) -> Call:
+    def park_and_doze(self, parked: Sequence[Parked]) -> Mapping[str, Doze]:
+        """One pipelined round trip to each server. Without a doze, park.lua gives the answer."""
+        answers = self._run_many([self._parking(PARK_AND_DOZE, each) for each in parked])
+        paused = {each: Doze(is_paused=True) for each in answers if isinstance(each, str)}
+        return paused | {each[0]: _doze(each) for each in answers if isinstance(each, list)}
+
+    def _parking(self, script: Script, parked: Parked) -> Call:
         """The call of park.lua that puts one process's waiting runs in a lock's line."""
         # Numbers as strings: cjson would round them.
         runs = [{**each._asdict(), "number": str(each.number)} for each in parked.runs]
@@ -327,7 +366,7 @@ class RedisStore(LockStore):
             "place_ms": _ms(PLACE_LIVES),
             "waiting": max(parked.in_all, len(runs)),
         }
-        return self._call(PARK, parked.key, named)
+        return self._call(script, parked.key, named)
 
     def await_call(self, box: str, seconds: float) -> tuple[str, str] | None:
         """Block in BLPOP on ``box`` until a lock is handed to a run that this process holds back.
@@ -356,11 +395,9 @@ class RedisStore(LockStore):
 
     def _pop(self, name: str, seconds: float) -> Any:
         """BLPOP a list for ``seconds`` at most. Returns its name and the item, or ``None``."""
-        # Redis has to answer before the connection's own time limit. After that, redis-py would
-        # take the connection for broken.
-        longest = self._socket_timeout / 2 if self._socket_timeout else seconds
-        # 0 means for ever, and Redis 6.2 rounds 0.001 down to 0.
-        timeout = max(0.002, min(seconds, longest))
+        if seconds > min(self._longest_command, ANNOUNCED_WITHIN):
+            return self._ask(self._connections.await_item, name, seconds)
+        timeout = max(0.002, seconds)  # 0 means for ever, and Redis 6.2 rounds 0.001 down to 0
         return self._ask(self._connections.command, "BLPOP", name, f"{timeout:.3f}")
 
     def server_of(self, key: str) -> str:
@@ -826,6 +863,16 @@ def _shown_holder(shown: Sequence[Any]) -> Holder:
     """Parse what shown.lua returns: a holder with its state and ttl."""
     state, *fields, ttl_ms = shown
     return replace(_holder(fields), state=state, ttl_left=ttl_ms / 1000)
+
+
+def _wake_list(key: str, owner_token: str) -> str:
+    return f"{beside(key, 'line')}:{owner_token}:wake"
+
+
+def _doze(answer: Sequence[Any]) -> Doze:
+    """Parse what doze() in dozing.lua returns."""
+    _, doze_ms, is_paused, *shown = answer
+    return Doze(doze_ms / 1000, bool(is_paused), _shown_holder(shown) if shown[0] else None)
 
 
 def _status(key: str, answer: Sequence[Any]) -> LockStatus:

@@ -22,6 +22,7 @@ from celery_singleton_lock.locking.stores.base import (
 from celery_singleton_lock.messages.delivery import Delivery
 from celery_singleton_lock.messages.headers import Waiting
 from celery_singleton_lock.worker import in_pool, parking
+from celery_singleton_lock.worker.dozes import Dozes
 from celery_singleton_lock.worker.parking import Parking
 from celery_singleton_lock.worker.quotas import slots_of
 
@@ -64,6 +65,7 @@ class Mailbox:
     ) -> None:
         self.store, self.mailbox, self._worker = locks.store, mailbox, worker
         self._waiting, self._on_handover = waiting, on_handover
+        self.dozes = Dozes()
         self._late: list[tuple[str, str]] = []
 
     seconds_away, is_paused = 0.0, False

@@ -12,6 +12,7 @@ from celery_singleton_lock.errors import Holder, StoreError
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest
 from celery_singleton_lock.locking.stores.memory import MemoryStore
 from celery_singleton_lock.worker import long_waits
+from celery_singleton_lock.worker.dozes import Dozes
 from celery_singleton_lock.worker.long_waits import LongWaits
 from celery_singleton_lock.worker.received import note_received, parents_of
 
@@ -61,7 +62,7 @@ def test_while_a_server_hangs_nobody_asks_it_again_and_again(monkeypatch, family
     errands, store, asked = [], MemoryStore(), []
     store.acquire(LockRequest(KEY, "a", 60.0, Claimant("a", "celery@here", 7)))
     locks = SimpleNamespace(store=store, errands=SimpleNamespace(run=errands.append))
-    waits, status = LongWaits(locks, asked.append), store.status
+    waits, status = LongWaits(locks, asked.append, Dozes()), store.status
 
     def hang(key):
         raise StoreError("away")

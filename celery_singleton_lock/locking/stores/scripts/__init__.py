@@ -89,10 +89,11 @@ def load_script(*names: str | tuple[str, ...], **constants: int) -> Script:
 
     Args:
         names: The files, without their ending. They may lie in a zip file. The functions of the
-            files in a tuple are defined only if the script calls ``seats()``.
+            files in a tuple are defined only if the script calls ``seats()``. A file that is
+            named twice stands at its first position.
         constants: Values for the constants that the files use.
     """
-    texts = [_text_of(name) for name in names]
+    texts = [_text_of(name) for name in dict.fromkeys(names)]
     named = _NAMED.findall(texts[-1])
     keys = tuple(name for kind, name in named if kind == "KEYS")
     args = tuple(name for kind, name in named if kind == "ARGV")

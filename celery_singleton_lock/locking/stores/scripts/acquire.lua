@@ -323,6 +323,9 @@ else
   redis.call("HSET", bucket, "fencing_token", fencing_token, "epoch", epoch)
   local concerns_others = is_handed_over or (packed_next or "") ~= "" or (met or "") ~= ""
     or redis.call("EXISTS", line, line .. ":queue") > 0
+  if concerns_others and is_kept then
+    rouse(WATCHERS)  -- the ttl may be shorter than the time for which the lock was kept
+  end
   task_id, worker, pid = own_task_id, own_worker, own_pid
   if entry ~= lock and is_kept then  -- a seat is named after its owner, and a retry is a new one
     seats().remove(entry)

@@ -52,7 +52,8 @@ local function may_sit(limit, number)
 end
 
 -- Hand seats to the first runs in line, up to the first one that does not fit, or up to the asking
--- run. The arguments are those of next_in_line. Returns whether it is the asking run's turn.
+-- run. The arguments are those of next_in_line. Returns whether it is the asking run's turn, and
+-- how many seats were handed over.
 local function fill_seats(...)
   local heirs = {}
   local place, is_anybody_queued = next_in_line(line, ...)
@@ -73,7 +74,10 @@ local function fill_seats(...)
   for i = #heirs, 1, -1 do  -- a process reads first what was written last
     wake(line, heirs[i], heirs[i].owner_token)
   end
-  return not place
+  if heirs[1] then
+    rouse(WATCHERS)  -- an heir may be dead
+  end
+  return not place, #heirs
 end
 
 -- The kept seat that expires first, if it does so within ANNOUNCED_MS.
@@ -111,13 +115,18 @@ local function update_guard()
     "since_us", "0" .. since_us, "fencing_token", "0" .. fencing_token)
 end
 
-local function settle()
+-- is_released: whether a run has just released its seat, which may stay free or be kept.
+local function settle(is_released)
   if not tidy() then
     return
   end
-  local ending = not fill_seats() and ending_seat()
+  local is_line_empty, heirs = fill_seats()
+  local ending = not is_line_empty and ending_seat()
   update_guard()
   if ending then
     announce_expiry(ending)
+  end
+  if is_released and not is_line_empty and heirs == 0 then
+    rouse(WATCHERS)
   end
 end

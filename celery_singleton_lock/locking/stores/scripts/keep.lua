@@ -27,8 +27,9 @@ local function keep_entry(entry, keep_ms, may_be_awaited, ...)
     pass_on(entry)  -- it has expired at once: see keep
   elseif entry ~= lock then
     seats().index(entry)
-    seats().settle()
+    seats().settle(true)
   elseif may_be_awaited then
+    change_the_watch()
     announce_expiry(lock)
   end
 end

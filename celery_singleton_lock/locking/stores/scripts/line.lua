@@ -10,9 +10,11 @@
 --                             queue. It outlives the line, because a run in a busy queue asks late
 -- <line>:<owner token>        string: a place, in JSON. task_id, worker, pid, call: of the run.
 --                             due_ms: when the run asks again, 0 if it is awake. served: what
---                             <line>:served was when the run came. Expires when the place lapses
+--                             <line>:served was when the run came. dozes: 1 while its process dozes;
+--                             see dozing.lua. Expires when the place lapses
 -- <line>:<owner token>:wake   list: gets the owner token and the lock key when the lock is handed
---                             to the run; see also announce_expiry
+--                             to the run; see also announce_expiry and rouse
+-- <line>:roll-call            string: exists during a roll call; see rouse
 -- <line>:paused               string: an operator has paused the lock, in JSON: worker, pid,
 --                             since_us
 --
@@ -24,7 +26,7 @@
 -- calls    the list in which the process is told which run the lock was handed to
 --
 -- MOST_PASSES, MOST_PASSES_IN_ALL, HANDED_OVER_MS, LINE_LIVES_MS, SERVED_LIVES_MS, SWEPT,
--- ANNOUNCED_MS                see stores/base.py and stores/redis.py
+-- ANNOUNCED_MS, DOZE_MS, WATCHERS: see stores/base.py and stores/redis.py
 
 -- Whether two digests are of the same call. Each may have the prefixes UNSTORED and UNSURE of
 -- stores/base.py.
@@ -156,10 +158,12 @@ local function leave_line(line, owner_token)
   redis.call("DEL", line .. ":" .. owner_token)
 end
 
+-- Store the place of a process. Returns whether it has another number than before.
 local function stand_as_party(line, name, party, ...)
   redis.call("SET", line .. ":" .. name, cjson.encode(party), ...)
-  redis.call("ZADD", line, party.runs[1].number, name)
+  local changed = redis.call("ZADD", line, "CH", party.runs[1].number, name)
   redis.call("PEXPIRE", line, LINE_LIVES_MS)
+  return changed == 1
 end
 
 -- Take the first run of a place out of the line. If its process holds back more, the next moves up.
@@ -170,6 +174,10 @@ local function move_up(line, place)
   if place.runs and #place.runs > 1 then
     table.remove(place.runs, 1)
     place.waiting = place.waiting - 1
+    if place.dozes then  -- if the process is dead, its next run must not be handed the lock, too
+      place.dozes = nil
+      redis.call("PEXPIRE", line .. ":" .. place.name, HANDED_OVER_MS)
+    end
     stand_as_party(line, place.name, place, "KEEPTTL")
   else
     redis.call("DEL", line .. ":" .. place.name)
@@ -190,18 +198,20 @@ local function set_aside_for(entry, line, place, is_anybody_queued)
   end
 end
 
--- Send a word and the lock key to a waiting run, or to the process that holds it back.
-local function wake(line, place, word)
-  local list = place.calls or line .. ":" .. place.owner_token .. ":wake"
-  redis.call("LPUSH", list, word .. " " .. lock)
-  redis.call("PEXPIRE", list, HANDED_OVER_MS)
-end
-
 -- Give the lock to a waiting run and wake it. Returns the run's owner token.
 local function hand_over(lock, line, place, is_anybody_queued)
   set_aside_for(lock, line, place, is_anybody_queued)
   wake(line, place, place.owner_token)
+  rouse(WATCHERS)  -- the run may be dead
   return place.owner_token
+end
+
+-- After a change of the lock's expiry, or at the front of its line: rouse the watchers, unless they
+-- would doze on anyway. owner_token is the lock's field.
+local function change_the_watch(owner_token)
+  if owner_token == GUARD or redis.call("PTTL", lock) < DOZE_MS + ANNOUNCED_MS then
+    rouse(WATCHERS)
+  end
 end
 
 -- No script runs when a kept entry expires. So shortly before, send "+<ms left>" to the first run in

@@ -12,20 +12,21 @@
 --                          not be handed to these runs now
 -- ARGV  place_ms           ms that the runs keep their place
 -- ARGV  waiting            how many runs wait in the process, including those not in packed_runs
--- Returns  the lock key if an operator has paused the lock, else 1
-if packed_runs == "" then
-  redis.call("ZREM", line, party)
+-- Returns  the lock key if an operator has paused the lock, else 1; see also park_dozing.lua
+local owner_token, heir, others = unpack(redis.call("HMGET", lock, "owner_token", "heir", "others"))
+if not own_place then
+  if redis.call("ZREM", line, party) == 1 then
+    change_the_watch(owner_token)
+  end
   redis.call("DEL", line .. ":" .. party)
-  if redis.call("HGET", lock, "owner_token") == GUARD then
+  if owner_token == GUARD then
     seats().settle()  -- these runs may have kept the runs behind them from free seats
   end
   return 1
 end
-stand_as_party(line, party, {
-  worker = own_worker, pid = own_pid, due_ms = 0, served = 0, calls = calls,
-  runs = cjson.decode(packed_runs), waiting = tonumber(waiting),
-}, "PX", place_ms)
-local owner_token, heir, others = unpack(redis.call("HMGET", lock, "owner_token", "heir", "others"))
+if stand_as_party(line, party, own_place, "PX", place_ms) then
+  change_the_watch(owner_token)
+end
 if is_kept_lock(owner_token, heir) then
   announce_expiry(lock)
 elseif (owner_token or "") == "" or owner_token == GUARD then

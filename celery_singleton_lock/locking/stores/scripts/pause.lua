@@ -1,5 +1,6 @@
 -- Keep runs from taking a lock for some time.
 --
+-- KEYS  lock        lock key
 -- KEYS  line        the lock's line
 -- ARGV  own_worker  who pauses the lock, and why, for people
 -- ARGV  own_pid     pid of the process that asks for the pause
@@ -8,4 +9,5 @@
 redis.call("SET", line .. ":paused", cjson.encode({
   worker = own_worker, pid = own_pid, since_us = string.format("%.0f", now_in_us()),
 }), "PX", pause_ms)
+rouse(SWEPT)  -- a pause does not count as waiting time, so processes have to know of it
 return 1

@@ -37,6 +37,9 @@ if owner_token ~= own_token and not is_never_taken then
   if owner_token == GUARD then
     seats().settle()  -- the caller may have kept the runs behind it from free seats
   end
+  if may_wait == "1" then
+    change_the_watch(owner_token)
+  end
   leave_mark(owner_token, met)
   return 0
 end

@@ -53,6 +53,9 @@ local function free(lock, line, packed_next)
     return hand_over(lock, line, place, is_anybody_queued)
   else
     redis.call("DEL", lock)
+    if place then  -- the lock may be left for a run in its queue, which may never come
+      rouse(WATCHERS)
+    end
   end
 end
 
@@ -62,6 +65,6 @@ local function pass_on(entry, packed_next)
     seats().remove(entry)
   end
   if entry ~= lock or limit_of(free(lock, line, packed_next)) > 1 then
-    seats().settle()
+    seats().settle(true)
   end
 end

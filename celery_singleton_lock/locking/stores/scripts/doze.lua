@@ -1,0 +1,10 @@
+-- Let a run that waits awake doze, if nothing is about to happen to its lock.
+--
+-- KEYS  lock       lock key
+-- KEYS  line       the lock's line
+-- ARGV  own_token  owner token
+-- ARGV  place_ms   ms that the run keeps its place after the doze
+-- Returns  what doze() in dozing.lua returns; nil also if the run has no place
+local number = redis.call("ZSCORE", line, own_token)
+local packed = number and redis.call("GET", line .. ":" .. own_token)
+return packed and doze(own_token, number, cjson.decode(packed)) or nil
