@@ -8,7 +8,6 @@ here before it ends there (C. Gray, D. Cheriton, "Leases", SOSP 1989, section 5)
 from __future__ import annotations
 
 import os
-import secrets
 import time
 from collections.abc import Callable
 from enum import Enum, auto
@@ -30,7 +29,7 @@ def new_owner_token(limit: int = 1) -> str:
 
     A ``limit`` above 1 comes first, as in ``"3.<hex>"``. That is how the store learns of it.
     """
-    secret = secrets.token_hex(16)
+    secret = os.urandom(16).hex()
     return secret if limit == 1 else f"{limit}.{secret}"
 
 
@@ -217,9 +216,10 @@ class StoreLease(Lease):
         place = self._place or Place()
         # The store hands the lock only to a run that is in line, and not noted as in its queue.
         is_awake = place.number > 0 and place.due_in is None
+        place = Place(place.number, place.served)
         if is_awake and seconds > 0 and not self._doze(seconds):
             self._await_turn(min(seconds, SHOW_EVERY, self._look_in + 0.001))
-        return self.acquire(place._replace(due_in=None))
+        return self.acquire(place)
 
     def _doze(self, seconds: float) -> bool:
         """Sleep for as long as the store allows, and return whether it has allowed any.

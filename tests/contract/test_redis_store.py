@@ -328,7 +328,7 @@ def test_every_script_says_what_it_answers():
     scripts = {each.name: each for each in files(stores.scripts).iterdir()}
     main = [n for n in scripts if n.endswith(".lua") and "-- KEYS" in scripts[n].read_text("utf-8")]
 
-    assert len(main) == len(ASKED)
+    assert len(main) == len(ASKED) - 1  # park.lua ends two scripts
     assert all("-- Returns " in scripts[name].read_text("utf-8") for name in main)
 
 

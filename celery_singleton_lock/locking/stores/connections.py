@@ -21,6 +21,7 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from functools import cache
 from typing import Any, NamedTuple
 
 from redis.exceptions import ConnectionError as RedisConnectionError
@@ -72,9 +73,10 @@ class Call(NamedTuple):
 
     def packed(self, by_source: bool = False) -> bytes:
         """The bytes to send. They name the script by its digest, or contain its source."""
-        script = self.script
-        how, what = ("EVAL", script.source) if by_source else ("EVALSHA", script.sha)
-        return packed((how, what, self.key_count, *self.values))
+        script, key_count, values, _ = self
+        if by_source:
+            return packed(("EVAL", script.source, key_count, *values))
+        return _evalsha(script.sha, key_count, len(values)) + _packed_words(values)
 
 
 class Route(ABC):
@@ -185,7 +187,8 @@ class Connections(Route):
         Returns:
             The answer, and whether the script may have run twice, because a connection broke.
         """
-        before, confirming = _ASKING if is_moving else (), self._confirming(call)
+        before = _ASKING if is_moving else ()
+        confirming = self._confirming(call) if call.is_confirmed else ()
 
         answers, is_asked_twice = self._ask((*before, call.packed(), *confirming))
         answer = answers[len(before)]
@@ -329,7 +332,7 @@ class Connections(Route):
         ``era`` is the count of such calls when the connection was taken.
         """
         try:
-            connection.send_packed_command(questions)
+            connection.send_packed_command(_joined(questions) if questions[1:] else questions)
             answers = [_answer_or_error(connection) for _ in questions]
             if questions[-1] is _ROLE:  # all replicas have to confirm, so WAIT follows now
                 answers[-1] = _confirmed_by_all(connection, answers[-1])
@@ -427,21 +430,32 @@ UNFIT = {
 }
 
 
-def packed(words: Iterable[Value]) -> bytes:
+def packed(words: Sequence[Value]) -> bytes:
     """A command in the protocol of Redis.
 
     Raises:
         ValueError: A word is neither text nor a number, or no UTF-8 text.
     """
-    parts = [
-        word if type(word) is str else str(word) if type(word) is int else _plain(word)
-        for word in words
-    ]
-    text = "".join([f"${len(word)}\r\n{word}\r\n" for word in parts])
-    if text.isascii():
-        return f"*{len(parts)}\r\n{text}".encode("ascii")
-    encoded = [word.encode() for word in parts]
-    return b"*%d\r\n" % len(encoded) + b"".join(b"$%d\r\n%b\r\n" % (len(w), w) for w in encoded)
+    return b"*%d\r\n" % len(words) + _packed_words(words)
+
+
+@cache
+def _evalsha(sha: str, key_count: int, value_count: int) -> bytes:
+    """What all calls of a script with so many keys and arguments begin with."""
+    return b"*%d\r\n" % (3 + value_count) + _packed_words(("EVALSHA", sha, key_count))
+
+
+def _packed_words(words: Iterable[Value]) -> bytes:
+    parts = []
+    for word in words:
+        text = word if type(word) is str else str(word) if type(word) is int else _plain(word)
+        parts.append(f"${len(text if text.isascii() else text.encode())}\r\n{text}\r\n")
+    return "".join(parts).encode()
+
+
+def _joined(questions: Sequence[bytes]) -> list[bytes]:
+    """Commands in few pieces. redis-py sends each piece by itself, within its own time limit."""
+    return [b"".join(questions[first : first + 100]) for first in range(0, len(questions), 100)]
 
 
 def _plain(word: Any) -> str:

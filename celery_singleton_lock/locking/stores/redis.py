@@ -62,7 +62,6 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 from typing import Any, TypeVar
 
@@ -73,6 +72,15 @@ from redis.retry import Retry
 
 from ...errors import ConfigurationError, Holder, StoreError
 from ..keys import beside, lock_told_by
+from .answers import (
+    acquisition_in,
+    doze_in,
+    holder_in,
+    reservation_in,
+    shown_holder_in,
+    status_in,
+    waiters_in,
+)
 from .base import (
     ALL_REPLICAS,
     ANNOUNCED_WITHIN,
@@ -82,11 +90,8 @@ from .base import (
     MOST_PASSES,
     MOST_PASSES_IN_ALL,
     NEWEST_LIVES,
-    NO_HOLDER,
     PLACE_LIVES,
     SERVED_LIVES,
-    UNSTORED,
-    UNSURE,
     Acquisition,
     Claim,
     Claimant,
@@ -163,13 +168,14 @@ _LINE = {
 #: The files with the functions that read a lock's line; and with those that pass a lock on, too.
 _READING = ("clock", "kept", "limit", "paused", "rousing", "line")
 _PASSING = (*_READING, "succession", ("seats", "guard", "choose_seat"))
-ACQUIRE = load_script("acquire_free", "trace", *_PASSING, "acquire", **_LINE)
+ACQUIRE = load_script("acquire_free", "trace", "same_call", *_PASSING, "acquire", **_LINE)
 RENEW = load_script("trace", "renew", IS_CONFIRMED=0)
 RENEW_SEAT = load_script("trace", *_PASSING, "renew_seat", **_LINE)
 RELEASE = load_script("release_alone", *_PASSING, "keep", "release", **_LINE)
 HOLD = load_script("clock", "limit", ("seats",), "hold")
 COUNT_START = load_script("count_start")
-RESERVE = load_script("trace", *_READING, ("seats",), "reserve", **_LINE)
+_REFUSING = ("trace", "clock", "kept", "same_call", "reserve_taken")
+RESERVE = load_script(*_REFUSING, *_READING, ("seats",), "reserve", **_LINE)
 DEBOUNCE = load_script("clock", "debounce", NEWEST_LIVES_MS=round(NEWEST_LIVES * 1000))
 AGREE = load_script("agree")
 DECLINE = load_script(*_PASSING, "decline", **_LINE)
@@ -285,36 +291,9 @@ class RedisStore(LockStore):
             raise ValueError(str(error)) from None
 
     def acquire(self, request: LockRequest) -> Acquisition:
-        """Ask for the lock with acquire.lua, whose header lists the fields of the answer."""
         call = self._call(ACQUIRE, request.key, _asked_in(request))
         answer, _ = self._ask(self._connections.run, call)
-        if isinstance(answer, str):  # acquired
-            since_us, fencing_token, epoch, generation = answer.split(" ")
-            task_id, worker, pid, _ = request.claimant
-            holder = _holder((task_id, worker, pid, since_us, fencing_token))
-            return Acquisition(True, holder, epoch=epoch, generation=int(generation))
-        if len(answer) == 1:  # a copy of the run's message has succeeded already
-            return Acquisition(False, NO_HOLDER, is_done=True)
-        place, holder = request.place, _holder(answer[:5])
-        number, served, seen, look_in_ms, *more = (int(each) for each in answer[5:])
-        kept_for, is_same_call, own_generation, is_newest, is_superseded, is_paused, *kept = more
-        if is_paused:
-            holder = replace(holder, state="paused")
-        return Acquisition(
-            False,
-            holder,
-            place=place._replace(number=number, served=served) if place and number else None,
-            seen=seen,
-            look_in=max(0, look_in_ms) / 1000,
-            is_kept=bool(kept_for),
-            is_holder_queued=kept_for == 1,  # 2: kept for a minimum time
-            is_same_call=bool(is_same_call),
-            generation=own_generation,
-            is_newest=bool(is_newest),
-            is_superseded=bool(is_superseded),
-            is_paused=bool(is_paused),
-            **_kept(kept),
-        )
+        return acquisition_in(answer, request)
 
     def await_turn(self, key: str, owner_token: str, seconds: float) -> None:
         """Block in BLPOP until the lock is handed to this owner, for ``seconds`` at most."""
@@ -329,7 +308,7 @@ class RedisStore(LockStore):
                 break
             has_slept = True
             with suppress(StoreError):  # the run asks for its lock next, which may well work
-                if not self._pop(_wake_list(key, owner_token), min(left, _doze(answer).seconds)):
+                if not self._pop(_wake_list(key, owner_token), min(left, doze_in(answer).seconds)):
                     continue
             break
         return has_slept
@@ -350,7 +329,7 @@ class RedisStore(LockStore):
         """One pipelined round trip to each server. Without a doze, park.lua gives the answer."""
         answers = self._run_many([self._parking(PARK_AND_DOZE, each) for each in parked])
         paused = {each: Doze(is_paused=True) for each in answers if isinstance(each, str)}
-        return paused | {each[0]: _doze(each) for each in answers if isinstance(each, list)}
+        return paused | {each[0]: doze_in(each) for each in answers if isinstance(each, list)}
 
     def _parking(self, script: Script, parked: Parked) -> Call:
         """The call of park.lua that puts one process's waiting runs in a lock's line."""
@@ -468,7 +447,7 @@ class RedisStore(LockStore):
 
     def newer_delayed(self, call: DelayedCall) -> Holder | None:
         newer = self._debounce(call, "due")
-        return _holder((*newer, 0)) if newer else None
+        return holder_in((*newer, 0)) if newer else None
 
     def _debounce(self, call: DelayedCall, event: str) -> Any:
         return self._run(
@@ -499,27 +478,15 @@ class RedisStore(LockStore):
 
         The header of reserve.lua lists the fields of the answer.
         """
-        task_id, worker, call, numbers = self._run(
-            RESERVE,
-            key,
-            own_task_id=claimant.task_id,
-            own_worker=claimant.worker,
-            own_pid=claimant.pid,
-            own_call=claimant.call,
-            keep_ms=_ms(seconds),
-        )
-        is_reserved, pid, since_us, fencing_token, *more = numbers.split(" ")
-        is_running, is_same_call, is_over = (each == "1" for each in more[:3])
-        return Reservation(
-            is_reserved == "1",
-            _holder((task_id, worker, pid, since_us, fencing_token)),
-            is_running=is_running,
-            is_same_call=is_same_call,
-            is_over=is_over,
-            is_stored=UNSTORED not in call,
-            is_sure=UNSURE not in call,
-            kept_since=int(more[3]) / 1_000_000,
-        )
+        task_id, worker, pid, call = claimant
+        named: dict[str, Value] = {
+            "own_task_id": task_id,
+            "own_worker": worker,
+            "own_pid": pid,
+            "own_call": call,
+            "keep_ms": _ms(seconds),
+        }
+        return reservation_in(self._ask(self._connections.run, self._call(RESERVE, key, named))[0])
 
     def cancel(
         self, key: str, task_id: str, at_least_for: float = 0.0, place: Place | None = None
@@ -564,13 +531,13 @@ class RedisStore(LockStore):
             raise
 
     def status(self, key: str) -> LockStatus:
-        return _status(key, self._run(STATUS, key, most=SWEPT))
+        return status_in(key, self._run(STATUS, key, most=SWEPT))
 
     def seats(self, keys: Sequence[str]) -> list[list[Seat]]:
         """All holders of each of these locks. One round trip for :data:`ASKED_AT_ONCE` locks."""
         answers = dict(self._ask_each(HOLDERS, keys))
         return [
-            [Seat(_shown_holder(shown), int(limit)) for *shown, limit in answers.get(key, ())]
+            [Seat(shown_holder_in(shown), int(limit)) for *shown, limit in answers.get(key, ())]
             for key in keys
         ]
 
@@ -586,7 +553,7 @@ class RedisStore(LockStore):
             new = [key for key in lock_keys if key and key not in seen]
             seen.update(new)
             for key, answer in self._ask_each(STATUS, new, most=SWEPT):
-                status = _status(key, answer)
+                status = status_in(key, answer)
                 if status.holder or status.waiting or status.pause:
                     yield status
 
@@ -615,7 +582,7 @@ class RedisStore(LockStore):
                 left, first = [], first + SWEPT
                 for key, (count, *places) in answers:
                     for number, packed in zip(places[::2], places[1::2], strict=True):
-                        found[key] += _waiters(float(number), json.loads(packed), bool(which))
+                        found[key] += waiters_in(float(number), json.loads(packed), bool(which))
                     if count == SWEPT:  # a full page, so there may be more
                         left.append(key)
         return [sorted(found[key], key=lambda each: each.since) for key in keys]
@@ -853,63 +820,8 @@ def _is_wrong_type(answer: Any) -> bool:
     return isinstance(answer, ResponseError) and "WRONGTYPE" in str(answer)
 
 
-def _holder(fields: Sequence[Any]) -> Holder:
-    """Parse the five fields with which the scripts describe a holder."""
-    task_id, worker, pid, since_us, fencing_token = fields
-    return Holder(task_id, worker, int(pid), int(since_us) / 1_000_000, int(fencing_token))
-
-
-def _shown_holder(shown: Sequence[Any]) -> Holder:
-    """Parse what shown.lua returns: a holder with its state and ttl."""
-    state, *fields, ttl_ms = shown
-    return replace(_holder(fields), state=state, ttl_left=ttl_ms / 1000)
-
-
 def _wake_list(key: str, owner_token: str) -> str:
     return f"{beside(key, 'line')}:{owner_token}:wake"
-
-
-def _doze(answer: Sequence[Any]) -> Doze:
-    """Parse what doze() in dozing.lua returns."""
-    _, doze_ms, is_paused, *shown = answer
-    return Doze(doze_ms / 1000, bool(is_paused), _shown_holder(shown) if shown[0] else None)
-
-
-def _status(key: str, answer: Sequence[Any]) -> LockStatus:
-    """Parse the answer of status.lua. The state of a free lock is empty; item 9 is a pause."""
-    holder = _shown_holder(answer[:7]) if answer[0] else None
-    waiting, pause = answer[7], None
-    if len(answer) > 8:
-        worker, pid, since_us, pause_ms = answer[8]
-        pause = _holder(("", worker, pid, since_us, 0))
-        pause = replace(pause, state="paused", ttl_left=pause_ms / 1000)
-    return LockStatus(key, holder, waiting, pause)
-
-
-def _kept(told: Sequence[Any]) -> dict[str, Any]:
-    """Parse the end of acquire.lua's refusal into keyword arguments of ``Acquisition``.
-
-    ``told`` is empty unless the lock is kept for a run in its queue. Then it has since when, in µs,
-    and 1 if that run's outcome will be stored.
-    """
-    return {"kept_since": int(told[0]) / 1_000_000, "is_stored": told[1] == 1} if told else {}
-
-
-def _waiters(number: float, place: Mapping[str, Any], is_queued: bool) -> list[Waiter]:
-    """The runs that wait at one place in line. ``number`` is when the first one came, in µs.
-
-    A place with ``runs`` belongs to a worker that holds runs back, and lists only the first of
-    them. The last one listed says how many more wait. line.lua describes all fields.
-    """
-    worker, pid = place["worker"], int(place["pid"])
-    if "runs" not in place:
-        state = "queued" if is_queued else "awake"
-        return [Waiter(place["task_id"], worker, pid, number / 1_000_000, state)]
-    runs = [
-        Waiter(run["task_id"], worker, pid, int(run["number"]) / 1_000_000, "parked")
-        for run in place["runs"]
-    ]
-    return [*runs[:-1], runs[-1]._replace(behind=place["waiting"] - len(runs))]
 
 
 def _ms(seconds: float) -> int:

@@ -60,13 +60,12 @@ asked_place, keep_ms = asked_place or "", keep_ms or 0
 local entry, owner_token, heir, task_id, worker, pid, call, since_us, fencing_token, hold_ms
 local packed_next, follows, kept_generation, met, others, is_kept, is_handed_over, is_heir
 
--- Read the lock key or a seat into the variables above.
-local function look_at(key)
+-- Read the lock key or a seat into the variables above, unless its FIELDS were read already.
+local function look_at(key, fields)
   entry = key
-  owner_token, heir, task_id, worker, pid, call, since_us, fencing_token, hold_ms, packed_next,
-    follows, kept_generation, met, others = unpack(redis.call("HMGET", entry, "owner_token", "heir",
-      "task_id", "worker", "pid", "call", "since_us", "fencing_token", "hold_ms", "next", "follows",
-      "generation", "met", "others"))
+  owner_token, heir, follows, met, task_id, worker, pid, call, since_us, fencing_token, hold_ms,
+    packed_next, kept_generation, others = unpack(
+      fields or redis.call("HMGET", entry, unpack(FIELDS)))
   if entry ~= lock then
     packed_next = redis.call("HGET", lock, "next")
   end
@@ -75,7 +74,7 @@ local function look_at(key)
   is_heir = is_handed_over and heir == own_token
 end
 
-look_at(lock)
+look_at(lock, of_lock)
 local limit = limit_of(own_token)
 local may_have_seats = limit > 1 or owner_token == GUARD
 if may_have_seats then

@@ -1,6 +1,6 @@
--- The fast path of acquire.lua, for the usual case: the lock is free, and no other run wants it. It
--- comes first and calls no function of ours, because each function that a script defines costs
--- time.
+-- The fast path of acquire.lua, for the usual cases: the lock is free and no other run wants it, or
+-- it was handed to the asking run. It comes first and calls no function of ours, because each
+-- function that a script defines costs time.
 --
 -- The fencing token is the server's time, or the last token + 1 if that is higher. So it still
 -- grows after the store has lost its data (R9). Both are below 2^53, so the doubles of Lua 5.1 are
@@ -12,9 +12,21 @@
 local call = redis.call
 
 -- An owner token with a dot asks for a seat. paused.lua says what the key with "*" is.
-if not update_of and not string.find(own_token, ".", 1, true)
-    and call("EXISTS", lock, line, line .. ":queue", line .. ":paused",
-      string.match(line, "^.*:") .. "*:paused", mark or lock, reserved or lock) == 0 then
+local is_plain = not update_of and not string.find(own_token, ".", 1, true)
+local is_free = is_plain and call("EXISTS", lock, line, line .. ":queue", line .. ":paused",
+  string.match(line, "^.*:") .. "*:paused", mark or lock, reserved or lock) == 0
+
+local FIELDS = not is_free and {"owner_token", "heir", "follows", "met", "task_id", "worker", "pid",
+  "call", "since_us", "fencing_token", "hold_ms", "next", "generation", "others"}
+local of_lock = FIELDS and call("HMGET", lock, unpack(FIELDS))
+local is_plain_heir = false
+if is_plain and not is_free then
+  local owner_token, heir, follows, met = unpack(of_lock)
+  is_plain_heir = owner_token == "" and heir == own_token and (follows or "") == "" and met == ""
+    and (reserved or lock) == lock and ((mark or lock) == lock or call("EXISTS", mark) == 0)
+end
+
+if is_free or is_plain_heir then
   local time = call("TIME")
   local now = time[1] .. string.sub("00000" .. time[2], -6)
   local fencing_token = now
@@ -28,9 +40,15 @@ if not update_of and not string.find(own_token, ".", 1, true)
     epoch = now
     call("HSET", bucket, "fencing_token", fencing_token, "epoch", epoch)
   end
-  call("HSET", lock,
-    "owner_token", own_token, "task_id", own_task_id, "worker", own_worker, "pid", own_pid,
-    "call", own_call, "since_us", now, "fencing_token", fencing_token)
+  if is_free then
+    call("HSET", lock,
+      "owner_token", own_token, "task_id", own_task_id, "worker", own_worker, "pid", own_pid,
+      "call", own_call, "since_us", now, "fencing_token", fencing_token)
+  else
+    call("HSET", lock,
+      "owner_token", own_token, "task_id", own_task_id, "worker", own_worker, "pid", own_pid,
+      "call", own_call, "since_us", now, "fencing_token", fencing_token, "heir", "", "others", "1")
+  end
   local expiry = redis.pcall("PEXPIRE", lock, ttl_ms)
   if expiry ~= 1 then
     call("DEL", lock)  -- scripts are not rolled back: it would be held for ever

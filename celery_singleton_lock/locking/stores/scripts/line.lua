@@ -28,13 +28,6 @@
 -- MOST_PASSES, MOST_PASSES_IN_ALL, HANDED_OVER_MS, LINE_LIVES_MS, SERVED_LIVES_MS, SWEPT,
 -- ANNOUNCED_MS, DOZE_MS, WATCHERS: see stores/base.py and stores/redis.py
 
--- Whether two digests are of the same call. Each may have the prefixes UNSTORED and UNSURE of
--- stores/base.py.
-local function is_same_call(one, other)
-  local digest = string.gsub(one or "", "^[-~]+", "")
-  return digest ~= "" and digest == string.gsub(other or "", "^[-~]+", "")
-end
-
 local function served_so_far(line)
   return tonumber(redis.call("GET", line .. ":served") or 0)
 end

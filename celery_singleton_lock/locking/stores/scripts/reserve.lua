@@ -7,35 +7,16 @@
 -- ARGV  own_pid      pid of the publisher
 -- ARGV  own_call     digest of the run's call, or ""
 -- ARGV  keep_ms      ms that the lock shall be kept
--- Returns  {task id, worker, call, numbers}. The first three are the holder's: of the run that has
---          the lock or the reservation now. The numbers are in one string, which a client reads
---          faster:
+-- Returns  words with spaces between them, because a client reads a table more slowly. The holder
+--          is the run that has the lock or the reservation now:
 --            1    1 if the lock is reserved for the asking run, else 0
 --            2-4  the holder's pid, since in µs, and fencing token
 --            5    1 if the holder has taken the lock
 --            6    1 if the holder is the same call
 --            7    1 if the holder's last run has ended, and the lock is kept for a minimum time
 --            8    since when the lock is kept for a run in its queue, in µs, or 0
-local owner_token, heir, task_id, worker, pid, call, since_us, fencing_token, hold_ms = unpack(
-  redis.call("HMGET", lock, "owner_token", "heir", "task_id", "worker", "pid", "call",
-    "since_us", "fencing_token", "hold_ms"))
-
-local function refuse(holder, numbers, is_running, is_over)
-  leave_trace()
-  local is_same = is_same_call(holder.call, own_call)
-  return {holder.task_id, holder.worker, holder.call or "", table.concat({0, numbers,
-    is_running and 1 or 0, is_same and 1 or 0, is_over and 1 or 0,
-    kept_since(lock, owner_token, heir, hold_ms)[1] or 0}, " ")}
-end
-
-local is_kept = is_kept_lock(owner_token, heir)
-local is_ours = is_kept and task_id == own_task_id
-if owner_token and not is_ours then
-  local is_over = is_kept and tonumber(hold_ms or 0) == 0
-  local holder = {task_id = task_id, worker = worker, call = call}
-  local numbers = pid .. " " .. since_us .. " " .. fencing_token
-  return refuse(holder, numbers, owner_token ~= "", is_over)
-end
+--            9-10 the lengths in bytes of the holder's task id and worker
+--            11   the holder's task id, worker and call, joined
 if not owner_token then
   local place, is_anybody_queued = next_in_line(line)
   if place then
@@ -57,5 +38,5 @@ if expiry ~= 1 then
   redis.call("DEL", lock)  -- scripts are not rolled back: it would be kept for ever
   return expiry
 end
-return {own_task_id, own_worker, "",
-  table.concat({1, own_pid, since_us, fencing_token, 0, 1, 0, 0}, " ")}
+return table.concat({"1", own_pid, since_us, fencing_token, "0 1 0 0", #own_task_id, #own_worker,
+  own_task_id .. own_worker}, " ")
