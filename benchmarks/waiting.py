@@ -14,8 +14,6 @@ from contextlib import ExitStack
 from multiprocessing.synchronize import Barrier
 from typing import Any, NamedTuple
 
-import redis
-
 from redis_server import RedisServer
 
 from .effort import Effort, in_turn, tell
@@ -109,22 +107,24 @@ class Handoff:
                 ]
                 self._await_all()
                 monitor = stack.enter_context(server.client().monitor())
+                names = {each["addr"]: each["name"] for each in client.client_list()}
                 before = client.info("all")
                 self._start.wait(LONGEST)
-                time.sleep(2 * SETTLED + self._processes * APART)
+                arrivals = _arrivals(monitor, names, self._processes)
+                stack.close()  # while it is monitored, Redis takes three times as long for a script
+                time.sleep(SETTLED)
                 released = time.monotonic()
                 release()
                 self._await_all()
                 after = client.info("all")
-                arrivals = _arrivals(client, monitor)
                 self._start.wait(LONGEST)
             turns = sorted((job.result() for job in jobs), key=lambda turn: turn.began)
         seconds = turns[-1].ended - released
         return Round(
             times_ideal=seconds / (self._processes * self._hold),
             overtakes=overtakes([arrivals.index(turn.number) for turn in turns]),
-            # Two are ours: the second INFO, and the release with which it began.
-            round_trips=(_reads(after) - _reads(before) - 2) / self._processes,
+            # Three are ours: the end of MONITOR, the release with which it began, and INFO.
+            round_trips=(_reads(after) - _reads(before) - 3) / self._processes,
             commands=(_calls(after) - _calls(before)) / self._processes,
         )
 
@@ -150,15 +150,11 @@ def overtakes(arrivals: Sequence[int]) -> int:
     return count
 
 
-def _arrivals(client: redis.Redis, monitor: Any) -> list[int]:
-    """The processes' numbers, in the order in which the server heard them.
-
-    Read when the round is over: the server has written it all down by then.
-    """
-    names = {each["addr"]: each["name"] for each in client.client_list()}
-    client.echo("over")
+def _arrivals(monitor: Any, names: Mapping[str, str], processes: int) -> list[int]:
+    """Wait until the server has heard all processes, and return their numbers in that order."""
     heard: list[int] = []
-    while (command := monitor.next_command())["command"] != "ECHO over":
+    while len(heard) < processes:
+        command = monitor.next_command()
         name = names.get(f"{command['client_address']}:{command['client_port']}", "")
         if name.startswith(NAMED) and int(name.removeprefix(NAMED)) not in heard:
             heard.append(int(name.removeprefix(NAMED)))
