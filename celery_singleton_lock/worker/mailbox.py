@@ -32,6 +32,8 @@ logger = logger_of(__name__)
 ASIDE = 0.002
 #: Seconds that a listener waits for a call while the process is alert.
 LISTEN_FOR = 1.0
+#: Seconds for which a listener leaves its connection to a report, at most.
+DEAF_FOR = 0.25
 
 
 class Mailbox:
@@ -242,4 +244,4 @@ class Mailbox:
         """
         if keys and time.monotonic() - self._shown_at < PLACE_LIVES:
             self.tell(*keys)
-            self._errands.run(lambda: None).wait(EARLY)
+            self._errands.run(lambda: None).wait(DEAF_FOR)

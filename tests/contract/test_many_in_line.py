@@ -37,6 +37,8 @@ TAKE = commands("evalsha exists hmget hmget time hset hset pexpire")
 RELEASE = commands(
     "evalsha hmget hmget zrange get zrange exists time hset pexpire zrem del lpush pexpire"
 )
+# The release also looks whether the next three doze. There are none behind the last one.
+ROUSE, NONE_TO_ROUSE = commands("zrange mget"), commands("mget")
 # Of the last one: nobody is in line.
 RELEASE_FOR_GOOD = commands("evalsha hmget hmget zrange zrange del")
 # By the first who joins: the release of the lock concerns others from then on.
@@ -111,10 +113,10 @@ def test_a_hand_off_costs_four_round_trips(played):
     assert played.round_trips == asked
 
 
-def test_a_hand_off_costs_thirty_six_commands_inside_the_server(played):
+def test_a_hand_off_costs_thirty_eight_commands_inside_the_server(played):
     shows = sum(turn.waits - 1 for turn in played.turns)
-    hand_off = JOIN + SLEEP + TAKE + RELEASE
+    hand_off = JOIN + SLEEP + TAKE + RELEASE + ROUSE
 
     expected = times(hand_off, PROCESSES) + NOTE + RELEASE_FOR_GOOD + times(SLEEP + SHOW, shows)
-    assert played.commands == expected
-    assert hand_off.total() == 36
+    assert played.commands == expected - NONE_TO_ROUSE
+    assert hand_off.total() == 38

@@ -201,12 +201,14 @@ def commands_by_step(room, client):
     return counts
 
 
-def test_a_limit_of_one_costs_no_more_commands_than_in_the_earlier_release(room, old_room, client):
+def test_a_limit_of_one_costs_about_as_many_commands_as_in_the_earlier_release(room, old_room, client):
     before, now = commands_by_step(old_room, client), commands_by_step(room, client)
 
-    # The one command tells the worker whether the lock is paused.
+    # One command tells the worker whether the lock is paused. The others look for dozing watchers.
     assert {name: now[name] - before[name] for name in STEPS if now[name] > before[name]} == {
-        "first report": 1
+        "first report": 2,
+        "hand-over to a parked run": 2,
+        "hand-over to a run that is awake": 1,
     }
 
 

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import os
 import socket
+from dataclasses import replace
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
 from celery_singleton_lock.errors import Holder, StoreError
-from celery_singleton_lock.locking.stores.base import Claimant, LockRequest
+from celery_singleton_lock.locking.stores.base import Claimant, Doze, LockRequest
 from celery_singleton_lock.locking.stores.memory import MemoryStore
 from celery_singleton_lock.worker import long_waits
 from celery_singleton_lock.worker.dozes import Dozes
@@ -81,3 +83,22 @@ def test_while_a_server_hangs_nobody_asks_it_again_and_again(monkeypatch, family
     (warning,) = (each.message for each in caplog.records if each.levelname == "WARNING")
     assert "Task report[b] waits for" in warning
     assert asked == []
+
+
+@pytest.mark.parametrize(
+    ("named", "holds", "questions", "warnings"),
+    [("x", "x", 0, 0), ("a", "x", 1, 0), ("a", "a", 1, 1)],
+)
+def test_a_process_that_dozes_asks_only_about_a_suspect_holder(
+    family, caplog, named, holds, questions, warnings
+):
+    store, dozes = MemoryStore(), Dozes()
+    store.acquire(LockRequest(KEY, "a", 60.0, Claimant(holds, "celery@here", 7)))
+    dozes.ask(KEY)
+    dozes.begin(KEY, Doze(8.0, holder=replace(store.holder(KEY), task_id=named)))
+    store.status = Mock(wraps=store.status)
+    locks = SimpleNamespace(store=store, errands=SimpleNamespace(run=lambda errand: errand()))
+
+    LongWaits(locks, Mock(), dozes).look({KEY: [family[1]]})
+
+    assert (store.status.call_count, caplog.text.count("has led to")) == (questions, warnings)

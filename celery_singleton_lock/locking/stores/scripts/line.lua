@@ -65,7 +65,7 @@ end
 -- too many lapsed places lie before it. The next calls will find it then.
 local function first_alive(line, members)
   for _ = 1, 4 do
-    local owner_token, number = unpack(redis.call("ZRANGE", members, 0, 0, "WITHSCORES"))
+    local owner_token, number = unpack(redis.call("ZRANGE", members, "0", "0", "WITHSCORES"))
     local place = owner_token and place_of(line, owner_token)
     if place then
       local run = place.runs and place.runs[1] or place
@@ -183,7 +183,7 @@ local function set_aside_for(entry, line, place, is_anybody_queued)
   redis.call("HSET", entry,
     "owner_token", "", "heir", place.owner_token,
     "task_id", place.task_id, "worker", place.worker, "pid", place.pid, "call", place.call or "",
-    "since_us", string.format("%.0f", now_in_us()), "fencing_token", 0, "hold_ms", 0,
+    "since_us", string.format("%.0f", now_in_us()), "fencing_token", "0", "hold_ms", "0",
     "met", "")
   redis.call("PEXPIRE", entry, HANDED_OVER_MS)
   if is_anybody_queued then

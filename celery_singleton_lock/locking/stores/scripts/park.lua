@@ -24,7 +24,7 @@ if not own_place then
   end
   return 1
 end
-if stand_as_party(line, party, own_place, "PX", place_ms) then
+if stand_as_party(line, party, own_place, "PX", place_ms) then  -- it may have left the front
   change_the_watch(owner_token)
 end
 if is_kept_lock(owner_token, heir) then

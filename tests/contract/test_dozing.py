@@ -1,0 +1,335 @@
+"""Processes that doze cost Redis little, and miss nothing. Time passes only when a test says so."""
+
+from __future__ import annotations
+
+from contextlib import closing
+
+import pytest
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
+
+import released
+from celery_singleton_lock.locking.stores import redis as redis_store
+from celery_singleton_lock.locking.stores import store_from_url
+from celery_singleton_lock.locking.stores.base import (
+    DUE_FOR,
+    HANDED_OVER_FOR,
+    MOST_PASSES_IN_ALL,
+    Place,
+)
+from celery_singleton_lock.locking.stores.redis import LINE_LIVES, LONGEST_DOZE, WATCHERS
+from celery_singleton_lock.testing.store_suite.limits import KEY, Room
+from dozing_line import BEAT, FOR_EVER, DozingLine
+from patience import patient
+from released_store import ReleasedStore
+from stopped_time import StoppedTime
+
+LINE = "singleton:{7}:line:1:report:42"
+#: Seconds: long enough for a doze, but not for a whole one.
+SOON = 4.0
+
+
+@pytest.fixture
+def clock(private_server, monkeypatch):
+    with private_server.client() as client:
+        clock = StoppedTime(client)
+        clock.govern(redis_store, monkeypatch)
+        yield clock
+
+
+@pytest.fixture
+def store(private_server):
+    with closing(store_from_url(private_server.url(), "the test")) as store:
+        yield store
+
+
+@pytest.fixture(params=[1, 3], ids=["lock", "seats"])
+def line(request, store, clock):
+    """A lock, or the last seat of one, that the run "a" has."""
+    line = DozingLine(store, clock, request.param)
+    assert line.enter(line.token("a"), ttl=FOR_EVER)
+    return line
+
+
+# --- what it costs ---
+
+
+@pytest.mark.parametrize("state", ["held", "kept", "paused"])
+def test_a_process_reports_once_in_a_doze_and_never_loses_its_place(line, store, state):
+    if state == "paused":
+        store.pause(KEY, "ann", 7, FOR_EVER)
+    if state != "held":
+        line.leave(line.token("a"), at_least_for=FOR_EVER * (state == "kept"))
+    line.join(10)
+
+    for _ in range(round(3.5 * LONGEST_DOZE / BEAT)):
+        line.wait_for(BEAT)
+        assert store.status(KEY).waiting == 10
+
+    assert {each.reports for each in line.living} == {4}
+
+
+def test_only_the_first_processes_watch_a_lock_with_a_short_ttl(line, store):
+    store.renew(KEY, line.token("a"), 1.0)
+    line.join(10)
+
+    for _ in range(10):
+        store.renew(KEY, line.token("a"), 1.0)
+        line.wait_for(BEAT)
+
+    assert [each.reports for each in line.living] == [11] * WATCHERS + [1] * (10 - WATCHERS)
+
+
+def test_a_hand_over_rouses_only_the_next_few(line):
+    line.join(10)
+
+    line.leave(line.token("a"))
+    line.wait_for(SOON)
+
+    assert [each.reports for each in line.living[1:]] == [2] * WATCHERS + [1] * (9 - WATCHERS)
+
+
+def test_a_report_takes_the_same_few_commands_in_a_line_of_any_length(store, clock, monkeypatch):
+    monkeypatch.undo()  # the test's clock adds commands
+    line, client = DozingLine(store, clock), clock.client
+    line.enter("a", ttl=FOR_EVER)
+    for more in (1, 300):
+        line.join(more)
+        client.config_resetstat()
+        line.living[-1].report()
+        calls = [each["calls"] for each in client.info("commandstats").values()]
+        assert sum(calls) - 2 == 6  # without CONFIG and EVALSHA
+
+
+# --- how soon a free lock is taken ---
+# Each way has processes doze, frees the lock, and returns in how many seconds it will be free.
+
+
+def released_by_its_run(line, doze):
+    doze()
+    line.leave(line.token("a"))
+    return 0.0
+
+
+def released_by_an_operator(line, doze):
+    doze()
+    (holder,) = (seat.holder for seat in line.store.seats([KEY])[0] if seat.holder.task_id == "a")
+    assert line.store.force_release(KEY, holder)
+    return 0.0
+
+
+def its_holder_dies(line, doze):
+    line.store.renew(KEY, line.token("a"), SOON)
+    doze()
+    return SOON
+
+
+def the_watchers_give_up(line, doze):
+    line.store.renew(KEY, line.token("a"), SOON)
+    line.join(WATCHERS)
+    doze()
+    for _ in range(WATCHERS):
+        line.living.pop(0).give_up()
+    line.wait_for(BEAT)
+    return SOON - BEAT
+
+
+def the_watchers_by_hand_give_up(line, doze):
+    line.store.renew(KEY, line.token("a"), 1.5)
+    tokens = [line.token(f"h{n}") for n in range(WATCHERS)]
+    line.wait(" ".join(tokens))
+    doze()
+    for token in tokens:
+        line.store.release(KEY, token, may_wait=True)
+    return 1.5
+
+
+def a_minimum_hold_ends(line, doze):
+    doze()
+    line.leave(line.token("a"), at_least_for=SOON)
+    return SOON
+
+
+def a_retry_is_revoked(line, doze):
+    line.store.hold(KEY, line.token("a"), FOR_EVER)
+    line.leave(line.token("a"))
+    doze()
+    assert line.store.cancel(KEY, "a", at_least_for=SOON)
+    return SOON
+
+
+def a_retry_takes_it_and_dies(line, doze):
+    line.store.hold(KEY, line.token("a"), FOR_EVER)
+    line.leave(line.token("a"))
+    doze()
+    assert line.enter(line.token("retry"), task_id="a", ttl=SOON)
+    return SOON
+
+
+def a_queued_run_never_comes(line, doze):
+    line.ask(line.token("queued"), place=Place(due_in=1.0))
+    line.clock.client.set(f"{LINE}:served", MOST_PASSES_IN_ALL)
+    doze()
+    line.leave(line.token("a"))
+    return 1.0 + DUE_FOR
+
+
+def a_pause_expires(line, doze):
+    doze()
+    line.store.pause(KEY, "ann", 7, SOON)
+    line.leave(line.token("a"))
+    return SOON
+
+
+def a_pause_is_ended(line, doze):
+    line.store.pause(KEY, "ann", 7, FOR_EVER)
+    line.leave(line.token("a"))
+    doze()
+    line.store.resume(KEY)
+    return 0.0
+
+
+WAYS = [
+    released_by_its_run,
+    released_by_an_operator,
+    its_holder_dies,
+    the_watchers_give_up,
+    the_watchers_by_hand_give_up,
+    a_minimum_hold_ends,
+    a_retry_is_revoked,
+    a_retry_takes_it_and_dies,
+    a_queued_run_never_comes,
+    a_pause_expires,
+    a_pause_is_ended,
+]
+
+
+@pytest.mark.parametrize("dead", range(WATCHERS))
+@pytest.mark.parametrize("way", WAYS)
+def test_a_free_lock_waits_for_no_doze_and_once_for_the_dead(line, way, dead):
+    free_in = way(line, lambda: line.join(6, runs=3))
+    del line.living[:dead]
+
+    idle = line.seconds_until_served() - free_in
+
+    assert 0 <= idle <= BEAT + (HANDED_OVER_FOR + BEAT) * bool(dead)
+
+
+def test_a_roll_call_finds_fifty_dead_processes_at_once(line):
+    line.join(50, runs=3)
+    for _ in range(round(LONGEST_DOZE / BEAT)):  # so that one of the others reports at each beat
+        line.join(1)
+        line.wait_for(BEAT)
+    del line.living[:50]
+
+    line.leave(line.token("a"))
+
+    assert line.seconds_until_served() <= 2 * (HANDED_OVER_FOR + BEAT)
+
+
+@pytest.mark.parametrize("dead", [WATCHERS + 1, 50, 250])
+@pytest.mark.parametrize("way", [released_by_its_run, its_holder_dies, a_minimum_hold_ends])
+def test_a_single_survivor_gets_the_lock_when_the_other_places_have_lapsed(line, way, dead):
+    free_in = way(line, lambda: line.join(dead + 1))
+    del line.living[:dead]
+
+    longest = LINE_LIVES + HANDED_OVER_FOR + BEAT if dead <= 50 else LINE_LIVES + LONGEST_DOZE
+    assert line.seconds_until_served() - free_in <= longest
+
+
+def test_a_pause_and_its_end_reach_processes_far_back_in_line(line, store):
+    line.join(10)
+
+    store.pause(KEY, "ann", 7, FOR_EVER)
+    line.wait_for(BEAT)
+    assert {each.dozes.of(KEY).is_paused for each in line.living} == {True}
+
+    store.resume(KEY)
+    line.wait_for(BEAT)
+    assert {each.dozes.of(KEY).is_paused for each in line.living} == {False}
+
+
+def happen(line, event, which, seconds):
+    """One step of a random history."""
+    waiting = sorted((each for each in line.living if each.runs), key=lambda each: each.runs[0])
+    process, holder = waiting[which % len(waiting)], line.served[-1]
+    match event:
+        case "release":
+            line.ttl = seconds or FOR_EVER
+            line.store.release(KEY, holder)
+        case "keep":
+            line.store.release(KEY, holder, seconds)
+        case "pause":
+            line.store.pause(KEY, "ann", 7, seconds or BEAT)
+        case "resume":
+            line.store.resume(KEY)
+        case "go to the end":
+            process.runs.append(line.new_run())
+            process.give_up()
+        case "give up":
+            process.give_up()
+        case "wait":
+            line.wait_for(min(seconds, 3 * BEAT))
+    line.listen()
+    line.join(6 - sum(bool(each.runs) for each in line.living))
+
+
+EVENTS = ["release", "keep", "pause", "resume", "go to the end", "give up", "wait"]
+STEPS = st.tuples(st.sampled_from(EVENTS), st.integers(0, 3), st.sampled_from([0, 1, 3, 7, 20]))
+
+
+@settings(deadline=None, suppress_health_check=list(HealthCheck))
+@given(limit=st.sampled_from([1, 2]), steps=st.lists(STEPS, min_size=10, max_size=30))
+def test_whatever_happens_no_watcher_dozes_past_the_time_when_the_lock_is_free(
+    store, clock, limit, steps
+):
+    clock.start_again()
+    line = DozingLine(store, clock, limit)
+    line.ttl = SOON
+    line.join(6)
+    for step in steps:
+        happen(line, *step)
+
+        status, (seats,) = store.status(KEY), store.seats([KEY])
+        free_in = min(seat.holder.ttl_left for seat in seats) if len(seats) == limit else 0.0
+        free_in = max(free_in, status.pause.ttl_left if status.pause else 0.0)
+        waiting = sorted((each for each in line.living if each.runs), key=lambda each: each.runs[0])
+        assert status.waiting == len(waiting)
+        assert max(each.dozes.left([KEY]) or 0.0 for each in waiting[:WATCHERS]) <= free_in
+
+
+# --- beside an earlier release, and when memory is short ---
+
+
+def test_dozing_processes_share_a_line_with_the_earlier_release(
+    store, clock, release, private_server, monkeypatch
+):
+    clock.govern(released.module(release, "locking.stores.redis"), monkeypatch)
+    line = DozingLine(store, clock)
+    with closing(ReleasedStore(release, patient(private_server.url()))) as old_store:
+        old = Room(old_store)
+        old.enter("a", ttl=FOR_EVER)
+        line.join(2, runs=2)
+        line.wait_for(BEAT)
+        old.wait("b")  # it sets the expiry of the line, and dies
+        line.wait_for(3 * LINE_LIVES)
+        assert old_store.status(KEY).waiting == len(old_store.lines([KEY])[0]) == 4
+
+        old.leave("a")
+
+    for _ in range(4):
+        assert line.seconds_until_served() == 0.0
+        line.leave(line.served[-1])
+
+
+@pytest.mark.parametrize("at_least_for", [0.0, SOON])
+def test_a_release_rouses_although_memory_is_full(store, clock, monkeypatch, at_least_for):
+    monkeypatch.undo()  # the test's clock needs memory
+    line = DozingLine(store, clock)
+    line.enter("a", ttl=FOR_EVER)
+    line.join(3, runs=2)
+    clock.client.config_set("maxmemory", 1)
+
+    line.leave("a", at_least_for=at_least_for)
+
+    assert clock.client.info("commandstats")["cmdstat_lpush"]["calls"] >= 3

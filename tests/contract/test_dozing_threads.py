@@ -1,0 +1,225 @@
+"""The threads and connections of a process that dozes. A doze lasts an hour, unless shortened."""
+
+from __future__ import annotations
+
+import math
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from types import SimpleNamespace
+
+import pytest
+from celery import Celery
+
+from celery_singleton_lock import SingletonTask, lock, locks
+from celery_singleton_lock.app.errands import Errands
+from celery_singleton_lock.errors import StoreError
+from celery_singleton_lock.locking.stores import connections, store_from_url
+from celery_singleton_lock.locking.stores.base import ROUSED, Parked, ParkedRun
+from celery_singleton_lock.locking.stores.redis import RedisStore
+from celery_singleton_lock.testing.store_suite.limits import KEY, Room
+from celery_singleton_lock.worker import mailbox
+from fault_proxy import FaultProxy
+from waiting import DEADLINE, wait_until
+from wiretap import wiretap
+
+pytestmark = pytest.mark.usefixtures("long_lines")
+
+HOUR = 3600.0
+RUNS = [ParkedRun(1, "b", "b")]
+
+
+@pytest.fixture(autouse=True)
+def doze(monkeypatch):
+    """Its ``ms`` is how long a doze lasts."""
+    doze, call = SimpleNamespace(ms=round(HOUR * 1000)), RedisStore._call
+
+    def call_with_doze(*args):
+        asked = call(*args)
+        return asked._replace(script=asked.script.with_constant("DOZE_MS", doze.ms))
+
+    monkeypatch.setattr(RedisStore, "_call", call_with_doze)
+    return doze
+
+
+@pytest.fixture
+def client(private_server):
+    with private_server.client() as client:
+        yield client
+
+
+@pytest.fixture
+def own_store(private_server):
+    with closing(store_from_url(private_server.url(), "the test")) as store:
+        yield store
+
+
+@pytest.fixture
+def dozing(monkeypatch):
+    """Makes a mailbox that dozes behind the run "a". No timer calls it, but it thinks one does."""
+    monkeypatch.setattr(mailbox, "PLACE_LIVES", math.inf)
+    monkeypatch.setattr(mailbox, "DEAF_FOR", DEADLINE)
+    made = []
+
+    def dozing(store):
+        Room(store).enter("a", ttl=2 * HOUR)
+        its_locks, heard = SimpleNamespace(store=store, errands=Errands()), []
+        calls = mailbox.Mailbox(
+            its_locks, "here", lambda _: (RUNS, False, 1), lambda _, word: heard.append(word)
+        )
+        made.append((calls, its_locks.errands))
+        calls.tell(KEY)
+        wait_until(lambda: calls.dozes.of(KEY), "it dozes")
+        return calls, heard
+
+    yield dozing
+    for calls, errands in made:
+        calls.close()
+        errands.finish()
+
+
+def calls_of(client, command):
+    return client.info("commandstats").get(f"cmdstat_{command}", {}).get("calls", 0)
+
+
+def wait_until_blocked(client):
+    wait_until(lambda: client.info("clients")["blocked_clients"], "it listens")
+
+
+# --- a worker's main process ---
+
+
+def test_a_process_that_dozes_is_handed_its_lock_on_every_kind_of_redis(store, dozing):
+    if not isinstance(store, RedisStore):
+        pytest.skip("no process dozes in this store")
+    calls, heard = dozing(store)
+
+    store.release(KEY, "a")
+
+    wait_until(lambda: heard == ["b"], "it hears of its lock")
+    assert calls.dozes.due([KEY]) == [KEY]
+
+
+def test_the_listener_renews_its_doze_over_its_one_connection(own_store, dozing, doze, client):
+    doze.ms = 1100
+    before = client.info("stats")["total_connections_received"]
+
+    dozing(own_store)
+
+    wait_until(lambda: calls_of(client, "zadd") >= 3, "it has reported twice more")
+    assert client.info("stats")["total_connections_received"] - before == 1
+
+
+def test_no_doze_is_renewed_while_the_main_loop_stands_still(
+    own_store, dozing, doze, client, monkeypatch
+):
+    doze.ms = 1100
+    monkeypatch.setattr(mailbox, "PLACE_LIVES", 0.0)
+
+    dozing(own_store)
+
+    wait_until(lambda: calls_of(client, "blpop") >= 3, "the doze is over")
+    assert calls_of(client, "zadd") == 1
+
+
+def test_a_restart_of_redis_ends_a_doze(own_store, dozing, private_server, client):
+    _, heard = dozing(own_store)
+    wait_until_blocked(client)
+
+    private_server.restart()
+
+    wait_until(lambda: "b" in heard, "it is in line again, and gets the free lock")
+
+
+def test_the_end_of_a_tasks_pause_rouses_a_process_that_came_during_it(app, own_store):
+    @app.task(base=SingletonTask, shared=False, name="report")
+    def report(number): ...
+
+    key = report.lock(1).key
+    locks(app).pause(report, HOUR)
+    assert own_store.park_and_doze([Parked(key, "here", "here", 7, RUNS)])[key].seconds
+
+    locks(app).resume(report)
+
+    assert own_store.await_call(own_store.box_of("here", key), 0.0) == (key, ROUSED)
+
+
+# --- long waits on a connection ---
+
+
+def test_a_long_wait_ends_when_another_connection_fails(own_store, client, monkeypatch):
+    monkeypatch.setattr(connections, "CHECKED_EVERY", 0.05)
+    with ThreadPoolExecutor() as pool:
+        waiting = pool.submit(own_store.await_call, "box", DEADLINE)
+        wait_until_blocked(client)
+
+        own_store.close()
+
+        with pytest.raises(StoreError, match="Another connection to it has failed"):
+            waiting.result()
+
+
+def test_a_wait_may_outlast_the_time_limit_of_a_command_but_not_a_silent_server(private_server):
+    proxy = FaultProxy(private_server.port)
+    with closing(store_from_url(f"{proxy.url()}?socket_timeout=2", "the test")) as store:
+        assert store.await_call("box", 2.5) is None
+        proxy.freeze()
+        with pytest.raises(StoreError, match="did not answer"):
+            store.await_call("box", 1.1)
+    proxy.stop()
+
+
+@pytest.mark.parametrize(("spare_after", "left"), [(-1.0, 1), (HOUR, 3)])
+def test_a_long_wait_closes_the_connections_that_were_idle_for_long(
+    own_store, client, monkeypatch, spare_after, left
+):
+    pool = own_store._connections
+    for connection in [pool._connected() for _ in range(3)]:
+        pool._put_back(connection, pool._era)
+    monkeypatch.setattr(connections, "SPARE_AFTER", spare_after)
+    client.lpush("box", f"b {KEY}")
+
+    assert own_store.await_call("box", HOUR) == (KEY, "b")
+
+    assert len(pool._free) == left
+
+
+def test_a_redis_without_room_for_a_connection_is_named(own_store, client):
+    client.config_set("maxclients", 1)
+
+    with pytest.raises(StoreError, match="Raise its maxclients"):
+        own_store.holder(KEY)
+
+
+# --- a lock by hand ---
+
+
+@pytest.fixture
+def app(private_server):
+    app = Celery("dozing", broker="memory://", set_as_current=False)
+    app.conf.update(singleton_store_url=private_server.url(), singleton_lock_ttl=2 * HOUR)
+    return app
+
+
+def is_dozing(client):
+    return any('"dozes"' in (client.get(key) or "") for key in client.scan_iter(_type="string"))
+
+
+@pytest.mark.parametrize("is_cut_off", [False, True], ids=["connected", "cut off once"])
+def test_a_lock_by_hand_dozes_and_is_woken_by_the_release(app, client, is_cut_off):
+    with ThreadPoolExecutor() as pool:
+        with lock(app, "stock"):
+            waiting = pool.submit(lock(app, "stock").acquire, 2 * DEADLINE)
+            wait_until(lambda: is_dozing(client), "it dozes")
+            wait_until_blocked(client)
+            if is_cut_off:
+                client.client_kill_filter(_type="normal", skipme=True)
+
+        assert waiting.result(DEADLINE).release()
+
+
+def test_a_lock_by_hand_dozes_no_longer_than_it_may_wait(app, private_server):
+    with lock(app, "stock"), ThreadPoolExecutor() as pool, wiretap(private_server) as tap:
+        assert pool.submit(lock(app, "stock").acquire, 2.5).result(DEADLINE) is None
+        assert tap.client.keys("*:line:*") == []
+
+    assert [each.words[0] for each in tap.commands].count("BLPOP") <= 2

@@ -1,0 +1,116 @@
+"""Real workers that doze. How soon they get a free lock is in ``contract/test_dozing.py``."""
+
+from __future__ import annotations
+
+import json
+import time
+
+import pytest
+
+from celery_singleton_lock import lock, locks
+from celery_singleton_lock.locking.stores.redis import LINE_LIVES
+from fault_proxy import FaultProxy
+from patience import patient
+from waiting import DEADLINE, wait_until
+from wiretap import wiretap
+from worker_app import run_in_line
+
+pytestmark = pytest.mark.matrix
+
+
+@pytest.fixture
+def our_app(new_app, private_server):
+    return new_app(singleton_store_url=patient(private_server.url()), singleton_lock_ttl=3600)
+
+
+@pytest.fixture
+def held(our_app, label):
+    """The lease of the test itself on the lock of ``run_in_line(label)``."""
+    with lock(our_app, run_in_line.lock_name, label) as lease:
+        yield lease
+
+
+@pytest.fixture
+def line_up(held, start_worker, private_server, label):
+    """Starts a worker, and waits until it dozes with so many runs."""
+
+    def line_up(count, url=None, **settings):
+        url = url or patient(private_server.url())
+        worker = start_worker(concurrency=1, singleton_store_url=url, **settings)
+        queue = worker.worker_queue
+        results = [run_in_line.apply_async((label,), queue=queue) for _ in range(count)]
+
+        def dozes():
+            keys = client.scan_iter("*:line:*", _type="string")
+            places = (json.loads(client.get(key) or "{}") for key in keys)
+            return any(
+                (each["worker"], each["waiting"]) == (worker.hostname(), count)
+                for each in places
+                if isinstance(each, dict) and "dozes" in each
+            )
+
+        with private_server.client() as client:
+            wait_until(dozes, "it dozes")
+        return worker, results
+
+    return line_up
+
+
+@pytest.mark.parametrize(
+    "pool",
+    [
+        "prefork",
+        "gevent",
+        *(
+            pytest.param(each, marks=pytest.mark.only_long)
+            for each in ("threads", "solo", "eventlet")
+        ),
+    ],
+)
+def test_a_worker_keeps_its_place_with_few_round_trips(
+    line_up, held, our_app, private_server, label, pool
+):
+    _, results = line_up(15, pool=pool)
+
+    began = time.monotonic()
+    with wiretap(private_server) as tap:
+        time.sleep(LINE_LIVES + 1)
+    seconds = time.monotonic() - began
+
+    scripts = [each for each in tap.commands if each.words[0] == "EVALSHA"]
+    assert 1 <= len(scripts) <= seconds / 3  # an alert process sends five times as many
+    wait_until(lambda: [each.waiting for each in locks(our_app)] == [15], "all are in line")
+    held.release()
+    assert [each.get(timeout=DEADLINE) for each in results] == [label] * 15
+
+
+def test_a_killed_worker_is_handed_the_lock_once_however_many_runs_it_had(
+    line_up, held, private_server, label
+):
+    dead, _ = line_up(10, name="dead")
+    _, (result,) = line_up(1, name="alive")
+
+    dead.kill()
+    with private_server.client() as client, client.monitor() as monitor:
+        held.release()
+        assert result.get(timeout=DEADLINE) == label
+        client.echo("over")
+        commands = list(iter(lambda: monitor.next_command()["command"], "ECHO over"))
+
+    assert sum(" heir " in each and dead.hostname() in each for each in commands) <= 1
+
+
+def test_a_silent_redis_does_not_use_up_the_wait_timeout_of_a_dozing_worker(
+    line_up, held, private_server, label
+):
+    proxy, timeout = FaultProxy(private_server.port), 9
+    _, (result,) = line_up(1, proxy.url(), singleton_lock_wait_timeout=timeout)
+
+    proxy.freeze()
+    time.sleep(timeout + 1)
+    proxy.heal()
+    time.sleep(2)
+    held.release()
+
+    assert result.get(timeout=DEADLINE) == label
+    proxy.stop()
