@@ -15,6 +15,7 @@ import threading
 import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 
 from ..app.locks import AppLocks
@@ -34,6 +35,8 @@ ASIDE = 0.002
 LISTEN_FOR = 1.0
 #: Seconds for which a listener leaves its connection to a report, at most.
 DEAF_FOR = 0.25
+#: Seconds. A report that takes longer to fail has met a silent server, and not a refusal.
+REFUSED_WITHIN = 0.1
 
 
 class Mailbox:
@@ -47,9 +50,10 @@ class Mailbox:
         on_handover: Called in a thread when the store has handed a lock to a run that waits here.
             Gets the lock key, and the owner token of that run.
         worker: The Celery node name, for people.
+        is_solo: Whether bodies run in the main loop, so that Celery's timer often stands still.
 
     Attributes:
-        dozes: For which locks no report is due. End a doze when other runs wait for its lock.
+        dozes: For which locks no report is due. End a doze when its waiting runs change.
     """
 
     def __init__(
@@ -59,6 +63,7 @@ class Mailbox:
         waiting: Callable[[str], tuple[Sequence[ParkedRun], bool, int]],
         on_handover: Callable[[str, str], None],
         worker: str = "",
+        is_solo: bool = False,
     ) -> None:
         self._store, self._errands = locks.store, locks.errands
         self._mailbox = mailbox
@@ -82,10 +87,13 @@ class Mailbox:
         self._out_of_reach: dict[str, tuple[float, float | None]] = {}
         #: Lock key → when its last report was sent, if that has begun a doze.
         self._dozed_at: dict[str, float] = {}
+        self._needs_watchdog = is_solo
 
     def tell(self, *keys: str) -> None:
         """Have a thread report to the store which runs wait for these locks now."""
         with self._mutex:
+            if not self._boxes:  # no run has waited, so Celery's timer had nothing to do
+                self._shown_at = time.monotonic()
             is_errand_due = not self._untold  # else a report is pending, and covers these too
             self._untold.update(keys)
             untold = self._untold
@@ -161,7 +169,7 @@ class Mailbox:
         """Report waiting runs to one server of the store, and time how long locks are out of reach.
 
         A lock is out of reach while an operator has paused it, or its server does not answer. If
-        the process has dozed, the server may have been away since the last report.
+        the process has dozed, a silent server may have been away since the last report.
         """
         asked_at = time.monotonic()
         dozed_at = {each.key: self._dozed_at.pop(each.key, asked_at) for each in parked}
@@ -174,7 +182,8 @@ class Mailbox:
                 out_of_reach = dict.fromkeys(self._store.park(parked) or (), asked_at)
         except StoreError as error:
             logger.debug("%s; those who are held back wait until it does", error)
-            out_of_reach = dozed_at
+            is_silent = time.monotonic() - asked_at > REFUSED_WITHIN
+            out_of_reach = dozed_at if is_silent else dict.fromkeys(dozed_at, asked_at)
         for key in dozed_at:
             self.dozes.begin(key, dozes.get(key, Doze()))
             if self.dozes.of(key):
@@ -195,8 +204,31 @@ class Mailbox:
             if box is None or box in self._boxes_with_listener:
                 return
             self._boxes_with_listener.add(box)
+            needs_watchdog, self._needs_watchdog = self._needs_watchdog, False
+        if needs_watchdog:
+            threading.Thread(target=self._watch, name="singleton-watchdog", daemon=True).start()
         listen = partial(self._listen, box)
         threading.Thread(target=listen, name="singleton-parking", daemon=True).start()
+
+    def _watch(self) -> None:
+        """A thread's loop: while a body blocks the main loop, give up the places of all dozes.
+
+        Else the store would hand locks to runs that cannot start. Their next report puts them back.
+        """
+        while not self._is_over:
+            left = self._shown_at + PLACE_LIVES - time.monotonic()
+            if left <= 0 and any(map(self.dozes.of, self._keys())):
+                self._errands.run(self._step_aside)
+            time.sleep(left if left > 0 else PLACE_LIVES)
+
+    def _step_aside(self) -> None:
+        """In a thread: leave the lines in which this process dozes."""
+        keys = [key for key in self._keys() if self.dozes.of(key)]
+        for key in keys:
+            self.dozes.end(key)
+            self._dozed_at.pop(key, None)
+        with suppress(StoreError):
+            self._store.park([Parked(key, self._mailbox, self._worker, 0, ()) for key in keys])
 
     def _listen(self, box: str) -> None:
         """A thread's loop: follow each word of the store that arrives in ``box``.
@@ -222,7 +254,7 @@ class Mailbox:
                     return
 
     def _follow(self, key: str, word: str) -> None:
-        """End the doze for this lock. Pass on a word that says more than that."""
+        """End the doze for this lock. Pass on a hand-over, or the announcement of an expiry."""
         self.dozes.end(key)
         if word != ROUSED:
             self._on_handover(key, word)

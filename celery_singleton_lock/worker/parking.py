@@ -131,7 +131,7 @@ class Parking:
         # Each connection has a new mailbox, because the broker delivers again what was held back
         # during the last one.
         self._mailbox = Mailbox(
-            locks, secrets.token_hex(8), self._parked, self._hear, consumer.hostname
+            locks, secrets.token_hex(8), self._parked, self._hear, consumer.hostname, self._is_solo
         )
         self._heard: SimpleQueue[tuple[str, str]] = SimpleQueue()
         self._pipe: tuple[int, int] | None = None
@@ -238,7 +238,7 @@ class Parking:
         line = self._lines.setdefault(key, [])
         insort(line, waiter)
         self._by_token[waiter.owner_token] = key, waiter
-        self._mailbox.dozes.end(key)  # the store also knows how many wait
+        self._mailbox.dozes.end(key)  # the next report has to count this run
         if waiter in self._first_of(line):
             self._mailbox.tell(key)
         if not self._is_showing:
@@ -256,7 +256,7 @@ class Parking:
             for key in stuck:  # let the runs that still wait here have the lock meanwhile
                 del self._without_slot[key]
                 self._mailbox.tell(key)
-            for key in self._left_free:  # a run is on its way only for some time
+            for key in self._left_free:  # report again: the run may be on its way no more
                 self._mailbox.dozes.end(key)
             paused_holders = tuple(self._by_token[each] for each in self._paused_holders)
         for key, waiter in paused_holders:

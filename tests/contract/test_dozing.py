@@ -17,7 +17,12 @@ from celery_singleton_lock.locking.stores.base import (
     MOST_PASSES_IN_ALL,
     Place,
 )
-from celery_singleton_lock.locking.stores.redis import LINE_LIVES, LONGEST_DOZE, WATCHERS
+from celery_singleton_lock.locking.stores.redis import (
+    LINE_LIVES,
+    LONGEST_DOZE,
+    MOST_WATCHERS,
+    WATCHERS,
+)
 from celery_singleton_lock.testing.store_suite.limits import KEY, Room
 from dozing_line import BEAT, FOR_EVER, DozingLine
 from patience import patient
@@ -215,6 +220,28 @@ def test_a_free_lock_waits_for_no_doze_and_once_for_the_dead(line, way, dead):
     assert 0 <= idle <= BEAT + (HANDED_OVER_FOR + BEAT) * bool(dead)
 
 
+@pytest.mark.parametrize("threads", [WATCHERS + 1, MOST_WATCHERS - 1])
+@pytest.mark.parametrize("way", [released_by_its_run, its_holder_dies, a_minimum_hold_ends])
+def test_a_dead_process_with_many_waiting_threads_is_waited_for_once(line, way, threads):
+    free_in = way(line, lambda: (line.join(threads, worker="web"), line.join(1)))
+    del line.living[:threads]
+
+    assert line.seconds_until_served() - free_in <= HANDED_OVER_FOR + 2 * BEAT
+
+
+def test_a_roll_call_finds_dead_processes_all_over_a_fast_line(line):
+    line.join(30)
+    del line.living[::5]
+    holder, idle = line.token("a"), 0.0
+
+    for _ in line.living:
+        line.leave(holder)
+        idle += line.seconds_until_served()
+        (holder,) = line.served
+
+    assert idle <= 2 * (HANDED_OVER_FOR + BEAT)
+
+
 def test_a_roll_call_finds_fifty_dead_processes_at_once(line):
     line.join(50, runs=3)
     for _ in range(round(LONGEST_DOZE / BEAT)):  # so that one of the others reports at each beat
@@ -301,25 +328,54 @@ def test_whatever_happens_no_watcher_dozes_past_the_time_when_the_lock_is_free(
 # --- beside an earlier release, and when memory is short ---
 
 
-def test_dozing_processes_share_a_line_with_the_earlier_release(
-    store, clock, release, private_server, monkeypatch
-):
+@pytest.fixture
+def old(clock, release, private_server, monkeypatch):
+    """The same lock, as workers of the earlier release use it."""
     clock.govern(released.module(release, "locking.stores.redis"), monkeypatch)
+    with closing(ReleasedStore(release, patient(private_server.url()))) as store:
+        yield Room(store)
+
+
+def test_dozing_processes_share_a_line_with_the_earlier_release(store, clock, old):
     line = DozingLine(store, clock)
-    with closing(ReleasedStore(release, patient(private_server.url()))) as old_store:
-        old = Room(old_store)
-        old.enter("a", ttl=FOR_EVER)
-        line.join(2, runs=2)
-        line.wait_for(BEAT)
-        old.wait("b")  # it sets the expiry of the line, and dies
-        line.wait_for(3 * LINE_LIVES)
-        assert old_store.status(KEY).waiting == len(old_store.lines([KEY])[0]) == 4
+    old.enter("a", ttl=FOR_EVER)
+    line.join(5, runs=2)
+    line.wait_for(BEAT)
+    old.wait("b")  # it sets the expiry of the line, and dies
+    line.wait_for(3 * LINE_LIVES)
+    assert old.store.status(KEY).waiting == len(old.store.lines([KEY])[0]) == 10
+    assert line.living[-1].dozes.of(KEY)
 
-        old.leave("a")
+    old.leave("a")
 
-    for _ in range(4):
+    for _ in range(10):
         assert line.seconds_until_served() == 0.0
         line.leave(line.served[-1])
+
+
+@pytest.mark.parametrize(("dead", "at_least_for"), [(1, 0.0), (0, 2.0)])
+def test_watchers_stay_alert_behind_a_holder_of_the_earlier_release(
+    store, clock, old, dead, at_least_for
+):
+    line = DozingLine(store, clock)
+    line.enter("a")
+    old.wait("b")
+    line.leave("a")
+    old.enter("b")
+    line.join(5, runs=3)
+    del line.living[:dead]
+
+    old.leave("b", at_least_for=at_least_for)
+
+    assert line.seconds_until_served() <= 2.0 + BEAT
+
+
+def test_a_lock_by_hand_dozes_although_memory_is_full(store, private_server, long_lines):
+    Room(store).enter("a")
+    Room(store).wait("b")
+    private_server.client().config_set("maxmemory", 1)
+
+    assert store.doze(KEY, "b", 0.5)
 
 
 @pytest.mark.parametrize("at_least_for", [0.0, SOON])

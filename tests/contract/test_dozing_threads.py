@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from types import SimpleNamespace
@@ -18,6 +19,7 @@ from celery_singleton_lock.locking.stores.base import ROUSED, Parked, ParkedRun
 from celery_singleton_lock.locking.stores.redis import RedisStore
 from celery_singleton_lock.testing.store_suite.limits import KEY, Room
 from celery_singleton_lock.worker import mailbox
+from fake_clock import FakeClock
 from fault_proxy import FaultProxy
 from waiting import DEADLINE, wait_until
 from wiretap import wiretap
@@ -60,11 +62,15 @@ def dozing(monkeypatch):
     monkeypatch.setattr(mailbox, "DEAF_FOR", DEADLINE)
     made = []
 
-    def dozing(store):
+    def dozing(store, **more):
         Room(store).enter("a", ttl=2 * HOUR)
         its_locks, heard = SimpleNamespace(store=store, errands=Errands()), []
         calls = mailbox.Mailbox(
-            its_locks, "here", lambda _: (RUNS, False, 1), lambda _, word: heard.append(word)
+            its_locks,
+            "here",
+            lambda _: (RUNS, False, 1),
+            lambda _, word: heard.append(word),
+            **more,
         )
         made.append((calls, its_locks.errands))
         calls.tell(KEY)
@@ -121,6 +127,18 @@ def test_no_doze_is_renewed_while_the_main_loop_stands_still(
     assert calls_of(client, "zadd") == 1
 
 
+def test_a_solo_worker_leaves_the_line_while_a_body_blocks_it(own_store, dozing, monkeypatch):
+    monkeypatch.setattr(mailbox, "PLACE_LIVES", 0.05)
+    clock = FakeClock()
+    monkeypatch.setattr(mailbox, "time", SimpleNamespace(monotonic=clock, sleep=time.sleep))
+    calls, _ = dozing(own_store, is_solo=True)
+
+    clock.advance(1.0)
+    wait_until(lambda: not own_store.status(KEY).waiting, "it has left")
+
+    wait_until(lambda: calls.show_all() or own_store.status(KEY).waiting, "it is back")
+
+
 def test_a_restart_of_redis_ends_a_doze(own_store, dozing, private_server, client):
     _, heard = dozing(own_store)
     wait_until_blocked(client)
@@ -158,14 +176,16 @@ def test_a_long_wait_ends_when_another_connection_fails(own_store, client, monke
             waiting.result()
 
 
-def test_a_wait_may_outlast_the_time_limit_of_a_command_but_not_a_silent_server(private_server):
+def test_a_wait_may_outlast_the_time_limit_of_a_command_but_not_a_silent_server(
+    private_server, request
+):
     proxy = FaultProxy(private_server.port)
+    request.addfinalizer(proxy.stop)
     with closing(store_from_url(f"{proxy.url()}?socket_timeout=2", "the test")) as store:
         assert store.await_call("box", 2.5) is None
         proxy.freeze()
         with pytest.raises(StoreError, match="did not answer"):
             store.await_call("box", 1.1)
-    proxy.stop()
 
 
 @pytest.mark.parametrize(("spare_after", "left"), [(-1.0, 1), (HOUR, 3)])

@@ -201,7 +201,9 @@ def commands_by_step(room, client):
     return counts
 
 
-def test_a_limit_of_one_costs_about_as_many_commands_as_in_the_earlier_release(room, old_room, client):
+def test_a_limit_of_one_costs_about_as_many_commands_as_in_the_earlier_release(
+    room, old_room, client
+):
     before, now = commands_by_step(old_room, client), commands_by_step(room, client)
 
     # One command tells the worker whether the lock is paused. The others look for dozing watchers.

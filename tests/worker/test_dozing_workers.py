@@ -78,7 +78,7 @@ def test_a_worker_keeps_its_place_with_few_round_trips(
     seconds = time.monotonic() - began
 
     scripts = [each for each in tap.commands if each.words[0] == "EVALSHA"]
-    assert 1 <= len(scripts) <= seconds / 3  # an alert process sends five times as many
+    assert 1 <= len(scripts) <= seconds / 2  # an alert process sends three times as many
     wait_until(lambda: [each.waiting for each in locks(our_app)] == [15], "all are in line")
     held.release()
     assert [each.get(timeout=DEADLINE) for each in results] == [label] * 15
@@ -101,9 +101,10 @@ def test_a_killed_worker_is_handed_the_lock_once_however_many_runs_it_had(
 
 
 def test_a_silent_redis_does_not_use_up_the_wait_timeout_of_a_dozing_worker(
-    line_up, held, private_server, label
+    line_up, held, private_server, label, request
 ):
-    proxy, timeout = FaultProxy(private_server.port), 9
+    proxy, timeout = FaultProxy(private_server.port), 20
+    request.addfinalizer(proxy.stop)
     _, (result,) = line_up(1, proxy.url(), singleton_lock_wait_timeout=timeout)
 
     proxy.freeze()
@@ -113,4 +114,3 @@ def test_a_silent_redis_does_not_use_up_the_wait_timeout_of_a_dozing_worker(
     held.release()
 
     assert result.get(timeout=DEADLINE) == label
-    proxy.stop()

@@ -83,7 +83,7 @@ class ClusterRoute(Route):
 
         def await_item(node: Connections, is_moving: bool) -> Any:
             if is_moving:
-                return node.command("BLPOP", name, str(TRY_EVERY), is_moving=True)
+                return node.command("BLPOP", name, f"{min(seconds, 1):.3f}", is_moving=True)
             return node.await_item(name, seconds)
 
         return self._ask(name, await_item)
@@ -129,13 +129,14 @@ class ClusterRoute(Route):
         :data:`FOUND_WITHIN` seconds. ``is_moving`` is true after ASK: the node needs ASKING first.
         """
         slot = key_slot(key.encode())
-        give_up_at = time.monotonic() + FOUND_WITHIN
+        give_up_at = 0.0  # set at the first refusal, which may end a long BLPOP
         address, is_moving, tries = self._address_of(slot), False, 0
         while True:
             try:
                 return ask(self._node(address), is_moving)
             except ResponseError as error:
                 kind = refusal_of_cluster(error)
+                give_up_at = give_up_at or time.monotonic() + FOUND_WITHIN
                 if not kind or time.monotonic() > give_up_at:
                     raise
                 is_redirect = kind in ("MOVED", "ASK")

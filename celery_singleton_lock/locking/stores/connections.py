@@ -33,9 +33,9 @@ from .scripts import Script
 #: Seconds. A connection that was not in use for longer is checked before it is used again.
 LOOKED_AT_AFTER = 10.0
 #: Seconds. A process that begins a long wait closes the connections that were not in use for
-#: longer. That spares the one which renews leases every 10 s.
+#: longer. The one that renews leases every 10 s stays open.
 SPARE_AFTER = 12.0
-#: Seconds between two checks, during a long wait, whether its server is still ours.
+#: Seconds between two checks, during a long wait, whether another connection has failed.
 CHECKED_EVERY = 2.0
 #: Seconds that replicas have to confirm a write. Well below the time limit of a command.
 CONFIRMED_WITHIN = 0.5
@@ -243,8 +243,11 @@ class Connections(Route):
                 if era != self._era:
                     raise RedisConnectionError("Another connection to it has failed")
             answer = connection.read_response()
-        except BaseException:
+        except BaseException as error:
             connection.disconnect()
+            is_broken = isinstance(error, RedisError) and not isinstance(error, ResponseError)
+            if is_broken and era == self._era:
+                self.close()  # the free connections lead to the same server
             raise
         self._put_back(connection, era)
         return answer

@@ -13,7 +13,8 @@ key                                   type   content                   lives
                                              the owner token that it   asked
                                              was handed to. others: 1
                                              if its release concerns
-                                             other runs
+                                             other runs. rouses: see
+                                             dozing.lua
 ``singleton:{23}:line:1:shop.buy:…``  zset   the runs that wait awake, 10 s from the last
                                              or held back by a worker: question of one of them
                                              owner token or process →
@@ -141,8 +142,8 @@ SENTINEL_TIMEOUT = 0.5
 LINE_LIVES = 10.0
 #: Seconds that a waiting process dozes at most: see dozing.lua.
 LONGEST_DOZE = LINE_LIVES - PLACE_LIVES
-#: How many processes at the front of a line watch for the lock's expiry.
-WATCHERS = 3
+#: How many places at the front of a line watch for the lock's expiry: as a rule, and at most.
+WATCHERS, MOST_WATCHERS = 3, 50
 
 #: How many places a script looks at in one go. That takes Redis well below 1 ms.
 SWEPT = 200
@@ -164,6 +165,7 @@ _LINE = {
     "ANNOUNCED_MS": round(ANNOUNCED_WITHIN * 1000),
     "DOZE_MS": round(LONGEST_DOZE * 1000),
     "WATCHERS": WATCHERS,
+    "MOST_WATCHERS": MOST_WATCHERS,
 }
 #: The files with the functions that read a lock's line; and with those that pass a lock on, too.
 _READING = ("clock", "kept", "limit", "paused", "rousing", "line")

@@ -16,13 +16,13 @@ FOR_EVER = 3600.0
 class Process:
     """Holds back runs, and reports them as a worker's mailbox does."""
 
-    def __init__(self, line, name, runs):
-        self.line, self.name, self.runs = line, name, runs
+    def __init__(self, line, name, runs, worker):
+        self.line, self.name, self.runs, self.worker = line, name, runs, worker or name
         self.dozes, self.reports = Dozes(line.clock), 0
 
     def report(self):
         """Tell the store which runs wait here."""
-        store, parked = self.line.store, [Parked(KEY, self.name, self.name, 7, self.runs)]
+        store, parked = self.line.store, [Parked(KEY, self.name, self.worker, 7, self.runs)]
         self.reports += 1
         if self.dozes.ask(KEY):
             self.dozes.begin(KEY, store.park_and_doze(parked).get(KEY, Doze()))
@@ -73,11 +73,11 @@ class DozingLine(Room):
         number = next(self._numbers)
         return ParkedRun(number, self.token(f"r{number}"), f"r{number}")
 
-    def join(self, processes, runs=1):
-        """Have so many processes wait, each with so many runs in a row."""
+    def join(self, processes, runs=1, worker=""):
+        """Have processes wait, each with so many runs. With a ``worker``, they are its threads."""
         for _ in range(processes):
             held_back = [self.new_run() for _ in range(runs)]
-            self.living.append(Process(self, f"p{held_back[0].number}", held_back))
+            self.living.append(Process(self, f"p{held_back[0].number}", held_back, worker))
             self.living[-1].report()
             self.listen()
 

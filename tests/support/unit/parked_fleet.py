@@ -61,7 +61,7 @@ class Mailbox:
     """As the package's, but without threads."""
 
     def __init__(
-        self, locks: Any, mailbox: str, waiting: Any, on_handover: Any, worker: str
+        self, locks: Any, mailbox: str, waiting: Any, on_handover: Any, worker: str, *_: Any
     ) -> None:
         self.store, self.mailbox, self._worker = locks.store, mailbox, worker
         self._waiting, self._on_handover = waiting, on_handover

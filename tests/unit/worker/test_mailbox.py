@@ -8,7 +8,7 @@ import pytest
 
 from celery_singleton_lock.app.errands import Errands
 from celery_singleton_lock.errors import StoreError
-from celery_singleton_lock.locking.stores.base import ParkedRun
+from celery_singleton_lock.locking.stores.base import Doze, ParkedRun
 from celery_singleton_lock.locking.stores.memory import MemoryStore
 from celery_singleton_lock.worker import mailbox
 from fake_clock import FakeClock
@@ -104,3 +104,25 @@ def test_it_is_known_how_long_nobody_could_have_the_lock_while_somebody_waited(m
     tell(30)
 
     assert told == [(0, False), (0, True), (20, True), (60, True), (65, False), (65, False)]
+
+
+@pytest.mark.parametrize(("fails_after", "away_for"), [(0.0, 0.0), (2.0, 9.0)])
+def test_only_a_silent_store_may_have_been_away_for_a_whole_doze(
+    monkeypatch, fails_after, away_for
+):
+    clock, store = FakeClock(), MemoryStore()
+    monkeypatch.setattr(mailbox, "time", SimpleNamespace(monotonic=clock, sleep=lambda _: None))
+    locks = SimpleNamespace(store=store, errands=SimpleNamespace(run=lambda errand: errand()))
+    calls = mailbox.Mailbox(locks, "here", lambda _: ([], False, 0), lambda *_: None)
+
+    def fail(_):
+        clock.advance(fails_after)
+        raise StoreError("away")
+
+    store.park_and_doze = lambda _: {KEY: Doze(8.0)}
+    calls.tell(KEY)
+    clock.advance(7.0)
+    store.park_and_doze = fail
+    calls.tell(KEY)
+
+    assert calls.out_of_reach_for(KEY) == away_for

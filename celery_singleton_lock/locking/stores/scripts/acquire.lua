@@ -323,7 +323,7 @@ else
   local concerns_others = is_handed_over or (packed_next or "") ~= "" or (met or "") ~= ""
     or redis.call("EXISTS", line, line .. ":queue") > 0
   if concerns_others and is_kept then
-    rouse(WATCHERS)  -- the ttl may be shorter than the time for which the lock was kept
+    rouse_watchers()  -- the ttl may be shorter than the time for which the lock was kept
   end
   task_id, worker, pid = own_task_id, own_worker, own_pid
   if entry ~= lock and is_kept then  -- a seat is named after its owner, and a retry is a new one
@@ -333,7 +333,7 @@ else
   redis.call("HSET", entry,
     "owner_token", own_token, "heir", "", "task_id", task_id, "worker", worker, "pid", pid,
     "call", own_call, "since_us", since_us, "fencing_token", fencing_token, "hold_ms", 0,
-    "others", concerns_others and 1 or "")
+    "rouses", fencing_token, "others", concerns_others and 1 or "")
   if (follows or "") ~= "" or (met or "") ~= "" then
     redis.call("HSET", entry, "follows", "", "met", is_started_again and met or "")
   end

@@ -43,11 +43,12 @@ if is_free or is_plain_heir then
   if is_free then
     call("HSET", lock,
       "owner_token", own_token, "task_id", own_task_id, "worker", own_worker, "pid", own_pid,
-      "call", own_call, "since_us", now, "fencing_token", fencing_token)
+      "call", own_call, "since_us", now, "fencing_token", fencing_token, "rouses", fencing_token)
   else
     call("HSET", lock,
       "owner_token", own_token, "task_id", own_task_id, "worker", own_worker, "pid", own_pid,
-      "call", own_call, "since_us", now, "fencing_token", fencing_token, "heir", "", "others", "1")
+      "call", own_call, "since_us", now, "fencing_token", fencing_token, "rouses", fencing_token,
+      "heir", "", "others", "1")
   end
   local expiry = redis.pcall("PEXPIRE", lock, ttl_ms)
   if expiry ~= 1 then

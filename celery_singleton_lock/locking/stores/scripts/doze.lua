@@ -7,4 +7,8 @@
 -- Returns  what doze() in dozing.lua returns; nil also if the run has no place
 local number = redis.call("ZSCORE", line, own_token)
 local packed = number and redis.call("GET", line .. ":" .. own_token)
-return packed and doze(own_token, number, cjson.decode(packed)) or nil
+if not packed then
+  return nil
+end
+redis.call("PEXPIRE", line, LINE_LIVES_MS)  -- first, as it needs no memory: see move_up in line.lua
+return doze(own_token, number, cjson.decode(packed))

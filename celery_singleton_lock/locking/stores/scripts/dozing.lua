@@ -4,52 +4,73 @@
 -- place. One that dozes asks after DOZE_MS at the latest, and its place lives that much longer. The
 -- lock is handed to both alike.
 --
--- No script runs when a lock expires, so a process has to ask then. That is the job of the first
--- WATCHERS in line: they doze only until ANNOUNCED_MS before the expiry. A script that brings the
--- expiry nearer, or that changes who is first, calls rouse().
+-- No script runs when a lock expires, so a process has to ask then. That is the job of the watchers
+-- at the front of the line: they doze only until ANNOUNCED_MS before the expiry. A script that
+-- brings the expiry nearer, or that changes who is first, calls rouse_watchers().
+--
+-- The scripts of earlier releases rouse no process. So watchers doze behind a holder only if the
+-- lock's field rouses has that holder's fencing token.
 
--- For a lock with seats: what shown() says of the oldest, and the ms until one may be free.
+-- For a lock with seats: what shown() says of the oldest, the ms until one may be free, and the
+-- seat that expires first.
 local function look_at_seats()
   local seats = line .. ":seats"
   local limit = redis.call("ZRANGE", seats .. ":limits", 0, 0, "WITHSCORES")[2]
   local holder = shown(redis.call("ZRANGE", seats .. ":since", 0, 0)[1] or lock)
   if not limit or redis.call("ZCARD", seats) < tonumber(limit) then
-    return holder, 0
+    return holder, 0, lock
   end
-  return holder, redis.call("PTTL", redis.call("ZRANGE", seats, 0, 0)[1])
+  local ending = redis.call("ZRANGE", seats, 0, 0)[1]
+  return holder, redis.call("PTTL", ending), ending
 end
 
--- Whether the place with this number has to watch the lock. Many more than WATCHERS do during a
--- roll call, and if is_for_many, because the first ones may be dead.
-local function is_watcher(number, is_for_many)
-  local keys = redis.call("ZRANGE", line, 0, WATCHERS - 1)
-  for i, name in ipairs(keys) do
-    keys[i] = line .. ":" .. name
+-- How many places have to watch an entry that expires soon. Starts a roll call if a watcher's place
+-- has lapsed, or if the entry's heir is late. During a roll call, all that were called watch.
+local function check_the_watch(entry, is_nearly_over, own_place)
+  local names, places, is_one_process = watchers()
+  for _, packed in ipairs(places) do
+    if not packed then
+      call_the_roll()
+      return math.huge  -- many more may have lapsed, so the caller may be the first that lives
+    end
   end
-  if #keys < WATCHERS then
-    return true
-  elseif redis.call("EXISTS", unpack(keys)) < #keys then
-    rouse(WATCHERS)
-    return true
+  if redis.call("EXISTS", line .. ":roll-call") == 1 then
+    return SWEPT
+  elseif is_nearly_over and (redis.call("HGET", entry, "heir") or "") ~= "" then
+    call_the_roll()
+    return SWEPT
   end
-  is_for_many = is_for_many or redis.call("EXISTS", line .. ":roll-call") == 1
-  local rank = (is_for_many and SWEPT or WATCHERS) - 1
-  local last = redis.call("ZRANGE", line, rank, rank, "WITHSCORES")[2]
+  local first = is_one_process and cjson.decode(places[1])
+  if first and (first.pid ~= own_place.pid or first.worker ~= own_place.worker) then
+    return MOST_WATCHERS  -- the caller is new in line, and the first of another process
+  end
+  return math.max(WATCHERS, #names)
+end
+
+local function is_among_first(count, number)
+  local last = count < math.huge
+    and redis.call("ZRANGE", line, count - 1, count - 1, "WITHSCORES")[2]
   return not last or tonumber(number) <= tonumber(last)
 end
 
 -- Store a place for the time of a doze, and place_ms more. Returns {lock key, ms of the doze, 1 if
 -- the lock is paused, what shown() says of its holder}, or nil if the process has to stay alert.
 local function doze(name, number, place)
-  local holder, _, others = shown(lock)
-  local state, left_ms, doze_ms = holder[1], holder[7], DOZE_MS
+  local holder, _, others, rouses = shown(lock)
+  local entry, state, left_ms, doze_ms = lock, holder[1], holder[7], DOZE_MS
   if state == "guard" then
-    holder, left_ms = look_at_seats()
+    holder, left_ms, entry = look_at_seats()
+  elseif state == "held" and rouses ~= holder[6] then
+    left_ms = 0
   end
   local is_paused, pause_ms = pause_of(line)
   left_ms = (pause_ms or left_ms) - ANNOUNCED_MS
-  if left_ms < doze_ms and is_watcher(number, is_paused or state == "") then
-    doze_ms = left_ms
+  if left_ms < doze_ms then
+    -- Many have to know when a pause ends. Beside a free lock, the watchers may be dead.
+    local at_least = (is_paused or state == "") and SWEPT or 0
+    if is_among_first(math.max(at_least, check_the_watch(entry, left_ms < 0, place)), number) then
+      doze_ms = left_ms
+    end
   end
   if doze_ms <= ANNOUNCED_MS then
     return nil

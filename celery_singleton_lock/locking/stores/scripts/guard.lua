@@ -75,7 +75,7 @@ local function fill_seats(...)
     wake(line, heirs[i], heirs[i].owner_token)
   end
   if heirs[1] then
-    rouse(WATCHERS)  -- an heir may be dead
+    rouse_watchers()  -- an heir may be dead
   end
   return not place, #heirs
 end
@@ -127,6 +127,6 @@ local function settle(is_released)
     announce_expiry(ending)
   end
   if is_released and not is_line_empty and heirs == 0 then
-    rouse(WATCHERS)
+    rouse_watchers()
   end
 end

@@ -14,7 +14,7 @@
 --                             see dozing.lua. Expires when the place lapses
 -- <line>:<owner token>:wake   list: gets the owner token and the lock key when the lock is handed
 --                             to the run; see also announce_expiry and rouse
--- <line>:roll-call            string: exists during a roll call; see rouse
+-- <line>:roll-call            string: exists during a roll call; see rousing.lua
 -- <line>:paused               string: an operator has paused the lock, in JSON: worker, pid,
 --                             since_us
 --
@@ -26,7 +26,7 @@
 -- calls    the list in which the process is told which run the lock was handed to
 --
 -- MOST_PASSES, MOST_PASSES_IN_ALL, HANDED_OVER_MS, LINE_LIVES_MS, SERVED_LIVES_MS, SWEPT,
--- ANNOUNCED_MS, DOZE_MS, WATCHERS: see stores/base.py and stores/redis.py
+-- ANNOUNCED_MS, DOZE_MS, WATCHERS, MOST_WATCHERS: see stores/base.py and stores/redis.py
 
 local function served_so_far(line)
   return tonumber(redis.call("GET", line .. ":served") or 0)
@@ -195,15 +195,15 @@ end
 local function hand_over(lock, line, place, is_anybody_queued)
   set_aside_for(lock, line, place, is_anybody_queued)
   wake(line, place, place.owner_token)
-  rouse(WATCHERS)  -- the run may be dead
+  rouse_watchers()  -- the run may be dead
   return place.owner_token
 end
 
--- After a change of the lock's expiry, or at the front of its line: rouse the watchers, unless they
--- would doze on anyway. owner_token is the lock's field.
+-- After a change of the lock's expiry, or at the front of its line: rouse the watchers, unless the
+-- lock outlives a whole doze. owner_token is the lock's field.
 local function change_the_watch(owner_token)
   if owner_token == GUARD or redis.call("PTTL", lock) < DOZE_MS + ANNOUNCED_MS then
-    rouse(WATCHERS)
+    rouse_watchers()
   end
 end
 

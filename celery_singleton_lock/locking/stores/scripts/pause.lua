@@ -9,5 +9,5 @@
 redis.call("SET", line .. ":paused", cjson.encode({
   worker = own_worker, pid = own_pid, since_us = string.format("%.0f", now_in_us()),
 }), "PX", pause_ms)
-rouse(SWEPT)  -- a pause does not count as waiting time, so processes have to know of it
+rouse(front(SWEPT))  -- processes have to know, because a pause is no waiting time
 return 1

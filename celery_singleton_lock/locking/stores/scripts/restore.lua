@@ -106,7 +106,8 @@ if owner_token ~= own_token then
   redis.call("DEL", entry)
   redis.call("HSET", entry,
     "owner_token", own_token, "task_id", own_task_id, "worker", own_worker, "pid", own_pid,
-    "since_us", own_since_us, "fencing_token", own_fencing_token, "hold_ms", 0, "others", 1)
+    "since_us", own_since_us, "fencing_token", own_fencing_token, "hold_ms", 0, "others", 1,
+    "rouses", own_fencing_token)
   if limit > 1 then
     -- Not before the bucket's last fencing token, because this server's clock may be behind.
     redis.call("HSET", entry, "restored", string.format("%.0f", math.max(now_in_us(), last)))

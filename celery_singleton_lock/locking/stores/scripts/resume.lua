@@ -7,5 +7,5 @@ if redis.call("DEL", line .. ":paused") == 0 then
   return 0
 end
 serve_line(unpack(redis.call("HMGET", lock, "owner_token", "heir")))
-rouse(SWEPT)  -- waiting time counts again
+rouse(front(SWEPT))  -- waiting time counts again
 return 1

@@ -3,4 +3,4 @@
 -- KEYS  lock  lock key
 -- KEYS  line  the lock's line
 -- Returns  1 if there were any, else 0
-return rouse(SWEPT) and 1 or 0
+return rouse(front(SWEPT)) and 1 or 0

@@ -7,29 +7,68 @@ local function wake(line, place, word)
   redis.call("PEXPIRE", list, HANDED_OVER_MS)
 end
 
--- Rouse the processes that doze among the first <count> in line. Each has HANDED_OVER_MS to ask
--- again, or it loses its place. Returns whether there were any.
---
--- A place that has lapsed starts a roll call of many more, because processes often die together.
--- Otherwise the lock would be handed to each dead process in turn.
-local function rouse(count)
-  local names, keys, is_any, has_lapsed = redis.call("ZRANGE", line, 0, count - 1), {}, false, false
+-- The names of the first <count> in line, and their places in JSON; false for one that has lapsed.
+local function front(count)
+  local names, keys = redis.call("ZRANGE", line, "0", count - 1), {}
   for i, name in ipairs(names) do
     keys[i] = line .. ":" .. name
   end
-  for i, packed in ipairs(keys[1] and redis.call("MGET", unpack(keys)) or keys) do
+  return names, keys[1] and redis.call("MGET", unpack(keys)) or keys
+end
+
+-- The same for the watchers: the first WATCHERS in line. If those are threads of one process, they
+-- would die together. Then all are watchers up to the first of another process, if that is near.
+-- Also returns whether they still are all of one process.
+local function watchers()
+  local function first_stranger(places)
+    local first
+    for i, packed in ipairs(places) do
+      local process = packed and string.match(packed, '"pid":[^,}]*')
+        .. string.match(packed, '"worker":"[^"]*')
+      first = first or process
+      if not process or process ~= first then
+        return i
+      end
+    end
+  end
+  local names, places = front(WATCHERS)
+  local is_one_process = names[WATCHERS] and not first_stranger(places)
+  local count = is_one_process and first_stranger(select(2, front(MOST_WATCHERS)))
+  if count then
+    return front(count)
+  end
+  return names, places, is_one_process
+end
+
+-- Rouse the processes that doze at these places. Each has HANDED_OVER_MS to ask again, or it loses
+-- its place. Returns whether there were any, and whether a place had lapsed.
+local function rouse(names, places)
+  local is_any, has_lapsed = false, false
+  for i, packed in ipairs(places) do
     if not packed then
       has_lapsed = redis.call("ZREM", line, names[i])
     elseif string.find(packed, '"dozes":', 1, true) then  -- in a value, quotes would be escaped
-      local place = cjson.decode(packed)
+      local key, place = line .. ":" .. names[i], cjson.decode(packed)
       place.dozes, is_any = nil, true
-      redis.call("PEXPIRE", keys[i], HANDED_OVER_MS)  -- first: see move_up in line.lua
-      redis.call("SET", keys[i], cjson.encode(place), "KEEPTTL")
+      redis.call("PEXPIRE", key, HANDED_OVER_MS)  -- first: see move_up in line.lua
+      redis.call("SET", key, cjson.encode(place), "KEEPTTL")
       wake(line, {calls = place.calls, owner_token = names[i]}, "!")
     end
   end
-  if has_lapsed and count < SWEPT and rouse(SWEPT) then
+  return is_any, has_lapsed
+end
+
+-- One process seems dead, and processes often die together. So rouse many, or the lock would be
+-- handed to each dead one in turn.
+local function call_the_roll()
+  if rouse(front(SWEPT)) then
     redis.call("SET", line .. ":roll-call", 1, "PX", 2 * HANDED_OVER_MS)
   end
-  return is_any
+end
+
+local function rouse_watchers()
+  local _, has_lapsed = rouse(watchers())
+  if has_lapsed then
+    call_the_roll()
+  end
 end

@@ -54,7 +54,7 @@ local function free(lock, line, packed_next)
   else
     redis.call("DEL", lock)
     if place then  -- the lock may be left for a run in its queue, which may never come
-      rouse(WATCHERS)
+      rouse_watchers()
     end
   end
 end
