@@ -60,6 +60,9 @@ class Parameters:
         self._var_kwargs = variadic.get(_P.VAR_KEYWORD)
         self._is_variadic = bool(self._var_args or self._var_kwargs)
         self._count = len(self._by_name.union(self._positional))
+        self.names = tuple(signature.parameters)
+        #: How many positional arguments give each parameter a value; ``None`` if no number does.
+        self.arity = len(self.names) if len(self.names) == len(self._positional) else None
 
     def bind(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> BoundCall:
         """Bind a call, whether it fits or not."""

@@ -111,16 +111,32 @@ def call_key(
         KeyDerivationError: An argument has no canonical form, or it is not certain which argument
             ``lock_args`` names.
     """
-    bound = parameters.bind(args, kwargs)
-    if lock_args is None and bound.fits and are_plain(bound.arguments.values()):
-        values: CountedValues = bound.arguments  # the usual case: nothing to convert
+    if len(args) == parameters.arity and not kwargs and lock_args is None and are_plain(args):
+        values: CountedValues = dict(zip(parameters.names, args, strict=False))  # the usual call
     else:
-        values = _Call(task_name, parameters, bound, args, kwargs).counted_values(lock_args)
+        values = _counted_values(task_name, parameters, lock_args, args, kwargs)
     try:
         return lock_key(prefix, lock_name, values)
     except ValueError:  # an integer has too many digits; it is not known in which argument
-        argument = ", ".join(parameters.signature.parameters)
+        argument = ", ".join(parameters.names)
         raise KeyDerivationError(task_name, argument, TOO_LONG) from None
+
+
+def _counted_values(
+    task_name: str,
+    parameters: Parameters,
+    lock_args: LockArgs,
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any],
+) -> CountedValues:
+    """The canonical forms of the values that go into the lock key. Plain ones stay as they are."""
+    is_by_position = len(args) == parameters.arity and not kwargs
+    if is_by_position and lock_args == parameters.names and are_plain(args):
+        return list(args)  # as in lock(app, name, *args)
+    bound = parameters.bind(args, kwargs)
+    if lock_args is None and bound.fits and are_plain(bound.arguments.values()):
+        return bound.arguments
+    return _Call(task_name, parameters, bound, args, kwargs).counted_values(lock_args)
 
 
 def is_key_of(key: str, lock_name: str) -> bool:
