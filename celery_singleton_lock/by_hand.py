@@ -7,7 +7,6 @@ import socket
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from types import TracebackType
@@ -286,9 +285,8 @@ def lock(app: Any, lock_name: str, *args: Any, lock_limit: int = 1) -> Lock:
             f"The first argument of lock() is the Celery app, not a {type(app).__name__}: write "
             'lock(app, "inventory", sku)'
         )
-    options = named_lock_options(app, lock_name, len(args))
     limit = limit_of(lock_limit, "lock_limit of lock()")
-    return Lock(app, options if limit == 1 else replace(options, lock_limit=limit), args, {})
+    return Lock(app, named_lock_options(app, lock_name, len(args), limit), args, {})
 
 
 def _report_loss(lease: StoreLease) -> None:

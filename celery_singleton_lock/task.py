@@ -5,7 +5,6 @@ from __future__ import annotations
 import warnings
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
-from dataclasses import replace
 from datetime import datetime, timedelta
 from functools import partial
 from typing import Any, ClassVar, NoReturn
@@ -172,7 +171,7 @@ class SingletonTask(Task):
                 return
             raise
         if cls.name is None:  # app.register_task() will give only the instance a name: this one
-            options = _named(options, app.gen_task_name(cls.__name__, cls.__module__))
+            options = options.named(app.gen_task_name(cls.__name__, cls.__module__))
         if GIVEN not in vars(cls):
             setattr(cls, GIVEN, {name: vars(cls).get(name) for name in ATTRIBUTES})
         cls._singleton_checked = options
@@ -202,7 +201,7 @@ class SingletonTask(Task):
         # An instance can have another name than its class.
         if options is None or options.task_name == self.name:
             return options
-        return _named(options, self.name)
+        return options.named(self.name)
 
     @property
     def lease(self) -> Lease:
@@ -223,10 +222,11 @@ class SingletonTask(Task):
             KeyDerivationError: An argument has no lock key.
             TypeError: The arguments do not fit the task.
         """
-        if self._singleton_own_options is None:
+        options = self._singleton_own_options
+        if options is None:
             raise ConfigurationError(f"{self.name} is one of Celery's own tasks, without a lock")
         self._singleton_check_arguments(args, kwargs)
-        return Lock(self.app, self._singleton_own_options, *self._singleton_as_sent(args, kwargs))
+        return Lock(self.app, options, *self._singleton_as_sent(args, kwargs))
 
     def holder(self, *args: Any, **kwargs: Any) -> Holder | None:
         """Who has the lock of a call with these arguments; ``None`` if it is free.
@@ -458,12 +458,6 @@ def _release_after_any_ending(task: Any, state: Any, retval: Any, **_: Any) -> N
     """
     if isinstance(task, SingletonTask):
         Run.of(task).end(state, retval)
-
-
-def _named(options: LockOptions, name: str) -> LockOptions:
-    """These options for a task of another name. A default ``lock_name`` changes with it."""
-    is_default = options.lock_name == options.task_name
-    return replace(options, task_name=name, lock_name=name if is_default else options.lock_name)
 
 
 def _warn_if_updates_can_be_lost(task_class: Any, options: LockOptions) -> None:

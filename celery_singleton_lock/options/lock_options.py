@@ -116,6 +116,16 @@ class LockOptions:
             prefix, self.lock_name, self.task_name, self._parameters, self.lock_args, args, kwargs
         )
 
+    def named(self, name: str) -> LockOptions:
+        """These options for a task of another name. A default ``lock_name`` changes with it."""
+        lock_name = name if self.lock_name == self.task_name else self.lock_name
+        # Not dataclasses.replace(): it is slow, and its copy would take the signature apart again.
+        copy = object.__new__(LockOptions)
+        vars(copy).update(
+            vars(self), task_name=name, lock_name=lock_name, _parameters=self._parameters
+        )
+        return copy
+
     @cached_property
     def _parameters(self) -> Parameters:
         return Parameters(self.signature)
@@ -142,7 +152,7 @@ def changed_settings(app: Any, *names: str) -> tuple[Any, ...]:
     changes = changes_of_settings(app)
     if app.namespace:  # each has a second name, such as CELERY_SINGLETON_LOCK_TTL
         names += tuple(setting_name(app, name) for name in names)
-    return (*(changes.get(name) for name in names), id(changes), len(changes))
+    return (*map(changes.get, names), id(changes), len(changes))
 
 
 def changes_of_settings(app: Any) -> dict[str, Any]:

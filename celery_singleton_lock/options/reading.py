@@ -11,7 +11,7 @@ import re
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from functools import partialmethod
+from functools import lru_cache, partialmethod
 from typing import Any
 
 from ..callers.result_backend import why_no_join
@@ -38,6 +38,8 @@ DEFAULT_LOCK_TTL = 30.0
 DEFAULT_RESERVATION_TTL = 3600.0
 #: Locks by hand whose options are remembered, before all are forgotten.
 MOST_NAMES = 1000
+#: Where an app keeps these options, with the state of the settings that they were read from.
+_NAMED = "_singleton_named_options"
 
 _are_errors_kept: ContextVar[bool] = ContextVar("are_errors_kept", default=False)
 
@@ -140,50 +142,60 @@ def _check_settings(app: Any) -> None:
         )
 
 
-def named_lock_options(app: Any, lock_name: str, count: int) -> LockOptions:
+def named_lock_options(app: Any, lock_name: str, count: int, limit: int = 1) -> LockOptions:
     """The checked options of a lock by hand that belongs to no task, and has ``count`` arguments.
 
-    They are read and checked again only if the app's settings have changed since.
+    They are read for each new name, and again if the app's settings have changed since.
 
     Raises:
         ConfigurationError: A setting makes no sense.
     """
-    cache = vars(app).setdefault("_singleton_named_options", {})
     settings = changed_settings(app, "singleton_lock_ttl", "singleton_lock_wait_timeout")
-    cache_key = lock_name, count, *settings
-    try:
-        return cache[cache_key]  # type: ignore[no-any-return]
-    except (KeyError, TypeError):  # TypeError: the name or a setting is not even hashable
+    checked_settings, cache = vars(app).get(_NAMED, (None, {}))
+    if settings != checked_settings or len(cache) >= MOST_NAMES:
         with own_words(app):
-            options = _named_lock_options(app, lock_name, count)
-    if len(cache) >= MOST_NAMES:
-        cache.clear()
-    cache[cache_key] = options
-    return options
-
-
-def _named_lock_options(app: Any, lock_name: str, count: int) -> LockOptions:
-    """Build the options of a lock without a task, as if for a body with ``count`` arguments."""
-    _check_settings(app)
+            _check_settings(app)  # it looks at all settings, which is too slow for each new name
+        cache = {}
+        vars(app)[_NAMED] = settings, cache
     if not isinstance(lock_name, str) or not lock_name:
         raise ConfigurationError(
             f"The name of a lock must be a string that is not empty, not {lock_name!r}"
         )
-    _check_can_be_sent(lock_name, "The name of a lock")
-    reader = _Reader(object, app)  # object has no options, so this reads the app's settings
+    options: LockOptions | None = cache.get((lock_name, count, limit))
+    if options is None:
+        _check_can_be_sent(lock_name, "The name of a lock")
+        ttl = _seconds_in(app, "singleton_lock_ttl") or DEFAULT_LOCK_TTL
+        wait_timeout = _seconds_in(app, "singleton_lock_wait_timeout")
+        options = _nameless_options(count, limit, ttl, wait_timeout).named(lock_name)
+        cache[lock_name, count, limit] = options
+    return options
+
+
+def _seconds_in(app: Any, name: str) -> float | None:
+    """The setting of that name as seconds, checked; ``None`` if it is not set."""
+    origin = f"The setting {setting_name(app, name)}"
+    return seconds_of(app.conf.get(name), origin, may_be_zero=False)
+
+
+@lru_cache(maxsize=64)
+def _nameless_options(
+    count: int, limit: int, ttl: float, wait_timeout: float | None
+) -> LockOptions:
+    """Build the options of a lock without a task, as if for a body with ``count`` arguments."""
     names = tuple(f"argument_{number}" for number in range(1, count + 1))
     return LockOptions(
-        task_name=lock_name,
-        lock_name=lock_name,
+        task_name="",
+        lock_name="",
         lock_args=names,
-        lock_ttl=reader.seconds("lock_ttl") or DEFAULT_LOCK_TTL,
+        lock_limit=limit,
+        lock_ttl=ttl,
         lock_min_hold_from_start=0.0,
         lock_scope="one_running",
         lock_reservation_ttl=DEFAULT_RESERVATION_TTL,
         lock_on_retry="release",
         on_lease_lost="warn",
         on_conflict="wait",
-        lock_wait_timeout=reader.seconds("lock_wait_timeout"),
+        lock_wait_timeout=wait_timeout,
         signature=inspect.Signature(
             [inspect.Parameter(name, inspect.Parameter.POSITIONAL_ONLY) for name in names]
         ),
@@ -217,10 +229,7 @@ _ANY = inspect.Signature(
 
 
 class _Reader:
-    """Reads one task's options; knows where each value is from, for the error message.
-
-    Given ``object``, which has no options, it reads the app's settings.
-    """
+    """Reads one task's options; knows where each value is from, for the error message."""
 
     def __init__(self, task_class: Any, app: Any) -> None:
         self._task_class = task_class
