@@ -8,7 +8,6 @@ import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
-from functools import partial
 from types import TracebackType
 from typing import Any
 
@@ -29,6 +28,8 @@ from .signals import lock_refused
 
 logger = logger_of(__name__)
 
+_END_OF_LINE = Place()
+
 
 class _HandLease(LeaseView):
     """A lock that was taken by hand; renewed until :meth:`release`.
@@ -37,16 +38,14 @@ class _HandLease(LeaseView):
     with a warning.
     """
 
-    _hold: Hold
-
-    def begin(self, lock: Lock, locks: AppLocks, lease: StoreLease, waited: float) -> _HandLease:
-        """Start to renew the lock, send ``lock_acquired`` with the seconds waited, return self."""
+    def __init__(self, lock: Lock, locks: AppLocks, lease: StoreLease, waited: float) -> None:
+        """Start to renew the lock, and send ``lock_acquired`` with the seconds waited."""
+        self._lease = lease
         # For signals: the sender, the options, and an empty task id, because this is no run.
         origin = lock.app, lock._options, ""
-        self._hold = Hold(locks, lease, self, origin, "hand", partial(_report_loss, lease))
+        self._hold = Hold(locks, lease, self, origin, "hand", lambda: _report_loss(lease))
         locks.keep(self._hold)
         self._hold.begin(waited)
-        return self
 
     def release(self) -> bool:
         """Release the lock. In a child that was forked since, do nothing: it is the parent's lock.
@@ -185,8 +184,10 @@ class Lock:
         That is the last block that this thread, or task of asyncio, has entered. If it has entered
         none, it is the last one of all.
         """
-        here = execution_here()
         with self._leaving:
+            if len(self._entered) == 1:
+                return self._entered.pop(0)[1]  # the first: another thread may be adding its own
+            here = execution_here()
             entered_here = (pair for pair in reversed(self._entered) if pair[0] == here)
             last = next(entered_here, self._entered[-1])
             self._entered.remove(last)
@@ -205,20 +206,21 @@ class Lock:
         if not is_enabled(self.app):
             return NullLease(), None
         locks = AppLocks.of(self.app)
-        enclosing = locks.enclosing_lease(self.key, self._options.lock_limit)
+        key = locks.address.key_prefix + self._call_key
+        enclosing = locks.enclosing_lease(key, self._options.lock_limit)
         if enclosing is not None:
             return NestedLease(enclosing), None
-        lease = self._new_lease(locks, task_id)
+        lease = self._new_lease(locks, key, task_id)
         try:
             asked_at, waited = time.monotonic(), 0.0
-            answer = lease.acquire(Place() if seconds > 0 else None)  # Place(): join the line
+            answer = lease.acquire(_END_OF_LINE if seconds > 0 else None)
             if not answer.is_acquired and seconds > 0:
                 self._tell_refusal("wait", answer.holder)
                 seconds = min(seconds, longest_wait(self.app))
             while not answer.is_acquired:
                 waited = time.monotonic() - asked_at
-                kept = KeptLock(self.key, answer.holder, answer.kept_since, answer.is_stored)
-                if give_back_left_over(locks, self.app.Task(), self._options, kept):
+                kept = KeptLock(key, answer.holder, answer.kept_since, answer.is_stored)
+                if kept.since and give_back_left_over(locks, self.app.Task(), self._options, kept):
                     answer = lease.wait(0.0)  # just freed from a run that has ended: ask again
                 elif waited >= seconds:
                     lease.release()  # leaves the line
@@ -228,14 +230,14 @@ class Lock:
                     locks.prepare_to_hold()
                     answer = lease.wait(seconds - waited)
             waited = time.monotonic() - asked_at if waited else 0.0
-            held = _HandLease(lease).begin(self, locks, lease, waited)
+            held = _HandLease(self, locks, lease, waited)
         except BaseException:
             with suppress(StoreError):
                 locks.let_go(lease)
             raise
         return held, None
 
-    def _new_lease(self, locks: AppLocks, task_id: str) -> StoreLease:
+    def _new_lease(self, locks: AppLocks, key: str, task_id: str) -> StoreLease:
         """Build a lease, with its request to the store. This does not acquire the lock."""
         options = self._options
         locks.check_limit(options)
@@ -243,9 +245,7 @@ class Lock:
         # even if the body of a run takes it.
         call = task_id and options.told_call(self._call_key, *self._call, is_ignored=False)
         claimant = Claimant(task_id, socket.gethostname(), os.getpid(), call)
-        request = LockRequest(
-            self.key, new_owner_token(options.lock_limit), options.lock_ttl, claimant
-        )
+        request = LockRequest(key, new_owner_token(options.lock_limit), options.lock_ttl, claimant)
         return StoreLease(locks.store, request)
 
     def _tell_refusal(self, outcome: str, holder: Holder, waited: float = 0.0) -> None:

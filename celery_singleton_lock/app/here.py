@@ -110,31 +110,26 @@ def _lease_of(stack: list[Any], frame: _Frame | None) -> Lease | None:
 class Mark:
     """Identifies a thread, greenlet or asyncio task. A reused thread id gets another mark."""
 
-    def __init__(self, thread: int, task: Any) -> None:
-        # ``task`` is an asyncio task, or None outside of one. The mark must not keep it alive.
-        self._thread, self._task = thread, task and weakref.ref(task)
-
-    def is_of(self, thread: int, task: Any) -> bool:
-        """Whether the mark was made for this thread and asyncio task, and not just inherited."""
-        own = self._task and self._task()
-        # The last test keeps a dead weak reference from passing for "no asyncio task".
-        return self._thread == thread and own is task and (own is None) == (self._task is None)
+    def __init__(self, execution: object) -> None:
+        self.execution = execution
 
 
 _mark: ContextVar[Mark | None] = ContextVar("mark", default=None)
 
 
-def execution_here() -> tuple[int, Any]:
-    """The id of the current thread or greenlet, and the current asyncio task or ``None``."""
-    is_in_loop = asyncio._get_running_loop() is not None  # current_task() raises outside a loop
-    return threading.get_ident(), asyncio.current_task() if is_in_loop else None
+def execution_here() -> object:
+    """The id of the current thread or greenlet, with the current asyncio task if there is one."""
+    # current_task() raises outside a loop.
+    task = None if asyncio._get_running_loop() is None else asyncio.current_task()
+    # Weak, because a mark must not keep its task alive. A dead reference equals no other one.
+    return threading.get_ident() if task is None else (threading.get_ident(), weakref.ref(task))
 
 
 def mark_here() -> Mark:
     """The object that identifies the current thread, greenlet or asyncio task; made on demand."""
     mark, execution = _mark.get(), execution_here()
-    if mark is None or not mark.is_of(*execution):
-        mark = Mark(*execution)
+    if mark is None or mark.execution != execution:  # it may be inherited with the context
+        mark = Mark(execution)
         _mark.set(mark)
     return mark
 

@@ -104,7 +104,7 @@ class AppLocks:
         Raises:
             ConfigurationError: That lease allows more runs than ``limit``.
         """
-        hold = self._holds.get((mark_here(), key))
+        hold = self._holds.get((mark_here(), key)) if self._holds else None
         if not (hold and hold.lease.is_held and not hold.is_abandoned()):
             return None
         outer = limit_in(hold.lease.request.owner_token)
@@ -237,8 +237,7 @@ class Hold:
     ) -> None:
         self.lease, self.here = lease, (mark_here(), lease.key)
         self._locks, self._owner, self._on_lost = locks, weakref.ref(owner), on_lost
-        self._about = *about, lease.key
-        self._fields: dict[str, Any] = {"fencing_token": lease.fencing_token, "at": at}
+        self._about, self._at = about, at
         self._began_at = time.monotonic()
         #: Taken for good by the first to send the end signal: the renewal thread, or the run.
         self._end = threading.Lock()
@@ -255,9 +254,9 @@ class Hold:
 
     def begin(self, waited: float = 0.0, requeues: int = 0) -> None:
         """Send ``lock_acquired``, and have the lease send ``lock_released`` when it is freed."""
-        self.lease.on_freed = partial(self._tell_end, lock_released)
+        self.lease.on_freed = self._tell_end
         if lock_acquired.receivers:
-            tell(lock_acquired, *self._about, **self._fields, waited=waited, requeues=requeues)
+            self._tell(lock_acquired, waited=waited, requeues=requeues)
 
     def lose(self, _: object = None) -> None:
         """Handle a lost lease: unregister the hold, call ``on_lost`` and send ``lease_lost``."""
@@ -279,17 +278,20 @@ class Hold:
             self.lose()
         return is_freed
 
-    def _tell_end(self, signal: Signal) -> None:
+    def _tell_end(self, signal: Signal = lock_released) -> None:
         """Send ``lock_released`` or ``lease_lost``, and call ``on_lost`` for a loss.
 
         Only the first call does so: the renewal thread and the owner may both notice the end.
         """
-        if not self._end.acquire(blocking=False):
+        if not self._end.acquire(False):
             return
         # Break the reference cycle between the lease and this object.
-        vars(self.lease).pop("on_freed", None)
+        self.lease.on_freed = StoreLease.on_freed
         if signal is lease_lost:
             self._on_lost()
         if signal.receivers:
-            held = time.monotonic() - self._began_at
-            tell(signal, *self._about, **self._fields, held=held)
+            self._tell(signal, held=time.monotonic() - self._began_at)
+
+    def _tell(self, signal: Signal, **more: Any) -> None:
+        key, token = self.lease.key, self.lease.fencing_token
+        tell(signal, *self._about, key, fencing_token=token, at=self._at, **more)
