@@ -47,12 +47,11 @@ def leave(run: Any) -> None:
 
     Threads that it has left behind still see its lease.
     """
-    if run in run.task._singleton_runs:  # else it has left before
-        run.task._singleton_runs.discard(run)
-        # Also drop runs whose weak reference is dead: a signal can keep a run from leaving.
-        gone = None, run
-        kept = [each for each in _frames.get() if each.lease is None or each.run() not in gone]
-        _frames.set(tuple(kept))
+    run.task._singleton_runs.discard(run)
+    # Also drop runs whose weak reference is dead: a signal can keep a run from leaving.
+    gone = None, run
+    kept = [each for each in _frames.get() if each.lease is None or each.run() not in gone]
+    _frames.set(tuple(kept))
 
 
 @contextmanager
@@ -134,7 +133,7 @@ def mark_here() -> Mark:
     return mark
 
 
-def tell_calls_apart(task_class: Any, run_of: Callable[[Any], Any]) -> None:
+def tell_calls_apart(task_class: Any, run_of: Callable[[Any, Any], Any]) -> None:
     """Give the class a ``__call__`` that tells the call of a run's body from a direct one.
 
     Celery's request stack is no guide: a ``__call__`` of the user's need not make a request, and
@@ -142,7 +141,7 @@ def tell_calls_apart(task_class: Any, run_of: Callable[[Any], Any]) -> None:
 
     Args:
         task_class: A class of ours that was bound to its app.
-        run_of: Returns the current run of a task.
+        run_of: Returns the run of a task and its current request.
     """
     own = vars(task_class).get("__call__")
     if hasattr(own, "singleton_own"):
@@ -153,7 +152,7 @@ def tell_calls_apart(task_class: Any, run_of: Callable[[Any], Any]) -> None:
         request = self.request_stack.top
         if type(self) is not task_class:  # a subclass's wrapper has handled this call already
             return (user_call or Task.__call__)(self, *args, **kwargs)
-        run = None if request is None or request.called_directly else run_of(self)
+        run = None if request is None or request.called_directly else run_of(self, request)
         if run is None or run.is_in_body:
             # A call in a hook, before or after the body, is a part of the run.
             with calling_directly(self):

@@ -99,6 +99,7 @@ class Run:
     _hold: Hold | None = None
     _abort: Abort | None = None
     _is_released = False
+    _has_left = False
     #: Whether the message carries the lock key of an earlier attempt, with other arguments.
     _is_key_kept = False
     #: Seconds that the run has waited for its lock.
@@ -113,23 +114,24 @@ class Run:
         self.may_expire = request.expires is not None
         # Celery makes an attribute of each header. A header that is named "headers" hides all
         # others. And if there are no headers, Celery takes our attribute for one, so set them.
-        sent_headers = request.headers if isinstance(request.headers, Mapping) else {}
-        attributes = vars(request)
-        self.headers: dict[str, Any] = dict(sent_headers)
-        self.headers.update([(name, attributes[name]) for name in OWN if name in attributes])
+        sent, attributes = request.headers, vars(request)
+        self.headers: dict[str, Any] = dict(sent) if isinstance(sent, (dict, Mapping)) else {}
+        for name in OWN:
+            if name in attributes:
+                self.headers[name] = attributes[name]
         request.headers = self.headers
         delivery = (request.properties or {}).get(DELIVERY)
         # Trust only a tuple, which the main process has made. A value from the wire is a list.
-        self.delivery = Delivery(*delivery) if isinstance(delivery, tuple) else UNSEEN
+        self.delivery = Delivery._make(delivery) if isinstance(delivery, tuple) else UNSEEN
         self.waiting = Waiting.told_by(self.headers) if HEADER in self.headers else NEVER
         if (request.delivery_info or {}).get("redelivered"):
             self.waiting = replace(self.waiting, is_redelivered=True)
         setattr(request, RUN, self)
 
     @classmethod
-    def of(cls, task: Any) -> Run:
-        """The current run of the task; made by the first hook that asks."""
-        run = vars(task.request).get(RUN)  # Celery makes attributes of any headers
+    def of(cls, task: Any, request: Any = None) -> Run:
+        """The run of the task's current ``request``; made by the first hook that asks."""
+        run = getattr(request or task.request, RUN, None)  # Celery makes attributes of any headers
         return run if isinstance(run, cls) else cls(task)
 
     # --- the way to the lock ---
@@ -217,17 +219,16 @@ class Run:
         if not owner_token:  # an eager run. A worker has checked the store when it started
             self.locks.check_limit(options)
             owner_token = new_owner_token(options.lock_limit)
-        asked = LockRequest(self.key, owner_token, options.lock_ttl, claimant)
-        if RESERVED in self.headers and reserved_in(self.headers) == queued_key(self.key):
-            reservation = Reserved(queued_key(self.key), options.lock_reservation_ttl)
-            asked = asked._replace(reserved=reservation)
+        key, reserved, generation, mark = self.key, None, None, None
+        if RESERVED in self.headers and reserved_in(self.headers) == queued_key(key):
+            reserved = Reserved(queued_key(key), options.lock_reservation_ttl)
         if options.is_for_the_newest:
-            number = generation_in(self.headers)
-            asked = asked._replace(generation=Generation(task.name, number, self.may_expire))
+            generation = Generation(task.name, generation_in(self.headers), self.may_expire)
         if self.delivery.message_id:
             # After a success, this mark keeps other copies of the message from running.
-            mark = mark_for(task, self.id, self.delivery, self.waiting, self.key)
-            asked = asked._replace(mark=mark)
+            mark = mark_for(task, self.id, self.delivery, self.waiting, key)
+        ttl = options.lock_ttl
+        asked = LockRequest(key, owner_token, ttl, claimant, None, reserved, generation, mark)
         return StoreLease(self.locks.store, asked, options.lock_min_hold_from_start)
 
     def _take(self) -> None:
@@ -410,6 +411,8 @@ class Run:
             state: How it has ended; ``None`` if Celery does not say.
             retval: What the body has returned or raised.
         """
+        if self._has_left and RESERVED not in self.headers:
+            return
         has_succeeded = state == states.SUCCESS  # then no copy of the message may run
         try:
             self._release(has_succeeded)
@@ -419,6 +422,7 @@ class Run:
             raise
         finally:
             leave(self)
+        self._has_left = True
         if RESERVED in self.headers:  # the run has never started
             comes_again = isinstance(retval, PutBack) or getattr(retval, "requeue", False)
             # If Celery does not say how it has ended, the worker's main process knows.

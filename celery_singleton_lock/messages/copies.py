@@ -39,11 +39,10 @@ def mark_for(
         return None
     is_old = time.monotonic() - delivery.received_at > LONG_AGO
     has_moved = waiting.is_redelivered or waiting.requeues > 0
-    return Mark(
-        message_key(key, "done", delivery.mark_of(task_id)),
-        _redelivered_within(task.app),
-        is_needed=bool(task.acks_late or has_moved or is_old),
-    )
+    is_needed = bool(task.acks_late or has_moved or is_old)
+    # The broker may deliver a copy for so long. Much longer times break the arithmetic of servers.
+    seconds = min(visibility_timeout_in(setting(task.app, "broker_transport_options")), LONGEST)
+    return Mark(message_key(key, "done", delivery.mark_of(task_id)), seconds + MARGIN, is_needed)
 
 
 def has_a_copy_succeeded(task: Any, task_id: str, delivery: Delivery) -> bool:
@@ -53,9 +52,3 @@ def has_a_copy_succeeded(task: Any, task_id: str, delivery: Delivery) -> bool:
     store. False if other queues get the message too, because the success may be that of their copy.
     """
     return delivery.is_alone and has_succeeded(task, task_id, delivery.published_at)
-
-
-def _redelivered_within(app: Any) -> float:
-    """Seconds within which the broker may still deliver a copy of a message, with a margin."""
-    seconds = visibility_timeout_in(setting(app, "broker_transport_options"))
-    return min(seconds, LONGEST) + MARGIN  # a much longer time breaks the arithmetic of servers
