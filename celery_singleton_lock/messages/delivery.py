@@ -17,8 +17,8 @@ from typing import Any, NamedTuple
 
 from kombu.serialization import dumps, loads
 
-from .broker import MOST_RETURNS, RETURNS, delivery_limit, has_one_active_consumer
-from .routing import is_alone, is_broadcast, queue_of
+from .broker import MOST_RETURNS, RETURNS
+from .routing import queue_of, source_of
 
 #: Message property in which the main process passes the :class:`Delivery` to a child. It is no
 #: header, because headers go out again with a retry. A value that came with the message is
@@ -95,37 +95,31 @@ class Delivery(NamedTuple):
         message: Any,
         owner_token: str,
         key: str | None,
+        number: int = 0,
         can_be_parked: bool = False,
-        **more: Any,
+        can_be_kept: bool = False,
+        counted_for: float = 0.0,
+        has_died: bool = False,
+        sent: tuple[Any, str | None, str | None, Mapping[str, Any]] = (None, None, None, {}),
     ) -> Delivery:
-        """The delivery of a message that ``consumer``, in the main process, has just received."""
+        """The delivery of a message that ``consumer``, in the main process, has just received.
+
+        ``sent`` is the body, its content type and encoding, and the headers.
+        """
         info, properties = message.delivery_info or {}, message.properties or {}
-        if not hasattr(message, _FIRST):  # a message that the worker keeps comes here again
-            setattr(message, _FIRST, (queue_of(consumer, info), time.monotonic()))
-        queue, received_at = getattr(message, _FIRST)
+        first = getattr(message, _FIRST, None)  # a message that the worker keeps comes here again
+        if first is None:
+            first = queue_of(consumer, info), time.monotonic()
+            setattr(message, _FIRST, first)
+        queue, received_at = first
         is_amqp = info.get("consumer_tag") is not None
-        name = queue.name if queue is not None else ""
-        # Without AMQP, a broadcast is not kept in queues, so a message that is sent to one queue
-        # alone reaches no worker.
-        can_go_back = bool(name) and (is_amqp or not is_broadcast(queue, is_amqp))
-        return cls(
-            owner_token,
-            key,
-            name,
-            is_amqp,
-            can_go_back,
-            bool(name) and is_alone(consumer, queue, is_amqp),
-            _message_id(properties) if name else "",
-            received_at,
-            can_be_parked=can_go_back
-            and can_be_parked
-            # Only this worker gets such a queue's messages. If held-back ones used up its prefetch
-            # quota, the one that they wait for, such as the holder's retry, could not come.
-            and not has_one_active_consumer(queue),
-            limit=delivery_limit(queue, consumer) if name else None,
-            properties=properties,
-            **more,
-        )
+        name, can_go_back, is_alone, lets_park, limit = source_of(consumer, queue, is_amqp)
+        message_id = _message_id(properties) if name else ""
+        can_be_parked, is_called = can_be_parked and lets_park, False
+        # By position: Python takes several times as long to match so many keywords.
+        origin = name, is_amqp, can_go_back, is_alone, message_id, received_at
+        waiting = number, can_be_parked, can_be_kept, is_called, limit, counted_for, has_died
+        return cls(owner_token, key, *origin, *waiting, *sent, properties)
 
     @property
     def counted_returns(self) -> int:

@@ -11,11 +11,22 @@ from typing import Any, NamedTuple
 from kombu.common import Broadcast
 
 from ..internals import consumer_tags_of
+from .broker import delivery_limit, has_one_active_consumer
 
 #: Exchanges that send each message to one of their queues.
 _TO_ONE = frozenset(("x-consistent-hash", "x-modulus-hash", "x-random"))
-#: Where an app remembers the answers of :func:`is_alone`.
-_ALONE = "_singleton_alone"
+#: Where a consumer remembers the answers of :func:`source_of`.
+_SOURCES = "singleton_sources"
+
+
+class Source(NamedTuple):
+    """What holds for all messages from one queue. ``Delivery`` explains the fields."""
+
+    queue: str = ""
+    can_go_back: bool = False
+    is_alone: bool = False
+    can_be_parked: bool = False
+    limit: int | None = None
 
 
 class _Binding(NamedTuple):
@@ -30,11 +41,14 @@ def queue_of(consumer: Any, info: Mapping[str, Any]) -> Any:
     if task_consumer is None:
         return None
     tag = info.get("consumer_tag")
-    if tag is None:
-        found = [each for each in task_consumer.queues if _may_bring(each, info)]
-    else:
+    if tag is not None:
         tags = consumer_tags_of(task_consumer)
         found = [each for each in task_consumer.queues if tags.get(each.name) == tag]
+    elif info.get("exchange"):
+        found = [each for each in task_consumer.queues if _may_bring(each, info)]
+    else:  # the message was sent straight to a queue
+        name = str(info.get("routing_key"))
+        found = [each for each in task_consumer.queues if each.name == name]
     return found[0] if len(found) == 1 else None
 
 
@@ -43,10 +57,7 @@ def _may_bring(queue: Any, info: Mapping[str, Any]) -> bool:
 
     For brokers without AMQP, where no consumer tag names the queue.
     """
-    exchange, routing_key = info.get("exchange") or "", str(info.get("routing_key"))
-    if not exchange:
-        return bool(queue.name == routing_key)
-    message = _Binding(exchange, "direct", routing_key)
+    message = _Binding(info["exchange"], "direct", str(info.get("routing_key")))
     return any(_may_meet(each, message, is_amqp=False) for each in _bindings(queue))
 
 
@@ -60,20 +71,42 @@ def is_broadcast(queue: Any, is_amqp: bool) -> bool:
     return not is_amqp or isinstance(queue, Broadcast) or queue.auto_delete or queue.exclusive
 
 
-def is_alone(consumer: Any, queue: Any, is_amqp: bool) -> bool:
-    """Whether no other queue that the app knows gets the same messages.
+def source_of(consumer: Any, queue: Any, is_amqp: bool) -> Source:
+    """What holds for the messages from ``queue``, which is ``None`` if it is not known.
 
-    An app can have many queues, so the answer is cached until their number changes.
+    The answer is cached until the app has another number of queues, or the consumer has another
+    object for this one, as it does with each new connection.
     """
-    queues = consumer.app.amqp.queues
-    cache = vars(consumer.app).setdefault(_ALONE, {})
-    cache_key = queue.name, len(queues)
-    if cache_key not in cache:
-        others = [each for each in queues.values() if each.name != queue.name]
-        theirs = {each for other in others for each in _bindings(other)}
-        is_shared = any(_may_meet(*each, is_amqp) for each in product(_bindings(queue), theirs))
-        cache[cache_key] = not (is_shared or is_broadcast(queue, is_amqp))
-    return bool(cache[cache_key])
+    if queue is None or not queue.name:
+        return Source()
+    cache: dict[str, tuple[Any, Any, int, Source]] = vars(consumer).setdefault(_SOURCES, {})
+    if queue.name in cache:
+        known, queues, count, source = cache[queue.name]
+        if known is queue and len(queues) == count:
+            return source
+    queues, is_for_all = consumer.app.amqp.queues, is_broadcast(queue, is_amqp)
+    count = len(queues)
+    # Without AMQP, a broadcast is not kept in queues, so a message that is sent to one queue alone
+    # reaches no worker.
+    can_go_back = is_amqp or not is_for_all
+    source = Source(
+        queue.name,
+        can_go_back,
+        is_alone=not (is_for_all or _is_shared(queue, queues, is_amqp)),
+        # Only this worker gets such a queue's messages. If held-back ones used up its prefetch
+        # quota, the one that they wait for, such as the holder's retry, could not come.
+        can_be_parked=can_go_back and not has_one_active_consumer(queue),
+        limit=delivery_limit(queue, consumer),
+    )
+    cache[queue.name] = queue, queues, count, source
+    return source
+
+
+def _is_shared(queue: Any, queues: Mapping[str, Any], is_amqp: bool) -> bool:
+    """Whether another one of ``queues`` may get the same messages."""
+    others = [each for each in queues.values() if each.name != queue.name]
+    theirs = {each for other in others for each in _bindings(other)}
+    return any(_may_meet(*each, is_amqp) for each in product(_bindings(queue), theirs))
 
 
 def _bindings(queue: Any) -> Iterator[_Binding]:

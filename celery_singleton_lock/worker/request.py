@@ -79,28 +79,27 @@ class SingletonRequest(Request):
         super().__init__(*args, **kwargs)
         note_received(self)
         message, headers = self.message, kwargs.get("headers")
+        headers = message.headers if headers is None else headers
         key, consumer = self._key_of_message(), consumer_of(self.app)
         self._owner_token = new_owner_token(self.lock_limit)
-        keeper = keeper_of(consumer)
+        keeper, parking = keeper_of(consumer), parking_of(consumer)
         self.acknowledged = keeper is not None and keeper.is_only_here(self)
-        parking = parking_of(consumer)
+        told = parking.told_to(self.task.name) if parking else {}
         self._delivery = Delivery.seen_by(
             consumer,
             message,
             self._owner_token,
             key,
-            **(parking.told_to(self.task.name) if parking else {}),
+            told.get("number", 0),
+            told.get("can_be_parked", False),
             can_be_kept=keeper is not None and keeper.has_room,
             counted_for=min(COUNTED_FOR, ack_timeout_of(consumer) / 3),
             has_died=known_as(self.id) in _have_died,
             # Celery sends the same objects to the child, so pickle writes each of them only once.
-            body=self.body,
-            content_type=message.content_type,
-            content_encoding=message.content_encoding,
-            headers=message.headers if headers is None else headers,
+            sent=(self.body, message.content_type, message.content_encoding, headers),
         )
-        if HEADER in self._delivery.headers:
-            self.waiting = Waiting.told_by(self._delivery.headers)
+        if HEADER in headers:
+            self.waiting = Waiting.told_by(headers)
         self._tell_child()
         if self.eta and self._is_debounced:
             note_delayed(self)
