@@ -15,7 +15,7 @@ from celery.utils.dispatch import Signal
 from celery.worker import state as worker_state
 
 from ..errors import ConfigurationError, StoreError
-from ..locking.child_lease import ChildLease
+from ..locking.child_lease import ChildLease, RunInChild
 from ..locking.keys import bucket_keys, probe_key
 from ..locking.renewal import LeaseRenewer
 from ..locking.store_lease import StoreLease
@@ -167,14 +167,9 @@ class AppLocks:
         should_stop = worker_state.should_stop
         return self.stop_flag.is_set() or (should_stop is not None and should_stop is not False)
 
-    def renew_for_child(
-        self, claim: Claim, claim_now: Callable[[], Claim], has_ended: Callable[[], bool]
-    ) -> ChildLease:
-        """From the main process, renew a child's lock until its body has ended.
-
-        ``claim_now`` returns the current claim, because the child may report its lock key later.
-        """
-        lease = ChildLease(self.store, claim, claim_now, has_ended)
+    def renew_for_child(self, claim: Claim, run: RunInChild, pid: int) -> ChildLease:
+        """From the main process, renew the lock of the child ``pid`` until its body has ended."""
+        lease = ChildLease(self.store, claim, run, pid)
         self._renewer.keep(lease, lambda _: None)  # only the child reacts to a lost lease
         return lease
 

@@ -3,12 +3,23 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+import weakref
+from typing import Protocol
 
 from .stores.base import (
     Claim,
     LockStore,
 )
+
+
+class RunInChild(Protocol):
+    """What the main process knows of a run."""
+
+    def key_told_by(self, pid: int) -> str | None:
+        """The lock key that the child ``pid`` has derived for this run, if it has."""
+
+    def has_ended_in(self, pid: int) -> bool:
+        """Whether the body has ended in the child ``pid``."""
 
 
 class ChildLease:
@@ -21,34 +32,30 @@ class ChildLease:
     Args:
         store: Where the lock lives.
         claim: What the store needs to renew the lease, as far as the main process knows it.
-        claim_now: Returns the same as of now. The child may have reported its lock key since.
-        has_ended: Whether the main process knows that the body has ended.
+        run: The run. The lease does not keep it alive, and is over when it is gone.
+        pid: The process id of the child.
     """
 
     seems_lost = False
     expires_at = math.inf
 
-    def __init__(
-        self,
-        store: LockStore,
-        claim: Claim,
-        claim_now: Callable[[], Claim],
-        has_ended: Callable[[], bool],
-    ) -> None:
+    def __init__(self, store: LockStore, claim: Claim, run: RunInChild, pid: int) -> None:
         self.store = store
         self.key, self.ttl = claim.key, claim.ttl
-        self._claim_now = claim_now
-        self._has_ended = has_ended
+        self._claim, self._run, self._pid = claim, weakref.ref(run), pid
 
     @property
     def claim(self) -> Claim:
-        """What the store needs to renew the lease."""
-        return self._claim_now()
+        """What the store needs to renew the lease. The child may have reported its key by now."""
+        run = self._run()
+        told = run.key_told_by(self._pid) if run else None
+        return self._claim._replace(key=told or self.key)
 
     @property
     def is_over(self) -> bool:
         """Whether there is nothing to renew any more."""
-        return self._has_ended()
+        run = self._run()
+        return run is None or run.has_ended_in(self._pid)
 
     @property
     def is_held(self) -> bool:
@@ -56,7 +63,7 @@ class ChildLease:
 
         If the store refuses a renewal, that is no loss: the child may not have taken its lock yet.
         """
-        return not self._has_ended()
+        return not self.is_over
 
     def restore(self) -> bool:
         """Return False: only the child knows enough about its lock to restore it."""

@@ -9,8 +9,6 @@ from __future__ import annotations
 import os
 import threading
 import time
-import weakref
-from collections.abc import Callable
 from typing import Any
 
 from billiard.exceptions import TimeLimitExceeded, WorkerLostError
@@ -156,20 +154,6 @@ def _acks_on_timeout(task: Any) -> bool:
     # Celery 5.7 has split the older option.
     is_acked = getattr(task, "acks_on_timeout", None)
     return bool(task.acks_on_failure_or_timeout if is_acked is None else is_acked)
-
-
-def end_check_for(request: Any, pid: int) -> Callable[[], bool]:
-    """A function that tells whether the body has ended: its child has reported, or is gone.
-
-    The function does not keep the request alive.
-    """
-    alive = weakref.ref(request)
-
-    def has_ended() -> bool:
-        request = alive()
-        return request is None or request.has_reported or is_process_gone(pid)
-
-    return has_ended
 
 
 def is_process_gone(pid: int) -> bool:

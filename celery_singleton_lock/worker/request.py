@@ -27,7 +27,7 @@ from ..messages.headers import HEADER, KEPT_KEY, Waiting, kept_key_in, reserved_
 from ..options.lock_options import LockOptions, ignores_result
 from ..plain_text import known_as
 from .ack_timeout import ack_timeout_of
-from .dead_child import comes_again_after, end_check_for, release_lock, release_lock_when_gone
+from .dead_child import comes_again_after, is_process_gone, release_lock, release_lock_when_gone
 from .debouncing import note_delayed
 from .forks import without_forks
 from .keeping import channel_of, keeper_of
@@ -52,6 +52,8 @@ class SingletonRequest(Request):
     """
 
     _child_lease: ChildLease | None = None
+    #: The locks of the app; ``None`` if the run takes no lock.
+    _locks: AppLocks | None = None
     #: Whether the worker has cancelled the run, and keeps its lock for the message's next delivery.
     _is_for_copy = False
     #: How long the run has waited for its lock. :mod:`.parking` updates it.
@@ -82,7 +84,8 @@ class SingletonRequest(Request):
         headers = message.headers if headers is None else headers
         key, consumer = self._key_of_message(), consumer_of(self.app)
         self._owner_token = new_owner_token(self.lock_limit)
-        keeper, parking = keeper_of(consumer), parking_of(consumer)
+        keeper = self._keeper = keeper_of(consumer)
+        parking = parking_of(consumer)
         self.acknowledged = keeper is not None and keeper.is_only_here(self)
         told = parking.told_to(self.task.name) if parking else {}
         self._delivery = Delivery.seen_by(
@@ -113,8 +116,8 @@ class SingletonRequest(Request):
         # In the properties, because these reach the child and, unlike headers, do not go out with a
         # retry. As a plain tuple, because to pickle an instance of a class costs half as much as
         # all that Celery sends.
-        properties = {**self.request_dict["properties"], DELIVERY: tuple(self._delivery)}
-        self.request_dict["properties"] = properties
+        sent = self.request_dict
+        sent["properties"] = {**sent["properties"], DELIVERY: self._delivery[:]}
 
     @property
     def delivery(self) -> Delivery:
@@ -163,18 +166,20 @@ class SingletonRequest(Request):
         self._stop_keeping()
         if self.may_overlap and (parking := parking_of(consumer_of(self.app))):
             parking.note_start(self, self._delivery.key or "")
-        locks = self._locks()
+        locks = self._locks
         if locks is None or not locks.runs_in_children:
             return
         claim = self.lock_claim(locks)
         if claim is not None:
-            token, key_of_child = self._owner_token, partial(locks.told_keys.told, pid)
+            self._child_lease = locks.renew_for_child(claim, self, pid)
 
-            def claim_now() -> Claim:
-                return claim._replace(key=key_of_child(token) or claim.key)
+    def key_told_by(self, pid: int) -> str | None:
+        """The lock key that the child ``pid`` has derived for this run, if it has."""
+        return self._locks.told_keys.told(pid, self._owner_token) if self._locks else None
 
-            has_ended = end_check_for(self, pid)
-            self._child_lease = locks.renew_for_child(claim, claim_now, has_ended)
+    def has_ended_in(self, pid: int) -> bool:
+        """Whether the body has ended: the child ``pid`` has reported, or is gone."""
+        return self.has_reported or is_process_gone(pid)
 
     def cancel(self, *args: Any, **kwargs: Any) -> Any:
         """Celery's hook: the worker ends the body, because it stops or has lost its connection.
@@ -182,7 +187,7 @@ class SingletonRequest(Request):
         If the message is not acknowledged, the broker delivers it again. With ``"one_in_total"``,
         the lock is kept for that delivery.
         """
-        options, locks = self.lock_options, self._locks()
+        options, locks = self.lock_options, self._locks
         comes_again = self.task.acks_late and not self.acknowledged
         if options and locks and comes_again and options.lock_scope == "one_in_total":
             self._is_for_copy = True
@@ -211,7 +216,7 @@ class SingletonRequest(Request):
         if isinstance(error, DeliveryLimitError):
             self.reject()  # not acknowledged: its queue may have a dead-letter exchange
         if isinstance(error, (WorkerLostError, Terminated)):
-            locks, comes_again = self._locks(), self._is_for_copy or comes_again_after(self, error)
+            locks, comes_again = self._locks, self._is_for_copy or comes_again_after(self, error)
             if comes_again and not self._is_for_copy:
                 _have_died.add(known_as(self.id))
             if locks is not None:
@@ -220,7 +225,7 @@ class SingletonRequest(Request):
                 # task id, and waits.
                 locks.errands.run_first(partial(release_lock, self, comes_again))
         if isinstance(error, Retry) and self.id in worker_state.revoked:
-            locks = self._locks()
+            locks = self._locks
             if locks is not None:  # the lock is kept for a retry that will not run
                 locks.errands.run(partial(self.free_kept_locks, is_retried=True))
         known = worker_state.requests.get(self.id)
@@ -250,7 +255,7 @@ class SingletonRequest(Request):
 
     def give_up(self) -> None:
         """Free what is kept for this run, because it will not start. Does nothing if it has."""
-        locks = self._locks()
+        locks = self._locks
         if locks is not None and self.time_start is None:
             locks.errands.run(self.free_kept_locks)
             if self.eta and self._is_debounced:
@@ -264,9 +269,8 @@ class SingletonRequest(Request):
 
     def _stop_keeping(self) -> None:
         """Have :mod:`.keeping` forget the run, because it has started or was revoked."""
-        keeper = keeper_of(consumer_of(self.app))
-        if keeper:
-            keeper.forget(self)
+        if self._keeper:
+            self._keeper.forget(self)
 
     def _note_end(self, comes_again: bool = False, is_refused: bool = False) -> None:
         """Clean up after any ending of the run, and report it to :mod:`.parking`."""
@@ -286,11 +290,8 @@ class SingletonRequest(Request):
 
     def _renew_no_more(self) -> None:
         lease, self._child_lease = self._child_lease, None
-        if lease is not None:
-            AppLocks.of(self.app).renew_no_more(lease)
-
-    def _locks(self) -> AppLocks | None:
-        return None if self.lock_options is None else AppLocks.of(self.app)
+        if lease and self._locks:
+            self._locks.renew_no_more(lease)
 
     def _key_of_message(self) -> str | None:
         """The lock key, which the run uses, too; ``None`` if only the run can derive it.
@@ -304,9 +305,10 @@ class SingletonRequest(Request):
                 return None
             self.lock_limit = options.lock_limit
             self.may_overlap = options.lock_limit > 1 or bool(options.lock_min_hold_from_start)
-            prefix = AppLocks.of(self.app).address.key_prefix
+            self._locks = AppLocks.of(self.app)
         except SingletonError:  # worker_check tells what is wrong
             return None
+        prefix = self._locks.address.key_prefix
         # With protocol 1, a header is in one of the two: keeping.py writes it into the body.
         headers = self.request_dict if KEPT_KEY in self.request_dict else self.message.headers
         kept = kept_key_in(headers, options.lock_name)
@@ -330,13 +332,13 @@ class SingletonRequest(Request):
         if options is None:
             return None
         if not key:
-            of_child = self.worker_pid and locks.told_keys.told(self.worker_pid, self._owner_token)
+            of_child = self.worker_pid and self.key_told_by(self.worker_pid)
             key = of_child or self._derived_key(options, locks.address.key_prefix)
         return Claim(key, self._owner_token, options.lock_ttl) if key else None
 
     def free_kept_locks(self, is_retried: bool = False) -> None:
         """Free what is kept for this run, or for its retry, because that will not start."""
-        options, locks = self.lock_options, self._locks()
+        options, locks = self.lock_options, self._locks
         if options is None or locks is None:
             return
         headers = self._delivery.headers
@@ -357,7 +359,7 @@ class SingletonRequest(Request):
 
     def keep_lock_for_copy(self) -> None:
         """Have the store keep the lock for the next delivery of the message."""
-        options, locks = self.lock_options, self._locks()
+        options, locks = self.lock_options, self._locks
         claim = self.lock_claim(locks) if locks else None
         if options and locks and claim:
             locks.store.hold(claim.key, claim.owner_token, options.lock_reservation_ttl)

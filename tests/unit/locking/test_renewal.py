@@ -7,6 +7,7 @@ import random
 import signal
 import threading
 from contextlib import suppress
+from unittest.mock import Mock
 
 import pytest
 
@@ -481,7 +482,8 @@ def test_what_a_child_holds_is_renewed_until_its_body_has_ended(renewer, store, 
     # Given a child that takes the lock only after the main process has renewed once in vain
     has_ended = False
     claim = Claim("report", "childs", 30.0)
-    renewer.keep(ChildLease(store, claim, lambda: claim, lambda: has_ended), lost.append)
+    run = Mock(key_told_by=lambda _: None, has_ended_in=lambda _: has_ended)
+    renewer.keep(ChildLease(store, claim, run, 1), lost.append)
     clock.advance(10)
     renewer.renew_due()
     store.acquire(LockRequest("report", "childs", 30.0, Claimant("first", "celery@here", 1)))
