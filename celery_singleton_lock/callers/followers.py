@@ -69,9 +69,9 @@ def follows_current_run(task_id: str | None, options: Mapping[str, Any]) -> bool
     """
     if options.get("parent_id") is not None:
         return True
-    request = current_task.request if current_task else None
-    if request is None or task_id is None:
+    if task_id is None or not current_task:
         return False
+    request = current_task.request
     if request.get("task") == "celery.chord_unlock":
         return True
     body = request.chord

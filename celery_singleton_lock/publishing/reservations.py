@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime, timezone
 from typing import Any, NamedTuple, cast
 
-from celery import current_task, uuid
+from celery import uuid
 from celery.utils.time import maybe_iso8601, maybe_make_aware
 
 from ..app.events import about, tell
@@ -103,9 +103,11 @@ def is_settled_at_start(app: Any, message: Mapping[str, Any]) -> bool:
         app: The app.
         message: The options of ``apply_async``, ``task_id``, ``link`` and ``link_error`` included.
     """
-    is_awaited = any(message.get(name) is not None for name in _AWAITED)
+    for name in _AWAITED:
+        if message.get(name) is not None:
+            return True
     is_named = message.get("task_id") or message.get("link") or message.get("link_error")
-    return bool(is_awaited or is_named or setting(app, "task_always_eager"))
+    return bool(is_named or setting(app, "task_always_eager"))
 
 
 def publish(task: Any, call: Call, message: Mapping[str, Any], send: Callable[..., Any]) -> Any:
@@ -242,7 +244,8 @@ def _reserve(
         if give_back_left_over(locks, task, call.options, kept):
             continue  # the lock was kept for a run that has ended, and is free now
         is_covered = reservation.is_same_call or call.options.on_conflict in ("skip", "fail")
-        is_own = bool(current_task) and known_as(current_task.request.id) == holder.task_id
+        current = task.app.current_task
+        is_own = current is not None and known_as(current.request.id) == holder.task_id
         # A lock by hand has no result for the caller. Another call does not cover this one if the
         # policy lets every call run. And a run may publish its own successor.
         if not holder.task_id or not is_covered or is_own:
