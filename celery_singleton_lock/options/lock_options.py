@@ -17,7 +17,7 @@ from ..errors import ConfigurationError, KeyDerivationError
 from ..locking.binding import Parameters
 from ..locking.keys import LockArgs, call_digest, call_key, digest_in
 from ..locking.stores.base import UNSTORED, UNSURE
-from .names import setting_name
+from .names import SETTINGS, setting_name
 from .policies import FOR_THE_NEWEST, OnConflict
 
 #: What there is at most one of, in this order: a run that runs; a run in its queue, and another one
@@ -157,22 +157,37 @@ def changed_settings(app: Any, *names: str) -> tuple[Any, ...]:
 
 def changes_of_settings(app: Any) -> dict[str, Any]:
     """The settings that this process has changed: the dict in which Celery keeps them."""
-    changes = app.conf
-    while not isinstance(changes, dict):  # Celery's layers; it writes to the first one
-        layers = vars(changes).get("maps")
-        changes = layers[0] if layers else changes.data  # `data` loads settings that are pending
+    changes = app.conf.changes
+    while not isinstance(changes, dict):
+        changes = changes.data.changes  # `data` loads settings that are pending
     return changes
 
 
 def setting(app: Any, name: str) -> Any:
     """One setting, remembered until a setting changes, because each run asks for it."""
     if app.namespace:  # not cached: it can be changed under two names, with and without namespace
-        return app.conf.get(name)
-    changes, cache = changes_of_settings(app), vars(app).setdefault(_KNOWN, {})
+        return own_setting(app, name) if name in SETTINGS else app.conf.get(name)
+    changes = changes_of_settings(app)
     version = changes.get(name), id(changes), len(changes)
-    if name not in cache or cache[name][0] != version:
-        cache[name] = version, app.conf.get(name)
-    return cache[name][1]
+    known = getattr(app, _KNOWN, {}).get(name)
+    if known is None or known[0] != version:
+        known = vars(app).setdefault(_KNOWN, {})[name] = version, app.conf.get(name)
+    return known[1]
+
+
+def own_setting(app: Any, name: str) -> Any:
+    """A setting of this package as it is now; ``None`` if it is not set.
+
+    Most are not set, and ``app.conf.get()`` catches a dozen errors before it knows that.
+    """
+    changes_of_settings(app)  # loads settings that are pending
+    long_name = setting_name(app, name)
+    names = {name, long_name if long_name.isupper() else long_name.lower()}  # as Celery spells it
+    for layer in app.conf.maps:
+        for each in names:
+            if each in layer:
+                return app.conf.get(name)
+    return None
 
 
 def longest_wait(app: Any) -> float:

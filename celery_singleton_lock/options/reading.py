@@ -24,6 +24,7 @@ from .lock_options import (
     is_enabled,
     limit_of,
     longest_wait,
+    own_setting,
     seconds_of,
 )
 from .names import ATTRIBUTES, GIVEN, SETTINGS, check_attribute_names, hint, own_words, setting_name
@@ -173,8 +174,10 @@ def named_lock_options(app: Any, lock_name: str, count: int, limit: int = 1) -> 
 
 def _seconds_in(app: Any, name: str) -> float | None:
     """The setting of that name as seconds, checked; ``None`` if it is not set."""
-    origin = f"The setting {setting_name(app, name)}"
-    return seconds_of(app.conf.get(name), origin, may_be_zero=False)
+    value = own_setting(app, name)
+    if value is None:
+        return None
+    return seconds_of(value, f"The setting {setting_name(app, name)}", may_be_zero=False)
 
 
 @lru_cache(maxsize=64)
