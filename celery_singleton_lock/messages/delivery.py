@@ -7,8 +7,8 @@ came, and to know its copies.
 
 from __future__ import annotations
 
+import os
 import re
-import secrets
 import time
 import weakref
 from collections.abc import Mapping
@@ -170,7 +170,7 @@ def new_message_id() -> str:
 
     It begins with the time, in µs since the epoch.
     """
-    return f"{time.time_ns() // 1000:014x}{secrets.token_hex(9)}"
+    return f"{time.time_ns() // 1000:014x}{os.urandom(9).hex()}"
 
 
 def note_consumer(app: Any, consumer: Any) -> None:

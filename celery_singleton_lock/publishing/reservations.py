@@ -15,7 +15,6 @@ from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime, timezone
 from typing import Any, NamedTuple, cast
 
-from celery import uuid
 from celery.utils.time import maybe_iso8601, maybe_make_aware
 
 from ..app.events import about, tell
@@ -214,7 +213,14 @@ def _life(task: Any, options: LockOptions, message: Mapping[str, Any]) -> float:
 
 def _publisher(task: Any, call: Call, message: Mapping[str, Any]) -> Claimant:
     """The claimant for which a call is reserved, with a new task id for its run."""
-    return call.claimant(uuid(), ignores_result(task, message), _may_expire(task, message))
+    return call.claimant(_new_task_id(), ignores_result(task, message), _may_expire(task, message))
+
+
+def _new_task_id() -> str:
+    """A random UUID of version 4. ``celery.uuid()`` takes a twentieth of a duplicate's time."""
+    text = os.urandom(16).hex()
+    variant = "89ab"[int(text[16], 16) % 4]
+    return f"{text[:8]}-{text[8:12]}-4{text[13:16]}-{variant}{text[17:20]}-{text[20:]}"
 
 
 def _may_expire(task: Any, message: Mapping[str, Any]) -> bool:

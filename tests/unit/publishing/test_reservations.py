@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from copy import copy
 from datetime import datetime, timedelta, timezone
+from uuid import UUID
 
 import django
 import pytest
@@ -729,3 +730,14 @@ def test_a_copy_that_ends_without_running_leaves_the_lock_that_is_kept(app):
     task.pop_request()
 
     assert store.holder(key).task_id == "first"
+
+
+def test_the_task_id_of_a_reserved_call_is_a_random_uuid_as_celerys_are(app):
+    @app.task(base=SingletonTask, lock_scope=LIFETIME, shared=False)
+    def count(number):
+        return number
+
+    task_ids = {count.delay(number).id for number in range(50)}
+
+    assert len(task_ids) == 50
+    assert {str(UUID(each, version=4)) for each in task_ids} == task_ids
