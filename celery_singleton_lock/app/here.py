@@ -14,7 +14,8 @@ import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any, NamedTuple
+from dataclasses import dataclass
+from typing import Any
 
 from celery import Task, current_task
 
@@ -25,7 +26,8 @@ NO_LEASE = NullLease()
 RUN = "singleton_run"
 
 
-class _Frame(NamedTuple):
+@dataclass(slots=True)
+class _Frame:
     """A run around the code that asks; or a direct call of a task, which has no lease."""
 
     task: Any

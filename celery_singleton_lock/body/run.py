@@ -115,7 +115,7 @@ class Run:
         # Celery makes an attribute of each header. A header that is named "headers" hides all
         # others. And if there are no headers, Celery takes our attribute for one, so set them.
         sent, attributes = request.headers, vars(request)
-        self.headers: dict[str, Any] = dict(sent) if isinstance(sent, (dict, Mapping)) else {}
+        self.headers: dict[str, Any] = dict(sent) if sent and isinstance(sent, Mapping) else {}
         for name in OWN:
             if name in attributes:
                 self.headers[name] = attributes[name]
@@ -412,7 +412,7 @@ class Run:
             retval: What the body has returned or raised.
         """
         if self._has_left and RESERVED not in self.headers:
-            return
+            return  # after_return has ended the run, and this is task_postrun
         has_succeeded = state == states.SUCCESS  # then no copy of the message may run
         try:
             self._release(has_succeeded)

@@ -117,7 +117,7 @@ class SingletonRequest(Request):
         # retry. As a plain tuple, because to pickle an instance of a class costs half as much as
         # all that Celery sends.
         sent = self.request_dict
-        sent["properties"] = {**sent["properties"], DELIVERY: self._delivery[:]}
+        sent["properties"] = {**sent["properties"], DELIVERY: tuple(self._delivery)}
 
     @property
     def delivery(self) -> Delivery:
