@@ -27,6 +27,8 @@ from celery_singleton_lock import (
 from celery_singleton_lock.app import here
 from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.locking import renewal
+from celery_singleton_lock.options import reading
+from celery_singleton_lock.options.lock_options import is_enabled
 from waiting import DEADLINE, wait_until
 
 
@@ -413,3 +415,68 @@ def test_a_lock_without_its_app_is_told_how_to_write_it(args):
 def test_half_a_character_in_the_name_of_a_lock_is_refused_at_once(app):
     with pytest.raises(ConfigurationError, match="half of a character"):
         lock(app, "a\ud800")
+
+
+def functions_called_by(call):
+    names = []
+    sys.setprofile(lambda frame, event, _: event == "call" and names.append(frame.f_code.co_name))
+    try:
+        call()
+    finally:
+        sys.setprofile(None)
+    return names
+
+
+@pytest.mark.parametrize("limit", [1, 3])
+def test_a_new_name_neither_checks_all_settings_nor_makes_a_signature(app, limit):
+    lock(app, "known", "anvil", lock_limit=limit)
+    gc.collect()  # or finalizers might be counted
+
+    known = functions_called_by(lambda: lock(app, "known", "rope", lock_limit=limit))
+    new = functions_called_by(lambda: lock(app, "new", "rope", lock_limit=limit))
+
+    assert new.count("__init__") == known.count("__init__") == 1  # of the Lock
+    assert len(new) <= len(known) + 20
+
+
+def test_locks_that_differ_in_name_arguments_or_limit_have_options_of_their_own(app):
+    for name, args, limit in [("a", (1,), 1), ("b", (1,), 1), ("a", (1, 2), 1), ("a", (1,), 3)]:
+        options = lock(app, name, *args, lock_limit=limit)._options
+
+        assert options.lock_name == options.task_name == name
+        assert (len(options.lock_args), options.lock_limit) == (len(args), limit)
+
+
+def test_only_so_many_names_are_remembered(app, monkeypatch):
+    monkeypatch.setattr(reading, "MOST_NAMES", 5)
+    for number in range(23):
+        lock(app, f"order {number}")
+
+    _, remembered = app._singleton_named_options
+    assert len(remembered) <= 5
+
+
+@pytest.mark.parametrize(
+    ("namespace", "name"),
+    [
+        (None, "singleton_lock_ttl"),
+        ("CELERY", "CELERY_SINGLETON_LOCK_TTL"),
+        ("CELERY", "singleton_lock_ttl"),
+        ("Shop", "shop_singleton_lock_ttl"),
+    ],
+)
+def test_a_new_name_sees_a_change_in_the_object_that_has_the_settings(namespace, name):
+    app, source = Celery(set_as_current=False), SimpleNamespace()
+    app.config_from_object(source, namespace=namespace)
+    lock(app, "before")
+
+    setattr(source, name, 7)  # as Django's override_settings does
+
+    assert lock(app, "after")._options.lock_ttl == 7
+
+
+def test_a_setting_with_a_namespace_counts_although_celery_has_read_none_yet():
+    app = Celery(set_as_current=False)
+    app.config_from_object({"CELERY_SINGLETON_ENABLED": False}, namespace="CELERY")
+
+    assert not is_enabled(app)

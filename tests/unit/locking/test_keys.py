@@ -547,3 +547,20 @@ def test_a_digest_tells_nothing_of_the_arguments():
 
 def test_keys_are_what_they_were_in_the_first_release():
     assert golden_calls.golden() == golden_calls.on_record()
+
+
+@pytest.mark.parametrize("body", [lambda a, b=2: 0, lambda a, *b: 0, lambda a, *, b=2: 0])
+@pytest.mark.parametrize("lock_args", [None, ("a", "b"), ("b", "a"), ("a",)])
+def test_a_call_has_the_same_key_whether_it_is_bound_or_taken_by_position(body, lock_args):
+    by_position, bound = (Parameters(inspect.signature(body)) for _ in range(2))
+    bound.arity = None
+
+    def outcome(parameters, call):
+        try:
+            return call_key("", "f", "f", parameters, lock_args, *call)
+        except KeyDerivationError as error:
+            return str(error)
+
+    for args in [(1,), (1, "x"), (1, Decimal(2)), (1, 2, 3)]:
+        for call in [(args, {}), (args, {"b": 5})]:
+            assert outcome(by_position, call) == outcome(bound, call)

@@ -13,7 +13,7 @@ from kombu import Exchange, Queue, binding
 from kombu.common import Broadcast
 
 from celery_singleton_lock.messages.delivery import Delivery
-from celery_singleton_lock.messages.routing import _overlap
+from celery_singleton_lock.messages.routing import _overlap, source_of
 
 DIRECT, TOPIC, FANOUT, HEADERS, HASH = (
     Exchange(kind, type=kind) for kind in ("direct", "topic", "fanout", "headers", "x-random")
@@ -103,3 +103,18 @@ def test_patterns_overlap_if_some_key_fits_both(one, other, key):
 def test_patterns_that_no_key_fits_do_not_overlap():
     for one, other in [("a.*", "a"), ("a.#.b", "b.#"), ("*.*", "a.b.#.c"), ("a.*.c", "*.b.d")]:
         assert not _overlap(tuple(one.split(".")), tuple(other.split(".")))
+
+
+def test_a_queue_is_looked_at_again_only_when_it_is_a_new_object_or_the_app_has_another():
+    app, queue = Celery(set_as_current=False), Queue("a", DIRECT, "key")
+    app.conf.task_queues = [queue]
+    consumer = SimpleNamespace(app=app)
+    first = source_of(consumer, queue, is_amqp=True)
+    assert first.is_alone
+    assert source_of(consumer, queue, is_amqp=True) is first
+
+    app.amqp.queues.add(Queue("b", DIRECT, "key"))
+    assert not source_of(consumer, queue, is_amqp=True).is_alone
+
+    anew = Queue("a", DIRECT, "key", queue_arguments={"x-delivery-limit": 5})
+    assert source_of(consumer, anew, is_amqp=True).limit == 5

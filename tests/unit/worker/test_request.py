@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import gc
+import os
 import time
+import weakref
 
 import pytest
 from billiard.einfo import ExceptionInfo
@@ -139,3 +142,20 @@ def test_for_a_retry_and_for_what_is_reserved_at_the_publish_the_lock_may_be_kep
     assert receive(retries=1).may_have_its_lock
     assert receive(headers={RESERVED: new.delivery.key}).may_have_its_lock
     assert not receive(headers={RESERVED: queued_key(new.delivery.key)}).may_have_its_lock
+
+
+def test_a_childs_lease_has_the_key_that_the_child_tells_and_keeps_no_request_alive(receive):
+    request = receive()
+    request.on_accepted(os.getpid(), time.monotonic())
+    lease = request._child_lease
+    assert lease.claim.key == request.delivery.key
+
+    AppLocks.of(request.app).told_keys.tell(request.delivery.owner_token, "told")
+    assert lease.claim.key == "told"
+
+    state.task_ready(request)
+    alive = weakref.ref(request)
+    del request
+    gc.collect()
+    assert alive() is None
+    assert lease.is_over
