@@ -5,6 +5,7 @@ from __future__ import annotations
 import secrets
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
+from itertools import count
 from typing import Any
 
 import redis
@@ -50,6 +51,14 @@ def redis_py(url: str) -> Iterator[Verbs]:
     with redis.Redis.from_url(url) as client:
         client.exists(KEY)
         yield _each_time_anew(lambda: client.lock(KEY, timeout=TTL))
+
+
+@contextmanager
+def redis_py_with_new_names(url: str) -> Iterator[Verbs]:
+    """redis-py's lock, with a new name each time."""
+    with redis.Redis.from_url(url) as client:
+        numbers = count()
+        yield _each_time_anew(lambda: client.lock(f"{KEY}:{next(numbers)}", timeout=TTL))
 
 
 @contextmanager
@@ -119,6 +128,9 @@ def _each_time_anew(make: Callable[[], Any]) -> Verbs:
 
 BARE = "SET NX PX + compare-and-delete"
 BY_HAND = f"{OURS}: lock by hand"
+NEW_NAMES = f"{BY_HAND}, new names"
+REDIS_PY = "redis-py Lock"
+REDIS_PY_NEW_NAMES = f"{REDIS_PY}, new names"
 STORE = f"{OURS}: store"
 
 #: Locks that are taken and released at once.
@@ -127,17 +139,19 @@ PAIRS: Mapping[str, MakeVerbs] = {
     "celery-singleton": celery_singleton,
     "celery-once": celery_once,
     "celery-heimdall": celery_heimdall,
-    "redis-py Lock": redis_py,
+    REDIS_PY: redis_py,
+    REDIS_PY_NEW_NAMES: redis_py_with_new_names,
     "python-redis-lock": python_redis_lock,
     "tutorials' spin lock": spin,
     STORE: ours.store,
     BY_HAND: ours.by_hand,
+    NEW_NAMES: ours.with_new_names,
 }
 
 #: Locks that can be waited for.
 LINES: Mapping[str, MakeVerbs] = {
     "a token, BLPOP": token,
-    "redis-py Lock": redis_py,
+    REDIS_PY: redis_py,
     "python-redis-lock": python_redis_lock,
     "tutorials' spin lock": spin,
     OURS: ours.by_hand,

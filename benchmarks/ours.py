@@ -7,6 +7,7 @@ import os
 import secrets
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
+from itertools import count
 from typing import Any
 
 from celery import Celery
@@ -57,6 +58,18 @@ def by_hand(url: str) -> Iterator[Verbs]:
         held.append(lease)
 
     yield acquire, lambda: held.pop().release()
+
+
+@contextmanager
+def with_new_names(url: str) -> Iterator[Verbs]:
+    """``with lock(app, name, sku):``, in two halves, and with a new name each time."""
+    app, held, numbers = app_of(url), [], count()
+
+    def enter() -> None:
+        held.append(lock(app, f"inventory:{next(numbers)}", "anvil"))
+        held[-1].__enter__()
+
+    yield enter, lambda: held.pop().__exit__(None, None, None)
 
 
 def take(app: Celery, number: int) -> Any:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from functools import partial
@@ -13,9 +13,10 @@ import redis
 from redis_server import RedisServer
 
 from .clocks import NO_CPU_CLOCK, command_stats, commands_of, cpu_seconds, seconds
-from .effort import Effort, in_turn
-from .locks import BARE, BY_HAND, PAIRS, STORE
+from .effort import Effort
+from .locks import BARE, BY_HAND, NEW_NAMES, PAIRS, REDIS_PY, REDIS_PY_NEW_NAMES, STORE
 from .report import Figure, Section, Spread, Table, ratios, spread
+from .turns import in_short_turns
 
 PINGS = "two PINGs"
 
@@ -45,10 +46,11 @@ def measure(server: RedisServer, effort: Effort) -> Section:
     """All contenders side by side."""
     with server.client() as client, ExitStack() as stack:
         found, absent = _contenders(stack, client, server.url())
-        turns_of = defaultdict(list)
-        for name in in_turn("pairs", list(found), effort.rounds):
-            turns_of[name].append(_turn(found[name], server, client, effort.pairs))
-    played = {name: turns_of[name][1:] for name in found}
+
+        def play(name: str, times: int) -> Turn:
+            return _turn(found[name], server, client, times)
+
+        played = in_short_turns("pairs", found, effort.rounds, effort.pairs, play)
     return Section(
         [_wall_table(played, found, absent), _server_table(played, absent)], _figures(played)
     )
@@ -127,10 +129,12 @@ def _figures(played: Mapping[str, list[Turn]]) -> list[Figure]:
         return [float(getattr(turn, what)) for turn in played[name]]
 
     pings, bare, ours = of(PINGS, "wall"), of(BARE, "commands"), of(STORE, "commands")
+    by_hand = ratios(of(BY_HAND, "wall"), of(REDIS_PY, "wall"))
+    new_names = ratios(of(NEW_NAMES, "wall"), of(REDIS_PY_NEW_NAMES, "wall"))
     return [
         Figure("store pair x two PINGs", ratios(of(STORE, "wall"), pings), 1.1),
-        Figure("lock by hand, pair x two PINGs", ratios(of(BY_HAND, "wall"), pings), 2.0),
-        Figure("server, commands of a pair, µs", spread(ours), 18),
+        Figure("lock by hand, pair x redis-py's Lock", by_hand, 1.0),
+        Figure("lock by hand with a new name each time, pair x redis-py's Lock", new_names, 1.1),
         Figure(
             "server, commands of a pair, x SET NX PX + compare-and-delete", ratios(ours, bare), 4
         ),

@@ -5,16 +5,16 @@ The first call waits in a queue from which nobody takes it.
 
 from __future__ import annotations
 
-from collections import defaultdict
 from typing import Any, NamedTuple
 
 import redis
 
 from . import contenders
 from .clocks import reads, seconds
-from .effort import Effort, in_turn
+from .effort import Effort
 from .report import Figure, Section, Table, ratios, spread
 from .runs import NOWHERE, SKU, Servers
+from .turns import in_short_turns
 
 CALL = (0, SKU)
 
@@ -33,12 +33,13 @@ def measure(servers: Servers, effort: Effort) -> Section:
     servers.locks.flushdb()
     for contender in found.values():
         _publish(contender)
-    turns_of = defaultdict(list)
-    for name in in_turn("publishing", list(found), effort.rounds):
-        turns_of[name].append(_turn(found[name], servers.locks, effort.duplicates))
+
+    def play(name: str, times: int) -> Turn:
+        return _turn(found[name], servers.locks, times)
+
+    played = in_short_turns("publishing", found, effort.rounds, effort.duplicates, play)
     if (length := servers.broker.llen(NOWHERE)) != len(found):
         raise RuntimeError(f"a duplicate was published; {length} messages are in the queue")
-    played = {name: turns_of[name][1:] for name in found}
     ours = [turn.wall for turn in played["ours"]]
     rivals = [turn.wall for turn in played.get("celery_singleton", played["ours"])]
     rows = {

@@ -6,7 +6,6 @@ One worker with one slot per contender. All of them are up all the time; each ha
 from __future__ import annotations
 
 import time
-from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any, NamedTuple
@@ -18,11 +17,12 @@ from fleet import Fleet, FleetError
 from . import contenders
 from .clocks import NO_CPU_CLOCK, cpu_seconds, reads
 from .contenders import DONE
-from .effort import Effort, in_turn, tell
+from .effort import Effort, tell
 from .report import Figure, Section, Spread, Table, ratios, spread
+from .turns import in_short_turns
 
 #: Seconds until the main process has done what follows on a run.
-SETTLED = 0.1
+SETTLED = 0.005
 #: Seconds that a turn may take.
 LONGEST = 120.0
 #: Seconds until a contender that has run nothing is left out.
@@ -68,12 +68,11 @@ def measure(servers: Servers, effort: Effort) -> Section:
     """All contenders side by side."""
     found, absent = contenders.load_all(contenders.NAMES)
     with running(found, absent, servers.broker) as workers:
-        turns_of = defaultdict(list)
-        for name in in_turn("runs", list(workers), effort.rounds):
-            turns_of[name].append(
-                _turn(workers[name].contender, workers[name].pids, servers, effort.runs)
-            )
-        played = {name: turns_of[name][1:] for name in contenders.NAMES if name in workers}
+
+        def play(name: str, times: int) -> Turn:
+            return _turn(workers[name].contender, workers[name].pids, servers, times)
+
+        played = in_short_turns("runs", workers, effort.rounds, effort.runs, play)
         publish = {name: _publish_trips(workers[name].contender, servers.locks) for name in played}
         skip = _skip_trips(workers["ours"].contender, servers)
     tables = [_trips_table(played, publish, absent)]
@@ -82,7 +81,7 @@ def measure(servers: Servers, effort: Effort) -> Section:
         tell(NO_CPU_CLOCK)
     else:
         tables.insert(0, _cpu_table(played, absent))
-        figures.insert(0, _cpu_figure(played))
+        figures = _cpu_figures(played) + figures
     return Section(tables, figures)
 
 
@@ -197,9 +196,15 @@ def _run_trips(turns: Sequence[Turn], publish: float) -> Spread:
     return spread(turn.round_trips - publish for turn in turns)
 
 
-def _cpu_figure(played: Mapping[str, Sequence[Turn]]) -> Figure:
-    ratio = ratios(_cpu(played["ours"]), _cpu(played["hooks"]))
-    return Figure("CPU of a prefork worker per no-op run, x bare hooks", ratio, 1.12)
+def _cpu_figures(played: Mapping[str, Sequence[Turn]]) -> list[Figure]:
+    return [
+        Figure(
+            f"CPU of a prefork worker per no-op run, x {contenders.NAMES[name]}",
+            ratios(_cpu(played["ours"]), _cpu(played[name])),
+            must,
+        )
+        for name, must in (("hooks", 1.08), ("redis_py_lock", 1.1))
+    ]
 
 
 def _trip_figures(

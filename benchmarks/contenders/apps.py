@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from typing import Any
 
+import redis
 from celery import Celery, Task
 
 from . import BROKER, DONE, LOCKS
@@ -19,14 +20,15 @@ def new_app(module: str) -> Celery:
     app.conf.task_default_queue = module
     app.conf.task_ignore_result = True
     app.conf.singleton_store_url = LOCKS_URL
-    app.task(base=Task, shared=False, name="tell")(_tell(app))
+    app.task(base=Task, shared=False, name="tell")(_tell())
     return app
 
 
-def _tell(app: Celery) -> Any:
+def _tell() -> Any:
+    client = redis.Redis.from_url(BROKER_URL)  # to connect each time would count as CPU of the runs
+
     def tell() -> None:
         """Say that all that was published before is over: a worker here has one slot."""
-        with app.connection_for_read() as connection:
-            connection.default_channel.client.lpush(DONE, 1)
+        client.lpush(DONE, 1)
 
     return tell
