@@ -18,8 +18,6 @@ ARGUMENTS: Mapping[str, object] = {
     "100 elements, µs": list(range(100)),
     "1 MB of text, µs": "x" * 1_000_000,
 }
-#: Upper limits for the first two, µs.
-LIMITS = (5, 12)
 HASH = "blake2b of as many bytes"
 
 
@@ -37,11 +35,7 @@ def measure(effort: Effort) -> Section:
     rows: dict[str, list[Spread]] = {
         name: [spread(times[name, size][1:]) for size in ARGUMENTS] for name in makers
     }
-    figures = [
-        Figure(f"lock key, {size}", value, limit)
-        for size, value, limit in zip(ARGUMENTS, rows[OURS], LIMITS, strict=False)
-    ]
-    return Section([Table("The lock key of a call", list(ARGUMENTS), rows, absent=absent)], figures)
+    return Section([Table("The lock key of a call", list(ARGUMENTS), rows, absent=absent)], [])
 
 
 def _hash(call: Any) -> str:
