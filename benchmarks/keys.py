@@ -11,7 +11,7 @@ from typing import Any
 from . import contenders
 from .clocks import seconds
 from .effort import Effort, in_turn
-from .report import OURS, Figure, Section, Spread, Table, spread
+from .report import Section, Spread, Table, spread
 
 ARGUMENTS: Mapping[str, object] = {
     "small, µs": "anvil",

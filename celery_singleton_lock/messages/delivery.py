@@ -116,10 +116,10 @@ class Delivery(NamedTuple):
         name, can_go_back, is_alone, lets_park, limit = source_of(consumer, queue, is_amqp)
         message_id = _message_id(properties) if name else ""
         can_be_parked, is_called = can_be_parked and lets_park, False
-        # By position: Python takes several times as long to match so many keywords.
+        # By position, because Python is slow to match so many keywords.
         origin = name, is_amqp, can_go_back, is_alone, message_id, received_at
         waiting = number, can_be_parked, can_be_kept, is_called, limit, counted_for, has_died
-        return cls(owner_token, key, *origin, *waiting, *sent, properties)
+        return cls._make((owner_token, key, *origin, *waiting, *sent, properties))
 
     @property
     def counted_returns(self) -> int:

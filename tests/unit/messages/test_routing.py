@@ -118,3 +118,18 @@ def test_a_queue_is_looked_at_again_only_when_it_is_a_new_object_or_the_app_has_
 
     anew = Queue("a", DIRECT, "key", queue_arguments={"x-delivery-limit": 5})
     assert source_of(consumer, anew, is_amqp=True).limit == 5
+
+
+def test_each_value_gets_into_the_field_of_its_name_although_they_are_passed_by_position():
+    queue = Queue("a", DIRECT, "a", queue_arguments={"x-delivery-limit": 5})
+    app, task_consumer = Celery(set_as_current=False), SimpleNamespace(queues=[queue])
+    consumer = SimpleNamespace(app=app, task_consumer=task_consumer)
+    message = SimpleNamespace(delivery_info={"routing_key": "a"}, properties={"message_id": "m"})
+    told = {name: name for name in ("number", "can_be_kept", "counted_for", "has_died")}
+    sent = {name: name for name in ("body", "content_type", "content_encoding", "headers")}
+
+    seen = Delivery.seen_by(consumer, message, "token", "key", sent=tuple(sent), **told)
+
+    found = {"queue": "a", "can_go_back": True, "limit": 5, "message_id": "m"}
+    expected = Delivery("token", "key", properties=message.properties, **found, **told, **sent)
+    assert seen._replace(received_at=0.0) == expected
