@@ -250,11 +250,9 @@ def _reserve(
         if give_back_left_over(locks, task, call.options, kept):
             continue  # the lock was kept for a run that has ended, and is free now
         is_covered = reservation.is_same_call or call.options.on_conflict in ("skip", "fail")
-        current = task.app.current_task
-        is_own = current is not None and known_as(current.request.id) == holder.task_id
         # A lock by hand has no result for the caller. Another call does not cover this one if the
         # policy lets every call run. And a run may publish its own successor.
-        if not holder.task_id or not is_covered or is_own:
+        if not holder.task_id or not is_covered or _is_current_run(task.app, holder.task_id):
             return None
         will_holder_run = reservation.is_running or reservation.is_sure
         if not will_holder_run and not _may_expire(task, message):
@@ -268,6 +266,11 @@ def _reserve(
         if time.monotonic() >= give_up_at:
             return None
         time.sleep(LOOK_EVERY)
+
+
+def _is_current_run(app: Any, task_id: str) -> bool:
+    current = app.current_task
+    return current is not None and known_as(current.request.id) == task_id
 
 
 def _has_an_answer(task: Any, message: Mapping[str, Any], reservation: Reservation) -> bool:
