@@ -167,12 +167,16 @@ class StoreLease(Lease):
         # Note the place first. If the answer is lost, the run may be in line all the same, and
         # release() has to leave the line.
         self._place = place or self._place
+        request = self._request
+        if place:
+            key, owner_token, ttl, claimant, _, reserved, generation, mark = request
+            request = LockRequest(
+                key, owner_token, ttl, claimant, place, reserved, generation, mark
+            )
         asked_at = self._clock()
         before, self._state = self._state, _State.ASKED
         try:
-            answer = self._store.acquire(
-                self._request._replace(place=place) if place else self._request
-            )
+            answer = self._store.acquire(request)
         except StoreError as error:
             if error.is_unsent:
                 self._state = before  # nothing was sent, so there may be nothing to release

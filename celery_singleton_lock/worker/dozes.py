@@ -69,8 +69,8 @@ class Dozes:
         """Those of these locks that have no doze, or one that is over."""
         now = self._clock()
         with self._mutex:
-            self._alert_until = {key: end for key, end in self._alert_until.items() if end > now}
-            return [key for key in keys if key not in self._dozes or self._dozes[key][0] <= now]
+            self._alert_until = dict(each for each in self._alert_until.items() if each[1] > now)
+        return [key for key in keys if self._dozes.get(key, (now,))[0] <= now]
 
     def left(self, keys: Iterable[str]) -> float | None:
         """Seconds until the first doze for these locks is to be renewed; ``None`` without any."""

@@ -140,7 +140,8 @@ class Mailbox:
     def _keys(self, box: str | None = None) -> list[str]:
         """The locks for which runs wait here: all, or those of one box."""
         with self._mutex:
-            return [key for key, its_box in self._boxes.items() if box in (None, its_box)]
+            boxes = self._boxes.copy()
+        return [key for key, its_box in boxes.items() if box in (None, its_box)]
 
     def _show(self, keys: set[str]) -> None:
         """In a thread: report to the store which runs wait here for the locks that are due.

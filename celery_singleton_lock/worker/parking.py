@@ -149,8 +149,8 @@ class Parking:
         """Whether :meth:`note_end` has to hear of runs that end."""
         return bool(self._lines or self._without_slot or self._in_pool.with_limit)
 
-    def told_to(self, task_name: str) -> dict[str, Any]:
-        """Fields for the :class:`Delivery` of a message that has just come.
+    def on_arrival(self, task_name: str) -> tuple[int, bool]:
+        """Two fields for the :class:`Delivery` of a message that has just come.
 
         ``number`` is the run's place in line: its arrival, in µs by the store's clock.
         ``can_be_parked`` is whether this process may hold it back until its lock is free.
@@ -159,7 +159,7 @@ class Parking:
         # Celery sends runs with a rate limit to the pool in another way, without a question to us.
         has_rate_limit = self._consumer.task_buckets.get(task_name) is not None
         can_be_parked = not has_rate_limit and len(self._by_token) < self._most
-        return {"number": int(came_at * 1_000_000), "can_be_parked": can_be_parked}
+        return int(came_at * 1_000_000), can_be_parked
 
     def holds_back(self, request: Any) -> bool:
         """Hold back a run that Celery would send to the pool, if it has to wait for its lock.

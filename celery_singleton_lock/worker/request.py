@@ -87,14 +87,14 @@ class SingletonRequest(Request):
         keeper = self._keeper = keeper_of(consumer)
         parking = parking_of(consumer)
         self.acknowledged = keeper is not None and keeper.is_only_here(self)
-        told = parking.told_to(self.task.name) if parking else {}
+        number, can_be_parked = parking.on_arrival(self.task.name) if parking else (0, False)
         self._delivery = Delivery.seen_by(
             consumer,
             message,
             self._owner_token,
             key,
-            told.get("number", 0),
-            told.get("can_be_parked", False),
+            number,
+            can_be_parked,
             can_be_kept=keeper is not None and keeper.has_room,
             counted_for=min(COUNTED_FOR, ack_timeout_of(consumer) / 3),
             has_died=known_as(self.id) in _have_died,

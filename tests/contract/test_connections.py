@@ -10,9 +10,11 @@ from enum import Enum
 
 import pytest
 import redis
+from hypothesis import given
+from hypothesis import strategies as st
 
 from celery_singleton_lock.errors import StoreError
-from celery_singleton_lock.locking.stores import connections, store_from_url
+from celery_singleton_lock.locking.stores import connections, store_from_url, wire
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest, Place
 from fault_proxy import FaultProxy
 from waiting import wait_until
@@ -50,7 +52,7 @@ def acquire(store, token="a"):
     [
         ("connect", ()),
         ("disconnect", ()),
-        ("send_packed_command", ([b"PING"],)),
+        ("send_packed_command", ([b"PING"], False)),
         ("read_response", ()),
         ("can_read", (0,)),
     ],
@@ -100,15 +102,13 @@ def test_a_release_whose_answer_was_lost_is_no_loss(store, proxy, monkeypatch):
 
 def break_once(monkeypatch, error):
     """The next answer is read, and the connection tells this error in its place."""
-    read_response = redis.Connection.read_response
 
-    def broken(connection, *args, **options):
-        monkeypatch.setattr(redis.Connection, "read_response", read_response)
-        read_response(connection, *args, **options)
-        connection.disconnect()
+    def broken(connection, questions):
+        monkeypatch.setattr(connections, "exchange", wire.exchange)
+        wire.exchange(connection, questions)
         raise error
 
-    monkeypatch.setattr(redis.Connection, "read_response", broken)
+    monkeypatch.setattr(connections, "exchange", broken)
 
 
 def test_a_release_that_is_asked_again_brings_its_script_if_the_server_forgot_it(
@@ -160,24 +160,16 @@ def test_a_connection_that_idled_is_looked_at_before_it_is_used(
     wait_until(lambda: not connections._is_quiet(idle), "the connection is closed")
     monkeypatch.setattr(connections, "LOOKED_AT_AFTER", looked_at_after)
 
-    answers, is_asked_twice = store._connections._ask([connections.packed(("PING",))])
+    answers, is_asked_twice = store._connections._ask([wire.packed(("PING",))])
 
     assert (answers, is_asked_twice) == (["PONG"], not is_looked_at)
 
 
 @pytest.mark.usefixtures("long_lines")
-def test_whoever_is_asked_again_for_a_place_has_but_one(store, server):
+def test_whoever_is_asked_again_for_a_place_has_but_one(store, server, monkeypatch):
     # Given a place that was given, and its answer lost with the connection
     acquire(store)
-    ((connection, _),) = store._connections._free
-    read = connection.read_response
-
-    def lose(*args, **kwargs):
-        read(*args, **kwargs)
-        connection.disconnect()
-        raise redis.ConnectionError("closed")
-
-    connection.read_response = lose
+    break_once(monkeypatch, redis.ConnectionError("closed"))
 
     place = store.acquire(LockRequest(KEY, "b", 60.0, ME._replace(task_id="b"), Place())).place
 
@@ -233,12 +225,48 @@ class Colour(str, Enum):
 def test_a_word_is_packed_as_redis_py_packs_it(word):
     packer = redis.Connection()
 
-    assert connections.packed(("SET", "key", word)) == b"".join(
-        packer.pack_command("SET", "key", word)
-    )
+    assert wire.packed(("SET", "key", word)) == b"".join(packer.pack_command("SET", "key", word))
 
 
 @pytest.mark.parametrize("word", [None, True, 1.5, b"bytes", "\ud800"])
 def test_what_is_neither_text_nor_a_number_is_refused(word):
     with pytest.raises(ValueError, match=r"neither text nor a number|surrogates not allowed"):
-        connections.packed(("SET", "key", word))
+        wire.packed(("SET", "key", word))
+
+
+TEXTS = st.lists(st.sampled_from(["a", "ä", " ", "\r\n", "$1", ":1", "*2"])).map("".join)
+
+
+@given(st.integers() | TEXTS | st.lists(TEXTS, max_size=3))
+def test_a_short_answer_is_read_whole_or_left_to_redis_py(answer):
+    if isinstance(answer, int):
+        data = b":%d\r\n" % answer
+    else:
+        data = wire.packed(answer) if isinstance(answer, list) else wire.packed([answer])[4:]
+
+    assert wire.short_answer(data) in (answer, None)
+    assert all(wire.short_answer(data[:end]) is None for end in range(len(data)))
+    assert wire.short_answer(data + data) is None
+
+
+@pytest.mark.by_version
+def test_a_hand_over_needs_no_parser_with_this_redis_py(store, monkeypatch, long_lines):
+    store.check(KEY)  # loads the scripts
+    acquire(store)
+    store.acquire(LockRequest(KEY, "b", 60.0, ME._replace(task_id="b"), Place()))
+    monkeypatch.setattr(redis.Connection, "read_response", None)
+
+    assert store.release(KEY, "a")
+    store.await_turn(KEY, "b", 0.5)
+    assert acquire(store, "b").is_acquired
+
+
+@pytest.mark.parametrize("text", ["", "a b  c", "ä€😀", "1\r\n2", "x" * 2 * wire.SHORT], ids=len)
+def test_a_duplicate_learns_the_holder_whatever_its_names_are(store, text):
+    first = Claimant(f"{text}1", text, 7, "-abc")
+
+    for claimant in (first, ME):
+        answer = store.reserve(KEY, claimant, 60.0)
+        assert (answer.holder.task_id, answer.holder.worker) == first[:2]
+
+    assert (answer.is_reserved, answer.is_stored, answer.is_sure) == (False, False, True)

@@ -14,7 +14,7 @@ import redis
 from celery_singleton_lock.errors import ConfigurationError, Holder, StoreError
 from celery_singleton_lock.locking import stores
 from celery_singleton_lock.locking.stores import redis as redis_store
-from celery_singleton_lock.locking.stores import store_from_url
+from celery_singleton_lock.locking.stores import store_from_url, wire
 from celery_singleton_lock.locking.stores.base import (
     Claim,
     Claimant,
@@ -332,13 +332,14 @@ def test_every_script_says_what_it_answers():
     assert all("-- Returns " in scripts[name].read_text("utf-8") for name in main)
 
 
-@pytest.mark.parametrize("interrupted", ["send_packed_command", "read_response"])
+@pytest.mark.parametrize("interrupted", ["send_packed_command", "short_answer"])
 def test_a_signal_between_question_and_answer_does_not_shift_the_answers(
     store, monkeypatch, interrupted
 ):
     # Given a connection that has been used, and a soft time limit in the middle of a command
     store.acquire(LockRequest(KEY, "a", 60.0, ME))
-    method = getattr(redis.Connection, interrupted)
+    owner = wire if interrupted == "short_answer" else redis.Connection
+    method = getattr(owner, interrupted)
 
     def interrupt(connection, *args, **kwargs):
         monkeypatch.undo()
@@ -346,7 +347,7 @@ def test_a_signal_between_question_and_answer_does_not_shift_the_answers(
             method(connection, *args, **kwargs)
         raise SystemExit
 
-    monkeypatch.setattr(redis.Connection, interrupted, interrupt)
+    monkeypatch.setattr(owner, interrupted, interrupt)
     with pytest.raises(SystemExit):
         store.release(KEY, "not ours")
 

@@ -23,6 +23,7 @@ from celery_singleton_lock.locking.renewal import LeaseRenewer
 from celery_singleton_lock.locking.store_lease import StoreLease
 from celery_singleton_lock.locking.stores.base import (
     Claimant,
+    Doze,
     LockRequest,
     Parked,
     ParkedRun,
@@ -32,6 +33,7 @@ from celery_singleton_lock.locking.stores.memory import MemoryStore
 from celery_singleton_lock.messages.headers import Waiting
 from celery_singleton_lock.mutexes import Bell
 from celery_singleton_lock.worker import forks
+from celery_singleton_lock.worker.dozes import Dozes
 from celery_singleton_lock.worker.mailbox import Mailbox
 from fake_clock import FakeClock
 from interrupting import interrupter  # noqa: F401
@@ -171,6 +173,21 @@ def telling():
     return prepare
 
 
+def dozing():
+    def prepare():
+        dozes = Dozes()
+
+        def operation():
+            dozes.ask(KEY)
+            dozes.begin(KEY, Doze(8.0))
+            dozes.end(KEY, alert_for=3600.0)
+            dozes.due([KEY])
+
+        return operation, dozes
+
+    return prepare
+
+
 def parking():
     def prepare():
         clock = FakeClock()
@@ -218,6 +235,7 @@ OPERATIONS = {
     ("locking/stores/memory.py", "_mutex"): storing,
     ("prometheus.py", "_counting"): counting,
     ("body/aborting.py", "_mutex"): aborting,
+    ("worker/dozes.py", "_mutex"): dozing,
     ("worker/mailbox.py", "_mutex"): telling,
     ("worker/parking.py", "_mutex"): parking,
 }

@@ -14,7 +14,8 @@ from typing import Any, TypeVar
 from redis.crc import key_slot
 from redis.exceptions import AskError, MovedError, RedisError, ResponseError
 
-from .connections import Call, Connections, NotConfirmedError, NotConnectedError, Route, Value
+from .connections import Call, Connections, NotConfirmedError, NotConnectedError, Route
+from .wire import Value
 
 #: Seconds that a command may take to find its node while the cluster moves slots.
 FOUND_WITHIN = 2.0

@@ -1,8 +1,8 @@
 """How a script reaches its server: through redis-py's connections, without its client.
 
-redis-py opens the connections, with TLS, passwords, time limits and health checks, and parses the
-answers. This module chooses a connection and packs the commands. redis-py's client would need more
-CPU for that than a run needs for everything else about its lock.
+redis-py opens the connections, with TLS, passwords, time limits and health checks. This module
+chooses a connection, and :mod:`.wire` talks over it. redis-py's client would need more CPU for that
+than a run needs for everything else about its lock.
 
 A connection is closed after any error, and after a signal in the middle of a command. Otherwise the
 next command could read the answer to the last one.
@@ -19,16 +19,16 @@ import os
 import time
 from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from functools import cache
 from typing import Any, NamedTuple
 
 from redis.exceptions import ConnectionError as RedisConnectionError
-from redis.exceptions import NoScriptError, ReadOnlyError, RedisError, ResponseError
+from redis.exceptions import NoScriptError, RedisError, ResponseError
 
 from .base import ALL_REPLICAS
 from .scripts import Script
+from .wire import Value, exchange, packed, packed_evalsha
 
 #: Seconds. A connection that was not in use for longer is checked before it is used again.
 LOOKED_AT_AFTER = 10.0
@@ -39,8 +39,6 @@ SPARE_AFTER = 12.0
 CHECKED_EVERY = 2.0
 #: Seconds that replicas have to confirm a write. Well below the time limit of a command.
 CONFIRMED_WITHIN = 0.5
-
-Value = str | int
 
 
 class NotConnectedError(Exception):
@@ -76,7 +74,7 @@ class Call(NamedTuple):
         script, key_count, values, _ = self
         if by_source:
             return packed(("EVAL", script.source, key_count, *values))
-        return _evalsha(script.sha, key_count, len(values)) + _packed_words(values)
+        return packed_evalsha(script.sha, key_count, values)
 
 
 class Route(ABC):
@@ -269,7 +267,9 @@ class Connections(Route):
 
     def close(self) -> None:
         """Close the free connections now. Those in use are closed when their command ends."""
-        self._start_anew_in_a_fork()
+        if self._pid != os.getpid():
+            # The parent process still uses its connections, so a forked child needs its own.
+            self._free, self._pid = deque(), os.getpid()
         self._era += 1
         with suppress(IndexError):  # another thread may take or close them at the same time
             while True:
@@ -335,8 +335,7 @@ class Connections(Route):
         ``era`` is the count of such calls when the connection was taken.
         """
         try:
-            connection.send_packed_command(_joined(questions) if questions[1:] else questions)
-            answers = [_answer_or_error(connection) for _ in questions]
+            answers = exchange(connection, questions)
             if questions[-1] is _ROLE:  # all replicas have to confirm, so WAIT follows now
                 answers[-1] = _confirmed_by_all(connection, answers[-1])
         except BaseException as error:
@@ -381,8 +380,7 @@ class Connections(Route):
         Returns:
             The server's run id, which changes with each restart; empty if our user may not ask.
         """
-        connection.send_packed_command([packed(("HELLO",)), packed(("INFO", "server"))])
-        hello, info = _answer_or_error(connection), _answer_or_error(connection)
+        hello, info = exchange(connection, [packed(("HELLO",)), packed(("INFO", "server"))])
         self._check_kind(hello)
         about = as_fields(info) if isinstance(info, str) else {}
         now, uptime = about.get("server_time_usec", ""), about.get("uptime_in_seconds", "")
@@ -408,7 +406,8 @@ class Connections(Route):
 
         One that was idle for long is checked first, and dropped if the server has closed it.
         """
-        self._start_anew_in_a_fork()
+        if self._pid != os.getpid():
+            self.close()
         while True:
             try:
                 connection, since = self._free.pop()
@@ -418,11 +417,6 @@ class Connections(Route):
                 return connection
             connection.disconnect()
 
-    def _start_anew_in_a_fork(self) -> None:
-        if self._pid != os.getpid():
-            # The parent process still uses its connections, so a forked child needs its own.
-            self._free, self._pid = deque(), os.getpid()
-
 
 #: Mode or role that a server reports → why it cannot keep locks at this address.
 UNFIT = {
@@ -431,43 +425,6 @@ UNFIT = {
     "sentinel": "is a Redis Sentinel: write redis+sentinel://HOST:PORT/MASTER_NAME for its address",
     "replica": "is a replica, which cannot keep locks: use its primary",
 }
-
-
-def packed(words: Sequence[Value]) -> bytes:
-    """A command in the protocol of Redis.
-
-    Raises:
-        ValueError: A word is neither text nor a number, or no UTF-8 text.
-    """
-    return b"*%d\r\n" % len(words) + _packed_words(words)
-
-
-@cache
-def _evalsha(sha: str, key_count: int, value_count: int) -> bytes:
-    """What all calls of a script with so many keys and arguments begin with."""
-    return b"*%d\r\n" % (3 + value_count) + _packed_words(("EVALSHA", sha, key_count))
-
-
-def _packed_words(words: Iterable[Value]) -> bytes:
-    parts = []
-    for word in words:
-        text = word if type(word) is str else str(word) if type(word) is int else _plain(word)
-        parts.append(f"${len(text if text.isascii() else text.encode())}\r\n{text}\r\n")
-    return "".join(parts).encode()
-
-
-def _joined(questions: Sequence[bytes]) -> list[bytes]:
-    """Commands in few pieces. redis-py sends each piece by itself, within its own time limit."""
-    return [b"".join(questions[first : first + 100]) for first in range(0, len(questions), 100)]
-
-
-def _plain(word: Any) -> str:
-    """The text or number in a subclass of ``str`` or ``int``, such as a member of an enum."""
-    if isinstance(word, str):
-        return str.__str__(word)
-    if isinstance(word, int) and not isinstance(word, bool):
-        return int.__repr__(word)
-    raise ValueError(f"{type(word).__name__} is neither text nor a number")
 
 
 #: Sent before a question about a slot that a cluster is moving to the server.
@@ -489,8 +446,7 @@ def _confirmed_by_all(connection: Any, role: Any) -> Any:
         return role
     listed = role[2] if role[0] == "master" else ()  # a former primary lists none, and refuses WAIT
     replicas = max(1, sum(offset not in (0, "0") for *_, offset in listed))
-    connection.send_packed_command([_waiting_for(replicas)])
-    confirmed_by = _answer_or_error(connection)
+    (confirmed_by,) = exchange(connection, [_waiting_for(replicas)])
     return confirmed_by if isinstance(confirmed_by, RedisError) else (confirmed_by, replicas)
 
 
@@ -504,22 +460,6 @@ def as_mapping(answer: Any) -> Mapping[str, Any]:
 def as_fields(info: str) -> dict[str, str]:
     """The fields in an answer to INFO."""
     return dict(line.split(":", 1) for line in info.splitlines() if ":" in line)
-
-
-def is_of_a_replica(error: BaseException) -> bool:
-    """Whether a server refuses a write because it is a replica, perhaps since a failover."""
-    # Redis 6.2 wraps errors inside a script in its own text, so redis-py does not recognise them.
-    return isinstance(error, ReadOnlyError) or "-READONLY" in str(error)
-
-
-def _answer_or_error(connection: Any) -> Any:
-    """Read one reply. An error reply is returned instead of raised, except for READONLY."""
-    try:
-        return connection.read_response()
-    except ResponseError as error:
-        if is_of_a_replica(error):
-            raise  # the server is no primary any more, so the caller has to look for the new one
-        return error
 
 
 def _is_quiet(connection: Any) -> bool:

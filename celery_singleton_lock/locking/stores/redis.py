@@ -118,13 +118,13 @@ from .connections import (
     NotConnectedError,
     Route,
     UnfitServerError,
-    Value,
     as_fields,
 )
 from .pasted import advice_on, check_tls
 from .scripts import Order, Script, load_script
 from .sentinel import PrimaryBySentinel
 from .urls import CLUSTER, SENTINEL, RedisAddress, read_url
+from .wire import Value
 
 #: Version of what the scripts leave in Redis. A new release raises it if the scripts of the old one
 #: would misread its locks. Workers of the old release may go on until the deploy has replaced them.

@@ -8,7 +8,8 @@ from typing import Any
 from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import RedisError
 
-from .connections import as_mapping, packed
+from .connections import as_mapping
+from .wire import packed
 
 
 class PrimaryBySentinel:
