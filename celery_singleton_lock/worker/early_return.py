@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Collection
+from itertools import zip_longest
 from typing import Any
 
 from ..messages.broker import redis_client
@@ -36,6 +37,27 @@ LOOK_EVERY, RENEW_ALL_EVERY = 1.0, 10
 NAMED_AT_ONCE, PUT_BACK_AT_ONCE = 1000, 100
 #: Seconds until the list expires if no worker uses it any more.
 LIST_LIVES = 86400
+
+#: Enters the first ``count`` delivery tags with the time of Redis, and removes the others. If any
+#: entries have lapsed, it returns the time up to which they have. The broker allows scripts,
+#: because kombu needs one for its own mutex.
+_UPDATE = """
+local list, lives, returns_after, count = KEYS[1], ARGV[1], ARGV[2], ARGV[3]
+local clock = redis.call("TIME")
+local now, entries = string.format("%s.%06d", clock[1], clock[2]), {}
+for i = 1, count do
+  entries[2 * i - 1], entries[2 * i] = now, ARGV[3 + i]
+end
+if #entries > 0 then
+  redis.call("ZADD", list, unpack(entries))
+end
+if #ARGV > 3 + count then
+  redis.call("ZREM", list, unpack(ARGV, 4 + count))
+end
+redis.call("EXPIRE", list, lives)
+local latest = string.format("%.6f", now - returns_after)
+return redis.call("ZCOUNT", list, "-inf", latest) > 0 and latest
+"""
 
 
 def list_of(channel: Any) -> str:
@@ -97,18 +119,15 @@ class EarlyReturn:
         new, gone = tags if renews_all else tags - self._known, self._known - tags
         if not (new or gone or renews_all):
             return
-        client = redis_client(self._channel)
-        seconds, microseconds = client.time()
-        now = seconds + microseconds / 1e6
-        for batch in _in_parts(new):
-            client.zadd(self._list, dict.fromkeys(batch, now))
-        for batch in _in_parts(gone):
-            client.zrem(self._list, *batch)
+        update = redis_client(self._channel).register_script(_UPDATE)
+        # In one call as a rule. The last call's answer counts, because all is renewed by then.
+        parts = zip_longest(_in_parts(new) or [[]], _in_parts(gone), fillvalue=())
+        for entered, removed in parts:
+            args: list[Any] = [LIST_LIVES, RETURNS_AFTER, len(entered), *entered, *removed]
+            lapsed_until: Any = update([self._list], args)
         self._known = tags
-        if renews_all:
-            client.expire(self._list, LIST_LIVES)
-            if client.zcount(self._list, "-inf", now - RETURNS_AFTER):
-                self._consumer.call_soon(self._put_back, now - RETURNS_AFTER)
+        if renews_all and lapsed_until:
+            self._consumer.call_soon(self._put_back, float(lapsed_until))
 
     def _put_back(self, latest: float) -> None:
         """Put back the messages of dead workers: those whose entries are no newer than ``latest``.

@@ -134,3 +134,46 @@ def test_a_broker_that_returns_them_soon_or_by_itself_needs_no_such_thing(new_wo
     with Connection("memory://") as connection:
         in_memory = SimpleNamespace(connection=connection)
         assert not EarlyReturn.is_needed(in_memory)
+
+
+@pytest.fixture
+def without_thread(monkeypatch):
+    """Workers look only when a test says so."""
+    monkeypatch.setattr(EarlyReturn, "_go_on", lambda _: None)
+
+
+@pytest.mark.usefixtures("without_thread")
+@pytest.mark.parametrize("count", [0, 20])
+def test_a_worker_renews_its_entries_and_looks_for_dead_workers_in_one_round_trip(
+    private_server, new_worker, deliver, count
+):
+    worker = new_worker()
+    deliver(worker, count)
+    worker.early._look(renews_all=True)
+    del worker.fetched[::2]
+    with private_server.client() as client:
+        before = client.info("stats")["total_reads_processed"]
+
+        worker.early._look(renews_all=True)
+
+        assert client.info("stats")["total_reads_processed"] - before == 1 + 1  # INFO itself
+        assert noted(client).keys() == {each.delivery_tag for each in worker.fetched}
+
+
+@pytest.mark.usefixtures("without_thread")
+def test_thousands_of_entries_come_and_go_in_the_form_that_earlier_releases_read(
+    private_server, new_worker
+):
+    worker = new_worker()
+    with private_server.client() as client:
+        for numbers in (range(10_000), range(9000, 11_500)):
+            worker.fetched[:] = [SimpleNamespace(delivery_tag=str(each)) for each in numbers]
+            client.script_flush()  # as a restart does
+            began, _ = client.time()
+
+            worker.early._look(renews_all=True)
+
+            entries = noted(client)
+            assert entries.keys() == set(map(str, numbers))
+            assert began <= min(entries.values()) <= max(entries.values()) < client.time()[0] + 1
+            assert client.ttl("unacked_index:held-back") > 0
