@@ -180,7 +180,10 @@ class _Watch(Collector):
         )
         by_name, locks = defaultdict(list), Locks(self._app)
         found = list(locks)
-        for lock, seats in zip(found, locks.seats([each.key for each in found]), strict=True):
+        taken = [each.key for each in found if each.holder]
+        seats_of = dict(zip(taken, locks.seats(taken), strict=True))
+        for lock in found:
+            seats = seats_of.get(lock.key, ())
             starts = [seat.holder.since for seat in seats if seat.holder.state == "held"]
             by_name[plain(name_and_digest(lock.key)[0])].append((lock, starts))
         for name, its_locks in by_name.items():

@@ -2,22 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from typing import Any
 
 import click
 
 from ..app.locks import AppLocks
-from ..app.task_pauses import TaskPause, TaskPauses
+from ..app.task_pauses import TaskPauses
 from ..options.names import in_own_words
-from ..overview import Locks
 from ..plain_text import plain
 from ..worker.advice import on_setup, tasks_that_lock
 from ..worker.setup import PACKAGES
 from .asking import NO, Verb, as_json, timeout
 from .fleet import Fleet, ask_fleet, concerns_of_workers, differences, unread_queues
 from .messages import Queues, queue_of
-from .seen import locks_and_pauses
 from .showing import said_of_task, say, say_json, task_pause_as_data
 from .tables import Column, say_table
 
@@ -47,20 +45,19 @@ def doctor(ctx: click.Context, /, is_json: bool, timeout: float, **_: Any) -> No
     AppLocks.of(app).check()
     fleet = ask_fleet(app, timeout)
     concerns = [in_own_words(app, each) for each in _concerns(app, fleet)]
-    paused = locks_and_pauses(Locks(app))[1]
-    concerns += _on_pauses(app, fleet, paused)
+    concerns += _on_pauses(app, fleet)
     if is_json:
         found = {
             "store": fleet.here["locks"],
             "versions": {name: fleet.here["versions"][name] for name in PACKAGES},
             "workers": list(fleet.tasks),
-            "paused_tasks": [task_pause_as_data(each) for each in paused],
+            "paused_tasks": [task_pause_as_data(each) for each in fleet.paused],
         }
         say_json(ctx, {**found, "setups": fleet.setups, "concerns": concerns})
     else:
         if not ctx.obj.quiet:
             _say_setup(ctx, fleet)
-            say(ctx, *(said_of_task(each) for each in paused if each.is_complete))
+            say(ctx, *(said_of_task(each) for each in fleet.paused if each.is_complete))
             if not concerns:
                 say(ctx, "Nothing to mend")
         for concern in concerns:
@@ -83,12 +80,12 @@ def _concerns(app: Any, fleet: Fleet) -> Iterator[str]:
         yield from AppLocks.of(app).store.concerns()
 
 
-def _on_pauses(app: Any, fleet: Fleet, paused: Sequence[TaskPause]) -> Iterator[str]:
+def _on_pauses(app: Any, fleet: Fleet) -> Iterator[str]:
     """Warn where a paused task may run all the same. The pause itself is nothing to mend."""
     older = [
         each for each in fleet.with_locks if "knows_task_pauses" not in fleet.setups.get(each, {})
     ]
-    for each in paused:
+    for each in fleet.paused:
         if not each.is_complete:
             yield said_of_task(each)
         tasks = {task.task_name for task in TaskPauses(app).tasks_of(each.lock_name)}

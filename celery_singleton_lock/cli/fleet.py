@@ -12,13 +12,14 @@ from typing import Any, NamedTuple
 from celery.exceptions import CeleryCommandException
 
 from ..app.locks import AppLocks
+from ..app.task_pauses import TaskPause
 from ..locking.keys import probe_key
 from ..locking.stores.base import Claimant, LockRequest
 from ..overview import Locks
 from ..worker.remote_command import COMMAND
 from ..worker.setup import setup_of
 from .asking import ask_workers
-from .seen import look_at_all
+from .seen import SeenLock, locks_and_pauses
 
 #: Seconds by which two clocks may differ without a warning.
 CLOCKS_DIFFER = 1.0
@@ -40,6 +41,7 @@ class Fleet(NamedTuple):
         tasks: Worker → task → which locks it takes, as text; empty if it takes none.
         queues: Worker → the queues that it consumes.
         silent: Workers that have locks or waiting runs, and do not answer.
+        paused: The pauses of whole tasks.
     """
 
     here: Setup
@@ -47,6 +49,7 @@ class Fleet(NamedTuple):
     tasks: Mapping[str, Mapping[str, str]]
     queues: Mapping[str, Sequence[str]]
     silent: Sequence[str]
+    paused: Sequence[TaskPause] = ()
 
     @property
     def with_locks(self) -> list[str]:
@@ -69,12 +72,15 @@ def ask_fleet(app: Any, seconds: float) -> Fleet:
         answers = ask_workers(app, COMMAND, seconds, with_locks, probe=key)
         here = setup_of(app, probe=key)
     setups = {worker: each["setup"] for worker, each in answers.items() if each.get("setup")}
+    locks = Locks(app)
+    found, paused = locks_and_pauses(locks)
     return Fleet(
         here,
         {worker: {**each, "sees_us": each["probe"] == probe_id} for worker, each in setups.items()},
         tasks,
         {worker: [each["name"] for each in consumed or ()] for worker, consumed in queues.items()},
-        sorted(_with_locks_now(app) - set(tasks)),
+        sorted(_workers_of(locks, found) - set(tasks)),
+        paused,
     )
 
 
@@ -103,10 +109,8 @@ def _probe(app: Any) -> Iterator[tuple[str, str]]:
         locks.store.release(key, probe_id)
 
 
-def _with_locks_now(app: Any) -> set[str]:
-    """The workers with a lock, or with runs that wait for one."""
-    locks = Locks(app)
-    found = look_at_all(locks)
+def _workers_of(locks: Locks, found: Sequence[SeenLock]) -> set[str]:
+    """The workers with one of these locks, or with runs that wait for one."""
     holders = (holder for each in found for holder in each.holders)
     workers = {each.worker for each in holders if each.task_id and each.state == "held"}
     waited_for = [each.key for each in found if each.waiting][:500]

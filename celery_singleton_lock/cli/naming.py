@@ -12,6 +12,7 @@ import click
 from ..app.task_pauses import TaskPauses
 from ..errors import Holder
 from ..locking.keys import is_wildcard, lock_told_by, name_and_digest, named_lock_key, queued_key
+from ..locking.stores.base import LockStatus
 from ..overview import Locks
 from ..plain_text import bare, plain
 from .asking import end_with_no
@@ -33,14 +34,14 @@ def key_of(locks: Locks, typed: str) -> str:
         CeleryCommandException, click.UsageError: It names none, or several. They are listed.
     """
     # Also the idle locks of a paused task, which an earlier list may have shown.
-    found = with_seats(locks, (each for each in locks._statuses() if not is_wildcard(each.key)))
+    found = [each for each in locks._statuses() if not is_wildcard(each.key)]
     named = named_in(typed, found, locks.key_prefix)
     free_key = None if named else _free_lock(typed, locks.key_prefix, found)
     if free_key:
         return free_key
     if len(named) == 1 and not _has_several(typed):
         return named[0].key
-    message = _candidates(typed, named or _like(typed, found))
+    message = _candidates(typed, named or _like(typed, with_seats(locks, found)))
     # Exit code 1 if the text names several locks, or looks like the "name:digest" of a free one.
     # Anything else is a usage error, also what begins like a whole key: a valid one returned above.
     if named or (
@@ -95,13 +96,13 @@ def _holders_named(typed: str, holders: Sequence[Holder]) -> list[Holder]:
     return [each for each in holders if _name_of(each) in ids]
 
 
-def named_in(text: str, found: Sequence[SeenLock], prefix: str) -> list[SeenLock]:
+def named_in(text: str, found: Sequence[LockStatus], prefix: str) -> list[LockStatus]:
     """The locks that a text names in full: by name and digest, or by the digest alone."""
     text = text.replace("\\{", "{").replace("\\}", "}")  # as redis-cli shows a key in a list
     return [each for each in found if _is_named(each, text, prefix)]
 
 
-def _is_named(status: SeenLock, text: str, prefix: str) -> bool:
+def _is_named(status: LockStatus, text: str, prefix: str) -> bool:
     """Whether the text names this lock, as ``shop.report:0d5f8a21`` or by the digest alone.
 
     The name may be shortened to ``report`` or ``…port``. A reservation beside the lock has the same
@@ -149,7 +150,7 @@ def _has_several(text: str) -> bool:
     return any(not digest.startswith(digests[0]) for digest in digests)
 
 
-def _free_lock(typed: str, prefix: str, found: Sequence[SeenLock]) -> str | None:
+def _free_lock(typed: str, prefix: str, found: Sequence[LockStatus]) -> str | None:
     """The key of a free lock, typed as a whole key or as ``name:digest`` with the whole digest.
 
     ``None`` if that is no valid key of this app, or is probably a typo for one of ``found``, the
@@ -187,7 +188,7 @@ def _like(typed: str, found: Sequence[SeenLock]) -> list[SeenLock]:
     return [each for each in found if name_and_digest(each.key)[0] in meant]
 
 
-def _candidates(typed: str, found: Sequence[SeenLock]) -> str:
+def _candidates(typed: str, found: Sequence[LockStatus | SeenLock]) -> str:
     """The error message for a text that does not name one lock, with ``found`` as suggestions."""
     if not found:
         return (

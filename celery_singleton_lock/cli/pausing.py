@@ -16,7 +16,7 @@ from ..overview import Locks
 from ..plain_text import plain
 from .asking import Verb, end_with_no
 from .naming import key_of, lock_name_in
-from .seen import look_at_all
+from .seen import with_seats
 from .showing import confirm, is_in_queue, paused_by, short, span, whose
 from .typed import duration
 
@@ -109,7 +109,7 @@ def _sharing(app: Any, name: str) -> Iterator[str]:
 
 def _not_stopped(locks: Locks, name: str) -> Iterator[str]:
     """Lines on what may run although all locks of this name are paused."""
-    found = [each for each in look_at_all(locks) if name_and_digest(each.key)[0] == name]
+    found = with_seats(locks, (each for each in locks if name_and_digest(each.key)[0] == name))
     count = sum(holder.state in _GOES_ON for each in found for holder in each.holders)
     if count:
         yield "1 run goes on until its end" if count == 1 else f"{count} runs go on until their end"

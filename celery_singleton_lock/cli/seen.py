@@ -72,5 +72,11 @@ def look_at_all(locks: Locks) -> list[SeenLock]:
 
 def locks_and_pauses(locks: Locks) -> tuple[list[SeenLock], list[TaskPause]]:
     """Those locks and the pauses of whole tasks, with one look through the store."""
+    found, pauses = statuses_and_pauses(locks)
+    return with_seats(locks, found), pauses
+
+
+def statuses_and_pauses(locks: Locks) -> tuple[list[LockStatus], list[TaskPause]]:
+    """The locks without their seats, which cost a script for each lock; and the pauses of tasks."""
     found = list(locks._statuses())
-    return with_seats(locks, filter(is_lock, found)), task_pauses_in(found)
+    return list(filter(is_lock, found)), task_pauses_in(found)

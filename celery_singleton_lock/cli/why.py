@@ -26,7 +26,7 @@ from .asking import NO, UNAVAILABLE, Verb, as_json, ask_workers, end_with_no, ti
 from .messages import Queues
 from .naming import MOST_NAMED, lock_name_in, named_in
 from .obstacles import in_a_circle, tell_of_locks, who_has, why_no_seat
-from .seen import SeenLock, locks_and_pauses, look_at, look_at_all
+from .seen import SeenLock, look_at, look_at_all, statuses_and_pauses, with_seats
 from .showing import (
     age,
     as_data,
@@ -147,12 +147,14 @@ def _locks_named(app: Any, task: str, text: str) -> tuple[list[SeenLock], TaskPa
     if not task and re.search(r"\[|\btask |[0-9a-f]{8}-", text):
         return [], None  # it names a run: "name[id]", "task id", or a UUID
     locks = Locks(app)
-    found, pauses = locks_and_pauses(locks)
+    found, pauses = statuses_and_pauses(locks)
     name = lock_name_in(app, task or text) if task or pauses else None
     paused = next((each for each in pauses if each.lock_name == name), None)
     if task or paused:
-        return [each for each in found if name_and_digest(each.key)[0] == name], paused
-    return named_in(text, found, locks.key_prefix), None
+        named = [each for each in found if name_and_digest(each.key)[0] == name]
+    else:
+        named = named_in(text, found, locks.key_prefix)
+    return with_seats(locks, named), paused
 
 
 class _Search:
@@ -171,6 +173,8 @@ class _Search:
         self.task_id = ids[-1]
         #: The workers that have answered; ``None`` before all were asked.
         self._workers: list[str] | None = None
+        #: The task ids of holders and waiting runs that the last look at the store came across.
+        self._ids_in_store: list[str] = []
 
     def _is_meant(self, task_id: str) -> bool:
         """Whether this is one of the ids searched for. If so, also store it in ``self.task_id``."""
@@ -201,7 +205,8 @@ class _Search:
     def answer_to_prefix(self) -> Answer | None:
         """What became of the run whose id begins with the typed text; ``None`` if there is none.
 
-        From then on, this search looks for that run's whole id.
+        Call it after :meth:`answer` has found nothing, and so has read all holders and lines. From
+        then on, this search looks for that run's whole id.
 
         Raises:
             CeleryCommandException: There are several such runs.
@@ -222,10 +227,7 @@ class _Search:
 
         Looks at holders, waiting runs and workers, and at the queues only if that finds none.
         """
-        found = look_at_all(self._locks)
-        seen_ids = [holder.task_id for each in found for holder in each.holders]
-        waited_for = [each.key for each in found if each.waiting]
-        seen_ids += [waiter.task_id for _, line in self._lines(waited_for) for waiter in line]
+        seen_ids = [*self._ids_in_store]
         for command in ("active", "reserved", "scheduled"):
             for requests in self._ask_all(command).values():
                 seen_ids += [each.get("request", each)["id"] for each in requests]
@@ -246,6 +248,7 @@ class _Search:
     def in_store(self) -> Answer | None:
         """Look for the run in the lock store: it may hold a lock, or wait in line."""
         found = look_at_all(self._locks)
+        self._ids_in_store = [holder.task_id for each in found for holder in each.holders]
         by_state = {
             holder.state: (each.about(holder), holder)
             for each in found
@@ -315,6 +318,7 @@ class _Search:
             return None
         holding_back: set[str] = set()
         for key, line in self._lines(list(waited_for)):
+            self._ids_in_store += [waiter.task_id for waiter in line]
             for waiter in line:
                 if self._is_meant(waiter.task_id):
                     return self._as_waiter(waited_for[key], line, waiter)

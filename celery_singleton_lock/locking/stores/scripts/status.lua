@@ -27,7 +27,9 @@ if #places > 0 then
     local count = packed and string.match(packed, '"waiting":(%d+)') or 1
     waiting = waiting + (packed and tonumber(count) or 0)
   end
-  waiting = waiting + math.max(0, redis.call("ZCARD", line) - most)
+end
+if #places == tonumber(most) then
+  waiting = waiting + redis.call("ZCARD", line) - most
 end
 
 answer[8] = waiting
