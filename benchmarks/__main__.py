@@ -17,7 +17,20 @@ from pathlib import Path
 
 from redis_server import RedisServer
 
-from . import brokers, keys, leases, limits, pairs, plots, publishing, replicas, runs, waiting
+from . import (
+    brokers,
+    fleet,
+    keys,
+    leases,
+    limits,
+    pairs,
+    plots,
+    publishing,
+    replicas,
+    runs,
+    scripts,
+    waiting,
+)
 from .contenders import BROKER, LOCKS
 from .effort import QUICK, Effort, tell
 from .report import Section, markdown, write_into
@@ -65,6 +78,8 @@ def _arguments() -> argparse.Namespace:
         "leases",
         "brokers",
         "limits",
+        "scripts",
+        "fleet",
     )
     parser.add_argument("--rounds", type=int, help="interleaved rounds (15; --quick: 3)")
     parser.add_argument("--only", choices=names, action="append", help="may be repeated")
@@ -98,6 +113,8 @@ def _measurements(
         "leases": lambda: leases.measure(locks, effort),
         "brokers": lambda: brokers.measure(locks, effort),
         "limits": lambda: limits.measure(servers.broker, effort),
+        "scripts": lambda: scripts.measure(effort),
+        "fleet": lambda: fleet.measure(effort),
     }
     return measurements, str(servers.locks.info("server")["redis_version"])
 

@@ -20,6 +20,9 @@ class Effort(NamedTuple):
         processes: How many wait in line.
         leases: How many are renewed.
         waiters: Runs that wait in one worker.
+        fleet: Simulated processes that wait.
+        fleets: How many kinds of fleets are simulated; ``None`` for all.
+        dozes: For how many dozes of its processes a fleet is watched.
     """
 
     rounds: int = 15
@@ -29,9 +32,22 @@ class Effort(NamedTuple):
     processes: int = 50
     leases: int = 1000
     waiters: int = 2000
+    fleet: int = 5000
+    fleets: int | None = None
+    dozes: int = 2
 
 
-QUICK = Effort(rounds=3, runs=50, pairs=100, duplicates=50, processes=10, waiters=200)
+QUICK = Effort(
+    rounds=3,
+    runs=50,
+    pairs=100,
+    duplicates=50,
+    processes=10,
+    waiters=200,
+    fleet=250,
+    fleets=2,
+    dozes=1,
+)
 
 
 def in_turn(what: str, contenders: Sequence[T], rounds: int) -> Iterator[T]:

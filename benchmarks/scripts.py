@@ -1,0 +1,221 @@
+"""What each operation costs the server: CPU, with its part of the network, and memory.
+
+Python cannot make calls as fast as Redis answers them. To saturate the server, the bytes that the
+store has sent are recorded, and sent again over bare sockets: one command at a time on each.
+"""
+
+from __future__ import annotations
+
+import math
+import socket
+import time
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, closing
+from functools import partial
+from secrets import token_hex
+from typing import Any
+from unittest.mock import patch
+from uuid import uuid4
+
+import redis
+
+from celery_singleton_lock.locking.keys import message_key
+from celery_singleton_lock.locking.store_lease import new_owner_token
+from celery_singleton_lock.locking.stores import store_from_url
+from celery_singleton_lock.locking.stores.base import (
+    Claimant,
+    LockRequest,
+    LockStore,
+    Mark,
+    Parked,
+    ParkedRun,
+    Place,
+)
+from redis_server import RedisServer
+
+from . import looking, ours
+from .clocks import NO_CPU_CLOCK, cpu_seconds, seconds
+from .effort import Effort, in_turn
+from .report import Section, Table, spread
+
+TITLE = "What an operation costs Redis"
+#: Connections that saturate the server. Each has a lock of its own.
+CLIENTS = 50
+#: How many things of a kind are stored to weigh one.
+WEIGHED = 5000
+
+
+class _Caller:
+    """One client's operations on one lock. Each checks that it has done what its name says."""
+
+    def __init__(self, store: LockStore, number: int, limit: int = 1) -> None:
+        self._store, self._key, self._mailbox = store, ours.key((number, 0)), token_hex(8)
+        self._first, self._second = self._request(limit), self._request(limit)
+
+    def _request(self, limit: int) -> LockRequest:
+        claimant = Claimant(str(uuid4()), "celery@worker-1234", 12345)
+        return LockRequest(self._key, new_owner_token(limit), ours.TTL, claimant, mark=self._mark())
+
+    def _mark(self, is_needed: bool = False) -> Mark:
+        """A new one each time, because a run that finds its own mark could not be repeated."""
+        return Mark(message_key(self._key, "done", token_hex(12)), 3600.0, is_needed)
+
+    def _parked(self, request: LockRequest, runs: int) -> list[Parked]:
+        task_id, worker, pid, _ = request.claimant
+        run = ParkedRun(time.time_ns() // 1000, request.owner_token, task_id)
+        return [Parked(self._key, self._mailbox, worker, pid, [run] * runs)]
+
+    def take(self) -> None:
+        assert self._store.acquire(self._first).is_acquired
+
+    def run(self, is_marked: bool = False) -> None:
+        assert self._store.acquire(self._second).is_acquired
+        assert self._store.release(self._key, self._second.owner_token, mark=self._mark(is_marked))
+
+    def reserve(self) -> None:
+        assert self._store.reserve(self._key, self._second.claimant, ours.TTL).is_reserved
+
+    def reserve_and_run(self) -> None:
+        self.reserve()
+        self.run()
+
+    def be_refused(self) -> None:
+        assert not self._store.acquire(self._second).is_acquired
+
+    def be_duplicate(self) -> None:
+        assert not self._store.reserve(self._key, self._second.claimant, ours.TTL).is_reserved
+
+    def renew(self) -> None:
+        assert self._store.renew(*self._first.claim)
+
+    def report(self, runs: int = 1) -> None:
+        assert self._store.park_and_doze(self._parked(self._second, runs))[self._key].seconds
+
+    def hand_over(self) -> None:
+        """The other run gets the lock. After two calls, all is as it was."""
+        store, holder, heir = self._store, self._first, self._second
+        (parked,) = self._parked(heir, 1)
+        store.park([parked])
+        assert store.release(self._key, holder.owner_token, mark=self._mark(True))
+        assert store.await_call(store.box_of(self._mailbox, self._key), 0.5)
+        assert store.acquire(heir._replace(place=Place(parked.runs[0].number, 0, 0.0))).is_acquired
+        self._first, self._second = heir, holder
+
+    def look(self) -> None:
+        assert self._store.status(self._key).holder
+
+
+#: What is done; whether the lock is held before; and its ``lock_limit``.
+Operation = tuple[Callable[[_Caller], None], bool, int]
+
+OPERATIONS: dict[str, Operation] = {
+    "free lock taken and released": (_Caller.run, False, 1),
+    "lock reserved, taken and released": (_Caller.reserve_and_run, False, 1),
+    "seat taken and released": (_Caller.run, True, 10),
+    "hand-over: report, release, call, take": (_Caller.hand_over, True, 1),
+    "refusal": (_Caller.be_refused, True, 1),
+    "duplicate at publish": (_Caller.be_duplicate, True, 1),
+    "renewal": (_Caller.renew, True, 1),
+    "renewal of a seat": (_Caller.renew, True, 10),
+    "report of 1 waiting run": (_Caller.report, True, 1),
+    "report of 10 waiting runs": (partial(_Caller.report, runs=10), True, 1),
+    "status of a lock": (_Caller.look, True, 1),
+}
+STORED: dict[str, Operation] = {
+    "held lock": (_Caller.take, False, 1),
+    "mark of a run that has succeeded": (partial(_Caller.run, is_marked=True), False, 1),
+    "reservation": (_Caller.reserve, False, 1),
+    "lock with one seat": (_Caller.take, False, 10),
+    "line with 1 run of one process": (_Caller.report, True, 1),
+    "line with 10 runs of one process": (partial(_Caller.report, runs=10), True, 1),
+}
+COLUMNS = (
+    *("round trips", "µs of Redis, one client", f"µs of Redis, {CLIENTS} clients"),
+    *(f"a second, {CLIENTS} clients", "% of a core then"),
+)
+
+
+def measure(effort: Effort) -> Section:
+    """Measure each operation, what stays in memory, and a look at all locks."""
+    if NO_CPU_CLOCK:
+        return Section([Table(TITLE, COLUMNS, {}, absent={"all": NO_CPU_CLOCK})], [])
+    turns = defaultdict(list)
+    with RedisServer() as server, closing(store_from_url(server.url(), "benchmark")) as store:
+        for name in in_turn("scripts", list(OPERATIONS), effort.rounds):
+            calls = _prepared(server, store, OPERATIONS[name], CLIENTS)
+            turns[name].append(_turn(server, calls, effort.pairs))
+        sizes = {
+            name: [_bytes_of(server, _prepared(server, store, each, WEIGHED))]
+            for name, each in STORED.items()
+        }
+    rows = {name: [*map(spread, zip(*each[1:], strict=True))] for name, each in turns.items()}
+    memory = Table("Memory in Redis", ("bytes",), sizes)
+    return Section([Table(TITLE, COLUMNS, rows, drawn=2), memory, looking.table(effort)], [])
+
+
+def _prepared(
+    server: RedisServer, store: LockStore, operation: Operation, count: int
+) -> list[Callable[[], None]]:
+    """Empty the server, and return the operation for so many locks."""
+    call, is_held, limit = operation
+    with server.client() as client:
+        client.flushall()
+    callers = [_Caller(store, number, limit) for number in range(count)]
+    for each in callers if is_held else ():
+        each.take()
+    return [partial(call, each) for each in callers]
+
+
+def _turn(server: RedisServer, calls: Sequence[Callable[[], None]], times: int) -> list[float]:
+    """The cells of one row, from one round."""
+    pids = [server.process.pid]
+    before = cpu_seconds(pids)
+    seconds(calls[0], times)
+    alone = (cpu_seconds(pids) - before) / times
+    recorded, repeats = [_sent_by_two(call) for call in calls], math.ceil(times / 10)
+    used, took = _send_again(server, [each * repeats for each in recorded])
+    for call in calls:
+        call()  # fails if the repeated commands have left the lock in another state
+    done = 2 * repeats * len(calls)
+    return [len(recorded[0]) / 2, alone * 1e6, used / done * 1e6, done / took, 100 * used / took]
+
+
+def _sent_by_two(call: Callable[[], None]) -> list[bytes]:
+    """The commands that two calls send."""
+    sent, send = [], redis.Connection.send_packed_command
+
+    def record(connection: Any, pieces: Sequence[bytes], *args: Any, **kwargs: Any) -> None:
+        sent.append(b"".join(pieces))
+        send(connection, pieces, *args, **kwargs)
+
+    with patch.object(redis.Connection, "send_packed_command", record):
+        call()
+        call()
+    assert sent
+    return sent
+
+
+def _send_again(server: RedisServer, commands: Sequence[Sequence[bytes]]) -> tuple[float, float]:
+    """Send each client's commands. Returns the seconds of the server's CPU, and by the wall."""
+    pids, address = [server.process.pid], ("127.0.0.1", server.port)
+    with ExitStack() as stack:
+        clients = [stack.enter_context(socket.create_connection(address)) for _ in commands]
+        for client in clients:
+            client.sendall(b"PING\r\n")
+        before, began = cpu_seconds(pids), time.perf_counter()
+        for step in (*zip(*commands, strict=True), [b""] * len(clients)):
+            for client, command in zip(clients, step, strict=True):
+                answer = client.recv(4096)  # to the command before; it fits into one packet
+                assert answer[:1] not in (b"", b"-"), answer
+                client.sendall(command)
+        return cpu_seconds(pids) - before, time.perf_counter() - began
+
+
+def _bytes_of(server: RedisServer, calls: Sequence[Callable[[], None]]) -> float:
+    """By how many bytes one of these calls lets the server's memory grow."""
+    with server.client() as client:
+        before = client.info("memory")["used_memory"]
+        for call in calls:
+            call()
+        return float(client.info("memory")["used_memory"] - before) / len(calls)
