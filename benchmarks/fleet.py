@@ -180,7 +180,11 @@ class Fleet:
         Raises:
             NotMeasuredError: Not all processes were in line all the time.
         """
-        self._check_places(self._plan.processes)
+        try:
+            self._check_places(self._plan.processes)
+        except NotMeasuredError:  # to start their threads, the hosts may need longer than planned
+            time.sleep(LONGEST_DOZE)
+            self._check_places(self._plan.processes)
         before, taken = self._client.info(), self._takings.qsize()
         began, clocks = time.monotonic(), []
         for window in range(WINDOWS + 1):

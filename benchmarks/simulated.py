@@ -1,4 +1,4 @@
-"""Simulated processes that wait for locks: a few hundred of them in each real process, their host.
+"""Simulated processes that wait for locks: many of them in each real process, their host.
 
 Each has its own store, connections and threads, and waits with the package's real code.
 Celery's consumer, timer and pool are stand-ins, and there is no broker.
@@ -10,6 +10,7 @@ import gc
 import heapq
 import os
 import signal
+import sys
 import threading
 import time
 import traceback
@@ -24,6 +25,7 @@ from uuid import uuid4
 from celery_singleton_lock import lock
 from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.locking.store_lease import new_owner_token
+from celery_singleton_lock.locking.stores import connections
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest, Place
 from celery_singleton_lock.messages.delivery import Delivery
 from celery_singleton_lock.messages.headers import Waiting
@@ -34,6 +36,8 @@ from .ours import app_of
 LOCK_NAME = "shop.report"
 #: Seconds: the default ``lock_ttl``.
 TTL = 30.0
+#: Seconds that a host's timer sleeps at least. Waking for each entry would cost too much CPU.
+TICK = 0.05
 
 
 class Plan(NamedTuple):
@@ -82,7 +86,7 @@ class _Timer:
         while True:
             with self._changed:
                 while (left := entries[0][0] - time.monotonic() if entries else 1.0) > 0:
-                    self._changed.wait(left)
+                    self._changed.wait(max(left, TICK))
                 entry = heapq.heappop(entries)[2]
             args, call = entry.args, entry.call
             if call:
@@ -189,6 +193,20 @@ def _end_host(failure: Any) -> None:
     os._exit(1)
 
 
+def _make_threads_cheap(host_number: int) -> None:
+    """Let two cores carry thousands of threads. None of this changes what Redis is asked."""
+    # By default, each thread that waits for the GIL wakes every 5 ms. Once thousands wait, that
+    # takes the whole machine, and they never catch up.
+    sys.setswitchinterval(1.0)
+    # Only one thread of a host can run, so it is no use to wake the next one on another core.
+    cores = sorted(os.sched_getaffinity(0))
+    os.sched_setaffinity(0, {cores[host_number % len(cores)]})
+    os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
+    threading.stack_size(512 * 1024)
+    gc.disable()  # one collection would stop all processes of the host at once
+    connections.CHECKED_EVERY = TTL  # no server fails here, so a listener need not wake to check
+
+
 def be_host(url: str, plan: Plan, numbers: Sequence[int], pipe: Any, takings: Any) -> None:
     """Simulate the processes with these numbers until the benchmark kills this process, or ends.
 
@@ -196,9 +214,8 @@ def be_host(url: str, plan: Plan, numbers: Sequence[int], pipe: Any, takings: An
     the plan joins its line, and how many seconds later the last one does.
     """
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    threading.stack_size(512 * 1024)
     threading.excepthook = _end_host
-    gc.disable()  # one collection would stop hundreds of processes at once
+    _make_threads_cheap(numbers[0])
     host = _Host(plan, _Timer(), app_of(url, TTL), takings)
     starts = {number: _connected(host, url, number) for number in numbers}
     with suppress(EOFError, OSError):
