@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 import multiprocessing
+import os
 import queue
 import statistics
 import time
@@ -31,6 +32,8 @@ from .simulated import LOCK_NAME, TTL, Plan
 TITLE = "A fleet that waits"
 #: Simulated processes in one real process.
 PER_HOST = 250
+#: Simulated processes that one core carries. With many more, the whole machine stalls.
+PER_CORE = 3000
 WINDOWS = 15
 #: Seconds between the arrival of the last process and the first window.
 SETTLES = 1.5
@@ -76,6 +79,7 @@ def plans(size: int) -> dict[str, Plan]:
         f"{size:,} processes, one lock by hand": Plan(size, is_by_hand=True),
         f"{size:,} processes, one lock, bodies of 50 ms": Plan(size, body=0.05),
         f"{size // 5:,} processes, one lock": Plan(size // 5),
+        f"{size // 2:,} processes, one lock": Plan(size // 2),
         f"{size * 2:,} processes, one lock": Plan(size * 2),
     }
 
@@ -120,10 +124,13 @@ class Fleet:
     """A server, held locks, and the processes that wait for them, until ``stack`` is closed.
 
     Raises:
-        NotMeasuredError: The machine allows too few open files, or a host has failed.
+        NotMeasuredError: The machine has too few cores or open files, or a host has failed.
     """
 
     def __init__(self, stack: ExitStack, plan: Plan) -> None:
+        cores = math.ceil(plan.processes / PER_CORE)
+        if cores > len(os.sched_getaffinity(0)):
+            raise NotMeasuredError(f"Their simulation needs {cores} cores.")
         self._plan = plan
         self._server = stack.enter_context(_server_for(plan.processes))
         self._client = stack.enter_context(self._server.client())
