@@ -22,7 +22,6 @@ class Effort(NamedTuple):
         waiters: Runs that wait in one worker.
         fleet: Simulated processes that wait.
         fleets: How many kinds of fleets are simulated; ``None`` for all.
-        dozes: For how many dozes of its processes a fleet is watched.
     """
 
     rounds: int = 15
@@ -34,7 +33,6 @@ class Effort(NamedTuple):
     waiters: int = 2000
     fleet: int = 5000
     fleets: int | None = None
-    dozes: int = 2
 
 
 QUICK = Effort(
@@ -46,7 +44,6 @@ QUICK = Effort(
     waiters=200,
     fleet=250,
     fleets=2,
-    dozes=1,
 )
 
 

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 
 from celery_singleton_lock import lock, locks
 from celery_singleton_lock.app.locks import AppLocks
-from celery_singleton_lock.locking.stores.redis import LONGEST_DOZE
+from celery_singleton_lock.locking.stores.redis import FIRST_DOZE, LONGEST_DOZE
 from redis_server import RedisServer
 
 from . import simulated
@@ -97,7 +97,7 @@ def measure(effort: Effort) -> Section:
         try:
             with ExitStack() as stack:
                 fleet = Fleet(stack, plan)
-                rows[name] = fleet.load(effort.dozes * LONGEST_DOZE)
+                rows[name] = fleet.load(LONGEST_DOZE)
                 if plan == planned[0][1]:
                     idle = fleet.idle_after_kills(math.ceil(effort.rounds / 3))
         except NotMeasuredError as error:
@@ -190,7 +190,7 @@ class Fleet:
         try:
             self._check_places(self._plan.processes)
         except NotMeasuredError:  # to start their threads, the hosts may need longer than planned
-            time.sleep(LONGEST_DOZE)
+            time.sleep(FIRST_DOZE)
             self._check_places(self._plan.processes)
         before, taken = self._client.info(), self._takings.qsize()
         began, clocks = time.monotonic(), []

@@ -52,6 +52,7 @@ class _Caller:
     def __init__(self, store: LockStore, number: int, limit: int = 1) -> None:
         self._store, self._key, self._mailbox = store, ours.key((number, 0)), token_hex(8)
         self._first, self._second = self._request(limit), self._request(limit)
+        self._dozes: Any = None
 
     def _request(self, limit: int) -> LockRequest:
         claimant = Claimant(str(uuid4()), "celery@worker-1234", 12345)
@@ -92,6 +93,10 @@ class _Caller:
     def report(self, runs: int = 1) -> None:
         assert self._store.park_and_doze(self._parked(self._second, runs))[self._key].seconds
 
+    def doze_on(self) -> None:
+        self._dozes = self._dozes or self._store.park_and_doze(self._parked(self._second, 1))
+        assert self._store.doze_on(self._mailbox, self._dozes)
+
     def hand_over(self) -> None:
         """The other run gets the lock. After two calls, all is as it was."""
         store, holder, heir = self._store, self._first, self._second
@@ -120,6 +125,7 @@ OPERATIONS: dict[str, Operation] = {
     "renewal of a seat": (_Caller.renew, True, 10),
     "report of 1 waiting run": (_Caller.report, True, 1),
     "report of 10 waiting runs": (partial(_Caller.report, runs=10), True, 1),
+    "sign of life, nothing has changed": (_Caller.doze_on, True, 1),
     "status of a lock": (_Caller.look, True, 1),
 }
 STORED: dict[str, Operation] = {
@@ -170,6 +176,8 @@ def _prepared(
 def _turn(server: RedisServer, calls: Sequence[Callable[[], None]], times: int) -> list[float]:
     """The cells of one row, from one round."""
     pids = [server.process.pid]
+    for call in calls:
+        call()  # the first time may take more
     before = cpu_seconds(pids)
     seconds(calls[0], times)
     alone = (cpu_seconds(pids) - before) / times

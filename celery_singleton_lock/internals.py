@@ -1,4 +1,4 @@
-"""What we use of Celery and kombu although it is private: here, and nowhere else.
+"""What we use of Celery, kombu and redis-py although it is private: here, and nowhere else.
 
 Each docstring says why nothing public will do. :data:`PRIVATE` names all of it, and a test looks
 for these names in the installed releases, so that it says which one a new release has changed.
@@ -20,6 +20,7 @@ PRIVATE: dict[str, tuple[str, ...]] = {
     "celery.worker.strategy": ("_eta_timer_entry",),
     "kombu.messaging:Consumer": ("_active_tags", "_basic_consume", "_queues"),
     "kombu.transport.redis:Channel": ("_connparams", "_q_for_pri"),
+    "redis.connection:AbstractConnection": ("_sock",),
 }
 #: Name that older releases lack → the first release of Celery that has it.
 SINCE: dict[str, tuple[int, int]] = {"_dump_pydantic_arguments": (5, 7), "_eta_timer_entry": (5, 7)}
@@ -119,3 +120,8 @@ def consume_anew(consumer: Any, queue_name: str) -> None:
     """
     del consumer._active_tags[queue_name]
     consumer._basic_consume(queue_named(consumer, queue_name), no_ack=consumer.no_ack, nowait=True)
+
+
+def socket_of(connection: Any) -> Any:
+    """The socket of a redis-py connection, or ``None``. Nothing public reads without its parser."""
+    return getattr(connection, "_sock", None)

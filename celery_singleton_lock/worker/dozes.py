@@ -51,6 +51,12 @@ class Dozes:
             if asked_at is not None and doze.seconds:
                 self._dozes[key] = asked_at + doze.seconds, doze
 
+    def repeat(self, key: str, asked_at: float, seconds: float) -> None:
+        """Note that the store has repeated a doze, unless :meth:`end` was called meanwhile."""
+        with self._mutex:
+            if doze := self.of(key):
+                self._dozes[key] = asked_at + seconds, doze._replace(seconds=seconds)
+
     def end(self, key: str, alert_for: float = 0.0) -> None:
         """Make the next report due, and ask for no doze within ``alert_for`` seconds."""
         with self._mutex:

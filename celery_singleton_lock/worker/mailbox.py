@@ -79,7 +79,7 @@ class Mailbox:
         self._boxes_with_listener: set[str] = set()
         self._mutex = new_mutex()
         self._is_over = False
-        self.dozes = Dozes()
+        self.dozes = Dozes(time.monotonic)
         #: When Celery's timer has last called :meth:`show_all`.
         self._shown_at = time.monotonic()
         #: Lock key → seconds in all, up to now, for which no run could get the lock; and since when
@@ -276,5 +276,19 @@ class Mailbox:
         Not if Celery's timer stands still: then no run could start, so the places are to lapse.
         """
         if keys and time.monotonic() - self._shown_at < PLACE_LIVES:
-            self.tell(*keys)
-            self._errands.run(lambda: None).wait(DEAF_FOR)
+            is_prompt = self._errands.run(partial(self._show_or_doze_on, keys)).wait(DEAF_FOR)
+            if is_prompt and self.dozes.due(keys):  # a report follows
+                self._errands.run(lambda: None).wait(DEAF_FOR)
+
+    def _show_or_doze_on(self, keys: Sequence[str]) -> None:
+        """In a thread: have the store repeat dozes, and report the runs where it does not."""
+        asked_at, untold = time.monotonic(), set(keys)
+        dozes = {key: doze for key in keys if (doze := self.dozes.of(key))}
+        with suppress(StoreError):  # the report meets the same error
+            for key, seconds in self._store.doze_on(self._mailbox, dozes).items():
+                self.dozes.repeat(key, asked_at, seconds)
+                self._dozed_at[key] = asked_at
+                untold.remove(key)
+        for key in untold:
+            self.dozes.end(key)
+        self.tell(*untold)

@@ -9,18 +9,23 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 import released
+from celery_singleton_lock.locking.keys import wildcard_of
 from celery_singleton_lock.locking.stores import redis as redis_store
 from celery_singleton_lock.locking.stores import store_from_url
 from celery_singleton_lock.locking.stores.base import (
     DUE_FOR,
+    FOLLOW_UP_FOR,
     HANDED_OVER_FOR,
     MOST_PASSES_IN_ALL,
+    Generation,
     Place,
 )
 from celery_singleton_lock.locking.stores.redis import (
-    LINE_LIVES,
+    FIRST_DOZE,
     LONGEST_DOZE,
     MOST_WATCHERS,
+    OLD_LINE_LIVES,
+    SWEPT,
     WATCHERS,
 )
 from celery_singleton_lock.testing.store_suite.limits import KEY, Room
@@ -67,11 +72,11 @@ def test_a_process_reports_once_in_a_doze_and_never_loses_its_place(line, store,
         line.leave(line.token("a"), at_least_for=FOR_EVER * (state == "kept"))
     line.join(10)
 
-    for _ in range(round(3.5 * LONGEST_DOZE / BEAT)):
+    for _ in range(round(3 * LONGEST_DOZE / BEAT)):
         line.wait_for(BEAT)
         assert store.status(KEY).waiting == 10
 
-    assert {each.reports for each in line.living} == {4}
+    assert {(each.reports, each.repeats) for each in line.living} == {(1, 3)}
 
 
 def test_only_the_first_processes_watch_a_lock_with_a_short_ttl(line, store):
@@ -85,6 +90,40 @@ def test_only_the_first_processes_watch_a_lock_with_a_short_ttl(line, store):
     assert [each.reports for each in line.living] == [11] * WATCHERS + [1] * (10 - WATCHERS)
 
 
+def test_processes_far_back_in_a_moving_line_only_repeat_their_doze(line):
+    line.join(SWEPT + 5)
+
+    line.leave(line.token("a"), at_least_for=FIRST_DOZE + SOON)
+    line.wait_for(FIRST_DOZE)
+
+    assert [each.repeats for each in line.living] == [0] * SWEPT + [1] * 5
+
+
+CHANGES = {
+    "the ttl ends soon": lambda line: line.store.renew(KEY, line.token("a"), SOON),
+    "a pause": lambda line: line.store.pause(KEY, "ann", 7, FOR_EVER),
+    "a pause of the task": lambda line: line.store.pause(wildcard_of(KEY), "ann", 7, FOR_EVER),
+    "another holder": lambda line: line.clock.client.hset(KEY, "since_us", "07"),
+    "an earlier release joins": lambda line: line.clock.client.zadd(
+        "expiries", {LINE: (line.clock() + OLD_LINE_LIVES) * 1000}
+    ),
+    "the lock is deleted": lambda line: line.clock.client.delete(KEY),
+    "the line is deleted": lambda line: line.clock.client.delete(LINE),
+    "the place is deleted": lambda line: line.clock.client.delete(f"{LINE}:{line.living[0].name}"),
+}
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_a_doze_is_not_repeated_after_a_change(line, store, change):
+    line.join(1)
+    name, dozes = line.living[0].name, {KEY: line.living[0].dozes.of(KEY)}
+    assert store.doze_on(name, dozes) == {KEY: LONGEST_DOZE}
+
+    CHANGES[change](line)
+
+    assert not store.doze_on(name, dozes)
+
+
 def test_a_hand_over_rouses_only_the_next_few(line):
     line.join(10)
 
@@ -94,16 +133,19 @@ def test_a_hand_over_rouses_only_the_next_few(line):
     assert [each.reports for each in line.living[1:]] == [2] * WATCHERS + [1] * (9 - WATCHERS)
 
 
-def test_a_report_takes_the_same_few_commands_in_a_line_of_any_length(store, clock, monkeypatch):
+def test_a_sign_of_life_takes_the_same_few_commands_in_a_line_of_any_length(
+    store, clock, monkeypatch
+):
     monkeypatch.undo()  # the test's clock adds commands
     line, client = DozingLine(store, clock), clock.client
     line.enter("a", ttl=FOR_EVER)
     for more in (1, 300):
         line.join(more)
+        line.living[-1].report()  # loads the script
         client.config_resetstat()
         line.living[-1].report()
         calls = [each["calls"] for each in client.info("commandstats").values()]
-        assert sum(calls) - 2 == 6  # without CONFIG and EVALSHA
+        assert sum(calls) - 2 == 7  # without CONFIG and EVALSHA
 
 
 # --- how soon a free lock is taken ---
@@ -244,7 +286,7 @@ def test_a_roll_call_finds_dead_processes_all_over_a_fast_line(line):
 
 def test_a_roll_call_finds_fifty_dead_processes_at_once(line):
     line.join(50, runs=3)
-    for _ in range(round(LONGEST_DOZE / BEAT)):  # so that one of the others reports at each beat
+    for _ in range(round(FIRST_DOZE / BEAT)):  # so that one of the others reports at each beat
         line.join(1)
         line.wait_for(BEAT)
     del line.living[:50]
@@ -260,8 +302,41 @@ def test_a_single_survivor_gets_the_lock_when_the_other_places_have_lapsed(line,
     free_in = way(line, lambda: line.join(dead + 1))
     del line.living[:dead]
 
-    longest = LINE_LIVES + HANDED_OVER_FOR + BEAT if dead <= 50 else LINE_LIVES + LONGEST_DOZE
+    longest = LONGEST_DOZE + HANDED_OVER_FOR + 2 * BEAT if dead <= 50 else 2 * LONGEST_DOZE
     assert line.seconds_until_served() - free_in <= longest
+
+
+@pytest.mark.parametrize("seconds", [SOON, FOLLOW_UP_FOR, LONGEST_DOZE])
+def test_a_minimum_hold_ends_a_long_doze(line, clock, seconds):
+    began = clock()
+    line.join(2)
+    line.wait_for(FIRST_DOZE)
+
+    line.leave(line.token("a"), at_least_for=clock() - began + seconds)
+
+    assert line.seconds_until_served() <= seconds + BEAT
+
+
+def test_a_follow_up_that_never_comes_ends_a_long_doze(store, clock):
+    line = DozingLine(store, clock)
+    line.enter("a", ttl=FOR_EVER)
+    line.ask("b", generation=Generation("report"))
+    line.join(2)
+    line.wait_for(FIRST_DOZE)
+
+    line.leave("a")
+
+    assert FOLLOW_UP_FOR <= line.seconds_until_served() <= FOLLOW_UP_FOR + BEAT
+
+
+def test_a_survivor_of_fifty_in_a_long_doze_gets_the_lock_within_twenty_seconds(line):
+    line.join(51)
+    line.wait_for(FIRST_DOZE)
+    del line.living[:50]
+
+    line.leave(line.token("a"))
+
+    assert line.seconds_until_served() <= 20
 
 
 def test_a_pause_and_its_end_reach_processes_far_back_in_line(line, store):
@@ -296,13 +371,15 @@ def happen(line, event, which, seconds):
         case "give up":
             process.give_up()
         case "wait":
-            line.wait_for(min(seconds, 3 * BEAT))
+            line.wait_for(min(seconds, FIRST_DOZE))
     line.listen()
     line.join(6 - sum(bool(each.runs) for each in line.living))
 
 
 EVENTS = ["release", "keep", "pause", "resume", "go to the end", "give up", "wait"]
-STEPS = st.tuples(st.sampled_from(EVENTS), st.integers(0, 3), st.sampled_from([0, 1, 3, 7, 20]))
+STEPS = st.tuples(
+    st.sampled_from(EVENTS), st.integers(0, 3), st.sampled_from([0, 1, 3, 7, 12, 20, 40])
+)
 
 
 @settings(deadline=None, suppress_health_check=list(HealthCheck))
@@ -342,7 +419,9 @@ def test_dozing_processes_share_a_line_with_the_earlier_release(store, clock, ol
     line.join(5, runs=2)
     line.wait_for(BEAT)
     old.wait("b")  # it sets the expiry of the line, and dies
-    line.wait_for(3 * LINE_LIVES)
+    for _ in range(round(3 * OLD_LINE_LIVES / BEAT)):
+        line.wait_for(BEAT)
+        assert old.store.status(KEY).waiting >= 10
     assert old.store.status(KEY).waiting == len(old.store.lines([KEY])[0]) == 10
     assert line.living[-1].dozes.of(KEY)
 
@@ -368,6 +447,19 @@ def test_watchers_stay_alert_behind_a_holder_of_the_earlier_release(
     old.leave("b", at_least_for=at_least_for)
 
     assert line.seconds_until_served() <= 2.0 + BEAT
+
+
+def test_a_process_returns_to_a_line_that_the_earlier_release_has_let_expire(store, clock, old):
+    line = DozingLine(store, clock)
+    line.enter("a", ttl=FOR_EVER)
+    line.join(1)
+    line.wait_for(FIRST_DOZE)
+    old.wait("b")  # it dies at once, and the long doze has only begun
+    line.wait_for(OLD_LINE_LIVES + BEAT)
+
+    line.leave("a")
+
+    assert line.seconds_until_served() <= LONGEST_DOZE - OLD_LINE_LIVES
 
 
 def test_a_lock_by_hand_dozes_although_memory_is_full(store, private_server, long_lines):

@@ -15,6 +15,7 @@ from celery_singleton_lock import SingletonTask, lock, locks
 from celery_singleton_lock.app.errands import Errands
 from celery_singleton_lock.errors import StoreError
 from celery_singleton_lock.locking.stores import connections, store_from_url
+from celery_singleton_lock.locking.stores import redis as redis_store
 from celery_singleton_lock.locking.stores.base import ROUSED, Parked, ParkedRun
 from celery_singleton_lock.locking.stores.redis import RedisStore
 from celery_singleton_lock.testing.store_suite.limits import KEY, Room
@@ -37,7 +38,8 @@ def doze(monkeypatch):
 
     def call_with_doze(*args):
         asked = call(*args)
-        return asked._replace(script=asked.script.with_constant("DOZE_MS", doze.ms))
+        script = asked.script.with_constant("DOZE_MS", doze.ms)
+        return asked._replace(script=script.with_constant("LONGEST_DOZE_MS", doze.ms))
 
     monkeypatch.setattr(RedisStore, "_call", call_with_doze)
     return doze
@@ -105,13 +107,19 @@ def test_a_process_that_dozes_is_handed_its_lock_on_every_kind_of_redis(store, d
     assert calls.dozes.due([KEY]) == [KEY]
 
 
-def test_the_listener_renews_its_doze_over_its_one_connection(own_store, dozing, doze, client):
+@pytest.mark.parametrize("is_repeated", [True, False])
+def test_the_listener_renews_its_doze_over_its_one_connection(
+    own_store, dozing, doze, client, monkeypatch, is_repeated
+):
     doze.ms = 1100
+    monkeypatch.setattr(redis_store, "FIRST_DOZE", 1.1 if is_repeated else HOUR)
     before = client.info("stats")["total_connections_received"]
 
     dozing(own_store)
 
-    wait_until(lambda: calls_of(client, "zadd") >= 3, "it has reported twice more")
+    wait_until(lambda: calls_of(client, "blpop") >= 3, "it has listened three times")
+    assert calls_of(client, "zscore" if is_repeated else "zadd") >= 2
+    assert (calls_of(client, "zadd") == 1) == is_repeated
     assert client.info("stats")["total_connections_received"] - before == 1
 
 

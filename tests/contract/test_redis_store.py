@@ -19,6 +19,7 @@ from celery_singleton_lock.locking.stores.base import (
     Claim,
     Claimant,
     DelayedCall,
+    Doze,
     Generation,
     LockRequest,
     Mark,
@@ -262,6 +263,7 @@ ASKED = {
         [Parked(KEY, "m", "w", 7, [ParkedRun(1, "a", "task")])]
     ),
     redis_store.DOZE: lambda store: store.doze(KEY, "a", 60.0),
+    redis_store.DOZE_ON: lambda store: store.doze_on("m", {KEY: Doze(redis_store.LONGEST_DOZE)}),
     redis_store.ROUSE: lambda store: store.rouse(KEY),
     redis_store.CANCEL: lambda store: store.cancel(KEY, "a", 1.0, PLACE),
     redis_store.RESTORE: lambda store: store.restore(KEY, "a", 60.0, HOLDER, "4"),
@@ -514,7 +516,7 @@ def test_what_a_line_leaves_behind_expires(store, client):
     assert {key for key in keys if client.ttl(key) == -1} == {"singleton:{7}:fencing"}
     assert all(key.startswith("singleton:{7}:") for key in keys)
     count = {"singleton:{7}:line:1:report:42:served"}
-    assert max(client.ttl(key) for key in keys - count) <= 10
+    assert max(client.ttl(key) for key in keys - count) <= redis_store.LINE_LIVES
     assert expires_in(client, *count, 600, began)  # it outlives what makes a run late: a busy slot
     client.expire(*count, 5)
     store.acquire(LockRequest(KEY, "e", 60.0, ME._replace(task_id="e"), Place(due_in=1.0)))

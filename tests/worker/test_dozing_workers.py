@@ -8,7 +8,7 @@ import time
 import pytest
 
 from celery_singleton_lock import lock, locks
-from celery_singleton_lock.locking.stores.redis import LINE_LIVES
+from celery_singleton_lock.locking.stores.redis import LONGEST_DOZE
 from fault_proxy import FaultProxy
 from patience import patient
 from waiting import DEADLINE, wait_until
@@ -74,7 +74,7 @@ def test_a_worker_keeps_its_place_with_few_round_trips(
 
     began = time.monotonic()
     with wiretap(private_server) as tap:
-        time.sleep(LINE_LIVES + 1)
+        time.sleep(LONGEST_DOZE + 1)
     seconds = time.monotonic() - began
 
     scripts = [each for each in tap.commands if each.words[0] == "EVALSHA"]

@@ -517,6 +517,14 @@ class LockStore(ABC):
         """
         return dict.fromkeys(self.park(parked) or (), Doze(is_paused=True))
 
+    def doze_on(self, name: str, dozes: Mapping[str, Doze]) -> Mapping[str, float]:
+        """Repeat the last dozes of the process ``name``, whose waiting runs have not changed.
+
+        Returns:
+            Lock key → seconds for which it dozes on. For other locks, it has to report its runs.
+        """
+        return {}
+
     def doze(self, key: str, owner_token: str, seconds: float) -> bool:
         """As :meth:`await_turn`, but keep the run's place for as long as it sleeps.
 

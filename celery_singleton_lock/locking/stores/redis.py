@@ -15,11 +15,11 @@ key                                   type   content                   lives
                                              if its release concerns
                                              other runs. rouses: see
                                              dozing.lua
-``singleton:{23}:line:1:shop.buy:…``  zset   the runs that wait awake, 10 s from the last
+``singleton:{23}:line:1:shop.buy:…``  zset   the runs that wait awake, 27 s from the last
                                              or held back by a worker: question of one of them
                                              owner token or process →
                                              when the run came, in µs
-``…:line:…:queue``                    zset   the same, for runs that   10 s from the last
+``…:line:…:queue``                    zset   the same, for runs that   27 s from the last
                                              wait in their queue       question of one of them
 ``…:line:…:served``                   string how many runs were let    10 min from its last
                                              in: see line.lua          change
@@ -62,7 +62,6 @@ import re
 import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
 
@@ -137,15 +136,18 @@ COMMAND_TIMEOUT = 2.0
 #: Seconds that each Sentinel has to answer. It can be short, because there are others to ask.
 SENTINEL_TIMEOUT = 0.5
 
-#: Seconds that a line is kept after the last question. No place lives longer. Workers of
-#: all releases set this expiry, so it cannot be raised.
-LINE_LIVES = 10.0
-#: Seconds that a waiting process dozes at most: see dozing.lua.
-LONGEST_DOZE = LINE_LIVES - PLACE_LIVES
+#: Seconds that earlier releases keep a line after each question.
+OLD_LINE_LIVES = 10.0
+#: Seconds that a waiting process dozes: after a report, and if nothing has changed since. A lock
+#: with the default ttl always outlives the longer time. See dozing.lua.
+FIRST_DOZE, LONGEST_DOZE = OLD_LINE_LIVES - PLACE_LIVES, 15.0
+#: Seconds that a line is kept after the last question. So much is left after any doze that a script
+#: can tell whether an earlier release has set the expiry since.
+LINE_LIVES = LONGEST_DOZE + PLACE_LIVES + OLD_LINE_LIVES
 #: How many places at the front of a line watch for the lock's expiry: as a rule, and at most.
 WATCHERS, MOST_WATCHERS = 3, 50
 
-#: How many places a script looks at in one go. That takes Redis well below 1 ms.
+#: How many places a script looks at in one go. That takes Redis about 1 ms at most.
 SWEPT = 200
 
 #: A listing looks at so many keys of the database in one step, and sends so many questions at once.
@@ -163,7 +165,9 @@ _LINE = {
     "SERVED_LIVES_MS": round(SERVED_LIVES * 1000),
     "SWEPT": SWEPT,
     "ANNOUNCED_MS": round(ANNOUNCED_WITHIN * 1000),
-    "DOZE_MS": round(LONGEST_DOZE * 1000),
+    "OLD_LINE_LIVES_MS": round(OLD_LINE_LIVES * 1000),
+    "DOZE_MS": round(FIRST_DOZE * 1000),
+    "LONGEST_DOZE_MS": round(LONGEST_DOZE * 1000),
     "WATCHERS": WATCHERS,
     "MOST_WATCHERS": MOST_WATCHERS,
 }
@@ -185,6 +189,7 @@ PARK = load_script("party", *_PASSING, "serve", "park", **_LINE)
 _DOZING = ("limit", "paused", "rousing", "shown", "dozing")
 PARK_AND_DOZE = load_script("party", *_DOZING, "park_dozing", *_PASSING, "serve", "park", **_LINE)
 DOZE = load_script(*_DOZING, "doze", **_LINE)
+DOZE_ON = load_script("doze_on", **_LINE)
 ROUSE = load_script("rousing", "rouse", **_LINE)
 PAUSE = load_script("clock", "rousing", "pause", **_LINE)
 RESUME = load_script(*_PASSING, "serve", "resume", **_LINE)
@@ -303,17 +308,36 @@ class RedisStore(LockStore):
 
     def doze(self, key: str, owner_token: str, seconds: float) -> bool:
         """Sleep until the run is woken, or has to be alert. Two round trips for each doze."""
-        until, has_slept = time.monotonic() + seconds, False
+        until = time.monotonic() + seconds
+        doze: Doze | None = None
         while (left := until - time.monotonic()) > 0:
-            answer = self._run(DOZE, key, own_token=owner_token, place_ms=_ms(PLACE_LIVES))
-            if not answer:
+            if doze and (further := self.doze_on(owner_token, {key: doze})):
+                doze = doze._replace(seconds=further[key])
+            elif answer := self._run(DOZE, key, own_token=owner_token, place_ms=_ms(PLACE_LIVES)):
+                doze = doze_in(answer)
+            else:
                 break
-            has_slept = True
-            with suppress(StoreError):  # the run asks for its lock next, which may well work
-                if not self._pop(_wake_list(key, owner_token), min(left, doze_in(answer).seconds)):
-                    continue
-            break
-        return has_slept
+            try:
+                if self._pop(_wake_list(key, owner_token), min(left, doze.seconds)):
+                    break
+            except StoreError:
+                break  # the run asks for its lock next, which may well work
+        return doze is not None
+
+    def doze_on(self, name: str, dozes: Mapping[str, Doze]) -> Mapping[str, float]:
+        """One pipelined round trip to each server. A doze that was cut short is not repeated."""
+        calls = []
+        for key, (seconds, is_paused, holder) in dozes.items():
+            named: dict[str, Value] = {
+                "name": name,
+                "place_ms": _ms(PLACE_LIVES),
+                "known_us": round(holder.since * 1_000_000) if holder else 0,
+                "was_paused": int(is_paused),
+            }
+            if seconds >= FIRST_DOZE:
+                calls.append(self._call(DOZE_ON, key, named))
+        granted = (answer.split(" ", 1) for answer in self._run_many(calls) if answer)
+        return {key: int(ms) / 1000 for ms, key in granted}
 
     def rouse(self, key: str) -> None:
         self._run(ROUSE, key)

@@ -15,6 +15,8 @@ from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import ReadOnlyError, ResponseError
 from redis.exceptions import TimeoutError as RedisTimeoutError
 
+from ...internals import socket_of
+
 #: Bytes of the longest answer that counts as short.
 SHORT = 400
 _PEEK = int(socket.MSG_PEEK)
@@ -69,8 +71,7 @@ def exchange(connection: Any, questions: Sequence[bytes]) -> list[Any]:
 
     After any exception, the caller has to close the connection.
     """
-    # No public method gives the socket. If a release renames it, its parser reads all answers.
-    sock = getattr(connection, "_sock", None)
+    sock = socket_of(connection)
     if len(questions) > 1 or type(sock) is not socket.socket or connection.health_check_interval:
         connection.send_packed_command(_joined(questions))
         return [answer_or_error(connection) for _ in questions]

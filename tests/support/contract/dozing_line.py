@@ -18,11 +18,16 @@ class Process:
 
     def __init__(self, line, name, runs, worker):
         self.line, self.name, self.runs, self.worker = line, name, runs, worker or name
-        self.dozes, self.reports = Dozes(line.clock), 0
+        self.dozes, self.reports, self.repeats = Dozes(line.clock), 0, 0
 
     def report(self):
-        """Tell the store which runs wait here."""
+        """Tell the store which runs wait here, unless it repeats the last doze."""
         store, parked = self.line.store, [Parked(KEY, self.name, self.worker, 7, self.runs)]
+        doze = self.dozes.of(KEY)
+        if doze and (further := store.doze_on(self.name, {KEY: doze})):
+            self.dozes.repeat(KEY, self.line.clock(), further[KEY])
+            self.repeats += 1
+            return
         self.reports += 1
         if self.dozes.ask(KEY):
             self.dozes.begin(KEY, store.park_and_doze(parked).get(KEY, Doze()))

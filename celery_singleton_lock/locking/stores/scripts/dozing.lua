@@ -2,7 +2,7 @@
 --
 -- A process that waits is alert or dozes. An alert one asks three times within the life of its
 -- place. One that dozes asks after DOZE_MS at the latest, and its place lives that much longer. The
--- lock is handed to both alike.
+-- lock is handed to both alike. If nothing has changed by then, doze_on.lua grants longer dozes.
 --
 -- No script runs when a lock expires, so a process has to ask then. That is the job of the watchers
 -- at the front of the line: they doze only until ANNOUNCED_MS before the expiry. A script that

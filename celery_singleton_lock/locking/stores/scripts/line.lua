@@ -26,7 +26,7 @@
 -- calls    the list in which the process is told which run the lock was handed to
 --
 -- MOST_PASSES, MOST_PASSES_IN_ALL, HANDED_OVER_MS, LINE_LIVES_MS, SERVED_LIVES_MS, SWEPT,
--- ANNOUNCED_MS, DOZE_MS, WATCHERS, MOST_WATCHERS: see stores/base.py and stores/redis.py
+-- ANNOUNCED_MS, LONGEST_DOZE_MS, WATCHERS, MOST_WATCHERS: see stores/base.py and stores/redis.py
 
 local function served_so_far(line)
   return tonumber(redis.call("GET", line .. ":served") or 0)
@@ -202,7 +202,7 @@ end
 -- After a change of the lock's expiry, or at the front of its line: rouse the watchers, unless the
 -- lock outlives a whole doze. owner_token is the lock's field.
 local function change_the_watch(owner_token)
-  if owner_token == GUARD or redis.call("PTTL", lock) < DOZE_MS + ANNOUNCED_MS then
+  if owner_token == GUARD or redis.call("PTTL", lock) < LONGEST_DOZE_MS + ANNOUNCED_MS then
     rouse_watchers()
   end
 end

@@ -53,9 +53,9 @@ local function free(lock, line, packed_next)
     return hand_over(lock, line, place, is_anybody_queued)
   else
     redis.call("DEL", lock)
-    if place then  -- the lock may be left for a run in its queue, which may never come
-      rouse_watchers()
-    end
+  end
+  if place then  -- the lock may be left for a run in its queue, which may never come
+    rouse_watchers()
   end
 end
 

@@ -1,0 +1,43 @@
+-- Let a process doze on, for up to LONGEST_DOZE_MS, if nothing has changed. In doubt, refuse.
+--
+-- A large fleet sends hardly anything else. So this script defines no function and reads no JSON,
+-- which makes it several times cheaper than doze() in dozing.lua.
+--
+-- KEYS  lock        lock key
+-- KEYS  line        the lock's line
+-- ARGV  name        name of the place: an owner token, or the name of a process
+-- ARGV  place_ms    ms that the process keeps its place after the doze
+-- ARGV  known_us    since when the holder that the process knows has the lock, in µs; 0: none
+-- ARGV  was_paused  1 if the process knows the lock as paused, else 0
+-- Returns  the ms of the doze, a space and the lock key; 0 if it is refused
+local call = redis.call
+
+-- An earlier release is in this line, and cuts its expiry. The line would not outlive a long doze.
+if call("PTTL", line) <= OLD_LINE_LIVES_MS then
+  return 0
+end
+local of_lock, of_name = line .. ":paused", string.match(line, "^.*:") .. "*:paused"
+local is_paused = call("EXISTS", of_lock, of_name) > 0
+local own_number = tonumber(call("ZSCORE", line, name))
+if not own_number or is_paused ~= (was_paused == "1") then
+  return 0
+end
+local since_us, left_ms = call("HGET", lock, "since_us") or "", nil
+if is_paused then
+  left_ms = math.max(call("PTTL", of_lock), call("PTTL", of_name))
+elseif string.sub(since_us, 1, 1) == "0" then  -- the lock has seats: see update_guard
+  left_ms = call("PTTL", call("ZRANGE", line .. ":seats", "0", "0")[1] or lock)
+else
+  left_ms = call("PTTL", lock)
+end
+local doze_ms = math.min(left_ms - ANNOUNCED_MS, LONGEST_DOZE_MS)
+if doze_ms < DOZE_MS or (tonumber(since_us) or 0) ~= tonumber(known_us) then
+  -- Something happens to the lock. That is no concern of a process far behind a living one.
+  local last, number = unpack(call("ZRANGE", line, SWEPT - 1, SWEPT - 1, "WITHSCORES"))
+  if not last or own_number <= tonumber(number) or call("EXISTS", line .. ":" .. last) == 0 then
+    return 0
+  end
+  doze_ms = LONGEST_DOZE_MS
+end
+call("PEXPIRE", line, LINE_LIVES_MS)
+return call("PEXPIRE", line .. ":" .. name, doze_ms + place_ms) == 1 and doze_ms .. " " .. lock or 0
