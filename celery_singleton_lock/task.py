@@ -8,7 +8,6 @@ from contextlib import nullcontext
 from datetime import datetime, timedelta
 from functools import partial
 from typing import Any, ClassVar, NoReturn
-from weakref import WeakSet
 
 from celery import Task
 from celery.exceptions import Ignore
@@ -142,8 +141,8 @@ class SingletonTask(Task):
     #: are wrong, this is the error, and each use of the task raises it again. Celery registers a
     #: task before it binds it, so a program that catches the error could still call the task.
     _singleton_checked: ClassVar[LockOptions | ConfigurationError | None] = None
-    #: Strictly private: the task's runs that go on in this process.
-    _singleton_runs: ClassVar[WeakSet[Any]] = WeakSet()
+    #: Strictly private: weak references to the task's runs that go on in this process.
+    _singleton_runs: ClassVar[set[Any]] = set()
 
     @classmethod
     def bind(cls, app: Any) -> Any:
@@ -175,7 +174,7 @@ class SingletonTask(Task):
         if GIVEN not in vars(cls):
             setattr(cls, GIVEN, {name: vars(cls).get(name) for name in ATTRIBUTES})
         cls._singleton_checked = options
-        cls._singleton_runs = WeakSet()
+        cls._singleton_runs = set()
         tell_calls_apart(cls, Run.of)
         combine_results(cls)
         for name in ATTRIBUTES:  # effective values, for people to see

@@ -40,8 +40,10 @@ _frames: ContextVar[tuple[_Frame, ...]] = ContextVar("frames", default=())
 
 def enter(run: Any) -> None:
     """Register the run with its task and the current context, where ``self.lease`` finds it."""
-    run.task._singleton_runs.add(run)
-    _frames.set((*_frames.get(), _Frame(run.task, run.lease, weakref.ref(run))))
+    runs = run.task._singleton_runs
+    reference = weakref.ref(run, runs.discard)
+    runs.add(reference)
+    _frames.set((*_frames.get(), _Frame(run.task, run.lease, reference)))
 
 
 def leave(run: Any) -> None:
@@ -49,7 +51,7 @@ def leave(run: Any) -> None:
 
     Threads that it has left behind still see its lease.
     """
-    run.task._singleton_runs.discard(run)
+    run.task._singleton_runs.discard(weakref.ref(run))
     # Also drop runs whose weak reference is dead: a signal can keep a run from leaving.
     gone = None, run
     kept = [each for each in _frames.get() if each.lease is None or each.run() not in gone]

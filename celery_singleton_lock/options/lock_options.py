@@ -121,9 +121,10 @@ class LockOptions:
         lock_name = name if self.lock_name == self.task_name else self.lock_name
         # Not dataclasses.replace(): it is slow, and its copy would take the signature apart again.
         copy = object.__new__(LockOptions)
-        vars(copy).update(
-            vars(self), task_name=name, lock_name=lock_name, _parameters=self._parameters
-        )
+        fields = vars(self).copy()
+        fields["task_name"], fields["lock_name"] = name, lock_name
+        fields["_parameters"] = self._parameters
+        object.__setattr__(copy, "__dict__", fields)
         return copy
 
     @cached_property
@@ -181,12 +182,12 @@ def own_setting(app: Any, name: str) -> Any:
     Most are not set, and ``app.conf.get()`` catches a dozen errors before it knows that.
     """
     changes_of_settings(app)  # loads settings that are pending
-    long_name = setting_name(app, name)
-    names = {name, long_name if long_name.isupper() else long_name.lower()}  # as Celery spells it
+    long_name = app.namespace and setting_name(app, name)
+    if long_name and not long_name.isupper():
+        long_name = long_name.lower()  # as Celery spells it
     for layer in app.conf.maps:
-        for each in names:
-            if each in layer:
-                return app.conf.get(name)
+        if name in layer or (long_name and long_name in layer):
+            return app.conf.get(name)
     return None
 
 

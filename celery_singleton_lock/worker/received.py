@@ -5,23 +5,27 @@ from __future__ import annotations
 import os
 import weakref
 from collections.abc import Iterable
+from functools import partial
 from typing import Any
 
 from celery.worker import state
 
 #: Task id → the last request with that id, for as long as Celery keeps it.
-_received: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
+#: Not a WeakValueDictionary, whose Python code would run twice for each message.
+_received: dict[str, weakref.ref[Any]] = {}
 
 
 def note_received(request: Any) -> None:
     """Remember a request, for as long as it lives."""
     if isinstance(request.id, str):
-        _received[request.id] = request
+        # If a later request replaces this reference, its callback is never called.
+        _received[request.id] = weakref.ref(request, partial(_received.pop, request.id))
 
 
 def received(task_id: Any) -> Any:
     """The last request with this task id; ``None`` if it is gone, or its task is no singleton."""
-    return _received.get(task_id) if isinstance(task_id, str) else None
+    found = _received.get(task_id) if isinstance(task_id, str) else None
+    return found and found()
 
 
 def request_of(task_id: Any) -> Any:
@@ -31,7 +35,7 @@ def request_of(task_id: Any) -> Any:
 
 def all_received() -> list[Any]:
     """All requests of singleton tasks that Celery still keeps."""
-    return list(_received.values())
+    return list(filter(None, map(received, list(_received))))
 
 
 def parents_of(request: Any) -> list[str]:

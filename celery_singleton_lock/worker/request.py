@@ -82,7 +82,8 @@ class SingletonRequest(Request):
         note_received(self)
         message, headers = self.message, kwargs.get("headers")
         headers = message.headers if headers is None else headers
-        key, consumer = self._key_of_message(), consumer_of(self.app)
+        key = self._key_of_message()
+        consumer = self._consumer = consumer_of(self.app)
         self._owner_token = new_owner_token(self.lock_limit)
         keeper = self._keeper = keeper_of(consumer)
         parking = parking_of(consumer)
@@ -164,7 +165,7 @@ class SingletonRequest(Request):
         """
         super().on_accepted(pid, time_accepted)
         self._stop_keeping()
-        if self.may_overlap and (parking := parking_of(consumer_of(self.app))):
+        if self.may_overlap and (parking := parking_of(self._consumer)):
             parking.note_start(self, self._delivery.key or "")
         locks = self._locks
         if locks is None or not locks.runs_in_children:
@@ -208,7 +209,7 @@ class SingletonRequest(Request):
         error = exc_info.exception
         if isinstance(error, ExceptionWithTraceback):
             error = error.exc
-        keeper = keeper_of(consumer_of(self.app))
+        keeper = keeper_of(self._consumer)
         if isinstance(error, Kept) and keeper:
             worker_state.task_ready(self)
             self._note_end()
@@ -282,7 +283,7 @@ class SingletonRequest(Request):
 
     def _leave_pool(self, is_refused: bool = False) -> None:
         """Tell :mod:`.parking` that the run has left its slot. A second call does no harm."""
-        parking = parking_of(consumer_of(self.app))
+        parking = parking_of(self._consumer)
         if parking and parking.is_in_use and self._delivery.key:
             if is_refused and self.lock_limit > 1:
                 parking.note_refusal(self._delivery.key)
@@ -376,7 +377,7 @@ def _noting_the_end(on_success: Callable[..., Any]) -> Callable[..., Any]:
         _, _, seconds = outcome
         comes_again = False
         if seconds is None:  # a greenlet that was killed, which gevent's pool takes for a success
-            comes_again = self.message.channel is not channel_of(consumer_of(self.app))
+            comes_again = self.message.channel is not channel_of(self._consumer)
         try:
             return on_success(self, outcome, *args, **kwargs)
         finally:

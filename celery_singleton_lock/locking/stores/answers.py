@@ -26,7 +26,8 @@ def acquisition_in(answer: Any, request: LockRequest) -> Acquisition:
         since_us, fencing_token, epoch, generation = answer.split(" ")
         task_id, worker, pid, _ = request.claimant
         holder = Holder(task_id, worker, pid, int(since_us) / 1_000_000, int(fencing_token))
-        return Acquisition(True, holder, epoch, generation=int(generation))
+        acquired = Acquisition(True, holder, epoch)
+        return acquired if generation == "0" else acquired._replace(generation=int(generation))
     if len(answer) == 1:  # a copy of the run's message has succeeded already
         return Acquisition(False, NO_HOLDER, is_done=True)
     place, holder = request.place, holder_in(answer[:5])

@@ -28,7 +28,7 @@ from redis.exceptions import NoScriptError, RedisError, ResponseError
 
 from .base import ALL_REPLICAS
 from .scripts import Script
-from .wire import Value, exchange, packed, packed_evalsha
+from .wire import Value, exchange, packed
 
 #: Seconds. A connection that was not in use for longer is checked before it is used again.
 LOOKED_AT_AFTER = 10.0
@@ -74,7 +74,7 @@ class Call(NamedTuple):
         script, key_count, values, _ = self
         if by_source:
             return packed(("EVAL", script.source, key_count, *values))
-        return packed_evalsha(script.sha, key_count, values)
+        return packed(("EVALSHA", script.sha, str(key_count), *values))
 
 
 class Route(ABC):

@@ -62,7 +62,7 @@ import re
 import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, TypeVar
 
 import redis
@@ -204,8 +204,7 @@ _CONFIRMED = {
     each: each.with_constant("IS_CONFIRMED", 1)
     for each in (ACQUIRE, RENEW, RENEW_SEAT, RESERVE, RESTORE)
 }
-#: Digest of a script, and the names that a call gives → their order. It is found only once,
-#: because each run needs it twice.
+#: Digest of a script, and the names that a call gives → their order.
 _ORDERS: dict[tuple[str, ...], Order] = {}
 
 try:
@@ -298,7 +297,7 @@ class RedisStore(LockStore):
             raise ValueError(str(error)) from None
 
     def acquire(self, request: LockRequest) -> Acquisition:
-        call = self._call(ACQUIRE, request.key, _asked_in(request))
+        call = self._call(ACQUIRE, *_asked_in(request))
         answer, _ = self._ask(self._connections.run, call)
         return acquisition_in(answer, request)
 
@@ -335,7 +334,7 @@ class RedisStore(LockStore):
                 "was_paused": int(is_paused),
             }
             if seconds >= FIRST_DOZE:
-                calls.append(self._call(DOZE_ON, key, named))
+                calls.append(self._by_name(DOZE_ON, key, named))
         granted = (answer.split(" ", 1) for answer in self._run_many(calls) if answer)
         return {key: int(ms) / 1000 for ms, key in granted}
 
@@ -371,7 +370,7 @@ class RedisStore(LockStore):
             "place_ms": _ms(PLACE_LIVES),
             "waiting": max(parked.in_all, len(runs)),
         }
-        return self._call(script, parked.key, named)
+        return self._by_name(script, parked.key, named)
 
     def await_call(self, box: str, seconds: float) -> tuple[str, str] | None:
         """Block in BLPOP on ``box`` until a lock is handed to a run that this process holds back.
@@ -423,7 +422,7 @@ class RedisStore(LockStore):
         if not claims:
             return []
         calls = [
-            self._call(
+            self._by_name(
                 RENEW if limit_in(owner_token) == 1 else RENEW_SEAT,
                 key,
                 {"own_token": owner_token, "ttl_ms": _ms(ttl)},
@@ -445,17 +444,17 @@ class RedisStore(LockStore):
         mark: Mark | None = None,
     ) -> bool:
         """Release the lock and leave its line. False if the lock was not this owner's any more."""
-        # Only trailing arguments can be left out, so a later one needs all those before it.
-        named: dict[str, Value] = {"own_token": owner_token}
-        if mark:
-            named["mark"] = mark.key
+        # By position, as in _asked_in(). A later argument needs all those before it.
+        line = beside(key, "line")
+        keys = (key, line, mark.key) if mark else (key, line)
+        args: tuple[str, ...] = (owner_token,)
         if mark or at_least_for or may_wait:
-            named["mark_ms"] = _ms(mark.seconds) if mark else 0
-            named["is_marked"] = int(bool(mark and mark.is_needed))
+            mark_ms = _ms(mark.seconds) if mark else "0"
+            is_marked = "1" if mark and mark.is_needed else "0"
+            args += mark_ms, is_marked
         if at_least_for or may_wait:
-            named["at_least_ms"] = _ms_or_0(at_least_for)
-            named["may_wait"] = int(may_wait)
-        call = self._call(RELEASE, key, named)
+            args += _ms_or_0(at_least_for), "1" if may_wait else "0"
+        call = self._call(RELEASE, len(keys), keys + args)
         is_ours, is_asked_twice = self._ask(self._connections.run, call)
         # If the call was sent twice, the first one may have released the lock, but its answer was
         # lost. Then the second one finds the lock gone.
@@ -508,11 +507,13 @@ class RedisStore(LockStore):
         named: dict[str, Value] = {
             "own_task_id": task_id,
             "own_worker": worker,
-            "own_pid": pid,
+            "own_pid": f"{pid:d}",
             "own_call": call,
             "keep_ms": _ms(seconds),
         }
-        return reservation_in(self._ask(self._connections.run, self._call(RESERVE, key, named))[0])
+        return reservation_in(
+            self._ask(self._connections.run, self._by_name(RESERVE, key, named))[0]
+        )
 
     def cancel(
         self, key: str, task_id: str, at_least_for: float = 0.0, place: Place | None = None
@@ -634,7 +635,7 @@ class RedisStore(LockStore):
 
         One pipelined round trip to each server.
         """
-        calls = [self._call(AGREE, key, {"own_protocol": PROTOCOL}) for key in keys]
+        calls = [self._by_name(AGREE, key, {"own_protocol": PROTOCOL}) for key in keys]
         newest = max(map(int, self._run_many(calls)))
         if newest > PROTOCOL:
             raise ConfigurationError(
@@ -697,9 +698,9 @@ class RedisStore(LockStore):
 
         ``named`` has the script's other keys and its arguments, by their names in its header.
         """
-        return self._ask(self._connections.run, self._call(script, key, named))[0]
+        return self._ask(self._connections.run, self._by_name(script, key, named))[0]
 
-    def _call(self, script: Script, key: str, named: Mapping[str, Value]) -> Call:
+    def _by_name(self, script: Script, key: str, named: Mapping[str, Value]) -> Call:
         """A call of a script, with its keys and arguments in the order of its header.
 
         Args:
@@ -716,6 +717,10 @@ class RedisStore(LockStore):
         values = in_order(
             {"lock": key, "bucket": f"{tag}}}:fencing", "line": f"{tag}}}:line{rest}", **named}
         )
+        return self._call(script, key_count, values)
+
+    def _call(self, script: Script, key_count: int, values: Sequence[Value]) -> Call:
+        """A call of a script, or of its variant that replicas confirm."""
         if self._confirmed_by and script in _CONFIRMED:
             return Call(_CONFIRMED[script], key_count, values, is_confirmed=True)
         return Call(script, key_count, values)
@@ -750,7 +755,7 @@ class RedisStore(LockStore):
         for together in by_server.values():
             for first in range(0, len(together), ASKED_AT_ONCE):
                 some = together[first : first + ASKED_AT_ONCE]
-                calls = [self._call(script, key, named) for key in some]
+                calls = [self._by_name(script, key, named) for key in some]
                 answers = self._ask(self._connections.run_many, calls)
                 for key, answer in zip(some, answers, strict=True):
                     if isinstance(answer, RedisError) and not _is_wrong_type(answer):
@@ -789,43 +794,33 @@ class RedisStore(LockStore):
         return StoreError(f"The lock store {self} {reason}", is_unsent)
 
 
-def _asked_in(request: LockRequest) -> dict[str, Value]:
-    """The keys and arguments of acquire.lua for a request, by their names in its header.
+def _asked_in(request: LockRequest) -> tuple[int, tuple[str, ...]]:
+    """How many keys acquire.lua gets for a request, and its keys and arguments.
 
-    Redis passes them by position, so only trailing ones can be left out. Before a value that is
-    needed, the lock key stands for "no mark" or "no reservation", and ``""`` for "no place".
+    They are put in the order of its header here, because each run would pay for a look-up by name.
+    Only trailing ones can be left out. Before a value that is needed, the lock key stands for "no
+    mark" or "no reservation", and ``""`` for "no place".
     """
-    key, owner_token, ttl, claimant, place, reserved, generation, mark = request
-    task_id, worker, pid, call = claimant
-    named: dict[str, Value] = {
-        "own_token": owner_token,
-        "ttl_ms": _ms(ttl),
-        "own_task_id": task_id,
-        "own_worker": worker,
-        "own_pid": pid,
-        "own_call": call,
-    }
+    key, owner_token, ttl, (task_id, worker, pid, call), place, reserved, generation, mark = request
+    tag, _, rest = key.partition("}")
+    keys: tuple[str, ...] = key, f"{tag}}}:fencing", f"{tag}}}:line{rest}"
+    args: tuple[str, ...] = owner_token, _ms(ttl), task_id, worker, f"{pid:d}", call
     if mark or reserved or generation:
-        named["mark"] = mark.key if mark else key
-    if reserved or generation:
-        named["reserved"] = reserved.key if reserved else key
+        keys += (mark.key if mark else key,)
     if place or reserved or generation:
         number, served, due_in = place or ("", 0, 0.0)
-        due_in_ms = _ms_or_0(due_in or 0.0)
         # due_in is None for a run that waits awake. With 0.0, the run only gets a number in line.
-        place_ms = due_in_ms + _ms(DUE_FOR) if due_in_ms else 0
-        named["asked_place"] = number
-        named["asked_served"] = served
-        named["due_in_ms"] = due_in_ms
-        named["place_ms"] = _ms(PLACE_LIVES) if due_in is None else place_ms
-        named["keep_ms"] = _ms(reserved.seconds) if reserved else 0
+        due_in_ms = _ms(due_in) if due_in else "0"
+        place_ms = _ms_or_0(PLACE_LIVES if due_in is None else due_in and due_in + DUE_FOR)
+        args += str(number), str(served), due_in_ms, place_ms
+    if reserved or generation:
+        keys += (reserved.key if reserved else key,)
+        args += (_ms(reserved.seconds) if reserved else "0",)
     if generation:
-        named["newest"] = beside(key, "newest")
-        named["update_of"] = generation.task_name
-        named["asked_generation"] = generation.number
-        named["newest_ms"] = _ms(NEWEST_LIVES)
-        named["may_expire"] = int(generation.may_expire)
-    return named
+        update_of, asked_generation, may_expire = generation
+        keys += (beside(key, "newest"),)
+        args += update_of, str(asked_generation), _ms(NEWEST_LIVES), "1" if may_expire else "0"
+    return len(keys), keys + args
 
 
 def as_pattern(text: str) -> str:
@@ -850,14 +845,14 @@ def _wake_list(key: str, owner_token: str) -> str:
     return f"{beside(key, 'line')}:{owner_token}:wake"
 
 
-def _ms(seconds: float) -> int:
+@lru_cache(maxsize=64)  # most calls have the same few times
+def _ms(seconds: float) -> str:
     """Seconds as whole milliseconds, at least 1."""
-    ms = round(seconds * 1000)
-    return ms if ms > 0 else 1
+    return str(max(1, round(seconds * 1000)))
 
 
-def _ms_or_0(seconds: float) -> int:
-    return _ms(seconds) if seconds else 0
+def _ms_or_0(seconds: float) -> str:
+    return _ms(seconds) if seconds else "0"
 
 
 def _to_sentinel(kwargs: Mapping[str, Any], host: str, port: int) -> Callable[[], Any]:

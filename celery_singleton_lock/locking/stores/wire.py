@@ -7,8 +7,7 @@ other answers: errors, tables, answers that arrive in pieces, and everything ove
 from __future__ import annotations
 
 import socket
-from collections.abc import Iterable, Sequence
-from functools import cache
+from collections.abc import Sequence
 from typing import Any
 
 from redis.exceptions import ConnectionError as RedisConnectionError
@@ -20,36 +19,28 @@ from ...internals import socket_of
 #: Bytes of the longest answer that counts as short.
 SHORT = 400
 _PEEK = int(socket.MSG_PEEK)
+#: What stands before a word of each length, with the end of the line before it.
+_HEADS = tuple(f"\r\n${length}\r\n" for length in range(300))
 
 Value = str | int
 
 
 def packed(words: Sequence[Value]) -> bytes:
-    """A command in the protocol of Redis.
+    """A command in the protocol of Redis. It is fastest if all words are short ASCII texts.
 
     Raises:
         ValueError: A word is neither text nor a number, or no UTF-8 text.
     """
-    return b"*%d\r\n" % len(words) + _packed_words(words)
-
-
-def packed_evalsha(sha: str, key_count: int, values: Sequence[Value]) -> bytes:
-    """As :func:`packed`, for the call of a script with these keys and arguments."""
-    return _evalsha(sha, key_count, len(values)) + _packed_words(values)
-
-
-@cache
-def _evalsha(sha: str, key_count: int, value_count: int) -> bytes:
-    """What all calls of a script with so many keys and arguments begin with."""
-    return b"*%d\r\n" % (3 + value_count) + _packed_words(("EVALSHA", sha, key_count))
-
-
-def _packed_words(words: Iterable[Value]) -> bytes:
-    parts = []
-    for word in words:
-        text = word if type(word) is str else str(word) if type(word) is int else _plain(word)
-        parts.append(f"${len(text if text.isascii() else text.encode())}\r\n{text}\r\n")
-    return "".join(parts).encode()
+    try:
+        parts: list[Any] = [f"*{len(words)}"]
+        for word in words:
+            parts.append(_HEADS[len(word)])  # type: ignore[arg-type]
+            parts.append(word)
+        parts.append("\r\n")
+        return "".join(parts).encode("ascii")
+    except (TypeError, IndexError, UnicodeEncodeError):
+        texts = [_plain(word).encode() for word in words]
+    return b"*%d\r\n" % len(texts) + b"".join([b"$%d\r\n%b\r\n" % (len(t), t) for t in texts])
 
 
 def _joined(questions: Sequence[bytes]) -> list[bytes]:
@@ -58,7 +49,7 @@ def _joined(questions: Sequence[bytes]) -> list[bytes]:
 
 
 def _plain(word: Any) -> str:
-    """The text or number in a subclass of ``str`` or ``int``, such as a member of an enum."""
+    """A word as text. It may be of a subclass of ``str`` or ``int``, as members of enums are."""
     if isinstance(word, str):
         return str.__str__(word)
     if isinstance(word, int) and not isinstance(word, bool):
@@ -90,6 +81,8 @@ def exchange(connection: Any, questions: Sequence[bytes]) -> list[Any]:
 
 def short_answer(data: bytes) -> int | str | list[str] | None:
     """A number, a text or the two texts of BLPOP, if ``data`` is just that; else ``None``."""
+    if data == b":1\r\n":
+        return 1
     match data.split(b"\r\n"):
         case [number, b""] if number[:1] == b":":
             return int(number[1:])

@@ -1,7 +1,7 @@
 """The Lua scripts of the Redis store, one operation each.
 
 The header of a script names its keys and arguments, in order. In the script, they are local
-variables with these names. The store gives each value by name: see :meth:`Script.order_of`.
+variables with these names. The store gives most values by name: see :meth:`Script.order_of`.
 """
 
 from __future__ import annotations
