@@ -42,7 +42,7 @@ from .options.names import ATTRIBUTES, GIVEN, check_call_options, option_meant
 from .options.policies import OnConflict
 from .options.reading import AppLacksError, are_errors_kept, lock_options
 from .plain_text import logger_of
-from .publishing.reservations import Call, publish
+from .publishing.reservations import Call, needs_no_key, publish, signed
 from .worker.dead_child import DeadChildrenStep
 from .worker.keeping import KeepingStep
 from .worker.monitoring import Monitoring
@@ -270,6 +270,9 @@ class SingletonTask(Task):
             "shadow": shadow,
             **options,
         }
+        own = self._singleton_own_options
+        if own and needs_no_key(own, args or (), kwargs or {}) and is_enabled(self.app):
+            return send(**signed(message))
         call = self._singleton_call(args, kwargs, is_follower=is_follower, **options)
         return publish(self, call, message, send) if call else send(**message)
 

@@ -52,9 +52,13 @@ def leave(run: Any) -> None:
     Threads that it has left behind still see its lease.
     """
     run.task._singleton_runs.discard(weakref.ref(run))
+    frames = _frames.get()
+    if len(frames) == 1 and frames[0].run() is run:
+        _frames.set(())
+        return
     # Also drop runs whose weak reference is dead: a signal can keep a run from leaving.
     gone = None, run
-    kept = [each for each in _frames.get() if each.lease is None or each.run() not in gone]
+    kept = [each for each in frames if each.lease is None or each.run() not in gone]
     _frames.set(tuple(kept))
 
 

@@ -76,8 +76,9 @@ def bucket_keys(prefix: str) -> list[str]:
 def lock_key(prefix: str, lock_name: str, canonical_values: Any) -> str:
     """The lock key for values in their canonical form."""
     text = encode([lock_name, canonical_values])
-    digest = blake2b(text.encode("ascii"), digest_size=_DIGEST_SIZE).hexdigest()
-    return named_lock_key(prefix, lock_name, digest)
+    digest = blake2b(text.encode("ascii"), digest_size=_DIGEST_SIZE).digest()
+    bucket = digest[1] % BUCKETS  # as _bucket() finds it in the text
+    return f"{prefix}{{{bucket}}}:{FORMAT_VERSION}:{lock_name}:{digest.hex()}"
 
 
 def _bucket(digest: str) -> int:

@@ -98,8 +98,6 @@ class Delivery(NamedTuple):
         number: int = 0,
         can_be_parked: bool = False,
         can_be_kept: bool = False,
-        counted_for: float = 0.0,
-        has_died: bool = False,
         sent: tuple[Any, str | None, str | None, Mapping[str, Any]] = (None, None, None, {}),
     ) -> Delivery:
         """The delivery of a message that ``consumer``, in the main process, has just received.
@@ -115,7 +113,8 @@ class Delivery(NamedTuple):
         is_amqp = info.get("consumer_tag") is not None
         name, can_go_back, is_alone, lets_park, limit = source_of(consumer, queue, is_amqp)
         message_id = _message_id(properties) if name else ""
-        can_be_parked, is_called = can_be_parked and lets_park, False
+        can_be_parked = can_be_parked and lets_park
+        is_called, counted_for, has_died = False, 0.0, False
         # By position, because Python is slow to match so many keywords.
         origin = name, is_amqp, can_go_back, is_alone, message_id, received_at
         waiting = number, can_be_parked, can_be_kept, is_called, limit, counted_for, has_died

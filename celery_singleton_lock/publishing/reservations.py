@@ -26,6 +26,7 @@ from ..callers.result_backend import (
 )
 from ..callers.results import SingletonResult
 from ..errors import Holder, LockHeldError, StoreError
+from ..locking.canonical import are_plain
 from ..locking.keys import queued_key
 from ..locking.stores.base import Claimant, Reservation
 from ..messages.delivery import new_message_id
@@ -88,6 +89,22 @@ class Call(NamedTuple):
         return Claimant(known_as(task_id), socket.gethostname(), os.getpid(), summary)
 
 
+def needs_no_key(options: LockOptions, args: Any, kwargs: Any) -> bool:
+    """Whether the caller would derive the lock key only to check a call that surely has one."""
+    is_for_the_worker = options.lock_scope == "one_running" and not options.is_for_the_newest
+    is_well_formed = type(args) in (tuple, list) and type(kwargs) is dict
+    if not (is_for_the_worker and is_well_formed and options.lock_args is None):
+        return False
+    values = *args, *kwargs.values()
+    # An integer with thousands of digits has no key.
+    return are_plain(values) and not [v for v in values if type(v) is int and v.bit_length() > 64]
+
+
+def signed(message: Mapping[str, Any]) -> dict[str, Any]:
+    """A message's options with an id, which all copies of this message and no other will have."""
+    return {**message, "message_id": message.get("message_id") or new_message_id()}
+
+
 def is_settled_at_start(app: Any, message: Mapping[str, Any]) -> bool:
     """Whether a call is published in any case, so that only its run meets the lock.
 
@@ -131,9 +148,7 @@ def publish(task: Any, call: Call, message: Mapping[str, Any], send: Callable[..
         message = {**message, "headers": headers}
 
     def send_signed(**more: Any) -> Any:
-        """Publish with a message id, which all copies of this message and no other will have."""
-        message_id = message.get("message_id") or new_message_id()
-        return send(**{**message, **more, "message_id": message_id})
+        return send(**signed({**message, **more}))
 
     if not call.is_to_be_reserved or is_settled_at_start(task.app, message):
         return send_signed()

@@ -22,6 +22,7 @@ from ..internals import context_of, pool_result_of
 from ..locking.child_lease import ChildLease
 from ..locking.store_lease import new_owner_token
 from ..locking.stores.base import Claim, Place
+from ..messages.broker import RETURNS
 from ..messages.delivery import DELIVERY, Delivery, consumer_of
 from ..messages.headers import HEADER, KEPT_KEY, Waiting, kept_key_in, reserved_in
 from ..options.lock_options import LockOptions, ignores_result
@@ -97,11 +98,14 @@ class SingletonRequest(Request):
             number,
             can_be_parked,
             can_be_kept=keeper is not None and keeper.has_room,
-            counted_for=min(COUNTED_FOR, ack_timeout_of(consumer) / 3),
-            has_died=known_as(self.id) in _have_died,
             # Celery sends the same objects to the child, so pickle writes each of them only once.
             sent=(self.body, message.content_type, message.content_encoding, headers),
         )
+        if RETURNS[0] in headers:  # its queue counts how often it has come back
+            self._delivery = self._delivery._replace(
+                counted_for=min(COUNTED_FOR, ack_timeout_of(consumer) / 3),
+                has_died=known_as(self.id) in _have_died,
+            )
         if HEADER in headers:
             self.waiting = Waiting.told_by(headers)
         self._tell_child()

@@ -296,6 +296,7 @@ def test_a_roll_call_finds_fifty_dead_processes_at_once(line):
     assert line.seconds_until_served() <= 2 * (HANDED_OVER_FOR + BEAT)
 
 
+@pytest.mark.matrix
 @pytest.mark.parametrize("dead", [WATCHERS + 1, 50, 250])
 @pytest.mark.parametrize("way", [released_by_its_run, its_holder_dies, a_minimum_hold_ends])
 def test_a_single_survivor_gets_the_lock_when_the_other_places_have_lapsed(line, way, dead):
