@@ -162,13 +162,15 @@ def named_lock_options(app: Any, lock_name: str, count: int, limit: int = 1) -> 
         raise ConfigurationError(
             f"The name of a lock must be a string that is not empty, not {lock_name!r}"
         )
-    options: LockOptions | None = cache.get((lock_name, count, limit))
+    # A member of an enum equals its value, but may be spelt differently in the lock key.
+    cache_key = lock_name, type(lock_name), count, limit
+    options: LockOptions | None = cache.get(cache_key)
     if options is None:
         _check_can_be_sent(lock_name, "The name of a lock")
         ttl = _seconds_in(app, "singleton_lock_ttl") or DEFAULT_LOCK_TTL
         wait_timeout = _seconds_in(app, "singleton_lock_wait_timeout")
         options = _nameless_options(count, limit, ttl, wait_timeout).named(lock_name)
-        cache[lock_name, count, limit] = options
+        cache[cache_key] = options
     return options
 
 

@@ -95,6 +95,8 @@ def needs_no_key(options: LockOptions, args: Any, kwargs: Any) -> bool:
     is_well_formed = type(args) in (tuple, list) and type(kwargs) is dict
     if not (is_for_the_worker and is_well_formed and options.lock_args is None):
         return False
+    if "__type__" in kwargs:  # Celery's JSON may take these keywords for one typed value
+        return False
     values = *args, *kwargs.values()
     # An integer with thousands of digits has no key.
     return are_plain(values) and not [v for v in values if type(v) is int and v.bit_length() > 64]
@@ -232,7 +234,7 @@ def _publisher(task: Any, call: Call, message: Mapping[str, Any]) -> Claimant:
 
 
 def _new_task_id() -> str:
-    """A random UUID of version 4. ``celery.uuid()`` takes a twentieth of a duplicate's time."""
+    """A random UUID of version 4. With ``celery.uuid()``, a duplicate takes 5 % longer."""
     text = os.urandom(16).hex()
     variant = "89ab"[int(text[16], 16) % 4]
     return f"{text[:8]}-{text[8:12]}-4{text[13:16]}-{variant}{text[17:20]}-{text[20:]}"

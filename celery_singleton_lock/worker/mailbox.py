@@ -85,7 +85,7 @@ class Mailbox:
         #: Lock key → seconds in all, up to now, for which no run could get the lock; and since when
         #: that is so again, or ``None`` if runs can get it now.
         self._out_of_reach: dict[str, tuple[float, float | None]] = {}
-        #: Lock key → when its last report was sent, if that has begun a doze.
+        #: Lock key → when the store has last granted a doze, if it has had no report since.
         self._dozed_at: dict[str, float] = {}
         self._needs_watchdog = is_solo
 
@@ -186,8 +186,9 @@ class Mailbox:
             is_silent = time.monotonic() - asked_at > REFUSED_WITHIN
             out_of_reach = dozed_at if is_silent else dict.fromkeys(dozed_at, asked_at)
         for key in dozed_at:
-            self.dozes.begin(key, dozes.get(key, Doze()))
-            if self.dozes.of(key):
+            doze = dozes.get(key, Doze())
+            self.dozes.begin(key, doze)
+            if doze.seconds:
                 self._dozed_at[key] = asked_at
             seconds, since = self._out_of_reach.get(key, (0.0, None))
             if key in out_of_reach:
@@ -218,16 +219,15 @@ class Mailbox:
         """
         while not self._is_over:
             left = self._shown_at + PLACE_LIVES - time.monotonic()
-            if left <= 0 and any(map(self.dozes.of, self._keys())):
+            if left <= 0 and self._dozed_at:
                 self._errands.run(self._step_aside)
             time.sleep(left if left > 0 else PLACE_LIVES)
 
     def _step_aside(self) -> None:
         """In a thread: leave the lines in which this process dozes."""
-        keys = [key for key in self._keys() if self.dozes.of(key)]
+        keys, self._dozed_at = self._dozed_at, {}
         for key in keys:
             self.dozes.end(key)
-            self._dozed_at.pop(key, None)
         with suppress(StoreError):
             self._store.park([Parked(key, self._mailbox, self._worker, 0, ()) for key in keys])
 

@@ -84,9 +84,9 @@ class SingletonRequest(Request):
         message, headers = self.message, kwargs.get("headers")
         headers = message.headers if headers is None else headers
         key = self._key_of_message()
-        consumer = self._consumer = consumer_of(self.app)
+        consumer = self._its_consumer = consumer_of(self.app)
         self._owner_token = new_owner_token(self.lock_limit)
-        keeper = self._keeper = keeper_of(consumer)
+        keeper = self._its_keeper = keeper_of(consumer)
         parking = parking_of(consumer)
         self.acknowledged = keeper is not None and keeper.is_only_here(self)
         number, can_be_parked = parking.on_arrival(self.task.name) if parking else (0, False)
@@ -169,7 +169,7 @@ class SingletonRequest(Request):
         """
         super().on_accepted(pid, time_accepted)
         self._stop_keeping()
-        if self.may_overlap and (parking := parking_of(self._consumer)):
+        if self.may_overlap and (parking := parking_of(self._its_consumer)):
             parking.note_start(self, self._delivery.key or "")
         locks = self._locks
         if locks is None or not locks.runs_in_children:
@@ -213,7 +213,7 @@ class SingletonRequest(Request):
         error = exc_info.exception
         if isinstance(error, ExceptionWithTraceback):
             error = error.exc
-        keeper = keeper_of(self._consumer)
+        keeper = keeper_of(self._its_consumer)
         if isinstance(error, Kept) and keeper:
             worker_state.task_ready(self)
             self._note_end()
@@ -274,8 +274,8 @@ class SingletonRequest(Request):
 
     def _stop_keeping(self) -> None:
         """Have :mod:`.keeping` forget the run, because it has started or was revoked."""
-        if self._keeper:
-            self._keeper.forget(self)
+        if self._its_keeper:
+            self._its_keeper.forget(self)
 
     def _note_end(self, comes_again: bool = False, is_refused: bool = False) -> None:
         """Clean up after any ending of the run, and report it to :mod:`.parking`."""
@@ -287,7 +287,7 @@ class SingletonRequest(Request):
 
     def _leave_pool(self, is_refused: bool = False) -> None:
         """Tell :mod:`.parking` that the run has left its slot. A second call does no harm."""
-        parking = parking_of(self._consumer)
+        parking = parking_of(self._its_consumer)
         if parking and parking.is_in_use and self._delivery.key:
             if is_refused and self.lock_limit > 1:
                 parking.note_refusal(self._delivery.key)
@@ -381,7 +381,7 @@ def _noting_the_end(on_success: Callable[..., Any]) -> Callable[..., Any]:
         _, _, seconds = outcome
         comes_again = False
         if seconds is None:  # a greenlet that was killed, which gevent's pool takes for a success
-            comes_again = self.message.channel is not channel_of(self._consumer)
+            comes_again = self.message.channel is not channel_of(self._its_consumer)
         try:
             return on_success(self, outcome, *args, **kwargs)
         finally:

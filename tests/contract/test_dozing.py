@@ -450,6 +450,20 @@ def test_watchers_stay_alert_behind_a_holder_of_the_earlier_release(
     assert line.seconds_until_served() <= 2.0 + BEAT
 
 
+def test_a_process_that_moves_up_behind_a_holder_of_the_earlier_release_stops_dozing(
+    store, clock, old
+):
+    line = DozingLine(store, clock)
+    old.enter("a", ttl=FOR_EVER)
+    line.join(WATCHERS + 1)
+
+    for each in line.living[:WATCHERS]:
+        each.give_up()
+    line.wait_for(FIRST_DOZE)
+
+    assert not line.living[-1].dozes.of(KEY)
+
+
 def test_a_process_returns_to_a_line_that_the_earlier_release_has_let_expire(store, clock, old):
     line = DozingLine(store, clock)
     line.enter("a", ttl=FOR_EVER)

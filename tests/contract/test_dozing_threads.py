@@ -140,6 +140,7 @@ def test_a_solo_worker_leaves_the_line_while_a_body_blocks_it(own_store, dozing,
     clock = FakeClock()
     monkeypatch.setattr(mailbox, "time", SimpleNamespace(monotonic=clock, sleep=time.sleep))
     calls, _ = dozing(own_store, is_solo=True)
+    calls.dozes.end(KEY)  # another run has come, and the store does not know yet
 
     clock.advance(1.0)
     wait_until(lambda: not own_store.status(KEY).waiting, "it has left")

@@ -34,7 +34,7 @@ def have_the_line_live_long(
 
 @cache
 def _for_long(script: Script) -> Script:
-    for name in ("HANDED_OVER_MS", "LINE_LIVES_MS"):
+    for name in ("HANDED_OVER_MS", "LINE_LIVES_MS", "QUEUE_LIVES_MS"):
         script = script.with_constant(name, round(LONG * 1000))
     return script
 

@@ -9,6 +9,7 @@ import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
+from enum import Enum
 from types import SimpleNamespace
 
 import pytest
@@ -480,3 +481,9 @@ def test_a_setting_with_a_namespace_counts_although_celery_has_read_none_yet():
     app.config_from_object({"CELERY_SINGLETON_ENABLED": False}, namespace="CELERY")
 
     assert not is_enabled(app)
+
+
+def test_a_name_has_its_key_also_after_a_member_of_an_enum_that_equals_it(app):
+    lock(app, Enum("Names", {"STOCK": "stock"}, type=str).STOCK)
+
+    assert ":1:stock:" in lock(app, "stock").key

@@ -19,7 +19,7 @@ key                                   type   content                   lives
                                              or held back by a worker: question of one of them
                                              owner token or process →
                                              when the run came, in µs
-``…:line:…:queue``                    zset   the same, for runs that   27 s from the last
+``…:line:…:queue``                    zset   the same, for runs that   10 s from the last
                                              wait in their queue       question of one of them
 ``…:line:…:served``                   string how many runs were let    10 min from its last
                                              in: see line.lua          change
@@ -166,6 +166,7 @@ _LINE = {
     "SWEPT": SWEPT,
     "ANNOUNCED_MS": round(ANNOUNCED_WITHIN * 1000),
     "OLD_LINE_LIVES_MS": round(OLD_LINE_LIVES * 1000),
+    "QUEUE_LIVES_MS": round(OLD_LINE_LIVES * 1000),  # no run dozes in its queue
     "DOZE_MS": round(FIRST_DOZE * 1000),
     "LONGEST_DOZE_MS": round(LONGEST_DOZE * 1000),
     "WATCHERS": WATCHERS,

@@ -50,3 +50,8 @@ def test_a_call_without_a_key_is_not_published(app, value, is_keyword):
 def test_plain_arguments_are_still_given_to_lock_args(app):
     with pytest.raises(KeyDerivationError):
         task_of(app, lock_args=lambda order_id, **_: object(), on_conflict="skip").delay(7)
+
+
+def test_keywords_that_json_takes_for_a_typed_value_are_refused(app):
+    with pytest.raises(KeyDerivationError):
+        task_of(app).delay(7, __type__="x", __value__=1)

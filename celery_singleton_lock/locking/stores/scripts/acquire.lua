@@ -138,7 +138,7 @@ local function stand_in_line(now_us)
   end
   redis.call("SET", line .. ":" .. own_token, cjson.encode(place), "PX", place_ms)
   redis.call("ZADD", members, number, own_token)
-  redis.call("PEXPIRE", members, LINE_LIVES_MS)
+  redis.call("PEXPIRE", members, members == line and LINE_LIVES_MS or QUEUE_LIVES_MS)
   -- Places of dead runs can lie behind a living one, where first_alive() does not find them. So
   -- each call checks a few places anywhere in the line. If one has lapsed, there may be many around
   -- it.

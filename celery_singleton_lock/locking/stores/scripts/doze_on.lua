@@ -22,12 +22,14 @@ local own_number = tonumber(call("ZSCORE", line, name))
 if not own_number or is_paused ~= (was_paused == "1") then
   return 0
 end
-local since_us, left_ms = call("HGET", lock, "since_us") or "", nil
+local since_us, owner_token, fencing_token, rouses = unpack(
+  call("HMGET", lock, "since_us", "owner_token", "fencing_token", "rouses"))
+local left_ms = 0
 if is_paused then
   left_ms = math.max(call("PTTL", of_lock), call("PTTL", of_name))
-elseif string.sub(since_us, 1, 1) == "0" then  -- the lock has seats: see update_guard
+elseif owner_token == "*" then  -- the lock has seats
   left_ms = call("PTTL", call("ZRANGE", line .. ":seats", "0", "0")[1] or lock)
-else
+elseif owner_token == "" or rouses == fencing_token then
   left_ms = call("PTTL", lock)
 end
 local doze_ms = math.min(left_ms - ANNOUNCED_MS, LONGEST_DOZE_MS)
