@@ -22,6 +22,16 @@ ON_PURPOSE: dict[str, str] = {
     "by_runs / delays": "it declares its delay queues itself, and what is in them comes back",
     "in_redis / held, with a place in the queue reserved / "
     f"singleton:{{23}}:queued:1:shop.buy:{'0d5f' * 10} / value / hold_ms": "it looks if it is 0",
+    **{
+        f"in_redis / {state} / singleton:{{23}}:line:1:shop.buy:{'0d5f' * 10} / ttl": (
+            "it never reads the expiry of a line, and skips the places that have lapsed"
+        )
+        for state in (
+            "held, with a line",
+            "held, and runs are held back",
+            "handed over to a run that is held back",
+        )
+    },
 }
 
 WHAT_TO_DO = (
