@@ -51,7 +51,8 @@ def main() -> None:
     with ExitStack() as stack:
         measurements, redis_version = _measurements(stack, effort)
         sections = [measurements[name]() for name in arguments.only or measurements]
-    text = markdown(sections, _heading(effort, redis_version))
+    heading = _heading(effort, redis_version)
+    text = markdown(sections, heading)
     print(text)
     RESULTS.mkdir(exist_ok=True)
     (RESULTS / "benchmarks.md").write_text(text, "utf-8")
@@ -59,7 +60,7 @@ def main() -> None:
     for path in plots.draw(tables, RESULTS):
         tell(f"wrote {path}")
     if arguments.page:
-        write_into(arguments.page, text)
+        write_into(arguments.page, markdown(sections, heading, with_limits=False))
 
 
 def _arguments() -> argparse.Namespace:

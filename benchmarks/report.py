@@ -86,13 +86,14 @@ def number(value: float) -> str:
     return f"{value:.1f}" if value >= 9.995 else f"{value:.2f}"
 
 
-def markdown(sections: Sequence[Section], heading: str) -> str:
-    """All of it, the summary first."""
+def markdown(sections: Sequence[Section], heading: str, *, with_limits: bool = True) -> str:
+    """All of it, the summary first. Its limits are for contributors, so a page leaves them out."""
     figures = [figure for section in sections for figure in section.figures]
     summary = [(f.what, str(_cell(f.value)), f"at most {number(f.must)}") for f in figures]
     parts = [heading]
     if figures:
-        parts += ["### Summary", _grid(("", "measured", "limit"), summary)]
+        head = ("", "measured", "limit") if with_limits else ("", "measured")
+        parts += ["### Summary", _grid(head, [row[: len(head)] for row in summary])]
     for table in (table for section in sections for table in section.tables):
         rows = [(name, *map(_cell, cells)) for name, cells in table.rows.items()]
         parts += [f"### {table.title}", _grid(("", *table.columns), rows)]

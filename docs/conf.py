@@ -78,8 +78,19 @@ def make_sidebar(_: Any, docname: str, source: list[str]) -> None:
         source[0] += f"\n```{{toctree}}\n:hidden:\n:caption: {caption}\n{pages}\n```\n"
 
 
+def add_docstrings(_: Any, docname: str, source: list[str]) -> None:
+    """End the API page with all docstrings. In a clone, such directives would show nothing."""
+    if docname != "reference/api":
+        return
+    source[0] += "\n## All docstrings\n"
+    for module in ("", ".django", ".testing"):
+        directive = f".. automodule:: celery_singleton_lock{module}\n   :members:"
+        source[0] += f"\n```{{eval-rst}}\n{directive}\n```\n"
+
+
 def setup(app: Any) -> None:
     """Sphinx' hook for what a configuration adds."""
     app.connect("source-read", link_to_repository)
     app.connect("source-read", make_sidebar)
+    app.connect("source-read", add_docstrings)
     app.add_lexer("redis", TextLexer)  # what one types into redis-cli

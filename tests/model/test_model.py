@@ -1,4 +1,4 @@
-"""The model in docs/model: the tables of its README say what holds, and what each rule is for."""
+"""The model in this folder: the tables of its README say what holds, and what each rule is for."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from celery_singleton_lock.locking.stores.base import MOST_PASSES, MOST_PASSES_I
 from servers import missing
 
 ROOT = Path(__file__).parents[2]
-MODEL = ROOT / "docs" / "model"
+MODEL = Path(__file__).parent
 README = (MODEL / "README.md").read_text()
 #: File, switches, and whether its checks hold or fail.
 RUNS = re.findall(r"^\| `(\w+)\.pml ?([^`]*)` \| (holds|fails) \|", README, re.MULTILINE)

@@ -21,10 +21,10 @@ from servers import LEAST_PRIVILEGES
 )
 def test_the_page_of_a_table_is_the_table_that_the_tests_go_by(of):
     name = of.__name__.removesuffix("_page")
-    written = (ROOT / "docs" / "reference" / f"{name}.md").read_text("utf-8")
+    written = (ROOT / "tests" / "support" / "tables" / f"{name}.md").read_text("utf-8")
 
     assert written == of.page(), (
-        f"python tests/support/tables/{of.__name__}.py > docs/reference/{name}.md"
+        f"python tests/support/tables/{of.__name__}.py > tests/support/tables/{name}.md"
     )
 
 
@@ -65,7 +65,7 @@ def test_each_promise_about_the_servers_of_locks_has_a_test():
 
 
 def test_every_test_that_the_page_of_the_recipes_names_exists():
-    page = (ROOT / "docs" / "explanation" / "lock-recipes.md").read_text("utf-8")
+    page = (ROOT / "examples" / "lock_recipes" / "README.md").read_text("utf-8")
     named = re.findall(r"`(tests/\S+\.py)::(test_\w+)`", page)
 
     assert len(named) == 6
@@ -103,7 +103,7 @@ def test_every_module_is_in_the_layout_that_newcomers_read():
 
 
 def test_what_the_model_stands_for_is_in_the_code():
-    page = (ROOT / "docs" / "model" / "README.md").read_text("utf-8")
+    page = (ROOT / "tests" / "model" / "README.md").read_text("utf-8")
     rows = re.findall(r"\.pml` \| `([\w/.]+)`(?: `([\w.]+)`)? \|$", page, re.MULTILINE)
 
     assert len(rows) > 10

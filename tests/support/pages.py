@@ -11,7 +11,7 @@ from pathlib import Path
 from markdown_it import MarkdownIt
 from markdown_it.token import Token
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).resolve().parents[2]
 
 
 def _names(*patterns: str) -> list[str]:
@@ -20,9 +20,9 @@ def _names(*patterns: str) -> list[str]:
 
 
 #: For users: their blocks of code are run.
-NAMES = _names("README.md", "docs/**/*.md")
+NAMES = _names("README.md", "docs/**/*.md", "benchmarks/README.md", "tests/model/README.md")
 #: All that people read, but for the changelog.
-PROSE = [*NAMES, *_names("CONTRIBUTING.md", "examples/*/README.md")]
+PROSE = [*NAMES, *_names("CONTRIBUTING.md", "examples/*/README.md", "tests/support/tables/*.md")]
 
 _MARKDOWN = MarkdownIt("commonmark").enable("table")
 #: A sentence ends where a new one begins.
@@ -71,6 +71,23 @@ def sentences(page: Path) -> Iterator[tuple[str, bool]]:
             for sentence in _END.split(_words(token)):
                 if sentence.strip():
                     yield sentence, is_cell
+
+
+def links(page: Path) -> Iterator[tuple[str, Path, str]]:
+    """The text, file and anchor of each link and image that stays within the repository."""
+    for token in _MARKDOWN.parse(page.read_text("utf-8")):
+        for child, following in pairwise([*(token.children or ()), token]):
+            target = str(child.attrGet("href") or child.attrGet("src") or "")
+            if target and "://" not in target:
+                file, _, anchor = target.partition("#")
+                yield following.content, (page.parent / (file or page.name)).resolve(), anchor
+
+
+def anchors(page: Path) -> set[str]:
+    """The anchors of a page's headings, as GitHub and the site spell them."""
+    tokens = _MARKDOWN.parse(page.read_text("utf-8"))
+    titles = [token.content for before, token in pairwise(tokens) if before.type == "heading_open"]
+    return {re.sub(r"[^\w -]", "", title).lower().replace(" ", "-") for title in titles}
 
 
 def _words(token: Token) -> str:

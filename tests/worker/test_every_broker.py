@@ -1,6 +1,6 @@
 """R7 and R12: whatever the broker, a run that cannot start at once is not lost, and no two come.
 
-The table is in ``brokers.py``, and in ``docs/reference/brokers.md``.
+The table is in ``brokers.py``, and in ``brokers.md``.
 """
 
 from __future__ import annotations

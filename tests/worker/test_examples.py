@@ -235,7 +235,7 @@ def test_our_lock_survives_them_all(recipes):
 
 
 def test_the_page_of_the_recipes_shows_what_happened(recipes):
-    page = (ROOT / "docs" / "explanation" / "lock-recipes.md").read_text("utf-8")
+    page = (ROOT / "examples" / "lock_recipes" / "README.md").read_text("utf-8")
     columns = ("recipe", "accident", "happened", "ours", "commands")
 
     rows = ["| " + " | ".join(each[column] for column in columns) + " |" for each in recipes]

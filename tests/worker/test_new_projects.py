@@ -16,8 +16,8 @@ pytestmark = pytest.mark.matrix
 
 PAGE = ROOT / "docs" / "how-to" / "test-your-tasks.md"
 FILES = {block.name: block.text for block in blocks(PAGE) if block.name}
-[INSTALLED_APPS] = [block.text for block in blocks(PAGE) if "INSTALLED_APPS" in block.text]
 DJANGO = {block.name: block.text for block in blocks(PAGE.with_name("django.md"))}
+INSTALLED_APPS = DJANGO["shop/settings.py"].splitlines()[0]
 
 
 def run(folder, *command):
@@ -41,7 +41,7 @@ def project(tmp_path):
         (tmp_path / name).write_text(DJANGO.get(name, text))
     (tmp_path / "shop" / "__init__.py").write_text(DJANGO["shop/__init__.py"])
     with (tmp_path / "shop" / "settings.py").open("a") as settings:
-        settings.write(INSTALLED_APPS.replace("= [", "+= [\n    'shop',"))
+        settings.write(INSTALLED_APPS.replace("orders", "shop"))
     return tmp_path
 
 
@@ -52,7 +52,7 @@ def test_the_examples_run_with_both_test_runners(project):
     told, _ = run(project, "-m", "pytest", "-p", "no:celery")
     told_by_django, _ = run(project, "manage.py", "test", "-p", "test_unittest.py")
 
-    assert "10 passed" in told, told
+    assert "8 passed" in told, told
     assert "System check identified no issues" in told_by_django
     assert re.search(r"Ran 1 test .*\n\nOK", told_by_django), told_by_django
 
@@ -69,7 +69,7 @@ def test_the_check_names_every_wrong_option_and_a_worker_refuses_to_start(projec
     assert (exit_code, worker[1]) == (1, 1)
     assert re.findall(r"E001\) (\w+) of task shop\.tasks\.(\w+)", told) == [
         ("lock_args", "count_stock"),
-        ("lock_ttl", "export"),
+        ("lock_ttl", "place_order"),
     ]
     assert "Error: celery-singleton-lock: lock_" in worker[0]
 

@@ -1,6 +1,6 @@
 """The examples of celery-singleton's, celery-once's and celery-heimdall's READMEs, ported.
 
-Each test is one example, with what its README promises; the pages docs/how-to/migrate-* have the
+Each test is one example, with what its README promises; docs/how-to/migrate-options.md has the
 same as text.
 """
 

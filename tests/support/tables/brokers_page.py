@@ -1,7 +1,4 @@
-"""``docs/reference/brokers.md``, from the table that the tests go by.
-
-``python tests/support/tables/brokers_page.py > docs/reference/brokers.md`` writes it anew.
-"""
+"""``brokers.md``, from the table that the tests go by. Run this file to print it."""
 
 from __future__ import annotations
 
@@ -10,7 +7,7 @@ from collections.abc import Iterator
 from brokers import BROKERS, MISHAPS
 
 INTRODUCTION = """\
-# Brokers
+# Every broker
 
 Look up what happens to runs that wait for their lock, for each broker and kind of queue.
 
@@ -19,16 +16,7 @@ Look up what happens to runs that wait for their lock, for each broker and kind 
 {brokers}
 
 In every case, one body runs at a time. No message is duplicated, and none is left over.
-
-## How runs wait
-
-A worker [holds back](../explanation/the-line.md#held-back) runs that wait for their lock. A run
-that has a slot, and finds its lock held, first goes back to the queue that it came from. No other
-queue gets a copy. [Back to the queue](../explanation/messages.md#back-to-the-queue) says what
-happens if that is impossible.
-
-[Use it with RabbitMQ](../operations/rabbitmq.md) has more about its queues. On Redis, all copies
-of a broadcast wait in slots. So give such workers more slots than you expect calls to wait.
+[Brokers](../../../docs/operations/brokers.md) says how to set them up, and where runs wait.
 """
 
 OUTRO = """\
@@ -38,7 +26,7 @@ A test plays all {count} cases with two real workers. The broker is a Redis, or 
 3.10, 4.0 and 4.3, each with all of its cases. The locks have a Redis of their own.
 
 This page is written by
-`python tests/support/tables/brokers_page.py > docs/reference/brokers.md`.
+`python tests/support/tables/brokers_page.py > tests/support/tables/brokers.md`.
 """
 
 

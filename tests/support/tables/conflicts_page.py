@@ -1,7 +1,4 @@
-"""``docs/reference/conflicts.md``, from the table that the tests go by.
-
-``python tests/support/tables/conflicts_page.py > docs/reference/conflicts.md`` writes it anew.
-"""
+"""``conflicts.md``, from the table that the tests go by. Run this file to print it."""
 
 from __future__ import annotations
 
@@ -69,7 +66,7 @@ Two marks stand for differences between releases of Celery:
 
 OUTRO = """\
 This page is written by
-`python tests/support/tables/conflicts_page.py > docs/reference/conflicts.md`.
+`python tests/support/tables/conflicts_page.py > tests/support/tables/conflicts.md`.
 """
 
 

@@ -1,7 +1,4 @@
-"""``docs/reference/endings.md``, from the table that the tests go by.
-
-``python tests/support/tables/endings_page.py > docs/reference/endings.md`` writes it anew.
-"""
+"""``endings.md``, from the table that the tests go by. Run this file to print it."""
 
 from __future__ import annotations
 
@@ -47,7 +44,7 @@ bodies overlapped. No run lost its lock before its end.
 
 OUTRO = """\
 This page is written by
-`python tests/support/tables/endings_page.py > docs/reference/endings.md`.
+`python tests/support/tables/endings_page.py > tests/support/tables/endings.md`.
 """
 
 

@@ -130,7 +130,7 @@ class Reader:
         elif tests := re.match(r"pytest (tests/\S+)$", text):
             assert (ROOT / tests[1]).exists()  # they run anyway
         else:
-            if folder := re.match(r"cd (docs/\S+)", text):
+            if folder := re.match(r"cd (tests/\S+)", text):
                 shutil.copytree(ROOT / folder[1], self._folder / folder[1])
             self._run(["bash", "-ec", text])
 
