@@ -227,6 +227,25 @@ def test_an_eager_run_whose_store_is_away_fails(app, locks, store, caplog):
     assert "queue" not in " ".join(caplog.messages)  # the text has tracebacks, with paths and code
 
 
+@pytest.mark.parametrize("minimum_hold", [0, 3600])
+def test_a_lock_whose_release_failed_keeps_calls_out_for_its_ttl_and_no_longer(
+    app, locks, store, clock, minimum_hold
+):
+    def body(self, sku):
+        store.is_away = True
+        return sku
+
+    locks.store = store
+    task = a_task(app, body, lock_min_hold_from_start=minimum_hold)
+    assert task.delay("anvil").get() == "anvil"
+    store.is_away = False
+
+    clock.advance(task.lock_ttl - 1)
+    assert task.delay("anvil").state == states.REVOKED
+    clock.advance(2)
+    assert task.delay("anvil").state == states.SUCCESS
+
+
 def test_with_always_eager_a_store_that_is_away_is_not_asked_each_time(
     app, locks, store, monkeypatch
 ):
