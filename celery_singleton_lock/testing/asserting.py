@@ -54,7 +54,7 @@ def _holder(result: Any, timeout: float) -> Holder | None:
 
 @contextmanager
 def assert_not_run(task: Any) -> Iterator[None]:
-    """Assert that ``task`` does not run in a ``with`` block, whatever code calls it.
+    """Assert that ``task`` does not run in a ``with`` block. A direct call is no run.
 
     ::
 
