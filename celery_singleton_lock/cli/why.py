@@ -21,7 +21,7 @@ from ..overview import Locks
 from ..plain_text import bare
 from ..worker.advice import tasks_that_lock
 from ..worker.remote_command import COMMAND
-from .alive import DEAD, SILENT, RunStates, is_alive, said_of
+from .alive import DEAD, GONE, SILENT, UNKNOWN, RunStates, is_alive, said_of
 from .asking import NO, UNAVAILABLE, Verb, as_json, ask_workers, end_with_no, timeout
 from .messages import Queues
 from .naming import MOST_NAMED, lock_name_in, named_in
@@ -50,6 +50,12 @@ _DEBOUNCED = " is left to the newer "
 SHORTEST, LENGTH_OF_UUID = 3, 36
 #: Locks whose lines are read at once.
 _LINES = 500
+#: What is said of a worker that does not confirm that it holds a run back.
+_DOUBTS = {
+    SILENT: "That worker does not answer. If it is dead, the broker delivers the message again",
+    GONE: "That worker answers, and holds it back no longer. Ask again in a few seconds",
+    UNKNOWN: "That worker cannot be asked, because the broker is away or refuses",
+}
 
 
 class Answer(NamedTuple):
@@ -155,6 +161,16 @@ def _locks_named(app: Any, task: str, text: str) -> tuple[list[SeenLock], TaskPa
     else:
         named = named_in(text, found, locks.key_prefix)
     return with_seats(locks, named), paused
+
+
+def _held_back(task_id: str, answers: dict[str, Any]) -> dict[str, Waiter]:
+    """Lock key → the run's place, if one of the workers has answered that it holds the run back."""
+    # The number in line is the time of arrival in µs. The reply has no pid, so 0.
+    return {
+        reply["key"]: Waiter(task_id, worker, 0, reply["number"] / 1_000_000, "parked")
+        for worker, reply in answers.items()
+        if reply.get("key")
+    }
 
 
 class _Search:
@@ -319,24 +335,37 @@ class _Search:
         holding_back: set[str] = set()
         for key, line in self._lines(list(waited_for)):
             self._ids_in_store += [waiter.task_id for waiter in line]
-            for waiter in line:
-                if self._is_meant(waiter.task_id):
-                    return self._as_waiter(waited_for[key], line, waiter)
-                if waiter.behind:
-                    holding_back.add(waiter.worker)
+            if places := [waiter for waiter in line if self._is_meant(waiter.task_id)]:
+                return self._as_listed(waited_for[key], line, places)
+            holding_back.update(waiter.worker for waiter in line if waiter.behind)
         for task_id in self._ids:
             answers = ask_workers(
                 self._app, COMMAND, self._seconds, list(holding_back), task_id=task_id
             )
-            for worker, reply in answers.items():
-                if reply.get("key"):
-                    self.task_id = task_id
-                    # The number in line is the time of arrival in µs. The reply has no pid, so 0.
-                    since = reply["number"] / 1_000_000
-                    status = look_at(self._locks, reply["key"])
-                    waiter = Waiter(task_id, worker, 0, since, "parked")
-                    return self._as_waiter(status, self._locks.line(status.key), waiter)
+            for key, waiter in _held_back(task_id, answers).items():
+                self.task_id = task_id
+                return self._as_waiter(look_at(self._locks, key), self._locks.line(key), waiter)
         return None
+
+    def _as_listed(self, status: SeenLock, line: list[Waiter], places: list[Waiter]) -> Answer:
+        """The answer for a run that has these places in line, checked with the workers.
+
+        The place of a dozing worker outlives it by many seconds. Meanwhile, the broker may deliver
+        the run again, which then has a second place. So a worker's word goes before the store's.
+        """
+        parked = [each for each in places if each.state == "parked"]
+        if not parked:
+            return self._as_waiter(status, line, places[0])
+        workers = [each.worker for each in line if each.behind or each in parked]
+        try:
+            answers = ask_workers(self._app, COMMAND, self._seconds, workers, task_id=self.task_id)
+        except CeleryCommandException:  # without the broker, the store still shows the line
+            return self._as_waiter(status, line, places[-1], _DOUBTS[UNKNOWN])
+        elsewhere = next((each for each in places if each not in parked), None)
+        if waiter := _held_back(self.task_id, answers).get(status.key, elsewhere):
+            return self._as_waiter(status, line, waiter)
+        doubt = _DOUBTS[GONE if parked[-1].worker in answers else SILENT]
+        return self._as_waiter(status, line, parked[-1], doubt)
 
     def _lines(self, keys: list[str]) -> Iterator[tuple[str, list[Waiter]]]:
         """Yield each lock key with the runs that wait for it, read from the store in batches."""
@@ -344,8 +373,13 @@ class _Search:
             batch = keys[first : first + _LINES]
             yield from zip(batch, self._locks.lines(batch), strict=True)
 
-    def _as_waiter(self, status: SeenLock, line: Sequence[Waiter], waiter: Waiter) -> Answer:
-        """The answer for a run that waits in line: its position, and who has the lock."""
+    def _as_waiter(
+        self, status: SeenLock, line: Sequence[Waiter], waiter: Waiter, doubt: str = ""
+    ) -> Answer:
+        """The answer for a run that waits in line: its position, and who has the lock.
+
+        ``doubt`` says why the run may have that place no longer.
+        """
         number = 1 + self._ahead(status.key, line, waiter)
         how = {
             "parked": f"held back by {waiter.worker}, where it fills no slot",
@@ -356,15 +390,16 @@ class _Search:
             f"It waits for {short(status.key)}, number {number} of {max(number, status.waiting)} "
             f"in line, for {span(age(waiter.since))}: {how}. "
         )
+        text += f"{doubt}. " if doubt else ""
         run_states = RunStates.of_all_holders(self._app, [status], self._seconds)
         text += who_has(status, run_states) or "The lock is free, and goes to the next in line"
         first = line[0] if line else waiter
         if reason := why_no_seat(self._app, status, first, self.task_id, self._seconds):
             text += f". {reason}"
-        is_led_by_holder = self._is_led_by(status.holders, waiter.worker)
+        is_led_by_holder = not doubt and self._is_led_by(status.holders, waiter.worker)
         text += f". {in_a_circle(status)}" if is_led_by_holder else ""
         more = {"number": number, "at": waiter.worker, "how": waiter.state, "since": waiter.since}
-        more["is_led_by_holder"] = is_led_by_holder
+        more.update(is_led_by_holder=is_led_by_holder, is_in_doubt=bool(doubt))
         return Answer("waiting", text, {**more, "lock": as_data(status)})
 
     def _is_led_by(self, holders: Sequence[Holder], worker: str) -> bool:

@@ -6,8 +6,11 @@ import json
 import time
 
 import pytest
+from celery.bin.base import CLIContext
+from click.testing import CliRunner
 
 from celery_singleton_lock import lock, locks
+from celery_singleton_lock.cli import singleton
 from celery_singleton_lock.locking.stores.redis import LONGEST_DOZE
 from fault_proxy import FaultProxy
 from patience import patient
@@ -98,6 +101,26 @@ def test_a_killed_worker_is_handed_the_lock_once_however_many_runs_it_had(
         commands = list(iter(lambda: monitor.next_command()["command"], "ECHO over"))
 
     assert sum(" heir " in each and dead.hostname() in each for each in commands) <= 1
+
+
+def test_why_does_not_trust_the_place_of_a_killed_worker(line_up, our_app, private_server):
+    def why():
+        context = CLIContext(our_app, no_color=True, workdir=None, quiet=False)
+        return CliRunner().invoke(singleton, ["why", result.id], obj=context).output
+
+    # Given a run that a dozing worker holds back
+    dead, (result,) = line_up(1)
+    wait_until(lambda: "fills no slot. The lock" in why(), "its worker confirms that")
+
+    # When that worker is killed, and its place has not lapsed yet, however slow this machine is
+    with private_server.client() as client:
+        line = {key: client.dump(key) for key in client.scan_iter("*:line:*")}
+        dead.kill()
+        for key in filter(line.get, line):
+            client.restore(key, 0, line[key], replace=True)
+
+    # Then why says what becomes of the run
+    assert "does not answer. If it is dead, the broker delivers the message again" in why()
 
 
 def test_a_silent_redis_does_not_use_up_the_wait_timeout_of_a_dozing_worker(

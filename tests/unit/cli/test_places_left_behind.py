@@ -1,0 +1,90 @@
+"""``why`` in the seconds for which a place in line outlives its worker."""
+
+from __future__ import annotations
+
+import json
+from unittest.mock import Mock
+
+import pytest
+
+from celery_singleton_lock.locking.stores.base import Parked, ParkedRun, Place
+from cli_of_one_app import HERE, THERE
+
+SILENT = "That worker does not answer. If it is dead, the broker delivers the message again"
+GONE = "That worker answers, and holds it back no longer"
+
+
+@pytest.fixture
+def key(take, store):
+    """A lock that is held. The store says that the worker THERE holds back "run" for it."""
+    key = take("holder")
+    store.park([Parked(key, "old", THERE, 9, [ParkedRun(1, "by-run", "run")], in_all=1)])
+    return key
+
+
+@pytest.fixture
+def why(singleton_says):
+    """Asks for the run; gives the remarks on its worker, and the JSON."""
+
+    def why():
+        code, said = singleton_says("why", "run")
+        found = json.loads(singleton_says("why", "run", "--json")[1])
+        assert (code, found["state"]) == (0, "waiting")
+        return [each for each in (SILENT, GONE) if each in said], found
+
+    return why
+
+
+@pytest.mark.parametrize(
+    ("worker", "expected"), [("alive", []), ("dead", [SILENT]), ("started again", [GONE])]
+)
+def test_the_worker_is_asked_whether_it_still_has_the_run(app, key, why, worker, expected):
+    app.control.say["singleton_parked"] = {
+        "alive": {THERE: {"key": key, "number": 1}},
+        "dead": {},
+        "started again": {THERE: {}},
+    }[worker]
+
+    remarks, found = why()
+
+    assert (remarks, found["at"], found["is_in_doubt"]) == (expected, THERE, bool(expected))
+
+
+@pytest.mark.parametrize("worker", [HERE, THERE], ids=["another worker", "the same name"])
+@pytest.mark.parametrize("listed", ["run", "other"], ids=["listed", "only counted"])
+@pytest.mark.parametrize("number", [1, 5], ids=["its old number", "a new number"])
+def test_a_run_that_was_delivered_again_is_found_at_its_new_place(
+    app, store, key, why, worker, listed, number
+):
+    runs, in_all = [ParkedRun(number, "again", listed)], 1 if listed == "run" else 2
+    store.park([Parked(key, "new", worker, 10, runs, in_all=in_all)])
+    app.control.say["singleton_parked"] = {worker: {"key": key, "number": number}}
+
+    remarks, found = why()
+
+    assert (remarks, found["at"], found["since"]) == ([], worker, number / 1_000_000)
+
+
+@pytest.mark.parametrize(("place", "how"), [(Place(5), "awake"), (Place(5, due_in=60.0), "queued")])
+def test_a_run_that_is_held_back_no_more_is_found_where_it_waits(take, key, why, place, how):
+    take("run", place=place)
+
+    remarks, found = why()
+
+    assert (remarks, found["at"], found["how"]) == ([], HERE, how)
+
+
+def test_without_the_broker_the_store_still_shows_the_place(app, key, why):
+    app.control.inspect = Mock(side_effect=ConnectionRefusedError("away"))
+
+    remarks, found = why()
+
+    assert (remarks, found["at"], found["is_in_doubt"]) == ([], THERE, True)
+
+
+def test_a_silent_worker_is_waited_for_once(app, key, singleton_says):
+    app.control.inspect = Mock(wraps=app.control.inspect)
+
+    singleton_says("why", "run")
+
+    assert sum(THERE in each.args[0] for each in app.control.inspect.call_args_list) == 1
