@@ -12,6 +12,7 @@ from uuid import uuid4
 import psutil
 import pytest
 
+from celery_singleton_lock.locking.stores.redis import LINE_LIVES
 from crowds import Crowd, RabbitmqQueue, RedisQueue, fail_over, figures, plan
 from fleets import SentinelFleet
 from random_kills import Killer, Load
@@ -142,7 +143,8 @@ def test_nobody_in_a_crowd_is_lost_and_no_two_run_at_once_whatever_is_killed(
         with place.client() as client:
             return [key for key in client.scan_iter() if not any(each in key for each in KEPT)]
 
-    wait_until(lambda: not left_behind(), "nothing is left", timeout=have_effect.lock_ttl + 1)
+    longest_life = max(have_effect.lock_ttl, LINE_LIVES)  # a line may still name a killed worker
+    wait_until(lambda: not left_behind(), "nothing is left", timeout=longest_life + 1)
     idle = {}
     for runs in by_label:
         assert overlaps(runs) == 0
