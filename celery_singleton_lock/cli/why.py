@@ -6,6 +6,7 @@ import re
 import time
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 import click
@@ -356,15 +357,20 @@ class _Search:
         parked = [each for each in places if each.state == "parked"]
         if not parked:
             return self._as_waiter(status, line, places[0])
-        workers = [each.worker for each in line if each.behind or each in parked]
+        ask = partial(ask_workers, self._app, COMMAND, self._seconds, task_id=self.task_id)
+        listed = [each.worker for each in parked]
+        with_more = [each.worker for each in line if each.behind and each.worker not in listed]
         try:
-            answers = ask_workers(self._app, COMMAND, self._seconds, workers, task_id=self.task_id)
+            answers = ask(listed)
+            found = _held_back(self.task_id, answers) or _held_back(self.task_id, ask(with_more))
         except CeleryCommandException:  # without the broker, the store still shows the line
             return self._as_waiter(status, line, places[-1], _DOUBTS[UNKNOWN])
         elsewhere = next((each for each in places if each not in parked), None)
-        if waiter := _held_back(self.task_id, answers).get(status.key, elsewhere):
+        if waiter := found.get(status.key, elsewhere):
             return self._as_waiter(status, line, waiter)
         doubt = _DOUBTS[GONE if parked[-1].worker in answers else SILENT]
+        if ended := self.in_results():  # no proof: an earlier call may have had the same id
+            doubt += f". But its id has a result. {ended.text}"
         return self._as_waiter(status, line, parked[-1], doubt)
 
     def _lines(self, keys: list[str]) -> Iterator[tuple[str, list[Waiter]]]:
@@ -444,6 +450,8 @@ class _Search:
         others = [
             each for each in before if each.state != "parked" or each.worker not in ahead_by_worker
         ]
+        # A run that was delivered again may still have its old place.
+        others = [each for each in others if each.task_id != waiter.task_id]
         return len(others) + sum(ahead_by_worker.values())
 
     # --- elsewhere ---

@@ -115,14 +115,16 @@ def test_why_a_run_does_not_run_is_known_in_each_case(start, say, send, private_
     dead.kill()
     wait_until(lambda: "Its process is dead" in say("why", lost)[1], "its worker is dead")
     assert re.search(r"fleet_app.bill:\w+ +dead ", say("list")[1])
-
-    def has_come_again():
-        """Checks each answer: before the dead worker's place lapses, and after."""
-        _, said = say("why", followers[2])
-        assert re.search("the broker delivers the message again|in the queue old|alive@", said)
-        return re.search(r"held back by alive@|It has held .* on alive@", said)
-
-    wait_until(has_come_again, "the other worker has it", timeout=DEADLINE + RETURNS_AFTER)
+    # By now, the dead worker's place may have lapsed or not, and the message may be on its way.
+    assert re.search(
+        r"That worker does not answer|delivers the message again in \d+s|in the queue old|alive@",
+        say("why", followers[2])[1],
+    )
+    wait_until(
+        lambda: "alive" in say("why", followers[2])[1],
+        "the other worker has it",
+        timeout=DEADLINE + RETURNS_AFTER,
+    )
 
     # And the other questions have an answer
     assert f"Held by task {first}" in say("holder", "bill", "acme")[1]

@@ -6,6 +6,7 @@ import json
 from unittest.mock import Mock
 
 import pytest
+from celery import states
 
 from celery_singleton_lock.locking.stores.base import Parked, ParkedRun, Place
 from cli_of_one_app import HERE, THERE
@@ -63,6 +64,7 @@ def test_a_run_that_was_delivered_again_is_found_at_its_new_place(
     remarks, found = why()
 
     assert (remarks, found["at"], found["since"]) == ([], worker, number / 1_000_000)
+    assert found["number"] == 1  # it does not stand behind itself
 
 
 @pytest.mark.parametrize(("place", "how"), [(Place(5), "awake"), (Place(5, due_in=60.0), "queued")])
@@ -72,6 +74,13 @@ def test_a_run_that_is_held_back_no_more_is_found_where_it_waits(take, key, why,
     remarks, found = why()
 
     assert (remarks, found["at"], found["how"]) == ([], HERE, how)
+
+
+def test_a_run_that_has_ended_elsewhere_is_said_to_have_a_result(app, key, singleton_says, request):
+    app.backend.store_result("run", None, states.REVOKED)
+    request.addfinalizer(lambda: app.backend.forget("run"))  # the cache is the whole process's
+
+    assert "But its id has a result. It has ended: REVOKED" in singleton_says("why", "run")[1]
 
 
 def test_without_the_broker_the_store_still_shows_the_place(app, key, why):
@@ -88,3 +97,14 @@ def test_a_silent_worker_is_waited_for_once(app, key, singleton_says):
     singleton_says("why", "run")
 
     assert sum(THERE in each.args[0] for each in app.control.inspect.call_args_list) == 1
+
+
+def test_workers_further_back_are_not_asked_if_its_own_has_it(app, store, key, singleton_says):
+    store.park([Parked(key, "late", "celery@late", 10, [ParkedRun(5, "by-z", "z")], in_all=20)])
+    app.control.say["singleton_parked"] = {THERE: {"key": key, "number": 1}}
+    app.control.inspect = Mock(wraps=app.control.inspect)
+
+    singleton_says("why", "run")
+
+    asked = {worker for each in app.control.inspect.call_args_list for worker in each.args[0]}
+    assert asked == {HERE, THERE}
