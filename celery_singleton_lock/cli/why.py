@@ -6,6 +6,7 @@ import re
 import time
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -369,8 +370,9 @@ class _Search:
         if waiter := found.get(status.key, elsewhere):
             return self._as_waiter(status, line, waiter)
         doubt = _DOUBTS[GONE if parked[-1].worker in answers else SILENT]
-        if ended := self.in_results():  # no proof: an earlier call may have had the same id
-            doubt += f". But its id has a result. {ended.text}"
+        with suppress(CeleryCommandException):  # the result backend is away
+            if ended := self.in_results():  # no proof: an earlier call may have had the same id
+                doubt += f". But its id has a result. {ended.text}"
         return self._as_waiter(status, line, parked[-1], doubt)
 
     def _lines(self, keys: list[str]) -> Iterator[tuple[str, list[Waiter]]]:

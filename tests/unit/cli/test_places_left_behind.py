@@ -13,6 +13,7 @@ from cli_of_one_app import HERE, THERE
 
 SILENT = "That worker does not answer. If it is dead, the broker delivers the message again"
 GONE = "That worker answers, and holds it back no longer"
+UNKNOWN = "That worker cannot be asked, because the broker is away"
 
 
 @pytest.fixture
@@ -31,7 +32,7 @@ def why(singleton_says):
         code, said = singleton_says("why", "run")
         found = json.loads(singleton_says("why", "run", "--json")[1])
         assert (code, found["state"]) == (0, "waiting")
-        return [each for each in (SILENT, GONE) if each in said], found
+        return [each for each in (SILENT, GONE, UNKNOWN) if each in said], found
 
     return why
 
@@ -88,7 +89,15 @@ def test_without_the_broker_the_store_still_shows_the_place(app, key, why):
 
     remarks, found = why()
 
-    assert (remarks, found["at"], found["is_in_doubt"]) == ([], THERE, True)
+    assert (remarks, found["at"], found["is_in_doubt"]) == ([UNKNOWN], THERE, True)
+
+
+def test_without_the_result_backend_the_store_still_shows_the_place(app, key, why, monkeypatch):
+    monkeypatch.setattr(app.backend, "get", Mock(side_effect=ConnectionRefusedError("away")))
+
+    remarks, found = why()
+
+    assert (remarks, found["at"], found["is_in_doubt"]) == ([SILENT], THERE, True)
 
 
 def test_a_silent_worker_is_waited_for_once(app, key, singleton_says):
