@@ -115,9 +115,10 @@ def test_why_a_run_does_not_run_is_known_in_each_case(start, say, send, private_
     dead.kill()
     wait_until(lambda: "Its process is dead" in say("why", lost)[1], "its worker is dead")
     assert re.search(r"fleet_app.bill:\w+ +dead ", say("list")[1])
-    # By now, the dead worker's place may have lapsed or not, and the message may be on its way.
+    # By now, the dead worker's place may have lapsed or not.
     assert re.search(
-        r"That worker does not answer|delivers the message again in \d+s|in the queue old|alive@",
+        r"held back by dead@\w+, where it fills no slot\. That worker does not answer"
+        r"|the broker delivers the message again in \d+s|held back by alive|has held",
         say("why", followers[2])[1],
     )
     wait_until(

@@ -143,8 +143,15 @@ def test_nobody_in_a_crowd_is_lost_and_no_two_run_at_once_whatever_is_killed(
         with place.client() as client:
             return [key for key in client.scan_iter() if not any(each in key for each in KEPT)]
 
-    longest_life = max(have_effect.lock_ttl, LINE_LIVES)  # a line may still name a killed worker
-    wait_until(lambda: not left_behind(), "nothing is left", timeout=longest_life + 1)
+    lines_end_at = time.monotonic() + LINE_LIVES + 1  # a line may still name a killed worker
+    wait_until(
+        lambda: all(":line:" in key for key in left_behind()),
+        "only lines are left",
+        timeout=have_effect.lock_ttl + 1,
+    )
+    wait_until(
+        lambda: not left_behind(), "no line is left", timeout=lines_end_at - time.monotonic()
+    )
     idle = {}
     for runs in by_label:
         assert overlaps(runs) == 0
