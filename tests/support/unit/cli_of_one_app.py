@@ -16,7 +16,7 @@ from absent_store import AbsentStore
 from celery_singleton_lock import SingletonTask
 from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.cli import singleton
-from celery_singleton_lock.locking.stores import memory
+from celery_singleton_lock.locking.stores import memory, memory_lines
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest
 from celery_singleton_lock.worker.setup import setup_of
 
@@ -59,6 +59,8 @@ def app(monkeypatch: pytest.MonkeyPatch) -> Celery:
     """With the task ``buy(sku)``."""
     for name in ("PLACE_LIVES", "HANDED_OVER_FOR"):  # a test looks several times
         monkeypatch.setattr(memory, name, 600.0)
+    for name in ("PLACE_LIVES", "DUE_FOR"):  # for runs that are awake, or in their queue
+        monkeypatch.setattr(memory_lines, name, 600.0)
     why = import_module("celery_singleton_lock.cli.why")  # in its package, the command hides it
     monkeypatch.setattr(why, "LOOK_AGAIN_AFTER", 0.0)  # nothing would happen meanwhile
     app = Celery("shop", broker="memory://", backend="cache+memory://", set_as_current=False)
