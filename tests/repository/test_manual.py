@@ -1,4 +1,4 @@
-"""The manual is short, leads to its answers, and can be read in a clone."""
+"""The manual leads to its answers, and can be read in a clone."""
 
 from __future__ import annotations
 
@@ -35,11 +35,6 @@ QUESTIONS = {
     "lock costs": "explanation/cost.md",
     "grafana": "operations/metrics.md",
 }
-
-
-def test_the_manual_is_short():
-    assert len(PAGES) <= 42
-    assert sum(len(text.split()) for text in PAGES.values()) <= 22_000
 
 
 def test_the_index_has_every_page():

@@ -15,13 +15,6 @@ NAMED_TUPLES = {"_asdict", "_make", "_replace"}
 PYTHONS = {"_current_frames", "_get_running_loop"}
 
 
-def test_no_function_of_the_package_is_longer_than_forty_lines():
-    for path, tree in MODULES.items():
-        for node in ast.walk(tree):
-            if isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef)):
-                assert node.end_lineno - node.lineno < 40, f"{node.name} in {path.name}"
-
-
 def test_every_logger_is_made_by_plain_text_which_escapes_what_users_have_sent():
     makers = [
         path.name

@@ -1,4 +1,4 @@
-"""The pages that people read, taken apart: sentences to count, and blocks to run."""
+"""The pages that people read, taken apart: links to follow, and blocks to run."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ from itertools import pairwise
 from pathlib import Path
 
 from markdown_it import MarkdownIt
-from markdown_it.token import Token
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -25,8 +24,6 @@ NAMES = _names("README.md", "docs/**/*.md", "benchmarks/README.md", "tests/model
 PROSE = [*NAMES, *_names("CONTRIBUTING.md", "examples/*/README.md", "tests/support/tables/*.md")]
 
 _MARKDOWN = MarkdownIt("commonmark").enable("table")
-#: A sentence ends where a new one begins.
-_END = re.compile(r"""(?<=[.!?])["”)]*\s+(?=["“(]*[A-Z`])""")
 _FILE = re.compile(r"([Ss]ave\s+this\s+as|[Aa]dd\s+this\s+to)\s+`([\w./]+)`")
 
 
@@ -62,17 +59,6 @@ def blocks(page: Path) -> Iterator[Block]:
             before = ""
 
 
-def sentences(page: Path) -> Iterator[tuple[str, bool]]:
-    """The sentences of a page, and whether each stands in a table; code counts as one word."""
-    tokens = _MARKDOWN.parse(page.read_text("utf-8"))
-    for before, token in pairwise(tokens):
-        if token.type == "inline" and before.type != "heading_open":
-            is_cell = before.type in ("td_open", "th_open")
-            for sentence in _END.split(_words(token)):
-                if sentence.strip():
-                    yield sentence, is_cell
-
-
 def links(page: Path) -> Iterator[tuple[str, Path, str]]:
     """The text, file and anchor of each link and image that stays within the repository."""
     for token in _MARKDOWN.parse(page.read_text("utf-8")):
@@ -88,12 +74,3 @@ def anchors(page: Path) -> set[str]:
     tokens = _MARKDOWN.parse(page.read_text("utf-8"))
     titles = [token.content for before, token in pairwise(tokens) if before.type == "heading_open"]
     return {re.sub(r"[^\w -]", "", title).lower().replace(" ", "-") for title in titles}
-
-
-def _words(token: Token) -> str:
-    text = {"softbreak": " ", "hardbreak": ". ", "code_inline": "`code`"}
-    return "".join(
-        text.get(child.type, child.content)
-        for child in token.children or ()
-        if child.type != "image"
-    )
