@@ -101,6 +101,7 @@ def test_processes_far_back_in_a_moving_line_only_repeat_their_doze(line):
 
 CHANGES = {
     "the ttl ends soon": lambda line: line.store.renew(KEY, line.token("a"), SOON),
+    "the process is roused": lambda line: line.store.rouse(KEY),
     "a pause": lambda line: line.store.pause(KEY, "ann", 7, FOR_EVER),
     "a pause of the task": lambda line: line.store.pause(wildcard_of(KEY), "ann", 7, FOR_EVER),
     "another holder": lambda line: line.clock.client.hset(KEY, "since_us", "07"),
@@ -145,7 +146,7 @@ def test_a_sign_of_life_takes_the_same_few_commands_in_a_line_of_any_length(
         client.config_resetstat()
         line.living[-1].report()
         calls = [each["calls"] for each in client.info("commandstats").values()]
-        assert sum(calls) - 2 == 7  # without CONFIG and EVALSHA
+        assert sum(calls) - 2 == 8  # without CONFIG and EVALSHA
 
 
 # --- how soon a free lock is taken ---

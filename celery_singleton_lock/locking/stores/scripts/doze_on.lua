@@ -1,6 +1,6 @@
 -- Let a process doze on, for up to LONGEST_DOZE_MS, if nothing has changed. In doubt, refuse.
 --
--- A large fleet sends hardly anything else. So this script defines no function and reads no JSON,
+-- A large fleet sends hardly anything else. So this script defines no function and decodes no JSON,
 -- which makes it several times cheaper than doze() in dozing.lua.
 --
 -- KEYS  lock        lock key
@@ -20,6 +20,12 @@ local of_lock, of_name = line .. ":paused", string.match(line, "^.*:") .. "*:pau
 local is_paused = call("EXISTS", of_lock, of_name) > 0
 local own_number = tonumber(call("ZSCORE", line, name))
 if not own_number or is_paused ~= (was_paused == "1") then
+  return 0
+end
+-- A rouse or a hand-over may have ended the doze while this request was on its way. Both shorten the
+-- life of the place to find out whether the process is dead, and a new doze would undo that.
+local place = line .. ":" .. name
+if not string.find(call("GET", place) or "", '"dozes":', 1, true) then
   return 0
 end
 local since_us, owner_token, fencing_token, rouses = unpack(
@@ -42,4 +48,5 @@ if doze_ms < DOZE_MS or (tonumber(since_us) or 0) ~= tonumber(known_us) then
   doze_ms = LONGEST_DOZE_MS
 end
 call("PEXPIRE", line, LINE_LIVES_MS)
-return call("PEXPIRE", line .. ":" .. name, doze_ms + place_ms) == 1 and doze_ms .. " " .. lock or 0
+call("PEXPIRE", place, doze_ms + place_ms)
+return doze_ms .. " " .. lock
