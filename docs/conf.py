@@ -33,11 +33,6 @@ exclude_patterns = ["_build"]
 
 html_theme = "furo"
 html_title = project
-html_theme_options = {
-    "source_repository": PROJECT["urls"]["Source"],
-    "source_branch": "main",
-    "source_directory": "docs/",
-}
 html_show_sphinx = False
 html_search_scorer = str(ROOT / "docs" / "search_scorer.js")
 
@@ -49,21 +44,20 @@ autodoc_inherit_docstrings = False  # Celery's use roles of its own
 autodoc_typehints = "none"  # the signatures of Celery's hooks say nothing
 napoleon_use_ivar = True
 
-LINK = re.compile(r"(?<=\]\()(\.\./[^)#\s]+)")
+LINK = re.compile(r"\[([^\]]+)\]\((\.\./[^)#\s]+)[^)]*\)")
 
 
-def link_to_repository(_: Any, docname: str, source: list[str]) -> None:
-    """Have links that lead out of this folder lead to the repository's own site."""
+def name_files_of_the_repository(_: Any, docname: str, source: list[str]) -> None:
+    """Replace links that lead out of this folder with the file's path, as the site lacks it."""
     folder = (ROOT / "docs" / docname).parent
 
     def replaced(link: re.Match[str]) -> str:
-        target = Path(os.path.normpath(folder / link[1]))
+        target = Path(os.path.normpath(folder / link[2]))
         if target.is_relative_to(ROOT / "docs"):
-            return link[1]
+            return link[0]
         if not target.exists():
-            logging.getLogger(__name__).warning("No such file: %s", link[1], location=docname)
-        kind = "tree" if target.is_dir() else "blob"
-        return f"{PROJECT['urls']['Source']}/{kind}/main/{target.relative_to(ROOT).as_posix()}"
+            logging.getLogger(__name__).warning("No such file: %s", link[2], location=docname)
+        return f"{link[1]} (`{target.relative_to(ROOT).as_posix()}` in the repository)"
 
     source[0] = LINK.sub(replaced, source[0])
 
@@ -90,7 +84,7 @@ def add_docstrings(_: Any, docname: str, source: list[str]) -> None:
 
 def setup(app: Any) -> None:
     """Sphinx' hook for what a configuration adds."""
-    app.connect("source-read", link_to_repository)
+    app.connect("source-read", name_files_of_the_repository)
     app.connect("source-read", make_sidebar)
     app.connect("source-read", add_docstrings)
     app.add_lexer("redis", TextLexer)  # what one types into redis-cli

@@ -77,9 +77,16 @@ def given(pytestconfig: pytest.Config) -> SimpleNamespace:
 
 
 @pytest.fixture(scope="session")
-def release(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A folder with the package as of an earlier release, for ``PYTHONPATH``."""
-    return released.unpack(tmp_path_factory.mktemp("release"))
+def unpacked(tmp_path_factory: pytest.TempPathFactory) -> dict[released.Release, Path]:
+    """Each earlier release → a folder with its package, for ``PYTHONPATH``."""
+    parent = tmp_path_factory.mktemp("releases")
+    return {each: released.unpack(each, parent) for each in released.RELEASES}
+
+
+@pytest.fixture(scope="session")
+def release(unpacked: dict[released.Release, Path]) -> Path:
+    """The folder of the first release, which knows neither seats nor dozes."""
+    return unpacked[released.RELEASES[0]]
 
 
 @pytest.fixture(scope="session")

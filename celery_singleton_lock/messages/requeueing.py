@@ -40,7 +40,7 @@ UNTRIED_FOR = 30.0
 #: Where an app remembers the queues that are not tried now: until when, and why.
 _UNTRIED = "_singleton_untried"
 
-#: How the names of release 0.1's delay queues begin. When a message there expires, it goes to the
+#: How the names of 64d00bf's delay queues begin. When a message there expires, it goes to the
 #: run's own queue.
 DELAY_QUEUE = "singleton-delay"
 
@@ -161,7 +161,7 @@ def _headers(delivery: Delivery) -> dict[str, Any]:
 def _expiration(delivery: Delivery) -> float | None:
     """Seconds after which the message expires; ``None`` if it does not.
 
-    Release 0.1 sent runs through delay queues. If the message was dead-lettered from one, RabbitMQ
+    64d00bf sent runs through delay queues. If the message was dead-lettered from one, RabbitMQ
     has moved its expiration to the header ``x-death``.
     """
     expiration, deaths = delivery.properties.get("expiration"), delivery.headers.get("x-death")
@@ -172,7 +172,7 @@ def _expiration(delivery: Delivery) -> float | None:
 
 
 def _is_own_delay(death: Any) -> bool:
-    """Whether an entry of RabbitMQ's ``x-death`` header names a delay queue of release 0.1."""
+    """Whether an entry of RabbitMQ's ``x-death`` header names a delay queue of 64d00bf."""
     return isinstance(death, dict) and str(death.get("queue")).startswith(DELAY_QUEUE)
 
 

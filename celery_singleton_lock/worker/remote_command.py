@@ -13,7 +13,7 @@ from .parking import parking_of
 from .received import bodies_of, parents_of, request_of
 from .setup import setup_of
 
-#: The remote command for all questions. Workers of release 0.1 have it too. If they do not know a
+#: The remote command for all questions. All earlier releases have it too. If they do not know a
 #: question, they answer without an error.
 COMMAND = "singleton_parked"
 

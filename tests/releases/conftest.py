@@ -2,6 +2,20 @@ from __future__ import annotations
 
 import pytest
 
+from released import RELEASES
+
+
+@pytest.fixture(scope="module", params=RELEASES, ids=lambda each: each.commit)
+def earlier(request):
+    """Each earlier release in turn."""
+    return request.param
+
+
+@pytest.fixture(scope="module")
+def release(earlier, unpacked):
+    """The folder with its package."""
+    return unpacked[earlier]
+
 
 @pytest.fixture
 def client(redis_server):

@@ -14,7 +14,7 @@ from released_store import ReleasedStore, StoresInTurn
 
 
 @pytest.fixture(params=["current", pytest.param("released", marks=pytest.mark.matrix)])
-def store(request, redis_server, client, release, monkeypatch):
+def store(request, redis_server, client, earlier, release, monkeypatch):
     """The first question goes to the current store, or to the released one."""
     if "let_time_pass" not in request.fixturenames:
         have_the_line_live_long(monkeypatch.setattr)
@@ -23,7 +23,7 @@ def store(request, redis_server, client, release, monkeypatch):
     url = patient(redis_server.url())
     stores = [store_from_url(url, "the test"), ReleasedStore(release, url)]
     store = StoresInTurn(*(stores if request.param == "current" else reversed(stores)))
-    store.knows_limits = store.knows_wildcards = False  # the released store knows neither
+    store.knows_limits, store.knows_wildcards = earlier.has_limits, earlier.has_task_pauses
     yield store
     store.close()
 

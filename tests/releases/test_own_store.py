@@ -8,6 +8,7 @@ from __future__ import annotations
 import subprocess
 import sys
 import textwrap
+from importlib import import_module
 from pathlib import Path
 from types import ModuleType
 
@@ -15,14 +16,14 @@ import pytest
 
 from celery_singleton_lock.testing.store_suite import *  # noqa: F403
 from fake_clock import FakeClock
-from released import own_store
+from released import write_own_store
 
 
 @pytest.fixture(scope="module")
 def shop(release, tmp_path_factory) -> Path:
     """A folder with the store in it."""
     folder = tmp_path_factory.mktemp("shop")
-    (folder / "shop_locks.py").write_text(own_store(release), "utf-8")
+    write_own_store(release, folder / "shop_locks")
     return folder
 
 
@@ -30,8 +31,10 @@ def shop(release, tmp_path_factory) -> Path:
 def shop_locks(shop) -> ModuleType:
     with pytest.MonkeyPatch.context() as patch:
         patch.syspath_prepend(shop)
-        import shop_locks
-    return shop_locks
+        module = import_module("shop_locks")
+    for name in [each for each in sys.modules if each.partition(".")[0] == "shop_locks"]:
+        del sys.modules[name]  # the next release has a package of the same name
+    return module
 
 
 @pytest.fixture

@@ -9,8 +9,10 @@ import pytest
 import left_in_redis
 import records
 import released
+from celery_singleton_lock.locking.stores import redis as redis_store
 from celery_singleton_lock.locking.stores import store_from_url
 from celery_singleton_lock.locking.stores.base import (
+    ROUSED,
     Claimant,
     Generation,
     LockRequest,
@@ -29,9 +31,11 @@ from left_in_redis import (
     PUBLISHED,
     QUEUE,
     QUEUED,
+    SEATED,
     SLOT,
-    STATES,
     UPDATES,
+    WILDCARD,
+    delayed,
 )
 from patience import have_the_line_live_long, patient
 from released_store import ReleasedStore
@@ -48,23 +52,20 @@ def current(redis_server, client):
 
 
 @pytest.fixture(params=["the record for the current tree", "the current tree for the release"])
-def left(request, redis_server, client, current, release, monkeypatch):
+def left(request, redis_server, client, current, earlier, release, monkeypatch):
     """Brings a lock into a state as one release leaves it, and gives the store of the other."""
-    if request.param == "the record for the current tree":
-        have_the_line_live_long(monkeypatch.setattr)
-        record = records.read("in_redis")
-
-        def leave(state):
-            left_in_redis.put(record[state], client)
-            return current
-
-        yield leave
-        return
-
-    have_the_line_live_long(monkeypatch.setattr, released.module(release, "locking.stores.redis"))
+    record = records.read(earlier, "in_redis")
+    is_from_record = request.param == "the record for the current tree"
+    reading = redis_store if is_from_record else released.module(release, "locking.stores.redis")
+    have_the_line_live_long(monkeypatch.setattr, reading)
     theirs = ReleasedStore(release, patient(redis_server.url()))
 
     def leave(state):
+        if state not in record:
+            pytest.skip(f"{earlier.commit} does not know this state: {state}")
+        if is_from_record:
+            left_in_redis.put(record[state], client)
+            return current
         left_in_redis.leave(state, current, client)
         return theirs
 
@@ -80,10 +81,11 @@ def is_now(moment):
     return abs(moment - time.time()) < LONG
 
 
-def test_the_current_tree_leaves_what_is_on_record(current, client):
-    records.check(
-        "in_redis", {state: left_in_redis.leave(state, current, client) for state in STATES}
-    )
+def test_the_current_tree_leaves_what_is_on_record(earlier, current, client):
+    states = records.read(earlier, "in_redis")
+    left = {state: left_in_redis.leave(state, current, client) for state in states}
+
+    records.check(earlier, "in_redis", left)
 
 
 def test_a_held_lock(left, client):
@@ -368,6 +370,110 @@ def test_a_pause(left):
     assert (refused.is_paused, refused.holder) == (True, pause)
     assert store.resume(LOCK)
     assert ask(store, OTHER).is_acquired
+
+
+def test_the_pause_of_a_whole_task(left):
+    store = left("paused with its whole task")
+
+    pause = store.status(LOCK).pause
+    assert (pause.worker, pause.pid) == ("ann@desk, for all of shop.buy: a migration", 47)
+    assert ask(store, OTHER).is_paused
+    assert store.resume(WILDCARD)
+    assert ask(store, OTHER).is_acquired
+
+
+def seats(store):
+    """Task id → the state of its seat."""
+    return {each.holder.task_id: each.holder.state for each in store.seats([LOCK])[0]}
+
+
+def test_seats_that_are_held(left):
+    store = left("two of three seats are held")
+
+    first, second = store.seats([LOCK])[0]
+    assert (first.holder.task_id, first.holder.worker, first.holder.pid) == SEATED["3.seat-0"][:3]
+    assert (first.limit, first.holder.fencing_token) == (3, LAST_TOKEN + 1)
+    assert (second.limit, second.holder.fencing_token) == (3, LAST_TOKEN + 2)
+    assert not ask(store, OTHER).is_acquired
+    assert not ask(store, OTHER, "2.another's").is_acquired
+    assert not ask(store, SEATED["3.seat-0"], "3.copy's").is_acquired
+    assert ask(store, OTHER, "3.another's").is_acquired
+    assert not ask(store, PASSING, "9.passing's").is_acquired
+    for token in ("3.seat-0", "3.seat-1", "3.another's"):
+        assert store.renew(LOCK, token, LONG)
+        assert store.release(LOCK, token)
+    assert store.holder(LOCK) is None
+
+
+def test_a_run_that_waits_for_a_seat(left):
+    store = left("all seats are held, with a line")
+
+    assert store.status(LOCK).waiting == 1
+    assert store.release(LOCK, "3.seat-1")
+
+    assert seats(store) == {"seat-0": "held", "seat-2": "held", "seat-3": "handed_over"}
+
+
+def test_a_seat_that_is_handed_over(left):
+    store = left("a seat is handed over")
+
+    assert seats(store) == {"seat-1": "held", "seat-2": "held", "seat-3": "handed_over"}
+    assert not ask(store, OTHER, "3.another's").is_acquired
+    assert ask(store, SEATED["3.seat-3"], "3.seat-3").is_acquired
+
+
+def test_seats_that_are_kept(left):
+    store = left("seats are kept for a retry, and for a time")
+
+    assert seats(store) == {"seat-0": "kept", "seat-1": "kept"}
+    assert ask(store, OTHER, "3.another's").is_acquired
+    assert not ask(store, PASSING, "3.passing's").is_acquired
+    assert ask(store, SEATED["3.seat-0"], "3.retry's").is_acquired
+
+
+@pytest.mark.parametrize("state", ["held, and a process dozes", "held, and a process dozes on"])
+def test_a_process_that_dozes_is_handed_the_lock(left, state):
+    store = left(state)
+
+    assert store.status(LOCK).waiting == 2
+    assert store.release(LOCK, "holder's")
+
+    assert store.await_call(store.box_of(MAILBOX, LOCK), LONG) == (LOCK, "parked-7's")
+
+
+def test_a_process_that_dozes_is_roused_by_a_pause(left):
+    store = left("held, and a process dozes")
+
+    store.pause(LOCK, "ann@desk", 47, LONG)
+
+    assert store.await_call(store.box_of(MAILBOX, LOCK), LONG) == (LOCK, ROUSED)
+
+
+def test_a_process_that_was_roused(left):
+    store = left("held, and a process was roused")
+
+    assert store.await_call(store.box_of(MAILBOX, LOCK), LONG) == (LOCK, ROUSED)
+
+
+@pytest.mark.parametrize("state", ["a debounced call is noted", "a debounced call has given way"])
+def test_an_older_call_gives_way_to_a_debounced_one(left, state):
+    store = left(state)
+
+    newer = store.newer_delayed(delayed(1))
+
+    assert (newer.task_id, newer.worker, newer.pid) == UPDATES[2][:3]
+    assert store.newer_delayed(delayed(2)) is None
+
+
+def test_the_copy_of_a_debounced_call_that_was_let_through_does_not_give_way(left):
+    store = left("a debounced call was let through")
+
+    assert store.newer_delayed(delayed(1)) is None
+    assert store.newer_delayed(delayed(0)).task_id == UPDATES[2].task_id
+
+
+def test_no_call_gives_way_to_a_debounced_one_that_is_revoked(left):
+    assert left("a debounced call is revoked").newer_delayed(delayed(1)) is None
 
 
 def test_a_worker_of_either_release_may_start_beside_the_other(left):

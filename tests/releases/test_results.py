@@ -51,10 +51,10 @@ MEANING = {
     scope="module",
     params=["the record for the current tree", "the current tree for the release"],
 )
-def read(request, release):
+def read(request, earlier, release):
     """What the results of one release mean to the other one."""
     if request.param == "the record for the current tree":
-        return left_as_results.read(records.read("as_results"))
+        return left_as_results.read(records.read(earlier, "as_results"))
     left = json.dumps(left_as_results.leave())
     return records.play(release, "as_results", told=left)
 
@@ -71,8 +71,8 @@ def test_a_pickled_result_of_a_duplicate_still_names_the_holder(read):
     assert read["duplicate"] == ["first", True, HOLDER]
 
 
-def test_the_current_tree_stores_errors_as_on_record():
+def test_the_current_tree_stores_errors_as_on_record(earlier):
     # Pickles differ between releases of Python.
-    records.check(
-        "as_results", {**records.read("as_results"), "json": left_as_results.leave()["json"]}
-    )
+    left = {**records.read(earlier, "as_results"), "json": left_as_results.leave()["json"]}
+
+    records.check(earlier, "as_results", left)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import time
 from dataclasses import asdict
+from functools import cache
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -28,7 +29,7 @@ WORKER = "celery@here"
 PACKAGE = Path(celery_singleton_lock.__file__).parents[1]
 
 
-def check_meaning(left, headers, delivery):
+def check_meaning(left, earlier, headers, delivery):
     """Read all that the messages say, with the modules of a release that do so."""
     now = time.time()
 
@@ -53,6 +54,13 @@ def check_meaning(left, headers, delivery):
     kept = headers.kept_key_in(message("retries")["headers"], "shop.reprice")
     assert kept == "{61}:1:shop.reprice:f77d8bf6052d429e9ae0d824b40143ad084d2175"
 
+    if earlier.has_debouncing:
+        debounced = message("bursts")["headers"]
+        assert headers.generation_in(debounced) == int(now * 1_000_000)
+        key = headers.lock_key_in(debounced, headers.CALLERS_KEY, "shop.index")
+        (noted,) = left["bursts"]["keys"]
+        assert noted == f"singleton:{key.replace(':', ':burst:', 1)}:shop.index"
+
 
 def test_what_is_played_with_the_release_is_the_release(release):
     line = "from importlib.util import find_spec as f; print(f('celery_singleton_lock').origin)"
@@ -60,27 +68,33 @@ def test_what_is_played_with_the_release_is_the_release(release):
     assert Path(released.run_with(release, "-c", line).strip()).is_relative_to(release)
 
 
+@cache
+def left_by_the_current_tree(url):
+    """Once for all releases, because it takes seconds."""
+    return records.play(PACKAGE, "by_runs", url)
+
+
 def test_the_current_tree_leaves_what_is_on_record_and_the_release_reads_its_messages(
-    redis_server, client, release
+    redis_server, client, earlier, release
 ):
-    left = records.play(PACKAGE, "by_runs", redis_server.url().rpartition("/")[0])
+    left = left_by_the_current_tree(redis_server.url().rpartition("/")[0])
 
-    records.check("by_runs", left)
-    theirs = (released.module(release, f"publishing.{name}") for name in ("headers", "delivery"))
-    check_meaning(left, *theirs)
+    records.check(earlier, "by_runs", left)
+    names = (f"{earlier.messages}.{name}" for name in ("headers", "delivery"))
+    check_meaning(left, earlier, *(released.module(release, name) for name in names))
 
 
-def test_the_current_tree_reads_the_messages_on_record():
-    check_meaning(records.read("by_runs"), headers, delivery)
+def test_the_current_tree_reads_the_messages_on_record(earlier):
+    check_meaning(records.read(earlier, "by_runs"), earlier, headers, delivery)
 
 
 def test_the_current_command_line_asks_workers_of_the_release_and_reads_their_answers(
-    redis_server, client
+    redis_server, client, earlier
 ):
     # Given a worker that holds back more runs than the store is told of
     app = Celery("shop", broker="memory://", set_as_current=False)
     app.conf.singleton_store_url = redis_server.url()
-    answers = at(time.time(), records.read("by_runs")["waits"])
+    answers = at(time.time(), records.read(earlier, "by_runs")["waits"])
     key = answers["singleton_parked, of a task id"]["key"]
     store, first = store_from_url(redis_server.url(), "the test"), ParkedRun(7, "a token", "first")
     asked = []

@@ -1,8 +1,7 @@
 """Programs that were written for an earlier release find all that they use.
 
-``64d00bf/surface.txt`` has what ``tests/support/releases/surface.py`` says of that release, and
-``pickles.txt`` what ``pickled.py`` says. To record another one, run both with that on
-``PYTHONPATH``.
+Each release's ``surface.txt`` has what ``tests/support/releases/surface.py`` says of it, and its
+``pickles.txt`` what ``pickled.py`` says.
 """
 
 from __future__ import annotations
@@ -10,26 +9,30 @@ from __future__ import annotations
 import pickle
 import subprocess
 import sys
+from functools import cache
 
 import pytest
 
 import surface
 from breaks import breaks
-from released import RECORDED, run_with
+from released import RELEASES, run_with
 
 
 @pytest.fixture(scope="module")
-def recorded() -> list[str]:
-    return (RECORDED / "surface.txt").read_text("utf-8").splitlines()
+def recorded(earlier) -> list[str]:
+    return (earlier.recorded / "surface.txt").read_text("utf-8").splitlines()
 
 
-def test_all_that_programs_use_is_still_there_and_takes_the_same_calls(recorded):
+@cache
+def current() -> list[str]:
     words = [sys.executable, surface.__file__, "--all"]
-    told = subprocess.run(words, stdout=subprocess.PIPE, text=True, check=True)
+    return subprocess.run(words, stdout=subprocess.PIPE, text=True, check=True).stdout.splitlines()
 
-    broken = breaks(recorded, told.stdout.splitlines())
 
-    assert not broken, "\n".join(["Programs written for 64d00bf use this:", *broken])
+def test_all_that_programs_use_is_still_there_and_takes_the_same_calls(earlier, recorded):
+    broken = breaks(recorded, current())
+
+    assert not broken, "\n".join([f"Programs written for {earlier.commit} use this:", *broken])
 
 
 @pytest.mark.matrix
@@ -40,7 +43,11 @@ def test_the_record_is_what_the_release_says(recorded, release):
 
 @pytest.mark.parametrize(
     ("kind", "pickled"),
-    [line.split() for line in (RECORDED / "pickles.txt").read_text("utf-8").splitlines()],
+    [
+        pytest.param(*line.split(), id=f"{each.commit}-{line.split()[0]}")
+        for each in RELEASES
+        for line in (each.recorded / "pickles.txt").read_text("utf-8").splitlines()
+    ],
 )
 def test_what_the_release_has_pickled_can_be_read(kind, pickled):
     found = pickle.loads(bytes.fromhex(pickled))

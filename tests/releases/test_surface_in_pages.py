@@ -7,16 +7,15 @@ import sys
 
 import programs
 from pages import blocks
-from released import RECORDED, SUPPORT
+from released import SUPPORT
 
-PAGES = RECORDED / "pages"
 #: The only page that has tests, and a test there that takes seconds to stop its worker.
-ABOUT_TESTS, SLOW = PAGES / "test-your-tasks.md", "test_worker.py"
+ABOUT_TESTS, SLOW = "test-your-tasks.md", "test_worker.py"
 
 
-def test_tasks_are_defined_as_the_pages_say(monkeypatch):
+def test_tasks_are_defined_as_the_pages_say(earlier, monkeypatch):
     monkeypatch.setenv("PYTHONPATH", str(SUPPORT))
-    pages = sorted({*PAGES.glob("*.md")} - {ABOUT_TESTS})
+    pages = sorted(each for each in earlier.recorded.glob("pages/*.md") if each.name != ABOUT_TESTS)
 
     played = subprocess.run(
         [sys.executable, programs.__file__, *map(str, pages)],
@@ -31,16 +30,19 @@ def test_tasks_are_defined_as_the_pages_say(monkeypatch):
     }
 
 
-def test_tests_of_users_pass_with_the_fixtures_that_they_know(tmp_path, monkeypatch):
+def test_tests_of_users_pass_with_the_fixtures_that_they_know(earlier, tmp_path, monkeypatch):
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")  # of others: they take seconds
-    for block in blocks(ABOUT_TESTS):
+    tests = 0
+    for block in blocks(earlier.recorded / "pages" / ABOUT_TESTS):
         if block.language == "python" and block.name and block.name != SLOW:
             path = tmp_path / block.name
             path.parent.mkdir(exist_ok=True)
-            path.write_text(block.text, "utf-8")
+            with path.open("a", encoding="utf-8") as file:
+                file.write(block.text)
+            tests += block.text.count("def test_")
 
     words = [sys.executable, "-m", "pytest", "-q", "-p", "celery_singleton_lock"]
     played = subprocess.run(words, cwd=tmp_path, capture_output=True, text=True, check=False)
 
     assert played.returncode == 0, played.stdout
-    assert "8 passed" in played.stdout
+    assert f"{tests} passed" in played.stdout

@@ -14,17 +14,25 @@ import pytest
 
 import deploy_tasks
 from callers import Caller, Outcome
+from celery_singleton_lock import __version__
 from deploys import MEETINGS, Deploy, OnRabbitmq, OnRedis
 from rabbitmq_server import PROGRAM_VARIABLE
+from released import RELEASES
 from servers import rabbitmq_or_skip
-from timeline import overlaps
+from timeline import most_at_once, overlaps
 
 pytestmark = pytest.mark.skipif(
     celery.VERSION < (5, 7), reason="Celery may hang in a warm shutdown before 5.7"
 )
 
-#: Of a worker: runs that have their locks have four, and one that comes again and its holder two.
-SLOTS = 8
+#: Of a worker: runs that have their locks have four, one that comes again and its holder two, and
+#: the load the rest.
+SLOTS = 8 + deploy_tasks.LIMIT
+
+
+@pytest.fixture
+def release(earlier, unpacked):
+    return unpacked[earlier]
 
 
 @pytest.fixture
@@ -47,9 +55,9 @@ def on_rabbitmq(queue, old_rabbitmq):
 
 
 @pytest.fixture
-def old_rabbitmq(rabbitmq, monkeypatch):
-    """Before version 4: there, runs that wait keep workers of the older release from all others."""
-    if rabbitmq.version < (4,):
+def old_rabbitmq(rabbitmq, earlier, monkeypatch):
+    """One before version 4, if waiting runs keep the release's workers from all others there."""
+    if earlier.waits_on_rabbitmq_4 or rabbitmq.version < (4,):
         yield rabbitmq
         return
     monkeypatch.delenv(PROGRAM_VARIABLE, raising=False)
@@ -87,7 +95,7 @@ def callers(packages, settings, place):
 
 
 @pytest.fixture
-def deploy(packages, callers, place, new_app, launch_worker, history, new_label):
+def deploy(earlier, packages, callers, place, new_app, launch_worker, history, new_label):
     settings, broker = place
     numbers = count(1)
 
@@ -100,17 +108,26 @@ def deploy(packages, callers, place, new_app, launch_worker, history, new_label)
         }
         return launch_worker(name=name, concurrency=SLOTS, release=folder, **settings, **own)
 
-    return Deploy(new_app(**settings), start, broker, callers, history, new_label)
+    return Deploy(earlier, new_app(**settings), start, broker, callers, history, new_label)
 
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    "place",
-    ["on_redis", pytest.param("on_rabbitmq", marks=pytest.mark.matrix)],
-    indirect=True,
+    ("earlier", "place"),
+    [
+        pytest.param(
+            each,
+            place,
+            id=f"{each.commit}-{place}",
+            marks=() if (each, place) == (RELEASES[-1], "on_redis") else pytest.mark.matrix,
+        )
+        for each in RELEASES
+        for place in ("on_redis", "on_rabbitmq")
+    ],
+    indirect=["place"],
 )
 def test_a_deploy_and_its_rollback_lose_no_run_and_have_no_two_at_once(
-    given, packages, callers, deploy
+    given, earlier, packages, callers, deploy
 ):
     old, new = packages
     deploy.start(old)
@@ -122,8 +139,15 @@ def test_a_deploy_and_its_rollback_lose_no_run_and_have_no_two_at_once(
 
     runs = deploy.killer.runs()
     by_label = {label: [run for run in runs if run.label == label] for label in deploy.labels}
-    for ours in by_label.values():
-        check_lock(ours, {pid for kill in deploy.killer.kills for pid in kill.pids})
+    killed = {pid for kill in deploy.killer.kills for pid in kill.pids}
+    for label, ours in by_label.items():
+        check_lock(ours, killed, deploy_tasks.LIMIT if label in deploy.shared_labels else 1)
+    for label, task_ids in deploy.bursts.items():
+        have_run = [task_ids.index(run.task_id) for run in by_label[label]]
+        assert have_run == sorted(have_run)
+        assert read(callers, "debounce", task_ids)[-1] == Outcome("", task_ids[-1])
+    assert deploy.versions.pop(new) == __version__ != earlier.version
+    assert deploy.versions == ({old: earlier.version} if earlier.reports_setup else {})
     for scene in deploy.scenes:
         check_scene(scene, by_label, callers)
     for way, task_ids in deploy.calls.items():
@@ -131,12 +155,12 @@ def test_a_deploy_and_its_rollback_lose_no_run_and_have_no_two_at_once(
     print_passes(deploy)
 
 
-def check_lock(runs, killed):
-    """One at a time, and a run begins again only if it was killed, or for its retry."""
-    assert overlaps(runs) == 0
+def check_lock(runs, killed, limit):
+    """Within the limit, and a run begins again only if it was killed, or for its retry."""
+    assert overlaps(runs) == 0 if limit == 1 else most_at_once(runs) <= limit
     assert all(run.is_over for run in runs)
     tokens = [run.fencing_token for run in runs]
-    assert tokens == sorted(set(tokens))
+    assert (tokens if limit == 1 else sorted(tokens)) == sorted(set(tokens))
     for _, attempts in groupby(sorted(runs, key=lambda run: run.task_id), lambda run: run.task_id):
         for one, other in pairwise(attempts):
             assert other.retries == one.retries + 1 or one.pid in killed

@@ -11,8 +11,8 @@ from typing import Any
 
 answers, sys.stdout = sys.stdout, sys.stderr  # modules may print
 
-from celery_singleton_lock import LockHeldError  # noqa: E402
-from deploy_tasks import PACKAGE, turn  # noqa: E402
+from celery_singleton_lock import LockHeldError, locks  # noqa: E402
+from deploy_tasks import PACKAGE, paused, turn  # noqa: E402
 from waiting import DEADLINE  # noqa: E402
 
 
@@ -21,10 +21,20 @@ def package() -> str:
     return PACKAGE
 
 
-def publish(task_name: str, *args: Any) -> tuple[str, bool]:
+def publish(task_name: str, args: list[Any], countdown: float | None) -> tuple[str, bool]:
     """Make a call."""
-    result = turn.app.tasks[task_name].delay(*args)
+    result = turn.app.tasks[task_name].apply_async(args, countdown=countdown)
     return result.id, result.is_duplicate
+
+
+def pause(label: str | None, seconds: float) -> None:
+    """Pause the lock that the task ``paused`` has for that label, or all of its locks."""
+    locks(turn.app).pause(paused.lock(label, 0).key if label else paused, seconds)
+
+
+def resume(label: str | None) -> bool:
+    """End that pause."""
+    return locks(turn.app).resume(paused.lock(label, 0).key if label else paused)
 
 
 def read(task_name: str, *task_ids: str) -> list[tuple[str, str]]:
@@ -41,5 +51,5 @@ def _outcome(task: Any, task_id: str) -> tuple[str, str]:
 
 for line in sys.stdin:
     verb, *words = json.loads(line)
-    answer = {"package": package, "publish": publish, "read": read}[verb](*words)
+    answer = {each.__name__: each for each in (package, publish, pause, resume, read)}[verb](*words)
     print(json.dumps(answer), file=answers, flush=True)

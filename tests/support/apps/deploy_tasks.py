@@ -11,6 +11,7 @@ from celery import bootsteps
 
 import celery_singleton_lock
 from celery_singleton_lock import SingletonTask
+from celery_singleton_lock.locking.stores.base import LockStore
 from history import KEPT_FOR
 from worker_app import _client, _recorded, _wait_at_gate, by_label, history
 
@@ -18,6 +19,9 @@ from worker_app import _client, _recorded, _wait_at_gate, by_label, history
 PACKAGE = celery_singleton_lock.__file__
 #: A worker prints that once it was told to stop.
 RECEIVES_NO_MORE = "This worker receives no more messages"
+
+#: How many runs of ``share`` may have their lock.
+LIMIT = 2
 
 #: Runs that are killed start again.
 late = {"acks_late": True, "reject_on_worker_lost": True}
@@ -99,6 +103,23 @@ def turn(self, label, number):
         time.sleep(0.03)
         history().note_effect(label, self.request.id)
     return self.request.id
+
+
+def _note(self, label, number, seconds=0.0):
+    with _noted(self, label):
+        time.sleep(seconds)
+        history().note_effect(label, self.request.id)
+    return self.request.id
+
+
+#: It has a lock name of its own, so that its pause holds up no other task.
+paused = by_label(
+    name="deploy_tasks.paused", lock_name="worker_app.deploy_paused", on_conflict="wait", **late
+)(_note)
+# A release without these features gets no calls of them. It refuses the name of the policy.
+by_label(name="deploy_tasks.share", on_conflict="wait", lock_limit=LIMIT, **late)(_note)
+if hasattr(LockStore, "note_delayed"):
+    by_label(name="deploy_tasks.debounce", on_conflict="debounce", **late)(_note)
 
 
 class TellsOfItsEnd(bootsteps.StartStopStep):

@@ -21,9 +21,10 @@ from celery.exceptions import Ignore
 from click.testing import CliRunner
 from kombu.transport.memory import Channel
 
-from celery_singleton_lock import SingletonTask
+from celery_singleton_lock import SingletonTask, locks
 from celery_singleton_lock.cli import singleton
 from celery_singleton_lock.messages.headers import HEADER, Waiting
+from released import imported
 from steady import steady
 from waiting import DEADLINE, wait_until
 
@@ -83,6 +84,11 @@ TASKS = {
     "reprice": {"lock_on_retry": "hold", "default_retry_delay": 0},
     "update": {"on_conflict": "rerun", "acks_late": True, "reject_on_worker_lost": True},
 }
+if imported().has_limits:
+    TASKS["export"] = {"on_conflict": "wait", "lock_limit": 2}
+if imported().has_debouncing:
+    # With a callable, the message has to name the lock for the worker's main process.
+    TASKS["index"] = {**TASKS["update"], "on_conflict": "debounce", "lock_args": lambda item: item}
 
 
 class Shop:
@@ -170,7 +176,14 @@ class Shop:
         ended = CliRunner().invoke(singleton, words, obj=context)
         assert ended.exception is None or isinstance(ended.exception, SystemExit), ended.exception
         said = _kinds(json.loads(ended.output)) if "--json" in words else None
+        if words[0] == "doctor" and "setups" in said:
+            said["setups"] = {}  # a busy worker may answer too late; see _of_setups
         return {"exit code": ended.exit_code, "says": said}
+
+    def ask(self, **about: Any) -> Any:
+        """What the worker answers to our remote command."""
+        inspect = self.app.control.inspect([self.worker], timeout=DEADLINE, limit=1)
+        return inspect._request("singleton_parked", **about)[self.worker]
 
     @contextmanager
     def open(self) -> Any:
@@ -198,7 +211,8 @@ class Shop:
 
 def _kinds(value: Any) -> Any:
     if isinstance(value, dict):
-        return {name: _kinds(each) for name, each in value.items()}
+        # is_alive is None or a bool, depending on how soon the worker answers.
+        return {name: name == "is_alive" or _kinds(each) for name, each in value.items()}
     if value and isinstance(value, list) and isinstance(value[0], dict):
         return [_kinds(value[0])]
     return type(value).__name__
@@ -230,18 +244,13 @@ def _of_waits(shop: Shop) -> dict[str, Any]:
         first = shop.call("the first", "decrement", "anvil")
         wait_until(lambda: len(shop.messages_of(first)) > 1, "it has gone back")
         second = shop.call("the second", "decrement", "anvil")
-        inspect = shop.app.control.inspect([shop.worker], timeout=DEADLINE, limit=1)
-
-        def ask(**about: Any) -> Any:
-            return inspect._request("singleton_parked", **about)[shop.worker]
-
         about = {"key": lock.key, "number": 2**52}
-        wait_until(lambda: ask(**about)["ahead"] == 2, "both are held back")
+        wait_until(lambda: shop.ask(**about)["ahead"] == 2, "both are held back")
         found = {
             "messages": shop.messages_of(first),
             "event": shop.event_of(first),
-            "singleton_parked, of a task id": ask(task_id=second.id),
-            "singleton_parked, of a lock": ask(**about),
+            "singleton_parked, of a task id": shop.ask(task_id=second.id),
+            "singleton_parked, of a lock": shop.ask(**about),
             "why": shop.operator("why", second.id, "--json"),
             "list": shop.operator("list", "--json"),
             "pause": shop.operator("pause", lock.key),
@@ -336,6 +345,64 @@ def _of_chords(shop: Shop) -> dict[str, Any]:
     return found
 
 
+def _of_seats(shop: Shop) -> dict[str, Any]:
+    """Two runs that have the seats of a lock, and one that waits for a seat."""
+    task = shop.tasks["export"]
+    lock = task.lock("anvil")
+    seated = [shop.call("a holder", "export", "anvil") for _ in range(2)]
+    wait_until(lambda: len(lock.holders()) == 2, "both seats are taken")
+    third = shop.call("the third", "export", "anvil")
+    wait_until(lambda: shop.ask(key=lock.key, number=2**52)["ahead"], "it is held back")
+    found = {
+        "singleton_parked, of a task id": shop.ask(task_id=third.id),
+        "why": shop.operator("why", third.id, "--json"),
+        "list": shop.operator("list", "--json"),
+        "holder": shop.operator("holder", task.name, "--args", '["anvil"]', "--json"),
+    }
+    GATE.set()
+    assert [each.get(timeout=DEADLINE) for each in (*seated, third)] == ["anvil"] * 3
+    shop.await_lock("export", is_held=False)
+    GATE.clear()
+    return found
+
+
+def _of_bursts(shop: Shop) -> dict[str, Any]:
+    """A debounced call, and the key under which the worker notes it."""
+    delayed = shop.call("its id", "index", "anvil", countdown=3600)
+    keys = wait_until(shop.found, "the worker has noted it")
+    return {"messages": shop.messages_of(delayed), "keys": keys}
+
+
+def _of_task_pauses(shop: Shop) -> dict[str, Any]:
+    """The pause of a whole task, its copy on a lock that is in use, and a run that waits for it."""
+    task = shop.tasks["buy"]
+    with task.lock("rope"):
+        locks(shop.app).pause(task, 3 * DEADLINE, "a migration")
+    keys = [each for each in shop.found() if each.endswith(":paused")]
+    said = {key.split("}")[1]: json.loads(shop.locks.get(key))["worker"] for key in keys}
+    waiting = shop.call("its id", "buy", "anvil")
+    about = {"key": task.lock("anvil").key, "number": 2**52}
+    wait_until(lambda: shop.ask(**about)["ahead"], "it is held back")
+    found = {
+        "number of keys": len(keys),
+        "paused by": {key: each.partition("@")[2] for key, each in said.items()},
+        "messages": shop.messages_of(waiting)[:2],
+        "why": shop.operator("why", waiting.id, "--json"),
+        "resume": shop.operator("resume", task.name),
+    }
+    GATE.set()
+    assert waiting.get(timeout=DEADLINE) == "anvil"
+    shop.await_lock("buy", is_held=False)
+    GATE.clear()
+    return found
+
+
+def _of_setups(shop: Shop) -> dict[str, Any]:
+    """The fields in which a worker tells ``doctor`` what it has. Their values are the machine's."""
+    setup = shop.ask(probe=shop.tasks["buy"].lock("anvil").key)["setup"]
+    return {"fields": dict.fromkeys(setup, True), "lock_limits": setup["lock_limits"]}
+
+
 SCENES = {
     "publishes": _of_publishes,
     "waits": _of_waits,
@@ -343,8 +410,16 @@ SCENES = {
     "joins": _of_joins,
     "retries": _of_retries,
     "a lost lease": _of_a_lost_lease,
-    "chords": _of_chords,
 }
+if imported().has_limits:
+    SCENES["seats"] = _of_seats
+if imported().has_debouncing:
+    SCENES["bursts"] = _of_bursts
+if imported().has_task_pauses:
+    SCENES["task pauses"] = _of_task_pauses
+if imported().reports_setup:
+    SCENES["setups"] = _of_setups
+SCENES["chords"] = _of_chords  # the last one, because it leaves runs behind
 
 if __name__ == "__main__":
     with Shop(sys.argv[1]).open() as shop:

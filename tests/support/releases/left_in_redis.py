@@ -16,7 +16,7 @@ from typing import Any
 
 import redis
 
-from celery_singleton_lock.locking.stores import store_from_url
+from celery_singleton_lock.locking.stores import base, store_from_url
 from celery_singleton_lock.locking.stores.base import (
     Claimant,
     Generation,
@@ -28,12 +28,15 @@ from celery_singleton_lock.locking.stores.base import (
     Place,
     Reserved,
 )
+from released import imported
 from steady import at, steady
 
 BUCKET = "singleton:{23}"
 LOCK = f"{BUCKET}:1:shop.buy:{'0d5f' * 10}"
 QUEUED = f"{BUCKET}:queued:1:shop.buy:{'0d5f' * 10}"
 MARK = f"{BUCKET}:done:{'5e' * 12}"
+#: Stands for all locks of that name in the bucket.
+WILDCARD = f"{BUCKET}:1:shop.buy:*"
 MAILBOX = "mailbox"
 #: The last fencing token of the bucket. It lies in the future, so the next ones are known.
 LAST_TOKEN = 9_000_000_000_000_000
@@ -44,6 +47,8 @@ QUEUE = Claimant("in its queue", "celery@here", 43, "c3")
 PASSING = Claimant("passing", "celery@here", 48, "c5")
 PUBLISHED = Claimant("published", "a web server", 44, "-~c4")
 UPDATES = [Claimant(f"update-{n}", f"celery@{n}", 50 + n, f"u{n}") for n in range(3)]
+#: Owner token → run. The token says that three runs may have the lock.
+SEATED = {f"3.seat-{n}": Claimant(f"seat-{n}", f"celery@{n}", 60 + n, f"s{n}") for n in range(4)}
 PARKED = [
     ParkedRun(number, f"parked-{number}'s", f"parked-{number}", f"p{number}") for number in (7, 8)
 ]
@@ -171,6 +176,72 @@ def _put_back(store: LockStore) -> None:
     store.restore(LOCK, "holder's", 60.0, lost, "the epoch of lost data")
 
 
+def _seated(store: LockStore, count: int = 2) -> None:
+    for number, (token, each) in enumerate(list(SEATED.items())[:count]):
+        store.acquire(LockRequest(LOCK, token, 60.0, each, Place(10 + number)))
+
+
+def _full(store: LockStore) -> None:
+    _seated(store, 4)
+
+
+def _seat_handed_over(store: LockStore) -> None:
+    _full(store)
+    store.release(LOCK, "3.seat-0")
+
+
+def _seats_kept(store: LockStore) -> None:
+    _seated(store)
+    store.hold(LOCK, "3.seat-0", 45.0)
+    store.release(LOCK, "3.seat-0")
+    store.release(LOCK, "3.seat-1", at_least_for=90.0)
+
+
+def _dozing(store: LockStore) -> None:
+    _held(store)
+    assert store.park_and_doze([Parked(LOCK, MAILBOX, "celery@here", 45, PARKED)])[LOCK].seconds
+
+
+def _dozing_on(store: LockStore) -> None:
+    _held(store)
+    dozes = store.park_and_doze([Parked(LOCK, MAILBOX, "celery@here", 45, PARKED)])
+    assert store.doze_on(MAILBOX, dozes)
+
+
+def _roused(store: LockStore) -> None:
+    _dozing(store)
+    store.rouse(LOCK)
+
+
+def delayed(number: int, due_in: float = 0.0) -> Any:
+    """That one of a burst of debounced calls."""
+    return base.DelayedCall(LOCK, "shop.buy", 100 + number, UPDATES[number], 30.0, due_in)
+
+
+def _debounced(store: LockStore) -> None:
+    store.note_delayed(delayed(2, due_in=30.0))
+
+
+def _given_way(store: LockStore) -> None:
+    _debounced(store)
+    assert store.newer_delayed(delayed(0))
+
+
+def _let_through(store: LockStore) -> None:
+    store.note_delayed(delayed(1))
+    assert not store.newer_delayed(delayed(1))
+    _debounced(store)
+
+
+def _debounced_and_revoked(store: LockStore) -> None:
+    _debounced(store)
+    store.note_delayed(delayed(2, due_in=30.0), is_revoked=True)
+
+
+def _task_paused(store: LockStore) -> None:
+    store.pause(WILDCARD, "ann@desk, for all of shop.buy: a migration", 47, 300.0)
+
+
 #: A state of a lock → how it comes to be.
 STATES: dict[str, Callable[[LockStore], None]] = {
     "held": _held,
@@ -195,6 +266,28 @@ STATES: dict[str, Callable[[LockStore], None]] = {
     "paused": _paused,
     "free, and its run has succeeded": _done,
 }
+if imported().has_limits:
+    STATES |= {
+        "two of three seats are held": _seated,
+        "all seats are held, with a line": _full,
+        "a seat is handed over": _seat_handed_over,
+        "seats are kept for a retry, and for a time": _seats_kept,
+    }
+if imported().has_dozes:
+    STATES |= {
+        "held, and a process dozes": _dozing,
+        "held, and a process dozes on": _dozing_on,
+        "held, and a process was roused": _roused,
+    }
+if imported().has_debouncing:
+    STATES |= {
+        "a debounced call is noted": _debounced,
+        "a debounced call has given way": _given_way,
+        "a debounced call was let through": _let_through,
+        "a debounced call is revoked": _debounced_and_revoked,
+    }
+if imported().has_task_pauses:
+    STATES["paused with its whole task"] = _task_paused
 
 
 def leave(state: str, store: LockStore, client: redis.Redis) -> dict[str, Any]:
@@ -223,8 +316,9 @@ def _read(client: redis.Redis) -> Iterator[tuple[str, Any]]:
             "list": lambda each: client.lrange(each, 0, -1),
             "zset": lambda each: dict(client.zrange(each, 0, -1, withscores=True)),
         }[kind]
-        # All are a whole number of seconds, of which some milliseconds are gone.
-        ttl = math.ceil(ttl_ms / 1000) if ttl_ms >= 0 else None
+        # All are a whole number of seconds, of which some milliseconds are gone. The keys that
+        # follow the expiry of a seat may also have a few more.
+        ttl = math.ceil((ttl_ms - 100) / 1000) if ttl_ms >= 0 else None
         yield key, {"type": kind, "ttl": ttl, "value": steady(ask(key))}
         if ttl is not None and ttl < _LONG:
             client.expire(key, _LONG)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import pickle
 
+import celery_singleton_lock
 from celery_singleton_lock import (
     ConfigurationError,
     DuplicateTaskError,
@@ -22,6 +23,7 @@ from celery_singleton_lock import (
     Waiter,
 )
 from celery_singleton_lock.testing import held
+from released import imported
 from surface_in_use import new_app, new_task
 
 if __name__ == "__main__":
@@ -43,5 +45,6 @@ if __name__ == "__main__":
         Waiter("1", "one@shop", 7, 1.0, "parked"),
         skipped,
         task.AsyncResult("1"),
+        *([celery_singleton_lock.Seat(holder, 3)] if imported().has_limits else []),
     ):
         print(type(each).__name__, pickle.dumps(each, protocol=4).hex())

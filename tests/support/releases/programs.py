@@ -25,14 +25,16 @@ IN_MEMORY = {
 
 def play(page: Path) -> None:
     """Run the programs of a page, and have Celery bind their tasks, which checks the options."""
+    files: dict[str | None, ModuleType] = {}
     for block in blocks(page):
         if block.language == "python" and "from shop" not in block.text:
             text = block.text
             for address, here in IN_MEMORY.items():
                 text = text.replace(address, here)
             name = f"{page.name}, line {block.line}"
-            sys.modules[name] = module = ModuleType(name)
-            exec(compile(text, name, "exec"), vars(module))
+            if not (block.is_addition and block.name in files):
+                sys.modules[name] = files[block.name] = ModuleType(name)
+            exec(compile(text, name, "exec"), vars(files[block.name]))
             current_app.finalize()
             print(name, flush=True)
 

@@ -1,58 +1,65 @@
 """The records of what an earlier release has left, and how the current tree differs from them.
 
-``PYTHONPATH=examples python tests/support/releases/records.py`` makes them. It plays the scenes
-of the tests with the wheel of that release.
+``PYTHONPATH=examples python tests/support/releases/records.py COMMIT`` makes them. It runs the
+scenes of the tests with the wheel of that release.
 """
 
 from __future__ import annotations
 
 import json
+import sys
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import released
+from released import Release
 
 #: A record → how deep its text is folded out: what lies deeper is on one line.
 RECORDS = {"in_redis": 2, "as_results": 2, "by_runs": 2}
 
-#: Differences that 64d00bf can live with: where → why.
-ON_PURPOSE: dict[str, str] = {
-    "by_runs / delays": "it declares its delay queues itself, and what is in them comes back",
-    "in_redis / held, with a place in the queue reserved / "
-    f"singleton:{{23}}:queued:1:shop.buy:{'0d5f' * 10} / value / hold_ms": "it looks if it is 0",
-    **{
-        f"in_redis / {state} / singleton:{{23}}:line:1:shop.buy:{'0d5f' * 10} / ttl": (
-            "it never reads the expiry of a line, and skips the places that have lapsed"
-        )
-        for state in (
-            "held, with a line",
-            "held, and runs are held back",
-            "handed over to a run that is held back",
-        )
+#: Commit → the differences that this release can live with: where → why.
+ON_PURPOSE: dict[str, dict[str, str]] = {
+    "64d00bf": {
+        "by_runs / delays": "it declares its delay queues itself, and what is in them comes back",
+        "in_redis / held, with a place in the queue reserved / "
+        f"singleton:{{23}}:queued:1:shop.buy:{'0d5f' * 10} / value / hold_ms": (
+            "it looks if it is 0"
+        ),
+        **{
+            f"in_redis / {state} / singleton:{{23}}:line:1:shop.buy:{'0d5f' * 10} / ttl": (
+                "it never reads the expiry of a line, and skips the places that have lapsed"
+            )
+            for state in (
+                "held, with a line",
+                "held, and runs are held back",
+                "handed over to a run that is held back",
+            )
+        },
     },
 }
 
 WHAT_TO_DO = (
-    "64d00bf still reads and writes this during a deploy: keep the names, the values and their "
-    "order, and add new fields beside the old ones, or at the end of a list. If 64d00bf can live "
+    "{0} still reads and writes this during a deploy: keep the names, the values and their "
+    "order, and add new fields beside the old ones, or at the end of a list. If {0} can live "
     "with the difference, say why in ON_PURPOSE of tests/support/releases/records.py"
 )
 
 
-def read(name: str) -> Any:
-    """A record."""
-    return json.loads((released.RECORDED / f"left_{name}.json").read_text("utf-8"))
+def read(release: Release, name: str) -> Any:
+    """A record of that release."""
+    return json.loads((release.recorded / f"left_{name}.json").read_text("utf-8"))
 
 
-def check(name: str, current: Any) -> None:
+def check(release: Release, name: str, current: Any) -> None:
     """Raise AssertionError if the current tree no longer leaves all that is on record."""
-    found = [each for each in _differences(name, read(name), current) if each[0] not in ON_PURPOSE]
-    told = "".join(
-        f"\n{where}: 64d00bf leaves {old!r}, this tree {new!r}" for where, old, new in found
+    found = "".join(
+        f"\n{where}: {release.commit} leaves {old!r}, this tree {new!r}"
+        for where, old, new in _differences(name, read(release, name), current)
+        if where not in ON_PURPOSE.get(release.commit, ())
     )
-    assert not found, f"{WHAT_TO_DO}.{told}"
+    assert not found, f"{WHAT_TO_DO.format(release.commit)}.{found}"
 
 
 def _differences(where: str, old: Any, new: Any) -> Iterator[tuple[str, Any, Any]]:
@@ -93,17 +100,24 @@ def play(package: Path, name: str, url: str = "", told: str = "") -> Any:
     return json.loads(released.run_with(package, program, url, told=told))
 
 
-def _record() -> None:
-    with tempfile.TemporaryDirectory() as folder, RedisServer() as server:
-        release = released.unpack(Path(folder))
+def _record(release: Release) -> None:
+    """Write the records that the release does not have yet. Those that it has never change."""
+
+    def write(name: str, content: str) -> None:
+        if not (release.recorded / name).exists():
+            (release.recorded / name).write_text(content, "utf-8")
+
+    with tempfile.TemporaryDirectory() as parent, RedisServer() as server:
+        folder = released.unpack(release, Path(parent))
         for name, depth in RECORDS.items():
             server.client().flushall()
-            left = play(release, name, server.url().rpartition("/")[0])
-            path = released.RECORDED / f"left_{name}.json"
-            path.write_text(text(left, depth) + "\n", "utf-8")
+            left = play(folder, name, server.url().rpartition("/")[0])
+            write(f"left_{name}.json", text(left, depth) + "\n")
+        for name, program in (("surface.txt", "surface.py"), ("pickles.txt", "pickled.py")):
+            write(name, released.run_with(folder, str(Path(__file__).with_name(program))))
 
 
 if __name__ == "__main__":
     from redis_server import RedisServer
 
-    _record()
+    _record({each.commit: each for each in released.RELEASES}[sys.argv[1]])

@@ -1,4 +1,4 @@
-"""An earlier release, to play beside the current tree: as programs import it, and in a process."""
+"""The earlier releases, and how to run one beside the current tree: imported, or in a process."""
 
 from __future__ import annotations
 
@@ -9,21 +9,75 @@ import subprocess
 import sys
 import zipfile
 from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
 from types import ModuleType
+from typing import NamedTuple
 
-#: What ``64d00bf`` has left for others. Nothing in there ever changes.
-RECORDED = Path(__file__).parents[2] / "releases" / "64d00bf"
 #: Programs of this folder import modules from there.
 SUPPORT = Path(__file__).parents[1]
 
 
-def unpack(folder: Path) -> Path:
-    """Put that release into a folder, and return what belongs on ``PYTHONPATH`` then."""
-    (wheel,) = RECORDED.glob("*.whl")
+class Release(NamedTuple):
+    """A released commit. The defaults describe the current tree, so a row lists what differs.
+
+    Attributes:
+        commit: Names its folder in ``tests/releases``.
+        version: What it calls itself.
+        messages: The subpackage with its modules ``headers`` and ``delivery``.
+        has_limits: Whether it has ``lock_limit`` and seats.
+        has_dozes: Whether its waiting processes doze.
+        has_debouncing: Whether it has ``on_conflict="debounce"``.
+        has_task_pauses: Whether it can pause a whole task, and not only single locks.
+        reports_setup: Whether its workers tell ``doctor`` their version and settings.
+        waits_on_rabbitmq_4: Whether its workers take other messages there while runs wait.
+    """
+
+    commit: str = ""
+    version: str = ""
+    messages: str = "messages"
+    has_limits: bool = True
+    has_dozes: bool = True
+    has_debouncing: bool = True
+    has_task_pauses: bool = True
+    reports_setup: bool = True
+    waits_on_rabbitmq_4: bool = True
+
+    @property
+    def recorded(self) -> Path:
+        """The folder with its wheel and its records. Nothing in there ever changes."""
+        return SUPPORT.parent / "releases" / self.commit
+
+
+#: Oldest first. To add one, see "Earlier releases" in CONTRIBUTING.md.
+RELEASES = (
+    Release(
+        "64d00bf",
+        "0.1.0",
+        messages="publishing",
+        has_limits=False,
+        has_dozes=False,
+        has_debouncing=False,
+        has_task_pauses=False,
+        reports_setup=False,
+        waits_on_rabbitmq_4=False,
+    ),
+    Release("fd2ca13", "0.1.0"),
+)
+
+
+def unpack(release: Release, parent: Path) -> Path:
+    """Put that release into a new folder in ``parent``, and return it for ``PYTHONPATH``."""
+    (wheel,) = release.recorded.glob("*.whl")
     with zipfile.ZipFile(wheel) as archive:
-        archive.extractall(folder)
-    return folder
+        archive.extractall(parent / release.commit)
+    return parent / release.commit
+
+
+def imported() -> Release:
+    """The release that this process imports, so that a program leaves out what that one lacks."""
+    folder = Path(find_spec("celery_singleton_lock").origin).parents[1]
+    return next((each for each in RELEASES if each.commit == folder.name), Release())
 
 
 def module(release: Path, name: str) -> ModuleType:
@@ -32,7 +86,7 @@ def module(release: Path, name: str) -> ModuleType:
     Not for modules that connect signals of Celery, such as ``task``: the release would act on the
     runs of other tests.
     """
-    package = f"celery_singleton_lock_{RECORDED.name}"
+    package = f"celery_singleton_lock_{release.name}"
     if package not in sys.modules:  # its __init__ imports everything, and is left out
         sys.modules[package] = ModuleType(package)
         sys.modules[package].__path__ = [str(release / "celery_singleton_lock")]
@@ -62,6 +116,8 @@ _OWN_STORE = """
 import os
 import secrets
 
+from celery_singleton_lock.locking.stores.base import *
+
 
 class SlowStore(MemoryStore):
     is_shared_between_processes = True
@@ -75,28 +131,39 @@ class SlowStore(MemoryStore):
 """
 
 
-def own_store(release: Path) -> str:
-    """A module with ``SlowStore``, as a user of that release could have written it.
+def write_own_store(release: Path, package: Path) -> None:
+    """Write a package with ``SlowStore``, as a user of that release could have written it.
 
     It has the text of the release in each method of a store. Only its imports lead to the package
     that is installed.
     """
     stores = release / "celery_singleton_lock" / "locking" / "stores"
-    text = (stores / "memory.py").read_text("utf-8")
-    for dots, package in (("...", ""), ("..", "locking."), (".", "locking.stores.")):
-        text = re.sub(
-            rf"^from {re.escape(dots)}(?=\w)",
-            f"from celery_singleton_lock.{package}",
-            text,
-            flags=re.M,
-        )
+    package.mkdir()
+    for path in stores.glob("memory*.py"):
+        text = path.read_text("utf-8")
+        for dots, within in (("...", ""), ("..", "locking."), (".", "locking.stores.")):
+            text = re.sub(
+                rf"^from {re.escape(dots)}(?!memory_)(?=\w)",
+                f"from celery_singleton_lock.{within}",
+                text,
+                flags=re.M,
+            )
+        if path.name == "memory.py":
+            (package / "__init__.py").write_text(text + _slow_store(stores), "utf-8")
+        else:
+            (package / path.name).write_text(text, "utf-8")
+
+
+def _slow_store(stores: Path) -> str:
     base = (stores / "base.py").read_text("utf-8")
     (interface,) = (
         each for each in ast.parse(base).body if getattr(each, "name", "") == "LockStore"
     )
+    written = "".join(path.read_text("utf-8") for path in stores.glob("memory*.py"))
     methods = [
         ast.get_source_segment(base, each, padded=True) or ""
         for each in interface.body
         if isinstance(each, ast.FunctionDef) and not each.decorator_list
+        if f"    def {each.name}(" not in written
     ]
-    return text + _OWN_STORE.replace("...", "\n\n".join(methods))
+    return _OWN_STORE.replace("...", "\n\n".join(methods))

@@ -10,6 +10,10 @@ from typing import Any
 #: Moments: µs since the epoch, as a number or as text; seconds; and ms, which are always to come.
 US, US_TEXT, S, MS = "<now, µs>", "<now, µs, as text>", "<now, s>", "<in half a minute, ms>"
 
+#: A lock with seats shows when its oldest seat was taken with a leading zero.
+PADDED_US_TEXT, MS_TEXT = "<now, µs, as text, after a 0>", "<in half a minute, ms, as text>"
+_MOMENTS_IN_TEXTS = {r"1\d{15}": US_TEXT, r"01\d{15}": PADDED_US_TEXT, r"1\d{12}": MS_TEXT}
+
 #: Likewise, as a message id begins.
 ID = "<now, µs, in 14 hex digits, and 18 random ones>"
 
@@ -50,7 +54,8 @@ def _steady_text(text: str, names: Mapping[Any, str]) -> Any:
         text = text.replace(name, instead) if isinstance(name, str) else text
     for pattern, instead in _IN_TEXTS.items():
         text = re.sub(pattern, instead, text)
-    return US_TEXT if re.fullmatch(r"1\d{15}", text) else text
+    moments = (each for pattern, each in _MOMENTS_IN_TEXTS.items() if re.fullmatch(pattern, text))
+    return next(moments, text)
 
 
 def at(now: float, value: Any) -> Any:
@@ -61,5 +66,6 @@ def at(now: float, value: Any) -> Any:
         return [at(now, each) for each in value]
     us = int(now * 1_000_000)
     moments = {US: us, US_TEXT: str(us), S: now, MS: us // 1000 + 30_000}
+    moments |= {PADDED_US_TEXT: f"0{us}", MS_TEXT: str(moments[MS])}
     moments[ID] = f"{us:014x}{'5e' * 9}"
     return moments.get(value, value) if isinstance(value, str) else value

@@ -24,6 +24,8 @@ from importlib import import_module
 from types import FunctionType
 from typing import Any
 
+from released import imported
+
 PACKAGE = "celery_singleton_lock"
 _BASE = f"{PACKAGE}.locking.stores.base"
 #: Where the docs have people import from, and which names: none for all that ``__all__`` names.
@@ -46,6 +48,14 @@ PUBLIC: dict[str, str] = {
         MOST_PASSES_IN_ALL NEWEST_LIVES PLACE_LIVES SERVED_LIVES""",
     f"{PACKAGE}.locking.stores.memory": "MemoryStore",
 }
+if imported().has_limits:
+    PUBLIC[_BASE] += " Seat limit_in announced_in ANNOUNCED_WITHIN"
+if imported().has_dozes:
+    PUBLIC[_BASE] += " Doze ROUSED"
+if imported().has_task_pauses:
+    PUBLIC[f"{PACKAGE}.locking.keys"] += " wildcard_of"
+if imported().has_debouncing:
+    PUBLIC[_BASE] += " DelayedCall MOST_COUNTDOWNS"
 #: Programs get these from the package, and do not make them.
 MADE_BY_US = ("Lock", "Locks")
 #: Of what Celery's classes have too, what the docs have programs call on ours.
@@ -147,7 +157,10 @@ def _own_bases(each: type) -> Iterator[type]:
     ours = [owner for owner in each.__mro__ if _is_ours(owner)]
     for base in each.__mro__[1:]:
         is_chosen = base in ours or any(base in owner.__bases__ for owner in ours)
-        if is_chosen and base not in (object, ABC):
+        is_internal = base in ours and base.__module__.startswith(
+            f"{PACKAGE}.locking.stores.memory_"
+        )
+        if is_chosen and not is_internal and base not in (object, ABC):
             yield base
 
 

@@ -27,6 +27,9 @@ from click.testing import CliRunner
 import celery_singleton_lock
 from celery_singleton_lock import SingletonTask, lock
 from celery_singleton_lock.testing import held, lose, settings, store_away
+from released import imported
+
+RELEASE = imported()
 
 
 def sku_of(sku: str, quantity: int = 1) -> str:
@@ -39,7 +42,7 @@ logging.getLogger("celery_singleton_lock").addHandler(logging.NullHandler())
 
 SPANS = (5, 0.5, timedelta(minutes=1))
 #: Task option → values that it takes.
-OPTIONS: Mapping[str, tuple[Any, ...]] = {
+OPTIONS: dict[str, tuple[Any, ...]] = {
     "lock_args": ("sku", ("sku", "quantity"), ["sku"], sku_of),
     "on_conflict": ("skip", "fail", "wait", "join", "rerun", len),
     "lock_scope": ("one_running", "one_queued_one_running", "one_in_total"),
@@ -51,6 +54,10 @@ OPTIONS: Mapping[str, tuple[Any, ...]] = {
     "lock_reservation_ttl": SPANS,
     "on_lease_lost": ("warn", "abort"),
 }
+if RELEASE.has_limits:
+    OPTIONS["lock_limit"] = (1, 3)
+if RELEASE.has_debouncing:
+    OPTIONS["on_conflict"] += ("debounce",)
 #: Setting → values that it takes.
 SETTINGS: Mapping[str, tuple[Any, ...]] = {
     "singleton_store_confirm": (0, 1, "all"),
@@ -288,6 +295,27 @@ def of_answers() -> Iterator[str]:
         # By force: whoever holds it renews it, which later releases see.
         code, _ = say("release", name, "--yes", "--force")
         yield f"answer of release if it was held, exit code: {code}"
+    if RELEASE.has_limits:
+        limited = new_task(app, name="export", lock_limit=3)
+        with held(limited.lock("anvil"), seats=2):
+            _, output = say("holder", "export", '--args=["anvil"]', "--json")
+            found_seats = json.loads(output)
+            yield from _of_json("answer of holder --json with seats", found_seats)
+            yield from _of_json(
+                "answer of holder --json with seats.holders", found_seats["holders"]
+            )
+            words = "release", limited.lock("anvil").key, "--yes", "--force"
+            yield f"answer of release if no seat is named, exit code: {say(*words)[0]}"
+            code, _ = say(*words, "--holder", found_seats["holders"][0]["task_id"])
+            yield f"answer of release --holder, exit code: {code}"
+    if RELEASE.has_task_pauses:
+        yield f"answer of pause for a task, exit code: {say('pause', 'buy')[0]}"
+        yield from _of_json(
+            "answer of list --json for a task", json.loads(say("list", "--json")[1])
+        )
+        paused = json.loads(say("doctor", "--json")[1])["paused_tasks"]
+        yield from _of_json("answer of doctor --json.paused_tasks", paused)
+        yield f"answer of resume for a task, exit code: {say('resume', 'buy')[0]}"
     code, output = say("doctor", "--json")
     yield f"answer of doctor if it finds anything, exit code: {code}"
     yield from _of_json("answer of doctor --json", json.loads(output))

@@ -68,9 +68,17 @@ class Caller:
         )
         self.package = self._ask("package")
 
-    def publish(self, task_name: str, *args: Any) -> Published:
+    def publish(self, task_name: str, *args: Any, countdown: float | None = None) -> Published:
         """Make a call."""
-        return Published(*self._ask("publish", task_name, *args))
+        return Published(*self._ask("publish", task_name, args, countdown))
+
+    def pause(self, label: str | None, seconds: float) -> None:
+        """Pause one lock of ``deploy_tasks.paused``; without a label, the whole task."""
+        self._ask("pause", label, seconds)
+
+    def resume(self, label: str | None) -> bool:
+        """End that pause. False if there was none."""
+        return self._ask("resume", label)
 
     def read(self, task_name: str, *task_ids: str) -> list[Outcome]:
         """Wait for results."""

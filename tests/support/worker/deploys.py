@@ -2,23 +2,28 @@
 
 from __future__ import annotations
 
+import json
 import re
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
-from itertools import cycle, pairwise
+from itertools import combinations, cycle, pairwise
 from typing import Any
 
 import psutil
 import redis
 from celery import Celery, states
+from celery.bin.base import CLIContext
+from click.testing import CliRunner
 from pytest_celery import CeleryTestWorker
 
 from callers import Caller, Published
+from celery_singleton_lock.cli import singleton
 from crowds import RabbitmqQueue
-from deploy_tasks import RECEIVES_NO_MORE, packages_of, way_to
+from deploy_tasks import LIMIT, RECEIVES_NO_MORE, packages_of, way_to
 from history import History, Run
 from random_kills import Broker, Killer, Load, children_of, suspended
+from released import Release
 from waiting import DEADLINE, LOCK_TTL, wait_until
 from worker_app import open_gate
 
@@ -26,6 +31,8 @@ from worker_app import open_gate
 KEYS, BACKLOG = 2, 8
 #: So often a lock of the load has to pass from each release to the other one.
 PASSES = 5
+#: Calls in a debounced burst, and their countdown in seconds.
+BURST, COUNTDOWN = 6, 1.0
 
 #: Seconds after which the locks of a killed worker are free.
 SHORT_TTL = 8.0
@@ -42,6 +49,8 @@ MEETINGS = {
 }
 #: What a worker logs of a run that meets a held lock.
 _MET = re.compile(r"\[([-0-9a-f]+)\] (?:waits|goes back|skipped|failed)")
+#: What it logs of a debounced call that gives way, with the task id of the newer call.
+_LEFT_TO = re.compile(r"is left to the newer task ([-0-9a-f]+)")
 
 
 class OnRedis(Broker):
@@ -115,6 +124,7 @@ class Deploy:
     """Workers that are replaced one after the other, and what they have to do meanwhile.
 
     Args:
+        earlier: The release that is deployed beside the current tree.
         app: Knows the results.
         start: Starts a worker with a copy of the package and a ttl; does not wait for it.
         broker: Their queue.
@@ -128,10 +138,14 @@ class Deploy:
         calls: Way → the task ids of all other calls. Each of them has to run.
         labels: Of all locks.
         load_labels: Those that the load wants.
+        shared_labels: Those with a ``lock_limit``, which the load wants too.
+        bursts: Label → the task ids of its debounced calls, in order.
+        versions: Each copy of the package → the version that ``doctor`` shows for its worker.
     """
 
     def __init__(
         self,
+        earlier: Release,
         app: Celery,
         start: Callable[[str, float], CeleryTestWorker],
         broker: OnRedis | OnRabbitmq,
@@ -150,10 +164,14 @@ class Deploy:
         self.calls: defaultdict[str, list[str]] = defaultdict(list)
         self.labels: list[str] = []
         self.load_labels: list[str] = []
+        self.shared_labels: list[str] = []
+        self.bursts: dict[str, list[str]] = {}
+        self.versions: dict[str, str] = {}
+        self._earlier = earlier
         #: Worker → the copy of the package that it is to have.
         self._packages: dict[str, str] = {}
         self._unfinished: set[str] = set()
-        self._load: Load | None = None
+        self._loads: list[Load] = []
         self._load_labels: list[str] = []
         self._began = time.monotonic()
 
@@ -227,8 +245,8 @@ class Deploy:
 
         def look() -> Any:
             self.killer.supervise()
-            if self._load:
-                self._load.top_up(BACKLOG, 0.0)
+            for load, backlog in zip(self._loads, (BACKLOG, LIMIT + 2), strict=False):
+                load.top_up(backlog, 0.0)
             time.sleep(0.05)
             return condition()
 
@@ -248,9 +266,15 @@ class Deploy:
         def publish(label: str, _: float) -> str:
             return self._publish("turn", label, 0)
 
+        def share(label: str, seconds: float) -> str:
+            return self._publish("share", label, 0, seconds)
+
         self._load_labels = [self._label() for _ in range(KEYS)]
         self.load_labels += self._load_labels
-        self._load = Load(len(self.labels), self._load_labels, publish, self._history)
+        self._loads = [Load(len(self.labels), self._load_labels, publish, self._history)]
+        if self._earlier.has_limits:
+            self.shared_labels.append(label := self._label())
+            self._loads.append(Load(len(self.labels), [label], share, self._history))
 
     def _publish(self, way: str, *args: Any) -> str:
         """Make a call that will run, and return its task id."""
@@ -312,6 +336,86 @@ class Deploy:
         counts = Counter((one, other) for one, other, _ in self.passes(self._load_labels))
         return sum(counts[pair] >= PASSES for pair in counts if pair[0] != pair[1]) == 2
 
+    # --- while both releases have a worker ---
+
+    def _share_seats(self) -> None:
+        """Wait until runs of both releases have had seats of one lock at the same time."""
+
+        def is_shared() -> bool:
+            runs = [run for run in self._history.runs(self.shared_labels[-1]) if run.is_over]
+            packages = packages_of(self.shared_labels[-1])
+            return any(
+                other.start < one.end and packages[one.pid] != packages[other.pid]
+                for one, other in combinations(runs, 2)
+            )
+
+        self.wait(is_shared, "both releases have had seats of one lock")
+
+    def _debounce(self, *workers: CeleryTestWorker) -> None:
+        """Publish bursts until each worker has skipped a call for a newer one that the other had.
+
+        The broker chooses who gets a call, so that takes some bursts.
+        """
+        missing, labels = {each.hostname() for each in workers}, list[str]()
+
+        def has_crossed() -> bool:
+            if not labels or self.bursts[labels[-1]][-1] not in self.undone():
+                labels.append(self._burst())
+            for worker in workers:
+                logs = worker.logs()
+                if any(f"[{newer}] received" not in logs for newer in _LEFT_TO.findall(logs)):
+                    missing.discard(worker.hostname())
+            return not missing
+
+        self.wait(has_crossed, "calls have given way to those that the other release had")
+
+    def _burst(self) -> str:
+        label = self._label()
+        self.bursts[label] = [
+            caller.publish("deploy_tasks.debounce", label, number, countdown=COUNTDOWN).task_id
+            for number, caller in zip(range(BURST), self._next_caller, strict=False)
+        ]
+        self._unfinished.update(self.bursts[label])
+        return label
+
+    def _pause(self, pausing: Caller, resuming: Caller, *workers: CeleryTestWorker) -> None:
+        """One release pauses, the workers of both obey, and the other release resumes."""
+        label, published = self._label(), list[str]()
+        paused = None if self._earlier.has_task_pauses else label
+        pausing.pause(paused, LONGEST)
+
+        def both_have_calls() -> bool:
+            assert not self._history.runs(label), "a run has started during its pause"
+            met = [{*published} & {*_MET.findall(each.logs())} for each in workers]
+            if all(met):
+                return True
+            if set().union(*met) == {*published}:
+                published.append(self._publish("paused", label, 0))
+            return False
+
+        self.wait(both_have_calls, "calls wait for the pause on both workers")
+        assert resuming.resume(paused)
+        self.wait(lambda: not {*published} & self.undone(), "they have run after the pause")
+
+    def _ask_doctor(self, *workers: CeleryTestWorker) -> None:
+        """Note which version ``doctor`` shows for each of these workers."""
+        packages = {each.hostname(): self._packages[each.hostname()] for each in workers}
+        expected = len(workers) if self._earlier.reports_setup else 1
+
+        def have_answered() -> bool:
+            context = CLIContext(self._app, no_color=True, workdir=None, quiet=False)
+            said = CliRunner().invoke(singleton, ["doctor", "--json"], obj=context).stdout
+            setups = json.loads(said)["setups"]
+            self.versions = {
+                package: setups[name]["versions"]["celery-singleton-lock"]
+                for name, package in packages.items()
+                if name in setups
+            }
+            return len(self.versions) == expected
+
+        if not self.versions:
+            self.wait(have_answered, "the workers have answered doctor")
+
     # --- one step ---
 
     def roll(self, package: str, doomed: Scene) -> Scene:
@@ -346,6 +450,12 @@ class Deploy:
         # Both releases work side by side
         third = self.start(package)
         self.wait(self._has_crossed, "locks have passed between the releases")
+        if self._earlier.has_limits:
+            self._share_seats()
+        if self._earlier.has_debouncing:
+            self._debounce(second, third)
+        self._pause(*sorted(self._callers, key=lambda each: each.package != package), second, third)
+        self._ask_doctor(second, third)
         self.kill_children(second, third)
 
         # The second one stops while its runs have their locks: all that comes now meets the third
@@ -365,7 +475,7 @@ class Deploy:
 
     def finish(self) -> None:
         """All is done, nothing stays reserved, and those that were told to stop have ended well."""
-        self._load = None
+        self._loads = []
         open_gate(*self.labels)
         self.wait(self.killer.is_idle, "all is done")
         for scene in self.scenes:

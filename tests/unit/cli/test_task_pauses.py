@@ -26,7 +26,7 @@ def paused(app):
 
 
 def copies(store):
-    """The locks that a worker of 0.1.0 sees as paused."""
+    """The locks that a worker of 64d00bf sees as paused."""
     return {key for key in store._pauses if not key.endswith("*")}
 
 
