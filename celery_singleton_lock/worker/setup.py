@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import platform
-from importlib.metadata import version
+from importlib import import_module
 from typing import Any
 
 from ..app.locks import AppLocks
@@ -30,8 +30,10 @@ def setup_of(app: Any, worker: Any = None, probe: str = "") -> dict[str, Any]:
     with app.connection_for_read() as connection:  # does not connect
         broker, transport = connection.as_uri(), connection.transport.driver_type
     visibility = visibility_timeout_in(app.conf.broker_transport_options)
+    # Not from the metadata on disk, which pip may have replaced since this process started.
+    versions = {name: import_module(name.replace("-", "_")).__version__ for name in PACKAGES}
     return {
-        "versions": {"python": platform.python_version(), **{n: version(n) for n in PACKAGES}},
+        "versions": {"python": platform.python_version(), **versions},
         "is_enabled": is_enabled(app),
         "broker": broker,
         "visibility_timeout": visibility if transport == "redis" else None,
