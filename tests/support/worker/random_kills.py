@@ -296,6 +296,20 @@ class Killer:
         self.kill_child(_picked(pids, step.pick))
         return True
 
+    def kill_body(self, label: str) -> bool:
+        """Kill a pool process in the middle of a body of that label; False if none runs now."""
+        pids = {pid for worker in self._workers for pid in children_of(worker)}
+        for run in self.runs():
+            if run.label == label and not run.is_over and run.pid in pids:
+                self.kill_child(run.pid)
+                return True
+        return False
+
+    def hits(self) -> list[tuple[Kill, Run]]:
+        """Each body that a kill has cut short, with that kill."""
+        runs = self._load.runs()
+        return [(kill, run) for kill in self.kills for run in runs if kill.ended(run)]
+
     def kill_child(self, pid: int) -> None:
         """Kill one pool process."""
         self._kill(False, (pid,), lambda: os.kill(pid, signal.SIGKILL))
