@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import shlex
 from typing import Any
 
 import click
 from celery.bin.base import CeleryOption
 from celery.exceptions import CeleryCommandException
 
+from ..errors import Holder
 from ..overview import Locks
 from ..plain_text import plain
 from .alive import RUNS, SILENT, UNKNOWN, RunStates, said_of
 from .asking import Verb, end_with_no, timeout
+from .fleet import ask_setups, pools_of
 from .naming import holder_of, key_of
 from .seen import SeenLock, look_at
 from .showing import confirm, has_been, say, short, whom, whose
@@ -46,7 +49,8 @@ def release(
     status = status.about(holder)
     may_still_run, explanation = _what_goes_on(ctx, status, timeout, may_wait=not force)
     if may_still_run and not force:
-        raise end_with_no(f"{short(key)} is {whose(holder)}. {explanation}")
+        remedies = _how_to_end(ctx, holder, timeout) if holder.task_id else []
+        raise end_with_no(f"{short(key)} is {whose(holder)}. {explanation}", *remedies)
     if not yes:
         say(ctx, f"{short(key)} is {has_been(holder)}", explanation)
         click.confirm("Release it?", abort=True)
@@ -97,10 +101,37 @@ def _what_goes_on(
         )
     if run_state != RUNS:
         return False, said_of(run_state, status)
+    return True, "It still runs, so a second run would start beside it"
+
+
+def _how_to_end(ctx: click.Context, holder: Holder, seconds: float) -> list[str]:
+    """Lines that say how to end the holder's run, by means that work on its worker's pool."""
+    app, worker = ctx.obj.app, holder.worker
+    try:
+        setups = ask_setups(app, [worker], seconds)
+        pool = pools_of(app, setups, seconds).get(worker)
+    except CeleryCommandException:  # the broker is down, so terminate would not arrive either
+        pool = None
+    kill = f"On the machine of {worker}: kill -9 {holder.pid}"
+    if pool is None:
+        return [
+            "To end it, kill its process. On any pool but prefork, that is the whole worker with "
+            f"all its runs, and the lock then expires within its ttl. {kill}"
+        ]
+    others = "" if pool.name == "prefork" else ", with all other runs in it"
+    if not pool.can_terminate:
+        fact = "may not be able to" if pool.can_terminate is None else "cannot"
+        return [
+            f"The {pool.name} pool of that worker {fact} end a single run.",
+            f"To end it, kill its process{others}. The lock then expires within its ttl. {kill}",
+        ]
+    # Release 0.1.0 does not report whether its children ignore SIGTERM.
+    signal = setups[worker].get("terminate_signal", "SIGKILL")
     app_option = ctx.find_root().params.get("app")
     # In Celery 5.4, the value of -A is the app itself, not the name that was typed.
-    name = app_option if isinstance(app_option, str) else ctx.obj.app.main or "proj"
-    return True, (
-        "It still runs, so a second run would start beside it. To end it, which releases the lock: "
-        f"celery -A {name} control terminate SIGTERM {holder.task_id}"
-    )
+    name = app_option if isinstance(app_option, str) else app.main or "proj"
+    return [
+        "To end it, which releases the lock: "
+        f"celery -A {name} control terminate {signal} {shlex.quote(holder.task_id)}",
+        f"If it survives that, kill its process{others}. {kill}",
+    ]

@@ -8,6 +8,7 @@ from typing import Any
 
 from celery.exceptions import CeleryCommandException
 
+from ..errors import Holder
 from ..locking.keys import name_and_digest
 from ..options.reading import named_lock_options
 from ..worker.advice import tasks_that_lock
@@ -44,12 +45,21 @@ class RunStates:
         asked = [each for each in holders if each.task_id]
         workers, ids = [each.worker for each in asked], [each.task_id for each in asked]
         self._answers: dict[str, Any] = {}
+        self._revoked: dict[str, Any] = {}
         self._has_asked = True
         if ids:
             try:
                 self._answers = ask_workers(app, "query_task", seconds, workers, ids=ids)
+                # Celery forgets a run as soon as it has sent it the signal of "terminate", although
+                # the run may survive that.
+                in_doubt = [each.worker for each in asked if self._is_denied(each)]
+                self._revoked = ask_workers(app, "revoked", seconds, in_doubt)
             except CeleryCommandException:  # without the broker, the store still shows the holders
                 self._has_asked = False
+
+    def _is_denied(self, holder: Holder) -> bool:
+        """Whether the holder's worker has answered that it does not know this run."""
+        return holder.worker in self._answers and holder.task_id not in self._answers[holder.worker]
 
     @classmethod
     def of_all_holders(cls, app: Any, found: Iterable[SeenLock], seconds: float) -> RunStates:
@@ -75,7 +85,9 @@ class RunStates:
         if not holder.task_id:  # a lock by hand: there is no run to ask a worker about
             return DEAD if self._has_missed(status) else UNKNOWN
         if holder.worker in self._answers:
-            return RUNS if holder.task_id in self._answers[holder.worker] else GONE
+            is_revoked = holder.task_id in self._revoked.get(holder.worker, ())
+            has_survived = is_revoked and not self._has_missed(status)
+            return GONE if self._is_denied(holder) and not has_survived else RUNS
         if self._has_missed(status):
             return DEAD
         return SILENT if self._has_asked else UNKNOWN
@@ -130,7 +142,10 @@ def said_of(run_state: str, status: SeenLock) -> str:
     """What became of the run, in a sentence; empty if it goes on, and if nothing is known."""
     left, what = span(_left(status)), "its seat" if status.limit > 1 else "the lock"
     return {
-        DEAD: f"Its process is dead: it has not renewed {what}, which is free in {left}",
+        DEAD: (
+            f"Its process is dead: it has not renewed {what}, which is free in {left}. On any pool "
+            "but prefork, a body that blocks the process looks the same, and still runs"
+        ),
         SILENT: f"Its worker does not answer. If it is dead, {what} is free in {left}",
         GONE: "Its worker answers, and does not run it",
     }.get(run_state, "")

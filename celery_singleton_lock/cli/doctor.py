@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 import click
@@ -11,10 +12,19 @@ from ..app.locks import AppLocks
 from ..app.task_pauses import TaskPauses
 from ..options.names import in_own_words
 from ..plain_text import plain
-from ..worker.advice import on_setup, tasks_that_lock
+from ..worker.advice import on_missing_time_limits, on_setup, tasks_that_lock
+from ..worker.pools import Pool
 from ..worker.setup import PACKAGES
 from .asking import NO, Verb, as_json, timeout
-from .fleet import Fleet, ask_fleet, concerns_of_workers, differences, unread_queues
+from .fleet import (
+    Fleet,
+    Setup,
+    ask_fleet,
+    concerns_of_workers,
+    differences,
+    pools_of,
+    unread_queues,
+)
 from .messages import Queues, queue_of
 from .showing import said_of_task, say, say_json, task_pause_as_data
 from .tables import Column, say_table
@@ -44,7 +54,18 @@ def doctor(ctx: click.Context, /, is_json: bool, timeout: float, **_: Any) -> No
     app = ctx.obj.app
     AppLocks.of(app).check()
     fleet = ask_fleet(app, timeout)
-    concerns = [in_own_words(app, each) for each in _concerns(app, fleet)]
+    # Workers of 0.1.0 report time limits that their pool ignores, so this process checks for them.
+    setups = {worker: fleet.setups.get(worker, {}) for worker in fleet.with_locks}
+    unchecked = {worker: each for worker, each in setups.items() if "base_pool" not in each}
+    pools = pools_of(app, unchecked, timeout)
+    corrected = {
+        worker: {**each, "time_limit": _time_limit(app, each, pools[worker])}
+        for worker, each in unchecked.items()
+        if each
+    }
+    fleet = fleet._replace(setups={**fleet.setups, **corrected})
+    lines = (*_concerns(app, fleet), *_on_time_limits(app, fleet, pools))
+    concerns = [in_own_words(app, each) for each in lines]
     concerns += _on_pauses(app, fleet)
     if is_json:
         found = {
@@ -76,8 +97,33 @@ def _concerns(app: Any, fleet: Fleet) -> Iterator[str]:
     yield from unread_queues(fleet, routes, unread)
     yield from concerns_of_workers(fleet)
     if not fleet.setups:  # no worker has sent its warnings, so run its checks in this process
-        yield from on_setup(_NoWorker(app), app.conf.worker_pool == "prefork")
+        yield from on_setup(_NoWorker(app))
         yield from AppLocks.of(app).store.concerns()
+
+
+def _time_limit(app: Any, setup: Setup, pool: Pool) -> float | None:
+    """The time limit that a worker of 0.1.0 enforces for all its tasks.
+
+    It reports one number for both kinds of limit, or none at all. So the settings of this process
+    have to say which kind that is.
+    """
+    soft = app.conf.task_soft_time_limit
+    limit = setup.get("time_limit", app.conf.task_time_limit or soft)
+    is_soft = limit == soft != app.conf.task_time_limit
+    return pool.enforced(None, limit) if is_soft else pool.enforced(limit, None)
+
+
+def _on_time_limits(app: Any, fleet: Fleet, pools: Mapping[str, Pool]) -> Iterator[str]:
+    """Warn of tasks that no time limit ends on these workers, which do not say so themselves."""
+    workers_by_line = defaultdict(list)
+    for worker, pool in pools.items():
+        setup = fleet.setups.get(worker, {})
+        has_checked = bool(setup) and pool.name == "prefork"
+        if not has_checked and not _time_limit(app, setup, pool):
+            tasks = [each for each in tasks_that_lock(app) if fleet.tasks[worker].get(each.name)]
+            for line in on_missing_time_limits(pool, tasks, fleet.queues.get(worker, ())):
+                workers_by_line[line].append(worker)
+    return (f"{', '.join(workers)}: {line}" for line, workers in workers_by_line.items())
 
 
 def _on_pauses(app: Any, fleet: Fleet) -> Iterator[str]:
@@ -101,6 +147,7 @@ class _NoWorker:
 
     def __init__(self, app: Any) -> None:
         self.app = app
+        self.pool_cls = app.conf.worker_pool
         self.time_limit = app.conf.task_time_limit
         self.soft_time_limit = app.conf.task_soft_time_limit
 

@@ -16,6 +16,7 @@ from ..app.task_pauses import TaskPause
 from ..locking.keys import probe_key
 from ..locking.stores.base import Claimant, LockRequest
 from ..overview import Locks
+from ..worker.pools import Pool, name_of, pool_named
 from ..worker.remote_command import COMMAND
 from ..worker.setup import setup_of
 from .asking import ask_workers
@@ -82,6 +83,27 @@ def ask_fleet(app: Any, seconds: float) -> Fleet:
         sorted(_workers_of(locks, found) - set(tasks)),
         paused,
     )
+
+
+def ask_setups(app: Any, workers: Sequence[str], seconds: float) -> dict[str, Setup]:
+    """The settings of those workers that answer. They are empty if a release reports none."""
+    key = probe_key(AppLocks.of(app).address.key_prefix)
+    answers = ask_workers(app, COMMAND, seconds, workers, probe=key)
+    return {worker: each.get("setup") or {} for worker, each in answers.items()}
+
+
+def pools_of(app: Any, setups: Mapping[str, Setup], seconds: float) -> dict[str, Pool]:
+    """The pool of each of these workers: by its settings, or else by Celery's ``stats``."""
+    pools = {
+        worker: pool_named(setup.get("base_pool", setup["pool"]), setup["versions"]["celery"])
+        for worker, setup in setups.items()
+        if setup
+    }
+    others = [worker for worker in setups if worker not in pools]
+    for worker, stats in ask_workers(app, "stats", seconds, others).items():
+        if implementation := stats.get("pool", {}).get("implementation"):
+            pools[worker] = pool_named(name_of(implementation))
+    return pools
 
 
 def _name_and_lock(told: str) -> tuple[str, str]:

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import partial
 from typing import Any
 
 from celery import Task
+from celery.app import routes
 
 from ..internals import is_of_package
 from ..messages.broker import has_one_active_consumer, visibility_timeout_in
 from ..options.idle import warnings_of_idle_options
 from ..options.lock_options import LockOptions
 from ..options.names import in_own_words
+from .pools import Pool, name_of, pool_named
 
 #: How many tasks a warning in the worker's log names at most.
 NAMED = 3
@@ -23,29 +25,29 @@ POOLS = ("celery", "celery_aio_pool")
 Names = Callable[[Sequence[Any]], str]
 
 
-def on_tasks(worker: Any, has_child_processes: bool) -> Iterator[str]:
+def on_tasks(worker: Any) -> Iterator[str]:
     """Warnings for the log of a worker that is about to start, one line each."""
-    lines = _on_tasks(worker, has_child_processes, partial(_names, most=NAMED))
+    lines = _on_tasks(worker, partial(_names, most=NAMED))
     return (in_own_words(worker.app, line) for line in lines)
 
 
-def on_setup(worker: Any, has_child_processes: bool) -> Iterator[str]:
+def on_setup(worker: Any) -> Iterator[str]:
     """All warnings, each with the names of all tasks, for ``celery singleton doctor``.
 
     They include some that would be too much for the log at each start.
     """
-    names = partial(_names, most=None)
-    lines = (*_on_tasks(worker, has_child_processes, names), *_on_losses(worker.app, names))
+    lines = (*_on_tasks(worker, _names), *_on_losses(worker.app, _names))
     return (in_own_words(worker.app, line) for line in lines)
 
 
-def _on_tasks(worker: Any, has_child_processes: bool, names: Names) -> Iterator[str]:
+def _on_tasks(worker: Any, names: Names) -> Iterator[str]:
     """The warnings that both the worker's log and ``doctor`` show. ``names`` formats task names."""
     app = worker.app
     tasks = tasks_that_lock(app)
     yield from _on_bodies_without_lock(worker, tasks, names)
-    if has_child_processes:  # no other pool can end a body that hangs
-        yield from _on_bodies_without_end(worker, tasks, names)
+    pool = pool_named(name_of(worker.pool_cls))
+    if not pool.enforced(worker.time_limit, worker.soft_time_limit):
+        yield from on_missing_time_limits(pool, tasks, app.amqp.queues.consume_from, names)
     with app.connection_for_read() as connection:  # does not connect
         transport = connection.transport.driver_type
     yield from _on_waiting(app, tasks, transport == "amqp", names)
@@ -64,8 +66,8 @@ def _on_bodies_without_lock(worker: Any, tasks: Sequence[Any], names: Names) -> 
             "as that of celery-batches does not, their bodies run without a lock. Take it in the "
             'body: with lock(app, "NAME")'
         )
-    pool = getattr(worker, "pool_cls", None)
-    if tasks and pool and not is_of_package(pool, *POOLS):
+    pool = worker.pool_cls
+    if tasks and isinstance(pool, type) and not is_of_package(pool, *POOLS):
         yield (
             f"The pool {pool.__module__}.{pool.__qualname__} is none of Celery's. If it does not "
             "call before_start, bodies run without a lock. See that self.lease.fencing_token is "
@@ -73,16 +75,47 @@ def _on_bodies_without_lock(worker: Any, tasks: Sequence[Any], names: Names) -> 
         )
 
 
-def _on_bodies_without_end(worker: Any, tasks: Sequence[Any], names: Names) -> Iterator[str]:
-    """Warn of tasks without a time limit."""
-    if worker.time_limit or worker.soft_time_limit:
+def on_missing_time_limits(
+    pool: Pool, tasks: Sequence[Any], queues: Collection[str], names: Names | None = None
+) -> Iterator[str]:
+    """Warn of the tasks that have no time limit of their own which ``pool`` enforces.
+
+    Tasks that are routed to another queue than the worker's ``queues`` are left out.
+    """
+    endless = [
+        task
+        for task in tasks
+        if not pool.enforced(task.time_limit, task.soft_time_limit)
+        and _routed_to(task) in (None, *queues)
+    ]
+    if not endless:
         return
-    endless = [task for task in tasks if not (task.time_limit or task.soft_time_limit)]
-    if endless:
+    fact = f"No time limit ends {(names or _names)(endless)}"
+    if pool.has_time_limit:
+        soft = "" if pool.has_soft_time_limit else f". The {pool.name} pool ignores soft limits"
         yield (
-            f"No time limit ends {names(endless)}, so a hung run would hold its lock for ever. "
-            "Set task_time_limit, or the task's time_limit"
+            f"{fact}, so a hung run would hold its lock for ever. "
+            f"Set task_time_limit, or the task's time_limit{soft}"
         )
+        return
+    cause = "is not known to enforce" if pool.has_time_limit is None else "does not enforce"
+    yield (
+        f"{fact}, because the {pool.name} pool {cause} time_limit or soft_time_limit. A hung run "
+        "would hold its lock for ever. Start the worker with --pool prefork, or use task_routes to "
+        "send these tasks to one that has it"
+    )
+
+
+def _routed_to(task: Any) -> str | None:
+    """The queue that the task's ``queue`` or a mapping in ``task_routes`` names, if any.
+
+    Routers that are functions are not asked, because they expect the arguments of a call.
+    """
+    routers = routes.prepare(task.app.conf.task_routes)
+    found = (each(task.name) for each in routers if isinstance(each, routes.MapRoute))
+    route: dict[str, Any] = next(filter(None, found), {})
+    queue = getattr(task, "queue", None) or route.get("queue")
+    return str(getattr(queue, "name", queue)) if queue else None
 
 
 def _on_waiting(app: Any, tasks: Sequence[Any], is_amqp: bool, names: Names) -> Iterator[str]:
@@ -176,7 +209,7 @@ def _locks(task: Any) -> bool:
     return isinstance(getattr(task, "_singleton_options", None), LockOptions)
 
 
-def _names(tasks: Sequence[Any], most: int | None) -> str:
+def _names(tasks: Sequence[Any], most: int | None = None) -> str:
     """The names of the first ``most`` tasks, and which command names the others."""
     named = ", ".join(task.name for task in tasks[:most])
     left = len(tasks) - (most or len(tasks))

@@ -6,12 +6,15 @@ import platform
 from importlib.metadata import version
 from typing import Any
 
+from billiard.common import TERM_SIGNAME
+
 from ..app.locks import AppLocks
 from ..errors import SingletonError
 from ..locking.keys import probe_key
 from ..messages.broker import visibility_timeout_in
 from ..options.lock_options import is_enabled
 from .advice import on_setup, tasks_that_lock
+from .pools import name_of, pool_named
 
 PACKAGES = ("celery-singleton-lock", "celery", "kombu", "redis")
 #: Seconds that the lock store has to answer. A worker's main loop waits for that long.
@@ -45,17 +48,20 @@ def _on_worker(app: Any, worker: Any) -> dict[str, Any]:
     """The worker's pool settings and warnings, for ``doctor``; empty outside a worker."""
     if worker is None:
         return {}
-    runs_in_children = AppLocks.of(app).runs_in_children if is_enabled(app) else False
+    base_pool = name_of(worker.pool_cls)
     limits = {task.name: task._singleton_options.lock_limit for task in tasks_that_lock(app)}
     return {
         "pool": worker.pool_cls.__module__.rpartition(".")[2],
+        "base_pool": base_pool,
+        # With REMAP_SIGTERM, the children of a worker ignore SIGTERM.
+        "terminate_signal": TERM_SIGNAME,
         "slots": worker.concurrency,
         "prefetched": worker.concurrency * worker.prefetch_multiplier,
-        "time_limit": worker.time_limit or worker.soft_time_limit,
+        "time_limit": pool_named(base_pool).enforced(worker.time_limit, worker.soft_time_limit),
         "acks_late": bool(app.conf.task_acks_late),
         "lock_limits": {name: limit for name, limit in limits.items() if limit > 1},
         "knows_task_pauses": True,
-        "concerns": list(on_setup(worker, runs_in_children)),
+        "concerns": list(on_setup(worker)),
     }
 
 

@@ -12,6 +12,7 @@ import brokers_page
 import conflicts_page
 import endings_page
 from celery_singleton_lock.options.names import ATTRIBUTES, SETTINGS
+from celery_singleton_lock.worker.pools import POOLS
 from pages import ROOT
 from servers import LEAST_PRIVILEGES
 
@@ -32,6 +33,14 @@ def test_every_option_and_setting_is_on_its_page():
     written = (ROOT / "docs" / "reference" / "options.md").read_text("utf-8")
 
     assert [name for name in (*ATTRIBUTES, *SETTINGS) if f"`{name}`" not in written] == []
+
+
+def test_the_table_of_pools_is_the_one_that_warnings_and_advice_go_by():
+    page = (ROOT / "docs" / "operations" / "pools.md").read_text("utf-8")
+    rows = [line.strip("| ").split(" | ") for line in page.splitlines() if line.startswith("| ")]
+    abilities = [[cell.startswith("yes") for cell in row[1:]] for row in rows[1:4]]
+
+    assert list(zip(rows[0], *abilities, strict=True)) == list(POOLS.values())
 
 
 def test_a_user_of_redis_needs_the_rights_that_the_tests_have():

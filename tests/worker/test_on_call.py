@@ -144,6 +144,7 @@ def wrong(private_server):
         "prefix": ({"singleton_key_prefix": "other:"}, "keep their locks in different"),
         "off": ({"singleton_enabled": False}, "singleton_enabled is False"),
         "endless": ({"task_time_limit": None}, "No time limit ends"),
+        "threads": ({}, "the threads pool does not enforce time_limit"),
         "hasty": ({"broker_transport_options": {"visibility_timeout": 700}}, "visibility_timeout"),
         "results": ({"result_backend": private_server.url(7)}, "store results in different places"),
         "locks": (
@@ -159,7 +160,7 @@ def wrong(private_server):
 
 def test_doctor_names_each_worker_that_is_set_up_wrongly(start, say, send, wrong):
     # Given a good worker, which is all that there is to see
-    start(name="good", pool="threads").ready()
+    start(name="good", concurrency=1).ready()
     code, said = say("doctor")
     assert (code, "Nothing to mend" in said) == (0, True), said
 

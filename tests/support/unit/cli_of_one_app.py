@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from celery import Celery
 from celery.bin.base import CLIContext
-from celery.concurrency.thread import TaskPool
+from celery.concurrency.prefork import TaskPool
 from click.testing import CliRunner
 
 from absent_store import AbsentStore
@@ -28,12 +28,12 @@ class Workers:
 
     def __init__(self, app: Celery) -> None:
         limits = {"time_limit": 60, "soft_time_limit": None}
-        worker = SimpleNamespace(
+        self.worker = SimpleNamespace(
             app=app, pool_cls=TaskPool, concurrency=2, prefetch_multiplier=4, **limits
         )
 
         def setup(probe: str = "", **_: Any) -> dict[str, Any]:
-            return {"setup": setup_of(app, worker, probe)} if probe else {}
+            return {"setup": setup_of(app, self.worker, probe)} if probe else {}
 
         self.say: dict[str, dict[str, Any]] = {
             "registered": {HERE: ["buy [lock_name=buy lock_scope=one_running]"]},

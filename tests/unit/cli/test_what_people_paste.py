@@ -278,8 +278,8 @@ def app_with(**settings):
 
 
 def warnings(app):
-    worker = SimpleNamespace(app=app, time_limit=60, soft_time_limit=None)
-    return list(on_tasks(worker, True))
+    worker = SimpleNamespace(app=app, pool_cls="prefork", time_limit=60, soft_time_limit=None)
+    return list(on_tasks(worker))
 
 
 @pytest.mark.parametrize(

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 from celery import Celery, Task
+from celery.concurrency import prefork
 from kombu import Queue
 
 from celery_singleton_lock import SingletonTask
@@ -17,10 +18,10 @@ def app():
     return Celery("advice", set_as_current=False, broker="redis://localhost:1", changes={})
 
 
-def said(app, has_child_processes=True, time_limit=None, soft_time_limit=None, pool_cls=None):
+def said(app, time_limit=None, soft_time_limit=None, pool_cls=prefork.TaskPool):
     limits = {"time_limit": time_limit, "soft_time_limit": soft_time_limit}
     worker = SimpleNamespace(app=app, pool_cls=pool_cls, **limits)
-    return list(on_tasks(worker, has_child_processes))
+    return list(on_tasks(worker))
 
 
 def add(app, name, base=SingletonTask, **options):
@@ -57,7 +58,7 @@ def test_a_pool_that_may_take_no_lock_is_named(app, package, is_known):
 
     lines = said(app, pool_cls=pool)
 
-    assert [line.startswith("The pool x.Pool is none") for line in lines] == [True] * (not is_known)
+    assert any(line.startswith("The pool x.Pool is none") for line in lines) != is_known
 
 
 @pytest.mark.parametrize("limit", ["time_limit", "soft_time_limit"])
@@ -89,10 +90,47 @@ def test_the_workers_time_limit_is_that_of_tasks_that_have_none(app):
     assert "time limit of shop.a. " in line
 
 
-def test_a_time_limit_is_not_asked_for_where_the_pool_knows_none(app):
-    add(app, "shop.a")
+def pool_in(module):
+    """A subclass of the pool in this module, without importing gevent or eventlet."""
+    return type("Own", (type("TaskPool", (), {"__module__": module}),), {"__module__": "celery.x"})
 
-    assert said(app, has_child_processes=False) == []
+
+@pytest.mark.parametrize("owner", ["worker", "task"])
+@pytest.mark.parametrize("limit", ["time_limit", "soft_time_limit"])
+@pytest.mark.parametrize(
+    ("module", "enforced", "remedy"),
+    [
+        ("celery.concurrency.prefork", ("time_limit", "soft_time_limit"), None),
+        ("celery.concurrency.gevent", ("time_limit",), "Set task_time_limit"),
+        ("celery.concurrency.thread", (), "--pool prefork"),
+        ("celery.concurrency.solo", (), "--pool prefork"),
+        ("celery.concurrency.eventlet", (), "--pool prefork"),
+        ("shop.prefork", (), "is not known to enforce"),
+    ],
+)
+def test_only_a_time_limit_that_the_pool_enforces_counts(
+    app, module, enforced, remedy, limit, owner
+):
+    limits = {"worker": {}, "task": {}, owner: {limit: 60}}
+    add(app, "shop.a", **limits["task"])
+
+    lines = said(app, pool_cls=pool_in(module), **limits["worker"])
+
+    assert len(lines) == (limit not in enforced)
+    assert all(line.startswith("No time limit ends shop.a") and remedy in line for line in lines)
+
+
+def test_tasks_that_are_routed_to_other_workers_need_no_time_limit_here(app):
+    app.conf.task_routes = [lambda *_: 1 / 0, {"shop.far*": "far", "shop.near": {"queue": "near"}}]
+    for name in ("shop.far_away", "shop.near", "shop.unrouted"):
+        add(app, name)
+    add(app, "shop.elsewhere")
+    app.tasks["shop.elsewhere"].queue = "far"
+    app.amqp.queues.select(["near"])
+
+    (line,) = said(app, pool_cls="threads")
+
+    assert line.startswith("No time limit ends shop.near, shop.unrouted, because the threads pool")
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,100 @@
+"""``release`` and ``doctor`` go by each worker's pool, whichever release that worker runs."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from cli_of_one_app import HERE
+
+RELEASES = ["current", "fd2ca13", "64d00bf"]
+
+
+def runs_on(app, pool, release="current", celery="5.7.0", **changed):
+    """Make the worker answer as one of this release does, on the pool in this module."""
+    module = f"celery.concurrency.{pool}" if "." not in pool else pool
+    workers = app.control
+    workers.worker.pool_cls = type("TaskPool", (), {"__module__": module})
+    current = workers.say["singleton_parked"][HERE]
+
+    def answer(**arguments):
+        setup = {**current(**arguments)["setup"], **changed}
+        setup["versions"]["celery"] = celery
+        if release == "fd2ca13":
+            del setup["base_pool"], setup["terminate_signal"]
+            limit = workers.worker.time_limit or workers.worker.soft_time_limit
+            setup.update(concerns=[], time_limit=limit)
+        return {"ahead": 0} if release == "64d00bf" else {"setup": setup}
+
+    workers.say["singleton_parked"] = {HERE: answer}
+    workers.say["stats"] = {HERE: {"pool": {"implementation": f"{module}:TaskPool"}}}
+    workers.say["query_task"] = {HERE: {"a": ("active", {})}}
+
+
+@pytest.mark.parametrize(
+    ("pool", "worker", "advice"),
+    [
+        ("prefork", {}, "terminate SIGTERM a"),
+        ("prefork", {"terminate_signal": "SIGQUIT"}, "terminate SIGQUIT a"),
+        ("prefork", {"release": "fd2ca13"}, "terminate SIGKILL a"),
+        ("prefork", {"release": "64d00bf"}, "terminate SIGKILL a"),
+        ("eventlet", {}, "terminate SIGTERM a"),
+        ("gevent", {"celery": "5.5.0rc1"}, "terminate SIGTERM a"),
+        ("gevent", {"celery": "5.4.0"}, "gevent pool of that worker cannot"),
+        ("gevent", {"release": "64d00bf"}, "may not be able to"),
+        *[("thread", {"release": each}, "threads pool of that worker cannot") for each in RELEASES],
+        ("shop.pool", {}, "may not be able to"),
+    ],
+)
+def test_release_advises_terminate_only_where_it_works(
+    singleton_says, app, take, pool, worker, advice
+):
+    runs_on(app, pool, **worker)
+
+    code, said = singleton_says("release", take("a"), "-y")
+
+    assert (code, advice in said, said.endswith(f"{HERE}: kill -9 7\n")) == (1, True, True), said
+    assert ("terminate" in said) == ("terminate" in advice)
+
+
+def test_a_run_that_has_survived_terminate_keeps_its_lock(singleton_says, app, take, store):
+    key = take("a")
+    app.control.say.update(query_task={HERE: {}}, revoked={HERE: ["a"]})
+
+    code, said = singleton_says("release", key, "-y")
+
+    assert (code, "kill -9 7" in said, store.holder(key).task_id) == (1, True, "a")
+    assert "does not run it" not in singleton_says("why", "a")[1]
+
+
+@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize(
+    ("pool", "limit", "is_enforced"),
+    [
+        ("prefork", "time_limit", True),
+        ("prefork", "soft_time_limit", True),
+        ("gevent", "time_limit", True),
+        ("gevent", "soft_time_limit", False),
+        *[(each, "time_limit", False) for each in ("thread", "solo", "eventlet", "shop.pool")],
+    ],
+)
+def test_doctor_counts_only_time_limits_that_are_enforced(
+    singleton_says, app, pool, limit, is_enforced, release
+):
+    runs_on(app, pool, release)
+    app.tasks["buy"].time_limit = None
+    for name, seconds in {"time_limit": None, "soft_time_limit": None, limit: 60}.items():
+        setattr(app.control.worker, name, seconds)
+        app.conf[f"task_{name}"] = seconds
+
+    found = json.loads(singleton_says("doctor", "--json")[1])
+
+    assert sum("No time limit ends buy" in each for each in found["concerns"]) == (not is_enforced)
+    assert all(bool(each["time_limit"]) == is_enforced for each in found["setups"].values())
+
+
+def test_without_workers_doctor_goes_by_the_setting_worker_pool(singleton_says, app):
+    app.control.say, app.conf.worker_pool = {}, "threads"
+
+    assert "the threads pool does not enforce" in singleton_says("doctor")[1]
