@@ -22,8 +22,8 @@ from .why import why
 def singleton(**_: Any) -> None:
     """Look at the locks of singleton tasks, and repair them.
 
-    A LOCK is given as "list" shows it, as NAME:DIGEST, or as its whole key. "pause" and "resume"
-    also take the name of a task.
+    A LOCK is given as "list" shows it, as NAME:DIGEST, or as its whole key. All commands also
+    take the name of a task or a lock, or its last part: "report" for "shop.report".
     """
     # For `_`: before 5.7, Celery passes the options that the app has added to all its commands.
 

@@ -15,7 +15,7 @@ from ..plain_text import plain
 from .alive import RUNS, SILENT, UNKNOWN, RunStates, said_of
 from .asking import Verb, end_with_no, timeout
 from .fleet import ask_setups, pools_of
-from .naming import holder_of, key_of
+from .naming import held_by, holder_of
 from .seen import SeenLock, look_at
 from .showing import confirm, has_been, say, short, whom, whose
 
@@ -39,13 +39,16 @@ def release(
 ) -> None:
     """Release LOCK in the place of its holder; the next in line gets it.
 
+    LOCK can also be its holder's task id, a task name, or the beginning of an id or a key, if
+    exactly one lock matches.
+
     A lock whose run goes on is not released without --force: a second run would start beside it.
     If several runs have the lock, one is released at a time.
     """
     locks = Locks(ctx.obj.app)
-    key = key_of(locks, lock)
+    key, task_id = held_by(ctx.obj.app, lock)
     status = look_at(locks, key)
-    holder = holder_of(status, named)
+    holder = holder_of(status, named or task_id)
     status = status.about(holder)
     may_still_run, explanation = _what_goes_on(ctx, status, timeout, may_wait=not force)
     if may_still_run and not force:

@@ -92,6 +92,14 @@ def ask_setups(app: Any, workers: Sequence[str], seconds: float) -> dict[str, Se
     return {worker: each.get("setup") or {} for worker, each in answers.items()}
 
 
+def workers_with(app: Any, lock_name: str, seconds: float) -> list[str]:
+    """The workers that have a task with this lock name, or any that locks if no task has it."""
+    registered = ask_workers(app, "registered", seconds, taskinfoitems=["lock_name"])
+    locks = {worker: dict(map(_name_and_lock, each)) for worker, each in registered.items()}
+    having = [worker for worker in locks if f"lock_name={lock_name}" in locks[worker].values()]
+    return having or [worker for worker in locks if any(locks[worker].values())]
+
+
 def pools_of(app: Any, setups: Mapping[str, Setup], seconds: float) -> dict[str, Pool]:
     """The pool of each of these workers: by its settings, or else by Celery's ``stats``."""
     pools = {

@@ -9,13 +9,17 @@ from typing import Any, NamedTuple
 import click
 from celery.bin.base import CeleryOption
 
+from ..app.task_pauses import TaskPauses
+from ..by_hand import lock
 from ..errors import KeyDerivationError
 from ..locking.keys import name_and_digest
-from ..options.lock_options import LockOptions
 from ..overview import Locks
+from ..plain_text import plain
+from ..worker.advice import tasks_that_lock
 from .alive import RunStates, said_of
 from .asking import NO, Verb, as_json, timeout
 from .fleet import why_locks_may_be_elsewhere
+from .naming import names_meant, only_lock_name
 from .seen import SeenLock, look_at
 from .showing import (
     counted,
@@ -28,12 +32,14 @@ from .showing import (
     span,
     whose,
 )
-from .typed import arguments_of, keywords_of, names_like, other_spellings, value_of
+from .typed import arguments_of, call_in, keywords_of, other_spellings, value_of
 
 
 class _Call(NamedTuple):
-    """A call as the user has typed it."""
+    """A call as the user has typed it. ``task`` is ``None`` for ``lock(app, lock_name, *args)``."""
 
+    app: Any
+    lock_name: str
     task: Any
     args: Sequence[Any]
     kwargs: dict[str, Any]
@@ -57,13 +63,15 @@ def holder(ctx: click.Context, /, task: str, is_json: bool, timeout: float, **ty
     \b
     celery -A shop singleton holder shop.report May
     celery -A shop singleton holder shop.report month=May
+    celery -A shop singleton holder 'shop.report("May")'
     celery -A shop singleton holder shop.report --args '["May"]'
 
-    Arguments that the lock leaves out may be left out here too.
+    TASK can also be a task's lock_name, or the name of a manual lock. Arguments that the lock
+    leaves out may be left out here too.
     """  # noqa: D301 - click wants that character
     app = ctx.obj.app
-    call = _typed_call(_task(ctx, task), **typed)
-    status = look_at(Locks(app), _key(call))
+    calls = _calls(ctx, task, typed["arguments"], typed["args"], typed["kwargs"])
+    call, status = _look_at(calls)
     run_states = RunStates.of_all_holders(app, [status], timeout)
     is_free = not (status.holder or status.pause)
     if is_json:
@@ -76,30 +84,41 @@ def holder(ctx: click.Context, /, task: str, is_json: bool, timeout: float, **ty
         ctx.exit(NO)
 
 
-def _task(ctx: click.Context, typed: str) -> Any:
-    """The singleton task that a name, or a part of one, means; a usage error unless just one."""
-    tasks = {
-        name: each
-        for name, each in sorted(ctx.obj.app.tasks.items())
-        if isinstance(getattr(each, "_singleton_checked", None), LockOptions)
-    }
-    meant = names_like(typed, tasks)
-    if len(meant) == 1:
-        say_guess(ctx, typed, meant[0])
-        return tasks[meant[0]]
-    which = f"It may be {', '.join(meant)}" if meant else f"Those are {', '.join(tasks) or 'none'}"
-    raise click.UsageError(f"{typed} is no task of this app that takes locks. {which}")
+def _calls(
+    ctx: click.Context,
+    typed: str,
+    arguments: Sequence[str],
+    args: Sequence[Any],
+    kwargs: dict[str, Any],
+) -> list[_Call]:
+    """What the user may mean: one task's call, or each way to take a lock of that name."""
+    app = ctx.obj.app
+    tasks = {each.name: each for each in tasks_that_lock(app)}
+    if typed not in tasks:
+        typed, inner_args, inner_kwargs = call_in(typed)
+        args, kwargs = [*inner_args, *args], {**inner_kwargs, **kwargs}
+    in_use = () if typed in tasks else TaskPauses(app).lock_names()
+    meant = names_meant(app, typed, in_use, any_part=True)
+    lock_name = only_lock_name(typed, meant)
+    if lock_name is None:
+        raise click.UsageError(
+            f"{plain(typed)} is no task of this app that takes locks, and no lock of that name is "
+            f"in use. Those are {', '.join(tasks) or 'none'}"
+        )
+    say_guess(ctx, typed, ", ".join(meant))
+    named = [tasks[name] for name in meant if name in tasks]
+    sharing = [each for each in tasks.values() if each._singleton_options.lock_name == lock_name]
+    calls = [_Call(app, lock_name, each, args, kwargs) for each in named or [*sharing, None]]
+    return [_with_arguments(each, arguments) for each in calls]
 
 
-def _typed_call(
-    task: Any, arguments: Sequence[str], args: Sequence[Any], kwargs: dict[str, Any]
-) -> _Call:
-    """Build the call from ``--args``, ``--kwargs`` and the command line's other ``arguments``.
+def _with_arguments(call: _Call, arguments: Sequence[str]) -> _Call:
+    """The call with the command line's ``arguments`` added.
 
     ``month=May`` is a keyword argument if the task accepts that name, and else a positional one.
     """
-    positional, named = [*args], {**kwargs}
-    parameters = task._singleton_own_options.signature.parameters
+    positional, named = [*call.args], {**call.kwargs}
+    parameters = call.task._singleton_own_options.signature.parameters if call.task else {}
     takes_any = any(each.kind is each.VAR_KEYWORD for each in parameters.values())
     for each in arguments:
         name, is_named, value = each.partition("=")
@@ -108,12 +127,32 @@ def _typed_call(
             named[name] = value_of(value.strip())
         else:
             positional.append(value_of(each))
-    return _Call(task, positional, named)
+    return call._replace(args=positional, kwargs=named)
+
+
+def _look_at(calls: Sequence[_Call]) -> tuple[_Call, SeenLock]:
+    """The first of these calls whose lock is held, or else the first that has a lock key."""
+    found, errors = [], []
+    for call in calls:
+        try:
+            found.append((call, look_at(Locks(call.app), _key(call))))
+        except click.UsageError as error:
+            errors.append(error)
+    if not found:
+        raise errors[0]
+    return next((each for each in found if each[1].holder), found[0])
 
 
 def _key(call: _Call) -> str:
     """The lock key of a call, in which the user may omit arguments outside ``lock_args``."""
-    task, args, kwargs = call
+    app, lock_name, task, args, kwargs = call
+    if task is None:
+        if kwargs:
+            raise click.UsageError(f"The lock {plain(lock_name)} takes only positional arguments")
+        try:
+            return lock(app, lock_name, *args).key
+        except KeyDerivationError as error:
+            raise click.UsageError(str(error)) from error
     options = task._singleton_own_options
     parameters = options.signature.parameters
     if isinstance(options.lock_args, tuple):  # of names
@@ -137,7 +176,7 @@ _SEVERAL = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 
 def _others_like(call: _Call) -> Iterator[str]:
     """Hints for a call whose lock is free: held locks of its task that the user may have meant."""
-    task, locks = call.task, Locks(call.task.app)
+    name, locks = call.lock_name, Locks(call.app)
     for other in _spelled_otherwise(call):
         try:
             status = locks.status(_key(other))
@@ -147,7 +186,6 @@ def _others_like(call: _Call) -> Iterator[str]:
             shown = ", ".join(map(repr, [*other.args, *other.kwargs.values()]))
             yield f"Did you mean {shown}? {short(status.key)} is {whose(status.holder)}"
             return
-    name = task._singleton_own_options.lock_name
     held = [each for each in locks if each.holder and name_and_digest(each.key)[0] == name]
     if held:
         yield (
@@ -161,16 +199,16 @@ def _spelled_otherwise(call: _Call) -> Iterator[_Call]:
 
     A single list, dict or ``a,b`` may stand for all arguments, and ``7`` for ``"7"``.
     """
-    task, args, kwargs = call
+    args, kwargs = call.args, call.kwargs
     if len(args) == 1 and isinstance(args[0], list):
-        yield _Call(task, args[0], kwargs)
+        yield call._replace(args=args[0])
     if len(args) == 1 and isinstance(args[0], dict):
-        yield _Call(task, (), args[0])
+        yield call._replace(args=(), kwargs=args[0])
     if len(args) == 1 and isinstance(args[0], str) and "," in args[0]:
-        yield _Call(task, [value_of(each.strip()) for each in args[0].split(",")], kwargs)
+        yield call._replace(args=[value_of(each.strip()) for each in args[0].split(",")])
     for spelled in other_spellings([*args, *kwargs.values()]):
-        yield _Call(
-            task, spelled[: len(args)], dict(zip(kwargs, spelled[len(args) :], strict=True))
+        yield call._replace(
+            args=spelled[: len(args)], kwargs=dict(zip(kwargs, spelled[len(args) :], strict=True))
         )
 
 

@@ -12,10 +12,10 @@ from ..app.task_pauses import is_of_task
 from ..locking.keys import is_wildcard, name_and_digest, wildcard_keys
 from ..overview import Locks
 from ..plain_text import plain
-from ..worker.advice import tasks_that_lock
 from .alive import DEAD, GONE, SILENT, RunStates, is_alive
 from .asking import Verb, arguments_of, as_json, timeout
 from .fleet import why_locks_may_be_elsewhere
+from .naming import names_meant
 from .seen import SeenLock, locks_and_pauses
 from .showing import age, said_of_task, say, say_guess, say_json, short, span
 from .tables import Column, cut_middle, cut_start, say_table
@@ -155,7 +155,7 @@ def _filtered(
     The state "dead" filters nothing here: the caller has to ask the workers for that.
     """
     names = {name_and_digest(each.key)[0] for each in found}
-    wanted_names = _meant(ctx, task, names, _lock_name(ctx.obj.app, task))
+    wanted_names = _meant(ctx, task, names, _lock_name(ctx.obj.app, task, names))
     workers = {holder.worker for each in found if (holder := each.holder or each.pause)}
     wanted_workers = _meant(ctx, worker, workers, worker)
     for each in found:
@@ -187,11 +187,10 @@ def _meant(
     return meant
 
 
-def _lock_name(app: Any, typed: str | None) -> str | None:
-    """The lock name of the task that the user means; what was typed if that is no single task."""
-    tasks = {each.name: each for each in tasks_that_lock(app)}
-    meant = names_like(typed, tasks) if typed else []
-    return tasks[meant[0]]._singleton_options.lock_name if len(meant) == 1 else typed
+def _lock_name(app: Any, typed: str | None, in_use: set[str]) -> str | None:
+    """The lock name that the user means; what was typed if that is not just one."""
+    meant = set(names_meant(app, typed, in_use, any_part=True).values()) if typed else set()
+    return meant.pop() if len(meant) == 1 else typed
 
 
 def _since(status: SeenLock) -> float:

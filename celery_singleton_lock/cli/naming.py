@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import shlex
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 import click
@@ -15,6 +15,7 @@ from ..locking.keys import is_wildcard, lock_told_by, name_and_digest, named_loc
 from ..locking.stores.base import LockStatus
 from ..overview import Locks
 from ..plain_text import bare, plain
+from ..worker.advice import tasks_that_lock
 from .asking import end_with_no
 from .seen import SeenLock, with_seats
 from .showing import SHOWN, has_been, is_in_queue, short
@@ -25,6 +26,115 @@ MOST_NAMED = 10
 #: The digest of a lock, or its first characters as lists show them.
 _DIGEST = re.compile(r"(?<![0-9A-Za-z])[0-9a-f]{8,40}(?![0-9A-Za-z])")
 _WITH_NAME = re.compile(r"(?<=:)[0-9a-f]{8,40}(?![0-9A-Za-z])")
+_UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+#: Characters from which the beginning of a digest or a UUID is enough to act on it.
+SHORTEST_PART = 4
+
+
+def names_meant(
+    app: Any, typed: str, in_use: Iterable[str], any_part: bool = False
+) -> dict[str, str]:
+    """The task names and lock names that a text may mean, each with its lock name.
+
+    All verbs take the whole name or its last part, ``report`` for ``shop.report``, in any case.
+
+    Args:
+        app: The app.
+        typed: The text.
+        in_use: The lock names that the store has now. Manual locks are known only from there.
+        any_part: Whether any part of a name will do as well, which suits verbs that change nothing.
+    """
+    by_task = {each.name: each._singleton_options.lock_name for each in tasks_that_lock(app)}
+    known = {name: name for name in sorted({*in_use, *by_task.values()})} | by_task
+    text = typed if typed in known else bare(typed).removesuffix(".")
+    ending = re.compile(rf"(^|\.){re.escape(text)}$", re.IGNORECASE)
+    meant = names_like(text, known)
+    return {each: known[each] for each in sorted(meant) if any_part or ending.search(each)}
+
+
+def only_lock_name(typed: str, meant: dict[str, str]) -> str | None:
+    """The lock name in an answer of :func:`names_meant`; ``None`` if that is empty.
+
+    Raises:
+        click.UsageError: There are several.
+    """
+    if len(set(meant.values())) > 1:
+        raise click.UsageError(plain(said_of_several(typed, meant)))
+    return next(iter(meant.values()), None)
+
+
+def said_of_several(typed: str, meant: Iterable[str]) -> str:
+    """The error message for a name that fits several tasks or locks."""
+    return f"{typed} matches several names: {', '.join(meant)}. Give the whole name"
+
+
+def held_by(app: Any, typed: str) -> tuple[str, str | None]:
+    """The key of the only lock in use that a text matches, and a task id if it names a holder.
+
+    Beside all that :func:`key_of` takes, that is the task id of a holder, the name of a task or a
+    lock, and the beginning of an id or a key.
+
+    Raises:
+        CeleryCommandException, click.UsageError: It matches none, or several. They are listed.
+    """
+    locks = Locks(app)
+    try:
+        return key_of(locks, typed), None
+    except click.ClickException:
+        held = with_seats(locks, (each for each in locks if each.holder))
+        matches = _with_id(typed, held) or list(_with_part(app, typed, held))
+        if not matches:
+            raise
+    if len(matches) == 1:
+        return matches[0]
+    choices = (
+        f"  {shlex.quote(short(key))}" + (f" --holder {shlex.quote(task_id)}" if task_id else "")
+        for key, task_id in matches[:MOST_NAMED]
+    )
+    raise end_with_no(
+        f"{typed} has {len(matches)} matches, so nothing was released. Choose one:", *choices
+    )
+
+
+def _with_id(typed: str, held: Sequence[SeenLock]) -> list[tuple[str, str | None]]:
+    """The lock key and task id of each holder whose whole id is in the text."""
+    # A text with a lock in it is about that lock, even if it also names a run that has another.
+    ids = [typed] if _WITH_NAME.search(typed) else task_ids(typed)
+    holders = [(each.key, one.task_id) for each in held for one in each.holders if one.task_id]
+    exact = [each for each in holders if each[1] == typed]
+    return [*(exact or (each for each in holders if each[1] in ids))]
+
+
+def _with_part(app: Any, typed: str, held: Sequence[SeenLock]) -> Iterator[tuple[str, str | None]]:
+    """The locks whose name or beginning the text is, and the holders whose id begins with it."""
+    text = bare(typed).removesuffix("\u2026").rstrip(".")
+    in_use = {name_and_digest(each.key)[0] for each in held}
+    whole = only_lock_name(typed, names_meant(app, typed, in_use))
+    before, _, begin = text.rpartition(":")
+    names = names_meant(app, before.removeprefix("queued:"), in_use).values()
+    for each in held:
+        name, digest = name_and_digest(each.key)
+        is_short_form = (
+            (not before or name in names)
+            and is_in_queue(each.key) == before.startswith("queued:")
+            and digest.startswith(begin)
+        )
+        is_cut_key = each.key.startswith(text) and len(text) > len(each.key) - len(digest)
+        if name == whole or (len(begin) >= SHORTEST_PART and (is_short_form or is_cut_key)):
+            yield each.key, None
+        else:
+            yield from ((each.key, one.task_id) for one in each.holders if _begins(one, typed))
+
+
+def _begins(holder: Holder, typed: str) -> bool:
+    """Whether the text is the beginning of the holder's task id, or that id as a terminal cuts it.
+
+    Without an ellipsis, only UUIDs count: ``order-1`` is another run than ``order-12``.
+    """
+    start, is_cut, end = bare(typed).replace("...", "\u2026").partition("\u2026")
+    is_enough = is_cut or (len(start) >= SHORTEST_PART and _UUID.fullmatch(holder.task_id))
+    task_id = plain(holder.task_id)
+    return bool(start and is_enough) and task_id.startswith(start) and task_id.endswith(end)
 
 
 def key_of(locks: Locks, typed: str) -> str:
@@ -93,7 +203,7 @@ def _holders_named(typed: str, holders: Sequence[Holder]) -> list[Holder]:
     if cut := re.fullmatch(r"(.+)(?:\u2026|\.\.\.)", bare(typed)):
         return [each for each in holders if _name_of(each).startswith(cut[1])]
     ids = task_ids(typed)
-    return [each for each in holders if _name_of(each) in ids]
+    return [each for each in holders if _name_of(each) in ids or _begins(each, typed)]
 
 
 def named_in(text: str, found: Sequence[LockStatus], prefix: str) -> list[LockStatus]:
@@ -198,5 +308,7 @@ def _candidates(typed: str, found: Sequence[LockStatus | SeenLock]) -> str:
     named = [short(each.key) for each in found[:MOST_NAMED]]
     if len(set(named)) < len(named):  # two short forms are equal, so show whole keys
         named = [each.key for each in found[:MOST_NAMED]]
+    if len(named) == 1:
+        return f"{plain(typed)} does not name a lock in use. Did you mean {plain(named[0])}?"
     more = f" and {len(found) - MOST_NAMED} more" if len(found) > MOST_NAMED else ""
     return f"{plain(typed)} does not name one lock. It may be {plain(', '.join(named))}{more}"

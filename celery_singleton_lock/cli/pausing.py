@@ -3,25 +3,29 @@
 from __future__ import annotations
 
 import shlex
+import threading
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Any
 
 import click
 from celery.bin.base import CeleryOption
+from celery.exceptions import CeleryCommandException
 
 from ..app.task_pauses import TaskPauses
-from ..errors import ConfigurationError
+from ..errors import ConfigurationError, Holder
 from ..locking.keys import is_wildcard, name_and_digest, wildcard_keys
 from ..overview import Locks
 from ..plain_text import plain
-from .asking import Verb, end_with_no
-from .naming import key_of, lock_name_in
+from .asking import Verb, end_with_no, timeout
+from .fleet import Setup, ask_setups, workers_with
+from .naming import key_of, lock_name_in, names_meant, only_lock_name
 from .seen import with_seats
 from .showing import confirm, is_in_queue, paused_by, short, span, whose
 from .typed import duration
 
-#: The states of a holder that a pause does not keep from running.
-_GOES_ON = ("held", "handed_over")
+#: Seconds that "pause" allows for connecting to the broker, beside those for the workers' answers.
+CONNECTS_IN = 1.0
 
 
 @click.command(cls=Verb)
@@ -36,8 +40,11 @@ _GOES_ON = ("held", "handed_over")
     help="How long at most.",
 )
 @click.option("--reason", cls=CeleryOption, default="", help="Shown to whoever meets the pause.")
+@timeout
 @click.pass_context
-def pause(ctx: click.Context, /, lock: str, seconds: float, reason: str, **_: Any) -> None:
+def pause(
+    ctx: click.Context, /, lock: str, seconds: float, reason: str, timeout: float, **_: Any
+) -> None:
     """Let nobody take LOCK for a while; runs that meet it wait, whatever their policy says.
 
     A task name or a lock name means all its locks, also those of later calls. Runs that have a lock
@@ -54,14 +61,19 @@ def pause(ctx: click.Context, /, lock: str, seconds: float, reason: str, **_: An
     if is_wildcard(key):
         name = name_and_digest(key)[0]
         confirm(ctx, f"Paused all of {name} for {span(seconds)}")
-        confirm(ctx, *_sharing(app, name), *_not_stopped(locks, name))
+        confirm(ctx, *_sharing(app, name))
+        if not ctx.obj.quiet:
+            confirm(ctx, *_not_stopped(app, name, timeout))
         return
     confirm(ctx, f"Paused {short(key)} for {span(seconds)}")
     whole = TaskPauses(app).over(key)
     if whole and (whole.ttl_left or 0.0) > seconds:
         confirm(ctx, f"It is also {paused_by(whole)}")
-    for holder in locks.holders(key):
-        if holder.state in _GOES_ON:
+    holders = locks.holders(key)
+    is_handed_over = any(each.state == "handed_over" for each in holders)
+    setups = _setups(app, name_and_digest(key)[0], timeout) if is_handed_over else None
+    for holder in holders:
+        if _goes_on(holder, setups):
             confirm(ctx, f"Until that run ends, it is still {whose(holder)}")
 
 
@@ -95,7 +107,12 @@ def _key_or_wildcard(app: Any, typed: str) -> str:
         return wildcard_keys(locks.key_prefix, name)[0]
     try:
         return key_of(locks, typed)
-    except click.UsageError as error:
+    except click.ClickException as error:
+        meant = names_meant(app, typed, TaskPauses(app).lock_names())
+        if name := only_lock_name(typed, meant):
+            return wildcard_keys(locks.key_prefix, name)[0]
+        if not isinstance(error, click.UsageError):
+            raise
         hint = plain(TaskPauses(app).hint(typed))
         raise click.UsageError(f"{error.message}. Nor is it a task that locks{hint}") from error
 
@@ -107,13 +124,49 @@ def _sharing(app: Any, name: str) -> Iterator[str]:
         yield f"This applies to each task with that lock_name: {', '.join(tasks)}"
 
 
-def _not_stopped(locks: Locks, name: str) -> Iterator[str]:
+def _not_stopped(app: Any, name: str, seconds: float) -> Iterator[str]:
     """Lines on what may run although all locks of this name are paused."""
+    locks, setups = Locks(app), _setups(app, name, seconds)
     found = with_seats(locks, (each for each in locks if name_and_digest(each.key)[0] == name))
-    count = sum(holder.state in _GOES_ON for each in found for holder in each.holders)
+    count = sum(_goes_on(holder, setups) for each in found for holder in each.holders)
     if count:
         yield "1 run goes on until its end" if count == 1 else f"{count} runs go on until their end"
-    yield "Workers of earlier releases pause only the locks that are known now, and run other calls"
+    if setups is None:
+        yield "The pause is in place, but the broker does not answer, so no worker was checked"
+        return
+    # Two releases call themselves 0.1.0, so go by what a worker says that it can do.
+    older = sorted(worker for worker in setups if "pauses_hand_overs" not in setups[worker])
+    if unaware := [worker for worker in older if "knows_task_pauses" not in setups[worker]]:
+        yield (
+            f"{', '.join(unaware)} may run new calls during the pause, because an earlier release "
+            "pauses only the locks that are known now. Upgrade or stop that worker"
+        )
+    if older:
+        yield (
+            f"{', '.join(older)} may still start a run that was handed its lock just before the "
+            "pause, because it runs an earlier release"
+        )
+
+
+def _goes_on(holder: Holder, setups: dict[str, Setup] | None) -> bool:
+    """Whether this holder runs, or may start although its lock is paused."""
+    is_stopped = "pauses_hand_overs" in (setups or {}).get(holder.worker, {})
+    return holder.state == "held" or (holder.state == "handed_over" and not is_stopped)
+
+
+def _setups(app: Any, name: str, seconds: float) -> dict[str, Setup] | None:
+    """The settings of the workers that take locks of this name; ``None`` without the broker."""
+    answers: list[dict[str, Setup]] = []
+
+    def ask() -> None:
+        with suppress(CeleryCommandException):
+            answers.append(ask_setups(app, workers_with(app, name, seconds), seconds))
+
+    # People pause tasks during incidents, and kombu waits without end for a broker that hangs.
+    thread = threading.Thread(target=ask, daemon=True)
+    thread.start()
+    thread.join(2 * seconds + CONNECTS_IN)
+    return answers[0] if answers else None
 
 
 def _still_paused(locks: Locks, name: str) -> Iterator[str]:

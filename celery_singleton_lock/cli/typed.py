@@ -180,6 +180,26 @@ def keywords_of(text: str) -> dict[str, Any]:
     return {bare(name): value_of(bare(given)) for name, given in pairs}
 
 
+def call_in(text: str) -> tuple[str, list[Any], dict[str, Any]]:
+    """The name, arguments and keywords of ``shop.report(7, year=2026)``; other text is all name."""
+    call = re.fullmatch(r"([^(]+?)(?:\.(?:delay|si?))?\s*\((.*)\)", bare(text), re.DOTALL)
+    if not call:
+        return text, [], {}
+    name, source = call[1], f"f({call[2].translate(_CURLY)})"
+    try:
+        node = ast.parse(source, mode="eval").body
+    except (SyntaxError, ValueError):
+        node = None
+    if not isinstance(node, ast.Call):  # a shell has eaten the quotes
+        return name, [value_of(bare(each)) for each in call[2].split(",") if bare(each)], {}
+
+    def value(argument: ast.expr) -> Any:
+        return value_of(ast.get_source_segment(source, argument) or "")
+
+    keywords = {each.arg or "**": value(each.value) for each in node.keywords}
+    return name, [value(each) for each in node.args], keywords
+
+
 def other_spellings(values: Sequence[Any]) -> Iterator[list[Any]]:
     """The same arguments with text in place of other values, or the other way: ``"7"`` for ``7``.
 

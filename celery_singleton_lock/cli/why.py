@@ -26,7 +26,7 @@ from ..worker.remote_command import COMMAND
 from .alive import DEAD, GONE, SILENT, UNKNOWN, RunStates, is_alive, said_of
 from .asking import NO, UNAVAILABLE, Verb, as_json, ask_workers, end_with_no, timeout
 from .messages import Queues
-from .naming import MOST_NAMED, lock_name_in, named_in
+from .naming import MOST_NAMED, lock_name_in, named_in, names_meant, said_of_several
 from .obstacles import in_a_circle, tell_of_locks, who_has, why_no_seat
 from .seen import SeenLock, look_at, look_at_all, statuses_and_pauses, with_seats
 from .showing import (
@@ -41,7 +41,7 @@ from .showing import (
     span,
     whom,
 )
-from .typed import names_like, task_ids
+from .typed import task_ids
 
 #: Seconds until a second look at the store. During the first, the run may have been on its way from
 #: one place to another, and so in neither.
@@ -114,17 +114,24 @@ def why(ctx: click.Context, /, task_id: str, is_json: bool, timeout: float, **_:
     app, typed = ctx.obj.app, bare(task_id, has_end=True)
     if not typed:
         raise click.UsageError("Give the id of a run, or the name of a task")
-    task = _task_named(app, typed)
-    locks, paused = _locks_named(app, task, task_id)
+    locks, paused, meant = _locks_named(app, task_id)
     if locks or paused:
         tell_of_locks(ctx, locks, paused, is_json, timeout)
         return
     search = _Search(app, task_ids(task_id), timeout)
     answer = search.answer() or search.answer_to_prefix()
     is_known = answer is not None
-    if answer is None and (meant := names_like(typed, _task_names(app))):
+    if not (is_known or meant) and names_meant(app, typed, (), any_part=True):
+        # Only now, because the beginning of a task id may be part of a name too.
+        locks, paused, meant = _locks_named(app, task_id, any_part=True)
+        if locks or paused:
+            say_guess(ctx, typed, ", ".join(meant))
+            tell_of_locks(ctx, locks, paused, is_json, timeout)
+            return
+    if not is_known and meant:
         text = f"No run of {', '.join(meant)} has a lock or waits for one. Ask for a run by its id"
-        answer = Answer("unknown", text, {})
+        is_ambiguous = len(set(meant.values())) > 1
+        answer = Answer("unknown", said_of_several(typed, meant) if is_ambiguous else text, {})
     answer = answer or search.nowhere()
     if is_json:
         say_json(ctx, {"task_id": search.task_id, "state": answer.state, **answer.more})
@@ -140,29 +147,29 @@ def _task_names(app: Any) -> list[str]:
     return [each.name for each in tasks_that_lock(app)]
 
 
-def _task_named(app: Any, typed: str) -> str:
-    """The task with that name, or with that last part of a name; empty if there is none."""
-    meant = names_like(typed, _task_names(app))
-    is_whole = len(meant) == 1 and re.search(rf"(^|\.){re.escape(typed)}$", meant[0], re.IGNORECASE)
-    return meant[0] if is_whole else ""
-
-
-def _locks_named(app: Any, task: str, text: str) -> tuple[list[SeenLock], TaskPause | None]:
+def _locks_named(
+    app: Any, text: str, any_part: bool = False
+) -> tuple[list[SeenLock], TaskPause | None, dict[str, str]]:
     """The locks to report on, if the user asks about a task or a lock and not about a run.
 
-    These are the locks of ``task`` and its pause, or, if that is empty, what ``text`` names.
+    Also returns the pause of their whole task, and the names that the text may mean.
     """
-    if not task and re.search(r"\[|\btask |[0-9a-f]{8}-", text):
-        return [], None  # it names a run: "name[id]", "task id", or a UUID
+    typed = bare(text, has_end=True)
+    is_run = re.search(r"\[|\btask |[0-9a-f]{8}-", text)  # "name[id]", "task id", or a UUID
+    if is_run and not names_meant(app, typed, ()):
+        return [], None, {}
     locks = Locks(app)
     found, pauses = statuses_and_pauses(locks)
-    name = lock_name_in(app, task or text) if task or pauses else None
+    in_use = {name_and_digest(each.key)[0] for each in found} | {each.lock_name for each in pauses}
+    meant = names_meant(app, typed, in_use, any_part)
+    names = set(meant.values())
+    name = names.pop() if len(names) == 1 else lock_name_in(app, text) if pauses else None
     paused = next((each for each in pauses if each.lock_name == name), None)
-    if task or paused:
+    if name:
         named = [each for each in found if name_and_digest(each.key)[0] == name]
     else:
         named = named_in(text, found, locks.key_prefix)
-    return with_seats(locks, named), paused
+    return with_seats(locks, named), paused, meant
 
 
 def _held_back(task_id: str, answers: dict[str, Any]) -> dict[str, Waiter]:

@@ -61,6 +61,7 @@ def _on_worker(app: Any, worker: Any) -> dict[str, Any]:
         "acks_late": bool(app.conf.task_acks_late),
         "lock_limits": {name: limit for name, limit in limits.items() if limit > 1},
         "knows_task_pauses": True,
+        "pauses_hand_overs": True,  # a run that was handed its lock does not start in a pause
         "concerns": list(on_setup(worker)),
     }
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import json
+import threading
 
 import pytest
 
@@ -99,7 +100,7 @@ def test_known_locks_are_paused_for_earlier_releases(singleton_says, app, store,
 
     said = singleton_says("pause", "buy")[1]
 
-    assert "1 run goes on until its end\nWorkers of earlier releases" in said
+    assert said.endswith("1 run goes on until its end\n")
     assert copies(store) == {held, queued, no_arguments.lock().key, none_counted.lock(1).key}
     locks(app).resume("buy")
     assert copies(store) == set()
@@ -186,6 +187,43 @@ def test_doctor_names_workers_that_may_not_know_the_pause(singleton_says, app):
     locks(app).pause("buy", 600)
 
     assert f"- {THERE} may run new calls of buy" in singleton_says("doctor")[1]
+
+
+@pytest.mark.parametrize(
+    ("answer", "warnings"),
+    [
+        ({"setup": {"knows_task_pauses": True, "pauses_hand_overs": True}}, []),
+        ({"setup": {"knows_task_pauses": True}}, ["may still start a run"]),
+        ({"ahead": 0}, ["may run new calls", "may still start a run"]),
+    ],
+    ids=["current", "fd2ca13", "64d00bf"],
+)
+def test_pause_warns_only_of_workers_that_run_an_earlier_release(
+    singleton_says, app, answer, warnings
+):
+    having = ["buy [lock_name=buy]"]
+    app.control.say["registered"] = {HERE: having, THERE: having, "far": ["x [lock_name=x]"]}
+    app.control.say["singleton_parked"].update({THERE: answer, "far": {}})
+
+    _, *lines = singleton_says("pause", "buy")[1].splitlines()
+
+    for line, warning in zip(lines, warnings, strict=True):
+        assert line.startswith(f"{THERE} {warning}")
+
+
+@pytest.mark.parametrize("hangs", [False, True])
+def test_pause_works_while_the_broker_refuses_or_hangs(singleton_says, app, hangs):
+    def fail(**_):
+        is_over.wait(None if hangs else 0)
+        raise ConnectionRefusedError
+
+    is_over = threading.Event()
+    app.control.say["registered"] = {HERE: fail}
+
+    code, said = singleton_says("pause", "buy", "--timeout", "0.01")
+    is_over.set()
+
+    assert (code, "no worker was checked" in said, paused(app)) == (0, True, {True})
 
 
 def test_a_store_without_wildcards_pauses_only_single_locks(singleton_says, store, take):

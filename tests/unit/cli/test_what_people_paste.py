@@ -121,10 +121,10 @@ def test_a_lock_that_is_named_in_full_is_released(singleton_says, take, store, t
 
 @pytest.mark.parametrize(
     ("verb", "typed"),
-    [("release", "buy"), ("release", "buy:*"), ("release", "singleton:{0}:1:buy:*")]
+    [("release", each) for each in ("buy:*", "singleton:{0}:1:buy:*", "buy:", "uy:a5cfe8b4")]
     + [
         (verb, typed)
-        for verb in ("release", "pause", "resume")
+        for verb in ("pause", "resume")
         for typed in ("buy:", "buy:a5cf", "BUY:a5cfe8b4", "a5cf", "uy:a5cfe8b4")
     ],
 )
