@@ -28,7 +28,14 @@ from .lock_options import (
     seconds_of,
 )
 from .names import ATTRIBUTES, GIVEN, SETTINGS, check_attribute_names, hint, own_words, setting_name
-from .policies import FOR_ONE_HOLDER, FOR_THE_NEWEST, POLICIES, OnConflict, policy_names
+from .policies import (
+    FOR_ONE_HOLDER,
+    FOR_THE_NEWEST,
+    POLICIES,
+    OnConflict,
+    names_for_callables,
+    policy_names,
+)
 
 DEFAULT_KEY_PREFIX = "singleton:"
 
@@ -313,8 +320,9 @@ class _Reader:
         if value is None or callable(value) or (isinstance(value, str) and value in POLICIES):
             return value  # type: ignore[no-any-return]
         raise ConfigurationError(
-            f"{origin} must be one of {policy_names()}, or a callable that returns one of them, "
-            f"not {value!r}" + hint(str(value), POLICIES)
+            f"{origin} must be one of {policy_names()}, or a callable that returns one of "
+            f"{', '.join(map(repr, names_for_callables()))}, not {value!r}"
+            + hint(str(value), POLICIES)
         )
 
     def lock_limit(self, lock_scope: str, on_conflict: OnConflict | None) -> int:

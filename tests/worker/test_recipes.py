@@ -56,10 +56,13 @@ def test_the_newest_call_stops_all_others_and_runs_to_its_end(caller):
 
 
 @pytest.mark.by_version
-def test_chains_run_one_after_the_other_also_if_steps_fail(caller):
+@pytest.mark.parametrize("limit", [1, 2])
+def test_a_chain_has_its_lock_to_its_end_whichever_step_fails_or_retries(caller, tmp_path, limit):
     caller.saves("lock-a-workflow.md")
+    shop = tmp_path / "shop.py"
+    shop.write_text(shop.read_text("utf-8").replace("bind=True", f"bind=True, lock_limit={limit}"))
     caller.starts_workers()
-    caller.plays("chains_in_a_burst(7)")
+    caller.plays("chains_in_a_burst(7)", "groups_and_chords_are_refused()")
 
 
 def test_runs_that_need_two_locks_neither_overlap_nor_deadlock(caller):
@@ -75,8 +78,8 @@ def test_exactly_five_runs_of_each_burst_wait_and_the_others_fail(caller):
 
 
 @pytest.mark.parametrize("web", ["django", "flask", "fastapi"])
-def test_only_staff_release_a_lock_and_only_from_the_holder_that_they_saw(caller, web):
+def test_only_staff_see_the_locks_and_nobody_can_change_them(caller, web):
     if web == "django":
         caller.does(Block("sh", "django-admin startproject project .", 0, None, False))
     caller.saves("admin-page.md", "on_call.py", f"{web}_locks.py")
-    caller.plays(f"release_a_stuck_lock(with_{web}())", of="recipe_visits")
+    caller.plays(f"look_at_the_locks(with_{web}())", of="recipe_visits")

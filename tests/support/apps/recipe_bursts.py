@@ -13,7 +13,7 @@ from functools import partial
 
 import redis
 import shop
-from celery import current_task
+from celery import chord, current_task, group
 
 import waiting
 from asking import ask
@@ -97,26 +97,53 @@ def only_the_newest_early_call_starts():
 # --- a lock over a workflow ---
 
 
+STEPS = ("fetch", "check", "store")
+#: What befalls each chain, in the order in which they start.
+FATES = [("succeeds", ""), *((fate, step) for fate in ("fails", "retries") for step in STEPS)]
+plain_chain = getattr(shop, "steps_of", None)
+
+
 def work(account, name):
     chain = current_task.request.root_id
+    if name == STEPS[0] and not current_task.request.retries:
+        notes.rpush("chains", chain)
+    number = notes.lrange("chains", 0, -1).index(chain)
+    if (number, name, shop.sync.lock_limit) == (0, STEPS[0], 2):
+        # The others share the second seat, so none of them is ever the oldest holder.
+        wait_until(lambda: notes.llen("chains") == len(FATES), "the others have started")
     shop.unlock(account, "an earlier chain")
-    holder = shop.sync.holder(account)
-    count = notes.rpush(f"steps:{account}", f"{name} {chain} {holder and holder.task_id}")
-    if count in (3, 5):  # the first step of the second chain, and the last step of the third
+    holders = [each.task_id for each in locks(app).holders(shop.sync.lock(account).key)]
+    notes.rpush(f"steps:{chain}", name if chain in holders else "without its lock")
+    if FATES[number] == ("fails", name):
         raise ValueError(name)
+    if FATES[number] == ("retries", name) and not current_task.request.retries:
+        raise current_task.retry(countdown=0.1)
     return name
 
 
 def chains_in_a_burst(account):
-    ends = outcomes(at_once(shop.sync.delay, [(account,)] * 8))
-    names, chains, holders = zip(
-        *map(str.split, notes.lrange(f"steps:{account}", 0, -1)), strict=True
-    )
+    ends = outcomes(at_once(shop.sync.delay, [(account,)] * len(FATES)))
 
-    assert holders == chains
-    assert names == ("fetch", "store", "fetch", *("fetch", "store") * 6)
-    assert ends.count("store") == 6
-    wait_until(lambda: shop.sync.holder(account) is None, "the lock is free")
+    for chain, (fate, step) in zip(notes.lrange("chains", 0, -1), FATES, strict=True):
+        at = STEPS.index(step) if step else 0
+        expected = {"fails": STEPS[: at + 1], "retries": STEPS[: at + 1] + STEPS[at:]}
+        assert notes.lrange(f"steps:{chain}", 0, -1) == [*expected.get(fate, STEPS)], (fate, step)
+    assert ends.count("store") == len(FATES) - len(STEPS)
+    wait_until(lambda: shop.sync.holder(account) is None, "all seats are free")
+
+
+def steps_of(account):
+    a, b, c, d = (shop.step.si(account, name) for name in "abcd")
+    others = {"chord": a | chord([b, c], d) | a, "group": a | group(b, c), "only": group(a, b)}
+    return others[account] if account in others else plain_chain(account)
+
+
+def groups_and_chords_are_refused():
+    for shape in ("chord", "group", "only"):
+        (error,) = outcomes([shop.sync.delay(shape).id])
+
+        assert "only a plain chain" in str(error), shape
+        assert shop.sync.holder(shape) is None
 
 
 # --- two locks ---
@@ -152,3 +179,4 @@ def too_many_in_a_burst():
 
 
 shop.encode, shop.work, shop.move_stock = encode, work, move_stock
+shop.steps_of = steps_of

@@ -1,6 +1,6 @@
 """Visits to the views of ``docs/how-to/admin-page.md``, for ``test_recipes.py``.
 
-Each framework has a function ``visit(method, query, who, form)``, which returns status and text.
+Each framework has a function ``visit(method, who)``, which returns status and text.
 """
 
 from __future__ import annotations
@@ -9,7 +9,6 @@ import asyncio
 import os
 import re
 from base64 import b64encode
-from unittest.mock import patch
 
 from on_call import app
 
@@ -18,7 +17,7 @@ from celery_singleton_lock.by_hand import acquire_as_run
 from waiting import LOCK_TTL
 
 PATH = "/admin/locks/"
-os.environ.update(ON_CALL_SECRET="secret", ON_CALL_PASSWORD="staff")
+os.environ.update(ON_CALL_PASSWORD="staff")
 app.conf.singleton_lock_ttl = LOCK_TTL
 urlpatterns = []
 
@@ -46,9 +45,9 @@ def with_django():
         user = auth.get_user_model().objects.create(username=who, is_staff=who == "staff")
         clients[who].force_login(user)
 
-    def visit(method, query, who, form):
+    def visit(method, who):
         client = clients[who]
-        answer = client.post(PATH + query, form) if method == "POST" else client.get(PATH + query)
+        answer = client.post(PATH) if method == "POST" else client.get(PATH)
         return answer.status_code, answer.content.decode()
 
     return visit
@@ -57,8 +56,8 @@ def with_django():
 def with_flask():
     from flask_locks import web
 
-    def visit(method, query, who, form):
-        answer = web.test_client().open(PATH + query, method=method, headers=_login(who))
+    def visit(method, who):
+        answer = web.test_client().open(PATH, method=method, headers=_login(who))
         return answer.status_code, answer.text
 
     return visit
@@ -67,42 +66,27 @@ def with_flask():
 def with_fastapi():
     from fastapi_locks import web
 
-    def visit(method, query, who, form):  # FastAPI's own test client needs another package
+    def visit(method, who):  # FastAPI's own test client needs another package
         headers = [(name.encode(), value.encode()) for name, value in _login(who).items()]
         scope = {"type": "http", "method": method, "path": PATH, "headers": headers}
         sent = asyncio.Queue()
-        asyncio.run(web({**scope, "query_string": query[1:].encode()}, None, sent.put))
+        asyncio.run(web({**scope, "query_string": b""}, None, sent.put))
         return sent.get_nowait()["status"], sent.get_nowait()["body"].decode()
 
     return visit
 
 
-def release_a_stuck_lock(visit):
+def look_at_the_locks(visit):
     anvil = lock(app, "inventory", "anvil")
-    stuck = acquire_as_run(anvil, "<i>id")
+    held = acquire_as_run(anvil, "<i>id")
     locks(app).pause(lock(app, "inventory", "rope").key, LOCK_TTL, "<i>reason")
 
-    _, html = visit("GET", "", "staff", {})
-    assert "<i>" not in html
+    _, html = visit("GET", "staff")
+    assert not re.search("<i>|<form|<button", html)
     assert "&lt;i&gt;id" in html
     assert "&lt;i&gt;reason" in html
-    (button,) = re.findall('formaction="(.*?)"', html)
-    form = dict(re.findall('name="(.*?)" value="(.*?)"', html))
 
     for who in ("", "customer"):
-        assert visit("GET", "", who, {})[0] in (302, 401)
-        assert visit("POST", button, who, form)[0] in (401, 403)
-    assert visit("GET", button, "staff", {})[0] == 200
-    for wrong in ("", "?token=%C3%A4"):
-        assert "is gone" in visit("POST", wrong, "staff", form)[1]
-    with patch.dict(os.environ, ON_CALL_SECRET="another"):
-        assert "is gone" in visit("POST", button, "staff", form)[1]
-    assert anvil.holder()
-
-    assert "Released" in visit("POST", button, "staff", form)[1]
-    assert anvil.holder() is None
-    stuck.release()
-
-    retry = acquire_as_run(anvil, "<i>id")
-    assert "is gone" in visit("POST", button, "staff", form)[1]
-    assert retry.release()
+        assert visit("GET", who)[0] in (302, 401)
+    assert visit("POST", "staff")[0] in (403, 405)
+    assert held.release()
