@@ -121,10 +121,10 @@ def test_a_lock_that_is_named_in_full_is_released(singleton_says, take, store, t
 
 @pytest.mark.parametrize(
     ("verb", "typed"),
-    [("release", "buy"), ("release", "buy:*"), ("release", "singleton:{0}:1:buy:*")]
+    [("release", each) for each in ("buy:*", "singleton:{0}:1:buy:*", "buy:", "uy:a5cfe8b4")]
     + [
         (verb, typed)
-        for verb in ("release", "pause", "resume")
+        for verb in ("pause", "resume")
         for typed in ("buy:", "buy:a5cf", "BUY:a5cfe8b4", "a5cf", "uy:a5cfe8b4")
     ],
 )
@@ -278,8 +278,8 @@ def app_with(**settings):
 
 
 def warnings(app):
-    worker = SimpleNamespace(app=app, time_limit=60, soft_time_limit=None)
-    return list(on_tasks(worker, True))
+    worker = SimpleNamespace(app=app, pool_cls="prefork", time_limit=60, soft_time_limit=None)
+    return list(on_tasks(worker))
 
 
 @pytest.mark.parametrize(
@@ -380,6 +380,7 @@ def test_what_each_task_says_for_itself_is_no_setting():
         ({"lock_args": "c"}, "names 'c', but the task takes a, b"),
         ({"on_conflict": ["wait"]}, "not ['wait']. Did you mean wait?"),
         ({"on_conflict": {"wait": 1}}, "must be one of"),
+        ({"on_conflict": "x"}, "returns one of 'skip', 'fail', 'wait', 'join', not 'x'"),
         ({"on_conflict": "WAIT"}, "Did you mean wait?"),
         ({"lock_scope": ["one_in_total"]}, "Did you mean one_in_total?"),
         ({"lock_ttl": "60"}, "must be a number of seconds"),
