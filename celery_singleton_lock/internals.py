@@ -7,6 +7,8 @@ for these names in the installed releases, so that it says which one a new relea
 from __future__ import annotations
 
 import sys
+from contextlib import suppress
+from queue import Empty
 from typing import Any
 
 #: Where a name is defined → the names.
@@ -19,7 +21,7 @@ PRIVATE: dict[str, tuple[str, ...]] = {
     "celery.worker.request:Request": ("_announce_revoked", "_apply_result", "_context"),
     "celery.worker.strategy": ("_eta_timer_entry",),
     "kombu.messaging:Consumer": ("_active_tags", "_basic_consume", "_queues"),
-    "kombu.transport.redis:Channel": ("_connparams", "_q_for_pri"),
+    "kombu.transport.redis:Channel": ("_brpop_read", "_connparams", "_in_poll", "_q_for_pri"),
     "redis.connection:AbstractConnection": ("_sock",),
 }
 #: Name that older releases lack → the first release of Celery that has it.
@@ -101,6 +103,17 @@ def redis_options_of(channel: Any) -> dict[str, Any]:
 def lists_of(channel: Any, queue_name: str) -> list[str]:
     """The Redis lists of a queue, one for each priority: nothing public names them."""
     return [channel._q_for_pri(queue_name, step) for step in channel.priority_steps]
+
+
+def finish_fetch(channel: Any) -> None:
+    """Wait for the end of a Redis channel's BRPOP, a second by default.
+
+    Cancelling the consumer does not end it, and the only public way is to close the channel. If
+    the consumer is cancelled, kombu requeues a message that arrives.
+    """
+    if channel._in_poll:
+        with suppress(Empty):
+            channel._brpop_read()
 
 
 def consumer_tags_of(consumer: Any) -> dict[str, str]:

@@ -44,6 +44,7 @@ from .options.reading import AppLacksError, are_errors_kept, lock_options
 from .plain_text import logger_of
 from .publishing.reservations import Call, needs_no_key, publish, signed
 from .worker.dead_child import DeadChildrenStep
+from .worker.early_return import EarlyReturnStep
 from .worker.keeping import KeepingStep
 from .worker.monitoring import Monitoring
 from .worker.parking import ParkingStep, asked_before_the_pool
@@ -183,7 +184,7 @@ class SingletonTask(Task):
         throws = cls.throws if isinstance(cls.throws, (tuple, list)) else (cls.throws,)
         cls.throws = (*(each for each in throws if each is not LockHeldError), LockHeldError)
         app.steps["worker"].update((StoreCheck, Monitoring, DeadChildrenStep))
-        app.steps["consumer"].update((ParkingStep, KeepingStep))
+        app.steps["consumer"].update((EarlyReturnStep, ParkingStep, KeepingStep))
 
     @property
     def _singleton_options(self) -> LockOptions | None:

@@ -127,8 +127,8 @@ def _all(channel: Any, names: Iterable[str]) -> Iterator[Message]:
                     ahead += 1
     unacked: Any = client.zrange(prefix + channel.unacked_index_key, 0, -1, withscores=True)
     held_back: Any = client.zrange(list_of(channel), 0, -1, withscores=True)
-    # Delivery tag → when the message is delivered again. A message that a dead worker held back for
-    # a lock does not wait for the visibility timeout: see worker/early_return.
+    # Delivery tag → when the message is delivered again. A singleton's message that waited in a
+    # dead worker does not wait for the visibility timeout: see worker/early_return.
     due = {tag: since + channel.visibility_timeout for tag, since in unacked}
     due |= {tag: since + RETURNS_AFTER for tag, since in held_back if tag in due}
     for tag, text in client.hscan_iter(prefix + channel.unacked_key, count=READ_AT_ONCE):

@@ -45,7 +45,7 @@ from ..options.policies import LONGEST_DELAY
 from ..plain_text import known_as, logger_of
 from ..signals import lock_refused
 from .ack_timeout import ack_timeout_of, go_on_after_timeouts
-from .early_return import EarlyReturn
+from .early_return import EarlyReturnStep
 from .in_pool import ON_ITS_WAY_TO_A_SEAT, InPool
 from .long_waits import LongWaits
 from .mailbox import Mailbox
@@ -570,11 +570,6 @@ class Parking:
         with self._mutex:
             return sum(waiter.number < number for waiter in self._lines.get(key, ()))
 
-    def delivery_tags(self) -> set[str]:
-        """The delivery tags of all messages that are held back."""
-        with self._mutex:
-            return {waiter.request.message.delivery_tag for _, waiter in self._by_token.values()}
-
     def close(self) -> None:
         """Forget all runs that are held back. The broker delivers them again."""
         with self._mutex:
@@ -600,7 +595,7 @@ class Parking:
 class ParkingStep(bootsteps.StartStopStep):
     """Celery's consumer gets a new :class:`Parking` with each connection to the broker."""
 
-    requires = ("celery.worker.consumer.tasks:Tasks",)
+    requires = (EarlyReturnStep,)  # so runs leave their lines before their messages are requeued
 
     def include_if(self, consumer: Any) -> bool:
         """Leave this step out if ``singleton_enabled`` is False."""
@@ -612,18 +607,12 @@ class ParkingStep(bootsteps.StartStopStep):
         # then raise it again to a number that leaves out the messages that are held back, by us or
         # for their eta.
         consumer.app.conf.worker_enable_prefetch_count_reduction = False
-        parking = consumer.singleton_parking = Parking(consumer, AppLocks.of(consumer.app))
-        if EarlyReturn.is_needed(consumer):
-            consumer.singleton_early_return = EarlyReturn(consumer, parking.delivery_tags)
+        consumer.singleton_parking = Parking(consumer, AppLocks.of(consumer.app))
         go_on_after_timeouts(consumer)
 
     def stop(self, consumer: Any) -> None:
         """Let go of the held-back runs, because the connection is gone or the worker stops."""
-        parking, early_return = parking_of(consumer), _early_return_of(consumer)
-        consumer.singleton_parking = consumer.singleton_early_return = None
-        if early_return:
-            is_stopping = AppLocks.of(consumer.app).is_stopping()
-            early_return.close(is_worker_stopping=is_stopping)
+        parking, consumer.singleton_parking = parking_of(consumer), None
         if parking:
             parking.close()
 
@@ -635,10 +624,6 @@ class ParkingStep(bootsteps.StartStopStep):
 def parking_of(consumer: Any) -> Parking | None:
     """The :class:`Parking` of this consumer; ``None`` if it has none."""
     return getattr(consumer, "singleton_parking", None)
-
-
-def _early_return_of(consumer: Any) -> EarlyReturn | None:
-    return getattr(consumer, "singleton_early_return", None)
 
 
 @contextmanager

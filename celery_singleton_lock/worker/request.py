@@ -8,7 +8,7 @@ from typing import Any
 
 from billiard.einfo import ExceptionWithTraceback
 from billiard.exceptions import Terminated, TimeLimitExceeded, WorkerLostError
-from celery.exceptions import Retry
+from celery.exceptions import Retry, TaskRevokedError
 from celery.signals import task_unknown
 from celery.utils.collections import LimitedSet
 from celery.worker import state as worker_state
@@ -30,6 +30,7 @@ from ..plain_text import known_as
 from .ack_timeout import ack_timeout_of
 from .dead_child import comes_again_after, is_process_gone, release_lock, release_lock_when_gone
 from .debouncing import note_delayed
+from .early_return import early_return_of
 from .forks import without_forks
 from .keeping import channel_of, keeper_of
 from .parking import parking_of
@@ -68,15 +69,19 @@ class SingletonRequest(Request):
     #: Whether the next run may get the lock long before this one ends: because of a limit, or
     #: because a minimum hold keeps only their starts apart.
     may_overlap = False
+    #: Whether the run was given to the pool, which may not have a slot for it yet.
+    is_in_pool = False
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
-        """Wrap the ``on_success`` of a class that Celery derives from this one.
+        """Wrap two methods of a class that Celery derives from this one.
 
-        Celery does so for each task, and that method does not call the next one.
+        Celery does so for each task, and these methods do not call the next ones.
         """
         super().__init_subclass__(**kwargs)
         if "on_success" in vars(cls):
             cls.on_success = _noting_the_end(cls.on_success)
+        if "execute_using_pool" in vars(cls):
+            cls.execute_using_pool = _unless_requeued(cls.execute_using_pool)
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
@@ -109,6 +114,9 @@ class SingletonRequest(Request):
         if HEADER in headers:
             self.waiting = Waiting.told_by(headers)
         self._tell_child()
+        self._early_return = None if self.acknowledged else early_return_of(consumer)
+        if self._early_return:
+            self._early_return.note_received(self)
         if self.eta and self._is_debounced:
             note_delayed(self)
 
@@ -168,7 +176,7 @@ class SingletonRequest(Request):
         the body holds the GIL.
         """
         super().on_accepted(pid, time_accepted)
-        self._stop_keeping()
+        self._stop_waiting()
         if self.may_overlap and (parking := parking_of(self._its_consumer)):
             parking.note_start(self, self._delivery.key or "")
         locks = self._locks
@@ -251,7 +259,7 @@ class SingletonRequest(Request):
     def _announce_revoked(self, reason: Any, terminated: bool, signum: Any, expired: bool) -> None:
         """Celery's hook for a revoked, terminated or expired run."""
         super()._announce_revoked(reason, terminated, signum, expired)
-        self._stop_keeping()
+        self._stop_waiting()
         if terminated:  # the child may survive, and the pool may notice its death seconds later
             release_lock_when_gone(self, comes_again=False, may_survive=True)
         else:
@@ -272,10 +280,12 @@ class SingletonRequest(Request):
         result = pool_result_of(self)
         return result is None or result.ready()
 
-    def _stop_keeping(self) -> None:
-        """Have :mod:`.keeping` forget the run, because it has started or was revoked."""
+    def _stop_waiting(self) -> None:
+        """Have :mod:`.keeping` and :mod:`.early_return` forget a run that starts or is revoked."""
         if self._its_keeper:
             self._its_keeper.forget(self)
+        if self._early_return:
+            self._early_return.forget(self)
 
     def _note_end(self, comes_again: bool = False, is_refused: bool = False) -> None:
         """Clean up after any ending of the run, and report it to :mod:`.parking`."""
@@ -388,6 +398,22 @@ def _noting_the_end(on_success: Callable[..., Any]) -> Callable[..., Any]:
             self._note_end(comes_again)
 
     return on_success_and_note
+
+
+def _unless_requeued(execute_using_pool: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap Celery's ``execute_using_pool``, so that a run is either requeued or started, not both.
+
+    A timer may still fire after a stopping worker has requeued the run's message.
+    """
+
+    @wraps(execute_using_pool)
+    def execute(self: SingletonRequest, pool: Any, **kwargs: Any) -> Any:
+        if self._early_return and self._early_return.is_stopping:
+            raise TaskRevokedError(self.id)  # Celery frees the slot, and reports nothing
+        self.is_in_pool = True
+        return execute_using_pool(self, pool, **kwargs)
+
+    return execute
 
 
 def combined_request(task_class: type) -> type[Request]:

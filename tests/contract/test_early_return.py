@@ -1,7 +1,10 @@
-"""What a worker holds back comes to another one soon after its death: with a real Redis broker."""
+"""The list of waiting messages in a real Redis broker, and how workers keep and read it."""
 
 from __future__ import annotations
 
+import threading
+import time
+from contextlib import suppress
 from types import SimpleNamespace
 
 import pytest
@@ -9,9 +12,16 @@ from kombu import Connection, Consumer, Queue
 
 from celery_singleton_lock.worker import early_return
 from celery_singleton_lock.worker.early_return import EarlyReturn
-from waiting import wait_until
+from lapsing import let_entries_lapse
+from waiting import DEADLINE, wait_until
 
 QUEUE = "celery"
+
+
+def request_of(message, info):
+    return SimpleNamespace(
+        message=message, delivery_info=info, acknowledged=False, is_in_pool=False
+    )
 
 
 @pytest.fixture
@@ -25,7 +35,13 @@ def new_worker(private_server, monkeypatch):
             private_server.url(), transport_options={"global_keyprefix": prefix}
         )
         fetched, soon = [], []
-        consumer = Consumer(connection, Queue(QUEUE), on_message=fetched.append)
+
+        def receive(message):
+            info = message.delivery_info
+            fetched.append(request_of(message, info))
+            worker.early.note_received(fetched[-1])
+
+        consumer = Consumer(connection, Queue(QUEUE), on_message=receive)
         consumer.consume()
         worker = SimpleNamespace(
             connection=connection,
@@ -42,13 +58,13 @@ def new_worker(private_server, monkeypatch):
                 call(*args)
 
         worker.loop = loop
-        worker.early = EarlyReturn(worker, lambda: {each.delivery_tag for each in fetched})
+        worker.early = EarlyReturn(worker)
         workers.append(worker)
         return worker
 
     yield new_worker
     for each in workers:
-        each.early.close(is_worker_stopping=False)
+        each.early.close()
         each.connection.close()
 
 
@@ -60,10 +76,14 @@ def deliver():
         with worker.connection.Producer() as producer:
             for number in range(count):
                 producer.publish({"number": number}, routing_key=QUEUE)
-        while len(worker.fetched) < count:
-            worker.connection.drain_events(timeout=10)
+        fetch(worker, count)
 
     return deliver
+
+
+def fetch(worker, count):
+    while len(worker.fetched) < count:
+        worker.connection.drain_events(timeout=10)
 
 
 def noted(client, prefix=""):
@@ -81,7 +101,7 @@ def test_the_messages_of_a_dead_worker_come_to_another_one(
     with private_server.client() as client:
         wait_until(lambda: len(noted(client, prefix)) == 250, "all are noted")
 
-        dead.early.close(is_worker_stopping=False)
+        dead.early.close()
         monkeypatch.setattr(early_return, "RETURNS_AFTER", 0.1)
 
         queue = prefix + QUEUE
@@ -96,11 +116,9 @@ def test_a_message_stays_as_long_as_its_worker_lives(private_server, new_worker,
         (first,) = wait_until(lambda: noted(client).values(), "it is noted")
         wait_until(lambda: next(iter(noted(client).values())) > first, "it is noted again")
 
-        message = worker.fetched.pop()
+        worker.early.forget(worker.fetched[0])
 
-        wait_until(lambda: noted(client) == {}, "it is no longer held back")
-        message.ack()
-        assert client.hlen("unacked") == 0
+        wait_until(lambda: noted(client) == {}, "its entry is removed")
 
 
 def test_a_worker_that_stops_gives_its_messages_back_before_its_runs_have_ended(
@@ -108,20 +126,44 @@ def test_a_worker_that_stops_gives_its_messages_back_before_its_runs_have_ended(
 ):
     worker = new_worker()
     deliver(worker, 3)
-
-    worker.early.close(is_worker_stopping=True)
-
     with private_server.client() as client:
+        wait_until(lambda: len(noted(client)) == 3, "all are noted")
+        with pytest.raises(TimeoutError):  # leaves a BRPOP that would take the first one again
+            worker.connection.drain_events(timeout=0.01)
+
+        worker.early.requeue(has_pool_stopped=False)
+
         assert (client.llen(QUEUE), client.hlen("unacked"), noted(client)) == (3, 0, {})
+        other = new_worker()
+        fetch(other, 3)
+        assert [each.message.payload["number"] for each in other.fetched] == [0, 1, 2]
+        worker.connection.close()
+        assert (client.llen(QUEUE), client.hlen("unacked")) == (0, 3)
 
 
-def test_a_thread_ends_with_its_connection(new_worker):
+def test_a_run_in_the_pool_of_a_stopping_worker_stays_listed_until_it_starts_or_the_pool_stops(
+    private_server, new_worker, deliver
+):
     worker = new_worker()
-    (thread,) = [
-        each for each in early_return.threading.enumerate() if each.name == "singleton-early-return"
-    ]
+    deliver(worker, 2)
+    starts, stays = worker.fetched
+    starts.is_in_pool = stays.is_in_pool = True
+    with private_server.client() as client:
+        worker.early.requeue(has_pool_stopped=False)
+        wait_until(lambda: len(noted(client)) == 2, "both are noted")
 
-    worker.early.close(is_worker_stopping=False)
+        worker.early.forget(starts)
+        wait_until(lambda: list(noted(client)) == [stays.message.delivery_tag], "one is left")
+
+        worker.early.requeue(has_pool_stopped=True)
+        assert (client.llen(QUEUE), client.hlen("unacked"), noted(client)) == (1, 1, {})
+
+
+def test_the_thread_ends_with_its_worker(new_worker):
+    worker = new_worker()
+    (thread,) = [each for each in threading.enumerate() if each.name == "singleton-early-return"]
+
+    worker.early.close()
 
     wait_until(lambda: not thread.is_alive(), "it has ended")
 
@@ -150,14 +192,15 @@ def test_a_worker_renews_its_entries_and_looks_for_dead_workers_in_one_round_tri
     worker = new_worker()
     deliver(worker, count)
     worker.early._look(renews_all=True)
-    del worker.fetched[::2]
+    for each in worker.fetched[::2]:
+        worker.early.forget(each)
     with private_server.client() as client:
         before = client.info("stats")["total_reads_processed"]
 
         worker.early._look(renews_all=True)
 
         assert client.info("stats")["total_reads_processed"] - before == 1 + 1  # INFO itself
-        assert noted(client).keys() == {each.delivery_tag for each in worker.fetched}
+        assert noted(client).keys() == {each.message.delivery_tag for each in worker.fetched[1::2]}
 
 
 @pytest.mark.usefixtures("without_thread")
@@ -167,7 +210,13 @@ def test_thousands_of_entries_come_and_go_in_the_form_that_earlier_releases_read
     worker = new_worker()
     with private_server.client() as client:
         for numbers in (range(10_000), range(9000, 11_500)):
-            worker.fetched[:] = [SimpleNamespace(delivery_tag=str(each)) for each in numbers]
+            for each in worker.fetched:
+                worker.early.forget(each)
+            worker.fetched[:] = [
+                request_of(SimpleNamespace(delivery_tag=str(n)), {}) for n in numbers
+            ]
+            for each in worker.fetched:
+                worker.early.note_received(each)
             client.script_flush()  # as a restart does
             began, _ = client.time()
 
@@ -177,3 +226,119 @@ def test_thousands_of_entries_come_and_go_in_the_form_that_earlier_releases_read
             assert entries.keys() == set(map(str, numbers))
             assert began <= min(entries.values()) <= max(entries.values()) < client.time()[0] + 1
             assert client.ttl("unacked_index:held-back") > 0
+
+
+def sweep(worker):
+    """Have a worker look for the messages of dead workers, and put them back."""
+    worker.early._look(renews_all=True)
+    worker.loop()
+
+
+@pytest.mark.usefixtures("without_thread")
+def test_a_run_that_starts_before_the_next_look_costs_the_broker_nothing(
+    private_server, new_worker, deliver
+):
+    worker = new_worker()
+    deliver(worker, 1)
+    worker.early.forget(worker.fetched[0])
+    with private_server.client() as client:
+        before = client.info("stats")["total_reads_processed"]
+
+        worker.early._look(renews_all=False)
+
+        assert client.info("stats")["total_reads_processed"] - before == 1  # INFO itself
+
+
+@pytest.mark.usefixtures("without_thread")
+@pytest.mark.parametrize("is_answer_lost", [False, True])
+@pytest.mark.parametrize("moment", ["during a look", "after it", "after a lost connection"])
+def test_a_run_that_has_started_leaves_no_entry(
+    private_server, new_worker, deliver, monkeypatch, moment, is_answer_lost
+):
+    worker = new_worker()
+    deliver(worker, 1)
+    early, (request,), update = worker.early, worker.fetched, worker.early._update
+
+    def update_with_accidents(*tags):
+        if moment == "during a look":
+            early.forget(request)
+        update(*tags)
+        if is_answer_lost:
+            raise ConnectionError
+
+    with monkeypatch.context() as patch, suppress(ConnectionError):
+        patch.setattr(early, "_update", update_with_accidents)
+        early._look(renews_all=False)
+    if moment == "after a lost connection":
+        early.disconnect()
+    if moment != "during a look":
+        early.forget(request)
+    early._look(renews_all=False)
+
+    with private_server.client() as client:
+        assert noted(client) == {}
+
+
+@pytest.mark.usefixtures("without_thread")
+@pytest.mark.parametrize("has_looked", [False, True])
+def test_an_entry_from_a_lost_connection_does_not_take_the_message_from_the_next_worker(
+    private_server, new_worker, deliver, has_looked
+):
+    first = new_worker()
+    deliver(first, 1)
+    first.early._look(renews_all=True)
+    first.connection.close()  # kombu requeues the message
+    first.early.disconnect()
+    second = new_worker()
+    fetch(second, 1)
+    second.early.forget(second.fetched[0])
+    with private_server.client() as client:
+        let_entries_lapse(client, are_deliveries_old=has_looked)
+        if has_looked:
+            second.early._look(renews_all=False)
+
+        sweep(new_worker())
+
+        assert (client.llen(QUEUE), client.hlen("unacked")) == (0, 1)
+
+
+@pytest.mark.usefixtures("without_thread")
+@pytest.mark.parametrize("is_stopping", [False, True])
+def test_messages_that_a_worker_could_not_requeue_come_back_by_their_entries(
+    private_server, new_worker, deliver, is_stopping
+):
+    worker = new_worker()
+    deliver(worker, 2)
+    worker.early._look(renews_all=True)
+    with private_server.client() as client:
+        if is_stopping:
+            client.execute_command("ACL", "SETUSER", "default", "-watch")
+            worker.early.requeue(has_pool_stopped=False)
+            client.execute_command("ACL", "SETUSER", "default", "+watch")
+        else:
+            worker.early.disconnect()
+        let_entries_lapse(client)
+        worker.early._look(renews_all=True)
+
+        sweep(new_worker())
+
+        assert (client.llen(QUEUE), noted(client)) == (2, {})
+
+
+@pytest.mark.usefixtures("without_thread")
+def test_after_an_outage_of_the_broker_living_workers_get_time_to_renew_their_entries(
+    private_server, new_worker, deliver, monkeypatch
+):
+    monkeypatch.setattr(early_return, "LOOK_EVERY", DEADLINE)
+    late, first = new_worker(), new_worker()
+    deliver(late, 1)
+    late.early._look(renews_all=True)
+    first.early._renewed_at = time.monotonic() - 100 * DEADLINE
+    with private_server.client() as client:
+        let_entries_lapse(client)
+
+        sweep(first)
+        assert client.llen(QUEUE) == 0
+
+        sweep(first)
+        assert client.llen(QUEUE) == 1

@@ -1,0 +1,173 @@
+"""With Redis as the broker, messages that wait in a dead worker come back early, and no others."""
+
+from __future__ import annotations
+
+import json
+
+import celery
+import pytest
+
+from celery_singleton_lock import Locks
+from lapsing import LIST, let_entries_lapse
+from rerun_tasks import debounced, update
+from waiting import DEADLINE, wait_until
+from worker_app import (
+    add,
+    hold,
+    open_gate,
+    run_in_line,
+    run_in_line_late,
+    run_later,
+    share,
+    share_late,
+)
+
+
+@pytest.fixture
+def kill_settings(kill_settings):
+    """With kombu's visibility timeout of an hour, and room for messages that wait for a slot."""
+    return {**kill_settings, "broker_transport_options": {}, "worker_prefetch_multiplier": 20}
+
+
+@pytest.fixture
+def client(broker_server):
+    with broker_server.client() as client:
+        yield client
+
+
+def listed(client):
+    """The task ids of the messages that have an entry; ``None`` for one that is acknowledged."""
+    messages = (client.hget("unacked", tag) for tag in client.zrange(LIST, 0, -1))
+    return {each and json.loads(each)[0]["headers"]["id"] for each in messages}
+
+
+@pytest.mark.parametrize("pool", ["prefork", "threads"])
+def test_whatever_a_message_waits_for_it_comes_back_soon_after_its_worker_is_killed(
+    start_worker, kill_settings, sender, client, history, new_label, pool
+):
+    def send(task, *args, **options):
+        return sender.send_task(task.name, args, **options)
+
+    # Given a worker with one slot, and runs that have found their locks held
+    dead = start_worker(name="dead", pool=pool, concurrency=1, **kill_settings)
+    holder = start_worker(
+        name="holder", pool="threads", **kill_settings | {"task_default_queue": "other"}
+    )
+    sender.control.rate_limit(
+        run_later.name, "100/s", destination=[dead.hostname()], reply=True, timeout=DEADLINE
+    )
+    shared, held, freed, busy, due, later, free = (new_label() for _ in range(7))
+    send(share, shared, queue=holder.worker_queue)
+    history.wait_for_starts(shared)
+    with run_in_line.lock(held):
+        with run_in_line.lock(freed):
+            waiting = {
+                "held back": send(run_in_line, held),
+                "handed its lock, without a slot": send(run_in_line, freed),
+                "the newest under rerun": send(update, held, 1),
+                "with a rate_limit": send(run_later, held),
+                "joined": send(share, shared),
+            }
+            for each in waiting.values():
+                dead.wait_for_log(f"[{each.id}] {'waits' if each is waiting['joined'] else 'goes'}")
+            # and a body that fills the slot
+            running = send(share_late, busy)
+            history.wait_for_starts(busy)
+        send(add, 1, 2, countdown=3600)
+        waiting["due, without a slot"] = send(debounced, due, 1, countdown=0.1)
+        waiting["without a slot"] = send(run_in_line, free)
+        delayed = send(debounced, later, 1, countdown=1800)
+        ids = {delayed.id, *(each.id for each in waiting.values())}
+        wait_until(lambda: listed(client) == ids, "the waiting messages are listed, and no others")
+
+        # When it is killed, and its entries lapse
+        dead.kill()
+        let_entries_lapse(client)
+    open_gate(shared, held, due, later)
+    heir = start_worker(name="heir", pool="threads", **kill_settings)
+
+    # Then another worker has them all, and runs those that are due, once each
+    for each in waiting.values():
+        each.get(timeout=DEADLINE)
+    heir.wait_for_log(f"[{delayed.id}] received")
+    started = [each.task_id for each in history.runs(held, freed, due, later, free)]
+    assert sorted(started) == sorted(ids - {delayed.id, waiting["joined"].id})
+    assert running.id not in heir.logs()
+    lock = share_late.lock(busy)
+    Locks(share_late.app).force_release(lock.key, share_late.holder(busy))  # its holder is dead
+
+
+@pytest.mark.parametrize("pool", ["prefork", "threads", "gevent"])
+def test_a_stopping_worker_requeues_what_waits_and_keeps_what_runs(
+    start_worker, kill_settings, sender, client, history, new_label, pool
+):
+    # Given a run that has waited, and a delayed call
+    worker = start_worker(pool=pool, **kill_settings)
+    label, queue = new_label(), kill_settings["task_default_queue"]
+    delayed = sender.send_task(debounced.name, (new_label(), 1), countdown=1800)
+    with run_in_line.lock(label):
+        running = sender.send_task(update.name, (label, 1))
+        wait_until(lambda: listed(client) == {running.id, delayed.id}, "both are listed")
+
+    # When its worker is told to stop just after its start
+    history.wait_for_starts(label)
+    worker.kill("SIGTERM")
+
+    # Then the delayed call is in the queue while the body goes on, and no entry is left to lapse
+    wait_until(lambda: client.llen(queue) == 1, "the delayed call is requeued")
+    wait_until(lambda: not listed(client), "no entry is left")
+    assert client.hlen("unacked") == 1
+    open_gate(label)
+    assert running.get(timeout=DEADLINE) == 1
+    worker.container.wait_for_exit()
+    queued = [json.loads(each)["headers"]["id"] for each in client.lrange(queue, 0, -1)]
+    if pool == "gevent" and celery.VERSION < (5, 5) and running.id in queued:
+        queued.remove(running.id)  # that Celery drops acknowledgements during a shutdown
+    assert queued == [delayed.id]
+
+
+@pytest.mark.matrix
+@pytest.mark.by_version
+def test_a_cold_shutdown_leaves_no_entry(start_worker, kill_settings, sender, client, label):
+    worker = start_worker(**kill_settings)
+    delayed = sender.send_task(debounced.name, (label, 1), countdown=1800)
+    wait_until(lambda: listed(client) == {delayed.id}, "it is listed")
+
+    worker.kill("SIGQUIT")
+    worker.container.wait_for_exit()
+
+    assert (client.llen(kill_settings["task_default_queue"]), listed(client)) == (1, set())
+
+
+@pytest.mark.parametrize("pool", ["solo"])
+def test_entries_are_kept_while_a_body_blocks_the_main_loop(
+    start_worker, kill_settings, sender, client, history, new_label, pool
+):
+    start_worker(pool=pool, concurrency=1, **kill_settings)
+    label = new_label()
+    delayed = sender.send_task(debounced.name, (new_label(), 1), countdown=1800)
+    sender.send_task(hold.name, (label,))
+    history.wait_for_starts(label)
+
+    wait_until(lambda: listed(client) == {delayed.id}, "only the delayed call is listed")
+
+
+@pytest.mark.matrix
+@pytest.mark.by_version
+def test_a_worker_lists_its_messages_again_after_a_lost_connection(
+    start_worker, kill_settings, sender, client, label
+):
+    worker = start_worker(**kill_settings)
+    with run_in_line.lock(label):
+        waiting = sender.send_task(run_in_line_late.name, (label,))
+        wait_until(lambda: listed(client) == {waiting.id}, "it is listed")
+
+        client.client_kill_filter(_type="normal")
+        wait_until(lambda: worker.logs().count("Connected to") > 1, "it is connected again")
+
+        delayed = sender.send_task(debounced.name, (label, 1), countdown=1800)
+        wait_until(lambda: delayed.id in listed(client), "a new message is listed")
+        let_entries_lapse(client)  # in case kombu could not requeue the first message
+
+    assert waiting.get(timeout=DEADLINE) == label
+    wait_until(lambda: listed(client) == {delayed.id}, "its entry is gone")
