@@ -27,6 +27,7 @@ from kombu.serialization import registry
 
 from ..app.events import about
 from ..plain_text import known_as, logger_of
+from . import sqs
 from .broker import RETURNS
 from .delivery import Delivery
 from .headers import HEADER, Waiting, next_headers
@@ -44,7 +45,8 @@ _UNTRIED = "_singleton_untried"
 #: run's own queue.
 DELAY_QUEUE = "singleton-delay"
 
-#: Properties that kombu makes anew, or that are given to it in another way.
+#: Properties that kombu makes anew, that are given to it in another way, or that apply to one
+#: publish only.
 _NOT_REPEATED = frozenset(
     (
         "application_headers",
@@ -54,6 +56,7 @@ _NOT_REPEATED = frozenset(
         "delivery_info",
         "delivery_tag",
         "expiration",
+        *sqs.OF_ONE_PUBLISH,
     )
 )
 #: Headers that kombu and RabbitMQ write anew: how the body is compressed, and how often the message

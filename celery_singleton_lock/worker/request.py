@@ -22,6 +22,7 @@ from ..internals import context_of, pool_result_of
 from ..locking.child_lease import ChildLease
 from ..locking.store_lease import new_owner_token
 from ..locking.stores.base import Claim, Place
+from ..messages import sqs
 from ..messages.broker import RETURNS
 from ..messages.delivery import DELIVERY, Delivery, consumer_of
 from ..messages.headers import HEADER, KEPT_KEY, Waiting, kept_key_in, reserved_in
@@ -83,10 +84,11 @@ class SingletonRequest(Request):
         if "execute_using_pool" in vars(cls):
             cls.execute_using_pool = _unless_requeued(cls.execute_using_pool)
 
-    def __init__(self, *args: Any, **kwargs: Any) -> None:
-        super().__init__(*args, **kwargs)
+    def __init__(self, message: Any, *args: Any, **kwargs: Any) -> None:
+        sqs.note_redelivery(message.delivery_info)  # before Celery copies that flag for the run
+        super().__init__(message, *args, **kwargs)
         note_received(self)
-        message, headers = self.message, kwargs.get("headers")
+        headers = kwargs.get("headers")
         headers = message.headers if headers is None else headers
         key = self._key_of_message()
         consumer = self._its_consumer = consumer_of(self.app)

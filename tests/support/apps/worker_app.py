@@ -350,6 +350,14 @@ def run_in_line_late(self, label):
 
 
 @by_label(acks_late=True, reject_on_worker_lost=True)
+def hold_late(self, label):
+    """As ``hold``, and runs again if its process dies."""
+    with _recorded(self, label):
+        _wait_at_gate(label)
+    return label
+
+
+@by_label(acks_late=True, reject_on_worker_lost=True)
 def die_once(self, label):
     """Kills its own process, but not when it runs again."""
     is_first = not history().runs(label)
