@@ -136,8 +136,10 @@ class StoreError(SingletonError):
 
     Attributes:
         is_unsent: There was no connection, so the store was not asked.
+        is_refused: The store is reachable, and has answered with an error.
     """
 
-    def __init__(self, message: str, is_unsent: bool = False) -> None:
+    def __init__(self, message: str, is_unsent: bool = False, is_refused: bool = False) -> None:
         super().__init__(message)
         self.is_unsent = is_unsent
+        self.is_refused = is_refused

@@ -186,7 +186,10 @@ def _fetch() -> str:
 
 
 def _answers(process: subprocess.Popen[bytes], port: int) -> bool:
-    with redis.Redis(port=port, socket_timeout=1, retry=Retry(NoBackoff(), 0)) as client:
+    # Protocol 2 needs no HELLO, which the options may have taken away.
+    with redis.Redis(
+        port=port, socket_timeout=1, retry=Retry(NoBackoff(), 0), protocol=2
+    ) as client:
         give_up_at = time.monotonic() + LONGEST_START
         while process.poll() is None and time.monotonic() < give_up_at:
             try:

@@ -10,6 +10,7 @@ two of its waits. So a process that only waits needs one connection.
 
 from __future__ import annotations
 
+import math
 import os
 import threading
 import time
@@ -37,6 +38,8 @@ LISTEN_FOR = 1.0
 DEAF_FOR = 0.25
 #: Seconds. A report that takes longer to fail has met a silent server, and not a refusal.
 REFUSED_WITHIN = 0.1
+#: Seconds without a refusal by the store, after which the next one is logged as a warning again.
+WARNS_AGAIN_AFTER = 60.0
 
 
 class Mailbox:
@@ -88,6 +91,7 @@ class Mailbox:
         #: Lock key → when the store has last granted a doze, if it has had no report since.
         self._dozed_at: dict[str, float] = {}
         self._needs_watchdog = is_solo
+        self._refused_at = -math.inf
 
     def tell(self, *keys: str) -> None:
         """Have a thread report to the store which runs wait for these locks now."""
@@ -182,7 +186,7 @@ class Mailbox:
             else:
                 out_of_reach = dict.fromkeys(self._store.park(parked) or (), asked_at)
         except StoreError as error:
-            logger.debug("%s; those who are held back wait until it does", error)
+            self._log(error)
             is_silent = time.monotonic() - asked_at > REFUSED_WITHIN
             out_of_reach = dozed_at if is_silent else dict.fromkeys(dozed_at, asked_at)
         for key in dozed_at:
@@ -195,6 +199,24 @@ class Mailbox:
                 self._out_of_reach[key] = seconds, out_of_reach[key] if since is None else since
             elif since is not None:
                 self._out_of_reach[key] = self.out_of_reach_for(key), None
+
+    def _log(self, error: StoreError) -> None:
+        """Log that the store has not taken a report, or does not let this process listen.
+
+        A refusal is a warning, once. Unlike an outage, it may not end by itself, and may concern
+        nothing else: then runs would wait beside a free lock, and no other line would say why.
+        """
+        is_new = error.is_refused and time.monotonic() - self._refused_at > WARNS_AGAIN_AFTER
+        if error.is_refused:
+            self._refused_at = time.monotonic()
+        if is_new:
+            logger.warning(
+                "%s. While it refuses, runs that wait in this worker are not started when their "
+                "lock is free. If this Redis was split into shards, restart the worker",
+                error,
+            )
+        else:
+            logger.debug("%s; those who are held back wait until it does", error)
 
     def _listen_for(self, key: str) -> None:
         """If runs wait here for this lock, listen for the store to hand it to one of them.
@@ -243,7 +265,9 @@ class Mailbox:
                     self._follow(*call)
                     seconds = LISTEN_FOR
             except Exception as error:
-                if not isinstance(error, StoreError):
+                if isinstance(error, StoreError):
+                    self._log(error)
+                else:
                     logger.exception("A run was not called; its lock goes to the next in line")
                 for key in self._keys(box):  # a word may be lost, or the store has restarted
                     self.dozes.end(key)

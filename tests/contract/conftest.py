@@ -15,6 +15,7 @@ import pytest
 import redis
 import trustme
 
+from celery_singleton_lock.locking.keys import probe_key
 from celery_singleton_lock.locking.stores import connections, store_from_url
 from celery_singleton_lock.locking.stores import redis as redis_store
 from celery_singleton_lock.locking.stores.base import LockStore
@@ -23,7 +24,7 @@ from fake_clock import FakeClock
 from fault_proxy import FaultProxy
 from fleets import ClusterFleet, SentinelFleet
 from patience import have_the_line_live_long
-from servers import LEAST_PRIVILEGES, redis_or_skip
+from servers import LEAST_PRIVILEGES, hidden_shards, redis_or_skip
 
 #: What must be over soon there is the subject.
 ABOUT_LATE_SERVERS = ("test_failovers", "test_topologies")
@@ -107,6 +108,12 @@ def cluster_servers(redis_server) -> Iterator[Servers]:
         yield Servers(f"{fleet.url()}?", [each.client() for each in fleet.servers[:3]])
 
 
+@pytest.fixture(scope="session")
+def shards_servers() -> Iterator[Servers]:
+    with hidden_shards() as server:
+        yield Servers(f"{server.url()}?protocol=2&", [server.client(protocol=2)])
+
+
 @pytest.fixture(
     params=[
         "memory",
@@ -116,6 +123,7 @@ def cluster_servers(redis_server) -> Iterator[Servers]:
             for name, mark in {
                 "limited": pytest.mark.matrix,
                 "cluster": pytest.mark.matrix,
+                "shards": pytest.mark.only_long,  # the same keys as in a cluster
                 # Another way to the same Redis: test_topologies has what is special there.
                 "tls": pytest.mark.only_long,
                 "sentinel": pytest.mark.only_long,
@@ -135,6 +143,9 @@ def stage(request, monkeypatch):
         have_the_line_live_long(monkeypatch.setattr)
     # A wait that nobody ends is half as long as the limit of its connection.
     store = store_from_url(f"{servers.url}socket_timeout=20", "the test")
+    if request.param == "shards":
+        store.check(probe_key("singleton:"))  # as a starting worker does
+        servers.empty()
     yield Stage(store, time.sleep, servers.empty)
     store.close()
 

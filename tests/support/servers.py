@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import NoReturn
 
 import pytest
 
 from rabbitmq_server import RabbitmqServer, RabbitmqServerNotFound
 from redis_server import RedisServer, RedisServerNotFound
+from waiting import wait_until
 
 #: What a Redis user needs who may do nothing but lock. docs/operations/redis-settings.md has the
 #: same line.
@@ -25,6 +28,19 @@ def redis_or_skip(*options: str) -> RedisServer:
         return RedisServer(*options)
     except RedisServerNotFound as error:
         missing(str(error))
+
+
+@contextmanager
+def hidden_shards() -> Iterator[RedisServer]:
+    """A server that looks like a single one, and refuses a command with keys in several slots.
+
+    It is a cluster of one node without HELLO, which would show its mode. So it has only protocol 2.
+    """
+    options = "--cluster-enabled", "yes", "--rename-command", "HELLO", ""
+    with redis_or_skip(*options) as server, server.client(protocol=2) as client:
+        client.execute_command("CLUSTER", "ADDSLOTS", *range(16384))
+        wait_until(lambda: client.cluster("INFO")["cluster_state"] == "ok", "it has all slots")
+        yield server
 
 
 def rabbitmq_or_skip() -> RabbitmqServer:

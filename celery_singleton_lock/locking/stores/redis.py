@@ -34,7 +34,7 @@ key                                   type   content                   lives
 ``…:line:…:<owner token>:wake``       list   wakes a waiting run       2 s, or until it is read
 ``singleton:calls:<process>``         list   tells a process which of  2 s, or until it is read
                                              its runs has got a lock;
-                                             in a cluster, there is
+                                             with shards, there is
                                              one for each bucket
 ``singleton:{23}:newest:1:shop.buy…`` hash   "rerun": task name → the  1 h from the last run
                                              newest of its runs
@@ -259,6 +259,8 @@ class RedisStore(LockStore):
         #: Seconds that a plain command may block. It has to end before the connection's time limit.
         self._longest_command: float = (kwargs["socket_timeout"] or COMMAND_TIMEOUT) / 2
         self._can_fail_over, self._is_cluster = bool(address.kind), address.kind == CLUSTER
+        #: Whether all keys of a script have to lie in one slot; see :meth:`check`.
+        self._has_slots = self._is_cluster
         self._confirmed_by = address.confirmed_by
         if self._confirmed_by is None:
             self._confirmed_by = 1 if address.kind else 0
@@ -387,15 +389,13 @@ class RedisStore(LockStore):
     def box_of(self, mailbox: str, key: str) -> str:
         """The Redis list in which the process ``mailbox`` learns which run has got this lock.
 
-        One list serves all locks. In a cluster there is one for each hash tag, because all keys of
-        a script must lie in one slot.
+        One list serves all locks, so a process needs one thread and one connection to listen. With
+        shards there is one for each hash tag, because all keys of a script must lie in one slot.
         """
         prefix_and_tag, _, _ = key.partition("}")
         prefix, _, _ = key.partition("{")
         return (
-            f"{prefix_and_tag}}}:calls:{mailbox}"
-            if self._is_cluster
-            else f"{prefix}calls:{mailbox}"
+            f"{prefix_and_tag}}}:calls:{mailbox}" if self._has_slots else f"{prefix}calls:{mailbox}"
         )
 
     def _pop(self, name: str, seconds: float) -> Any:
@@ -631,6 +631,25 @@ class RedisStore(LockStore):
     def resume(self, key: str) -> bool:
         return bool(self._run(RESUME, key))
 
+    def check(self, key: str) -> float:
+        """Test the store, and find out whether there are shards behind its address.
+
+        Some services look like one server, but refuse a script whose keys lie in several slots.
+        Only a report of waiting runs has such keys: see :meth:`box_of`. Servers word that refusal
+        differently, so after any refusal the report is tried again within one slot.
+        """
+        ahead = super().check(key)
+        # Two lists, because one of them may lie in the slot of the key by chance.
+        reports = [Parked(key, mailbox, "check", 0, ()) for mailbox in ("check-1", "check-2")]
+        try:
+            self.park(reports)
+        except StoreError as error:
+            if self._has_slots or not error.is_refused:
+                raise
+            self._has_slots = True
+            self.park(reports)
+        return ahead
+
     def agree(self, keys: Sequence[str]) -> None:
         """Record our protocol version in the buckets of these keys; raise if one has a newer one.
 
@@ -783,16 +802,16 @@ class RedisStore(LockStore):
         """
         reason = str(error).rstrip(".")
         kind = refusal_of_cluster(error)
+        is_refused = isinstance(error, (ResponseError, AuthenticationError))
         if kind in ("MOVED", "ASK") and not self._is_cluster:
             # The check at connecting has missed this: our user may not be allowed to send HELLO.
             reason = UNFIT["cluster"]
         elif not isinstance(error, (UnfitServerError, NotConfirmedError)):  # their text is complete
-            is_refused = isinstance(error, (ResponseError, AuthenticationError))
             if kind and kind not in reason:  # redis-py has cut the word out of the text
                 reason = f"{kind} {reason}"
             reason += self._advice_on(reason)
             reason = f"{'refused' if is_refused else 'did not answer'}: {reason}"
-        return StoreError(f"The lock store {self} {reason}", is_unsent)
+        return StoreError(f"The lock store {self} {reason}", is_unsent, is_refused)
 
 
 def _asked_in(request: LockRequest) -> tuple[int, tuple[str, ...]]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -126,3 +127,20 @@ def test_only_a_silent_store_may_have_been_away_for_a_whole_doze(
     calls.tell(KEY)
 
     assert calls.out_of_reach_for(KEY) == away_for
+
+
+@pytest.mark.parametrize(("is_refused", "warnings"), [(True, 2), (False, 0)])
+def test_each_spell_of_refusals_is_one_warning_and_an_outage_is_none(
+    monkeypatch, caplog, is_refused, warnings
+):
+    store, clock = MemoryStore(), FakeClock()
+    store.park = store.park_and_doze = Mock(side_effect=StoreError("No", is_refused=is_refused))
+    monkeypatch.setattr(mailbox, "time", SimpleNamespace(monotonic=clock, sleep=lambda _: None))
+    locks = SimpleNamespace(store=store, errands=SimpleNamespace(run=lambda errand: errand()))
+    calls = mailbox.Mailbox(locks, "here", lambda _: ((), False, 0), print)
+
+    for part in (0.9, 0.9, 0.9, 1.1, 0.9):
+        clock.advance(part * mailbox.WARNS_AGAIN_AFTER)
+        calls.tell(KEY)
+
+    assert [each.levelname for each in caplog.records].count("WARNING") == warnings

@@ -1,0 +1,55 @@
+"""Locks in a Redis that looks like one server, and has shards behind its address."""
+
+from __future__ import annotations
+
+from contextlib import closing
+
+from celery_singleton_lock.locking.keys import probe_key
+from celery_singleton_lock.locking.stores import store_from_url
+from patience import patient
+from servers import hidden_shards
+from waiting import DEADLINE, wait_until
+from worker_app import hold_in_line, open_gate, run_in_line
+
+
+def test_runs_that_wait_for_several_locks_start_when_these_are_free(
+    start_worker, history, new_label
+):
+    labels = [new_label() for _ in range(4)]
+    with hidden_shards() as server:
+        url = patient(f"{server.url()}?protocol=2")
+        worker = start_worker(pool="prefork", concurrency=4, singleton_store_url=url)
+        queue = worker.worker_queue
+        for label in labels:
+            hold_in_line.apply_async((label,), queue=queue)
+        history.wait_for_starts(*labels, count=4)
+        results = [run_in_line.apply_async((label,), queue=queue) for label in labels * 2]
+        wait_until(lambda: worker.logs().count("waits in line for") == 8, "all are held back")
+
+        open_gate(*labels)
+
+        assert [each.get(timeout=DEADLINE) for each in results] == labels * 2
+        assert "refused" not in worker.logs()
+
+
+def test_one_server_keeps_one_list_for_all_locks_of_a_worker(lock_server):
+    with closing(store_from_url(patient(lock_server.url()), "the test")) as store:
+        store.check(probe_key("singleton:"))
+
+        assert len({store.box_of("here", f"singleton:{{{n}}}:1:report") for n in range(64)}) == 1
+
+
+def test_a_report_that_redis_refuses_is_one_warning(start_worker, private_server, history, label):
+    worker = start_worker(singleton_store_url=patient(private_server.url()))
+    hold_in_line.apply_async((label,), queue=worker.worker_queue)
+    history.wait_for_starts(label)
+    with private_server.client() as client:
+        client.execute_command("ACL", "SETUSER", "default", "resetkeys", "~singleton:{*")
+        result = run_in_line.apply_async((label,), queue=worker.worker_queue)
+
+        wait_until(lambda: worker.logs().count(" refused: ") >= 3, "three reports are refused")
+        assert worker.logs().count("While it refuses") == 1
+
+        client.execute_command("ACL", "SETUSER", "default", "allkeys")
+    open_gate(label)
+    assert result.get(timeout=DEADLINE) == label
