@@ -23,6 +23,7 @@ import sys
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable
+from contextlib import suppress
 from types import CodeType, FrameType
 from typing import Any
 
@@ -115,6 +116,10 @@ class _SignalAbort(Abort):
             raise LeaseLostError
 
 
+class _ClearFlag(BaseException):
+    """Raised and caught within :meth:`_ThreadAbort._set`."""
+
+
 class _ThreadAbort(Abort):
     def __init__(self, body: CodeType | None) -> None:
         super().__init__(body)
@@ -126,13 +131,26 @@ class _ThreadAbort(Abort):
 
     def _call_off(self) -> None:
         """Cancel the asynchronous exception, in case the thread has not raised it yet."""
-        # Only when needed: after _set(None), Python 3.11 hangs in the next sys.setprofile().
         if self._is_fired:
             self._set(None)
 
     def _set(self, error: Any) -> None:
-        """Have the body's thread raise ``error`` asynchronously; ``None`` cancels that."""
-        ctypes.pythonapi.PyThreadState_SetAsyncExc(ctypes.c_ulong(self._thread), error)
+        """Have the body's thread raise ``error`` asynchronously; ``None`` cancels that.
+
+        Up to Python 3.12 this sets a flag of the whole interpreter, even for ``None``, and only a
+        thread that raises such an exception clears it. While it is set, Python 3.11 spins at the
+        start of each function in all threads that are traced or profiled. The body may be blocked
+        for long, or have nothing to raise, so the calling thread clears the flag by raising an
+        exception of its own. Python sets it again for the body when that thread next gets the GIL.
+        """
+        set_in_thread = ctypes.pythonapi.PyThreadState_SetAsyncExc
+        body, caller = ctypes.c_ulong(self._thread), ctypes.c_ulong(threading.get_ident())
+        clear_flag = ctypes.py_object(_ClearFlag)
+        with suppress(_ClearFlag):
+            # Call no Python function between these two: it would spin. If the caller is the body,
+            # the first one raises.
+            set_in_thread(body, error)
+            set_in_thread(caller, clear_flag)
 
 
 class _GreenletAbort(Abort):

@@ -52,20 +52,6 @@ def is_stopped(abort, body):
     return False
 
 
-def test_where_nothing_was_stopped_nothing_is_called_off(monkeypatch):
-    """Python 3.11 hangs in the next ``sys.setprofile()`` after that."""
-    called_off = []
-
-    def body():
-        abort = Abort.here()
-        monkeypatch.setattr(abort, "_set", called_off.append)
-        abort.disarm()
-
-    with ThreadPoolExecutor(1) as thread:
-        thread.submit(body).result()
-    assert called_off == []
-
-
 def test_a_body_in_the_main_thread_is_stopped(soft_time_limit):
     assert is_stopped(Abort.here(), spin)
 
