@@ -262,10 +262,10 @@ def test_a_run_that_is_ended_as_the_connection_is_lost_stays_the_only_one(
 
 
 @needs_requeue
-def test_one_whose_body_goes_on_to_its_end_leaves_nothing(start_worker, history, label, is_free):
+def test_one_whose_body_goes_on_to_its_end_leaves_nothing(start_worker, label, is_free):
     worker = start_worker()
     hold_once_to_the_end.apply_async((label,), queue=worker.worker_queue)
-    history.wait_for_starts(label)
+    worker.wait_for_log("From here on the end is ignored")
 
     worker.container.kill("SIGQUIT")
     worker.wait_for_log("The end is ignored")

@@ -36,6 +36,7 @@ def hold_once_to_the_end(self, label):
     """Its body does not heed the signal that is to end it."""
     with _recorded(self, label):
         try:
+            print("From here on the end is ignored", flush=True)
             _wait_at_gate(label)
         except SystemExit:
             print("The end is ignored", flush=True)
