@@ -182,7 +182,13 @@ class RabbitmqServer:
         """What ``rabbitmqctl`` says to these words."""
         command = [str(self._program.with_name("rabbitmqctl")), "--quiet", *words]
         return subprocess.run(
-            command, env=self._settings, check=True, stdout=subprocess.PIPE, text=True
+            command,
+            env=self._settings,
+            check=True,
+            stdout=subprocess.PIPE,
+            text=True,
+            # Linux shares the CPU between sessions. In ours, Erlang starves on a busy machine.
+            start_new_session=True,
         ).stdout
 
     def _start(self, command: list[str]) -> None:
