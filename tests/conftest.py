@@ -44,7 +44,7 @@ COUNTS = {
 MARKERS = [
     "matrix: `tox run` leaves it out",
     "table: a row of many that are alike; `tox run` plays a sample of them",
-    "by_version: its outcome depends on the Celery or the redis-py; each supported one plays it",
+    "by_version: its outcome depends on the Python, Celery or redis-py; each supported one runs it",
     "long: has a long form, which `tox run -e long` plays",
     "only_long: is played there alone",
     "worker: is in tests/worker",

@@ -16,10 +16,10 @@ jobs:
         include:
           - { envs: "lint,types,build,docs,newest", python: "3.12" }
           - { envs: "keys", python: "3.12" }
-          - { envs: "py310-celery54", python: "3.10" }
+          - { envs: "py310-celery54,py310-celery54-stores", python: "3.10" }
           - { envs: "py311-celery55", python: "3.11" }
           - { envs: "py313-celery56", python: "3.13", rabbitmq: "4.0" }
-          - { envs: "py314-celery57", python: "3.14", rabbitmq: "4.3", image: "redis:8", server: "redis-server", as: "SINGLETON_REDIS_8" }
+          - { envs: "py314-celery57,py314-celery57-stores", python: "3.14", rabbitmq: "4.3", image: "redis:8", server: "redis-server", as: "SINGLETON_REDIS_8" }
           - { envs: "py315-celery57", python: "3.15", image: "valkey/valkey:9", server: "valkey-server", as: "SINGLETON_VALKEY_9" }
     steps:
       - uses: actions/checkout@v4

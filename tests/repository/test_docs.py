@@ -74,10 +74,10 @@ def test_every_test_that_the_page_of_the_recipes_names_exists():
         assert test in {each.name for each in module.body if isinstance(each, ast.FunctionDef)}
 
 
-def test_the_public_workflow_plays_what_the_two_test_commands_play_and_more_keys():
+def test_the_public_workflow_runs_the_default_and_all_labelled_environments_and_more_keys():
     tox = ConfigParser(interpolation=None)
     tox.read(ROOT / "tox.ini")
-    commands = tox["tox"]["env_list"] + tox["tox"]["labels"].partition("=")[2] + " keys"
+    commands = tox["tox"]["env_list"] + re.sub(r"\w+ =", "", tox["tox"]["labels"]) + " keys"
     workflow = (ROOT / ".github" / "workflows" / "tests.yml").read_text("utf-8")
 
     jobs = re.findall('envs: "(.*?)"', workflow)
