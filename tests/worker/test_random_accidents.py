@@ -128,10 +128,10 @@ def test_whatever_happens_no_call_is_lost_and_no_lock_left(
         wait_until(have.is_idle, "each call has an outcome", timeout=LONGEST_REST)
 
     # Then each lock is free for one more call
+    last = []
     for way in labels:
-        last = wait_until(lambda way=way: calls.call(way), f"{way} is published", 2 * SHORT_TTL)
+        last.append(wait_until(partial(calls.call, way), f"{way} is published", 2 * SHORT_TTL))
         wait_until(lambda: not calls.undone(), f"{way} ends")
-        assert calls.outcome(last)[0] == states.SUCCESS
     # And nothing is left of them but what expires
     wait_until(lambda: not list(store.statuses("singleton:")), "no lock is left")
     with private_server.client() as client:
@@ -148,6 +148,9 @@ def test_whatever_happens_no_call_is_lost_and_no_lock_left(
     broken = {
         "wrong outcomes": [
             each for call in calls.made if (each := wrong_outcome(call, *calls.outcome(call)))
+        ],
+        "last calls that failed": [
+            call for call in last if calls.outcome(call)[0] != states.SUCCESS
         ],
         "more runs than the limit": [
             crowd
