@@ -365,8 +365,11 @@ def children_of(worker: CeleryTestWorker) -> list[int]:
     """The living pool processes of a worker; none while it starts."""
     if worker.container.status == "exited":
         return []
-    main = psutil.Process(worker.container.process.pid)
-    return [child.pid for child in main.children() if _executes(child.pid)]
+    try:
+        children = psutil.Process(worker.container.process.pid).children()
+    except psutil.NoSuchProcess:  # it has ended since the look at its status
+        return []
+    return [child.pid for child in children if _executes(child.pid)]
 
 
 def _executes(pid: int) -> bool:
