@@ -39,8 +39,8 @@ def release(
 ) -> None:
     """Release LOCK in the place of its holder; the next in line gets it.
 
-    LOCK can also be its holder's task id, a task name, or the beginning of an id or a key, if
-    exactly one lock matches.
+    LOCK can also be its holder's task id, or the beginning of an id or a key, if exactly one lock
+    matches.
 
     A lock whose run goes on is not released without --force: a second run would start beside it.
     If several runs have the lock, one is released at a time.

@@ -36,7 +36,7 @@ def names_meant(
 ) -> dict[str, str]:
     """The task names and lock names that a text may mean, each with its lock name.
 
-    All verbs take the whole name or its last part, ``report`` for ``shop.report``, in any case.
+    That is the whole name or its last part, ``report`` for ``shop.report``, in any case.
 
     Args:
         app: The app.
@@ -71,8 +71,8 @@ def said_of_several(typed: str, meant: Iterable[str]) -> str:
 def held_by(app: Any, typed: str) -> tuple[str, str | None]:
     """The key of the only lock in use that a text matches, and a task id if it names a holder.
 
-    Beside all that :func:`key_of` takes, that is the task id of a holder, the name of a task or a
-    lock, and the beginning of an id or a key.
+    Beside all that :func:`key_of` takes, that is the task id of a holder, and the beginning of an
+    id or a key. A task name is not enough, because which lock it means changes by the second.
 
     Raises:
         CeleryCommandException, click.UsageError: It matches none, or several. They are listed.
@@ -80,7 +80,8 @@ def held_by(app: Any, typed: str) -> tuple[str, str | None]:
     locks = Locks(app)
     try:
         return key_of(locks, typed), None
-    except click.ClickException:
+    except click.ClickException as error:
+        is_usage_error = isinstance(error, click.UsageError)
         held = with_seats(locks, (each for each in locks if each.holder))
         matches = _with_id(typed, held) or list(_with_part(app, typed, held))
         if not matches:
@@ -91,9 +92,9 @@ def held_by(app: Any, typed: str) -> tuple[str, str | None]:
         f"  {shlex.quote(short(key))}" + (f" --holder {shlex.quote(task_id)}" if task_id else "")
         for key, task_id in matches[:MOST_NAMED]
     )
-    raise end_with_no(
-        f"{typed} has {len(matches)} matches, so nothing was released. Choose one:", *choices
-    )
+    lines = f"{typed} has {len(matches)} matches, so nothing was released. Choose one:", *choices
+    # Scripts rely on the exit code: 2 if the text is not the name of one lock.
+    raise click.UsageError("\n".join(map(plain, lines))) if is_usage_error else end_with_no(*lines)
 
 
 def _with_id(typed: str, held: Sequence[SeenLock]) -> list[tuple[str, str | None]]:
@@ -106,10 +107,9 @@ def _with_id(typed: str, held: Sequence[SeenLock]) -> list[tuple[str, str | None
 
 
 def _with_part(app: Any, typed: str, held: Sequence[SeenLock]) -> Iterator[tuple[str, str | None]]:
-    """The locks whose name or beginning the text is, and the holders whose id begins with it."""
+    """The locks whose key begins with the text, and the holders whose id does."""
     text = bare(typed).removesuffix("\u2026").rstrip(".")
     in_use = {name_and_digest(each.key)[0] for each in held}
-    whole = only_lock_name(typed, names_meant(app, typed, in_use))
     before, _, begin = text.rpartition(":")
     names = names_meant(app, before.removeprefix("queued:"), in_use).values()
     for each in held:
@@ -120,7 +120,7 @@ def _with_part(app: Any, typed: str, held: Sequence[SeenLock]) -> Iterator[tuple
             and digest.startswith(begin)
         )
         is_cut_key = each.key.startswith(text) and len(text) > len(each.key) - len(digest)
-        if name == whole or (len(begin) >= SHORTEST_PART and (is_short_form or is_cut_key)):
+        if len(begin) >= SHORTEST_PART and (is_short_form or is_cut_key):
             yield each.key, None
         else:
             yield from ((each.key, one.task_id) for one in each.holders if _begins(one, typed))

@@ -36,7 +36,9 @@ def hold(app, store):
 
 
 @pytest.mark.parametrize("typed", ["shop.report", "report", "REPORT", "crm.monthly", "monthly"])
-def test_every_verb_takes_a_task_name_a_lock_name_and_their_last_part(singleton_says, hold, typed):
+def test_every_verb_but_release_takes_a_task_name_a_lock_name_and_their_last_part(
+    singleton_says, hold, typed
+):
     name = short(hold("shop.report", 7, lock_name="crm.monthly"))
 
     assert name in singleton_says("why", typed)[1]
@@ -44,10 +46,10 @@ def test_every_verb_takes_a_task_name_a_lock_name_and_their_last_part(singleton_
     assert f"Held by task {ID}" in singleton_says("holder", typed, "7")[1]
     assert singleton_says("pause", typed)[1].startswith("Paused all of crm.monthly")
     assert singleton_says("resume", typed)[1].startswith("Resumed all of crm.monthly")
-    assert singleton_says("release", typed, *FORCE) == (0, f"Released {name}\n")
+    assert singleton_says("release", typed, *FORCE)[0] == 2  # a name is not one lock
 
 
-@pytest.mark.parametrize("words", ["why", "holder", "pause", "resume", "release -y --force"])
+@pytest.mark.parametrize("words", ["why", "holder", "pause", "resume"])
 def test_a_name_that_fits_two_tasks_lists_them_and_changes_nothing(
     singleton_says, app, hold, words
 ):
@@ -94,7 +96,7 @@ def test_release_frees_nothing_unless_exactly_one_lock_matches(singleton_says, a
     assert len(list(locks(app))) == 5
 
 
-@pytest.mark.parametrize("words", [(OTHER,), (OTHER[:8],), ("report", "--holder", OTHER[:8])])
+@pytest.mark.parametrize("words", [(OTHER,), (OTHER[:8],)])
 def test_a_task_id_releases_only_the_seat_of_that_run(singleton_says, app, hold, words):
     for task_id in (ID, OTHER):
         key = hold("shop.report", task_id=task_id, owner="2.", lock_limit=2, on_conflict="wait")
