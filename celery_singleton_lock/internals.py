@@ -81,6 +81,11 @@ def is_asked_by_decorator() -> bool:
     return sys._getframe(2).f_code.co_name == "_task_from_fun"
 
 
+def is_asked_by_tracer() -> bool:
+    """Whether it is Celery's tracer that reads the attribute whose getter calls this function."""
+    return sys._getframe(2).f_globals.get("__name__") == "celery.app.trace"
+
+
 def plain_arguments(task: Any, args: Any, kwargs: Any) -> Any:
     """The arguments of a pydantic task as Celery sends them: models as plain data."""
     dump = getattr(task, "_dump_pydantic_arguments", None)  # new in Celery 5.7

@@ -17,6 +17,7 @@ from celery.signals import task_postrun
 from .app.here import lease_here, tell_calls_apart
 from .body.retrying import passing_on
 from .body.run import Run
+from .body.started import defer_started, store_started
 from .by_hand import Lock
 from .callers.followers import follows_current_run
 from .callers.results import (
@@ -178,6 +179,7 @@ class SingletonTask(Task):
         cls._singleton_runs = set()
         tell_calls_apart(cls, Run.of)
         combine_results(cls)
+        defer_started(cls)
         for name in ATTRIBUTES:  # effective values, for people to see
             setattr(cls, name, _unbound(getattr(options, name)))
         _warn_if_updates_can_be_lost(cls, options)
@@ -357,15 +359,16 @@ class SingletonTask(Task):
         super().before_start(task_id, args, kwargs)
         # Not Run.of(): celery-aio-pool has one request for all runs, with the run before this one.
         run, options = Run(self), self._singleton_options
-        if options is None:
-            return
         try:
-            run.start(options, args, kwargs)
+            if options is not None:
+                run.start(options, args, kwargs)
         except (Ignore, LockHeldError) as ending:
             # Without the traceback: Celery would send the code of each frame to the main process,
             # 64 kB here on Python 3.14. A worker of Celery 5.7 that stops may not read that. Then
             # the child waits at its full pipe, and never ends.
             raise ending.with_traceback(None)  # noqa: B904 -- it is the same error
+        if self.track_started:
+            store_started(self)
 
     def after_return(self, status: Any, retval: Any, *args: Any) -> None:
         """Celery's hook after a return and after an error: release the lock."""

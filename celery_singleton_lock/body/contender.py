@@ -8,6 +8,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from dataclasses import replace
+from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING, NoReturn
 
@@ -16,11 +17,12 @@ from ..callers.followers import fail_followers, store_skipped
 from ..callers.result_backend import is_finished
 from ..callers.results import DuplicateTaskError, Skipped
 from ..errors import ConfigurationError, Holder, LockHeldError
-from ..locking.stores.base import MOST_PASSES, Acquisition, Place
+from ..locking.stores.base import DUE_FOR, Acquisition, Place
 from ..messages.headers import RESERVED, Waiting
 from ..options.lock_options import longest_wait
 from ..options.policies import (
     FOR_THE_NEWEST,
+    POLICIES,
     SHORTEST_DELAY,
     Conflict,
     Fail,
@@ -37,6 +39,7 @@ from ..options.policies import (
 from ..plain_text import known_as, logger_of
 from ..signals import lock_refused
 from .going_back import go_back
+from .paused import first_equal_call
 
 if TYPE_CHECKING:
     from .run import Run
@@ -44,10 +47,13 @@ if TYPE_CHECKING:
 logger = logger_of(__name__)
 
 #: Seconds that a run waits in its slot although its policy does not say so: because the body of the
-#: holder is over, or because others have gone first too often while the run was in its queue.
+#: holder is over, or because it was the run's turn when its worker had no free slot.
 LONGEST_STAY = 1.0
 #: Of how many holders a refused run reads the result at most, to see whether one is about to leave.
 MOST_LOOKED_AT = 100
+#: Where a task remembers its last run that waited in vain for a holder to end: the task id of that
+#: run's parent, and when it was published.
+_IN_VAIN = "_singleton_waited_in_vain"
 
 _LINES = {
     Skip: "Task %s[%s] skipped: %s is %s",
@@ -72,6 +78,11 @@ def _has_left(holder: Holder, answer: Acquisition) -> bool:
     return answer.holder.task_id != holder.task_id
 
 
+def _is_over(answer: Acquisition) -> bool:
+    """Whether the holder has ended, and only its minimum hold keeps the lock."""
+    return answer.is_kept and not answer.is_holder_queued
+
+
 class Contender:
     """A run that was refused its lock."""
 
@@ -90,9 +101,21 @@ class Contender:
             Ignore: The run was skipped, and its callers get REVOKED; or it was requeued.
             LockHeldError: The run fails, because its policy says so.
         """
+        if answer.is_paused and (first := first_equal_call(self._run, answer.holder)):
+            self.end_as_duplicate_of(first)
         answer = self._see_off(answer)
         while not answer.is_acquired:  # more than once if no queue takes the run back
             answer = self._meet_conflict(answer)
+
+    def end_as_duplicate_of(self, first: Holder) -> NoReturn:
+        """Skip or fail a run, because an equal call waits for the end of a pause in its place."""
+        run = self._run
+        if run.waiting.place:  # a free lock must not wait for this run, nor stay handed to it
+            run.locks.cancel(run.key, run.id, place=Place(run.waiting.place))
+            run.ask(partial(run.locks.store.decline, run.key, run.own_lease.request.owner_token))
+        conflict = self._conflict(Acquisition(False, first, is_same_call=True))
+        self._policy_name = "fail" if run.options.on_conflict == "fail" else "skip"
+        self._end(conflict, POLICIES[self._policy_name](conflict))
 
     def _meet_conflict(self, answer: Acquisition) -> Acquisition:
         """Apply the policy to one refusal: wait in the slot, requeue the run, or end it.
@@ -113,9 +136,9 @@ class Contender:
             return answer
         if not isinstance(outcome, Requeue):
             self._end(conflict, outcome)
-        if answer.seen >= MOST_PASSES or self._run.delivery.is_called:
-            # This run was overtaken often, or was handed the lock while no slot was free. The lock
-            # changes hands, so a short wait in the slot is likely to get it.
+        if self._run.delivery.is_called:
+            # The run is first in line, and the lock changes hands, so a short wait in the slot is
+            # likely to get it. No other run may wait here: a backlog would fill all slots.
             answer = self._stay(answer, self._is_pointless)
         return answer if answer.is_acquired else self._go_back(answer, outcome)
 
@@ -126,6 +149,8 @@ class Contender:
 
         A run that needs the whole lock may have to wait for several holders, one after the other.
         """
+        if answer.place and self._run.can_go_back and self._run.options.on_conflict != "join":
+            return answer  # it waits anyway, and needs no slot for that
         give_up_at = time.monotonic() + LONGEST_STAY
         while not answer.is_acquired and time.monotonic() < give_up_at:
             if self._run.options.lock_limit > 1:
@@ -137,6 +162,8 @@ class Contender:
                 answer = self._stay(answer, partial(_has_left, answer.holder))
             else:
                 break
+        if not answer.is_acquired and time.monotonic() >= give_up_at:
+            vars(self._run.task)[_IN_VAIN] = self._run.parents[0], self._run.delivery.published_at
         return answer
 
     def _look_at_all_holders(self, answer: Acquisition) -> tuple[Acquisition, bool]:
@@ -147,7 +174,7 @@ class Contender:
         run = self._run
         if run.options.on_conflict == "wait" or answer.is_paused or self._is_with_itself(answer):
             return answer, False
-        if answer.is_kept and not answer.is_holder_queued:
+        if _is_over(answer):
             return answer, False  # its minimum hold has outlasted a body, as it will the others
         (seats,) = run.ask(partial(run.locks.store.seats, [run.key]))
         held = [seat.holder for seat in seats if seat.holder.state == "held"]
@@ -235,6 +262,7 @@ class Contender:
             longest_wait=longest_wait(run.task.app),
             args=run.args,
             kwargs=run.kwargs,
+            is_holder_over=_is_over(answer),
         )
 
     def _waiting(self, answer: Acquisition) -> Waiting:
@@ -296,7 +324,12 @@ class Contender:
             return False  # this run waits for the holder's outcome, and not for the lock
         parent_id, _ = run.parents
         if parent_id is not None and holder.task_id == str(parent_id):
-            return True
+            # A parent may publish thousands of calls, and go on. If one of them has waited for it
+            # in vain, it was not about to end when it published the others of that moment either.
+            of_parent, published_at = vars(run.task).get(_IN_VAIN, (None, 0.0))
+            is_with_it = 0 < run.delivery.published_at < published_at + LONGEST_STAY / 2
+            if not (of_parent == parent_id and is_with_it):
+                return True
         return policy != "wait" and is_finished(run.task, holder.task_id)
 
     def _to_join(self, conflict: Conflict) -> str:
@@ -324,7 +357,7 @@ class Contender:
 
     def _is_with_itself(self, answer: Acquisition) -> bool:
         """Whether the lock is held under the run's own task id, by a copy of it or a retry."""
-        return answer.holder.task_id == self._run.id != ""
+        return answer.holder.task_id == self._run.id != "" and not _is_over(answer)
 
     # --- what is done ---
 
@@ -367,10 +400,15 @@ class Contender:
         # A parked run needs no countdown: the main process holds it back until its turn.
         is_parked = stands_in_line and run.delivery.can_be_parked
         countdown = 0.0 if is_parked else self._on_time(answer, outcome.countdown)
-        is_place_recorded = answer.place is not None and answer.place.due_in == countdown
+        due_in, late_by = countdown, self._late_by() if answer.is_first else 0.0
+        if late_by > DUE_FOR and not is_parked:
+            due_in += min(late_by, run.waiting.grace)  # or its place lapses before it has a slot
+        if (run.delivery.is_called or late_by > DUE_FOR) and not answer.is_paused:
+            run.waiting = replace(run.waiting, missed_turns=run.waiting.missed_turns + 1)
+        is_place_recorded = answer.place is not None and answer.place.due_in == due_in
         waiting = run.waiting
         if stands_in_line and not is_place_recorded:
-            answer = run.acquire(Place(waiting.place, waiting.served, countdown))
+            answer = run.acquire(Place(waiting.place, waiting.served, due_in))
             if answer.is_acquired:
                 return answer
             waiting = self._waiting(answer)
@@ -378,6 +416,14 @@ class Contender:
         reason = LockHeldError(self._tell(conflict, outcome), conflict.holder)
         go_back(run, countdown, waiting.with_told(run.waiting.told), reason)
         return answer
+
+    def _late_by(self) -> float:
+        """Seconds since a requeued run was due, which it has spent waiting for a slot."""
+        try:
+            due = datetime.fromisoformat(self._run.delivery.headers["eta"])
+        except (KeyError, TypeError, ValueError):
+            return 0.0
+        return time.time() - due.timestamp()
 
     def _on_time(self, answer: Acquisition, delay: float) -> float:
         """Shorten the delay of a run that no worker calls, so that it is back when a hold ends.
@@ -387,7 +433,7 @@ class Contender:
         """
         options = self._run.options
         hold, left = options.lock_min_hold_from_start, 0.0
-        if answer.is_kept and not answer.is_holder_queued:
+        if _is_over(answer):
             left = answer.look_in + 0.001
         elif hold and answer.holder.fencing_token:  # the holder may be done by then
             left = answer.holder.since + hold - time.time()

@@ -23,7 +23,16 @@ from ..errors import StoreError
 from ..locking.keys import queued_key
 from ..locking.lease import Lease, NestedLease
 from ..locking.store_lease import StoreLease, new_owner_token
-from ..locking.stores.base import Acquisition, Claimant, Generation, LockRequest, Place, Reserved
+from ..locking.stores.base import (
+    CONTINUED,
+    Acquisition,
+    Attempt,
+    Claimant,
+    Generation,
+    LockRequest,
+    Place,
+    Reserved,
+)
 from ..messages.copies import has_a_copy_succeeded, mark_for
 from ..messages.delayed import delayed_call
 from ..messages.delivery import DELIVERY, UNSEEN, Delivery
@@ -46,6 +55,7 @@ from .aborting import Abort
 from .contender import Contender
 from .going_back import as_told_to_eager_run, ask_again
 from .joining import await_outcome, end_as, outcome_in_hand
+from .paused import successor_of
 from .poison import fail_if_deadly
 
 logger = logger_of(__name__)
@@ -68,6 +78,7 @@ class Run:
         kwargs: The keyword arguments of the call.
         parents: The task ids of the run that has published this one, and of the first of its tree.
         is_eager: Whether it runs in the process of its caller.
+        expires: When its message expires, as Celery has it; ``None`` if it does not.
         may_expire: Whether its message may expire, and so may the message of its retry.
         retries: How many of its retries it has used.
         headers: The headers of its message, as its next message will have them too.
@@ -111,7 +122,7 @@ class Run:
         self.id = request.id if isinstance(request.id, str) else known_as(request.id)
         self.args, self.kwargs = request.args or (), request.kwargs or {}
         self.parents = request.parent_id, request.root_id
-        self.may_expire = request.expires is not None
+        self.expires, self.may_expire = request.expires, request.expires is not None
         # Celery makes an attribute of each header. A header that is named "headers" hides all
         # others. And if there are no headers, Celery takes our attribute for one, so set them.
         sent, attributes = request.headers, vars(request)
@@ -219,6 +230,9 @@ class Run:
         if not owner_token:  # an eager run. A worker has checked the store when it started
             self.locks.check_limit(options)
             owner_token = new_owner_token(options.lock_limit)
+        if options.may_be_kept:
+            message = self._message_id(request) or owner_token
+            claimant = Attempt.of(claimant, message, options.lock_min_hold_from_start)
         key, reserved, generation, mark = self.key, None, None, None
         if RESERVED in self.headers and reserved_in(self.headers) == queued_key(key):
             reserved = Reserved(queued_key(key), options.lock_reservation_ttl)
@@ -231,10 +245,20 @@ class Run:
         asked = LockRequest(key, owner_token, ttl, claimant, None, reserved, generation, mark)
         return StoreLease(self.locks.store, asked, options.lock_min_hold_from_start)
 
+    def _message_id(self, request: Any) -> str:
+        """What tells this call from others with its task id; empty for a new call without an id."""
+        message_id = self.delivery.message_id
+        is_continued = self.retries or request.get("replaced_task_nesting")
+        if is_continued or (self.waiting.is_redelivered and not message_id):
+            return CONTINUED
+        return message_id and self.delivery.mark_of(self.id)
+
     def _take(self) -> None:
         """Acquire the lock and drop the headers of the wait, or raise as the policy decides."""
         if self.options.on_conflict == "debounce":
             self._end_if_a_newer_call_comes()
+        elif RESERVED in self.headers and (successor := successor_of(self)):
+            Contender(self).end_as_duplicate_of(successor)
         answer = self.acquire(self._place())
         if not answer.is_acquired:
             Contender(self).meet(answer)
@@ -249,7 +273,7 @@ class Run:
             reserved = reserved_in(self.headers)
             del self.headers[RESERVED]
             if reserved and reserved not in (self.key, queued_key(self.key)):
-                # Another version of the app published this run, and reserved another key.
+                # It was reserved in a pause, or by a version of the app that derives another key.
                 self.locks.cancel(reserved, self.id)
 
     def _end_if_a_newer_call_comes(self) -> None:
@@ -272,15 +296,17 @@ class Run:
             wants_place = waiting.place > 0  # it must not lose the place that it has
         else:
             # A retried, redelivered or requeued run is not skipped (R5), so it waits in line too.
-            was_let_in = bool(self.retries or waiting.is_redelivered or waiting.requeues)
-            wants_place = policy == "wait" or (was_let_in and not self.is_eager)
+            wants_place = policy == "wait" or (self.was_let_in and not self.is_eager)
         if not wants_place:
             return None
         # None: it waits in its slot. 0.0: in the main process. Else: seconds in its queue.
-        due_in = None
+        due_in, can_be_parked = None, self.delivery.can_be_parked
         if self.can_go_back:
-            due_in = 0.0 if self.delivery.can_be_parked else self.delay
-        return Place(waiting.place or self.delivery.number, waiting.served, due_in)
+            due_in = 0.0 if can_be_parked else self.delay
+        # The store numbers a run that will poll. With a number of its own it would not look new,
+        # and each run that was ever served would count as one that has passed it.
+        number = waiting.place or (self.delivery.number if can_be_parked else 0)
+        return Place(number, waiting.served, due_in)
 
     def _start_renewal(self) -> Hold:
         """Renew the lease while the body runs. On a loss, warn, and abort if the task says so."""
@@ -343,7 +369,26 @@ class Run:
             kept = KeptLock(self.key, answer.holder, answer.kept_since, answer.is_stored)
             if self.ask(partial(give_back_left_over, self.locks, self.task, self.options, kept)):
                 return self.acquire(place, seconds)
-        return answer
+        return self._with_pause_first(answer) if answer.pause else answer
+
+    def _with_pause_first(self, answer: Acquisition) -> Acquisition:
+        """A refusal of a lock that is both held and paused, as if it was only paused.
+
+        So a call waits although the last run has not ended yet. The holder still counts for a run
+        that has its task id or waits for its outcome.
+        """
+        holder_id = answer.holder.task_id
+        is_own = holder_id == self.id and (answer.is_holder_queued or not answer.is_kept)
+        is_concerned = holder_id and (is_own or holder_id == self.waiting.joined)
+        if not answer.pause or answer.is_superseded or is_concerned:
+            return answer
+        return answer._replace(
+            holder=answer.pause,
+            is_paused=True,
+            is_kept=False,
+            is_holder_queued=False,
+            is_same_call=False,
+        )
 
     def ask(self, question: Callable[[], Answer]) -> Answer:
         """Return the result of the store call ``question``. If it fails, requeue the run (R7).
@@ -391,6 +436,11 @@ class Run:
     def is_ignored(self) -> bool:
         """Whether the run's result is not stored, as with ``ignore_result``."""
         return ignores_result(self.task, vars(self.task.request))
+
+    @property
+    def was_let_in(self) -> bool:
+        """Whether it is a retry, or was redelivered or requeued. No policy skips such a run."""
+        return bool(self.retries or self.waiting.is_redelivered or self.waiting.requeues)
 
     @cached_property
     def delay(self) -> float:

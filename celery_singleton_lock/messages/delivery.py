@@ -53,7 +53,8 @@ class Delivery(NamedTuple):
         can_be_parked: Whether the main process may hold the run back for its lock, now or when it
             comes again.
         can_be_kept: Whether the main process takes the run if its queue does not take it back.
-        is_called: Whether the lock was handed to the run while no slot was free.
+        is_called: Whether the lock was handed to the run. It may have passed on since, because no
+            slot was free in time.
         limit: How often the queue takes the message back before it drops it; ``None`` for no limit.
         counted_for: Seconds after ``received_at`` for which a run that died may stay the same,
             unacknowledged message, so that its queue goes on to count how often it comes back.

@@ -37,6 +37,9 @@ KEPT_KEY = "singleton_key"
 #: derived it, without the app's prefix. The main process cannot, because it knows no tenant.
 CALLERS_KEY = "singleton_callers_key"
 
+#: Seconds for which a free lock waits for a run that has missed one turn.
+FIRST_GRACE = 15.0
+
 #: Numbers in Lua are doubles, which are exact for integers below this one.
 _LARGEST = 2**53
 _LONGEST_KEY = 4096
@@ -80,6 +83,7 @@ _CHECKS: tuple[Callable[[Any], bool], ...] = (
     _is_id,
     _is_seconds,
     _is_id,
+    _is_count,
 )
 
 
@@ -104,6 +108,7 @@ class Waiting:
         free_for: Seconds that it has waited for that outcome although the lock was free.
         told: The outcome that was last logged and sent as a signal: "wait" or "join"; empty if none
             was. More text follows if a warning was logged, too.
+        missed_turns: How often it was first in line, but got a slot too late to take the lock.
     """
 
     since: float | None = None
@@ -115,6 +120,16 @@ class Waiting:
     joined: str = ""
     free_for: float = 0.0
     told: str = ""
+    missed_turns: int = 0
+
+    @property
+    def grace(self) -> float:
+        """Seconds for which a free lock waits until this run has a slot.
+
+        None at first, so that a busy worker does not hold up the others. It doubles with each
+        missed turn, so the run gets its lock in the end, however long slots take to come.
+        """
+        return FIRST_GRACE * 2.0 ** min(self.missed_turns - 1, 16) if self.missed_turns else 0.0
 
     @classmethod
     def told_by(cls, headers: Mapping[str, Any] | None) -> Waiting:

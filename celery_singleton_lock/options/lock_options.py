@@ -84,6 +84,19 @@ class LockOptions:
         """Whether only the newest call counts, as under "rerun" and "debounce"."""
         return self.on_conflict in FOR_THE_NEWEST
 
+    @cached_property
+    def may_be_kept(self) -> bool:
+        """Whether the lock may be kept for a run's task id after that run has released it."""
+        is_held = self.lock_on_retry == "hold" or self.lock_scope == "one_in_total"
+        return is_held or self.lock_min_hold_from_start > 0
+
+    def call_digest(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
+        """A digest of the task and all arguments; empty if one of them has no canonical form."""
+        try:
+            return call_digest(self.task_name, self._parameters, args, kwargs)
+        except KeyDerivationError:  # that is allowed for an argument outside lock_args
+            return ""
+
     def told_call(
         self,
         key: str,
@@ -105,10 +118,7 @@ class LockOptions:
             return flags
         if key and self.lock_args is None and self.lock_name == self.task_name:
             return flags + digest_in(key)
-        try:
-            return flags + call_digest(self.task_name, self._parameters, args, kwargs)
-        except KeyDerivationError:  # an argument outside lock_args may have no canonical form
-            return flags
+        return flags + self.call_digest(args, kwargs)
 
     def key(self, prefix: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
         """The lock key of one call; see :func:`celery_singleton_lock.locking.keys.call_key`."""

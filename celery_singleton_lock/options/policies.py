@@ -40,7 +40,7 @@ class Conflict:
             for a broadcast, which runs once per worker.
         is_newest: Only for ``"rerun"``: whether this is the newest call.
         is_superseded: Only for ``"rerun"``: whether a newer call has had the lock.
-        is_paused: Whether an operator has paused the lock. Then no policy is asked, and the run
+        is_paused: Whether an operator has paused the lock. Then no callable is asked, and the run
             waits.
         retries: How many of its retries the run has used.
         is_redelivered: Whether the broker has delivered this message before.
@@ -54,6 +54,7 @@ class Conflict:
         args: The positional arguments of the call. ``repr()`` leaves them out, because they may be
             secrets.
         kwargs: The keyword arguments of the call. ``repr()`` leaves them out too.
+        is_holder_over: Whether the holder has ended, and only its minimum hold keeps the lock.
     """
 
     task_name: str
@@ -76,11 +77,12 @@ class Conflict:
     longest_wait: float = math.inf
     args: Sequence[Any] = field(default=(), repr=False)
     kwargs: Mapping[str, Any] = field(default_factory=dict, repr=False)
+    is_holder_over: bool = False
 
     @property
     def is_with_itself(self) -> bool:
-        """Whether the holder has the same task id: another copy of the message, or a retry."""
-        return bool(self.task_id) and self.holder.task_id == self.task_id
+        """Whether the holder has the same task id and is not over, as a copy of the message is."""
+        return self.holder.task_id == self.task_id != "" and not self.is_holder_over
 
     @property
     def was_under_way(self) -> bool:

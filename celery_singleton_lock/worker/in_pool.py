@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 from typing import Any
-from weakref import WeakKeyDictionary, WeakValueDictionary
+from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary
 
 from celery.worker import state
 
@@ -34,11 +34,14 @@ class InPool:
 
     Attributes:
         with_limit: Lock key → owner token → run, for the runs with a ``lock_limit`` above 1.
+        polling: Runs that are not held back although earlier runs wait here for their lock. They
+            only ask for it and are requeued, so their slot is free again in a moment.
     """
 
     def __init__(self, consumer: Any) -> None:
         self._consumer = consumer
         self.with_limit: dict[str, WeakValueDictionary[str, Any]] = {}
+        self.polling: WeakSet[Any] = WeakSet()
         #: Lock key → the last run that needs the whole lock.
         self._last: WeakValueDictionary[str, Any] = WeakValueDictionary()
         #: Runs with a limit that have to ask for a seat → whether a slot was free for them.
@@ -47,7 +50,9 @@ class InPool:
     @property
     def free_slots(self) -> int:
         """How many more runs would start at once. Below 0 if runs wait for a slot."""
-        return slots_of(self._consumer) - len(state.reserved_requests)
+        reserved = state.reserved_requests
+        brief = sum(run in reserved and self._is_early(run, ON_ITS_WAY) for run in self.polling)
+        return slots_of(self._consumer) - len(reserved) + brief
 
     def add(self, key: str, request: Any, is_heir: bool = False) -> None:
         """Note that a run goes to the pool. ``is_heir``: the store has handed it the lock."""

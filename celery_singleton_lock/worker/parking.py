@@ -121,6 +121,9 @@ class Parking:
         self._without_slot: dict[str, Any] = {}
         #: Owner token of a run that was handed a seat, and waits here for a slot → the lock key.
         self._seated: dict[str, str] = {}
+        #: Owner token → lock key and run, for runs that keep their turn while they wait in the pool
+        #: for a slot, because they have missed one before.
+        self._keeping_turn: dict[str, tuple[str, Any]] = {}
         #: Owner tokens of runs that have met a pause while their lock may be kept for them.
         self._paused_holders: set[str] = set()
         #: Whether the timer that repeats the reports to the store is set.
@@ -147,19 +150,30 @@ class Parking:
     @property
     def is_in_use(self) -> bool:
         """Whether :meth:`note_end` has to hear of runs that end."""
-        return bool(self._lines or self._without_slot or self._in_pool.with_limit)
+        in_pool = self._without_slot or self._keeping_turn or self._in_pool.with_limit
+        return bool(self._lines or in_pool)
 
-    def on_arrival(self, task_name: str) -> tuple[int, bool]:
+    def on_arrival(self, request: Any, key: str | None) -> tuple[int, bool]:
         """Two fields for the :class:`Delivery` of a message that has just come.
 
         ``number`` is the run's place in line: its arrival, in µs by the store's clock.
         ``can_be_parked`` is whether this process may hold it back until its lock is free.
         """
-        came_at = time.time() + self._locks.clock_ahead
+        number = int((time.time() + self._locks.clock_ahead) * 1_000_000)
         # Celery sends runs with a rate limit to the pool in another way, without a question to us.
-        has_rate_limit = self._consumer.task_buckets.get(task_name) is not None
-        can_be_parked = not has_rate_limit and len(self._by_token) < self._most
-        return int(came_at * 1_000_000), can_be_parked
+        can_be_parked = self._consumer.task_buckets.get(request.task.name) is None
+        if self._is_solo and request.waiting.missed_turns:
+            can_be_parked = False  # while a body blocks this process, it could not keep the turn
+        if key not in self._lines:
+            return number, can_be_parked and len(self._by_token) < self._most
+        with self._mutex:
+            line, place = self._lines.get(key), request.waiting.place or number
+            is_earlier = line and place < line[-1].number  # then the last run has to make room
+            can_be_parked &= bool(len(self._by_token) < self._most or is_earlier)
+            goes_to_pool = not can_be_parked or (request.eta and request.waiting.place)
+            if line and place > line[0].number and goes_to_pool:
+                self._in_pool.polling.add(request)
+        return number, can_be_parked
 
     def holds_back(self, request: Any) -> bool:
         """Hold back a run that Celery would send to the pool, if it has to wait for its lock.
@@ -184,6 +198,12 @@ class Parking:
             if limit == 1 or not is_new:  # or a stream of runs would wait beside free seats
                 self._note_contention(key)
             self._hold_back(request, key)
+            # Hold back the earliest runs. If one of them had to poll, the lock would wait for it.
+            last = self._lines[key][-1].request if len(self._by_token) > self._most else None
+            if last:
+                self._in_pool.polling.add(last)
+        if last:
+            self.send_without_lock(last)
         return True
 
     def _note_contention(self, key: str) -> None:
@@ -256,7 +276,8 @@ class Parking:
             for key in stuck:  # let the runs that still wait here have the lock meanwhile
                 del self._without_slot[key]
                 self._mailbox.tell(key)
-            for key in self._left_free:  # report again: the run may be on its way no more
+            # Report these again: the run may be on its way no more, or need a new hand-over.
+            for key in (*self._left_free, *(key for key, _ in self._keeping_turn.values())):
                 self._mailbox.dozes.end(key)
             paused_holders = tuple(self._by_token[each] for each in self._paused_holders)
         for key, waiter in paused_holders:
@@ -267,7 +288,7 @@ class Parking:
         if self._long_waits.is_due:
             self._long_waits.look(self._waiting_for(LONG_WAIT))
         with self._mutex:
-            self._is_showing = bool(self._lines)
+            self._is_showing = bool(self._lines or self._keeping_turn)
         if self._is_showing:
             self._consumer.timer.call_after(SHOW_EVERY, self._show_again)
 
@@ -391,7 +412,8 @@ class Parking:
             if had_no_slot:
                 del self._without_slot[key]
             needs_report = had_no_slot or key in self._left_free or self._called[key] > TOLD / 2
-            if key in self._lines and needs_report:
+            has_kept_turn = self._keeping_turn.pop(request.delivery.owner_token, None)
+            if has_kept_turn or (key in self._lines and needs_report):
                 self._mailbox.tell(key)
             seated = next(iter(self._seated), "")
             its_key = self._seated.pop(seated, "")
@@ -440,6 +462,8 @@ class Parking:
             later(expires_in, self._mailbox.tell, (key,))  # our report has the store hand it over
             return
         with self._mutex:
+            if any(run.owner_token == owner_token for run in self._with_turn(key)):
+                return  # the last hand-over has expired, and the run still waits for a slot
             if owner_token in self._in_pool.with_limit.get(key, ()):
                 # We have reported this run on its way. Pass the seat on if it does not take it.
                 later(ON_ITS_WAY_TO_A_SEAT, self._mailbox.decline, (key, owner_token))
@@ -469,7 +493,11 @@ class Parking:
                 return
             request = found[1].request
             self._called[key] += 1
-            if not has_slot:
+            grace = request.waiting.grace
+            if grace:
+                self._keeping_turn[owner_token] = key, request
+                self._consumer.timer.call_after(grace, self._give_way, (owner_token,))
+            elif not has_slot:
                 # Let the runs of other workers have the lock until this one has a slot. It keeps
                 # its place in line.
                 self._without_slot[key] = request
@@ -478,10 +506,24 @@ class Parking:
             elif self._is_solo and request.may_overlap:
                 self._without_slot[key] = request  # its end brings the next report
             self._forget(found[1].entry)
-            self._take_out(*found, is_heir=has_slot, is_called=not has_slot)
+            self._take_out(*found, is_heir=has_slot or grace > 0, is_called=True)
             if request.may_overlap and self._called[key] > TOLD / 2:  # its end may come too late
                 self._mailbox.tell(key)
         self._to_pool(request)
+
+    def _with_turn(self, key: str) -> list[ParkedRun]:
+        """The runs that keep their turn for this lock, and still wait for a slot."""
+        runs = (run for its_key, run in self._keeping_turn.values() if its_key == key)
+        return [_as_parked(run) for run in runs if run.time_start is None]
+
+    def _give_way(self, owner_token: str) -> None:
+        """Celery's timer: if a run that keeps its turn still has no slot, let others go first."""
+        with self._mutex:
+            key, request = self._keeping_turn.pop(owner_token, ("", None))
+            if request and request.time_start is None:
+                self._without_slot.setdefault(key, request)
+                self._mailbox.tell(key)
+                self._mailbox.decline(key, owner_token)
 
     def _to_pool(self, request: Any) -> None:
         """Send a run to the pool. The caller must not have the mutex.
@@ -510,9 +552,9 @@ class Parking:
     ) -> None:
         """Remove a run from its line here, and prepare it for the pool. The caller has the mutex.
 
-        ``is_heir`` means that the lock is set aside for it. ``is_called`` means that it gave the
-        lock back, because no slot was free. Time in which the lock was paused, or the store away,
-        is taken off its waiting time.
+        ``is_called`` means that the lock was handed to it, and ``is_heir`` that it has not given
+        the lock back. Time in which the lock was paused, or Redis down, is taken off its waiting
+        time.
         """
         del self._by_token[waiter.owner_token]
         self._paused_holders.discard(waiter.owner_token)
@@ -527,7 +569,8 @@ class Parking:
             del self._called[key]
             self._left_free.discard(key)
         request = waiter.request
-        self._in_pool.add(key, request, is_heir)
+        if request not in self._in_pool.polling:
+            self._in_pool.add(key, request, is_heir)
         request.waiting = request.waiting.without(uncounted)
         request.prepare_for_pool(is_called)
 
@@ -549,11 +592,12 @@ class Parking:
             # give their seats to the runs that wait here.
             asking = map(_as_parked, self._in_pool.on_their_way_to_seats(key))
             ahead = sorted(each for each in asking if runs and each < runs[0])
+            ahead += self._with_turn(key)
             is_one_on_its_way = self._in_pool.is_one_on_its_way(key)
             is_left_free = (is_one_on_its_way or ahead) and key in self._lines
             (self._left_free.add if is_left_free else self._left_free.discard)(key)
             self._called.pop(key, None)
-            return ahead + runs, is_one_on_its_way, len(ahead) + len(line)
+            return sorted(ahead + runs), is_one_on_its_way, len(ahead) + len(line)
 
     def place_of(self, task_id: str) -> dict[str, Any]:
         """The lock key and the number with which this run waits here; empty if it does not."""
@@ -578,6 +622,7 @@ class Parking:
             self._by_token.clear()
             self._lines.clear()
             self._paused_holders.clear()
+            self._keeping_turn.clear()
         if self._quotas:
             self._quotas.close()
         if self._tls_buffer:

@@ -96,7 +96,9 @@ class SingletonRequest(Request):
         keeper = self._its_keeper = keeper_of(consumer)
         parking = parking_of(consumer)
         self.acknowledged = keeper is not None and keeper.is_only_here(self)
-        number, can_be_parked = parking.on_arrival(self.task.name) if parking else (0, False)
+        if HEADER in headers:
+            self.waiting = Waiting.told_by(headers)
+        number, can_be_parked = parking.on_arrival(self, key) if parking else (0, False)
         self._delivery = Delivery.seen_by(
             consumer,
             message,
@@ -113,8 +115,6 @@ class SingletonRequest(Request):
                 counted_for=min(COUNTED_FOR, ack_timeout_of(consumer) / 3),
                 has_died=known_as(self.id) in _have_died,
             )
-        if HEADER in headers:
-            self.waiting = Waiting.told_by(headers)
         self._tell_child()
         self._early_return = None if self.acknowledged else early_return_of(consumer)
         if self._early_return:
@@ -165,7 +165,7 @@ class SingletonRequest(Request):
     def prepare_for_pool(self, is_called: bool) -> None:
         """Prepare the run to go to the pool after it was held back.
 
-        ``is_called`` says that the lock was handed to it while no slot was free.
+        ``is_called`` says that the lock was handed to it, so that it is first in line.
         """
         self._delivery = self._delivery._replace(is_called=is_called)
         self.request_dict[HEADER] = self.waiting.put_back()

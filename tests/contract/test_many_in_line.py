@@ -28,10 +28,12 @@ def commands(words):
 
 
 # Of one hand-off. To be refused, and to get a number, a place, and the count of those let in:
-JOIN = commands("evalsha exists hmget zscore zscore pttl time get set zadd pexpire zrange exists")
+JOIN = commands(
+    "evalsha exists hmget exists zscore zscore pttl time get set zadd pexpire zrange exists"
+)
 SLEEP = commands("blpop")
-# The lock is its by then; it has its fencing token:
-TAKE = commands("evalsha exists hmget hmget time hset hset pexpire")
+# The lock is its by then, unless a pause has begun; it has its fencing token:
+TAKE = commands("evalsha exists hmget exists hmget time hset hset pexpire")
 # The heads of those who are awake and of those in their queue; the lock is handed to the first,
 # which leaves the line, unless an operator has paused it:
 RELEASE = commands(
@@ -45,7 +47,8 @@ RELEASE_FOR_GOOD = commands("evalsha hmget hmget zrange zrange del")
 NOTE = commands("hset")
 # Of one that still waits after two thirds of a second: it stands in line anew, where it stood.
 SHOW = commands(
-    "evalsha exists hmget zscore get get pttl time get zrem zrem del set zadd pexpire zrange exists"
+    "evalsha exists hmget exists zscore get get pttl time get zrem zrem del set zadd pexpire "
+    "zrange exists"
 )
 
 
@@ -113,10 +116,10 @@ def test_a_hand_off_costs_four_round_trips(played):
     assert played.round_trips == asked
 
 
-def test_a_hand_off_costs_thirty_eight_commands_inside_the_server(played):
+def test_a_hand_off_costs_forty_commands_inside_the_server(played):
     shows = sum(turn.waits - 1 for turn in played.turns)
     hand_off = JOIN + SLEEP + TAKE + RELEASE + ROUSE
 
     expected = times(hand_off, PROCESSES) + NOTE + RELEASE_FOR_GOOD + times(SLEEP + SHOW, shows)
     assert played.commands == expected - NONE_TO_ROUSE
-    assert hand_off.total() == 38
+    assert hand_off.total() == 40

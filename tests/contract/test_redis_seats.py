@@ -206,8 +206,12 @@ def test_a_limit_of_one_costs_about_as_many_commands_as_in_the_earlier_release(
 ):
     before, now = commands_by_step(old_room, client), commands_by_step(room, client)
 
-    # One command tells the worker whether the lock is paused. The others look for dozing watchers.
+    # One command for each question tells whether the lock is paused. The others look for dozing
+    # watchers.
     assert {name: now[name] - before[name] for name in STEPS if now[name] > before[name]} == {
+        "refusal": 1,
+        "joining the line": 1,
+        "taking it": 1,
         "first report": 2,
         "hand-over to a parked run": 2,
         "hand-over to a run that is awake": 1,

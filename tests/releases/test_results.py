@@ -64,7 +64,9 @@ def test_callers_get_the_same_error_from_a_result_of_another_release(read, seria
     for run, (state, kind, text, attributes) in MEANING.items():
         if serializer == "json" and kind == "StoreError":
             attributes = {"is_unsent": False}  # JSON has what an error was made of, without names
-        assert read[f"{run}, {serializer}"] == [state, kind, text, attributes]
+        *outcome, found = read[f"{run}, {serializer}"]
+        assert outcome == [state, kind, text]
+        assert attributes.items() <= found.items()  # a later release may add attributes
 
 
 def test_a_pickled_result_of_a_duplicate_still_names_the_holder(read):

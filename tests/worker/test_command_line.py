@@ -105,12 +105,14 @@ def test_a_pause_drops_no_run_whatever_its_policy(operator, worker, new_label):
 def test_runs_that_meet_a_pause_wait_in_silence(
     operator, worker, history, new_log, new_label, task
 ):
-    # Given two runs whose lock is paused for longer than one of them may wait for it
+    # Given runs whose lock is paused for longer than one of them may wait for it. Under "skip",
+    # an equal second call would be a duplicate.
     label = new_label()
     key = task.lock(label).key
     assert operator("pause", key, "--for", "10m")[0] == 0
     log = new_log(worker)
-    results = [task.apply_async((label,), queue=worker.worker_queue) for _ in range(2)]
+    count = 1 if task is hold else 2
+    results = [task.apply_async((label,), queue=worker.worker_queue) for _ in range(count)]
     for each in results:
         wait_until(lambda i=each.id: "held back" in operator("why", i)[1], "it is held back")
 

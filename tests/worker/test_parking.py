@@ -96,3 +96,19 @@ def test_runs_that_a_dead_worker_held_back_do_not_wait_for_the_visibility_timeou
 
     # Then the other one has them soon
     assert [each.get(timeout=DEADLINE) for each in results] == [label] * 20
+
+
+def test_beyond_the_cap_other_tasks_still_run_and_the_oldest_calls_go_first(
+    start_worker, history, label, new_label
+):
+    worker = start_worker(app_module="backlog_app", concurrency=2)
+    queue = worker.worker_queue
+    hold_in_line.apply_async((label,), queue=queue)
+    history.wait_for_starts(label)
+    results = [run_in_line.apply_async((label,), queue=queue) for _ in range(40)]
+
+    assert run.apply_async((new_label(),), queue=queue).get(timeout=DEADLINE)
+    open_gate(label)
+
+    assert [each.get(timeout=DEADLINE) for each in results] == [label] * 40
+    assert [each.task_id for each in history.runs(label)[1:11]] == [r.id for r in results[:10]]

@@ -31,10 +31,11 @@ def acquisition_in(answer: Any, request: LockRequest) -> Acquisition:
     if len(answer) == 1:  # a copy of the run's message has succeeded already
         return Acquisition(False, NO_HOLDER, is_done=True)
     place, holder = request.place, holder_in(answer[:5])
-    number, served, seen, look_in_ms, *more = (int(each) for each in answer[5:])
-    kept_for, is_same_call, own_generation, is_newest, is_superseded, is_paused, *kept = more
+    number, served, seen, look_in_ms, *more = (int(each) for each in answer[5:16])
+    kept_for, is_same_call, own_generation, is_newest, is_superseded, is_paused, is_first = more
+    pause = _pause_in(answer[16]) if answer[16] else None
     if is_paused:
-        holder = replace(holder, state="paused")
+        holder, pause = pause or holder, None
     return Acquisition(
         False,
         holder,
@@ -48,7 +49,9 @@ def acquisition_in(answer: Any, request: LockRequest) -> Acquisition:
         is_newest=bool(is_newest),
         is_superseded=bool(is_superseded),
         is_paused=bool(is_paused),
-        **_kept(kept),
+        pause=pause,
+        is_first=bool(is_first),
+        **_kept(answer[17]),
     )
 
 
@@ -93,12 +96,13 @@ def doze_in(answer: Sequence[Any]) -> Doze:
 def status_in(key: str, answer: Sequence[Any]) -> LockStatus:
     """Parse the answer of status.lua. The state of a free lock is empty; item 9 is a pause."""
     holder = shown_holder_in(answer[:7]) if answer[0] else None
-    waiting, pause = answer[7], None
-    if len(answer) > 8:
-        worker, pid, since_us, pause_ms = answer[8]
-        pause = holder_in(("", worker, pid, since_us, 0))
-        pause = replace(pause, state="paused", ttl_left=pause_ms / 1000)
-    return LockStatus(key, holder, waiting, pause)
+    return LockStatus(key, holder, answer[7], _pause_in(answer[8]) if len(answer) > 8 else None)
+
+
+def _pause_in(fields: Sequence[Any]) -> Holder:
+    worker, pid, since_us, pause_ms = fields
+    pause = holder_in(("", worker, pid, since_us, 0))
+    return replace(pause, state="paused", ttl_left=pause_ms / 1000)
 
 
 def _kept(told: Sequence[Any]) -> dict[str, Any]:

@@ -40,6 +40,32 @@ class Claimant(NamedTuple):
     call: str = ""
 
 
+class Attempt(Claimant):
+    """A claimant that also says which call it belongs to, because callers may reuse a task id.
+
+    If a lock is kept after a run, the same task id alone does not let an attempt take it. It also
+    has to continue that run, or to come from the same message. If one of the two is a plain
+    :class:`Claimant`, the task id is enough.
+
+    These are attributes and not fields, because users' stores unpack a claimant into four values.
+
+    Attributes:
+        message: Identifies its message, or is :data:`CONTINUED` for a retry or a replacement.
+        period: Its minimum hold in seconds. If it takes a kept lock after that time is over, its
+            ``since`` is now, so that a new period begins.
+    """
+
+    message: str
+    period: float
+
+    @classmethod
+    def of(cls, claimant: Claimant, message: str, period: float) -> Attempt:
+        """The same claimant, with these attributes."""
+        attempt = cls(*claimant)
+        attempt.message, attempt.period = message, period
+        return attempt
+
+
 class Claim(NamedTuple):
     """What the store needs to renew a lock.
 
@@ -297,6 +323,10 @@ class Acquisition(NamedTuple):
         kept_since: If the lock is kept for a run in its queue: since when, in seconds since the
             epoch by the store's clock. Else 0.0.
         is_stored: If the lock is kept for a run in its queue: whether its outcome will be stored.
+        pause: If the lock was refused because another run has it, and is paused as well: that
+            pause, with the seconds left.
+        is_first: If refused, and ``seen`` has reached :data:`MOST_PASSES`: whether no earlier run
+            waits in line.
     """
 
     is_acquired: bool
@@ -315,6 +345,8 @@ class Acquisition(NamedTuple):
     is_paused: bool = False
     kept_since: float = 0.0
     is_stored: bool = True
+    pause: Holder | None = None
+    is_first: bool = False
 
 
 class LockStatus(NamedTuple):
@@ -372,6 +404,8 @@ class Waiter(NamedTuple):
 
 #: The holder in an answer that names none.
 NO_HOLDER = Holder("", "", 0, 0.0, 0)
+#: In place of the message of an :class:`Attempt` that continues an earlier one.
+CONTINUED = "*"
 #: In place of a number of replicas: every connected replica has to confirm a lock.
 ALL_REPLICAS = -1
 #: Prefix of a call's digest if the run's outcome will not be stored. Comparisons ignore it.
@@ -764,8 +798,8 @@ class LockStore(ABC):
     def pause(self, key: str, worker: str, pid: int, seconds: float) -> None:
         """Keep runs from taking the lock for some time. A run that has it already may finish.
 
-        Locks can still be reserved, and waiting runs keep their places in line. A new pause
-        replaces the last one.
+        Locks can still be reserved, and waiting runs keep their places in line. A run that was
+        handed the lock just before should be refused too. A new pause replaces the last one.
 
         Args:
             key: The lock key.

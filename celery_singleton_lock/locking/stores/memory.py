@@ -24,6 +24,7 @@ from .base import (
     UNSTORED,
     UNSURE,
     Acquisition,
+    Attempt,
     Claim,
     Claimant,
     DelayedCall,
@@ -41,7 +42,17 @@ from .base import (
     limit_in,
 )
 from .memory_bursts import Burst
-from .memory_entries import GUARD, NOBODY, Entry, Follower, as_holder, has_room, is_newer, left_of
+from .memory_entries import (
+    GUARD,
+    NOBODY,
+    Entry,
+    Follower,
+    as_holder,
+    has_room,
+    is_newer,
+    is_with_itself,
+    left_of,
+)
 from .memory_lines import MemoryLines, StandingPlace
 
 #: Minimum seconds between two sweeps. The more entries there are, the longer the pause, so that
@@ -103,10 +114,15 @@ class MemoryStore(MemoryLines, LockStore):
                 # As in acquire_free.lua: as a rule the lock is free, and no other run wants it.
                 held = self._take(None, request, self._clock())
                 return Acquisition(True, held.holder, str(self._epoch))
+            own = self._entry_of(key, request.owner_token)
+            if own and own.heir and self._pause_of(key):
+                self._free(key, own)  # the pause began after the hand-over: see acquire.lua
             request = self._as_of_now(request)
             if request.mark and self._is_done(request, request.mark):
                 return Acquisition(False, NO_HOLDER, is_done=True)
             answer = self._acquire(request)
+            if self._pauses and not (answer.is_acquired or answer.is_paused):
+                answer = answer._replace(pause=self._pause_of(key))
             if request.generation:
                 answer = self._note_generation(request, request.generation, answer)
             self._settle_seats(key)
@@ -422,7 +438,7 @@ class MemoryStore(MemoryLines, LockStore):
                 answer = Acquisition(False, queued.holder, look_in=look_in, is_same_call=is_same)
                 return self._stand(request, answer)
             self._count_served(key, is_anybody_queued)
-        may_take_it = held is None or held.is_for(owner_token, claimant.task_id, generation, now)
+        may_take_it = held is None or held.is_for(owner_token, claimant, generation, now)
         # Our own lock, from another process: a new execution, which gets a new fencing token.
         if held is None or may_take_it or (is_ours and held.holder.pid != claimant.pid):
             held = self._take(held, request, now)
@@ -440,6 +456,8 @@ class MemoryStore(MemoryLines, LockStore):
         own, of_task = self._entry_of(key, request.owner_token), self._seat_of(key, task_id)
         if of_task is None or (own and not own.heir):
             return own
+        if of_task.is_kept and not of_task.hold and of_task.is_of_other_call(request.claimant):
+            return own  # only a minimum hold keeps that seat, so this call may have another one
         if own:  # it was handed to this run, but a copy of the run has taken another seat
             self._remove(key, own)
         if of_task.is_kept and (limit == 1 or len(self._entries(key)) > limit):
@@ -449,9 +467,10 @@ class MemoryStore(MemoryLines, LockStore):
         return of_task
 
     def _seat_of(self, key: str, task_id: str) -> Entry | None:
-        """The seat that is held or kept under this task id."""
+        """The seat that was last taken under this task id, and is still held or kept."""
         taken = (each for each in self._entries(key) if each.limit > 1 and not each.heir)
-        return next((each for each in taken if each.holder.task_id == task_id != ""), None)
+        own = (each for each in taken if each.holder.task_id == task_id != "")
+        return max(own, key=lambda each: each.holder.fencing_token, default=None)
 
     def _entry_in_the_way(self, request: LockRequest) -> Entry | None:
         """Serve the runs that are earlier in line, and return an entry that keeps this run out."""
@@ -494,8 +513,19 @@ class MemoryStore(MemoryLines, LockStore):
         # A retry keeps the time at which its first attempt took the lock. A fencing token of 0
         # means that no run has had the lock yet: it was reserved or handed over.
         since = held.holder.since if held and held.holder.fencing_token else now
+        message = ""
+        if isinstance(claimant, Attempt):
+            message = claimant.message
+            since = now if 0 < claimant.period <= now - since else since
         holder = as_holder(claimant, since, self._last_fencing_token)
-        new = Entry(owner_token, now + ttl, holder, call=claimant.call, made_for=owner_token)
+        new = Entry(
+            owner_token,
+            now + ttl,
+            holder,
+            call=claimant.call,
+            made_for=owner_token,
+            message=message,
+        )
         if held is None:
             return self._enter(key, new)
         new.is_met = held.is_met and held.owner_token == owner_token
@@ -526,13 +556,13 @@ class MemoryStore(MemoryLines, LockStore):
     ) -> Acquisition | None:
         """The refusal if a pause keeps this run out, else ``None``. The run may join the line.
 
-        A pause lets a run in that has the lock already, or was handed it before the pause. If the
-        lock is another run's, this returns ``None``, so that the caller's refusal names that run.
+        A pause lets a run in that has the lock already. If the lock is another run's, this returns
+        ``None``, so that the caller's refusal names that run.
         """
         key, owner_token, _, claimant, _, _, generation, _ = request
         pause = self._pause_of(key)
-        is_for_us = held is None or held.is_for(owner_token, claimant.task_id, generation, now)
-        if pause is None or not is_for_us or (held and held.heir == owner_token):
+        is_for_us = held is None or held.is_for(owner_token, claimant, generation, now)
+        if pause is None or not is_for_us:
             return None
         answer = Acquisition(False, pause, look_in=pause.ttl_left or 0.0, is_paused=True)
         return self._stand(request, answer)
@@ -568,8 +598,7 @@ class MemoryStore(MemoryLines, LockStore):
             until = self._clock() + NEWEST_LIVES
             self._newest[key, generation.task_name] = (generation.number, answer.holder, until)
             return answer
-        is_own_task_id = answer.holder.task_id == claimant.task_id != ""
-        if answer.is_superseded or is_own_task_id:
+        if answer.is_superseded or is_with_itself(claimant, answer):
             return answer
         is_newest = held is None or held.note_as_next(claimant, generation, self._clock())
         return answer._replace(is_newest=is_newest)
@@ -584,7 +613,7 @@ class MemoryStore(MemoryLines, LockStore):
         return bool(names)
 
     def _kept_for(self, key: str, task_id: str) -> Entry | None:
-        kept = (each for each in self._entries(key) if each.is_kept)
+        kept = (each for each in reversed(self._entries(key)) if each.is_kept)  # newest first
         return next((each for each in kept if each.holder.task_id == task_id), None)
 
     def _free(self, key: str, entry: Entry) -> None:
@@ -630,8 +659,10 @@ class MemoryStore(MemoryLines, LockStore):
             if ahead is None:
                 return True
             fits = lock is None or lock.admits(limit_in(ahead.owner_token), ahead.number)
-            if any(each.made_for == ahead.owner_token for each in seats):
+            if own := next((each for each in seats if each.made_for == ahead.owner_token), None):
                 self._move_up(key, ahead)  # its process reported it before it heard of the seat
+                if own.heir:  # or it still waits for a slot
+                    own.expires_at = self._clock() + HANDED_OVER_FOR
             elif fits and ahead.is_awake and not self._pause_of(key):
                 self._hand_over(key, ahead, is_anybody_queued)
             else:

@@ -7,6 +7,9 @@ from dataclasses import dataclass, field, replace
 
 from ...errors import Holder
 from .base import (
+    CONTINUED,
+    Acquisition,
+    Attempt,
     Claimant,
     Generation,
     limit_in,
@@ -54,6 +57,8 @@ class Entry:
     seats: Sequence[Entry] = ()
     #: The run in line, or its process, that knows when this kept entry expires.
     announced_to: str = ""
+    #: The message of the :class:`Attempt` that has taken the entry; empty for a plain claimant.
+    message: str = ""
 
     @property
     def limit(self) -> int:
@@ -92,16 +97,23 @@ class Entry:
         return self.is_kept and not self.holder.fencing_token
 
     def is_for(
-        self, owner_token: str, task_id: str, generation: Generation | None, now: float
+        self, owner_token: str, claimant: Claimant, generation: Generation | None, now: float
     ) -> bool:
         """Whether this run may take the lock although it is not free.
 
         It may if the lock was handed to it, or is kept for its task id. Under "rerun", it also may
         if the lock is kept for a run of the same task that is not newer.
         """
-        if self.heir == owner_token or (self.holder.task_id == task_id != "" and self.is_kept):
+        is_kept_for_id = self.is_kept and self.holder.task_id == claimant.task_id != ""
+        if self.heir == owner_token or (is_kept_for_id and not self.is_of_other_call(claimant)):
             return True
         return generation is not None and self._follows(generation, now)
+
+    def is_of_other_call(self, claimant: Claimant) -> bool:
+        """Whether a claimant with the holder's task id is a new call, which only reuses that id."""
+        if not (isinstance(claimant, Attempt) and self.message):
+            return False
+        return claimant.message not in (CONTINUED, self.message)
 
     def _follows(self, generation: Generation, now: float) -> bool:
         """Under "rerun": whether the lock is kept for a run of this task that is not newer."""
@@ -132,6 +144,12 @@ class Entry:
         if not generation.may_expire:
             self.next[name] = Follower(claimant, generation, newest.since if newest else now)
         return True
+
+
+def is_with_itself(claimant: Claimant, answer: Acquisition) -> bool:
+    """Whether a refusal names a run with the claimant's own task id that is not over."""
+    is_over = answer.is_kept and not answer.is_holder_queued
+    return answer.holder.task_id == claimant.task_id != "" and not is_over
 
 
 def has_room(seats: Sequence[Entry], limit: int, runs: int = 1) -> bool:

@@ -22,7 +22,7 @@ from .base import (
     Waiter,
     limit_in,
 )
-from .memory_entries import Entry, as_holder, has_room
+from .memory_entries import Entry, as_holder, has_room, is_with_itself
 
 
 @dataclass
@@ -216,7 +216,7 @@ class MemoryLines:
         It does not join if it asks for no place, or if the holder has its own task id.
         """
         key, owner_token, _, claimant, place, *_ = request
-        if place is None or answer.holder.task_id == claimant.task_id != "":
+        if place is None or is_with_itself(claimant, answer):
             return answer
         now = self._clock()
         line = self._lines.setdefault(key, {})
@@ -228,6 +228,9 @@ class MemoryLines:
         served = self._served_at(key, place)
         seen = self._served.get(key, 0) - served
         answer = answer._replace(place=place._replace(number=number, served=served), seen=seen)
+        if seen >= MOST_PASSES:
+            earlier = (each for each in line.values() if each.number < number)
+            answer = answer._replace(is_first=all(each.lapses_at <= now for each in earlier))
         if place.due_in == 0:  # on its way to where it will wait: it only gets its number
             self._leave(key, owner_token)
             return answer

@@ -45,6 +45,9 @@ key                                   type   content                   lives
 ``singleton:{23}:instead:1:shop.buy:  hash   which run ran in place of 10 min
 …:<task id>``                                that task id; its fields
                                              are those of a lock
+``singleton:{23}:first:1:shop.buy:…:  hash   a reservation: the call   until its run starts, or
+<digest of the call>``                       that waits in a pause for as long as asked
+                                             all equal ones
 ``singleton:{23}:done:<message>``     string a mark: the run of that   about as long as the
                                              message has succeeded     broker may redeliver it
 ``singleton:{23}:starts:<message>``   zset   owner tokens of a run     1 day from the last start
@@ -93,6 +96,7 @@ from .base import (
     PLACE_LIVES,
     SERVED_LIVES,
     Acquisition,
+    Attempt,
     Claim,
     Claimant,
     DelayedCall,
@@ -821,18 +825,22 @@ def _asked_in(request: LockRequest) -> tuple[int, tuple[str, ...]]:
     Only trailing ones can be left out. Before a value that is needed, the lock key stands for "no
     mark" or "no reservation", and ``""`` for "no place".
     """
-    key, owner_token, ttl, (task_id, worker, pid, call), place, reserved, generation, mark = request
+    key, owner_token, ttl, claimant, place, reserved, generation, mark = request
+    task_id, worker, pid, call = claimant
+    attempt = claimant if isinstance(claimant, Attempt) else None
     tag, _, rest = key.partition("}")
     keys: tuple[str, ...] = key, f"{tag}}}:fencing", f"{tag}}}:line{rest}"
     args: tuple[str, ...] = owner_token, _ms(ttl), task_id, worker, f"{pid:d}", call
     if mark or reserved or generation:
         keys += (mark.key if mark else key,)
-    if place or reserved or generation:
+    if place or attempt or reserved or generation:
         number, served, due_in = place or ("", 0, 0.0)
         # due_in is None for a run that waits awake. With 0.0, the run only gets a number in line.
         due_in_ms = _ms(due_in) if due_in else "0"
         place_ms = _ms_or_0(PLACE_LIVES if due_in is None else due_in and due_in + DUE_FOR)
         args += str(number), str(served), due_in_ms, place_ms
+    if attempt or reserved or generation:
+        args += (attempt.message, _ms_or_0(attempt.period)) if attempt else ("", "0")
     if reserved or generation:
         keys += (reserved.key if reserved else key,)
         args += (_ms(reserved.seconds) if reserved else "0",)

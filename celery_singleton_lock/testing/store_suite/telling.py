@@ -246,11 +246,15 @@ def test_who_has_the_lock_keeps_it_through_a_pause_and_nobody_follows(store):
     assert store.status(KEY).holder is None
 
 
-def test_who_was_handed_the_lock_before_the_pause_takes_it(store):
+def test_a_run_that_was_handed_the_lock_before_a_pause_gets_it_by_the_end_of_that(store):
     take(store, "a")
     take(store, "b", place=Place())
     store.release(KEY, "by-a")
     store.pause(KEY, "ann", 7, LONG)
+
+    answer = take(store, "b", place=Place())
+    assert answer.is_paused or answer.is_acquired  # the first is better, but 0.1 did not ask for it
+    store.resume(KEY)
 
     assert take(store, "b").is_acquired
 

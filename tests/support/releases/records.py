@@ -19,9 +19,17 @@ from released import Release
 #: A record → how deep its text is folded out: what lies deeper is on one line.
 RECORDS = {"in_redis": 2, "as_results": 2, "by_runs": 2}
 
+_LONGER_QUEUE = {
+    f"in_redis / {state} / singleton:{{23}}:line:1:shop.buy:{'0d5f' * 10}:queue / ttl": (
+        "it never reads that expiry, and skips the places that have lapsed"
+    )
+    for state in ("held, with a line", "held past a run in its queue", "handed over")
+}
 #: Commit → the differences that this release can live with: where → why.
 ON_PURPOSE: dict[str, dict[str, str]] = {
+    "fd2ca13": _LONGER_QUEUE,
     "64d00bf": {
+        **_LONGER_QUEUE,
         "by_runs / delays": "it declares its delay queues itself, and what is in them comes back",
         "in_redis / held, with a place in the queue reserved / "
         f"singleton:{{23}}:queued:1:shop.buy:{'0d5f' * 10} / value / hold_ms": (

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Sequence
+from dataclasses import replace
 from itertools import count
 from types import SimpleNamespace
 from typing import Any
@@ -114,7 +115,7 @@ class Run:
     """One delivery of a message: what Celery's request is to the parking."""
 
     task = SimpleNamespace(name="report")
-    name, expires, time_start, told_call = "report", None, None, ""
+    name, expires, eta, time_start, told_call = "report", None, None, None, ""
     may_have_its_lock, seen_in_pool_at, _apply_result = False, 0.0, None
     _tokens = count(1)
 
@@ -201,6 +202,8 @@ class Worker:
                 continue
             if run.lock_limit > 1:
                 self.parking.note_refusal(KEY)
+            if run.delivery.is_called:
+                run.waiting = replace(run.waiting, missed_turns=run.waiting.missed_turns + 1)
             self._ends(run)
             self._fleet.queue.append((run.id, run.waiting))
 

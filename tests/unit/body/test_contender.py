@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from dataclasses import replace
+from datetime import datetime, timedelta, timezone
 from typing import Any, NamedTuple
 from uuid import uuid4
 
@@ -238,16 +239,60 @@ def often_passed(new_booking, store, has_time):
     return booking, Waiting(since=1.0, requeues=1, place=place.number)
 
 
-def test_who_has_been_passed_often_stays_awake_for_a_moment(often_passed, store, monkeypatch):
+CALLED = {"is_called": True}
+
+
+def test_a_run_that_was_called_waits_in_its_slot_for_a_moment(often_passed, store, monkeypatch):
     booking, waiting = often_passed
 
     def await_turn(key, place, seconds):
         store.release(key, "other")
 
     monkeypatch.setattr(store, "await_turn", await_turn)
-    fate = booking.deliver(waiting)
+    fate = booking.deliver(waiting, CALLED)
 
     assert (fate.state, fate.waiting) == (states.SUCCESS, None)
+
+
+@pytest.mark.parametrize("sent", [{}, {"parent_id": "other"}], ids=["any", "its holder's child"])
+@pytest.mark.parametrize("is_new", [True, False])
+@pytest.mark.parametrize("can_be_parked", [True, False])
+def test_no_other_run_of_a_backlog_waits_in_its_slot(often_passed, is_new, can_be_parked, sent):
+    booking, waiting = often_passed
+    how = {"number": 2**52, "can_be_parked": can_be_parked}
+
+    fate = booking.deliver(None if is_new else waiting, how, **sent)
+
+    assert (fate.state, fate.asked) == (states.IGNORED, 1)
+
+
+def test_of_a_burst_from_a_holder_that_goes_on_only_one_call_waits_for_it(new_booking, monkeypatch):
+    def waits(seconds):
+        how = {"message_id": f"{round(seconds * 1_000_000):014x}{0:018x}"}
+        return booking.deliver(how=how, parent_id="other").asked > 1
+
+    monkeypatch.setattr(contender, "LONGEST_STAY", 0.2)
+    booking = new_booking(on_conflict="skip")
+
+    assert [waits(seconds) for seconds in (7.0, 7.01, 7.02, 9.0)] == [True, False, False, True]
+
+
+def test_a_new_run_that_polls_has_not_been_passed_by_earlier_ones(often_passed):
+    booking, _ = often_passed
+
+    assert booking.deliver(how={"number": 2**52}).waiting.served == MOST_PASSES
+
+
+def test_the_lock_waits_for_a_run_that_is_late_from_its_queue_again(often_passed, store, clock):
+    booking, waiting = often_passed
+    late = {"headers": {"eta": (datetime.now(timezone.utc) - timedelta(seconds=12)).isoformat()}}
+
+    waiting = booking.deliver(booking.deliver(waiting, late).waiting, late).waiting
+    store.release(booking.key, "other")
+    clock.advance(12.0)
+
+    assert not booking.new_one_is_let_in()
+    assert booking.deliver(waiting, late).state == states.SUCCESS
 
 
 def test_nobody_stays_awake_for_a_lock_that_is_kept_for_a_retry(often_passed, store, monkeypatch):
@@ -259,7 +304,7 @@ def test_nobody_stays_awake_for_a_lock_that_is_kept_for_a_retry(often_passed, st
         raise AssertionError("it must not wait")
 
     monkeypatch.setattr(store, "await_turn", await_turn)
-    fate = booking.deliver(waiting)
+    fate = booking.deliver(waiting, CALLED)
 
     assert (fate.state, fate.waiting.place) == (states.IGNORED, waiting.place)
 
@@ -274,7 +319,7 @@ def test_who_stays_awake_goes_when_another_copy_of_its_message_has_the_lock(
         store.acquire(LockRequest(key, "copy", 60.0, OTHER._replace(task_id="mine")))
 
     monkeypatch.setattr(store, "await_turn", await_turn)
-    fate = booking.deliver(waiting)
+    fate = booking.deliver(waiting, CALLED)
 
     assert (fate.state, fate.asked) == (states.IGNORED, 4)  # three times, and the copy once
 
@@ -289,7 +334,7 @@ def test_who_was_called_in_vain_and_is_held_back_again_leaves_no_place_in_its_qu
     clock.advance(PLACE_LIVES)
     store.release(booking.key, "other")
 
-    assert fate.waiting.place == 7
+    assert (fate.waiting.place, fate.waiting.missed_turns) == (7, 1)
     assert booking.new_one_is_let_in()
 
 
@@ -304,22 +349,27 @@ def test_time_behind_its_own_lock_is_no_waiting(new_booking, store, policy):
     assert (fate.state, fate.waiting.since) == (states.IGNORED, None)
 
 
+@pytest.mark.parametrize("at_least_for", [None, 0.0, 60.0], ids=["held", "free", "kept"])
 @pytest.mark.parametrize(
     "on_conflict", ["skip", "fail", "wait", "rerun", "join", lambda conflict: "skip"]
 )
-def test_a_paused_lock_sends_nobody_away_whatever_the_policy_says(new_booking, store, on_conflict):
+def test_a_paused_lock_sends_nobody_away_whatever_the_policy_says(
+    new_booking, store, on_conflict, at_least_for
+):
     booking = new_booking(
         on_conflict=on_conflict,
         lock_wait_timeout=0.001,
         acks_late=True,
         reject_on_worker_lost=True,
     )
-    store.release(booking.key, "other")
+    if at_least_for is not None:
+        store.release(booking.key, "other", at_least_for)
     store.pause(booking.key, "ann", 7, 60.0)
 
     fate = booking.deliver()
 
     assert (fate.state, fate.waiting.since, set(fate.refusals)) == (states.IGNORED, None, {"wait"})
+    store.force_release(booking.key, store.holder(booking.key))
     store.resume(booking.key)
     assert booking.deliver(fate.waiting).state == states.SUCCESS
 

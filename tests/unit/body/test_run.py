@@ -324,6 +324,6 @@ def test_a_copy_that_need_not_run_passes_on_the_lock_that_was_handed_to_it(app, 
 
 
 def test_a_newer_release_may_say_more_of_a_run_that_waits():
-    told = {HEADER: [1.0, 2, True, None, 7, 1, "theirs", 0.5, "join", "new"]}
+    told = {HEADER: [1.0, 2, True, None, 7, 1, "theirs", 0.5, "join", 0, "new"]}
 
     assert Waiting.told_by(told) == Waiting(1.0, 2, True, None, 7, 1, "theirs", 0.5, "join")

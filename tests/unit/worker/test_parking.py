@@ -11,7 +11,7 @@ from hypothesis import settings
 from hypothesis.stateful import run_state_machine_as_test
 
 from celery_singleton_lock.locking.stores.memory import MemoryStore
-from celery_singleton_lock.messages.headers import Waiting
+from celery_singleton_lock.messages.headers import FIRST_GRACE, Waiting
 from celery_singleton_lock.worker.in_pool import ON_ITS_WAY_TO_A_SEAT
 from celery_singleton_lock.worker.parking import SLOT_COMES_WITHIN, TOLD
 from fake_clock import FakeClock
@@ -115,6 +115,84 @@ def test_who_is_called_without_a_slot_gives_the_lock_back_and_has_it_in_its_slot
     for _ in range(4):
         fleet.goes_on()
     assert fleet.done == [0, 1, 2, 3]
+
+
+@pytest.fixture(params=[(1, 1), (1, 3), (3, 3)], ids=["alone", "writer", "seats"])
+def after_a_missed_turn(request, new_fleet):
+    """Run 1 has missed a turn, and is called again on its full worker. Others wait elsewhere."""
+    own_limit, limit = request.param
+    fleet = new_fleet(9, 1, limits=[1, own_limit, *[limit] * 9])
+    free, full = fleet.workers
+    send(fleet, free, 0)
+    number = round(fleet.clock() * 1_000_000)
+    full.receives(Run(1, Waiting(place=number, missed_turns=1), number, own_limit))
+    send(fleet, free, 2, 3, 4)
+    full.pool.limit = 0
+    free.finishes()
+    return fleet, full, own_limit - 1
+
+
+def wait_without_a_slot(fleet, full, seconds):
+    for _ in range(round(seconds)):
+        fleet.settles(SLOT_COMES_WITHIN)
+        fleet.lets_time_pass(1.0)
+        full.parking._mailbox.tell(KEY)
+    fleet.settles()
+
+
+def test_a_run_that_has_missed_a_turn_keeps_the_next_until_it_has_a_slot(after_a_missed_turn):
+    fleet, full, beside_it = after_a_missed_turn
+
+    wait_without_a_slot(fleet, full, FIRST_GRACE - 3)
+    assert len(fleet.bodies()) == beside_it
+    full.pool.limit = 1
+    full.works()
+
+    assert ids(full.bodies) == [1]
+
+
+def test_a_worker_that_is_stuck_holds_up_the_lock_only_for_a_while(after_a_missed_turn):
+    fleet, full, beside_it = after_a_missed_turn
+
+    wait_without_a_slot(fleet, full, FIRST_GRACE + 3)
+
+    assert len(fleet.bodies()) > beside_it
+
+
+def test_the_wait_for_a_slot_doubles_with_each_missed_turn():
+    assert [Waiting(missed_turns=count).grace for count in range(4)] == [0, 15, 30, 60]
+
+
+def arrives(worker, run):
+    """Receive a run as a request does, which first asks whether it can be held back."""
+    _, can_be_parked = worker.parking.on_arrival(run, KEY)
+    run.delivery = run.delivery._replace(can_be_parked=can_be_parked)
+    worker.receives(run)
+
+
+@pytest.fixture
+def at_the_cap(new_fleet):
+    """A worker with two slots that holds back as many runs as it may: 1, 2 and 3."""
+    worker = hold_back_behind_one_that_runs(new_fleet(2), 3)
+    worker.parking._most, worker.parking._locks.clock_ahead = 3, 0.0
+    return worker
+
+
+def test_runs_beyond_the_cap_do_not_make_a_called_run_give_way(at_the_cap):
+    for run_id in range(4, 9):
+        arrives(at_the_cap, Run(run_id, Waiting(place=2**52 + run_id), 0))
+
+    at_the_cap.finishes()
+    at_the_cap.parking._mailbox.hear()
+
+    assert at_the_cap._fleet.store.holder(KEY).task_id == "1"
+
+
+def test_at_the_cap_an_earlier_run_is_held_back_in_place_of_the_last(at_the_cap):
+    arrives(at_the_cap, Run(9, Waiting(place=1), 0))
+
+    assert ids(at_the_cap.held_back) == [1, 2, 9]
+    assert ids(at_the_cap.in_pool) == [0, 3]
 
 
 def test_a_run_that_is_revoked_while_it_waits_leaves_the_line(new_fleet):
@@ -381,7 +459,8 @@ def test_no_seat_is_idle_while_a_run_waits_beside_a_free_slot(new_fleet):
                 fleet.settles(SLOT_COMES_WITHIN)
                 hold_back_all(fleet, chance.choice(fleet.workers))
             fleet.settles(ON_ITS_WAY_TO_A_SEAT)
-            if fleet.done and len(fleet.bodies()) < limit:
+            keeping_turn = sum(len(each.parking._with_turn(KEY)) for each in fleet.workers)
+            if fleet.done and len(fleet.bodies()) + keeping_turn < limit:
                 waiting = (each for each in fleet.workers if each.held_back)
                 assert all(len(each.in_pool) >= each.pool.limit for each in waiting), seed
             fleet.lets_time_pass(0.001)

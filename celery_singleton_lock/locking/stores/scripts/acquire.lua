@@ -31,6 +31,8 @@
 -- ARGV  asked_served      the line's count of served runs when this run first joined
 -- ARGV  due_in_ms         ms until the run asks again, from its queue; 0 if it is awake
 -- ARGV  place_ms          ms that the place lives; 0: the run only gets or keeps its number
+-- ARGV  own_message       identifies the run's message; "*": it continues a run; "": not known
+-- ARGV  period_ms         the run's minimum hold
 -- ARGV  keep_ms           ms that the reservation lives on if the lock is refused
 -- ARGV  update_of         task name under "rerun"
 -- ARGV  asked_generation  the run's generation, a time in µs, or 0 for now
@@ -50,21 +52,23 @@
 --            12   the asking run's generation
 --            13   1 if no newer run of the task waits for the lock
 --            14   1 if a newer run of the task has had the lock; it is given as the holder
---            15   1 if the lock is paused; the holder is who has paused it
---            16-  what kept.lua returns, if the lock is kept for a run in its queue
+--            15   1 if only a pause keeps the run from the lock; the holder is who has paused it
+--            16   1 if the run has seen MOST_PASSES runs served, and is first in line
+--            17   {worker, pid, since in µs, ms left} of the lock's pause, or 0
+--            18   what kept_since() in kept.lua returns
 --          if the mark exists: {1}
 
 mark, reserved, newest = mark or lock, reserved or lock, newest or lock
 asked_place, keep_ms = asked_place or "", keep_ms or 0
 
 local entry, owner_token, heir, task_id, worker, pid, call, since_us, fencing_token, hold_ms
-local packed_next, follows, kept_generation, met, others, is_kept, is_handed_over, is_heir
+local packed_next, follows, kept_generation, met, others, message, is_kept, is_handed_over, is_heir
 
 -- Read the lock key or a seat into the variables above, unless its FIELDS were read already.
 local function look_at(key, fields)
   entry = key
   owner_token, heir, follows, met, task_id, worker, pid, call, since_us, fencing_token, hold_ms,
-    packed_next, kept_generation, others = unpack(
+    packed_next, kept_generation, others, message = unpack(
       fields or redis.call("HMGET", entry, unpack(FIELDS)))
   if entry ~= lock then
     packed_next = redis.call("HGET", lock, "next")
@@ -77,8 +81,19 @@ end
 look_at(lock, of_lock)
 local limit = limit_of(own_token)
 local may_have_seats = limit > 1 or owner_token == GUARD
+local function look_at_own_entry()
+  look_at(may_have_seats and seats().tidy()
+    and seats().own_entry(own_token, own_task_id, own_message) or lock)
+end
 if may_have_seats then
-  look_at(seats().tidy() and seats().own_entry(own_token, own_task_id) or lock)
+  look_at_own_entry()
+end
+local paused_by, pause_ms = pause_of(line)
+if paused_by and is_heir then
+  -- The pause began after the hand-over. The operator may have seen by now that no run holds the
+  -- lock, so this one must not start. It returns to its place in line.
+  pass_on(entry, packed_next)
+  look_at_own_entry()
 end
 
 -- The asking run's number in line, and the line's count of served runs when it joined; nil if it
@@ -138,7 +153,9 @@ local function stand_in_line(now_us)
   end
   redis.call("SET", line .. ":" .. own_token, cjson.encode(place), "PX", place_ms)
   redis.call("ZADD", members, number, own_token)
-  redis.call("PEXPIRE", members, members == line and LINE_LIVES_MS or QUEUE_LIVES_MS)
+  local lives_ms = members == line and LINE_LIVES_MS
+    or math.max(QUEUE_LIVES_MS, tonumber(place_ms), redis.call("PTTL", members))
+  redis.call("PEXPIRE", members, lives_ms)
   -- Places of dead runs can lie behind a living one, where first_alive() does not find them. So
   -- each call checks a few places anywhere in the line. If one has lapsed, there may be many around
   -- it.
@@ -220,9 +237,19 @@ if name ~= "" then
   end
 end
 
+local function is_first_in_line(number)
+  for _, members in ipairs({line, line .. ":queue"}) do
+    local first = first_alive(line, members)
+    if first and first.number < tonumber(number) then
+      return false
+    end
+  end
+  return true
+end
+
 local function refuse(holder, call, free_in_ms, kept_for, is_superseded, is_paused)
   local number, served, seen = 0, 0, 0
-  local is_with_itself = holder[1] == own_task_id and own_task_id ~= ""
+  local is_with_itself = holder[1] == own_task_id and own_task_id ~= "" and kept_for ~= 2
   if asked_place ~= "" and not is_with_itself then
     number, served, seen = stand_in_line(now_in_us())
   end
@@ -240,10 +267,10 @@ local function refuse(holder, call, free_in_ms, kept_for, is_superseded, is_paus
   local answer = {task_id, worker, pid, since_us, fencing_token,
     number, served, seen, free_in_ms, kept_for,
     is_same_call(call, own_call) and 1 or 0,
-    generation, is_newest and 1 or 0, is_superseded and 1 or 0, is_paused and 1 or 0}
-  if kept_for == 1 then
-    answer[16], answer[17] = unpack(kept_since(entry, owner_token, heir, hold_ms, call))
-  end
+    generation, is_newest and 1 or 0, is_superseded and 1 or 0, is_paused and 1 or 0,
+    seen >= MOST_PASSES and is_first_in_line(number) and 1 or 0,
+    paused_by and {paused_by.worker, paused_by.pid, paused_by.since_us, pause_ms} or 0,
+    kept_for == 1 and kept_since(entry, owner_token, heir, hold_ms, call) or {}}
   if may_have_seats then
     seats().settle()
   end
@@ -268,7 +295,8 @@ if owner_token == GUARD then
 end
 local is_for_us = owner_token == own_token
   or is_heir
-  or (is_kept and task_id == own_task_id and task_id ~= "")
+  or (is_kept and task_id == own_task_id and task_id ~= ""
+    and not is_of_other_call(own_message, message, fencing_token))
   or (follows_us and not is_newer(kept_generation))
 -- This check makes two runs exclusive (R1). On the fast path, EXISTS in acquire_free.lua does.
 if owner_token and not is_for_us then
@@ -276,11 +304,9 @@ if owner_token and not is_for_us then
   return refuse({task_id, worker, pid, since_us, fencing_token}, call,
     redis.call("PTTL", entry == lock and lock or seats().next_to_expire()), kept_for)
 end
-if owner_token ~= own_token and not is_heir then
-  local by, pause_ms = pause_of(line)
-  if by then
-    return refuse({"", by.worker, by.pid, by.since_us, "0"}, "", pause_ms, 0, false, true)
-  end
+if paused_by and owner_token ~= own_token then
+  return refuse({"", paused_by.worker, paused_by.pid, paused_by.since_us, "0"}, "", pause_ms, 0,
+    false, true)
 end
 local is_started_again = owner_token == own_token and pid ~= own_pid
 local epoch
@@ -308,10 +334,11 @@ else
   if own_number then
     leave_line(line, own_token)
   end
-  -- A retry keeps the time at which its first attempt took the lock. A run whose lock was reserved
-  -- or handed over starts now.
+  -- A retry keeps the time at which its first attempt took the lock, until its minimum hold is
+  -- over. A run whose lock was reserved or handed over starts now.
   local now, last = string.format("%.0f", now_us), nil
-  if not since_us or fencing_token == "0" then
+  local period_us = (period_ms or 0) * 1000
+  if not since_us or fencing_token == "0" or (period_us > 0 and since_us + period_us <= now_us) then
     since_us = now
   end
   last, epoch = unpack(redis.call("HMGET", bucket, "fencing_token", "epoch"))
@@ -334,6 +361,9 @@ else
     "owner_token", own_token, "heir", "", "task_id", task_id, "worker", worker, "pid", pid,
     "call", own_call, "since_us", since_us, "fencing_token", fencing_token, "hold_ms", 0,
     "rouses", fencing_token, "others", concerns_others and 1 or "")
+  if (own_message or "") ~= "" then
+    redis.call("HSET", entry, "message", fencing_token .. " " .. own_message)
+  end
   if (follows or "") ~= "" or (met or "") ~= "" then
     redis.call("HSET", entry, "follows", "", "met", is_started_again and met or "")
   end

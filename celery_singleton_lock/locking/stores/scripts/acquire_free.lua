@@ -13,17 +13,19 @@ local call = redis.call
 
 -- An owner token with a dot asks for a seat. paused.lua says what the key with "*" is.
 local is_plain = not update_of and not string.find(own_token, ".", 1, true)
-local is_free = is_plain and call("EXISTS", lock, line, line .. ":queue", line .. ":paused",
-  string.match(line, "^.*:") .. "*:paused", mark or lock, reserved or lock) == 0
+local of_pause, of_task_pause = line .. ":paused", string.match(line, "^.*:") .. "*:paused"
+local is_free = is_plain and call("EXISTS", lock, line, line .. ":queue", of_pause, of_task_pause,
+  mark or lock, reserved or lock) == 0
 
 local FIELDS = not is_free and {"owner_token", "heir", "follows", "met", "task_id", "worker", "pid",
-  "call", "since_us", "fencing_token", "hold_ms", "next", "generation", "others"}
+  "call", "since_us", "fencing_token", "hold_ms", "next", "generation", "others", "message"}
 local of_lock = FIELDS and call("HMGET", lock, unpack(FIELDS))
 local is_plain_heir = false
 if is_plain and not is_free then
   local owner_token, heir, follows, met = unpack(of_lock)
   is_plain_heir = owner_token == "" and heir == own_token and (follows or "") == "" and met == ""
-    and (reserved or lock) == lock and ((mark or lock) == lock or call("EXISTS", mark) == 0)
+    and (reserved or lock) == lock
+    and call("EXISTS", of_pause, of_task_pause, mark ~= lock and mark or of_pause) == 0
 end
 
 if is_free or is_plain_heir then
@@ -49,6 +51,9 @@ if is_free or is_plain_heir then
       "owner_token", own_token, "task_id", own_task_id, "worker", own_worker, "pid", own_pid,
       "call", own_call, "since_us", now, "fencing_token", fencing_token, "rouses", fencing_token,
       "heir", "", "others", "1")
+  end
+  if (own_message or "") ~= "" then
+    call("HSET", lock, "message", fencing_token .. " " .. own_message)
   end
   local expiry = redis.pcall("PEXPIRE", lock, ttl_ms)
   if expiry ~= 1 then

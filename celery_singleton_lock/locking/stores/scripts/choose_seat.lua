@@ -2,8 +2,16 @@
 
 -- The seat that the run has by its owner token or by its task id; else the lock key. A task id has
 -- one seat at most, so that two copies of a message never run side by side (R5).
-local function own_entry(owner_token, task_id)
+local function own_entry(owner_token, task_id, own_message)
   local own, of_task = entry_of(owner_token), seat_of_task(task_id)
+  if of_task then
+    local its_owner, hold_ms, message, fencing_token = unpack(
+      redis.call("HMGET", of_task, "owner_token", "hold_ms", "message", "fencing_token"))
+    local is_over = its_owner == "" and (tonumber(hold_ms) or 0) == 0
+    if is_over and is_of_other_call(own_message, message, fencing_token) then
+      return own  -- only a minimum hold keeps that seat, so this call may have another one
+    end
+  end
   local seat = of_task or own
   if seat == lock or redis.call("HGET", own, "owner_token") == owner_token then
     return own

@@ -7,7 +7,7 @@
 -- run to a seat. Returns whether the lock key is a guard then.
 local function seat_the_holder()
   local names = {"owner_token", "heir", "task_id", "worker", "pid", "call", "since_us",
-    "fencing_token", "hold_ms", "restored"}
+    "fencing_token", "hold_ms", "restored", "message"}
   local values, fields = redis.call("HMGET", lock, unpack(names)), {}
   local owner_token = values[1] == "" and values[2] or values[1]
   if limit_of(owner_token) == 1 then
@@ -61,7 +61,12 @@ local function fill_seats(...)
     local seat = seat_key(place.owner_token)
     if is_seat(seat) then
       -- Its process has reported the run before it heard of the seat, or a snapshot has it in line.
+      -- Or the run still waits for a slot, so the seat has to stay set aside for it.
       move_up(line, place)
+      if redis.call("HGET", seat, "heir") == place.owner_token then
+        redis.call("PEXPIRE", seat, HANDED_OVER_MS)
+        index(seat)
+      end
     elseif is_to_have_it(line, place) and may_sit(limit_of(place.owner_token), place.number) then
       set_aside_for(seat, line, place, is_anybody_queued)
       index(seat)

@@ -15,3 +15,12 @@ local function kept_since(lock, owner_token, heir, hold_ms, call)
   return {string.format("%.0f", now_in_us() - kept_ms * 1000),
     string.sub(call or "", 1, 1) == "-" and 0 or 1}
 end
+
+-- Whether an entry that is kept under the asking run's task id belongs to another call, which had
+-- the same id: see Attempt in stores/base.py. message is the entry's field. It begins with the
+-- fencing token of the run that wrote it, because earlier releases pass a lock on with that field.
+local function is_of_other_call(own_message, message, fencing_token)
+  local written_by, its_message = string.match(message or "", "^(%d+) (.*)")
+  return (own_message or "") ~= "" and own_message ~= "*"
+    and written_by == fencing_token and its_message ~= own_message
+end

@@ -1,0 +1,65 @@
+"""Equal calls that pile up in a pause, under "skip" and "fail": one of them waits for all.
+
+Otherwise, a periodic task that was paused for ten ticks would run ten times in a row afterwards.
+
+The first call reserves a key beside the lock, and later equal calls find that reservation. Its key
+travels in the same header as a reservation made by ``delay()``. So it ends in the same ways, on
+workers of earlier releases too: when the run starts, is revoked, or expires.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING
+
+from ..errors import Holder
+from ..locking.keys import beside
+from ..messages.headers import RESERVED, reserved_in
+from ..options.lock_options import LONGEST
+from ..publishing.reservations import seconds_until
+
+if TYPE_CHECKING:
+    from .run import Run
+
+
+def first_equal_call(run: Run, pause: Holder) -> Holder | None:
+    """The equal call that waits already, if this run is its duplicate. Else this run waits for all.
+
+    If the earlier call expires before both this one and the pause do, it may never run. Then this
+    run takes its place, and the earlier one finds that out in :func:`successor_of`.
+    """
+    if run.is_eager or run.options.on_conflict not in ("skip", "fail"):
+        return None
+    digest = run.options.call_digest(run.args, run.kwargs)
+    key = _prefix(run) + digest
+    if not digest or reserved_in(run.headers) not in (None, key):
+        return None  # its own reservation has kept equal calls from being published
+    store, pause_left = run.locks.store, pause.ttl_left or 0.0
+    seconds = min(pause_left + run.options.lock_reservation_ttl, LONGEST)
+    if run.expires is not None:
+        seconds = min(seconds, seconds_until(run.task.app, run.expires, None))
+    reserve = partial(store.reserve, key, run.own_lease.request.claimant, seconds)
+    if not run.ask(reserve).is_reserved:
+        first = run.ask(partial(store.holder, key))
+        if first and (first.ttl_left or 0.0) >= min(pause_left, seconds):
+            return None if run.was_let_in else replace(first, state="reserved")
+        if first:
+            run.ask(partial(store.cancel, key, first.task_id))
+        if not run.ask(reserve).is_reserved:
+            return None  # a third call was quicker, and one run too many does no harm
+    run.headers[RESERVED] = key
+    return None
+
+
+def successor_of(run: Run) -> Holder | None:
+    """The equal call that has taken the place of this one in a pause, if there is one."""
+    key = reserved_in(run.headers)
+    if not (key and key.startswith(_prefix(run))) or run.retries or run.waiting.is_redelivered:
+        return None  # a run whose body may have begun is never skipped (R5)
+    first = run.ask(partial(run.locks.store.holder, key))
+    return first if first and first.task_id != run.id else None
+
+
+def _prefix(run: Run) -> str:
+    return f"{beside(run.key, 'first')}:"
