@@ -61,4 +61,7 @@ def test_release_names_what_ends_a_run_on_its_pool(app, shared_worker, history, 
         time.sleep(LIMIT)
         open_gate(label)
         history.wait_for_ends(label)
-        wait_until(result.successful, "the run has survived terminate")
+        # Ask the backend: terminate has stored REVOKED, which the result would remember for good.
+        wait_until(
+            lambda: app.backend.get_state(result.id) == "SUCCESS", "the run has survived terminate"
+        )
