@@ -131,3 +131,18 @@ def test_both_stores_give_the_same_seats_to_the_same_runs(play, store, clock):
         return SeatsMachine(twins, clock, twins.lose_data)
 
     play(new_machine, 25)
+
+
+def test_a_seat_that_stays_set_aside_for_a_run_calls_it_again(store, clock):
+    """The first call has expired unread. The machine finds this order only now and then."""
+    clock.start_again()
+    state = RedisSeatsMachine(store, clock, clock.client.flushdb, store)
+    state.begin(limit=2, crowd=["awake", "awake", "here"])
+    state.force_release(is_old=False, which=0)
+    state.stall(beats=2)
+    state.force_release(is_old=False, which=0)
+    state.come(is_answer_lost=False, newcomer=(None, "here", 5.0))
+
+    state.beat()  # asserts that each run with a seat was called
+
+    assert "handed_over" not in {each.state for each, _ in state.seats()}

@@ -661,8 +661,9 @@ class MemoryStore(MemoryLines, LockStore):
             fits = lock is None or lock.admits(limit_in(ahead.owner_token), ahead.number)
             if own := next((each for each in seats if each.made_for == ahead.owner_token), None):
                 self._move_up(key, ahead)  # its process reported it before it heard of the seat
-                if own.heir:  # or it still waits for a slot
-                    own.expires_at = self._clock() + HANDED_OVER_FOR
+                if own.heir and own.expires_at - self._clock() < HANDED_OVER_FOR / 2:
+                    own.expires_at = self._clock() + HANDED_OVER_FOR  # see fill_seats in guard.lua
+                    self._wake(key, ahead, own.heir)
             elif fits and ahead.is_awake and not self._pause_of(key):
                 self._hand_over(key, ahead, is_anybody_queued)
             else:

@@ -61,11 +61,13 @@ local function fill_seats(...)
     local seat = seat_key(place.owner_token)
     if is_seat(seat) then
       -- Its process has reported the run before it heard of the seat, or a snapshot has it in line.
-      -- Or the run still waits for a slot, so the seat has to stay set aside for it.
       move_up(line, place)
-      if redis.call("HGET", seat, "heir") == place.owner_token then
+      if redis.call("HGET", seat, "heir") == place.owner_token
+        and redis.call("PTTL", seat) < HANDED_OVER_MS / 2 then
+        -- The run still waits for a slot, or its call was lost. Hand the seat over once more.
         redis.call("PEXPIRE", seat, HANDED_OVER_MS)
         index(seat)
+        heirs[#heirs + 1] = place
       end
     elseif is_to_have_it(line, place) and may_sit(limit_of(place.owner_token), place.number) then
       set_aside_for(seat, line, place, is_anybody_queued)
