@@ -116,13 +116,16 @@ def test_a_stopping_worker_requeues_what_waits_and_keeps_what_runs(
     # Then the delayed call is in the queue while the body goes on, and no entry is left to lapse
     wait_until(lambda: client.llen(queue) == 1, "the delayed call is requeued")
     wait_until(lambda: not listed(client), "no entry is left")
-    assert client.hlen("unacked") == 1
+    # Celery 5.4 drops acknowledgements during a shutdown, also of the run's earlier delivery.
+    may_drop_ack = pool == "gevent" and celery.VERSION < (5, 5)
+    unacked = [json.loads(each)[0]["headers"]["id"] for each in client.hvals("unacked")]
+    assert unacked == [running.id] or (may_drop_ack and set(unacked) == {running.id})
     open_gate(label)
     assert running.get(timeout=DEADLINE) == 1
     worker.container.wait_for_exit()
     queued = [json.loads(each)["headers"]["id"] for each in client.lrange(queue, 0, -1)]
-    if pool == "gevent" and celery.VERSION < (5, 5) and running.id in queued:
-        queued.remove(running.id)  # that Celery drops acknowledgements during a shutdown
+    if may_drop_ack:
+        queued = [each for each in queued if each != running.id]
     assert queued == [delayed.id]
 
 
