@@ -35,7 +35,7 @@ class Turn(NamedTuple):
     server: float
 
 
-class Contender(NamedTuple):
+class ConflictHandler(NamedTuple):
     """One way to take and release a lock, and the commands that it sends."""
 
     play: Callable[[], object]
@@ -58,7 +58,7 @@ def measure(server: RedisServer, effort: Effort) -> Section:
 
 def _contenders(
     stack: ExitStack, client: redis.Redis, url: str
-) -> tuple[dict[str, Contender], dict[str, str]]:
+) -> tuple[dict[str, ConflictHandler], dict[str, str]]:
     pinged = stack.enter_context(redis.Redis.from_url(url))
     plays: dict[str, Callable[[], object]] = {PINGS: partial(both, pinged.ping, pinged.ping)}
     absent = {}
@@ -73,7 +73,7 @@ def _contenders(
     for name, play in plays.items():
         play()  # connects, and loads its scripts
         with client.monitor() as monitor:
-            found[name] = Contender(play, Counter(commands_of(client, monitor, play)))
+            found[name] = ConflictHandler(play, Counter(commands_of(client, monitor, play)))
     return found, absent
 
 
@@ -83,7 +83,7 @@ def both(acquire: Callable[[], object], release: Callable[[], object]) -> None:
     release()
 
 
-def _turn(contender: Contender, server: RedisServer, client: redis.Redis, times: int) -> Turn:
+def _turn(contender: ConflictHandler, server: RedisServer, client: redis.Redis, times: int) -> Turn:
     client.config_resetstat()
     pids = [] if NO_CPU_CLOCK else [server.process.pid]
     began = cpu_seconds(pids)
@@ -98,7 +98,9 @@ def _turn(contender: Contender, server: RedisServer, client: redis.Redis, times:
 
 
 def _wall_table(
-    played: Mapping[str, list[Turn]], found: Mapping[str, Contender], absent: Mapping[str, str]
+    played: Mapping[str, list[Turn]],
+    found: Mapping[str, ConflictHandler],
+    absent: Mapping[str, str],
 ) -> Table:
     pings = [turn.wall for turn in played[PINGS]]
     rows: dict[str, list[Spread | float | None]] = {}

@@ -50,7 +50,7 @@ class _Caller:
     """One client's operations on one lock. Each checks that it has done what its name says."""
 
     def __init__(self, store: LockStore, number: int, limit: int = 1) -> None:
-        self._store, self._key, self._mailbox = store, ours.key((number, 0)), token_hex(8)
+        self._store, self._key, self._reporter = store, ours.key((number, 0)), token_hex(8)
         self._first, self._second = self._request(limit), self._request(limit)
         self._dozes: Any = None
 
@@ -65,7 +65,7 @@ class _Caller:
     def _parked(self, request: LockRequest, runs: int) -> list[Parked]:
         task_id, worker, pid, _ = request.claimant
         run = ParkedRun(time.time_ns() // 1000, request.owner_token, task_id)
-        return [Parked(self._key, self._mailbox, worker, pid, [run] * runs)]
+        return [Parked(self._key, self._reporter, worker, pid, [run] * runs)]
 
     def take(self) -> None:
         assert self._store.acquire(self._first).is_acquired
@@ -95,7 +95,7 @@ class _Caller:
 
     def doze_on(self) -> None:
         self._dozes = self._dozes or self._store.park_and_doze(self._parked(self._second, 1))
-        assert self._store.doze_on(self._mailbox, self._dozes)
+        assert self._store.doze_on(self._reporter, self._dozes)
 
     def hand_over(self) -> None:
         """The other run gets the lock. After two calls, all is as it was."""
@@ -103,7 +103,7 @@ class _Caller:
         (parked,) = self._parked(heir, 1)
         store.park([parked])
         assert store.release(self._key, holder.owner_token, mark=self._mark(True))
-        assert store.await_call(store.box_of(self._mailbox, self._key), 0.5)
+        assert store.await_call(store.box_of(self._reporter, self._key), 0.5)
         assert store.acquire(heir._replace(place=Place(parked.runs[0].number, 0, 0.0))).is_acquired
         self._first, self._second = heir, holder
 

@@ -25,11 +25,11 @@ from uuid import uuid4
 from celery_singleton_lock import lock
 from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.locking.store_lease import new_owner_token
-from celery_singleton_lock.locking.stores import connections
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest, Place
+from celery_singleton_lock.locking.stores.client import connections
 from celery_singleton_lock.messages.delivery import Delivery
 from celery_singleton_lock.messages.headers import Waiting
-from celery_singleton_lock.worker.parking import Parking
+from celery_singleton_lock.worker.waiting.parking import Parking
 
 from .ours import app_of
 
@@ -101,7 +101,7 @@ class _Run:
         on_conflict="wait", lock_wait_timeout=None, lock_min_hold_from_start=0.0
     )
     expires = time_start = parent_id = None
-    told_call, may_have_its_lock = "", False
+    call_fingerprint, may_have_its_lock = "", False
 
     def __init__(self, key: str, plan: Plan) -> None:
         number = round((time.time() - 3600 * plan.is_first) * 1_000_000)
@@ -109,10 +109,10 @@ class _Run:
         self.may_overlap = plan.limit > 1
         self.waiting = Waiting().at_conflict(Place(number))
         self.delivery = Delivery(
-            new_owner_token(plan.limit), key, number=number, can_go_back=True, can_be_parked=True
+            new_owner_token(plan.limit), key, number=number, can_requeue=True, can_be_parked=True
         )
 
-    def prepare_for_pool(self, is_called: bool) -> None:
+    def prepare_for_pool(self, was_woken_without_slot: bool) -> None:
         """There is no child that would have to know."""
 
 
@@ -158,7 +158,7 @@ class _Worker:
         threading.Thread(target=self._execute, args=(run,), daemon=True).start()
 
     def _receive(self) -> None:
-        is_held_back = self._parking.holds_back(_Run(self._key, self._host.plan))
+        is_held_back = self._parking.try_park(_Run(self._key, self._host.plan))
         assert is_held_back
 
     def _execute(self, run: _Run) -> None:
@@ -182,7 +182,7 @@ def _connected(host: _Host, url: str, number: int) -> Callable[[], object]:
         wanted.holder()
         return threading.Thread(target=partial(wanted.acquire, 3600), daemon=True).start
     shared = AppLocks.of(app)
-    own = AppLocks(shared.address, shared.stop_flag, shared.told_keys)
+    own = AppLocks(shared.address, shared.stop_flag, shared.child_keys)
     own.store.holder(wanted.key)
     return _Worker(host, own, wanted.key, number).start
 

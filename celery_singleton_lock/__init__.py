@@ -29,7 +29,6 @@ What you catch (all are a ``SingletonError``):
 - ``ConfigurationError``, ``KeyDerivationError``: an option, or an argument, makes no sense.
 """
 
-from .by_hand import Lock, lock
 from .callers.results import DuplicateTaskError, SingletonEagerResult, SingletonResult
 from .errors import (
     ConfigurationError,
@@ -41,10 +40,11 @@ from .errors import (
     SingletonError,
     StoreError,
 )
+from .inspection import Locks, locks
 from .locking.lease import Lease
 from .locking.stores.base import LockStatus, Seat, Waiter
+from .manual_lock import Lock, lock
 from .options.policies import Conflict
-from .overview import Locks, locks
 from .signals import (
     LockEvent,
     OutageEvent,

@@ -17,7 +17,7 @@ from django.apps import AppConfig
 from django.core import checks
 
 from .errors import ConfigurationError
-from .options.reading import errors_kept
+from .options.parsing import errors_deferred
 
 
 class SingletonConfig(AppConfig):
@@ -43,10 +43,10 @@ def check_options(**_: Any) -> list[checks.CheckMessage]:
                 id="celery_singleton_lock.W001",
             )
         ]
-    with errors_kept(), _no_checks_by_celery():
+    with errors_deferred(), _no_checks_by_celery():
         current_app.loader.import_default_modules()
         current_app.finalize()
-    # Under errors_kept(), binding stores a task's error in this attribute and does not raise it.
+    # Under errors_deferred(), binding stores a task's error here and does not raise it.
     found = (getattr(task, "_singleton_checked", None) for task in current_app.tasks.values())
     # A wrong setting is an error of each task, in the same words.
     texts = {str(each) for each in found if isinstance(each, ConfigurationError)}

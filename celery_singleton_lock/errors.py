@@ -19,7 +19,7 @@ from dataclasses import asdict, dataclass, field
 from datetime import datetime, timezone
 from typing import Any
 
-from .plain_text import plain
+from .escaping import plain
 
 
 @dataclass(frozen=True)

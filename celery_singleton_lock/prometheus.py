@@ -19,11 +19,11 @@ from prometheus_client.multiprocess import MultiProcessCollector
 from prometheus_client.registry import Collector
 
 from .app.locks import AppLocks
+from .escaping import logger_of, plain
+from .inspection import Locks
 from .locking.keys import name_and_digest
 from .mutexes import new_mutex
 from .options.lock_options import is_enabled
-from .overview import Locks
-from .plain_text import logger_of, plain
 from .signals import lease_lost, lock_acquired, lock_refused, lock_released, outage_began
 
 logger = logger_of(__name__)
@@ -35,7 +35,7 @@ _places: dict[int, str] = {}
 
 
 @worker_process_init.connect
-def _take_place(**_: Any) -> None:
+def _ignore_event(**_: Any) -> None:
     """In a new pool process, note its index in the pool, which names its metrics files.
 
     A child that replaces a dead one then reuses its files, so that they do not pile up.
@@ -45,7 +45,7 @@ def _take_place(**_: Any) -> None:
         _places[os.getpid()] = f"{os.getppid()}-{index}"
 
 
-def _own_place() -> str:
+def _process_id() -> str:
     """The id of this process in the names of its metrics files, in place of the bare pid.
 
     A pool process has the same id as the one that it replaces.
@@ -54,7 +54,7 @@ def _own_place() -> str:
 
 
 if _DIRECTORY in os.environ:  # if files had process ids for names, each dead child would leave one
-    prometheus_values.ValueClass = prometheus_values.MultiProcessValue(_own_place)
+    prometheus_values.ValueClass = prometheus_values.MultiProcessValue(_process_id)
 
 _SECONDS = (0.1, 0.5, 1, 5, 15, 60, 300, 900, 3600)
 _acquired = Counter("celery_singleton_acquired", "Locks that were acquired", ["task"])

@@ -14,12 +14,11 @@ from celery.exceptions import Ignore
 from celery.result import EagerResult
 from celery.signals import task_postrun
 
-from .app.here import lease_here, tell_calls_apart
-from .body.retrying import passing_on
+from .app.context import current_lease, wrap_task_call
+from .body.retry import passing_on
 from .body.run import Run
 from .body.started import defer_started, store_started
-from .by_hand import Lock
-from .callers.followers import follows_current_run
+from .callers.canvas import is_published_by_canvas
 from .callers.results import (
     SingletonEagerResult,
     Skipped,
@@ -28,6 +27,7 @@ from .callers.results import (
     skipped_result,
 )
 from .errors import ConfigurationError, Holder, KeyDerivationError, LockHeldError
+from .escaping import logger_of
 from .internals import (
     is_asked_by_decorator,
     is_made_by_decorator,
@@ -36,22 +36,22 @@ from .internals import (
 )
 from .locking.lease import Lease
 from .locking.store_lease import StoreLease
+from .manual_lock import Lock
 from .messages.delivery import as_received, note_consumer
-from .messages.headers import kept_key_in, next_headers
+from .messages.headers import next_headers, pinned_key_in
 from .options.lock_options import LockOptions, is_enabled
 from .options.names import ATTRIBUTES, GIVEN, check_call_options, option_meant
+from .options.parsing import AppLacksError, are_errors_deferred, lock_options
 from .options.policies import OnConflict
-from .options.reading import AppLacksError, are_errors_kept, lock_options
-from .plain_text import logger_of
 from .publishing.reservations import Call, needs_no_key, publish, signed
+from .worker.brokers.redis_restore import EarlyReturnStep
 from .worker.dead_child import DeadChildrenStep
-from .worker.early_return import EarlyReturnStep
-from .worker.keeping import KeepingStep
+from .worker.local_redelivery import LocalRedeliveryStep
 from .worker.monitoring import Monitoring
-from .worker.parking import ParkingStep, asked_before_the_pool
 from .worker.remote_command import add_remote_command
 from .worker.request import combined_request
-from .worker.revoking import hear_of_revokes
+from .worker.revokes import install_revoke_hooks
+from .worker.waiting.parking import ParkingStep, asked_before_the_pool
 from .worker.worker_check import StoreCheck
 
 logger = logger_of(__name__)
@@ -167,7 +167,7 @@ class SingletonTask(Task):
             options = lock_options(cls, app)
         except ConfigurationError as error:
             cls._singleton_checked = error
-            if are_errors_kept() or isinstance(error, AppLacksError):
+            if are_errors_deferred() or isinstance(error, AppLacksError):
                 app.steps["worker"].add(StoreCheck)  # a worker refuses to start all the same
                 return
             raise
@@ -177,7 +177,7 @@ class SingletonTask(Task):
             setattr(cls, GIVEN, {name: vars(cls).get(name) for name in ATTRIBUTES})
         cls._singleton_checked = options
         cls._singleton_runs = set()
-        tell_calls_apart(cls, Run.of)
+        wrap_task_call(cls, Run.of)
         combine_results(cls)
         defer_started(cls)
         for name in ATTRIBUTES:  # effective values, for people to see
@@ -186,7 +186,7 @@ class SingletonTask(Task):
         throws = cls.throws if isinstance(cls.throws, (tuple, list)) else (cls.throws,)
         cls.throws = (*(each for each in throws if each is not LockHeldError), LockHeldError)
         app.steps["worker"].update((StoreCheck, Monitoring, DeadChildrenStep))
-        app.steps["consumer"].update((EarlyReturnStep, ParkingStep, KeepingStep))
+        app.steps["consumer"].update((EarlyReturnStep, ParkingStep, LocalRedeliveryStep))
 
     @property
     def _singleton_options(self) -> LockOptions | None:
@@ -215,7 +215,7 @@ class SingletonTask(Task):
         ``LeaseLostError``. Write ``lease = self.lease`` in the body, and pass it to the thread.
         ``asyncio.to_thread`` passes it on by itself.
         """
-        return lease_here(self)
+        return current_lease(self)
 
     def lock(self, *args: Any, **kwargs: Any) -> Lock:
         """The lock of a call with these arguments, to be taken by hand.
@@ -262,8 +262,8 @@ class SingletonTask(Task):
             KeyDerivationError: An argument has no lock key.
             LockHeldError: The call is a duplicate, and ``on_conflict`` is "fail".
         """
-        is_follower = follows_current_run(task_id, options)
-        options = self._singleton_checked_call(options, is_follower)
+        is_canvas_step = is_published_by_canvas(task_id, options)
+        options = self._singleton_checked_call(options, is_canvas_step)
         send = partial(super().apply_async, args, kwargs)
         message = {
             "task_id": task_id,
@@ -276,7 +276,7 @@ class SingletonTask(Task):
         own = self._singleton_own_options
         if own and needs_no_key(own, args or (), kwargs or {}) and is_enabled(self.app):
             return send(**signed(message))
-        call = self._singleton_call(args, kwargs, is_follower=is_follower, **options)
+        call = self._singleton_call(args, kwargs, is_canvas_step=is_canvas_step, **options)
         return publish(self, call, message, send) if call else send(**message)
 
     def AsyncResult(self, task_id: str, **kwargs: Any) -> Any:  # noqa: N802
@@ -349,7 +349,7 @@ class SingletonTask(Task):
         # Not earlier: a request class that is named by a string may not be importable before.
         self.Request = combined_request(type(self))
         note_consumer(app, consumer)
-        hear_of_revokes()
+        install_revoke_hooks()
         add_remote_command()
         with asked_before_the_pool(consumer):  # so that worker/parking can hold runs back
             return super().start_strategy(app, consumer, **kwargs)
@@ -378,7 +378,7 @@ class SingletonTask(Task):
             Run.of(self).end(status, retval)
 
     def _singleton_checked_call(
-        self, options: dict[str, Any], is_follower: bool = False
+        self, options: dict[str, Any], is_canvas_step: bool = False
     ) -> dict[str, Any]:
         """The options of one call, checked: it cannot have lock options of its own."""
         if self._singleton_own_options is None or not any(map(option_meant, options)):
@@ -386,7 +386,7 @@ class SingletonTask(Task):
         try:
             check_call_options(self.name, options)
         except ConfigurationError as error:
-            if not is_follower:
+            if not is_canvas_step:
                 raise
             # The call follows a run that has ended. If it was not published, its callers would wait
             # for ever.
@@ -399,27 +399,27 @@ class SingletonTask(Task):
         kwargs: Any,
         serializer: str | None = None,
         headers: Any = None,
-        is_follower: bool = False,
+        is_canvas_step: bool = False,
         **_: Any,
     ) -> Call | None:
         """One call of this task; ``None`` if it takes no lock.
 
-        ``is_follower`` says that the run which has just ended publishes it, such as the next step
-        of a chain. The other arguments are those of :meth:`apply_async`.
+        ``is_canvas_step`` says that the run which has just ended publishes it, such as the next
+        step of a chain. The other arguments are those of :meth:`apply_async`.
         """
         options, args, kwargs = self._singleton_options, args or (), kwargs or {}
         if options is None:
             return None
-        kept = kept_key_in(headers, options.lock_name)
-        if kept:  # a retry, whose arguments may have no key by now
-            return Call(options, kept, args, kwargs, is_key_kept=True)
+        pinned = pinned_key_in(headers, options.lock_name)
+        if pinned:  # a retry, whose arguments may have no key by now
+            return Call(options, pinned, args, kwargs, is_key_pinned=True)
         try:
             self._singleton_check_arguments(args, kwargs)
             return Call.of(options, *self._singleton_as_sent(args, kwargs, serializer))
         except TypeError:
             return None  # Celery raises the same error before it publishes
         except KeyDerivationError as error:
-            if not is_follower:
+            if not is_canvas_step:
                 raise
             # A run that has just succeeded publishes this call, and would fail with an error here.
             logger.error("%s. The call is published, and its own run fails", error)
@@ -439,7 +439,7 @@ class SingletonTask(Task):
             # keep its key.
             key = run.key.removeprefix(run.locks.address.key_prefix)
             call = self.request.args or (), self.request.kwargs or {}
-            return Call(run.options, key, *call, is_key_kept=True)
+            return Call(run.options, key, *call, is_key_pinned=True)
         args = self.request.args if args is None else args
         kwargs = self.request.kwargs if kwargs is None else kwargs
         return self._singleton_call(args, kwargs)

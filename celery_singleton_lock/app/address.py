@@ -8,13 +8,13 @@ from functools import partial
 from typing import Any, cast
 
 from ..errors import ConfigurationError, StoreError
+from ..escaping import logger_of
 from ..locking.keys import probe_key
 from ..locking.stores import store_from_url, tidied
 from ..locking.stores.base import LockStore
 from ..locking.stores.memory import MemoryStore
 from ..options.names import in_own_words, own_words
-from ..options.reading import key_prefix
-from ..plain_text import logger_of
+from ..options.parsing import key_prefix
 
 logger = logger_of(__name__)
 
@@ -99,7 +99,7 @@ def _for_eager_runs(app: Any) -> StoreAddress:
 
 def _from_celery(app: Any) -> StoreAddress | None:
     """The store in the Redis of the result backend or broker; ``None`` if neither is a Redis."""
-    from ..locking.stores.urls import confirmed_by
+    from ..locking.stores.client.urls import confirmed_by
     from .celery_redis import redis_of_celery
 
     found = redis_of_celery(app)

@@ -12,7 +12,7 @@ from redis.exceptions import RedisError
 
 from ..errors import ConfigurationError, StoreError
 from ..internals import redis_options_of, sentinel_pool_of
-from ..locking.stores.urls import SENTINEL, RedisAddress
+from ..locking.stores.client.urls import SENTINEL, RedisAddress
 
 #: Seconds that the broker has to answer. Only a live connection shows its address.
 BROKER_TIMEOUT = 2.0

@@ -10,8 +10,8 @@ from typing import Any
 from celery.utils.dispatch import Signal
 
 from ..errors import Holder
+from ..escaping import logger_of
 from ..options.lock_options import LockOptions
-from ..plain_text import logger_of
 from ..signals import LockEvent
 
 logger = logger_of(__name__)
@@ -25,7 +25,7 @@ def about(task_name: str, task_id: str, lock_key: str | None = None) -> dict[str
     return {"task_name": task_name, "task_id": task_id, "lock_key": lock_key}
 
 
-def tell(
+def emit(
     signal: Signal, sender: Any, options: LockOptions, task_id: str, key: str, **more: Any
 ) -> None:
     """Send a signal about the lock ``key`` of a task with these options, if it has a receiver.

@@ -15,20 +15,20 @@ from celery.utils.dispatch import Signal
 from celery.worker import state as worker_state
 
 from ..errors import ConfigurationError, StoreError
+from ..escaping import known_as, logger_of
 from ..locking.child_lease import ChildLease, RunInChild
 from ..locking.keys import bucket_keys, probe_key
 from ..locking.renewal import LeaseRenewer
 from ..locking.store_lease import StoreLease
 from ..locking.stores.base import Claim, LockStore, Place, limit_in
 from ..options.lock_options import LockOptions
-from ..plain_text import known_as, logger_of
 from ..signals import lease_lost, lock_acquired, lock_released
 from .address import StoreAddress, find_store
-from .errands import Errands
-from .events import tell
-from .here import Mark, mark_here
+from .background import BackgroundJobs
+from .context import ExecutionId, owner_here
+from .events import emit
 from .outages import Outages
-from .shared_memory import StopFlag, ToldKeys
+from .shared_memory import ChildKeys, StopFlag
 
 logger = logger_of(__name__)
 
@@ -43,22 +43,22 @@ class AppLocks:
     Args:
         address: Where the store is.
         stop_flag: Set when the worker stops; shared with the processes that it forks.
-        told_keys: The lock keys that those processes pass to the main process, in shared memory.
+        child_keys: The lock keys that those processes pass to the main process, in shared memory.
     """
 
-    def __init__(self, address: StoreAddress, stop_flag: StopFlag, told_keys: ToldKeys) -> None:
+    def __init__(self, address: StoreAddress, stop_flag: StopFlag, child_keys: ChildKeys) -> None:
         self.address = address
         #: Where the locks live.
         self.store: LockStore = address.new_store()
         self.stop_flag = stop_flag
-        self.told_keys = told_keys
+        self.child_keys = child_keys
         #: What this process knows of the store's outages.
         self.outages = Outages(self.store)
         #: Held locks, by thread (or greenlet, or asyncio task) and key. They are re-entrant there.
-        self._holds: dict[tuple[Mark, str], Hold] = {}
-        self._renewer = LeaseRenewer(on_outage=partial(self.outages.tell, "leases"))
+        self._holds: dict[tuple[ExecutionId, str], Hold] = {}
+        self._renewer = LeaseRenewer(on_outage=partial(self.outages.record, "leases"))
         #: Runs the store calls of the worker's main process in a thread.
-        self.errands = Errands()
+        self.background = BackgroundJobs()
         #: In the main process of a prefork worker: bodies run in children.
         self.runs_in_children = False
         #: Seconds by which the store's clock is ahead, once :meth:`check` has asked.
@@ -80,8 +80,8 @@ class AppLocks:
             address = vars(app).get(_ADDRESS) or find_store(app)
             vars(app)[_ADDRESS] = address
             stop_flag = vars(app).setdefault("_singleton_stop_flag", StopFlag())
-            told_keys = vars(app).setdefault("_singleton_told_keys", ToldKeys())
-            found = vars(app).setdefault(name, cls(address, stop_flag, told_keys))
+            child_keys = vars(app).setdefault("_singleton_told_keys", ChildKeys())
+            found = vars(app).setdefault(name, cls(address, stop_flag, child_keys))
         return found  # type: ignore[no-any-return]
 
     @staticmethod
@@ -104,7 +104,7 @@ class AppLocks:
         Raises:
             ConfigurationError: That lease allows more runs than ``limit``.
         """
-        hold = self._holds.get((mark_here(), key)) if self._holds else None
+        hold = self._holds.get((owner_here(), key)) if self._holds else None
         if not (hold and hold.lease.is_held and not hold.is_abandoned()):
             return None
         outer = limit_in(hold.lease.request.owner_token)
@@ -129,15 +129,15 @@ class AppLocks:
         """Start the renewal thread while a run waits, so that it is ready when the lock comes."""
         self._renewer.start()
 
-    def keep(self, hold: Hold) -> None:
-        """Renew the lease of a hold, and let nested calls find it, until :meth:`let_go`."""
-        self._holds[hold.here] = hold
-        self._renewer.keep(hold.lease, hold.lose, hold.is_abandoned)
+    def start_renewing(self, hold: Hold) -> None:
+        """Renew the lease of a hold, and let nested calls find it, until :meth:`release_lease`."""
+        self._holds[hold.owner_and_key] = hold
+        self._renewer.add(hold.lease, hold.lose, hold.is_abandoned)
 
     def forget(self, hold: Hold) -> None:
         """Unregister a hold, so that nested calls no longer find its lease. Releases nothing."""
-        if self._holds.get(hold.here) is hold:  # a later hold may have replaced it
-            self._holds.pop(hold.here, None)
+        if self._holds.get(hold.owner_and_key) is hold:  # a later hold may have replaced it
+            self._holds.pop(hold.owner_and_key, None)
 
     def __str__(self) -> str:
         return f"{self.store} (from {self.address.origin})"
@@ -170,7 +170,7 @@ class AppLocks:
     def renew_for_child(self, claim: Claim, run: RunInChild, pid: int) -> ChildLease:
         """From the main process, renew the lock of the child ``pid`` until its body has ended."""
         lease = ChildLease(self.store, claim, run, pid)
-        self._renewer.keep(lease, lambda _: None)  # only the child reacts to a lost lease
+        self._renewer.add(lease, lambda _: None)  # only the child reacts to a lost lease
         return lease
 
     def take_away(self, key: str) -> bool:
@@ -198,7 +198,7 @@ class AppLocks:
         except (StoreError, ValueError) as error:  # ValueError: a message named an invalid key
             logger.warning("%s; what is reserved for %s expires by itself", error, task_id)
 
-    def let_go(self, lease: StoreLease, has_succeeded: bool = False) -> bool:
+    def release_lease(self, lease: StoreLease, has_succeeded: bool = False) -> bool:
         """Release a lease in any state, and stop renewing it. Returns whether that freed it."""
         try:
             return lease.release(has_succeeded)
@@ -230,7 +230,7 @@ class Hold:
         at: str,
         on_lost: Callable[[], object],
     ) -> None:
-        self.lease, self.here = lease, (mark_here(), lease.key)
+        self.lease, self.owner_and_key = lease, (owner_here(), lease.key)
         self._locks, self._owner, self._on_lost = locks, weakref.ref(owner), on_lost
         self._about, self._at = about, at
         self._began_at = time.monotonic()
@@ -249,14 +249,14 @@ class Hold:
 
     def begin(self, waited: float = 0.0, requeues: int = 0) -> None:
         """Send ``lock_acquired``, and have the lease send ``lock_released`` when it is freed."""
-        self.lease.on_freed = self._tell_end
+        self.lease.on_freed = self._emit_end
         if lock_acquired.receivers:
-            self._tell(lock_acquired, waited=waited, requeues=requeues)
+            self._emit(lock_acquired, waited=waited, requeues=requeues)
 
     def lose(self, _: object = None) -> None:
         """Handle a lost lease: unregister the hold, call ``on_lost`` and send ``lease_lost``."""
         self._locks.forget(self)  # its owner may never call end()
-        self._tell_end(lease_lost)
+        self._emit_end(lease_lost)
 
     def end(self, has_succeeded: bool = False) -> bool:
         """Release the lock.
@@ -268,12 +268,12 @@ class Hold:
             StoreError: The store did not answer. The lock expires.
         """
         self._locks.forget(self)
-        is_freed = self._locks.let_go(self.lease, has_succeeded)
+        is_freed = self._locks.release_lease(self.lease, has_succeeded)
         if not is_freed and self.lease.is_lost:
             self.lose()
         return is_freed
 
-    def _tell_end(self, signal: Signal = lock_released) -> None:
+    def _emit_end(self, signal: Signal = lock_released) -> None:
         """Send ``lock_released`` or ``lease_lost``, and call ``on_lost`` for a loss.
 
         Only the first call does so: the renewal thread and the owner may both notice the end.
@@ -285,8 +285,8 @@ class Hold:
         if signal is lease_lost:
             self._on_lost()
         if signal.receivers:
-            self._tell(signal, held=time.monotonic() - self._began_at)
+            self._emit(signal, held=time.monotonic() - self._began_at)
 
-    def _tell(self, signal: Signal, **more: Any) -> None:
+    def _emit(self, signal: Signal, **more: Any) -> None:
         key, token = self.lease.key, self.lease.fencing_token
-        tell(signal, *self._about, key, fencing_token=token, at=self._at, **more)
+        emit(signal, *self._about, key, fencing_token=token, at=self._at, **more)

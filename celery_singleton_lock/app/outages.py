@@ -5,8 +5,8 @@ from __future__ import annotations
 import time
 
 from ..errors import StoreError
+from ..escaping import logger_of
 from ..locking.stores.base import LockStore
-from ..plain_text import logger_of
 from ..signals import OutageEvent, outage_began, outage_ended
 
 logger = logger_of(__name__)
@@ -32,7 +32,7 @@ class Outages:
         #: Until when eager runs need not ask the store again, and why.
         self.remembered: tuple[float, str] | None = None
 
-    def note_absence(
+    def record_failure(
         self, error: StoreError, key: str, meanwhile: str = "runs go back to their queue"
     ) -> None:
         """Log and signal that the store does not answer, once per outage.
@@ -48,9 +48,9 @@ class Outages:
                 meanwhile,
                 key,
             )
-            self.tell("runs", error)
+            self.record("runs", error)
 
-    def note_presence(self, key: str) -> None:
+    def record_success(self, key: str) -> None:
         """Note that the store has answered for ``key``. If that ends an outage, log and signal it.
 
         Only the server that was away counts: in a cluster, the others answer all the time.
@@ -58,7 +58,7 @@ class Outages:
         if self.unanswered and self._store.is_same_server(self.unanswered, key):
             self.unanswered, self.remembered = "", None
             logger.info("The lock store %s answers again", self._store)
-            self.tell("runs", None)
+            self.record("runs", None)
 
     def remember(self, error: StoreError, seconds: float) -> None:
         """Cache the error for ``seconds``, so that eager runs fail without asking the store."""
@@ -70,7 +70,7 @@ class Outages:
         if time.monotonic() < until:
             raise StoreError(reason, is_unsent=True)
 
-    def tell(self, who: str, error: StoreError | None) -> None:
+    def record(self, who: str, error: StoreError | None) -> None:
         """Record whether ``who`` reaches the store, and send a signal if an outage begins or ends.
 
         Args:

@@ -24,7 +24,7 @@ class StopFlag:
         return bool(self._shared[0])
 
 
-class ToldKeys:
+class ChildKeys:
     """Lock keys that only a child can derive, for the main process that forked the child.
 
     They are in memory that both processes see, with one slot per child. The main process does not
@@ -36,14 +36,14 @@ class ToldKeys:
     def __init__(self) -> None:
         self._shared = mmap.mmap(-1, self._SLOTS * self._SIZE)  # costs memory only where it is used
 
-    def tell(self, owner_token: str, key: str) -> None:
+    def write(self, owner_token: str, key: str) -> None:
         """In a child, write a run's lock key to shared memory for the main process, if it fits."""
         text = f"{owner_token} {key}\0".encode("utf-8", "surrogatepass")
         if len(text) <= self._SIZE:
             start = self._slot_of(os.getpid())
             self._shared[start : start + len(text)] = text
 
-    def told(self, pid: int, owner_token: str) -> str | None:
+    def read(self, pid: int, owner_token: str) -> str | None:
         """The lock key that the child ``pid`` wrote for this owner token, or ``None``."""
         start = self._slot_of(pid)
         text, _, _ = self._shared[start : start + self._SIZE].partition(b"\0")

@@ -15,6 +15,7 @@ from difflib import get_close_matches
 from typing import Any, NamedTuple
 
 from ..errors import ConfigurationError, Holder, StoreError
+from ..escaping import bare
 from ..locking.keys import (
     BUCKETS,
     is_wildcard,
@@ -25,7 +26,6 @@ from ..locking.keys import (
 )
 from ..locking.stores.base import LockStatus
 from ..options.lock_options import LockOptions
-from ..plain_text import bare
 from .locks import AppLocks
 
 MARKER = ", for all of "

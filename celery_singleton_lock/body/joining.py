@@ -9,14 +9,14 @@ from typing import TYPE_CHECKING
 
 from celery import states
 
-from ..callers.followers import fail_followers
+from ..callers.canvas import fail_downstream
 from ..callers.result_backend import StoredOutcome, stored_outcome
 from ..errors import LockHeldError, StoreError
+from ..escaping import logger_of
 from ..locking.keys import beside
 from ..locking.stores.base import LockRequest
 from ..options.policies import requeue_delay
-from ..plain_text import logger_of
-from .going_back import go_back
+from .requeue import requeue
 
 if TYPE_CHECKING:
     from .run import Run
@@ -38,7 +38,7 @@ def await_outcome(run: Run) -> StoredOutcome | None:
     counts too.
 
     Raises:
-        PutBack: The lock is free, but an outcome may still come. The run was requeued to wait.
+        Requeued: The lock is free, but an outcome may still come. The run was requeued to wait.
     """
     outcome = stored_outcome(run.task, run.waiting.joined)
     if outcome.is_sharable:
@@ -90,7 +90,7 @@ def _wait_with_lock_free(run: Run, left: float) -> None:
     log_args = run.task.name, run.id, waiting.joined
     logger.debug(line, *log_args, extra=run.fields)  # the start of the wait was logged at INFO
     waiting = replace(waiting, free_for=waiting.free_for + countdown)
-    go_back(run, countdown, waiting, LockHeldError(line % log_args))
+    requeue(run, countdown, waiting, LockHeldError(line % log_args))
 
 
 def outcome_in_hand(run: Run) -> StoredOutcome | None:
@@ -124,6 +124,6 @@ def end_as(run: Run, outcome: StoredOutcome) -> None:
     log_args = run.task.name, run.id, run.waiting.joined
     logger.info("Task %s[%s] ends with the outcome of %s", *log_args, extra=run.fields)
     if outcome.state == states.FAILURE:
-        fail_followers(run.task, outcome.result)
+        fail_downstream(run.task, outcome.result)
         raise outcome.result
     run.shared = (outcome.result,)  # returned in place of the body's value, even if it is None

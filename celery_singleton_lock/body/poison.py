@@ -10,7 +10,7 @@ import time
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from ..callers.followers import fail_followers
+from ..callers.canvas import fail_downstream
 from ..errors import DeliveryLimitError, SingletonError, StoreError
 from ..locking.keys import message_key
 
@@ -33,7 +33,7 @@ def fail_if_deadly(run: Run) -> None:
     delivery, task = run.delivery, run.task
     if delivery.limit is None or not task.acks_late:
         return
-    name = message_key(run.key, "starts", delivery.mark_of(run.id))
+    name = message_key(run.key, "starts", delivery.message_digest(run.id))
     starts = 0
     with suppress(StoreError):
         starts = run.locks.store.count_start(name, delivery.owner_token, REMEMBERED_FOR)
@@ -43,7 +43,7 @@ def fail_if_deadly(run: Run) -> None:
         f"The worker of {task.name}[{run.id}] has died each time that it ran, and the delivery "
         f"limit of its queue is {delivery.limit}"
     )
-    fail_followers(task, error)
+    fail_downstream(task, error)
     raise error
 
 

@@ -14,12 +14,13 @@ from typing import Any, TypeVar
 
 from celery import states
 
+from ..app.context import NO_LEASE, RUN, enter, leave
 from ..app.events import about
-from ..app.here import NO_LEASE, RUN, enter, leave
-from ..app.left_over import KeptLock, give_back_left_over
 from ..app.locks import AppLocks, Hold
-from ..callers.results import PutBack, end_succeeded_copy
+from ..app.orphans import KeptLock, release_if_orphaned
+from ..callers.results import Requeued, end_succeeded_copy
 from ..errors import StoreError
+from ..escaping import known_as, logger_of
 from ..locking.keys import queued_key
 from ..locking.lease import Lease, NestedLease
 from ..locking.store_lease import StoreLease, new_owner_token
@@ -39,24 +40,23 @@ from ..messages.delivery import DELIVERY, UNSEEN, Delivery
 from ..messages.headers import (
     GENERATION,
     HEADER,
-    KEPT_KEY,
     NEVER,
     OWN,
+    PINNED_KEY,
     RESERVED,
     Waiting,
     generation_in,
-    kept_key_in,
+    pinned_key_in,
     reserved_in,
 )
 from ..options.lock_options import LockOptions, ignores_result
 from ..options.policies import requeue_delay
-from ..plain_text import known_as, logger_of
-from .aborting import Abort
-from .contender import Contender
-from .going_back import as_told_to_eager_run, ask_again
+from .abort import Abort
+from .conflict import ConflictHandler
 from .joining import await_outcome, end_as, outcome_in_hand
 from .paused import successor_of
 from .poison import fail_if_deadly
+from .requeue import ask_again, with_eager_advice
 
 logger = logger_of(__name__)
 
@@ -112,7 +112,7 @@ class Run:
     _is_released = False
     _has_left = False
     #: Whether the message carries the lock key of an earlier attempt, with other arguments.
-    _is_key_kept = False
+    _is_key_pinned = False
     #: Seconds that the run has waited for its lock.
     _waited = 0.0
 
@@ -134,7 +134,7 @@ class Run:
         delivery = (request.properties or {}).get(DELIVERY)
         # Trust only a tuple, which the main process has made. A value from the wire is a list.
         self.delivery = Delivery._make(delivery) if isinstance(delivery, tuple) else UNSEEN
-        self.waiting = Waiting.told_by(self.headers) if HEADER in self.headers else NEVER
+        self.waiting = Waiting.from_headers(self.headers) if HEADER in self.headers else NEVER
         if (request.delivery_info or {}).get("redelivered"):
             self.waiting = replace(self.waiting, is_redelivered=True)
         setattr(request, RUN, self)
@@ -194,7 +194,7 @@ class Run:
         except StoreError as error:  # the store's address comes from the broker, which is away
             if not self.is_eager:
                 raise
-            raise as_told_to_eager_run(error) from error
+            raise with_eager_advice(error) from error
 
     def _find_key(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
         """The lock key. As a rule, the worker's main process has derived it from the message.
@@ -203,23 +203,27 @@ class Run:
         main process. That header is removed in any case.
         """
         delivery, options, prefix = self.delivery, self.options, self.locks.address.key_prefix
-        kept = kept_key_in(self.headers, options.lock_name) if KEPT_KEY in self.headers else None
-        self.headers.pop(KEPT_KEY, None)  # a retry may have other arguments
-        self._is_key_kept = bool(kept)
+        pinned = (
+            pinned_key_in(self.headers, options.lock_name) if PINNED_KEY in self.headers else None
+        )
+        self.headers.pop(PINNED_KEY, None)  # a retry may have other arguments
+        self._is_key_pinned = bool(pinned)
         # Prefer the main process's key, even if a base class has changed the arguments since. That
         # process frees the lock of a killed child, so both must use the same key.
         if delivery.key:
             return delivery.key
-        key = prefix + kept if kept else options.key(prefix, args, kwargs)
+        key = prefix + pinned if pinned else options.key(prefix, args, kwargs)
         if delivery.owner_token:
-            self.locks.told_keys.tell(delivery.owner_token, key)
+            self.locks.child_keys.write(delivery.owner_token, key)
         return key
 
     def _new_lease(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> StoreLease:
         """Build the run's lease, with its request to the store. This does not acquire the lock."""
         task, options, request = self.task, self.options, self.task.request
-        call = options.told_call(
-            "" if self._is_key_kept else self.key,  # a kept key is not derived from these arguments
+        call = options.call_fingerprint(
+            ""
+            if self._is_key_pinned
+            else self.key,  # a kept key is not derived from these arguments
             args,
             kwargs,
             is_ignored=ignores_result(task, vars(request)),
@@ -230,7 +234,7 @@ class Run:
         if not owner_token:  # an eager run. A worker has checked the store when it started
             self.locks.check_limit(options)
             owner_token = new_owner_token(options.lock_limit)
-        if options.may_be_kept:
+        if options.may_redeliver_locally:
             message = self._message_id(request) or owner_token
             claimant = Attempt.of(claimant, message, options.lock_min_hold_from_start)
         key, reserved, generation, mark = self.key, None, None, None
@@ -251,20 +255,20 @@ class Run:
         is_continued = self.retries or request.get("replaced_task_nesting")
         if is_continued or (self.waiting.is_redelivered and not message_id):
             return CONTINUED
-        return message_id and self.delivery.mark_of(self.id)
+        return message_id and self.delivery.message_digest(self.id)
 
     def _take(self) -> None:
         """Acquire the lock and drop the headers of the wait, or raise as the policy decides."""
         if self.options.on_conflict == "debounce":
             self._end_if_a_newer_call_comes()
         elif RESERVED in self.headers and (successor := successor_of(self)):
-            Contender(self).end_as_duplicate_of(successor)
+            ConflictHandler(self).end_as_duplicate_of(successor)
         answer = self.acquire(self._place())
         if not answer.is_acquired:
-            Contender(self).meet(answer)
+            ConflictHandler(self).meet(answer)
         waiting = self.waiting
         self._waited = 0.0 if waiting.since is None else waiting.seconds()
-        if waiting.told:  # the start of the wait was logged, so log its end
+        if waiting.logged:  # the start of the wait was logged, so log its end
             log_args = self.task.name, self.id, self._waited, self.key
             fields = {**self.fields, "waited": self._waited}
             logger.info("Task %s[%s] has its lock after %.1f s: %s", *log_args, extra=fields)
@@ -282,7 +286,7 @@ class Run:
         call = delayed_call(self.task, self.key, claimant, self.delivery.headers)
         newer = self.ask(partial(self.locks.store.newer_delayed, call)) if call else None
         if newer:
-            Contender(self).meet(Acquisition(False, newer, is_superseded=True))
+            ConflictHandler(self).meet(Acquisition(False, newer, is_superseded=True))
 
     def _place(self) -> Place | None:
         """The place in line to ask for in case the lock is held; ``None`` to stay out of line.
@@ -301,7 +305,7 @@ class Run:
             return None
         # None: it waits in its slot. 0.0: in the main process. Else: seconds in its queue.
         due_in, can_be_parked = None, self.delivery.can_be_parked
-        if self.can_go_back:
+        if self.can_requeue:
             due_in = 0.0 if can_be_parked else self.delay
         # The store numbers a run that will poll. With a number of its own it would not look new,
         # and each run that was ever served would count as one that has passed it.
@@ -313,7 +317,7 @@ class Run:
         task, task_id, key = self.task, self.id, self.key  # on_lost() must not keep the run alive
         token, abort = self.own_lease.fencing_token, None
         if self.options.on_lease_lost == "abort":
-            abort = self._abort = Abort.here(getattr(task.run, "__code__", None))
+            abort = self._abort = Abort.for_current_thread(getattr(task.run, "__code__", None))
 
         def on_lost() -> None:
             if abort:
@@ -330,7 +334,7 @@ class Run:
 
         signal_args = task, self.options, task_id
         hold = self._hold = Hold(self.locks, self.own_lease, self, signal_args, "start", on_lost)
-        self.locks.keep(hold)
+        self.locks.start_renewing(hold)
         return hold
 
     def _end_if_a_copy_has_succeeded(self) -> None:
@@ -367,7 +371,7 @@ class Run:
             self.headers[GENERATION] = answer.generation
         if answer.kept_since:  # after a restart of Redis, it may be kept for a run that has ended
             kept = KeptLock(self.key, answer.holder, answer.kept_since, answer.is_stored)
-            if self.ask(partial(give_back_left_over, self.locks, self.task, self.options, kept)):
+            if self.ask(partial(release_if_orphaned, self.locks, self.task, self.options, kept)):
                 return self.acquire(place, seconds)
         return self._with_pause_first(answer) if answer.pause else answer
 
@@ -397,7 +401,7 @@ class Run:
 
         Raises:
             StoreError: The run is eager, and the store did not answer.
-            PutBack: The store did not answer; the run is in its queue again.
+            Requeued: The store did not answer; the run is in its queue again.
             Reject, StoreError: Neither the store nor the broker answers, and the worker stops.
         """
         outages, asked_at = self.locks.outages, time.time()
@@ -411,7 +415,7 @@ class Run:
         if failure:  # outside the except block, or the error that ends the run would chain it
             answer = ask_again(self, question, failure, asked_at)
         if outages.unanswered:
-            outages.note_presence(self.key)
+            outages.record_success(self.key)
         if self.waiting.away_since is not None:
             self.waiting = self.waiting.after_outage()
         return answer
@@ -448,9 +452,9 @@ class Run:
         return requeue_delay(self.waiting.requeues)
 
     @property
-    def can_go_back(self) -> bool:
+    def can_requeue(self) -> bool:
         """Whether the run can go back to its queue now."""
-        return self.delivery.can_go_back and self.stays_until <= time.monotonic()
+        return self.delivery.can_requeue and self.stays_until <= time.monotonic()
 
     # --- the end ---
 
@@ -474,12 +478,12 @@ class Run:
             leave(self)
         self._has_left = True
         if RESERVED in self.headers:  # the run has never started
-            comes_again = isinstance(retval, PutBack) or getattr(retval, "requeue", False)
+            comes_again = isinstance(retval, Requeued) or getattr(retval, "requeue", False)
             # If Celery does not say how it has ended, the worker's main process knows.
             if not (comes_again or state in (None, states.RETRY)):
-                self.give_back_reservation()
+                self.cancel_reservation()
 
-    def give_back_reservation(self) -> None:
+    def cancel_reservation(self) -> None:
         """Free what was reserved for the run when it was published, because it will not start."""
         reserved = reserved_in(self.headers)
         del self.headers[RESERVED]
@@ -499,7 +503,7 @@ class Run:
             if self._hold:
                 self._hold.end(has_succeeded)
             else:
-                self.locks.let_go(lease, has_succeeded)
+                self.locks.release_lease(lease, has_succeeded)
         except StoreError as error:
             # Without a fencing token the run never got the lock, and the outage is logged already.
             level = logging.WARNING if lease.fencing_token else logging.DEBUG

@@ -10,8 +10,8 @@ from celery.exceptions import Ignore, TaskRevokedError
 from celery.result import AsyncResult, EagerResult
 
 from ..errors import Holder, LockHeldError
+from ..escaping import logger_of
 from ..internals import is_of_package
-from ..plain_text import logger_of
 
 logger = logger_of(__name__)
 
@@ -131,21 +131,21 @@ def end_succeeded_copy(task: Any) -> NoReturn:
     raise Ignore("a copy of its message has succeeded")
 
 
-class PutBack(Ignore):
+class Requeued(Ignore):
     """Strictly private: tells the worker's main process that this run went back to its queue."""
 
 
-class Kept(PutBack):
+class RedeliverLocally(Requeued):
     """Strictly private: tells the main process to keep this run, which its queue did not take back.
 
     Args:
         reason: Why the run does not go on now.
-        told: The headers that the run's next message would have had in place of the present ones.
+        new_headers: The headers that would have changed in the run's next message.
     """
 
-    def __init__(self, reason: str, told: dict[str, Any]) -> None:
-        super().__init__(reason, told)
-        self.told = told
+    def __init__(self, reason: str, new_headers: dict[str, Any]) -> None:
+        super().__init__(reason, new_headers)
+        self.new_headers = new_headers
 
 
 def skipped_result(result: Any, throw: bool) -> EagerResult:

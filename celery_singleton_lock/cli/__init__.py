@@ -10,11 +10,11 @@ from typing import Any
 
 import click
 
-from .acting import release
 from .doctor import doctor
 from .holder import holder
 from .listing import list_
 from .pausing import pause, resume
+from .release import release
 from .why import why
 
 

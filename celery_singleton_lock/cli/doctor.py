@@ -10,12 +10,12 @@ import click
 
 from ..app.locks import AppLocks
 from ..app.task_pauses import TaskPauses
+from ..escaping import plain
 from ..options.names import in_own_words
-from ..plain_text import plain
-from ..worker.advice import on_missing_time_limits, on_setup, tasks_that_lock
+from ..worker.diagnostics import PACKAGES
 from ..worker.pools import Pool
-from ..worker.setup import PACKAGES
-from .asking import NO, Verb, as_json, timeout
+from ..worker.startup_warnings import on_missing_time_limits, on_setup, tasks_that_lock
+from .common import NO, Verb, as_json, timeout
 from .fleet import (
     Fleet,
     Setup,
@@ -25,8 +25,8 @@ from .fleet import (
     pools_of,
     unread_queues,
 )
-from .messages import Queues, queue_of
-from .showing import said_of_task, say, say_json, task_pause_as_data
+from .output import said_of_task, say, say_json, task_pause_as_data
+from .queues import Queues, queue_of
 from .tables import Column, say_table
 
 _COLUMNS = (

@@ -13,14 +13,14 @@ from celery.exceptions import CeleryCommandException
 
 from ..app.locks import AppLocks
 from ..app.task_pauses import TaskPause
+from ..inspection import Locks
 from ..locking.keys import probe_key
 from ..locking.stores.base import Claimant, LockRequest
-from ..overview import Locks
+from ..worker.diagnostics import setup_of
 from ..worker.pools import Pool, name_of, pool_named
 from ..worker.remote_command import COMMAND
-from ..worker.setup import setup_of
-from .asking import ask_workers
-from .seen import SeenLock, locks_and_pauses
+from .common import ask_workers
+from .views import SeenLock, locks_and_pauses
 
 #: Seconds by which two clocks may differ without a warning.
 CLOCKS_DIFFER = 1.0
@@ -114,13 +114,13 @@ def pools_of(app: Any, setups: Mapping[str, Setup], seconds: float) -> dict[str,
     return pools
 
 
-def _name_and_lock(told: str) -> tuple[str, str]:
+def _name_and_lock(text: str) -> tuple[str, str]:
     """Split an entry of ``inspect registered`` into the task's name and its lock options.
 
     An entry reads ``shop.report [lock_name=shop.report lock_scope=one_running]``. Memory addresses,
     as in the repr of a function, are removed so that workers can be compared.
     """
-    name, _, lock = told.partition(" [")
+    name, _, lock = text.partition(" [")
     return name, _ADDRESS.sub("", lock.removesuffix("]"))
 
 
@@ -181,13 +181,13 @@ def _on_places(fleet: Fleet) -> Iterator[str]:
     They are compared with each other and with this process. ``sees_us`` says whether a worker has
     seen the probe lock that this process held.
     """
-    workers_by_place = defaultdict(list)
+    workers_by_store = defaultdict(list)
     for worker, setup in fleet.setups.items():
         if setup.get("store_error"):
             yield f"{worker} cannot reach its locks: {setup['store_error']}"
         elif setup["is_enabled"]:
-            workers_by_place[setup["sees_us"], setup["locks"], setup["key_prefix"]].append(worker)
-    places = _merged(workers_by_place)
+            workers_by_store[setup["sees_us"], setup["locks"], setup["key_prefix"]].append(worker)
+    places = _merged(workers_by_store)
     here = f"{fleet.here['locks']}, with the prefix {fleet.here['key_prefix']}"
     if len(places) > 1:
         where = "; ".join(

@@ -10,18 +10,17 @@ import click
 from celery.bin.base import CeleryOption
 
 from ..app.task_pauses import TaskPauses
-from ..by_hand import lock
 from ..errors import KeyDerivationError
+from ..escaping import plain
+from ..inspection import Locks
 from ..locking.keys import name_and_digest
-from ..overview import Locks
-from ..plain_text import plain
-from ..worker.advice import tasks_that_lock
-from .alive import RunStates, said_of
-from .asking import NO, Verb, as_json, timeout
+from ..manual_lock import lock
+from ..worker.startup_warnings import tasks_that_lock
+from .common import NO, Verb, as_json, timeout
 from .fleet import why_locks_may_be_elsewhere
-from .naming import names_meant, only_lock_name
-from .seen import SeenLock, look_at
-from .showing import (
+from .liveness import RunStates, said_of
+from .lookup import names_meant, only_lock_name
+from .output import (
     counted,
     has_been,
     say,
@@ -32,7 +31,8 @@ from .showing import (
     span,
     whose,
 )
-from .typed import arguments_of, call_in, keywords_of, other_spellings, value_of
+from .parsing import arguments_of, call_in, keywords_of, other_spellings, value_of
+from .views import SeenLock, look_at
 
 
 class _Call(NamedTuple):
@@ -77,7 +77,7 @@ def holder(ctx: click.Context, /, task: str, is_json: bool, timeout: float, **ty
     if is_json:
         say_json(ctx, run_states.as_data(status))
     else:
-        say(ctx, status.key, *_told(status, run_states))
+        say(ctx, status.key, *_sentences(status, run_states))
         if is_free:
             say(ctx, *_others_like(call), *why_locks_may_be_elsewhere(app, timeout))
     if is_free:
@@ -212,7 +212,7 @@ def _spelled_otherwise(call: _Call) -> Iterator[_Call]:
         )
 
 
-def _told(status: SeenLock, run_states: RunStates) -> list[str]:
+def _sentences(status: SeenLock, run_states: RunStates) -> list[str]:
     """The lines to print about a lock: its holders, its pause, and how many runs wait."""
     pause = status.pause
     if status.holder is None and pause is None:

@@ -9,17 +9,17 @@ import click
 from celery.bin.base import CeleryOption
 
 from ..app.task_pauses import is_of_task
+from ..escaping import plain
+from ..inspection import Locks
 from ..locking.keys import is_wildcard, name_and_digest, wildcard_keys
-from ..overview import Locks
-from ..plain_text import plain
-from .alive import DEAD, GONE, SILENT, RunStates, is_alive
-from .asking import Verb, arguments_of, as_json, timeout
+from .common import Verb, arguments_of, as_json, timeout
 from .fleet import why_locks_may_be_elsewhere
-from .naming import names_meant
-from .seen import SeenLock, locks_and_pauses
-from .showing import age, said_of_task, say, say_guess, say_json, short, span
+from .liveness import DEAD, GONE, SILENT, RunStates, is_alive
+from .lookup import names_meant
+from .output import age, said_of_task, say, say_guess, say_json, short, span
+from .parsing import duration, names_like
 from .tables import Column, cut_middle, cut_start, say_table
-from .typed import duration, names_like
+from .views import SeenLock, locks_and_pauses
 
 #: The states from the store, and "dead", derived from workers' answers and missed renewals.
 STATES = ("held", "handed_over", "reserved", "kept", "paused", "free", "dead")

@@ -10,13 +10,12 @@ import click
 from ..app.task_pauses import TaskPause, is_of_task
 from ..locking.keys import name_and_digest
 from ..locking.stores.base import Waiter
-from ..worker.advice import tasks_that_lock
 from ..worker.remote_command import COMMAND
-from .alive import RunStates, said_of
-from .asking import ask_workers
-from .naming import MOST_NAMED
-from .seen import SeenLock
-from .showing import (
+from ..worker.startup_warnings import tasks_that_lock
+from .common import ask_workers
+from .liveness import RunStates, said_of
+from .lookup import MOST_NAMED
+from .output import (
     as_data,
     counted,
     has_been,
@@ -27,9 +26,10 @@ from .showing import (
     short,
     task_pause_as_data,
 )
+from .views import SeenLock
 
 
-def tell_of_locks(
+def print_locks(
     ctx: click.Context,
     found: Sequence[SeenLock],
     paused: TaskPause | None,

@@ -14,15 +14,15 @@ from celery.exceptions import CeleryCommandException
 
 from ..app.task_pauses import TaskPauses
 from ..errors import ConfigurationError, Holder
+from ..escaping import plain
+from ..inspection import Locks
 from ..locking.keys import is_wildcard, name_and_digest, wildcard_keys
-from ..overview import Locks
-from ..plain_text import plain
-from .asking import Verb, end_with_no, timeout
+from .common import Verb, end_with_no, timeout
 from .fleet import Setup, ask_setups, workers_with
-from .naming import key_of, lock_name_in, names_meant, only_lock_name
-from .seen import with_seats
-from .showing import confirm, is_in_queue, paused_by, short, span, whose
-from .typed import duration
+from .lookup import key_of, lock_name_in, names_meant, only_lock_name
+from .output import confirm, is_in_queue, paused_by, short, span, whose
+from .parsing import duration
+from .views import with_seats
 
 #: Seconds that "pause" allows for connecting to the broker, beside those for the workers' answers.
 CONNECTS_IN = 1.0

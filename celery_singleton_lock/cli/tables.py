@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 import click
 
-from ..plain_text import plain
+from ..escaping import plain
 
 #: Characters between two columns.
 GAP = 2

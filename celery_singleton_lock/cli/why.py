@@ -17,19 +17,17 @@ from celery.exceptions import CeleryCommandException
 
 from ..app.task_pauses import TaskPause
 from ..errors import Holder, KeyDerivationError, LockHeldError
+from ..escaping import bare
+from ..inspection import Locks
 from ..locking.keys import name_and_digest
 from ..locking.stores.base import Waiter
-from ..overview import Locks
-from ..plain_text import bare
-from ..worker.advice import tasks_that_lock
 from ..worker.remote_command import COMMAND
-from .alive import DEAD, GONE, SILENT, UNKNOWN, RunStates, is_alive, said_of
-from .asking import NO, UNAVAILABLE, Verb, as_json, ask_workers, end_with_no, timeout
-from .messages import Queues
-from .naming import MOST_NAMED, lock_name_in, named_in, names_meant, said_of_several
-from .obstacles import in_a_circle, tell_of_locks, who_has, why_no_seat
-from .seen import SeenLock, look_at, look_at_all, statuses_and_pauses, with_seats
-from .showing import (
+from ..worker.startup_warnings import tasks_that_lock
+from .common import NO, UNAVAILABLE, Verb, as_json, ask_workers, end_with_no, timeout
+from .liveness import DEAD, GONE, SILENT, UNKNOWN, RunStates, is_alive, said_of
+from .lookup import MOST_NAMED, lock_name_in, named_in, names_meant, said_of_several
+from .obstacles import in_a_circle, print_locks, who_has, why_no_seat
+from .output import (
     age,
     as_data,
     counted,
@@ -41,7 +39,9 @@ from .showing import (
     span,
     whom,
 )
-from .typed import task_ids
+from .parsing import task_ids
+from .queues import Queues
+from .views import SeenLock, look_at, look_at_all, statuses_and_pauses, with_seats
 
 #: Seconds until a second look at the store. During the first, the run may have been on its way from
 #: one place to another, and so in neither.
@@ -116,7 +116,7 @@ def why(ctx: click.Context, /, task_id: str, is_json: bool, timeout: float, **_:
         raise click.UsageError("Give the id of a run, or the name of a task")
     locks, paused, meant = _locks_named(app, task_id)
     if locks or paused:
-        tell_of_locks(ctx, locks, paused, is_json, timeout)
+        print_locks(ctx, locks, paused, is_json, timeout)
         return
     search = _Search(app, task_ids(task_id), timeout)
     answer = search.answer() or search.answer_to_prefix()
@@ -126,7 +126,7 @@ def why(ctx: click.Context, /, task_id: str, is_json: bool, timeout: float, **_:
         locks, paused, meant = _locks_named(app, task_id, any_part=True)
         if locks or paused:
             say_guess(ctx, typed, ", ".join(meant))
-            tell_of_locks(ctx, locks, paused, is_json, timeout)
+            print_locks(ctx, locks, paused, is_json, timeout)
             return
     if not is_known and meant:
         text = f"No run of {', '.join(meant)} has a lock or waits for one. Ask for a run by its id"
@@ -172,7 +172,7 @@ def _locks_named(
     return with_seats(locks, named), paused, meant
 
 
-def _held_back(task_id: str, answers: dict[str, Any]) -> dict[str, Waiter]:
+def _parked(task_id: str, answers: dict[str, Any]) -> dict[str, Waiter]:
     """Lock key → the run's place, if one of the workers has answered that it holds the run back."""
     # The number in line is the time of arrival in µs. The reply has no pid, so 0.
     return {
@@ -341,17 +341,17 @@ class _Search:
         waited_for = {each.key: each for each in found if each.waiting}
         if not waited_for:
             return None
-        holding_back: set[str] = set()
+        parking_workers: set[str] = set()
         for key, line in self._lines(list(waited_for)):
             self._ids_in_store += [waiter.task_id for waiter in line]
             if places := [waiter for waiter in line if self._is_meant(waiter.task_id)]:
                 return self._as_listed(waited_for[key], line, places)
-            holding_back.update(waiter.worker for waiter in line if waiter.behind)
+            parking_workers.update(waiter.worker for waiter in line if waiter.behind)
         for task_id in self._ids:
             answers = ask_workers(
-                self._app, COMMAND, self._seconds, list(holding_back), task_id=task_id
+                self._app, COMMAND, self._seconds, list(parking_workers), task_id=task_id
             )
-            for key, waiter in _held_back(task_id, answers).items():
+            for key, waiter in _parked(task_id, answers).items():
                 self.task_id = task_id
                 return self._as_waiter(look_at(self._locks, key), self._locks.line(key), waiter)
         return None
@@ -370,7 +370,7 @@ class _Search:
         with_more = [each.worker for each in line if each.behind and each.worker not in listed]
         try:
             answers = ask(listed)
-            found = _held_back(self.task_id, answers) or _held_back(self.task_id, ask(with_more))
+            found = _parked(self.task_id, answers) or _parked(self.task_id, ask(with_more))
         except CeleryCommandException:  # without the broker, the store still shows the line
             return self._as_waiter(status, line, places[-1], _DOUBTS[UNKNOWN])
         elsewhere = next((each for each in places if each not in parked), None)
@@ -425,7 +425,7 @@ class _Search:
         workers: list[str] | None = [worker]
         task_id = self.task_id
         holders = [each for each in holders if each.task_id != task_id]
-        by_hand = {(each.worker, each.pid) for each in holders if not each.task_id}
+        manual = {(each.worker, each.pid) for each in holders if not each.task_id}
         while holders and task_id:
             answers = ask_workers(self._app, COMMAND, self._seconds, workers, task_id=task_id)
             reply = next((each for each in answers.values() if each.get("parents")), None)
@@ -434,7 +434,7 @@ class _Search:
             if any(each.task_id in (*reply["parents"], reply["root"]) for each in holders):
                 return True
             # "bodies" are the pids of the parents that run on the answering worker.
-            if any((reply["host"], pid) in by_hand for pid in reply["bodies"]):
+            if any((reply["host"], pid) in manual for pid in reply["bodies"]):
                 return True
             # This worker does not know who has published the last parent, so ask all (None).
             # The chain ends at the root.

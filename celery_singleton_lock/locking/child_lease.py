@@ -15,7 +15,7 @@ from .stores.base import (
 class RunInChild(Protocol):
     """What the main process knows of a run."""
 
-    def key_told_by(self, pid: int) -> str | None:
+    def key_of_child(self, pid: int) -> str | None:
         """The lock key that the child ``pid`` has derived for this run, if it has."""
 
     def has_ended_in(self, pid: int) -> bool:
@@ -48,8 +48,8 @@ class ChildLease:
     def claim(self) -> Claim:
         """What the store needs to renew the lease. The child may have reported its key by now."""
         run = self._run()
-        told = run.key_told_by(self._pid) if run else None
-        return self._claim._replace(key=told or self.key)
+        childs_key = run.key_of_child(self._pid) if run else None
+        return self._claim._replace(key=childs_key or self.key)
 
     @property
     def is_over(self) -> bool:

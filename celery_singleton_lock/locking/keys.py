@@ -44,7 +44,7 @@ BUCKETS = 64
 _DIGEST_SIZE = 20
 _LOCK = rf"{FORMAT_VERSION}:.*:(?:[0-9a-f]{{{_DIGEST_SIZE * 2}}}|\*)"
 #: What follows the prefix in the keys of a lock and of its line: the bucket, then the lock.
-_TELLING = re.compile(
+_LOCK_OF_KEY = re.compile(
     rf"(\{{\d+}}:)(?:line:({_LOCK})(?::queue|:paused)?|((?:queued:)?{_LOCK}))\Z", re.DOTALL
 )
 
@@ -137,7 +137,7 @@ def _counted_values(
     bound = parameters.bind(args, kwargs)
     if lock_args is None and bound.fits and are_plain(bound.arguments.values()):
         return bound.arguments
-    return _Call(task_name, parameters, bound, args, kwargs).counted_values(lock_args)
+    return _BoundArguments(task_name, parameters, bound, args, kwargs).counted_values(lock_args)
 
 
 def is_key_of(key: str, lock_name: str) -> bool:
@@ -159,16 +159,16 @@ def beside(key: str, what: str) -> str:
     return f"{prefix_and_tag}}}:{what}{rest}"
 
 
-def message_key(key: str, what: str, mark: str) -> str:
+def message_key(key: str, what: str, digest: str) -> str:
     """The key for data of one message, in the bucket of a lock.
 
     Args:
         key: The lock key.
         what: The kind of data.
-        mark: Identifies the message.
+        digest: Identifies the message.
     """
     prefix_and_tag, _, _ = key.partition("}")
-    return f"{prefix_and_tag}}}:{what}:{mark}"
+    return f"{prefix_and_tag}}}:{what}:{digest}"
 
 
 def queued_key(key: str) -> str:
@@ -199,7 +199,7 @@ def lock_told_by(key: str, prefix: str) -> str | None:
     gives its lock key. Any other key gives ``None``, and so does a key of another app. The
     pause of a whole task gives a key with the digest ``*``.
     """
-    found = _TELLING.match(key, len(prefix)) if key.startswith(prefix) else None
+    found = _LOCK_OF_KEY.match(key, len(prefix)) if key.startswith(prefix) else None
     if found is None:
         return None
     tag, lock_of_line, lock_itself = found.groups()
@@ -241,7 +241,7 @@ def digest_in(key: str) -> str:
     return key.rpartition(":")[2]
 
 
-class _Call:
+class _BoundArguments:
     """The arguments of one call, by the names of their parameters."""
 
     def __init__(

@@ -18,8 +18,8 @@ from contextlib import suppress
 from typing import Any, Union, cast
 
 from ..errors import StoreError
+from ..escaping import logger_of
 from ..mutexes import new_mutex
-from ..plain_text import logger_of
 from .child_lease import ChildLease
 from .store_lease import StoreLease
 from .stores.base import LockStore
@@ -45,7 +45,7 @@ RenewableLease = Union[StoreLease, ChildLease]
 OnLost = Callable[[Any], None]
 
 
-class _Kept:
+class _Renewal:
     """A lease to renew, and when it is due."""
 
     __slots__ = ("due", "is_abandoned", "lease", "on_lost")
@@ -81,7 +81,7 @@ class LeaseRenewer:
         self._on_outage = on_outage
         #: Pause in seconds → the leases that are renewed after this pause. All leases of a queue
         #: have the same pause, so a new one goes to the end, and the first one is due first.
-        self._queues: dict[float, dict[RenewableLease, _Kept]] = {}
+        self._queues: dict[float, dict[RenewableLease, _Renewal]] = {}
         self._mutex = new_mutex()
         self._changed = threading.Condition(self._mutex)
         self._thread: threading.Thread | None = None
@@ -102,7 +102,7 @@ class LeaseRenewer:
                 thread.start()
                 self._thread = thread  # only now, because start() may raise
 
-    def keep(
+    def add(
         self,
         lease: RenewableLease,
         on_lost: OnLost,
@@ -113,7 +113,7 @@ class LeaseRenewer:
         If ``is_abandoned()``, the code that held the lock has ended without releasing it. Then the
         thread releases it.
         """
-        self._push(_Kept(lease, on_lost, is_abandoned), RENEW_AFTER)
+        self._push(_Renewal(lease, on_lost, is_abandoned), RENEW_AFTER)
         if self._thread is None:
             self.start()
 
@@ -136,22 +136,24 @@ class LeaseRenewer:
                 for lease in list(queue)
                 if lease.key == key and not lease.is_over
             )
-        for kept in found:
-            kept.lease.store.release(key, kept.lease.claim.owner_token)
-            self._renew(kept.lease.store, [kept])
+        for renewal in found:
+            renewal.lease.store.release(key, renewal.lease.claim.owner_token)
+            self._renew(renewal.lease.store, [renewal])
         return bool(found)
 
     def renew_due(self) -> None:
         """Renew all leases that are due, in one round trip to each server."""
-        by_server: dict[tuple[LockStore, str], list[_Kept]] = {}
+        by_server: dict[tuple[LockStore, str], list[_Renewal]] = {}
         if self._unanswered and not any(self._queues.values()):
             self._look_for_the_store(self._unanswered)
-        for kept in self._take_due():
-            if kept.is_abandoned():
-                self._give_back(kept)
+        for renewal in self._take_due():
+            if renewal.is_abandoned():
+                self._release_logged(renewal)
                 continue
-            store = kept.lease.store
-            by_server.setdefault((store, store.server_of(kept.lease.claim.key)), []).append(kept)
+            store = renewal.lease.store
+            by_server.setdefault((store, store.server_of(renewal.lease.claim.key)), []).append(
+                renewal
+            )
         for (store, _), due in by_server.items():
             self._renew(store, due)
 
@@ -183,7 +185,7 @@ class LeaseRenewer:
         self._wakes_at = -math.inf
         return is_notified or first is not None or any(self._queues.values())
 
-    def _take_due(self) -> list[_Kept]:
+    def _take_due(self) -> list[_Renewal]:
         """Remove the leases that are due from the schedule, and return those that are not over.
 
         If any lease is due, those that are due soon are taken too, to share its round trip.
@@ -193,9 +195,9 @@ class LeaseRenewer:
             taken = self._pop(lambda due, _: due <= now)
             if taken:
                 taken += self._pop(lambda due, pause: due - pause * RENEW_EARLY <= now)
-        return [kept for kept in taken if not kept.lease.is_over]
+        return [renewal for renewal in taken if not renewal.lease.is_over]
 
-    def _pop(self, is_due: Callable[[float, float], bool]) -> list[_Kept]:
+    def _pop(self, is_due: Callable[[float, float], bool]) -> list[_Renewal]:
         """Remove and return the leases for which ``is_due(due time, renewal interval)`` is true.
 
         Each queue is sorted by due time, so only its front has to be checked.
@@ -206,34 +208,34 @@ class LeaseRenewer:
                 popped.append(queue.pop(next(iter(queue))))
         return popped
 
-    def _renew(self, store: LockStore, due: list[_Kept]) -> None:
+    def _renew(self, store: LockStore, due: list[_Renewal]) -> None:
         """Renew leases of one server in one round trip, and schedule their next renewal.
 
         If the store refuses a lease, try to restore its lock before reporting it as lost.
         """
         asked_at = self._clock()
         try:
-            answers: Sequence[bool] = store.renew_many([kept.lease.claim for kept in due])
+            answers: Sequence[bool] = store.renew_many([renewal.lease.claim for renewal in due])
         except Exception as error:
             self._put_off(due, error, asked_at)
             return
         is_all_answered = True
-        for kept, is_ours in zip(due, answers, strict=True):
+        for renewal, is_ours in zip(due, answers, strict=True):
             try:
-                if not is_ours and self._restore(kept):
+                if not is_ours and self._restore(renewal):
                     continue
             except Exception as error:
-                self._put_off([kept], error, asked_at)
+                self._put_off([renewal], error, asked_at)
                 is_all_answered = False
                 continue
-            kept.lease.confirm(asked_at, is_ours)
-            if kept.lease.is_held:
-                self._push(kept, RENEW_AFTER)
-            elif is_ours and not kept.lease.is_over:
+            renewal.lease.confirm(asked_at, is_ours)
+            if renewal.lease.is_held:
+                self._push(renewal, RENEW_AFTER)
+            elif is_ours and not renewal.lease.is_over:
                 # The store said yes, but so late that the lease may have expired since. Ask again.
-                self._push(kept, 0.0)
+                self._push(renewal, 0.0)
             else:
-                self._report_lost(kept)
+                self._report_lost(renewal)
         if is_all_answered:
             self._note_answer(store, due[0].lease.key)
 
@@ -252,19 +254,19 @@ class LeaseRenewer:
         logger.info("The lock store %s answers again; leases are renewed", store)
         self._on_outage(None)
 
-    def _restore(self, kept: _Kept) -> bool:
+    def _restore(self, renewal: _Renewal) -> bool:
         """Put a lock back that the store has lost, and go on renewing it. False if that failed."""
-        if not kept.lease.restore():
+        if not renewal.lease.restore():
             return False
         logger.warning(
             "The lock store %s has lost data. %s was restored, because its run goes on",
-            kept.lease.store,
-            kept.lease.key,
+            renewal.lease.store,
+            renewal.lease.key,
         )
-        self._push(kept, RENEW_AFTER)
+        self._push(renewal, RENEW_AFTER)
         return True
 
-    def _put_off(self, due: list[_Kept], error: Exception, asked_at: float) -> None:
+    def _put_off(self, due: list[_Renewal], error: Exception, asked_at: float) -> None:
         """After a failed renewal, schedule another try, or report an expired lease as lost.
 
         Only the first ``StoreError`` of an outage is logged and passed to ``on_outage``.
@@ -276,39 +278,39 @@ class LeaseRenewer:
             self._unanswered = due[0].lease
             logger.warning("%s. Leases cannot be renewed until it answers, and may expire", error)
             self._on_outage(error)
-        for kept in due:
-            if asked_at >= kept.lease.expires_at:
-                self._report_lost(kept)
+        for renewal in due:
+            if asked_at >= renewal.lease.expires_at:
+                self._report_lost(renewal)
             else:
                 # If the lease ends before the next try, the store is still asked once more before
                 # the loss is reported.
-                self._push(kept, RETRY_AFTER)
+                self._push(renewal, RETRY_AFTER)
 
-    def _give_back(self, kept: _Kept) -> None:
+    def _release_logged(self, renewal: _Renewal) -> None:
         """Release an abandoned lease. A failure is only logged."""
-        logger.warning("Whoever held %s ended without releasing it", kept.lease.key)
+        logger.warning("Whoever held %s ended without releasing it", renewal.lease.key)
         try:
-            cast(StoreLease, kept.lease).release()  # a ChildLease is never abandoned
+            cast(StoreLease, renewal.lease).release()  # a ChildLease is never abandoned
         except Exception as error:
-            logger.warning("%s; the lock %s expires by itself", error, kept.lease.key)
+            logger.warning("%s; the lock %s expires by itself", error, renewal.lease.key)
 
-    def _push(self, kept: _Kept, part_of_ttl: float) -> None:
+    def _push(self, renewal: _Renewal, part_of_ttl: float) -> None:
         """Schedule a renewal after that fraction of the ttl, and wake the thread if need be."""
-        pause = min(kept.lease.ttl * part_of_ttl, LONGEST_PAUSE)
+        pause = min(renewal.lease.ttl * part_of_ttl, LONGEST_PAUSE)
         with self._mutex:
-            kept.due = self._clock() + pause
-            self._queues.setdefault(pause, {})[kept.lease] = kept
-            if kept.due < self._wakes_at:
+            renewal.due = self._clock() + pause
+            self._queues.setdefault(pause, {})[renewal.lease] = renewal
+            if renewal.due < self._wakes_at:
                 self._changed.notify()
 
-    def _report_lost(self, kept: _Kept) -> None:
-        if not kept.lease.seems_lost:
+    def _report_lost(self, renewal: _Renewal) -> None:
+        if not renewal.lease.seems_lost:
             return  # the lease was released meanwhile
         try:
-            kept.on_lost(kept.lease)
+            renewal.on_lost(renewal.lease)
         except Exception:
-            logger.exception("The callback of lost lease %s failed", kept.lease.key)
+            logger.exception("The callback of lost lease %s failed", renewal.lease.key)
 
 
-def _first(queue: dict[RenewableLease, _Kept]) -> _Kept:
+def _first(queue: dict[RenewableLease, _Renewal]) -> _Renewal:
     return next(iter(queue.values()))

@@ -19,7 +19,7 @@ from .stores.base import PLACE_LIVES, Acquisition, Claim, LockRequest, LockStore
 
 #: Seconds after which a run that waits in line asks again, to keep its place. It asks at least
 #: twice before the place would lapse.
-SHOW_EVERY = PLACE_LIVES / 3
+HEARTBEAT_INTERVAL = PLACE_LIVES / 3
 #: Seconds by which Redis may be late to end a blocking command: it looks ten times a second.
 BLOCKS_LATE_BY = 0.11
 
@@ -94,7 +94,7 @@ class StoreLease(Lease):
         self.pid = os.getpid()
         # release() runs in the body's thread, and the renewal thread calls confirm() and restore().
         # Without this mutex, restore() could put back a lock that release() is freeing.
-        self._giving_back = new_mutex()
+        self._release_mutex = new_mutex()
 
     @property
     def request(self) -> LockRequest:
@@ -181,9 +181,9 @@ class StoreLease(Lease):
             if error.is_unsent:
                 self._state = before  # nothing was sent, so there may be nothing to release
             raise
-        return self._taken_note_of(answer, asked_at)
+        return self._apply_reply(answer, asked_at)
 
-    def _taken_note_of(self, answer: Acquisition, asked_at: float) -> Acquisition:
+    def _apply_reply(self, answer: Acquisition, asked_at: float) -> Acquisition:
         """Update this lease from the store's answer to ``acquire``, and return that answer.
 
         The ttl counts from ``asked_at``, when the request was sent. If the lock was acquired but
@@ -222,7 +222,7 @@ class StoreLease(Lease):
         is_awake = place.number > 0 and place.due_in is None
         place = Place(place.number, place.served)
         if is_awake and seconds > 0 and not self._doze(seconds):
-            self._await_turn(min(seconds, SHOW_EVERY, self._look_in + 0.001))
+            self._await_turn(min(seconds, HEARTBEAT_INTERVAL, self._look_in + 0.001))
         return self.acquire(place)
 
     def _doze(self, seconds: float) -> bool:
@@ -256,7 +256,7 @@ class StoreLease(Lease):
         """Under ``"rerun"``, the time in µs by which the store finds the newest run; else 0."""
         return self._request.generation.number if self._request.generation else 0
 
-    def keep_place(self) -> None:
+    def stay_in_line(self) -> None:
         """Have a later :meth:`release` leave the run in line, because the run will ask again."""
         if self._state is _State.IN_LINE:
             self._state = _State.REFUSED  # in this state, release() does nothing
@@ -268,7 +268,7 @@ class StoreLease(Lease):
         run has taken a lock, only :meth:`restore` can put the old owner token back, after the store
         has lost data. After a no, the lease stays lost.
         """
-        with self._giving_back:
+        with self._release_mutex:
             if self._state is not _State.HELD:
                 return
             if is_ours:
@@ -290,7 +290,7 @@ class StoreLease(Lease):
         Raises:
             StoreError: The store did not answer; the lease is as it was.
         """
-        with self._giving_back:
+        with self._release_mutex:
             if not self.is_held or self._holder is None or not self._epoch:
                 return False
             asked_at = self._clock()
@@ -352,7 +352,7 @@ class StoreLease(Lease):
         Raises:
             StoreError: The store did not answer. The lock expires.
         """
-        with self._giving_back:
+        with self._release_mutex:
             before = self._state
             if before in (_State.NEW, _State.REFUSED, _State.RELEASED):
                 return False

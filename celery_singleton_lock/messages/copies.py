@@ -42,7 +42,9 @@ def mark_for(
     is_needed = bool(task.acks_late or has_moved or is_old)
     # The broker may deliver a copy for so long. Much longer times break the arithmetic of servers.
     seconds = min(visibility_timeout_in(setting(task.app, "broker_transport_options")), LONGEST)
-    return Mark(message_key(key, "done", delivery.mark_of(task_id)), seconds + MARGIN, is_needed)
+    return Mark(
+        message_key(key, "done", delivery.message_digest(task_id)), seconds + MARGIN, is_needed
+    )
 
 
 def has_a_copy_succeeded(task: Any, task_id: str, delivery: Delivery) -> bool:

@@ -27,7 +27,7 @@ def delayed_call(
     ``send_task`` does not add. A run that went back to its queue has no countdown left, so it gives
     way only to a call that is about due. That thins out the calls that a pause has held up.
     """
-    generation, waiting = generation_in(headers), Waiting.told_by(headers)
+    generation, waiting = generation_in(headers), Waiting.from_headers(headers)
     if not (generation and headers.get("eta")) or headers.get("retries") or waiting.is_redelivered:
         return None
     if waiting.requeues:

@@ -43,7 +43,7 @@ class Delivery(NamedTuple):
             it.
         queue: The queue that the message was consumed from; empty if that is not certain.
         is_amqp: Whether the broker speaks AMQP, and can tell where a message goes.
-        can_go_back: Whether a message that is sent to that queue alone is delivered from there.
+        can_requeue: Whether a message that is sent to that queue alone is delivered from there.
         is_alone: Whether no other queue has a copy of the message, with the same task id.
         message_id: Names the publish: all copies of one message share it, and no other message
             of the same task id has it. Empty if the publisher gave none.
@@ -52,9 +52,9 @@ class Delivery(NamedTuple):
             in µs by the store's clock. 0 if no main process can hold the run back.
         can_be_parked: Whether the main process may hold the run back for its lock, now or when it
             comes again.
-        can_be_kept: Whether the main process takes the run if its queue does not take it back.
-        is_called: Whether the lock was handed to the run. It may have passed on since, because no
-            slot was free in time.
+        can_redeliver_locally: Whether the main process takes the run if it cannot be requeued.
+        was_woken_without_slot: Whether the lock was handed to the run. It may have passed on since,
+            because no slot was free in time.
         limit: How often the queue takes the message back before it drops it; ``None`` for no limit.
         counted_for: Seconds after ``received_at`` for which a run that died may stay the same,
             unacknowledged message, so that its queue goes on to count how often it comes back.
@@ -72,14 +72,14 @@ class Delivery(NamedTuple):
     key: str | None = None
     queue: str = ""
     is_amqp: bool = False
-    can_go_back: bool = False
+    can_requeue: bool = False
     is_alone: bool = True
     message_id: str = ""
     received_at: float = 0.0
     number: int = 0
     can_be_parked: bool = False
-    can_be_kept: bool = False
-    is_called: bool = False
+    can_redeliver_locally: bool = False
+    was_woken_without_slot: bool = False
     limit: int | None = None
     counted_for: float = 0.0
     has_died: bool = False
@@ -98,7 +98,7 @@ class Delivery(NamedTuple):
         key: str | None,
         number: int = 0,
         can_be_parked: bool = False,
-        can_be_kept: bool = False,
+        can_redeliver_locally: bool = False,
         sent: tuple[Any, str | None, str | None, Mapping[str, Any]] = (None, None, None, {}),
     ) -> Delivery:
         """The delivery of a message that ``consumer``, in the main process, has just received.
@@ -112,13 +112,21 @@ class Delivery(NamedTuple):
             setattr(message, _FIRST, first)
         queue, received_at = first
         is_amqp = info.get("consumer_tag") is not None
-        name, can_go_back, is_alone, lets_park, limit = source_of(consumer, queue, is_amqp)
+        name, can_requeue, is_alone, lets_park, limit = source_of(consumer, queue, is_amqp)
         message_id = _message_id(properties) if name else ""
         can_be_parked = can_be_parked and lets_park
-        is_called, counted_for, has_died = False, 0.0, False
+        was_woken_without_slot, counted_for, has_died = False, 0.0, False
         # By position, because Python is slow to match so many keywords.
-        origin = name, is_amqp, can_go_back, is_alone, message_id, received_at
-        waiting = number, can_be_parked, can_be_kept, is_called, limit, counted_for, has_died
+        origin = name, is_amqp, can_requeue, is_alone, message_id, received_at
+        waiting = (
+            number,
+            can_be_parked,
+            can_redeliver_locally,
+            was_woken_without_slot,
+            limit,
+            counted_for,
+            has_died,
+        )
         return cls._make((owner_token, key, *origin, *waiting, *sent, properties))
 
     @property
@@ -143,7 +151,7 @@ class Delivery(NamedTuple):
         match = _OWN_ID.fullmatch(self.message_id)
         return int(match[1], 16) / 1_000_000 if match else 0.0
 
-    def mark_of(self, task_id: str) -> str:
+    def message_digest(self, task_id: str) -> str:
         """A name that all copies of this message have in common, and no other message has.
 
         If several queues get a message, as in a broadcast, each queue's copy counts as another one.

@@ -14,9 +14,9 @@ from collections.abc import Callable, Mapping
 from dataclasses import astuple, dataclass, fields, replace
 from typing import Any
 
+from ..escaping import logger_of
 from ..locking.keys import is_key_of
 from ..locking.stores.base import Place
-from ..plain_text import logger_of
 
 logger = logger_of(__name__)
 
@@ -32,7 +32,7 @@ RESERVED = "singleton_reserved"
 #: Message header of a retry: the lock key of its first attempt, without the app's prefix. Only if
 #: the retry's arguments give another key, because the body or a base class has changed them.
 #: Also of a run that waits in line, if only the run could derive its key.
-KEPT_KEY = "singleton_key"
+PINNED_KEY = "singleton_key"
 #: Message header under "debounce", if ``lock_args`` is a callable: the lock key as the caller has
 #: derived it, without the app's prefix. The main process cannot, because it knows no tenant.
 CALLERS_KEY = "singleton_callers_key"
@@ -47,7 +47,7 @@ _LONGEST_ID = 1024
 
 
 #: The headers of this package that a run reads.
-OWN = (HEADER, GENERATION, RESERVED, KEPT_KEY)
+OWN = (HEADER, GENERATION, RESERVED, PINNED_KEY)
 
 
 def _is_count(value: Any) -> bool:
@@ -119,7 +119,7 @@ class Waiting:
     served: int = 0
     joined: str = ""
     free_for: float = 0.0
-    told: str = ""
+    logged: str = ""
     missed_turns: int = 0
 
     @property
@@ -132,7 +132,7 @@ class Waiting:
         return FIRST_GRACE * 2.0 ** min(self.missed_turns - 1, 16) if self.missed_turns else 0.0
 
     @classmethod
-    def told_by(cls, headers: Mapping[str, Any] | None) -> Waiting:
+    def from_headers(cls, headers: Mapping[str, Any] | None) -> Waiting:
         """Parse the waiting header of a message. Without that header, the run has never waited.
 
         The header is only there if the run went back to its queue before. So if it cannot be read,
@@ -185,14 +185,14 @@ class Waiting:
         """
         return replace(self, joined=task_id, free_for=0.0, place=0, served=0)
 
-    def with_told(self, outcome: str) -> Waiting:
+    def with_logged(self, outcome: str) -> Waiting:
         """A copy that records ``outcome`` as logged and signalled, so that this happens once.
 
         A longer record of the same outcome stays: "wait" does not replace "wait, in a circle".
         """
-        return self if self.told.startswith(outcome) else replace(self, told=outcome)
+        return self if self.logged.startswith(outcome) else replace(self, logged=outcome)
 
-    def put_back(self) -> list[Any]:
+    def next_header(self) -> list[Any]:
         """The header value for the run's next message: all fields, with one more requeue."""
         return list(astuple(replace(self, requeues=self.requeues + 1)))
 
@@ -231,9 +231,11 @@ def reserved_in(headers: Mapping[str, Any] | None) -> str | None:
     return None
 
 
-def kept_key_in(headers: Mapping[str, Any] | None, lock_name: str) -> str | None:
+def pinned_key_in(headers: Mapping[str, Any] | None, lock_name: str) -> str | None:
     """The lock key that a retry keeps from its first attempt, if these headers name one."""
-    return lock_key_in(headers, KEPT_KEY, lock_name) if headers and KEPT_KEY in headers else None
+    return (
+        lock_key_in(headers, PINNED_KEY, lock_name) if headers and PINNED_KEY in headers else None
+    )
 
 
 def lock_key_in(headers: Mapping[str, Any], header: str, lock_name: str) -> str | None:
@@ -247,7 +249,7 @@ def lock_key_in(headers: Mapping[str, Any], header: str, lock_name: str) -> str 
 
 def next_headers(headers: Mapping[str, Any]) -> dict[str, Any]:
     """The headers of this package that a retry or a requeued message takes over unchanged."""
-    names = (GENERATION, RESERVED, KEPT_KEY)
+    names = (GENERATION, RESERVED, PINNED_KEY)
     return {name: value for name, value in headers.items() if name in names}
 
 

@@ -26,7 +26,7 @@ from kombu.messaging import Producer
 from kombu.serialization import registry
 
 from ..app.events import about
-from ..plain_text import known_as, logger_of
+from ..escaping import known_as, logger_of
 from . import sqs
 from .broker import RETURNS
 from .delivery import Delivery
@@ -78,15 +78,17 @@ _NO_HEADERS = _SAID_ANEW | frozenset(
 )
 
 
-class CannotGoBackError(Exception):
+class RequeueError(Exception):
     """The run's queue does not take it back, or the worker does not know which queue that is."""
 
 
-class BrokerAwayError(CannotGoBackError):
+class BrokerAwayError(RequeueError):
     """This process cannot connect to the broker."""
 
 
-def told_next(headers: Mapping[str, Any], countdown: float, waiting: Waiting) -> dict[str, Any]:
+def next_message_headers(
+    headers: Mapping[str, Any], countdown: float, waiting: Waiting
+) -> dict[str, Any]:
     """The headers to set when a run is requeued: its new eta, and those of this package.
 
     Args:
@@ -96,16 +98,16 @@ def told_next(headers: Mapping[str, Any], countdown: float, waiting: Waiting) ->
     """
     due = datetime.now(timezone.utc) + timedelta(seconds=countdown)
     eta = due.isoformat() if countdown > 0 else None
-    return {**next_headers(headers), "eta": eta, HEADER: waiting.put_back()}
+    return {**next_headers(headers), "eta": eta, HEADER: waiting.next_header()}
 
 
-def send(app: Any, delivery: Delivery, told: dict[str, Any], is_last: bool = False) -> None:
+def send(app: Any, delivery: Delivery, new_headers: dict[str, Any], is_last: bool = False) -> None:
     """Send a message to its queue again.
 
     Args:
         app: The app.
         delivery: How the message was delivered.
-        told: Headers to change.
+        new_headers: Headers to change.
         is_last: Whether there will be no other try. Then this also tries a queue that has just
             refused a message.
 
@@ -113,23 +115,23 @@ def send(app: Any, delivery: Delivery, told: dict[str, Any], is_last: bool = Fal
     early acknowledgement that loses the message, and on RabbitMQ it starves the queue.
 
     Raises:
-        CannotGoBackError: The message is not in its queue. If the broker did not answer in time, it
+        RequeueError: The message is not in its queue. If the broker did not answer in time, it
             may still get there.
     """
-    if not delivery.can_go_back:
-        raise CannotGoBackError("a message that is sent to its queue alone does not reach it")
+    if not delivery.can_requeue:
+        raise RequeueError("a message that is sent to its queue alone does not reach it")
     # Queue that has just refused a message → until when it is not tried, and what to raise.
     untried = vars(app).setdefault(_UNTRIED, {})
-    until, error_class = untried.get(delivery.queue, (0.0, CannotGoBackError))
+    until, error_class = untried.get(delivery.queue, (0.0, RequeueError))
     if until > time.monotonic() and not is_last:
         raise error_class(f"the queue {delivery.queue} has just not taken another message")
     try:
         with _producer(app, delivery.is_amqp) as producer:
-            _publish(app, producer, delivery, {**_headers(delivery), **told})
+            _publish(app, producer, delivery, {**_headers(delivery), **new_headers})
     except SoftTimeLimitExceeded:
         raise
     except Exception as error:  # each transport has its own errors, and none may fail the run
-        error_class = CannotGoBackError if _is_there(app) else BrokerAwayError
+        error_class = RequeueError if _is_there(app) else BrokerAwayError
         untried[delivery.queue] = time.monotonic() + UNTRIED_FOR, error_class
         logger.warning("The queue %s takes no run back: %r", delivery.queue, error)
         raise error_class(str(error)) from error
@@ -202,7 +204,7 @@ def _producer(app: Any, is_amqp: bool) -> Iterator[Producer]:
 
 def _raise_blocked(reason: str) -> NoReturn:
     """Fail the publish, because RabbitMQ confirms nothing while it is short of memory or disk."""
-    raise CannotGoBackError(reason)
+    raise RequeueError(reason)
 
 
 def _publish(app: Any, producer: Producer, delivery: Delivery, headers: dict[str, Any]) -> None:
@@ -239,7 +241,7 @@ def _publish(app: Any, producer: Producer, delivery: Delivery, headers: dict[str
             **properties,
         )
     if returned:  # no queue of that name exists
-        raise CannotGoBackError("it is gone")
+        raise RequeueError("it is gone")
 
 
 def _send_nothing(producer: Producer, retry_options: dict[str, Any]) -> None:
@@ -290,7 +292,7 @@ def _seconds(expiration: Any) -> float | None:
         return None
 
 
-def tell_loss(task_name: str, run: Any) -> None:
+def log_lost_run(task_name: str, run: Any) -> None:
     """Log a lost run with all its arguments."""
     logger.error(
         "Task %s[%s] is lost: it was acknowledged early, the broker does not take it back, and "

@@ -23,7 +23,7 @@ class Source(NamedTuple):
     """What holds for all messages from one queue. ``Delivery`` explains the fields."""
 
     queue: str = ""
-    can_go_back: bool = False
+    can_requeue: bool = False
     is_alone: bool = False
     can_be_parked: bool = False
     limit: int | None = None
@@ -88,14 +88,14 @@ def source_of(consumer: Any, queue: Any, is_amqp: bool) -> Source:
     count = len(queues)
     # Without AMQP, a broadcast is not kept in queues, so a message that is sent to one queue alone
     # reaches no worker.
-    can_go_back = is_amqp or not is_for_all
+    can_requeue = is_amqp or not is_for_all
     source = Source(
         queue.name,
-        can_go_back,
+        can_requeue,
         is_alone=not (is_for_all or _is_shared(queue, queues, is_amqp)),
         # Only this worker gets such a queue's messages. If held-back ones used up its prefetch
         # quota, the one that they wait for, such as the holder's retry, could not come.
-        can_be_parked=can_go_back and not has_one_active_consumer(queue),
+        can_be_parked=can_requeue and not has_one_active_consumer(queue),
         limit=delivery_limit(queue, consumer),
     )
     cache[queue.name] = queue, queues, count, source

@@ -70,7 +70,7 @@ class LockOptions:
     lock_limit: int = 1
 
     @cached_property
-    def tells_its_call(self) -> bool:
+    def compares_calls(self) -> bool:
         """Whether a run sends the store a digest of its call, for other runs to compare."""
         return self.may_join or callable(self.on_conflict) or self.lock_scope != "one_running"
 
@@ -85,7 +85,7 @@ class LockOptions:
         return self.on_conflict in FOR_THE_NEWEST
 
     @cached_property
-    def may_be_kept(self) -> bool:
+    def may_redeliver_locally(self) -> bool:
         """Whether the lock may be kept for a run's task id after that run has released it."""
         is_held = self.lock_on_retry == "hold" or self.lock_scope == "one_in_total"
         return is_held or self.lock_min_hold_from_start > 0
@@ -97,7 +97,7 @@ class LockOptions:
         except KeyDerivationError:  # that is allowed for an argument outside lock_args
             return ""
 
-    def told_call(
+    def call_fingerprint(
         self,
         key: str,
         args: Sequence[Any],
@@ -114,7 +114,7 @@ class LockOptions:
         the digest already, which saves time.
         """
         flags = UNSTORED * is_ignored + UNSURE * may_expire
-        if not self.tells_its_call:
+        if not self.compares_calls:
             return flags
         if key and self.lock_args is None and self.lock_name == self.task_name:
             return flags + digest_in(key)

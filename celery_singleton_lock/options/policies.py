@@ -245,10 +245,8 @@ def decide(name: str, conflict: Conflict) -> Outcome:
         return Skip()
     has_to_wait = conflict.is_with_itself or (conflict.is_paused and not conflict.is_eager)
     outcome = Requeue(conflict.delay) if has_to_wait else policy(conflict)
-    is_to_come_back = conflict.was_under_way or (
-        policy not in _PATIENT and conflict.was_let_in_before
-    )
-    if isinstance(outcome, (Skip, Fail)) and is_to_come_back:
+    must_not_end = conflict.was_under_way or (policy not in _PATIENT and conflict.was_let_in_before)
+    if isinstance(outcome, (Skip, Fail)) and must_not_end:
         outcome = Requeue(conflict.delay)
     if conflict.waited >= conflict.longest_wait and not has_to_wait:
         # For tests. It also ends a retry and an update, whose waiting has no other limit.

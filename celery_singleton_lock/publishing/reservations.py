@@ -17,22 +17,22 @@ from typing import Any, NamedTuple, cast
 
 from celery.utils.time import maybe_iso8601, maybe_make_aware
 
-from ..app.events import about, tell
-from ..app.left_over import KeptLock, give_back_left_over
+from ..app.events import about, emit
 from ..app.locks import AppLocks
+from ..app.orphans import KeptLock, release_if_orphaned
 from ..callers.result_backend import (
     is_finished,
     readers_of_results,
 )
 from ..callers.results import SingletonResult
 from ..errors import Holder, LockHeldError, StoreError
+from ..escaping import known_as, logger_of
 from ..locking.canonical import are_plain
 from ..locking.keys import queued_key
 from ..locking.stores.base import Claimant, Reservation
 from ..messages.delivery import new_message_id
 from ..messages.headers import CALLERS_KEY, GENERATION, RESERVED, generation_now
 from ..options.lock_options import LONGEST, LockOptions, ignores_result, setting
-from ..plain_text import known_as, logger_of
 from ..signals import lock_refused
 
 logger = logger_of(__name__)
@@ -51,7 +51,7 @@ class Call(NamedTuple):
     Attributes:
         options: The options of its task.
         key: Its lock key, without the app's prefix.
-        is_key_kept: Whether the key is that of a retry's first attempt, which may have had other
+        is_key_pinned: Whether the key is that of a retry's first attempt, which may have had other
             arguments.
         args: Its positional arguments, as they are sent.
         kwargs: Its keyword arguments, as they are sent.
@@ -61,7 +61,7 @@ class Call(NamedTuple):
     key: str
     args: Sequence[Any]
     kwargs: Mapping[str, Any]
-    is_key_kept: bool = False
+    is_key_pinned: bool = False
 
     @classmethod
     def of(cls, options: LockOptions, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Call:
@@ -82,10 +82,10 @@ class Call(NamedTuple):
 
         That includes whether its result is ignored, and whether its message may expire.
         """
-        # told_call may reuse the digest of the arguments that is in the key. So pass no key that a
-        # retry keeps from its first attempt, which may have had other arguments.
-        key = "" if self.is_key_kept else self.key
-        summary = self.options.told_call(key, self.args, self.kwargs, is_ignored, may_expire)
+        # The fingerprint may reuse the digest of the arguments that is in the key. So pass no
+        # pinned key: the first attempt may have had other arguments.
+        key = "" if self.is_key_pinned else self.key
+        summary = self.options.call_fingerprint(key, self.args, self.kwargs, is_ignored, may_expire)
         return Claimant(known_as(task_id), socket.gethostname(), os.getpid(), summary)
 
 
@@ -175,12 +175,12 @@ def _reserve_and_send(
         reservation = _reserve(task, locks, key, call, claimant, message)
     except StoreError as error:
         # Nothing is lost, because the run asks for the lock when it starts.
-        locks.outages.note_absence(error, key, "calls are published whatever is reserved")
+        locks.outages.record_failure(error, key, "calls are published whatever is reserved")
         return send(task_id=claimant.task_id, headers=headers)
     except BaseException:
         locks.cancel(key, claimant.task_id)
         raise
-    locks.outages.note_presence(key)
+    locks.outages.record_success(key)
     if reservation is None:  # the lock is taken, but this call is no duplicate of its holder
         return send()
     if not reservation.is_reserved:  # a duplicate
@@ -264,7 +264,7 @@ def _reserve(
         if reservation.is_reserved:
             return reservation
         kept = KeptLock(key, holder, reservation.kept_since, reservation.is_stored)
-        if give_back_left_over(locks, task, call.options, kept):
+        if release_if_orphaned(locks, task, call.options, kept):
             continue  # the lock was kept for a run that has ended, and is free now
         is_covered = reservation.is_same_call or call.options.on_conflict in ("skip", "fail")
         # A lock by hand has no result for the caller. Another call does not cover this one if the
@@ -311,7 +311,7 @@ def _first_result(task: Any, options: LockOptions, key: str, holder: Holder) -> 
     """
     outcome = "fail" if options.on_conflict == "fail" else "skip"
     # The task id is empty, because a call that is not published has none.
-    tell(lock_refused, task, options, "", key, at="publish", holder=holder, outcome=outcome)
+    emit(lock_refused, task, options, "", key, at="publish", holder=holder, outcome=outcome)
     if options.on_conflict == "fail":
         raise LockHeldError(
             f"{task.name} is not published: its lock is {holder.how_held()}", holder

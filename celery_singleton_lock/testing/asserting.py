@@ -9,9 +9,9 @@ from typing import Any
 
 from celery import states
 
-from ..by_hand import Lock
 from ..callers.results import DuplicateTaskError
 from ..errors import ConfigurationError, Holder
+from ..manual_lock import Lock
 from ..options.lock_options import is_enabled
 from ..signals import LockEvent, lock_acquired
 

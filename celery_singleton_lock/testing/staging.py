@@ -15,10 +15,10 @@ from unittest.mock import patch
 from celery import uuid
 
 from ..app.locks import AppLocks
-from ..by_hand import Lock, acquire_as_run
 from ..errors import ConfigurationError, Holder, StoreError
 from ..locking.stores.base import LockStore
 from ..locking.stores.memory import MemoryStore
+from ..manual_lock import Lock, acquire_as_run
 from ..options.lock_options import changes_of_settings, is_enabled
 from ..options.names import ATTRIBUTES, SETTINGS, hint, setting_name
 
@@ -184,7 +184,7 @@ def store_away(app: Any) -> Iterator[None]:
 
     with ExitStack() as stack:
         # After the block, record that the store answers again ("": about no lock in particular).
-        stack.callback(locks.outages.note_presence, "")
+        stack.callback(locks.outages.record_success, "")
         for verb in _VERBS:
             stack.enter_context(patch.object(locks.store, verb, raise_error))
         yield

@@ -14,13 +14,13 @@ from typing import Any
 from billiard.exceptions import TimeLimitExceeded, WorkerLostError
 from celery import bootsteps
 
-from ..app.events import about, tell
+from ..app.events import about, emit
 from ..app.locks import AppLocks
 from ..errors import Holder, StoreError
+from ..escaping import known_as, logger_of
 from ..internals import context_of
 from ..messages.copies import has_a_copy_succeeded, mark_for
 from ..options.lock_options import is_enabled
-from ..plain_text import known_as, logger_of
 from ..signals import lock_released
 from .forks import without_forks
 
@@ -135,7 +135,7 @@ def _announce_release(request: Any, locks: AppLocks, key: str, holder: Holder | 
         held = max(0.0, time.time() - began_at)
         token = holder.fencing_token
         with without_forks():
-            tell(lock_released, task, options, task_id, key, fencing_token=token, held=held)
+            emit(lock_released, task, options, task_id, key, fencing_token=token, held=held)
 
 
 def comes_again_after(request: Any, error: BaseException) -> bool:

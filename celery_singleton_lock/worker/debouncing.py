@@ -8,10 +8,10 @@ from typing import Any
 
 from ..app.locks import AppLocks
 from ..errors import StoreError
+from ..escaping import known_as
 from ..locking.stores.base import Claimant
 from ..messages.delayed import delayed_call
 from ..messages.headers import CALLERS_KEY, lock_key_in
-from ..plain_text import known_as
 
 
 def note_delayed(request: Any, is_revoked: bool = False) -> None:
@@ -32,4 +32,4 @@ def note_delayed(request: Any, is_revoked: bool = False) -> None:
             with suppress(StoreError):  # without the note, older calls run too
                 locks.store.note_delayed(call, is_revoked)
 
-    locks.errands.run(note)
+    locks.background.run(note)

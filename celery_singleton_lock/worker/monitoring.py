@@ -8,9 +8,9 @@ from typing import Any
 
 from celery import bootsteps
 
-from ..app.errands import Errands
+from ..app.background import BackgroundJobs
+from ..escaping import logger_of
 from ..options.lock_options import is_enabled
-from ..plain_text import logger_of
 from ..signals import LockEvent, lease_lost, lock_refused
 from .forks import without_forks
 
@@ -34,7 +34,7 @@ class Monitoring(bootsteps.StartStopStep):
     def create(self, worker: Any) -> None:
         """Connect to the signals before the pool starts, so that its processes inherit that."""
         self._app, self._worker_name = worker.app, worker.hostname
-        self._errands: tuple[int, Errands] | None = None
+        self._background: tuple[int, BackgroundJobs] | None = None
         # The signals hold these methods weakly: they are called for as long as the worker lives.
         lock_refused.connect(self._on_refused)
         lease_lost.connect(self._on_lost)
@@ -51,10 +51,12 @@ class Monitoring(bootsteps.StartStopStep):
         """Have a thread of this process send a Celery event about a run's lock to monitors."""
         if event.at != "start":
             return  # a publish or a lock by hand: a monitor knows no run that this is about
-        if self._errands is None or self._errands[0] != os.getpid():  # a fork copies no thread
-            self._errands = os.getpid(), Errands()
+        if (
+            self._background is None or self._background[0] != os.getpid()
+        ):  # a fork copies no thread
+            self._background = os.getpid(), BackgroundJobs()
         fields = {"uuid": event.task_id, "name": event.task_name, "key": event.lock_key, **fields}
-        self._errands[1].run(partial(self._send_now, kind, fields))
+        self._background[1].run(partial(self._send_now, kind, fields))
 
     def _send_now(self, kind: str, fields: dict[str, Any]) -> None:
         try:

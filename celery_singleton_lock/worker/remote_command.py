@@ -9,9 +9,9 @@ from __future__ import annotations
 import socket
 from typing import Any
 
-from .parking import parking_of
+from .diagnostics import setup_of
 from .received import bodies_of, parents_of, request_of
-from .setup import setup_of
+from .waiting.parking import parking_of
 
 #: The remote command for all questions. All earlier releases have it too. If they do not know a
 #: question, they answer without an error.
@@ -23,10 +23,10 @@ def add_remote_command() -> None:
     from celery.worker.control import Panel, inspect_command  # only workers need it
 
     if COMMAND not in Panel.data:
-        inspect_command(name=COMMAND, visible=False)(_tell)
+        inspect_command(name=COMMAND, visible=False)(_answer)
 
 
-def _tell(
+def _answer(
     state: Any, task_id: str = "", key: str = "", number: int = 0, probe: str = "", **_: Any
 ) -> dict[str, Any]:
     """Answer one question of ``celery singleton``. The arguments that are given select it.

@@ -16,8 +16,9 @@ from celery.worker.request import Request
 from kombu.utils.imports import symbol_by_name
 
 from ..app.locks import AppLocks
-from ..callers.results import Kept, PutBack, Skipped
+from ..callers.results import RedeliverLocally, Requeued, Skipped
 from ..errors import DeliveryLimitError, SingletonError
+from ..escaping import known_as
 from ..internals import context_of, pool_result_of
 from ..locking.child_lease import ChildLease
 from ..locking.store_lease import new_owner_token
@@ -25,17 +26,16 @@ from ..locking.stores.base import Claim, Place
 from ..messages import sqs
 from ..messages.broker import RETURNS
 from ..messages.delivery import DELIVERY, Delivery, consumer_of
-from ..messages.headers import HEADER, KEPT_KEY, Waiting, kept_key_in, reserved_in
+from ..messages.headers import HEADER, PINNED_KEY, Waiting, pinned_key_in, reserved_in
 from ..options.lock_options import LockOptions, ignores_result
-from ..plain_text import known_as
-from .ack_timeout import ack_timeout_of
+from .brokers.ack_timeout import ack_timeout_of
+from .brokers.redis_restore import early_return_of
 from .dead_child import comes_again_after, is_process_gone, release_lock, release_lock_when_gone
 from .debouncing import note_delayed
-from .early_return import early_return_of
 from .forks import without_forks
-from .keeping import channel_of, keeper_of
-from .parking import parking_of
+from .local_redelivery import channel_of, redelivery_of
 from .received import note_received
+from .waiting.parking import parking_of
 
 #: Seconds for which a redelivered run may wait here for the lock that its dead process had. Its
 #: message stays the same meanwhile, so that its queue counts the returns. Then the run goes back to
@@ -93,11 +93,11 @@ class SingletonRequest(Request):
         key = self._key_of_message()
         consumer = self._its_consumer = consumer_of(self.app)
         self._owner_token = new_owner_token(self.lock_limit)
-        keeper = self._its_keeper = keeper_of(consumer)
+        redelivery = self._redelivery = redelivery_of(consumer)
         parking = parking_of(consumer)
-        self.acknowledged = keeper is not None and keeper.is_only_here(self)
+        self.acknowledged = redelivery is not None and redelivery.has_no_broker_copy(self)
         if HEADER in headers:
-            self.waiting = Waiting.told_by(headers)
+            self.waiting = Waiting.from_headers(headers)
         number, can_be_parked = parking.on_arrival(self, key) if parking else (0, False)
         self._delivery = Delivery.seen_by(
             consumer,
@@ -106,7 +106,7 @@ class SingletonRequest(Request):
             key,
             number,
             can_be_parked,
-            can_be_kept=keeper is not None and keeper.has_room,
+            can_redeliver_locally=redelivery is not None and redelivery.has_room,
             # Celery sends the same objects to the child, so pickle writes each of them only once.
             sent=(self.body, message.content_type, message.content_encoding, headers),
         )
@@ -115,7 +115,7 @@ class SingletonRequest(Request):
                 counted_for=min(COUNTED_FOR, ack_timeout_of(consumer) / 3),
                 has_died=known_as(self.id) in _have_died,
             )
-        self._tell_child()
+        self._pass_to_child()
         self._early_return = None if self.acknowledged else early_return_of(consumer)
         if self._early_return:
             self._early_return.note_received(self)
@@ -126,7 +126,7 @@ class SingletonRequest(Request):
     def _is_debounced(self) -> bool:
         return self.lock_options is not None and self.lock_options.on_conflict == "debounce"
 
-    def _tell_child(self) -> None:
+    def _pass_to_child(self) -> None:
         """Put the :class:`Delivery` into what Celery sends to the process of the body."""
         # In the properties, because these reach the child and, unlike headers, do not go out with a
         # retry. As a plain tuple, because to pickle an instance of a class costs half as much as
@@ -146,30 +146,30 @@ class SingletonRequest(Request):
         return bool(self.request_dict.get("retries") or is_reserved)
 
     @cached_property
-    def told_call(self) -> str:
+    def call_fingerprint(self) -> str:
         """Which call this is, for the store.
 
         The store compares it with duplicates that ask while the lock is handed to this run.
         """
         options = self.lock_options
-        if options is None or not options.tells_its_call:
+        if options is None or not options.compares_calls:
             return ""
         try:
             with without_forks():
                 is_ignored = ignores_result(self.task, vars(context_of(self)))
             may_expire = self.expires is not None
-            return options.told_call("", self.args, self.kwargs, is_ignored, may_expire)
+            return options.call_fingerprint("", self.args, self.kwargs, is_ignored, may_expire)
         except Exception:  # arguments from the wire can be anything, and must not end the worker
             return ""
 
-    def prepare_for_pool(self, is_called: bool) -> None:
+    def prepare_for_pool(self, was_woken_without_slot: bool) -> None:
         """Prepare the run to go to the pool after it was held back.
 
-        ``is_called`` says that the lock was handed to it, so that it is first in line.
+        ``was_woken_without_slot`` says that the lock was handed to it, so that it is first in line.
         """
-        self._delivery = self._delivery._replace(is_called=is_called)
-        self.request_dict[HEADER] = self.waiting.put_back()
-        self._tell_child()
+        self._delivery = self._delivery._replace(was_woken_without_slot=was_woken_without_slot)
+        self.request_dict[HEADER] = self.waiting.next_header()
+        self._pass_to_child()
 
     def on_accepted(self, pid: int, time_accepted: float) -> None:
         """Celery's hook: a process of the pool has taken the run.
@@ -188,9 +188,9 @@ class SingletonRequest(Request):
         if claim is not None:
             self._child_lease = locks.renew_for_child(claim, self, pid)
 
-    def key_told_by(self, pid: int) -> str | None:
+    def key_of_child(self, pid: int) -> str | None:
         """The lock key that the child ``pid`` has derived for this run, if it has."""
-        return self._locks.told_keys.told(pid, self._owner_token) if self._locks else None
+        return self._locks.child_keys.read(pid, self._owner_token) if self._locks else None
 
     def has_ended_in(self, pid: int) -> bool:
         """Whether the body has ended: the child ``pid`` has reported, or is gone."""
@@ -206,7 +206,7 @@ class SingletonRequest(Request):
         comes_again = self.task.acks_late and not self.acknowledged
         if options and locks and comes_again and options.lock_scope == "one_in_total":
             self._is_for_copy = True
-            locks.errands.run_first(self.keep_lock_for_copy)
+            locks.background.run_first(self.keep_lock_for_copy)
         return super().cancel(*args, **kwargs)
 
     def on_timeout(self, soft: bool, timeout: float) -> None:
@@ -223,11 +223,11 @@ class SingletonRequest(Request):
         error = exc_info.exception
         if isinstance(error, ExceptionWithTraceback):
             error = error.exc
-        keeper = keeper_of(self._its_consumer)
-        if isinstance(error, Kept) and keeper:
+        redelivery = redelivery_of(self._its_consumer)
+        if isinstance(error, RedeliverLocally) and redelivery:
             worker_state.task_ready(self)
             self._note_end()
-            return keeper.keep(self, error.told)
+            return redelivery.accept(self, error.new_headers)
         if isinstance(error, DeliveryLimitError):
             self.reject()  # not acknowledged: its queue may have a dead-letter exchange
         if isinstance(error, (WorkerLostError, Terminated)):
@@ -238,11 +238,11 @@ class SingletonRequest(Request):
                 # Release before Celery requeues the message, because its next delivery may start at
                 # once. If the store takes too long, that delivery finds the lock held under its own
                 # task id, and waits.
-                locks.errands.run_first(partial(release_lock, self, comes_again))
+                locks.background.run_first(partial(release_lock, self, comes_again))
         if isinstance(error, Retry) and self.id in worker_state.revoked:
             locks = self._locks
             if locks is not None:  # the lock is kept for a retry that will not run
-                locks.errands.run(partial(self.free_kept_locks, is_retried=True))
+                locks.background.run(partial(self.free_kept_locks, is_retried=True))
         known = worker_state.requests.get(self.id)
         try:
             result = super().on_failure(exc_info, *args, **kwargs)
@@ -252,7 +252,7 @@ class SingletonRequest(Request):
                 # just removed the task id of both from its list. Without it, revoke(terminate=True)
                 # would not find the body of the next one.
                 worker_state.requests[self.id] = known
-            self._note_end(isinstance(error, (Retry, PutBack)), isinstance(error, PutBack))
+            self._note_end(isinstance(error, (Retry, Requeued)), isinstance(error, Requeued))
         if isinstance(error, Skipped):
             # After Ignore, Flower would show STARTED for ever: it reads events only.
             self.send_event("task-revoked", terminated=False, signum=None, expired=False)
@@ -272,7 +272,7 @@ class SingletonRequest(Request):
         """Free what is kept for this run, because it will not start. Does nothing if it has."""
         locks = self._locks
         if locks is not None and self.time_start is None:
-            locks.errands.run(self.free_kept_locks)
+            locks.background.run(self.free_kept_locks)
             if self.eta and self._is_debounced:
                 note_delayed(self, is_revoked=True)
 
@@ -284,8 +284,8 @@ class SingletonRequest(Request):
 
     def _stop_waiting(self) -> None:
         """Have :mod:`.keeping` and :mod:`.early_return` forget a run that starts or is revoked."""
-        if self._its_keeper:
-            self._its_keeper.forget(self)
+        if self._redelivery:
+            self._redelivery.forget(self)
         if self._early_return:
             self._early_return.forget(self)
 
@@ -294,7 +294,7 @@ class SingletonRequest(Request):
         if self._is_for_copy and self.acknowledged and not comes_again:
             # The worker has cancelled the run, but the body went on to its end. So its message is
             # not delivered again, and the lock must not be kept for that.
-            AppLocks.of(self.app).errands.run(self.free_kept_locks)
+            AppLocks.of(self.app).background.run(self.free_kept_locks)
         self._leave_pool(is_refused)
 
     def _leave_pool(self, is_refused: bool = False) -> None:
@@ -327,10 +327,10 @@ class SingletonRequest(Request):
             return None
         prefix = self._locks.address.key_prefix
         # With protocol 1, a header is in one of the two: keeping.py writes it into the body.
-        headers = self.request_dict if KEPT_KEY in self.request_dict else self.message.headers
-        kept = kept_key_in(headers, options.lock_name)
-        if kept:
-            return prefix + kept
+        headers = self.request_dict if PINNED_KEY in self.request_dict else self.message.headers
+        pinned = pinned_key_in(headers, options.lock_name)
+        if pinned:
+            return prefix + pinned
         return None if callable(options.lock_args) else self._derived_key(options, prefix)
 
     def _derived_key(self, options: LockOptions, prefix: str) -> str | None:
@@ -349,7 +349,7 @@ class SingletonRequest(Request):
         if options is None:
             return None
         if not key:
-            of_child = self.worker_pid and self.key_told_by(self.worker_pid)
+            of_child = self.worker_pid and self.key_of_child(self.worker_pid)
             key = of_child or self._derived_key(options, locks.address.key_prefix)
         return Claim(key, self._owner_token, options.lock_ttl) if key else None
 
@@ -359,7 +359,7 @@ class SingletonRequest(Request):
         if options is None or locks is None:
             return
         headers = self._delivery.headers
-        reserved, waiting = reserved_in(headers), Waiting.told_by(headers)
+        reserved, waiting = reserved_in(headers), Waiting.from_headers(headers)
         if reserved:
             locks.cancel(reserved, self.id, options.lock_min_hold_from_start)
         has_tried = is_retried or self.request_dict.get("retries")
@@ -448,4 +448,4 @@ def _cancel_what_nobody_knows(sender: Any, message: Any, **sent: Any) -> None:
     reserved = reserved_in(message.headers)
     if reserved and isinstance(sent["id"], str):
         locks = AppLocks.of(sender.app)
-        locks.errands.run(lambda: locks.cancel(reserved, sent["id"]))
+        locks.background.run(lambda: locks.cancel(reserved, sent["id"]))

@@ -9,9 +9,9 @@ from celery.exceptions import CeleryCommandException
 
 from ..app.locks import AppLocks
 from ..errors import ConfigurationError, SingletonError
+from ..escaping import logger_of
 from ..options.lock_options import is_enabled
-from ..plain_text import logger_of
-from . import advice
+from . import startup_warnings as advice
 
 logger = logger_of(__name__)
 

@@ -16,9 +16,10 @@ import redis
 import trustme
 
 from celery_singleton_lock.locking.keys import probe_key
-from celery_singleton_lock.locking.stores import connections, store_from_url
 from celery_singleton_lock.locking.stores import redis as redis_store
+from celery_singleton_lock.locking.stores import store_from_url
 from celery_singleton_lock.locking.stores.base import LockStore
+from celery_singleton_lock.locking.stores.client import connections
 from celery_singleton_lock.locking.stores.memory import MemoryStore
 from fake_clock import FakeClock
 from fault_proxy import FaultProxy

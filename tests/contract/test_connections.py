@@ -14,8 +14,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from celery_singleton_lock.errors import StoreError
-from celery_singleton_lock.locking.stores import connections, store_from_url, wire
+from celery_singleton_lock.locking.stores import store_from_url
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest, Place
+from celery_singleton_lock.locking.stores.client import connections
+from celery_singleton_lock.locking.stores.client import resp as wire
 from fault_proxy import FaultProxy
 from waiting import wait_until
 

@@ -12,14 +12,15 @@ import pytest
 from celery import Celery
 
 from celery_singleton_lock import SingletonTask, lock, locks
-from celery_singleton_lock.app.errands import Errands
+from celery_singleton_lock.app.background import BackgroundJobs
 from celery_singleton_lock.errors import StoreError
-from celery_singleton_lock.locking.stores import connections, store_from_url
 from celery_singleton_lock.locking.stores import redis as redis_store
+from celery_singleton_lock.locking.stores import store_from_url
 from celery_singleton_lock.locking.stores.base import ROUSED, Parked, ParkedRun
+from celery_singleton_lock.locking.stores.client import connections
 from celery_singleton_lock.locking.stores.redis import RedisStore
 from celery_singleton_lock.testing.store_suite.limits import KEY, Room
-from celery_singleton_lock.worker import mailbox
+from celery_singleton_lock.worker.waiting import reporter as mailbox
 from fake_clock import FakeClock
 from fault_proxy import FaultProxy
 from waiting import DEADLINE, wait_until
@@ -66,23 +67,23 @@ def dozing(monkeypatch):
 
     def dozing(store, **more):
         Room(store).enter("a", ttl=2 * HOUR)
-        its_locks, heard = SimpleNamespace(store=store, errands=Errands()), []
-        calls = mailbox.Mailbox(
+        its_locks, heard = SimpleNamespace(store=store, background=BackgroundJobs()), []
+        calls = mailbox.WaitReporter(
             its_locks,
             "here",
             lambda _: (RUNS, False, 1),
             lambda _, word: heard.append(word),
             **more,
         )
-        made.append((calls, its_locks.errands))
-        calls.tell(KEY)
+        made.append((calls, its_locks.background))
+        calls.report(KEY)
         wait_until(lambda: calls.dozes.of(KEY), "it dozes")
         return calls, heard
 
     yield dozing
-    for calls, errands in made:
+    for calls, background in made:
         calls.close()
-        errands.finish()
+        background.finish()
 
 
 def calls_of(client, command):
@@ -145,7 +146,7 @@ def test_a_solo_worker_leaves_the_line_while_a_body_blocks_it(own_store, dozing,
     clock.advance(1.0)
     wait_until(lambda: not own_store.status(KEY).waiting, "it has left")
 
-    wait_until(lambda: calls.show_all() or own_store.status(KEY).waiting, "it is back")
+    wait_until(lambda: calls.heartbeat() or own_store.status(KEY).waiting, "it is back")
 
 
 def test_a_restart_of_redis_ends_a_doze(own_store, dozing, private_server, client):
@@ -203,7 +204,7 @@ def test_a_long_wait_closes_the_connections_that_were_idle_for_long(
 ):
     pool = own_store._connections
     for connection in [pool._connected() for _ in range(3)]:
-        pool._put_back(connection, pool._era)
+        pool._return_to_pool(connection, pool._era)
     monkeypatch.setattr(connections, "SPARE_AFTER", spare_after)
     client.lpush("box", f"b {KEY}")
 

@@ -10,8 +10,8 @@ from types import SimpleNamespace
 import pytest
 from kombu import Connection, Consumer, Queue
 
-from celery_singleton_lock.worker import early_return
-from celery_singleton_lock.worker.early_return import EarlyReturn
+from celery_singleton_lock.worker.brokers import redis_restore as early_return
+from celery_singleton_lock.worker.brokers.redis_restore import EarlyReturn
 from lapsing import let_entries_lapse
 from waiting import DEADLINE, wait_until
 

@@ -19,7 +19,8 @@ import pytest
 
 import lock_users
 from celery_singleton_lock.errors import StoreError
-from celery_singleton_lock.locking.stores import connections, store_from_url
+from celery_singleton_lock.locking.stores import store_from_url
+from celery_singleton_lock.locking.stores.client import connections
 from celery_singleton_lock.testing.store_suite.limits import KEY, Room
 from fleets import ClusterFleet, SentinelFleet
 from lock_users import Use

@@ -14,7 +14,7 @@ import redis
 from celery_singleton_lock.errors import ConfigurationError, Holder, StoreError
 from celery_singleton_lock.locking import stores
 from celery_singleton_lock.locking.stores import redis as redis_store
-from celery_singleton_lock.locking.stores import store_from_url, wire
+from celery_singleton_lock.locking.stores import store_from_url
 from celery_singleton_lock.locking.stores.base import (
     Claim,
     Claimant,
@@ -28,8 +28,9 @@ from celery_singleton_lock.locking.stores.base import (
     Place,
     Reserved,
 )
-from celery_singleton_lock.locking.stores.cluster import ClusterRoute
-from celery_singleton_lock.locking.stores.connections import NotConnectedError
+from celery_singleton_lock.locking.stores.client import resp as wire
+from celery_singleton_lock.locking.stores.client.cluster import ClusterRoute
+from celery_singleton_lock.locking.stores.client.connections import NotConnectedError
 from servers import LEAST_PRIVILEGES, redis_or_skip
 from waiting import wait_until
 

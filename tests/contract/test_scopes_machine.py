@@ -192,7 +192,7 @@ class ScopeMachine(RuleBasedStateMachine):
     def end(self, which, is_failure):
         run = self._any_run(which)
         self._end(run, _fail if is_failure else _return)
-        self._give_back(run)
+        self._release_logged(run)
 
     @precondition(lambda self: self.runs)
     @rule(which=any_of_them, countdown=countdowns, is_thrown=st.booleans())
@@ -210,7 +210,7 @@ class ScopeMachine(RuleBasedStateMachine):
         self._reserve_retry(run, countdown + RESERVATION_TTL)
         if is_thrown:
             self.runs.remove(run)
-            self._give_back(run)
+            self._release_logged(run)
 
     # dying ---------------------------------------------------------------------------------------
 
@@ -232,7 +232,7 @@ class ScopeMachine(RuleBasedStateMachine):
         if self._has_lock(run):
             if how == "lost" and self.is_lifetime and not has_succeeded:
                 self.lock.kept_for = RESERVATION_TTL
-            self._give_back(run)
+            self._release_logged(run)
         elif how == "terminated":
             self._cancel(run.delivery)
 
@@ -285,7 +285,7 @@ class ScopeMachine(RuleBasedStateMachine):
         has_failed = sys.exc_info()[0] is not None
         for run in list(self.runs):
             self._end(run, _return)
-            self._give_back(run)
+            self._release_logged(run)
         if not has_failed:
             self._check_that_nothing_is_left()
 
@@ -361,7 +361,7 @@ class ScopeMachine(RuleBasedStateMachine):
         if delivery.is_reserved and self._is_kept_for(self.waiting, task_id):
             self.waiting.until = self.fleet.now + RESERVATION_TTL
 
-    def _give_back(self, run):
+    def _release_logged(self, run):
         if not self._has_lock(run):
             return
         kept_for = self.lock.kept_for

@@ -14,9 +14,10 @@ import pytest
 from celery_singleton_lock.errors import StoreError
 from celery_singleton_lock.locking.renewal import LeaseRenewer
 from celery_singleton_lock.locking.store_lease import StoreLease
-from celery_singleton_lock.locking.stores import connections, store_from_url
 from celery_singleton_lock.locking.stores import redis as redis_store
+from celery_singleton_lock.locking.stores import store_from_url
 from celery_singleton_lock.locking.stores.base import Claim, Claimant, LockRequest, Place
+from celery_singleton_lock.locking.stores.client import connections
 from fleets import ClusterFleet, SentinelFleet
 from redis_server import RedisServer
 from servers import LEAST_PRIVILEGES
@@ -324,7 +325,7 @@ def test_locks_of_other_nodes_are_renewed_while_one_hangs(cluster, new_store):
     for key in (KEY, other):
         leases.append(StoreLease(store, LockRequest(key, "a", SHORT_TTL, ME)))
         answered(leases[-1].acquire)
-        renewer.keep(leases[-1], lambda _: None)
+        renewer.add(leases[-1], lambda _: None)
 
     for server in gone, *cluster.replicas_of(gone):  # nobody is to take over
         server.signal("SIGSTOP")

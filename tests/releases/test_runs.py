@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import time
-from dataclasses import asdict
+from dataclasses import astuple
 from functools import cache
 from pathlib import Path
 from types import SimpleNamespace
@@ -37,11 +37,11 @@ def check_meaning(left, earlier, headers, delivery):
         told = left[scene][name] if name else left[scene]
         return at(now, told["messages"][-1])
 
-    waiting = headers.Waiting.told_by(message("publishes", "a run that waits")["headers"])
-    assert asdict(waiting).items() >= {**WAITING, "requeues": 3}.items()
-    waiting = headers.Waiting.told_by(message("waits")["headers"])
+    waiting = headers.Waiting.from_headers(message("publishes", "a run that waits")["headers"])
+    assert astuple(waiting)[: len(WAITING)] == (*{**WAITING, "requeues": 3}.values(),)
+    waiting = headers.Waiting.from_headers(message("waits")["headers"])
     assert (waiting.since, waiting.place) == (now, int(now * 1_000_000))
-    assert headers.Waiting.told_by(message("joins")["headers"]).joined == "<the first>"
+    assert headers.Waiting.from_headers(message("joins")["headers"]).joined == "<the first>"
 
     update = message("publishes", "update")
     assert update["headers"][headers.GENERATION] == int(now * 1_000_000)
@@ -51,7 +51,7 @@ def check_meaning(left, earlier, headers, delivery):
     for name in ("once", "refill"):
         (key,) = left["publishes"][name]["reserved"]
         assert headers.reserved_in(message("publishes", name)["headers"]) == key
-    kept = headers.kept_key_in(message("retries")["headers"], "shop.reprice")
+    kept = headers.pinned_key_in(message("retries")["headers"], "shop.reprice")
     assert kept == "{61}:1:shop.reprice:f77d8bf6052d429e9ae0d824b40143ad084d2175"
 
     if earlier.has_debouncing:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import ast
 import re
 
-from celery_singleton_lock.body import contender
+from celery_singleton_lock.body import conflict as contender
 from pages import ROOT
 
 FIELD = re.compile(r"%(\.\d)?[a-z]")

@@ -23,7 +23,7 @@ def test_every_logger_is_made_by_plain_text_which_escapes_what_users_have_sent()
         if isinstance(node, ast.Attribute) and node.attr == "getLogger"
     ]
 
-    assert makers == ["plain_text.py"]
+    assert makers == ["escaping.py"]
 
 
 def private_names(tree):

@@ -9,14 +9,14 @@ from __future__ import annotations
 import sys
 from importlib import import_module
 
-from celery_singleton_lock.body.aborting import Abort
+from celery_singleton_lock.body.abort import Abort
 from celery_singleton_lock.errors import LeaseLostError
 
 library, is_over = import_module(sys.argv[1]), "over" in sys.argv
 
 
 def body():
-    abort = Abort.here()
+    abort = Abort.for_current_thread()
     abort.fire()
     if is_over:
         abort.disarm()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import redis
 
-from celery_singleton_lock.worker.early_return import RETURNS_AFTER
+from celery_singleton_lock.worker.brokers.redis_restore import RETURNS_AFTER
 
 LIST = "unacked_index:held-back"
 

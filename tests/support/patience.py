@@ -7,7 +7,7 @@ from functools import cache
 from typing import Any
 
 from celery_singleton_lock.locking.stores import redis as redis_store
-from celery_singleton_lock.locking.stores.connections import Call
+from celery_singleton_lock.locking.stores.client.connections import ScriptCall
 from celery_singleton_lock.locking.stores.scripts import Script
 
 #: Seconds that places and handed-over locks live then; by default 2.
@@ -23,7 +23,7 @@ def have_the_line_live_long(
     """
     call = module.RedisStore._call
 
-    def call_for_long(*args: Any, **kwargs: Any) -> Call:
+    def call_for_long(*args: Any, **kwargs: Any) -> ScriptCall:
         asked = call(*args, **kwargs)
         return asked._replace(script=_for_long(asked.script))
 

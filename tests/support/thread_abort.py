@@ -12,7 +12,7 @@ import sys
 import threading
 from threading import Event, Lock, Thread
 
-from celery_singleton_lock.body.aborting import Abort
+from celery_singleton_lock.body.abort import Abort
 from celery_singleton_lock.errors import LeaseLostError
 from waiting import DEADLINE
 
@@ -49,7 +49,7 @@ class Body(Thread):
         begun.acquire()
 
     def run(self):
-        self.abort = Abort.here()
+        self.abort = Abort.for_current_thread()
         try:
             self.work(self)
         except LeaseLostError:

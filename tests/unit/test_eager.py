@@ -21,7 +21,7 @@ from celery_singleton_lock import (
     StoreError,
 )
 from celery_singleton_lock.app.locks import AppLocks
-from celery_singleton_lock.body import going_back
+from celery_singleton_lock.body import requeue as going_back
 from celery_singleton_lock.locking.stores.base import LockRequest
 from hearing import hearing
 

@@ -16,9 +16,9 @@ from celery import Celery
 
 import celery_singleton_lock
 from celery_singleton_lock import LockEvent, lock, lock_acquired, lock_refused, prometheus
-from celery_singleton_lock.app.errands import Errands
+from celery_singleton_lock.app.background import BackgroundJobs
 from celery_singleton_lock.app.locks import AppLocks
-from celery_singleton_lock.body.aborting import Abort
+from celery_singleton_lock.body.abort import Abort
 from celery_singleton_lock.locking.renewal import LeaseRenewer
 from celery_singleton_lock.locking.store_lease import StoreLease
 from celery_singleton_lock.locking.stores.base import (
@@ -33,8 +33,8 @@ from celery_singleton_lock.locking.stores.memory import MemoryStore
 from celery_singleton_lock.messages.headers import Waiting
 from celery_singleton_lock.mutexes import Bell
 from celery_singleton_lock.worker import forks
-from celery_singleton_lock.worker.dozes import Dozes
-from celery_singleton_lock.worker.mailbox import Mailbox
+from celery_singleton_lock.worker.waiting.dozes import Dozes
+from celery_singleton_lock.worker.waiting.reporter import WaitReporter
 from fake_clock import FakeClock
 from interrupting import interrupter  # noqa: F401
 from parked_fleet import KEY, Fleet, Run, without_threads
@@ -45,10 +45,10 @@ US, THEM = Claimant("ours", "celery@here", 7), Claimant("theirs", "celery@there"
 
 #: What else threads share, and why no signal leaves it locked.
 OTHERS = {
-    ("app/errands.py", "SimpleQueue"): "its methods are C",
+    ("app/background.py", "SimpleQueue"): "its methods are C",
     ("app/locks.py", "Lock"): "is taken once, and nobody waits for it",
     ("locking/renewal.py", "Condition"): "only the renewal thread waits; signals come up elsewhere",
-    ("worker/parking.py", "SimpleQueue"): "its methods are C",
+    ("worker/waiting/parking.py", "SimpleQueue"): "its methods are C",
 }
 SHARED = {
     *("Barrier", "BoundedSemaphore", "Condition", "Event", "Lock", "RLock", "Semaphore"),
@@ -69,7 +69,7 @@ class Target(Abort):
     def _raise_in_body(self):
         pass
 
-    def _call_off(self):
+    def _cancel(self):
         pass
 
 
@@ -81,7 +81,7 @@ def renewing():
         lease = StoreLease(MemoryStore(), LockRequest(KEY, "us", 10.0, US))
 
         def operation():
-            renewer.keep(lease, print)
+            renewer.add(lease, print)
             renewer.renew_due()
             renewer.forget(lease)
 
@@ -145,14 +145,14 @@ def locking_by_hand():
 
 
 def running_errands():
-    errands = Errands()
-    errands.run(int)
+    background = BackgroundJobs()
+    background.run(int)
 
     def operation():
-        errands.run_first(int)
-        errands.finish()
+        background.run_first(int)
+        background.finish()
 
-    return lambda: (operation, errands)
+    return lambda: (operation, background)
 
 
 def aborting():
@@ -164,11 +164,11 @@ def aborting():
 
 
 def telling():
-    locks = SimpleNamespace(store=MemoryStore(), errands=SimpleNamespace(run=lambda errand: None))
+    locks = SimpleNamespace(store=MemoryStore(), background=SimpleNamespace(run=lambda job: None))
 
     def prepare():
-        calls = Mailbox(locks, "here", lambda _: ((), False, 0), print)
-        return lambda: (calls.tell(KEY), calls.show_all()), calls
+        calls = WaitReporter(locks, "here", lambda _: ((), False, 0), print)
+        return lambda: (calls.report(KEY), calls.heartbeat()), calls
 
     return prepare
 
@@ -227,17 +227,17 @@ def keeping_from_forks():
 
 #: Where a mutex is, and what takes it.
 OPERATIONS = {
-    ("app/errands.py", "_starting"): running_errands,
+    ("app/background.py", "_starting"): running_errands,
     ("worker/forks.py", "_mutex"): keeping_from_forks,
-    ("by_hand.py", "_leaving"): locking_by_hand,
+    ("manual_lock.py", "_leaving"): locking_by_hand,
     ("locking/renewal.py", "_mutex"): renewing,
-    ("locking/store_lease.py", "_giving_back"): leasing,
+    ("locking/store_lease.py", "_release_mutex"): leasing,
     ("locking/stores/memory.py", "_mutex"): storing,
     ("prometheus.py", "_counting"): counting,
-    ("body/aborting.py", "_mutex"): aborting,
-    ("worker/dozes.py", "_mutex"): dozing,
-    ("worker/mailbox.py", "_mutex"): telling,
-    ("worker/parking.py", "_mutex"): parking,
+    ("body/abort.py", "_mutex"): aborting,
+    ("worker/waiting/dozes.py", "_mutex"): dozing,
+    ("worker/waiting/reporter.py", "_mutex"): telling,
+    ("worker/waiting/parking.py", "_mutex"): parking,
 }
 
 

@@ -204,12 +204,12 @@ def test_a_lock_by_hand_that_was_lost_unnoticed_is_told_of_at_its_end(
 def test_an_outage_begins_and_ends_once_whoever_notices_it(app, told, store, clock):
     outages, error = AppLocks.of(app).outages, StoreError("no answer")
 
-    outages.note_absence(error, "key")
-    outages.tell("leases", error)
-    outages.note_absence(error, "key")
-    outages.note_presence("key")
+    outages.record_failure(error, "key")
+    outages.record("leases", error)
+    outages.record_failure(error, "key")
+    outages.record_success("key")
     assert [name for name, *_ in told] == ["outage_began"]
-    outages.tell("leases", None)
+    outages.record("leases", None)
 
     (_, _, began), (name, _, ended) = told
     assert (name, began.reason, began.store) == ("outage_ended", "no answer", str(store))
@@ -221,9 +221,9 @@ def test_an_outage_of_one_server_of_several_is_told_once(app, told, own_lines, s
     outages, error = Outages(store), StoreError("no answer")
 
     for _ in range(3):
-        outages.note_absence(error, "a1")
-        outages.note_presence("b1")
-    outages.note_presence("a2")
+        outages.record_failure(error, "a1")
+        outages.record_success("b1")
+    outages.record_success("a2")
 
     assert [name for name, *_ in told] == ["outage_began", "outage_ended"]
     assert len(own_lines()) == 2

@@ -11,7 +11,7 @@ from celery.bin.base import CLIContext
 from click.testing import CliRunner
 
 from celery_singleton_lock.cli import singleton
-from celery_singleton_lock.worker.mailbox import SHOW_EVERY
+from celery_singleton_lock.worker.waiting.reporter import HEARTBEAT_INTERVAL
 from paused_tasks import BY_POLICY, one_of_three
 from rerun_tasks import update
 from waiting import DEADLINE, wait_until
@@ -118,7 +118,7 @@ def test_runs_that_meet_a_pause_wait_in_silence(
 
     # When time passes
     before = log()
-    time.sleep(3 * SHOW_EVERY)
+    time.sleep(3 * HEARTBEAT_INTERVAL)
 
     # Then they are not received again and again
     assert [line for line in log()[len(before) :].splitlines() if "received" in line] == []

@@ -12,7 +12,7 @@ from kombu.common import Broadcast
 
 import broker_tasks
 from celery_singleton_lock import SingletonTask
-from celery_singleton_lock.messages.requeueing import CannotGoBackError
+from celery_singleton_lock.messages.requeueing import RequeueError
 from messages import OPTIONS, Hands, parts
 from servers import redis_or_skip
 from timeline import overlaps
@@ -98,7 +98,7 @@ def test_a_run_whose_queue_is_gone_is_told_so(new_hands, kind):
     with hands.app.connection() as connection, connection.channel() as channel:
         channel.queue_delete(hands.task_consumer.queues[0].name)
 
-    with pytest.raises(CannotGoBackError):
+    with pytest.raises(RequeueError):
         hands.put_back(message)
 
 
@@ -108,7 +108,7 @@ def test_a_run_that_was_refused_during_an_alarm_does_not_come_after_it(new_hands
 
     with troubled("memory is short"):
         for _ in range(2):
-            with pytest.raises(CannotGoBackError):
+            with pytest.raises(RequeueError):
                 hands.put_back(message, is_last=True)
 
     hands.put_back(message, is_last=True)

@@ -14,7 +14,7 @@ from uuid import uuid4
 import pytest
 
 import fleet_app
-from celery_singleton_lock.worker.early_return import RETURNS_AFTER
+from celery_singleton_lock.worker.brokers.redis_restore import RETURNS_AFTER
 from waiting import DEADLINE, wait_until
 
 pytestmark = pytest.mark.matrix

@@ -70,7 +70,7 @@ def held(app, label):
     """The lock, held by a run that is the same call as a duplicate which joins it."""
     options = SHARED[False]._singleton_options
     key = options.key(AppLocks.of(app).address.key_prefix, (label, DUPLICATE, True), {})
-    call = options.told_call("", (label, DUPLICATE, True), {}, False)
+    call = options.call_fingerprint("", (label, DUPLICATE, True), {}, False)
     store, claimant = AppLocks.of(app).store, Claimant(str(uuid4()), "test", 1, call)
     assert store.acquire(LockRequest(key, label, LONGEST, claimant)).is_acquired
     yield claimant

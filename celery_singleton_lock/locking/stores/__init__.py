@@ -8,7 +8,7 @@ from typing import cast
 
 from ...errors import ConfigurationError
 from .base import LockStore, WrongSpellingError
-from .pasted import as_url
+from .client.url_hints import as_url
 
 _REDIS = ".redis", "RedisStore"
 #: URL scheme → (module, class), imported on demand. A scheme with a dot names a class of the user,

@@ -86,7 +86,7 @@ class MemoryStore(MemoryLines, LockStore):
         self._marks: dict[str, float] = {}
         #: Name of a run → the owner tokens of its starts, and when to forget them.
         self._starts: dict[str, tuple[frozenset[str], float]] = {}
-        #: Mailbox → lock keys, and the owner tokens of the runs that they were handed to.
+        #: WaitReporter → lock keys, and the owner tokens of the runs that they were handed to.
         self._calls: defaultdict[str, deque[tuple[str, str]]] = defaultdict(deque)
         self._sweep_at = 0.0
         self._last_fencing_token = 0

@@ -75,15 +75,6 @@ from redis.retry import Retry
 
 from ...errors import ConfigurationError, Holder, StoreError
 from ..keys import beside, lock_told_by
-from .answers import (
-    acquisition_in,
-    doze_in,
-    holder_in,
-    reservation_in,
-    shown_holder_in,
-    status_in,
-    waiters_in,
-)
 from .base import (
     ALL_REPLICAS,
     ANNOUNCED_WITHIN,
@@ -112,22 +103,31 @@ from .base import (
     Waiter,
     limit_in,
 )
-from .cluster import ClusterRoute, refusal_of_cluster
-from .connections import (
+from .client.cluster import ClusterRoute, refusal_of_cluster
+from .client.connections import (
     UNFIT,
-    Call,
     Connections,
     NotConfirmedError,
     NotConnectedError,
     Route,
+    ScriptCall,
     UnfitServerError,
     as_fields,
 )
-from .pasted import advice_on, check_tls
+from .client.resp import Value
+from .client.sentinel import PrimaryBySentinel
+from .client.url_hints import advice_on, check_tls
+from .client.urls import CLUSTER, SENTINEL, RedisAddress, read_url
+from .replies import (
+    acquisition_in,
+    doze_in,
+    holder_in,
+    reservation_in,
+    shown_holder_in,
+    status_in,
+    waiters_in,
+)
 from .scripts import Order, Script, load_script
-from .sentinel import PrimaryBySentinel
-from .urls import CLUSTER, SENTINEL, RedisAddress, read_url
-from .wire import Value
 
 #: Version of what the scripts leave in Redis. A new release raises it if the scripts of the old one
 #: would misread its locks. Workers of the old release may go on until the deploy has replaced them.
@@ -363,7 +363,7 @@ class RedisStore(LockStore):
         paused = {each: Doze(is_paused=True) for each in answers if isinstance(each, str)}
         return paused | {each[0]: doze_in(each) for each in answers if isinstance(each, list)}
 
-    def _parking(self, script: Script, parked: Parked) -> Call:
+    def _parking(self, script: Script, parked: Parked) -> ScriptCall:
         """The call of park.lua that puts one process's waiting runs in a lock's line."""
         # Numbers as strings: cjson would round them.
         runs = [{**each._asdict(), "number": str(each.number)} for each in parked.runs]
@@ -724,7 +724,7 @@ class RedisStore(LockStore):
         """
         return self._ask(self._connections.run, self._by_name(script, key, named))[0]
 
-    def _by_name(self, script: Script, key: str, named: Mapping[str, Value]) -> Call:
+    def _by_name(self, script: Script, key: str, named: Mapping[str, Value]) -> ScriptCall:
         """A call of a script, with its keys and arguments in the order of its header.
 
         Args:
@@ -743,13 +743,13 @@ class RedisStore(LockStore):
         )
         return self._call(script, key_count, values)
 
-    def _call(self, script: Script, key_count: int, values: Sequence[Value]) -> Call:
+    def _call(self, script: Script, key_count: int, values: Sequence[Value]) -> ScriptCall:
         """A call of a script, or of its variant that replicas confirm."""
         if self._confirmed_by and script in _CONFIRMED:
-            return Call(_CONFIRMED[script], key_count, values, is_confirmed=True)
-        return Call(script, key_count, values)
+            return ScriptCall(_CONFIRMED[script], key_count, values, is_confirmed=True)
+        return ScriptCall(script, key_count, values)
 
-    def _run_many(self, calls: Sequence[Call]) -> list[Any]:
+    def _run_many(self, calls: Sequence[ScriptCall]) -> list[Any]:
         """The answers to these calls, in any order. One round trip to each server."""
         by_server, found = defaultdict(list), []
         for call in calls:

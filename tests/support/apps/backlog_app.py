@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from celery_singleton_lock.worker import parking
+from celery_singleton_lock.worker.waiting import parking
 from worker_app import app
 
 __all__ = ["app"]

@@ -12,7 +12,7 @@ from functools import partial
 
 from celery.worker.control import inspect_command
 
-from celery_singleton_lock.worker.parking import parking_of
+from celery_singleton_lock.worker.waiting.parking import parking_of
 from worker_app import LONGEST_HOLD, SlowToLeave, _client, _gate, _recorded, app, by_label
 
 #: How many runs have a lock at once.

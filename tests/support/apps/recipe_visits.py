@@ -13,7 +13,7 @@ from base64 import b64encode
 from on_call import app
 
 from celery_singleton_lock import lock, locks
-from celery_singleton_lock.by_hand import acquire_as_run
+from celery_singleton_lock.manual_lock import acquire_as_run
 from waiting import LOCK_TTL
 
 PATH = "/admin/locks/"

@@ -5,10 +5,10 @@ By default it sends the message of a dead run back after a tenth of a second, re
 
 from __future__ import annotations
 
-from celery_singleton_lock.app import errands
+from celery_singleton_lock.app import background
 from waiting import DEADLINE
 from worker_app import app
 
 __all__ = ["app"]
 
-errands.LONGEST_WAIT = DEADLINE
+background.LONGEST_WAIT = DEADLINE

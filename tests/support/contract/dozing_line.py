@@ -6,9 +6,9 @@ from itertools import count
 
 from celery_singleton_lock.locking.stores.base import ROUSED, Doze, Parked, ParkedRun, announced_in
 from celery_singleton_lock.testing.store_suite.limits import KEY, Room
-from celery_singleton_lock.worker.dozes import Dozes
+from celery_singleton_lock.worker.waiting.dozes import Dozes
 
-#: Seconds between two looks of a process: about SHOW_EVERY, and exact as a float.
+#: Seconds between two looks of a process: about HEARTBEAT_INTERVAL, and exact as a float.
 BEAT = 0.625
 FOR_EVER = 3600.0
 

@@ -17,8 +17,9 @@ from typing import Any, NamedTuple
 from celery_singleton_lock.errors import StoreError
 from celery_singleton_lock.locking.renewal import LeaseRenewer
 from celery_singleton_lock.locking.store_lease import StoreLease, new_owner_token
-from celery_singleton_lock.locking.stores import connections, store_from_url
+from celery_singleton_lock.locking.stores import store_from_url
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest, Place
+from celery_singleton_lock.locking.stores.client import connections
 
 #: Few enough that most locks are wanted by several at once; over several nodes of a cluster.
 KEYS = [f"singleton:{{{number}}}:1:busy" for number in range(0, 64, 5)]
@@ -61,7 +62,7 @@ def use(store: Any, renewer: LeaseRenewer, chance: random.Random) -> Use | None:
         _release(lease)
         return None
     start = time.monotonic()
-    renewer.keep(lease, lambda _: None)
+    renewer.add(lease, lambda _: None)
     # Most are short; some outlive a failover, which only renewals and restores can do.
     until = start + (chance.uniform(0, 0.02) if chance.random() < 0.99 else chance.uniform(2, 8))
     end = start

@@ -23,7 +23,7 @@ from kombu import Queue
 
 from celery_singleton_lock import SingletonTask
 from celery_singleton_lock.app.locks import AppLocks
-from celery_singleton_lock.body import contender
+from celery_singleton_lock.body import conflict as contender
 from celery_singleton_lock.body import run as run_module
 from celery_singleton_lock.locking.keys import beside
 from celery_singleton_lock.locking.stores import redis as redis_store
@@ -120,7 +120,7 @@ class Delivery:
     @property
     def stands_in_line(self) -> bool:
         """Whether it has a place there."""
-        return Waiting.told_by(self.message.headers).place > 0
+        return Waiting.from_headers(self.message.headers).place > 0
 
     @property
     def is_promised(self) -> bool:
@@ -211,9 +211,9 @@ class Fleet:
         )(_body)
         self.locks = AppLocks.of(self.app)
         # Time is not real here: leases are renewed with each tick.
-        self.locks._renewer.keep = lambda *args: None
+        self.locks._renewer.add = lambda *args: None
         self.locks.store.outlived = lambda *args: None
-        self.locks.errands.run = self.locks.errands.run_first = lambda errand: errand()
+        self.locks.background.run = self.locks.background.run_first = lambda job: job()
         self._connection = self.app.connection_for_read()
         self._queue = Queue(self.app.conf.task_default_queue, channel=self._connection)
         self._queue.declare()

@@ -40,7 +40,7 @@ WAITING = {
     "served": 5,
     "joined": "another run",
     "free_for": 6.5,
-    "told": "join",
+    "logged": "join",
 }
 #: What Celery says in each event.
 _OF_CELERY = {"clock", "hostname", "local_received", "pid", "timestamp", "utcoffset"}
@@ -231,7 +231,9 @@ def _of_publishes(shop: Shop) -> dict[str, Any]:
         reserved = {key: shop.locks.hget(key, "call") for key in shop.found()}
         found[task] = {"messages": shop.messages_of(result), "reserved": reserved}
         shop.locks.flushdb()
-    headers = {HEADER: Waiting(**WAITING).put_back()}
+    # Earlier releases have other names for this method and for a field.
+    next_header = getattr(Waiting, "next_header", None) or Waiting.put_back
+    headers = {HEADER: next_header(Waiting(*WAITING.values()))}
     waiting = shop.call("its id", "buy", "anvil", **ELSEWHERE, headers=headers)
     return {**found, "a run that waits": {"messages": shop.messages_of(waiting)}}
 

@@ -18,7 +18,7 @@ from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.cli import singleton
 from celery_singleton_lock.locking.stores import memory, memory_lines
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest
-from celery_singleton_lock.worker.setup import setup_of
+from celery_singleton_lock.worker.diagnostics import setup_of
 
 HERE, THERE = "celery@here", "celery@there"
 

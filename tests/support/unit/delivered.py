@@ -19,7 +19,7 @@ def delivered(app: Any, request: dict[str, Any], **how: Any) -> dict[str, Any]:
     told = {
         "owner_token": f"owner of {task_id}",
         "queue": app.conf.task_default_queue,
-        "can_go_back": True,
+        "can_requeue": True,
         "body": b"[[], {}, {}]",
         "content_type": "application/json",
         "content_encoding": "utf-8",

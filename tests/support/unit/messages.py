@@ -13,7 +13,7 @@ from celery.worker.strategy import hybrid_to_proto2, proto1_to_proto2
 from celery_singleton_lock.body.run import Run
 from celery_singleton_lock.messages.delivery import note_consumer
 from celery_singleton_lock.messages.headers import HEADER
-from celery_singleton_lock.messages.requeueing import send, told_next
+from celery_singleton_lock.messages.requeueing import next_message_headers, send
 from celery_singleton_lock.worker.request import combined_request
 
 LATER = datetime.now(timezone.utc) + timedelta(hours=1)
@@ -106,7 +106,7 @@ class Hands:
         task.request_stack.push(told)
         try:
             run = Run(task)
-            told = told_next(run.headers, countdown, run.waiting)
+            told = next_message_headers(run.headers, countdown, run.waiting)
             send(self.app, run.delivery, told, is_last)
         finally:
             task.request_stack.pop()

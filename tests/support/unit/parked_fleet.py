@@ -22,10 +22,10 @@ from celery_singleton_lock.locking.stores.base import (
 )
 from celery_singleton_lock.messages.delivery import Delivery
 from celery_singleton_lock.messages.headers import Waiting
-from celery_singleton_lock.worker import in_pool, parking
-from celery_singleton_lock.worker.dozes import Dozes
-from celery_singleton_lock.worker.parking import Parking
-from celery_singleton_lock.worker.quotas import slots_of
+from celery_singleton_lock.worker.brokers.prefetch import slots_of
+from celery_singleton_lock.worker.waiting import in_pool, parking
+from celery_singleton_lock.worker.waiting.dozes import Dozes
+from celery_singleton_lock.worker.waiting.parking import Parking
 
 KEY = "singleton:{7}:1:report:42"
 TTL = 6.0
@@ -42,7 +42,7 @@ class Timer:
         """Call at once, or in :meth:`fire`."""
         if seconds == 0:
             call(*args)
-        elif call.__name__ not in ("_show_again", "_send_when_due"):
+        elif call.__name__ not in ("_on_heartbeat", "_send_when_due"):
             self._entries.append((self._clock() + seconds, call, args))
         return SimpleNamespace(args=())
 
@@ -58,7 +58,7 @@ class Timer:
                 call(*args)
 
 
-class Mailbox:
+class WaitReporter:
     """As the package's, but without threads."""
 
     def __init__(
@@ -82,7 +82,7 @@ class Mailbox:
         """Whether the lock was paused at the last report."""
         return self.is_paused
 
-    def tell(self, key: str) -> None:
+    def report(self, key: str) -> None:
         """Tell the store at once."""
         who = self.mailbox, self._worker, 7
         self.is_paused = bool(self.store.park([Parked(key, *who, *self._waiting(key))]))
@@ -102,20 +102,20 @@ class Mailbox:
             elif not is_lost:
                 self._on_handover(*call)
 
-    def show_all(self) -> None:
+    def heartbeat(self) -> None:
         """Only a clock that goes on by itself makes that necessary."""
 
     def close(self) -> None:
         """Nobody waits here any more."""
         self._waiting = lambda _: ((), False, 0)
-        self.tell(KEY)
+        self.report(KEY)
 
 
 class Run:
     """One delivery of a message: what Celery's request is to the parking."""
 
     task = SimpleNamespace(name="report")
-    name, expires, eta, time_start, told_call = "report", None, None, None, ""
+    name, expires, eta, time_start, call_fingerprint = "report", None, None, None, ""
     may_have_its_lock, seen_in_pool_at, _apply_result = False, 0.0, None
     _tokens = count(1)
 
@@ -133,13 +133,13 @@ class Run:
             f"{limit}.{token}" if limit > 1 else token,
             KEY,
             number=number,
-            can_go_back=True,
+            can_requeue=True,
             can_be_parked=True,
         )
 
-    def prepare_for_pool(self, is_called: bool) -> None:
+    def prepare_for_pool(self, was_woken_without_slot: bool) -> None:
         """It goes to the pool after it was held back."""
-        self.delivery = self.delivery._replace(is_called=is_called)
+        self.delivery = self.delivery._replace(was_woken_without_slot=was_woken_without_slot)
 
     def __repr__(self) -> str:
         return f"run {self.id}"
@@ -176,7 +176,7 @@ class Worker:
     def receives(self, run: Run) -> None:
         """As Celery's strategy does it."""
         state.reserved_requests.add(run)
-        if not self.parking.holds_back(run):
+        if not self.parking.try_park(run):
             self.in_pool.append(run)
 
     def apply_eta_task(self, run: Run) -> None:
@@ -202,7 +202,7 @@ class Worker:
                 continue
             if run.lock_limit > 1:
                 self.parking.note_refusal(KEY)
-            if run.delivery.is_called:
+            if run.delivery.was_woken_without_slot:
                 run.waiting = replace(run.waiting, missed_turns=run.waiting.missed_turns + 1)
             self._ends(run)
             self._fleet.queue.append((run.id, run.waiting))
@@ -324,21 +324,21 @@ class Fleet:
                     run.time_start = 0.0  # long ago
                 worker.timer.fire()
                 if worker.held_back:
-                    worker.parking._mailbox.tell(KEY)
+                    worker.parking._reporter.report(KEY)
 
     def settles(self, seconds: float = 0.0) -> None:
         """Timers fire, and called runs start. No report is repeated, so a stall lasts for ever."""
         self.clock.advance(seconds)
         for worker in self.workers * 3:
             worker.timer.fire()
-            worker.parking._mailbox.hear()
+            worker.parking._reporter.hear()
             worker.works()
 
     def goes_on(self) -> None:
         """One round without any mishap."""
         for worker in self.workers:
             self.delivers_to(worker)
-            worker.parking._mailbox.hear()
+            worker.parking._reporter.hear()
             worker.works()
             worker.finishes()
 
@@ -352,5 +352,5 @@ def _slots_of(worker: Worker) -> int:
 @pytest.fixture
 def without_threads(monkeypatch: pytest.MonkeyPatch) -> None:
     """Have all of it happen when it is told to."""
-    monkeypatch.setattr(parking, "Mailbox", Mailbox)
+    monkeypatch.setattr(parking, "WaitReporter", WaitReporter)
     monkeypatch.setattr(in_pool, "slots_of", _slots_of)

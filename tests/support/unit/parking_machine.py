@@ -81,7 +81,7 @@ class ParkingMachine(RuleBasedStateMachine):
 
     @rule(number=workers, how=st.sampled_from([{}, {"is_lost": True}, {"is_late": True}]))
     def hear(self, number, how):
-        self.fleet.workers[number].parking._mailbox.hear(**how)
+        self.fleet.workers[number].parking._reporter.hear(**how)
 
     @rule(seconds=st.sampled_from([0.5, HANDED_OVER_FOR, 2 * TTL]))
     def let_time_pass(self, seconds):

@@ -6,35 +6,35 @@ import os
 
 import pytest
 
-from celery_singleton_lock.app.shared_memory import ToldKeys
+from celery_singleton_lock.app.shared_memory import ChildKeys
 
 TOKEN = "0" * 32
 
 
 def test_a_key_that_a_child_has_told_is_known():
-    keys = ToldKeys()
-    keys.tell(TOKEN, "singleton:{1}:1:b\u00fcro:0")
-    keys.tell(TOKEN, "singleton:{1}:1:x:1")
+    keys = ChildKeys()
+    keys.write(TOKEN, "singleton:{1}:1:b\u00fcro:0")
+    keys.write(TOKEN, "singleton:{1}:1:x:1")
 
-    assert keys.told(os.getpid(), TOKEN) == "singleton:{1}:1:x:1"
+    assert keys.read(os.getpid(), TOKEN) == "singleton:{1}:1:x:1"
 
 
 @pytest.mark.parametrize(("pid", "token"), [(0, "1" * 32), (1, TOKEN)])
 def test_another_childs_and_another_runs_key_is_not(pid, token):
-    keys = ToldKeys()
-    keys.tell(TOKEN, "singleton:{1}:1:x:1")
+    keys = ChildKeys()
+    keys.write(TOKEN, "singleton:{1}:1:x:1")
 
-    assert keys.told(os.getpid() + pid, token) is None
+    assert keys.read(os.getpid() + pid, token) is None
 
 
 def test_a_key_that_is_too_long_is_not_told():
-    keys = ToldKeys()
-    keys.tell(TOKEN, "x" * 1000)
+    keys = ChildKeys()
+    keys.write(TOKEN, "x" * 1000)
 
-    assert keys.told(os.getpid(), TOKEN) is None
+    assert keys.read(os.getpid(), TOKEN) is None
 
 
 def test_all_children_have_slots():
-    keys = ToldKeys()
+    keys = ChildKeys()
 
-    assert keys.told(2**22 - 1, TOKEN) is None
+    assert keys.read(2**22 - 1, TOKEN) is None

@@ -5,7 +5,7 @@ import signal
 import pytest
 from celery.exceptions import SoftTimeLimitExceeded
 
-from celery_singleton_lock.body import contender
+from celery_singleton_lock.body import conflict as contender
 from waiting import DEADLINE
 
 

@@ -77,7 +77,7 @@ class Scene:
         self.task.calls = []
         options = self.task._singleton_options
         self.key = options.key("singleton:", ("anvil",), {})
-        self._call = options.told_call(self.key, ("anvil",), {}, False)
+        self._call = options.call_fingerprint(self.key, ("anvil",), {}, False)
 
     def hold(self, task_id="theirs", call=None):
         """Somebody else takes the lock: a run of the same call, if nothing else is said."""
@@ -688,11 +688,11 @@ def test_a_lock_key_says_which_call_it_is_only_where_it_was_made_of_all_its_argu
     options = task._singleton_options
     key = options.key("singleton:", ("anvil", 1), {})
 
-    assert options.told_call(key, ("anvil", 1), {}, False) == options.told_call(
+    assert options.call_fingerprint(key, ("anvil", 1), {}, False) == options.call_fingerprint(
         "", ("anvil", 1), {}, False
     )
     # A retry keeps the key of its first attempt, and may have other arguments.
-    assert options.told_call("", ("anvil", 2), {}, False) != options.told_call(
+    assert options.call_fingerprint("", ("anvil", 2), {}, False) != options.call_fingerprint(
         "", ("anvil", 1), {}, False
     )
 
@@ -704,5 +704,5 @@ def test_arguments_that_have_no_digest_are_nobodys_equals(app):
 
     options = task._singleton_options
 
-    assert options.told_call("the key", ("anvil", object()), {}, False) == ""
-    assert options.told_call("the key", ("anvil", 1), {}, False) != ""
+    assert options.call_fingerprint("the key", ("anvil", object()), {}, False) == ""
+    assert options.call_fingerprint("the key", ("anvil", 1), {}, False) != ""

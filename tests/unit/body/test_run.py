@@ -16,9 +16,9 @@ from celery.exceptions import Ignore, SoftTimeLimitExceeded
 
 from celery_singleton_lock import DeliveryLimitError, SingletonTask, StoreError, lease_lost
 from celery_singleton_lock.app.locks import AppLocks
-from celery_singleton_lock.body.aborting import Abort
+from celery_singleton_lock.body.abort import Abort
 from celery_singleton_lock.body.run import Run
-from celery_singleton_lock.callers.results import Kept, PutBack
+from celery_singleton_lock.callers.results import RedeliverLocally, Requeued
 from celery_singleton_lock.locking import renewal
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest, Parked, ParkedRun
 from celery_singleton_lock.messages.broker import RETURNS
@@ -107,12 +107,12 @@ def test_a_run_that_dies_with_its_lock_ends_when_its_queue_would_drop_it(
 @pytest.mark.parametrize(
     ("holder", "has_died", "returns", "acks_late", "age", "outcome"),
     [
-        ("mine", False, 2, True, 1, Kept),
-        ("other", True, 2, True, 1, Kept),
-        ("other", False, 2, True, 1, PutBack),
-        ("mine", False, None, True, 1, PutBack),
-        ("mine", False, 2, False, 1, PutBack),
-        ("mine", False, 2, True, 31, PutBack),
+        ("mine", False, 2, True, 1, RedeliverLocally),
+        ("other", True, 2, True, 1, RedeliverLocally),
+        ("other", False, 2, True, 1, Requeued),
+        ("mine", False, None, True, 1, Requeued),
+        ("mine", False, 2, False, 1, Requeued),
+        ("mine", False, 2, True, 31, Requeued),
     ],
 )
 def test_a_queue_can_go_on_counting_how_often_a_run_has_died(
@@ -126,7 +126,7 @@ def test_a_queue_can_go_on_counting_how_often_a_run_has_died(
     store.acquire(LockRequest(key_of(task), "dead", 60.0, Claimant(holder, "celery@there", 12)))
     request = {"id": "mine", "delivery_info": {"redelivered": True}}
 
-    told = {"headers": {RETURNS[0]: returns}, "can_be_kept": True, "has_died": has_died}
+    told = {"headers": {RETURNS[0]: returns}, "can_redeliver_locally": True, "has_died": has_died}
     told.update(received_at=time.monotonic() - age, counted_for=30)
     traced = deliver(task, **delivered(app, request, **told))
 
@@ -143,7 +143,7 @@ def take_away(store, task):
     store.acquire(LockRequest(key_of(task), "theirs", 60.0, Claimant("theirs", "there", 7)))
 
 
-@pytest.mark.parametrize(("owner", "name"), [(AppLocks, "of"), (AppLocks, "let_go")])
+@pytest.mark.parametrize(("owner", "name"), [(AppLocks, "of"), (AppLocks, "release_lease")])
 @pytest.mark.parametrize("on_lease_lost", ["warn", "abort"])
 def test_a_time_limit_that_comes_while_the_lock_is_given_back_leaks_none(
     app, store, monkeypatch, soft_time_limit, owner, name, on_lease_lost
@@ -215,7 +215,7 @@ def test_a_run_that_goes_back_for_an_outage_takes_no_traceback_along(app, store,
     monkeypatch.setattr(store, "acquire", refuse)
     traced = deliver(new_task(app, body), **delivered(app, {"id": "mine"}))
 
-    assert isinstance(traced.info.retval, PutBack)
+    assert isinstance(traced.info.retval, Requeued)
     assert traced.info.retval.__context__ is None
 
 
@@ -236,7 +236,7 @@ def test_a_run_leaves_nothing_to_the_garbage_collector(app):
 
 def test_a_loss_that_the_renewal_never_saw_is_told_at_the_end(app, store, losses, monkeypatch):
     # Given a body that lets nothing else run for longer than its ttl
-    monkeypatch.setattr(AppLocks.of(app)._renewer, "keep", lambda *args: None)
+    monkeypatch.setattr(AppLocks.of(app)._renewer, "add", lambda *args: None)
 
     def body(self):
         take_away(store, self)
@@ -318,7 +318,7 @@ def test_a_copy_that_need_not_run_passes_on_the_lock_that_was_handed_to_it(app, 
     store.park([Parked(key_of(task), "the worker's mailbox", "here", 7, runs)])
     assert store.holder(key_of(task)).task_id == "five"
 
-    deliver(task, **copy, headers={HEADER: Waiting(place=1).put_back()})
+    deliver(task, **copy, headers={HEADER: Waiting(place=1).next_header()})
 
     assert store.holder(key_of(task)) is None
 
@@ -326,4 +326,4 @@ def test_a_copy_that_need_not_run_passes_on_the_lock_that_was_handed_to_it(app, 
 def test_a_newer_release_may_say_more_of_a_run_that_waits():
     told = {HEADER: [1.0, 2, True, None, 7, 1, "theirs", 0.5, "join", 0, "new"]}
 
-    assert Waiting.told_by(told) == Waiting(1.0, 2, True, None, 7, 1, "theirs", 0.5, "join")
+    assert Waiting.from_headers(told) == Waiting(1.0, 2, True, None, 7, 1, "theirs", 0.5, "join")

@@ -9,8 +9,8 @@ import pytest
 from celery import states
 
 from celery_singleton_lock import DuplicateTaskError, Holder, SingletonTask, locks
-from celery_singleton_lock.body.contender import _DEBOUNCED_LINE
-from celery_singleton_lock.cli import alive
+from celery_singleton_lock.body.conflict import _DEBOUNCED_LINE
+from celery_singleton_lock.cli import liveness as alive
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest, Place
 from cli_of_one_app import HERE, THERE
 

@@ -8,7 +8,7 @@ import pytest
 from celery import states
 
 from celery_singleton_lock import DuplicateTaskError, SingletonTask, lock, locks
-from celery_singleton_lock.cli import alive
+from celery_singleton_lock.cli import liveness as alive
 from celery_singleton_lock.locking.stores.base import (
     Claimant,
     LockRequest,

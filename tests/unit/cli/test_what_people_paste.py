@@ -13,10 +13,10 @@ import pytest
 from celery import Celery
 
 from celery_singleton_lock import ConfigurationError, SingletonTask
-from celery_singleton_lock.cli.messages import Queues
-from celery_singleton_lock.cli.typed import duration
+from celery_singleton_lock.cli.parsing import duration
+from celery_singleton_lock.cli.queues import Queues
 from celery_singleton_lock.locking.stores import store_from_url
-from celery_singleton_lock.worker.advice import on_tasks
+from celery_singleton_lock.worker.startup_warnings import on_tasks
 
 ID = "7f9c5b6d-1f2e-4c3d-8b4a-5e6f7a8b9c0d"
 DIGEST = "a5cfe8b4"

@@ -46,7 +46,7 @@ def lost():
 def test_a_lease_is_renewed_for_as_long_as_its_run_goes_on(renewer, new_lease, clock, lost):
     lease = new_lease(ttl=30)
     lease.acquire()
-    renewer.keep(lease, lost.append)
+    renewer.add(lease, lost.append)
 
     for _ in range(100):
         clock.advance(10)
@@ -59,7 +59,7 @@ def test_a_lease_is_renewed_for_as_long_as_its_run_goes_on(renewer, new_lease, c
 def test_a_released_lease_is_not_renewed_any_more(renewer, new_lease, clock, store, lost):
     lease = new_lease(ttl=30)
     lease.acquire()
-    renewer.keep(lease, lost.append)
+    renewer.add(lease, lost.append)
     lease.release()
     asked = store.asked
 
@@ -101,7 +101,7 @@ def test_a_signal_that_raises_never_leaves_the_renewal_locked(new_lease, lost):
             with suppress(TimeoutError):
                 signal.setitimer(signal.ITIMER_REAL, chance.uniform(2e-5, 2e-4))
                 while True:
-                    renewer.keep(lease, lost.append)
+                    renewer.add(lease, lost.append)
                     renewer.forget(lease)
             assert not renewer._mutex._is_owned()
     finally:
@@ -113,7 +113,7 @@ def test_a_thousand_leases_are_renewed_in_one_trip(renewer, new_lease, clock, st
     leases = [new_lease(key=f"key {n}", ttl=30) for n in range(1000)]
     for lease in leases:
         lease.acquire()
-        renewer.keep(lease, lost.append)
+        renewer.add(lease, lost.append)
         clock.advance(0.004)  # the last one starts 4 s after the first
     asked = store.asked
 
@@ -128,7 +128,7 @@ def test_a_thousand_leases_are_renewed_in_one_trip(renewer, new_lease, clock, st
 def test_a_lease_that_another_run_has_is_reported_once(renewer, new_lease, clock, store, lost):
     lease = new_lease(ttl=30)
     lease.acquire()
-    renewer.keep(lease, lost.append)
+    renewer.add(lease, lost.append)
     store.release("report", lease.claim.owner_token)  # an operator, say
     new_lease(task_id="second").acquire()
 
@@ -145,7 +145,7 @@ def test_renewal_outlives_a_store_that_is_away_for_half_a_ttl(
 ):
     lease = new_lease(ttl=30)
     lease.acquire()
-    renewer.keep(lease, lost.append)
+    renewer.add(lease, lost.append)
 
     store.is_away = True
     with caplog.at_level(logging.INFO, "celery_singleton_lock"):
@@ -168,7 +168,7 @@ def test_a_store_that_stays_away_loses_the_lease_by_the_leases_own_clock(
 ):
     lease = new_lease(ttl=30)
     lease.acquire()
-    renewer.keep(lease, lost.append)
+    renewer.add(lease, lost.append)
 
     store.is_away = True
     for _ in range(40):
@@ -186,7 +186,7 @@ def test_a_lease_that_ended_while_the_store_was_asked_in_vain_is_asked_for_once_
     # Given a trip that takes so long to fail that the lease is over by then
     lease = new_lease(ttl=30)
     lease.acquire()
-    renewer.keep(lease, lost.append)
+    renewer.add(lease, lost.append)
     renew_many = store.renew_many
 
     def fail_late(claims):
@@ -213,7 +213,7 @@ def test_a_loss_that_the_body_has_seen_first_is_reported_as_well(
 ):
     lease = new_lease(ttl=30)
     lease.acquire()
-    renewer.keep(lease, lost.append)
+    renewer.add(lease, lost.append)
     clock.advance(30)
     assert lease.is_lost
 
@@ -225,7 +225,7 @@ def test_a_loss_that_the_body_has_seen_first_is_reported_as_well(
 def test_a_lock_that_the_store_has_lost_is_put_back(renewer, new_lease, clock, store, lost, caplog):
     lease = new_lease(ttl=30)
     lease.acquire()
-    renewer.keep(lease, lost.append)
+    renewer.add(lease, lost.append)
     fencing_token = lease.fencing_token
     store.lose_data()
 
@@ -244,7 +244,7 @@ def test_a_lock_that_the_store_has_lost_is_put_back(renewer, new_lease, clock, s
 def test_putting_a_lock_back_is_tried_until_the_lease_ends(renewer, new_lease, clock, store, lost):
     lease = new_lease(ttl=30)
     lease.acquire()
-    renewer.keep(lease, lost.append)
+    renewer.add(lease, lost.append)
     store.lose_data()
     store.is_away_for = "restore"
 
@@ -266,7 +266,7 @@ def test_a_callback_that_raises_does_not_end_the_renewal_of_others(
     gone, fine = new_lease(key="gone"), new_lease(key="fine")
     for lease in (gone, fine):
         lease.acquire()
-        renewer.keep(lease, lambda lease: 1 / 0)
+        renewer.add(lease, lambda lease: 1 / 0)
     store.release("gone", gone.claim.owner_token)
 
     for _ in range(10):
@@ -282,7 +282,7 @@ def test_a_store_that_raises_what_it_should_not_loses_no_lease(
 ):
     lease = new_lease(ttl=30)
     lease.acquire()
-    renewer.keep(lease, lost.append)
+    renewer.add(lease, lost.append)
 
     with monkeypatch.context() as broken:
         broken.setattr(store, "renew_many", lambda claims: 1 / 0)
@@ -301,7 +301,7 @@ def test_an_abandoned_lease_is_released(renewer, new_lease, clock, store, lost, 
     leases = [new_lease(key, ttl=30) for key in ("kept", "left")]
     for lease in leases:
         lease.acquire()
-        renewer.keep(lease, lost.append, is_abandoned=lambda key=lease.key: key == "left")
+        renewer.add(lease, lost.append, is_abandoned=lambda key=lease.key: key == "left")
 
     clock.advance(10)
     renewer.renew_due()
@@ -316,7 +316,7 @@ def test_a_lease_that_is_forgotten_leaves_at_once(renewer, new_lease, clock, los
     leases = [new_lease(str(number), ttl=24 * 3600 + number % 2) for number in range(100)]
     for lease in leases:
         lease.acquire()
-        renewer.keep(lease, lost.append)
+        renewer.add(lease, lost.append)
 
     for lease in leases:
         renewer.forget(lease)
@@ -329,7 +329,7 @@ def test_a_lease_that_is_over_is_not_remembered_for_its_whole_ttl(renewer, new_l
     for number in range(100):
         lease = new_lease(str(number), ttl=24 * 3600)
         lease.acquire()
-        renewer.keep(lease, print)
+        renewer.add(lease, print)
         lease.release()
 
     clock.advance(60)
@@ -343,7 +343,7 @@ def test_an_outage_that_hits_only_what_is_put_back_is_told_once(
 ):
     lease = new_lease(ttl=30)
     lease.acquire()
-    renewer.keep(lease, lost.append)
+    renewer.add(lease, lost.append)
     store.lose_data()
     store.is_away_for = "restore"
 
@@ -361,7 +361,7 @@ def test_each_outage_is_told_although_no_lease_outlives_it(
     for number in range(2):
         lease = new_lease(str(number), ttl=30)
         lease.acquire()
-        renewer.keep(lease, lost.append)
+        renewer.add(lease, lost.append)
         store.is_away = True
         clock.advance(10)
         renewer.renew_due()
@@ -389,7 +389,7 @@ def test_an_outage_of_one_server_of_several_is_told_once(
     for key in ("here", "away"):
         lease = new_lease(key, ttl=300)
         lease.acquire()
-        renewer.keep(lease, lost.append)
+        renewer.add(lease, lost.append)
 
     for _ in range(30):
         clock.advance(30)
@@ -404,7 +404,7 @@ def test_two_stores_take_a_trip_each(renewer, new_lease, clock, store, lost):
     there._store = other_store
     for lease in (here, there):
         lease.acquire()
-        renewer.keep(lease, lost.append)
+        renewer.add(lease, lost.append)
 
     other_store.is_away = True
     clock.advance(10)
@@ -426,7 +426,7 @@ def test_the_thread_is_a_daemon_and_ends_when_there_has_been_no_lease_for_a_whil
     lease.acquire()
     lease.release()
 
-    renewer.keep(lease, print)
+    renewer.add(lease, print)
     thread = renewer._thread
     assert thread.daemon
     thread.join(DEADLINE)
@@ -445,8 +445,8 @@ def test_a_lease_that_is_due_before_all_others_wakes_the_thread(new_lease, store
     store.renew_many = lambda claims: renewed.set() or [True for _ in claims]
 
     renewer.start()
-    renewer.keep(slow, print)
-    renewer.keep(fast, print)
+    renewer.add(slow, print)
+    renewer.add(fast, print)
 
     assert renewed.wait(DEADLINE)
     renewer.forget(slow)
@@ -459,7 +459,7 @@ def test_a_yes_that_comes_too_late_is_asked_again_and_no_loss(
     # Given a process that is stopped between its question and the answer; another one renewed
     lease = new_lease(ttl=30)
     lease.acquire()
-    renewer.keep(lease, lost.append)
+    renewer.add(lease, lost.append)
     renew_many = store.renew_many
 
     def late(claims):
@@ -482,8 +482,8 @@ def test_what_a_child_holds_is_renewed_until_its_body_has_ended(renewer, store, 
     # Given a child that takes the lock only after the main process has renewed once in vain
     has_ended = False
     claim = Claim("report", "childs", 30.0)
-    run = Mock(key_told_by=lambda _: None, has_ended_in=lambda _: has_ended)
-    renewer.keep(ChildLease(store, claim, run, 1), lost.append)
+    run = Mock(key_of_child=lambda _: None, has_ended_in=lambda _: has_ended)
+    renewer.add(ChildLease(store, claim, run, 1), lost.append)
     clock.advance(10)
     renewer.renew_due()
     store.acquire(LockRequest("report", "childs", 30.0, Claimant("first", "celery@here", 1)))

@@ -13,7 +13,7 @@ import pytest
 from celery_singleton_lock.errors import LeaseLostError, StoreError
 from celery_singleton_lock.locking import store_lease
 from celery_singleton_lock.locking.lease import NestedLease, NullLease
-from celery_singleton_lock.locking.store_lease import SHOW_EVERY
+from celery_singleton_lock.locking.store_lease import HEARTBEAT_INTERVAL
 from celery_singleton_lock.locking.stores.base import Place
 from waiting import DEADLINE
 
@@ -431,7 +431,7 @@ def test_who_waits_sleeps_until_it_has_to_show_that_it_lives(new_lease, sleeps):
 
     second.wait(60.0)
 
-    assert sleeps == [SHOW_EVERY]
+    assert sleeps == [HEARTBEAT_INTERVAL]
 
 
 def test_who_waits_looks_when_the_lease_that_it_has_seen_would_end(new_lease, sleeps):

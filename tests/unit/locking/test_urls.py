@@ -8,8 +8,8 @@ import redis
 from celery_singleton_lock.errors import ConfigurationError
 from celery_singleton_lock.locking.stores import store_from_url
 from celery_singleton_lock.locking.stores.base import LockStore
+from celery_singleton_lock.locking.stores.client.urls import CLUSTER, SENTINEL, read_url
 from celery_singleton_lock.locking.stores.memory import MemoryStore
-from celery_singleton_lock.locking.stores.urls import CLUSTER, SENTINEL, read_url
 
 SECRET = "s3cr3t-pw"
 

@@ -147,7 +147,7 @@ def test_a_message_that_is_thrown_away_frees_nothing_of_others(task, forged):
 def test_what_cannot_be_read_is_logged_without_its_value(app, caplog, name, value):
     headers = {name: value}
     with caplog.at_level(logging.WARNING):
-        Waiting.told_by(headers)
+        Waiting.from_headers(headers)
         reserved_in(headers)
         generation_in(headers)
 
@@ -157,22 +157,22 @@ def test_what_cannot_be_read_is_logged_without_its_value(app, caplog, name, valu
     assert "xxx" not in caplog.text
 
 
-@pytest.mark.parametrize("field", range(len(Waiting().put_back())))
+@pytest.mark.parametrize("field", range(len(Waiting().next_header())))
 @pytest.mark.parametrize(
     "number", [10**400, -(10**400), float("inf"), float("nan")], ids=["huge", "-huge", "inf", "nan"]
 )
 def test_a_number_out_of_range_makes_the_waiting_header_unreadable_in_any_field(field, number):
-    header = Waiting(requeues=7).put_back()
+    header = Waiting(requeues=7).next_header()
     header[field] = number
 
-    assert Waiting.told_by({HEADER: header}) == Waiting(requeues=1)
+    assert Waiting.from_headers({HEADER: header}) == Waiting(requeues=1)
 
 
 @given(told=ANYTHING.filter(lambda each: each is not None) | NEARLY_RIGHT)
 def test_a_waiting_header_that_cannot_be_read_still_says_that_the_run_was_put_back(told):
-    waiting = Waiting.told_by({HEADER: told})
+    waiting = Waiting.from_headers({HEADER: told})
 
-    is_readable = isinstance(told, list) and waiting.put_back()[: len(told)] != [None, 2]
+    is_readable = isinstance(told, list) and waiting.next_header()[: len(told)] != [None, 2]
     assert waiting.requeues or is_readable
     assert waiting.seconds() >= 0
 
@@ -192,9 +192,9 @@ def test_a_waiting_header_that_cannot_be_read_still_says_that_the_run_was_put_ba
     more=st.lists(ANYTHING, max_size=3),
 )
 def test_what_a_later_release_adds_is_left_out(waiting, more):
-    told = Waiting.told_by({HEADER: [*waiting.put_back(), *more]})
+    told = Waiting.from_headers({HEADER: [*waiting.next_header(), *more]})
 
-    assert told.put_back()[2:] == waiting.put_back()[2:]
+    assert told.next_header()[2:] == waiting.next_header()[2:]
     assert told.requeues == waiting.requeues + 1
 
 
@@ -238,7 +238,7 @@ def test_a_run_that_is_thrown_away_in_its_queue_leaves_the_line(app):
     mine, last = Claimant(request.id, "here", 7), Claimant("last", "here", 7)
     place = store.acquire(LockRequest(key, "before", 60.0, mine, Place(due_in=0.0))).place
     store.acquire(LockRequest(key, "last", 60.0, last, Place(due_in=5.0)))
-    headers = {HEADER: Waiting(place=place.number).put_back(), "id": request.id}
+    headers = {HEADER: Waiting(place=place.number).next_header(), "id": request.id}
 
     received(task, headers).free_kept_locks()
     store.release(key, "other")

@@ -21,7 +21,7 @@ from kombu.serialization import register, unregister
 from celery_singleton_lock import SingletonTask
 from celery_singleton_lock.messages import requeueing
 from celery_singleton_lock.messages.headers import HEADER, Waiting
-from celery_singleton_lock.messages.requeueing import BrokerAwayError, CannotGoBackError
+from celery_singleton_lock.messages.requeueing import BrokerAwayError, RequeueError
 from messages import OPTIONS, Hands, parts
 
 #: What is said to the publisher, and not sent.
@@ -221,7 +221,7 @@ def test_a_message_whose_queue_is_not_certain_does_not_go_back(app, task, kind):
     if kind == "nobody's":
         vars(app).pop("_singleton_consumer")
 
-    with pytest.raises(CannotGoBackError):
+    with pytest.raises(RequeueError):
         hands.put_back(message)
 
     if kind != "a broadcast":
@@ -258,7 +258,7 @@ def test_whatever_a_client_library_raises_means_that_the_run_cannot_go_back(
     task.delay()
     monkeypatch.setattr(requeueing, "_publish", Mock(side_effect=error))
 
-    with pytest.raises(CannotGoBackError):
+    with pytest.raises(RequeueError):
         hands.put_back(hands.receive())
 
 
@@ -271,7 +271,7 @@ def test_a_broker_that_refuses_a_login_is_not_away(task, hands, monkeypatch, err
     monkeypatch.setattr(requeueing, "_publish", Mock(side_effect=error))
     monkeypatch.setattr(Connection, "ensure_connection", Mock(side_effect=error))
 
-    with pytest.raises(CannotGoBackError) as raised:
+    with pytest.raises(RequeueError) as raised:
         hands.put_back(hands.receive())
 
     assert isinstance(raised.value, BrokerAwayError) is is_away
@@ -288,7 +288,7 @@ def test_a_queue_that_has_refused_a_message_is_left_alone_for_a_while(
 
     def tries(**how):
         before = publish.call_count
-        with pytest.raises(CannotGoBackError):
+        with pytest.raises(RequeueError):
             hands.put_back(message, **how)
         return publish.call_count - before
 

@@ -125,11 +125,11 @@ def test_each_value_gets_into_the_field_of_its_name_although_they_are_passed_by_
     app, task_consumer = Celery(set_as_current=False), SimpleNamespace(queues=[queue])
     consumer = SimpleNamespace(app=app, task_consumer=task_consumer)
     message = SimpleNamespace(delivery_info={"routing_key": "a"}, properties={"message_id": "m"})
-    told = {name: name for name in ("number", "can_be_kept")}
+    told = {name: name for name in ("number", "can_redeliver_locally")}
     sent = {name: name for name in ("body", "content_type", "content_encoding", "headers")}
 
     seen = Delivery.seen_by(consumer, message, "token", "key", sent=tuple(sent), **told)
 
-    found = {"queue": "a", "can_go_back": True, "limit": 5, "message_id": "m"}
+    found = {"queue": "a", "can_requeue": True, "limit": 5, "message_id": "m"}
     expected = Delivery("token", "key", properties=message.properties, **found, **told, **sent)
     assert seen._replace(received_at=0.0) == expected

@@ -95,7 +95,7 @@ def key_of(task, *args):
 def starts(task, result, *args):
     """Its worker gets the message, and the run has its lock now."""
     options = task._singleton_options
-    call = options.told_call(key_of(task, *args), args, {}, bool(task.ignore_result))
+    call = options.call_fingerprint(key_of(task, *args), args, {}, bool(task.ignore_result))
     claimant = Claimant(result.id, "celery@here", 1, call)
     key = reserved_by(task, *args)
     reserved = None if key == key_of(task, *args) else Reserved(key, options.lock_reservation_ttl)

@@ -6,7 +6,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from celery_singleton_lock.worker.ack_timeout import DEFAULT, ack_timeout_of, go_on_after_timeouts
+from celery_singleton_lock.worker.brokers.ack_timeout import (
+    DEFAULT,
+    ack_timeout_of,
+    go_on_after_timeouts,
+)
 
 
 class ChannelError(Exception):

@@ -43,7 +43,7 @@ class Index:
         return self.receive()
 
     def finish_errands(self):
-        assert AppLocks.of(self.task.app).errands.run(int).wait(DEADLINE)
+        assert AppLocks.of(self.task.app).background.run(int).wait(DEADLINE)
 
     def run(self, *requests):
         trace = build_tracer(self.task.name, self.task, app=self.task.app)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from celery_singleton_lock.locking.stores.base import Doze
-from celery_singleton_lock.worker.dozes import EARLY, Dozes
+from celery_singleton_lock.worker.waiting.dozes import EARLY, Dozes
 from fake_clock import FakeClock
 
 

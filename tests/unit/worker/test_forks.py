@@ -37,7 +37,7 @@ def tell_monitors(request):
 
 
 def tell_its_call(request):
-    return request.told_call
+    return request.call_fingerprint
 
 
 @pytest.mark.parametrize("job", [release, tell_monitors, tell_its_call])

@@ -12,8 +12,8 @@ from hypothesis.stateful import run_state_machine_as_test
 
 from celery_singleton_lock.locking.stores.memory import MemoryStore
 from celery_singleton_lock.messages.headers import FIRST_GRACE, Waiting
-from celery_singleton_lock.worker.in_pool import ON_ITS_WAY_TO_A_SEAT
-from celery_singleton_lock.worker.parking import SLOT_COMES_WITHIN, TOLD
+from celery_singleton_lock.worker.waiting.in_pool import ON_ITS_WAY_TO_A_SEAT
+from celery_singleton_lock.worker.waiting.parking import REPORTED, SLOT_COMES_WITHIN
 from fake_clock import FakeClock
 from parked_fleet import KEY, Fleet, Run, without_threads
 from parking_machine import ParkingMachine
@@ -73,7 +73,7 @@ def call_without_a_slot(fleet, count):
     hold_back_all(fleet, full)
     full.pool.limit = 0
     free.finishes()
-    full.parking._mailbox.hear()
+    full.parking._reporter.hear()
     return full
 
 
@@ -108,7 +108,7 @@ def test_who_is_called_without_a_slot_gives_the_lock_back_and_has_it_in_its_slot
     full = call_without_a_slot(fleet, 3)
 
     assert fleet.store.holder(KEY) is None
-    assert [(run.id, run.delivery.is_called) for run in full.in_pool] == [(1, True)]
+    assert [(run.id, run.delivery.was_woken_without_slot) for run in full.in_pool] == [(1, True)]
     full.pool.limit = 1
     full.works()
     assert ids(full.bodies) == [1]
@@ -136,7 +136,7 @@ def wait_without_a_slot(fleet, full, seconds):
     for _ in range(round(seconds)):
         fleet.settles(SLOT_COMES_WITHIN)
         fleet.lets_time_pass(1.0)
-        full.parking._mailbox.tell(KEY)
+        full.parking._reporter.report(KEY)
     fleet.settles()
 
 
@@ -183,7 +183,7 @@ def test_runs_beyond_the_cap_do_not_make_a_called_run_give_way(at_the_cap):
         arrives(at_the_cap, Run(run_id, Waiting(place=2**52 + run_id), 0))
 
     at_the_cap.finishes()
-    at_the_cap.parking._mailbox.hear()
+    at_the_cap.parking._reporter.hear()
 
     assert at_the_cap._fleet.store.holder(KEY).task_id == "1"
 
@@ -208,8 +208,10 @@ def test_a_run_that_is_revoked_while_it_waits_leaves_the_line(new_fleet):
     assert fleet.done == [0, 2]
 
 
-@pytest.mark.parametrize(("seconds", "is_called"), [(-60, False), (2, True)])
-def test_who_runs_on_after_an_early_release_keeps_nobody_waiting(new_fleet, seconds, is_called):
+@pytest.mark.parametrize(("seconds", "was_woken_without_slot"), [(-60, False), (2, True)])
+def test_who_runs_on_after_an_early_release_keeps_nobody_waiting(
+    new_fleet, seconds, was_woken_without_slot
+):
     fleet = new_fleet(2)
     (worker,) = fleet.workers
     publish(fleet, 2)
@@ -217,14 +219,14 @@ def test_who_runs_on_after_an_early_release_keeps_nobody_waiting(new_fleet, seco
     worker.in_pool[0].time_start = time.time() - seconds  # as Celery notes it
 
     fleet.delivers_to(worker)
-    worker.parking._mailbox.hear()
+    worker.parking._reporter.hear()
 
-    assert (len(worker.in_pool) == 2) is is_called
+    assert (len(worker.in_pool) == 2) is was_woken_without_slot
 
 
-@pytest.mark.parametrize(("seconds", "is_called"), [(1, False), (60, True)])
+@pytest.mark.parametrize(("seconds", "was_woken_without_slot"), [(1, False), (60, True)])
 def test_who_stands_behind_another_run_in_the_pool_keeps_nobody_waiting(
-    new_fleet, seconds, is_called
+    new_fleet, seconds, was_woken_without_slot
 ):
     fleet = new_fleet(2)
     (worker,) = fleet.workers
@@ -233,24 +235,24 @@ def test_who_stands_behind_another_run_in_the_pool_keeps_nobody_waiting(
     fleet.delivers_to(worker)
 
     put_behind_another(worker, worker.in_pool[0], seconds)
-    worker.parking._mailbox.tell(KEY)
-    worker.parking._mailbox.hear()
+    worker.parking._reporter.report(KEY)
+    worker.parking._reporter.hear()
 
-    assert (len(worker.in_pool) == 2) is is_called
+    assert (len(worker.in_pool) == 2) is was_woken_without_slot
 
 
-@pytest.mark.parametrize(("seconds", "is_called"), [(1, False), (60, True)])
+@pytest.mark.parametrize(("seconds", "was_woken_without_slot"), [(1, False), (60, True)])
 def test_who_was_called_without_a_slot_keeps_nobody_waiting_behind_another_run(
-    new_fleet, seconds, is_called
+    new_fleet, seconds, was_woken_without_slot
 ):
     full = call_without_a_slot(new_fleet(1, 1), 2)
     (called,) = full.in_pool
 
     put_behind_another(full, called, seconds)
-    full.parking._show_again()
-    full.parking._mailbox.hear()
+    full.parking._on_heartbeat()
+    full.parking._reporter.hear()
 
-    assert (len(full.in_pool) == 2) is is_called
+    assert (len(full.in_pool) == 2) is was_woken_without_slot
 
 
 def test_the_time_in_which_the_store_is_away_does_not_count(new_fleet):
@@ -259,7 +261,7 @@ def test_the_time_in_which_the_store_is_away_does_not_count(new_fleet):
     run.waiting = run.waiting.without(-60.0)
     before = run.waiting.seconds()
 
-    worker.parking._mailbox.seconds_away += 50.0
+    worker.parking._reporter.seconds_away += 50.0
     worker.parking.send_without_lock(run)
 
     assert run.waiting.seconds() == pytest.approx(before - 50.0, abs=5.0)
@@ -288,13 +290,13 @@ def test_a_run_whose_lock_may_be_kept_for_it_asks_again_after_a_pause(new_fleet)
     retry.may_have_its_lock = True
     worker.receives(other)
     worker.receives(retry)
-    worker.parking._show_again()
+    worker.parking._on_heartbeat()
     assert ids(worker.held_back) == [1, 2]
 
     fleet.store.resume(KEY)
     fleet.lets_time_pass(0.5)
     for _ in range(2):
-        worker.parking._show_again()
+        worker.parking._on_heartbeat()
 
     assert ids(worker.held_back) == [1]
 
@@ -400,7 +402,7 @@ def test_new_runs_go_to_the_pool_again_once_the_line_is_gone(new_fleet):
     assert ids(worker.bodies) == [2, 3]
 
 
-@pytest.mark.parametrize(("limit", "at_once"), [(3 * TOLD, 3 * TOLD), (120, 100)])
+@pytest.mark.parametrize(("limit", "at_once"), [(3 * REPORTED, 3 * REPORTED), (120, 100)])
 def test_one_release_calls_as_many_runs_as_fit(new_fleet, limit, at_once):
     fleet = new_fleet(150, limits=[1, *[limit] * 130])
     worker = hold_back_behind_one_that_runs(fleet, 130)

@@ -150,7 +150,7 @@ def test_a_childs_lease_has_the_key_that_the_child_tells_and_keeps_no_request_al
     lease = request._child_lease
     assert lease.claim.key == request.delivery.key
 
-    AppLocks.of(request.app).told_keys.tell(request.delivery.owner_token, "told")
+    AppLocks.of(request.app).child_keys.write(request.delivery.owner_token, "told")
     assert lease.claim.key == "told"
 
     state.task_ready(request)

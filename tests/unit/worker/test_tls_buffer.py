@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from celery_singleton_lock.worker.tls_buffer import TlsBuffer
+from celery_singleton_lock.worker.brokers.tls_buffer import TlsBuffer
 
 
 @pytest.fixture

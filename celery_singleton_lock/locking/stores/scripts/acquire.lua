@@ -178,7 +178,7 @@ if mark ~= lock and owner_token ~= own_token and redis.call("EXISTS", mark) == 1
   elseif may_have_seats then
     seats().settle()
   end
-  leave_trace()
+  force_replication()
   return {1}
 end
 
@@ -262,7 +262,7 @@ local function refuse(holder, call, free_in_ms, kept_for, is_superseded, is_paus
     redis.call("HSET", lock, "met", 1, "others", 1)
   end
   local is_newest = name ~= "" and not is_superseded and not is_with_itself and note_as_next()
-  leave_trace()
+  force_replication()
   local task_id, worker, pid, since_us, fencing_token = unpack(holder)
   local answer = {task_id, worker, pid, since_us, fencing_token,
     number, served, seen, free_in_ms, kept_for,

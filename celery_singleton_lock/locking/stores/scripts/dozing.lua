@@ -30,14 +30,14 @@ local function check_the_watch(entry, is_nearly_over, own_place)
   local names, places, is_one_process = watchers()
   for _, packed in ipairs(places) do
     if not packed then
-      call_the_roll()
+      probe_waiters()
       return math.huge  -- many more may have lapsed, so the caller may be the first that lives
     end
   end
   if redis.call("EXISTS", line .. ":roll-call") == 1 then
     return SWEPT
   elseif is_nearly_over and (redis.call("HGET", entry, "heir") or "") ~= "" then
-    call_the_roll()
+    probe_waiters()
     return SWEPT
   end
   local first = is_one_process and cjson.decode(places[1])

@@ -29,7 +29,7 @@ local function keep_entry(entry, keep_ms, may_be_awaited, ...)
     seats().index(entry)
     seats().settle(true)
   elseif may_be_awaited then
-    change_the_watch()
+    wake_watchers_if_needed()
     announce_expiry(lock)
   end
 end

@@ -152,7 +152,7 @@ local function leave_line(line, owner_token)
 end
 
 -- Store the place of a process. Returns whether it has another number than before.
-local function stand_as_party(line, name, party, ...)
+local function enqueue_process(line, name, party, ...)
   redis.call("SET", line .. ":" .. name, cjson.encode(party), ...)
   local changed = redis.call("ZADD", line, "CH", party.runs[1].number, name)
   redis.call("PEXPIRE", line, LINE_LIVES_MS)
@@ -171,7 +171,7 @@ local function move_up(line, place)
       place.dozes = nil
       redis.call("PEXPIRE", line .. ":" .. place.name, HANDED_OVER_MS)
     end
-    stand_as_party(line, place.name, place, "KEEPTTL")
+    enqueue_process(line, place.name, place, "KEEPTTL")
   else
     redis.call("DEL", line .. ":" .. place.name)
   end
@@ -201,7 +201,7 @@ end
 
 -- After a change of the lock's expiry, or at the front of its line: rouse the watchers, unless the
 -- lock outlives a whole doze. owner_token is the lock's field.
-local function change_the_watch(owner_token)
+local function wake_watchers_if_needed(owner_token)
   if owner_token == GUARD or redis.call("PTTL", lock) < LONGEST_DOZE_MS + ANNOUNCED_MS then
     rouse_watchers()
   end

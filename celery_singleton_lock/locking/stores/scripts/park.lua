@@ -16,7 +16,7 @@
 local owner_token, heir, others = unpack(redis.call("HMGET", lock, "owner_token", "heir", "others"))
 if not own_place then
   if redis.call("ZREM", line, party) == 1 then
-    change_the_watch(owner_token)
+    wake_watchers_if_needed(owner_token)
   end
   redis.call("DEL", line .. ":" .. party)
   if owner_token == GUARD then
@@ -24,8 +24,8 @@ if not own_place then
   end
   return 1
 end
-if stand_as_party(line, party, own_place, "PX", place_ms) then  -- it may have left the front
-  change_the_watch(owner_token)
+if enqueue_process(line, party, own_place, "PX", place_ms) then  -- it may have left the front
+  wake_watchers_if_needed(owner_token)
 end
 if is_kept_lock(owner_token, heir) then
   announce_expiry(lock)

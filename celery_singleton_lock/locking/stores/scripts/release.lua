@@ -38,7 +38,7 @@ if owner_token ~= own_token and not is_never_taken then
     seats().settle()  -- the caller may have kept the runs behind it from free seats
   end
   if may_wait == "1" then
-    change_the_watch(owner_token)
+    wake_watchers_if_needed(owner_token)
   end
   leave_mark(owner_token, met)
   return 0

@@ -6,7 +6,7 @@
 -- ARGV  ttl_ms     ttl in ms
 -- Returns  1 renewed, 0 not ours any more (expired, or another run holds it)
 if redis.call("HGET", lock, "owner_token") ~= own_token then
-  leave_trace()
+  force_replication()
   return 0
 end
 return redis.call("PEXPIRE", lock, ttl_ms)

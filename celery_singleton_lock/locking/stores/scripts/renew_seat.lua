@@ -7,7 +7,7 @@
 -- Returns  1 renewed, 0 not ours any more (expired, or released by an operator)
 local seat = seats().entry_of(own_token)
 if seat == lock or redis.call("HGET", seat, "owner_token") ~= own_token then
-  leave_trace()
+  force_replication()
   return 0
 end
 redis.call("PEXPIRE", seat, ttl_ms)

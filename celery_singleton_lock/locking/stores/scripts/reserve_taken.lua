@@ -5,7 +5,7 @@ local owner_token, heir, task_id, worker, pid, call, since_us, fencing_token, ho
     "since_us", "fencing_token", "hold_ms"))
 
 local function refuse(holder, numbers, is_running, is_over)
-  leave_trace()
+  force_replication()
   local is_same = is_same_call(holder.call, own_call)
   return table.concat({"0", numbers,
     is_running and "1" or "0", is_same and "1" or "0", is_over and "1" or "0",

@@ -95,7 +95,7 @@ if owner_token ~= own_token then
     entry = limit > 1 and seats().seat_key(own_token) or lock
   end
   if not (is_loss and is_free) then
-    leave_trace()
+    force_replication()
     return nil
   end
   epoch = epoch or string.format("%.0f", now_in_us())

@@ -60,7 +60,7 @@ end
 
 -- One process seems dead, and processes often die together. So rouse many, or the lock would be
 -- handed to each dead one in turn.
-local function call_the_roll()
+local function probe_waiters()
   if rouse(front(SWEPT)) then
     redis.call("SET", line .. ":roll-call", 1, "PX", 2 * HANDED_OVER_MS)
   end
@@ -69,6 +69,6 @@ end
 local function rouse_watchers()
   local _, has_lapsed = rouse(watchers())
   if has_lapsed then
-    call_the_roll()
+    probe_waiters()
   end
 end

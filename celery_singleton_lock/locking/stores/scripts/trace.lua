@@ -1,13 +1,13 @@
--- For scripts whose answers replicas have to confirm. Call leave_trace() before an answer if the
+-- For scripts whose answers replicas have to confirm. Call force_replication() before an answer if the
 -- script has written nothing.
 --
 -- The store sends WAIT after the script, which counts the replicas that have the last write.
--- Without a new write, WAIT would also count replicas that were cut off since. So leave_trace()
+-- Without a new write, WAIT would also count replicas that were cut off since. So force_replication()
 -- writes something.
 --
 -- IS_CONFIRMED  1 if replicas have to confirm the answers, else 0
 
-local function leave_trace()
+local function force_replication()
   if IS_CONFIRMED == 1 then
     -- Avoid HSET where possible, because Redis refuses it when memory is short.
     local bucket = string.match(lock, "^[^}]*}") .. ":fencing"

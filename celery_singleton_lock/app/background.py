@@ -1,0 +1,80 @@
+"""Runs the store calls of the worker's main process in a thread, so that its loop does not wait."""
+
+from __future__ import annotations
+
+import atexit
+import os
+import queue
+import threading
+import time
+from collections.abc import Callable
+
+from ..errors import StoreError
+from ..escaping import logger_of
+from ..mutexes import Bell, new_mutex
+
+logger = logger_of(__name__)
+
+#: Seconds that the main process waits at most for an job that has to be done first. For example,
+#: it releases a dead run's lock before the run's message goes back to the queue.
+LONGEST_WAIT = 0.1
+#: Seconds that a process waits at its end for the background that are left.
+LONGEST_FAREWELL = 2.0
+
+Job = Callable[[], object]
+
+
+class BackgroundJobs:
+    """Runs background one after the other, in a daemon thread of this process.
+
+    The thread starts with the first job. What an job raises is logged.
+    """
+
+    def __init__(self) -> None:
+        self._jobs: queue.SimpleQueue[tuple[Job, Bell]] = queue.SimpleQueue()
+        self._starting = new_mutex()
+        self._pid: int | None = None
+        self._is_prompt = True  # whether background end fast enough for run_first() to wait
+
+    def run(self, job: Job) -> Bell:
+        """Queue ``job`` for the background thread. The returned bell rings once it has run."""
+        done = Bell()
+        self._jobs.put((job, done))
+        with self._starting:
+            if self._pid is None:
+                threading.Thread(
+                    target=self._run_all, name="singleton-background", daemon=True
+                ).start()
+                self._pid = os.getpid()  # not before: a signal may keep the thread from starting
+                atexit.register(self.finish)
+        return done
+
+    def run_first(self, job: Job) -> None:
+        """Have ``job`` run, and wait until it has, for :data:`LONGEST_WAIT` seconds at most.
+
+        After one wait in vain, later calls do not wait until the store answers in time again. While
+        it hangs, many such waits would add up and block the main loop.
+        """
+        done = self.run(job)
+        if self._is_prompt:
+            self._is_prompt = done.wait(LONGEST_WAIT)
+
+    def finish(self) -> None:
+        """Wait until all background are done, for :data:`LONGEST_FAREWELL` seconds at most."""
+        if self._pid == os.getpid():
+            self.run(lambda: None).wait(LONGEST_FAREWELL)
+
+    def _run_all(self) -> None:
+        """The thread's loop. After a fast job, :meth:`run_first` waits for background again."""
+        while True:
+            job, done = self._jobs.get()
+            began = time.monotonic()
+            try:
+                job()
+            except StoreError as error:
+                logger.warning("%s, so it was not told what became of a run", error)
+            except Exception:
+                logger.exception("The lock store was not told what became of a run")
+            done.ring()
+            if time.monotonic() - began < LONGEST_WAIT:
+                self._is_prompt = True

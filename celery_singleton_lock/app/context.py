@@ -1,0 +1,198 @@
+"""Who runs here: whose lease ``self.lease`` is, and which locks the code that asks has already.
+
+An execution is a thread, a greenlet, or a task of asyncio in one of them. It may inherit the
+context of its parent. Then ``self.lease`` is the lease of the parent's run. A lock of the parent is
+not its own all the same: both would go on at the same time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import warnings
+import weakref
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Any
+
+from celery import Task, current_task
+
+from ..locking.lease import Lease, NullLease, UncertainLease
+
+NO_LEASE = NullLease()
+#: The attribute of Celery's request that has our run. Its ``lease`` is what ``self.lease`` is.
+RUN = "singleton_run"
+
+
+@dataclass(slots=True)
+class _Frame:
+    """A run around the code that asks; or a direct call of a task, which has no lease."""
+
+    task: Any
+    lease: Lease | None = None
+    run: Callable[[], Any] = lambda: None  # weak: nothing else tells that a run is gone
+
+
+_frames: ContextVar[tuple[_Frame, ...]] = ContextVar("frames", default=())
+
+
+def enter(run: Any) -> None:
+    """Register the run with its task and the current context, where ``self.lease`` finds it."""
+    runs = run.task._singleton_runs
+    reference = weakref.ref(run, runs.discard)
+    runs.add(reference)
+    _frames.set((*_frames.get(), _Frame(run.task, run.lease, reference)))
+
+
+def leave(run: Any) -> None:
+    """Remove an ended run from its task and the current context.
+
+    Threads that it has left behind still see its lease.
+    """
+    run.task._singleton_runs.discard(weakref.ref(run))
+    frames = _frames.get()
+    if len(frames) == 1 and frames[0].run() is run:
+        _frames.set(())
+        return
+    # Also drop runs whose weak reference is dead: a signal can keep a run from leaving.
+    gone = None, run
+    remaining = [each for each in frames if each.lease is None or each.run() not in gone]
+    _frames.set(tuple(remaining))
+
+
+@contextmanager
+def calling_directly(task: Any) -> Iterator[None]:
+    """In this block a task is called as a function: its ``self.lease`` is the null lease."""
+    token = _frames.set((*_frames.get(), _Frame(task)))  # a frame without a lease
+    try:
+        yield
+    finally:
+        _frames.reset(token)
+
+
+def current_lease(task: Any) -> Lease:
+    """The lease of the run of ``task`` that the caller belongs to.
+
+    In the body's own thread, Celery's request stack has the run. Other threads and asyncio tasks
+    find it in the context variable, if they have inherited the body's context.
+
+    Returns:
+        The null lease outside any run of the task in this process, and in a direct call. An
+        :class:`UncertainLease` in a thread that may or may not belong to a run.
+    """
+    frame = next((each for each in reversed(_frames.get()) if each.task is task), None)
+    if frame is not None and frame.lease is None:
+        return NO_LEASE
+    stack = task.request_stack.stack
+    if stack:
+        return _lease_of(stack, frame) or NO_LEASE
+    if frame is not None:
+        return frame.lease or NO_LEASE
+    if current_task and not current_task.request.called_directly:
+        return NO_LEASE  # another task's run, which a worker has given to this thread
+    # celery-aio-pool runs a body apart from its hooks. They share the default request, which Celery
+    # uses for threads without one.
+    shared = _lease_of([task.request], None)
+    return shared or (UncertainLease(task.name) if task._singleton_runs else NO_LEASE)
+
+
+def _lease_of(stack: list[Any], frame: _Frame | None) -> Lease | None:
+    """The lease of the run on top of Celery's request stack; ``None`` if no run is there.
+
+    ``frame`` is the task's innermost entry in the current context, if it has one.
+    """
+    top = stack[-1]
+    if len(stack) > 1 and top.called_directly and frame:
+        # The user's __call__ may have called Celery's, which hides the run's request behind a new
+        # one (of 5.4; that of 5.7 is a copy).
+        below = vars(stack[-2]).get(RUN)
+        top = stack[-2] if below is not None and frame.run() is below else top
+    lease = getattr(vars(top).get(RUN), "lease", None)
+    # Check the type: Celery makes an attribute of each header, so a message can set this one.
+    return lease if isinstance(lease, Lease) else None
+
+
+class ExecutionId:
+    """Identifies a thread, greenlet or asyncio task. A reused thread id gets another mark."""
+
+    def __init__(self, execution: object) -> None:
+        self.execution = execution
+
+
+_owner: ContextVar[ExecutionId | None] = ContextVar("mark", default=None)
+
+
+def current_execution() -> object:
+    """The id of the current thread or greenlet, with the current asyncio task if there is one."""
+    # current_task() raises outside a loop.
+    task = None if asyncio._get_running_loop() is None else asyncio.current_task()
+    # Weak, because a mark must not keep its task alive. A dead reference equals no other one.
+    return threading.get_ident() if task is None else (threading.get_ident(), weakref.ref(task))
+
+
+def owner_here() -> ExecutionId:
+    """The object that identifies the current thread, greenlet or asyncio task; made on demand."""
+    owner, execution = _owner.get(), current_execution()
+    if owner is None or owner.execution != execution:  # it may be inherited with the context
+        owner = ExecutionId(execution)
+        _owner.set(owner)
+    return owner
+
+
+def wrap_task_call(task_class: Any, run_of: Callable[[Any, Any], Any]) -> None:
+    """Give the class a ``__call__`` that tells the call of a run's body from a direct one.
+
+    Celery's request stack is no guide: a ``__call__`` of the user's need not make a request, and
+    Celery's own makes one for some bodies too. In a worker Celery calls ``__call__`` for any task.
+
+    Args:
+        task_class: A class of ours that was bound to its app.
+        run_of: Returns the run of a task and its current request.
+    """
+    own = vars(task_class).get("__call__")
+    if hasattr(own, "singleton_own"):
+        return  # it was bound to another app before
+    user_call = _next_call(task_class)
+
+    def __call__(self: Any, *args: Any, **kwargs: Any) -> Any:  # noqa: N807
+        request = self.request_stack.top
+        if type(self) is not task_class:  # a subclass's wrapper has handled this call already
+            return (user_call or Task.__call__)(self, *args, **kwargs)
+        run = None if request is None or request.called_directly else run_of(self, request)
+        if run is None or run.is_in_body:
+            # A call in a hook, before or after the body, is a part of the run.
+            with calling_directly(self):
+                return (user_call or Task.__call__)(self, *args, **kwargs)
+        if run.shared:  # it has joined another run: return that run's value, and skip the body
+            return run.shared[0]
+        if not run.is_started and self._singleton_options is not None:
+            _warn_of_a_body_without_its_lock(self)
+        run.is_in_body = True
+        try:
+            # Celery's own would cost 9 µs more, and give the body a copy of its request.
+            return user_call(self, *args, **kwargs) if user_call else self.run(*args, **kwargs)
+        finally:
+            run.is_in_body = False
+
+    __call__.singleton_own = own  # type: ignore[attr-defined]
+    task_class.__call__ = __call__
+
+
+def _next_call(task_class: Any) -> Callable[..., Any] | None:
+    """The first user-defined ``__call__`` in the MRO; ``None`` if Celery's own comes first."""
+    for owner in task_class.__mro__:
+        call = vars(owner).get("__call__")
+        call = getattr(call, "singleton_own", call)  # for our wrapper: the method that it replaced
+        if owner is Task or call is not None:
+            return None if owner is Task else call
+    return None
+
+
+def _warn_of_a_body_without_its_lock(task: Any) -> None:
+    warnings.warn(
+        f"{task.name} runs without its lock, because a before_start() of its class or of another "
+        "base does not call the next one. Write super().before_start(task_id, args, kwargs) in it",
+        stacklevel=3,
+    )

@@ -1,0 +1,201 @@
+"""Stop a body from outside: what ``on_lease_lost="abort"`` does.
+
+How far it reaches depends on where the body runs:
+
+========================= ======================================================================
+the main thread           SIGUSR1, the signal of Celery's soft time limit: ends a wait (``sleep``,
+(prefork, solo)           ``recv``) too
+another thread (threads)  an asynchronous exception: raised when the body next executes Python,
+                          so not within a call that waits
+a greenlet                thrown where the body waits: it does so whenever another one runs
+(gevent, eventlet)
+========================= ======================================================================
+
+A call that holds the GIL is stopped by none of them. A body that catches the error goes on. One
+that has returned, and whose result is being stored, is left alone.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import signal
+import sys
+import threading
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from contextlib import suppress
+from types import CodeType, FrameType
+from typing import Any
+
+from ..errors import LeaseLostError
+from ..mutexes import new_mutex
+
+_SIGNAL = getattr(signal, "SIGUSR1", None)  # Windows has none
+
+
+class Abort(ABC):
+    """Raises ``LeaseLostError``, once, in the body that runs where this was made.
+
+    Args:
+        body: Its code, to tell it from what Celery runs before and after it; ``None`` if it has
+            none that could be seen.
+    """
+
+    def __init__(self, body: CodeType | None) -> None:
+        self._body = body
+        self._is_fired = False
+        self._is_over = False
+        self._mutex = new_mutex()
+
+    @classmethod
+    def for_current_thread(cls, body: CodeType | None = None) -> Abort:
+        """Make the kind of abort that can reach a body in the current thread or greenlet."""
+        schedule = _greenlet_scheduler()
+        if schedule is not None:
+            return _GreenletAbort(body, schedule)
+        is_in_main_thread = threading.current_thread() is threading.main_thread()
+        # Use SIGUSR1 only if Celery has set a handler: the default action ends the process.
+        if is_in_main_thread and _SIGNAL and callable(signal.getsignal(_SIGNAL)):
+            return _SignalAbort(body, _SIGNAL)
+        return _ThreadAbort(body)
+
+    def fire(self) -> None:
+        """Stop the body, from whatever thread this is called in."""
+        with self._mutex:
+            if not (self._is_fired or self._is_over):
+                self._is_fired = True
+                self._raise_in_body()
+
+    def disarm(self) -> None:
+        """Prevent any later abort. Call this when the body is over, in its thread or greenlet."""
+        for _ in range(2):  # an abort that was just fired may raise in this block, but only once
+            try:
+                self._is_over = True
+                with self._mutex:
+                    self._cancel()
+                return
+            except LeaseLostError:
+                continue
+
+    def _is_in_body(self, frame: FrameType | None) -> bool:
+        """Whether the body is on the call stack of ``frame``. Assumed if its code is unknown."""
+        while self._body is not None and frame is not None and frame.f_code is not self._body:
+            frame = frame.f_back
+        return frame is not None
+
+    @abstractmethod
+    def _raise_in_body(self) -> None: ...
+
+    @abstractmethod
+    def _cancel(self) -> None: ...
+
+
+class _SignalAbort(Abort):
+    def __init__(self, body: CodeType | None, number: int) -> None:
+        super().__init__(body)
+        self._number = number
+        self._is_pending = False
+        self._next_handler: Any = signal.signal(number, self._handle)
+
+    def _raise_in_body(self) -> None:
+        """Signal the main thread, where :meth:`_handle` then raises the error."""
+        self._is_pending = True
+        signal.pthread_kill(threading.main_thread().ident or 0, self._number)
+
+    def _cancel(self) -> None:
+        """Restore the previous signal handler."""
+        signal.signal(self._number, self._next_handler)  # a pending signal is handled first
+
+    def _handle(self, number: int, frame: FrameType | None) -> None:
+        """Handle SIGUSR1: abort the body if we sent it, else call Celery's time limit handler."""
+        if not self._is_pending:
+            self._next_handler(number, frame)
+            return
+        self._is_pending = False
+        if self._is_in_body(frame):
+            raise LeaseLostError
+
+
+class _ClearFlag(BaseException):
+    """Raised and caught within :meth:`_ThreadAbort._set`."""
+
+
+class _ThreadAbort(Abort):
+    def __init__(self, body: CodeType | None) -> None:
+        super().__init__(body)
+        self._thread = threading.get_ident()
+
+    def _raise_in_body(self) -> None:
+        if self._is_in_body(sys._current_frames().get(self._thread)):
+            self._set(ctypes.py_object(LeaseLostError))
+
+    def _cancel(self) -> None:
+        """Cancel the asynchronous exception, in case the thread has not raised it yet."""
+        if self._is_fired:
+            self._set(None)
+
+    def _set(self, error: Any) -> None:
+        """Have the body's thread raise ``error`` asynchronously; ``None`` cancels that.
+
+        Up to Python 3.12 this sets a flag of the whole interpreter, even for ``None``, and only a
+        thread that raises such an exception clears it. While it is set, Python 3.11 spins at the
+        start of each function in all threads that are traced or profiled. The body may be blocked
+        for long, or have nothing to raise, so the calling thread clears the flag by raising an
+        exception of its own. Python sets it again for the body when that thread next gets the GIL.
+        """
+        set_in_thread = ctypes.pythonapi.PyThreadState_SetAsyncExc
+        body, caller = ctypes.c_ulong(self._thread), ctypes.c_ulong(threading.get_ident())
+        clear_flag = ctypes.py_object(_ClearFlag)
+        with suppress(_ClearFlag):
+            # Call no Python function between these two: it would spin. If the caller is the body,
+            # the first one raises.
+            set_in_thread(body, error)
+            set_in_thread(caller, clear_flag)
+
+
+class _GreenletAbort(Abort):
+    def __init__(
+        self, body: CodeType | None, schedule: Callable[[Callable[[], None]], object]
+    ) -> None:
+        super().__init__(body)
+        self._schedule = schedule
+        self._greenlet = _current_greenlet()
+
+    def _raise_in_body(self) -> None:
+        self._schedule(self._throw)
+
+    def _cancel(self) -> None:
+        """Do nothing: a scheduled :meth:`_throw` checks by itself whether the body is over."""
+
+    def _throw(self) -> None:
+        """Raise ``LeaseLostError`` in the greenlet if it is still in the body. Runs in the hub."""
+        if not self._is_over and self._is_in_body(self._greenlet.gr_frame):
+            self._greenlet.throw(LeaseLostError)
+
+
+def _current_greenlet() -> Any:
+    greenlet = sys.modules.get("greenlet")
+    return None if greenlet is None else greenlet.getcurrent()
+
+
+def _greenlet_scheduler() -> Callable[[Callable[[], None]], object] | None:
+    """A function that schedules a callback in the hub (event loop) of gevent or eventlet.
+
+    ``None`` if the current greenlet belongs to neither hub, or if there is no greenlet.
+    """
+    hub_greenlet = getattr(_current_greenlet(), "parent", None)
+    if hub_greenlet is None:
+        return None
+    if "gevent" in sys.modules:
+        import gevent
+
+        hub = gevent.get_hub()
+        if hub is hub_greenlet:
+            return hub.loop.run_callback  # type: ignore[no-any-return]
+    if "eventlet" in sys.modules:
+        from eventlet import hubs
+
+        hub = hubs.get_hub()
+        if hub.greenlet is hub_greenlet:
+            return lambda call: hub.schedule_call_global(0, call)
+    return None

@@ -1,0 +1,477 @@
+"""A run meets a held lock: it waits for it, goes back to its queue, or ends, as its policy says.
+
+The policies themselves are in :mod:`..options.policies`. This module acts on what they decide.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from dataclasses import replace
+from datetime import datetime
+from functools import partial
+from typing import TYPE_CHECKING, NoReturn
+
+from ..app.events import LONG_WAIT, emit, warn_of_circle
+from ..callers.canvas import fail_downstream, store_skipped
+from ..callers.result_backend import is_finished
+from ..callers.results import DuplicateTaskError, Skipped
+from ..errors import ConfigurationError, Holder, LockHeldError
+from ..escaping import known_as, logger_of
+from ..locking.stores.base import DUE_FOR, Acquisition, Place
+from ..messages.headers import RESERVED, Waiting
+from ..options.lock_options import longest_wait
+from ..options.policies import (
+    FOR_THE_NEWEST,
+    POLICIES,
+    SHORTEST_DELAY,
+    Conflict,
+    Fail,
+    Join,
+    Outcome,
+    Requeue,
+    Skip,
+    Wait,
+    decide,
+    is_joinable,
+    policy_name,
+    requeue_delay,
+)
+from ..signals import lock_refused
+from .paused import first_equal_call
+from .requeue import requeue
+
+if TYPE_CHECKING:
+    from .run import Run
+
+logger = logger_of(__name__)
+
+#: Seconds that a run waits in its slot although its policy does not say so: because the body of the
+#: holder is over, or because it was the run's turn when its worker had no free slot.
+LONGEST_STAY = 1.0
+#: Of how many holders a refused run reads the result at most, to see whether one is about to leave.
+MOST_LOOKED_AT = 100
+#: Where a task remembers its last run that waited in vain for a holder to end: the task id of that
+#: run's parent, and when it was published.
+_IN_VAIN = "_singleton_waited_in_vain"
+
+_LINES = {
+    Skip: "Task %s[%s] skipped: %s is %s",
+    Fail: "Task %s[%s] failed: %s is %s",
+    Requeue: "Task %s[%s] goes back to the queue: %s is %s",
+    Wait: "Task %s[%s] waits in line: %s is %s",
+    Join: "Task %s[%s] waits in the queue for the outcome of the same call: %s is %s",
+}
+_OVERTAKEN_LINE = "Task %s[%s] skipped: %s was taken since by the newer %s"
+_DEBOUNCED_LINE = "Task %s[%s] skipped: %s is left to the newer %s"
+
+
+def _with_state(kept: Acquisition) -> Holder:
+    """The holder of a lock that is set aside for a run, with its ``state`` filled in.
+
+    The state is "kept" if the holder has a fencing token, else "reserved".
+    """
+    return replace(kept.holder, state="kept" if kept.holder.fencing_token else "reserved")
+
+
+def _has_left(holder: Holder, answer: Acquisition) -> bool:
+    return answer.holder.task_id != holder.task_id
+
+
+def _is_over(answer: Acquisition) -> bool:
+    """Whether the holder has ended, and only its minimum hold keeps the lock."""
+    return answer.is_kept and not answer.is_holder_queued
+
+
+class ConflictHandler:
+    """A run that was refused its lock."""
+
+    def __init__(self, run: Run) -> None:
+        self._run = run
+        self._looks = run.waiting.requeues  # tries so far, for the backoff
+        self._policy_name = ""
+
+    def meet(self, answer: Acquisition) -> None:
+        """Return once the run has its lock, or end the run.
+
+        Args:
+            answer: How the store has refused the lock.
+
+        Raises:
+            Ignore: The run was skipped, and its callers get REVOKED; or it was requeued.
+            LockHeldError: The run fails, because its policy says so.
+        """
+        if answer.is_paused and (first := first_equal_call(self._run, answer.holder)):
+            self.end_as_duplicate_of(first)
+        answer = self._await_leaving_holder(answer)
+        while not answer.is_acquired:  # more than once if no queue takes the run back
+            answer = self._meet_conflict(answer)
+
+    def end_as_duplicate_of(self, first: Holder) -> NoReturn:
+        """Skip or fail a run, because an equal call waits for the end of a pause in its place."""
+        run = self._run
+        if run.waiting.place:  # a free lock must not wait for this run, nor stay handed to it
+            run.locks.cancel(run.key, run.id, place=Place(run.waiting.place))
+            run.ask(partial(run.locks.store.decline, run.key, run.own_lease.request.owner_token))
+        conflict = self._conflict(Acquisition(False, first, is_same_call=True))
+        self._policy_name = "fail" if run.options.on_conflict == "fail" else "skip"
+        self._end(conflict, POLICIES[self._policy_name](conflict))
+
+    def _meet_conflict(self, answer: Acquisition) -> Acquisition:
+        """Apply the policy to one refusal: wait in the slot, requeue the run, or end it.
+
+        Returns:
+            The store's last answer, if the run got the lock or could not be requeued. A run that is
+            requeued, skipped or failed leaves by an exception.
+        """
+        conflict = self._conflict(answer)
+        name = self._policy(conflict)
+        outcome = self._decide(name, conflict)
+        if isinstance(outcome, Wait):
+            answer, conflict, outcome = self._wait_in_slot(name, answer, conflict, outcome)
+        if answer.is_acquired:
+            return answer
+        if isinstance(outcome, Join):
+            self._join(conflict, outcome)
+            return answer
+        if not isinstance(outcome, Requeue):
+            self._end(conflict, outcome)
+        if self._run.delivery.was_woken_without_slot:
+            # The run is first in line, and the lock changes hands, so a short wait in the slot is
+            # likely to get it. No other run may wait here: a backlog would fill all slots.
+            answer = self._stay(answer, self._is_pointless)
+        return answer if answer.is_acquired else self._requeue(answer, outcome)
+
+    # --- how it waits in its slot ---
+
+    def _await_leaving_holder(self, answer: Acquisition) -> Acquisition:
+        """While a holder is about to release the lock, wait briefly before the policy applies.
+
+        A run that needs the whole lock may have to wait for several holders, one after the other.
+        """
+        if answer.place and self._run.can_requeue and self._run.options.on_conflict != "join":
+            return answer  # it waits anyway, and needs no slot for that
+        give_up_at = time.monotonic() + LONGEST_STAY
+        while not answer.is_acquired and time.monotonic() < give_up_at:
+            if self._run.options.lock_limit > 1:
+                answer, is_one_leaving = self._look_at_all_holders(answer)
+                if not is_one_leaving:
+                    break
+                answer = self._wait(give_up_at - time.monotonic())
+            elif self._is_leaving(answer):
+                answer = self._stay(answer, partial(_has_left, answer.holder))
+            else:
+                break
+        if not answer.is_acquired and time.monotonic() >= give_up_at:
+            vars(self._run.task)[_IN_VAIN] = self._run.parents[0], self._run.delivery.published_at
+        return answer
+
+    def _look_at_all_holders(self, answer: Acquisition) -> tuple[Acquisition, bool]:
+        """For a run with a limit: the store's last answer, and whether a holder's body is over.
+
+        A refusal names only one holder, so this costs a round trip. Under "wait", it is saved.
+        """
+        run = self._run
+        if run.options.on_conflict == "wait" or answer.is_paused or self._is_with_itself(answer):
+            return answer, False
+        if _is_over(answer):
+            return answer, False  # its minimum hold has outlasted a body, as it will the others
+        (seats,) = run.ask(partial(run.locks.store.seats, [run.key]))
+        held = [seat.holder for seat in seats if seat.holder.state == "held"]
+        if any(map(self._is_body_over, held[-MOST_LOOKED_AT:])):
+            return answer, True
+        if len(seats) < run.options.lock_limit:  # a holder may have left since the refusal
+            answer = run.acquire(answer.place)
+        return answer, False
+
+    def _wait(self, seconds: float) -> Acquisition:
+        """Wait in line for up to ``seconds``, then ask for the lock again."""
+        self._run.locks.prepare_to_hold()
+        return self._run.acquire(seconds=seconds)
+
+    def _wait_outside_the_line(self, answer: Acquisition) -> Acquisition:
+        """Sleep with a growing delay, then ask for the lock again, without a place in line.
+
+        A run polls like this if its own copy or retry holds the lock. So do all runs under "rerun",
+        where the newest run is next.
+        """
+        time.sleep(self._on_time(answer, self._run.delay))
+        self._looks += 1
+        self._run.delay = requeue_delay(self._looks)
+        return self._run.acquire()
+
+    def _stay(
+        self, answer: Acquisition, is_pointless: Callable[[Acquisition], bool]
+    ) -> Acquisition:
+        """Wait in line in the slot until the lock is ours, for :data:`LONGEST_STAY` at most."""
+        give_up_at = time.monotonic() + LONGEST_STAY
+        left = LONGEST_STAY
+        while not answer.is_acquired and not is_pointless(answer) and left > 0:
+            answer = self._wait(left)
+            left = give_up_at - time.monotonic()
+        return answer
+
+    def _wait_in_slot(
+        self, name: str, answer: Acquisition, conflict: Conflict, outcome: Wait
+    ) -> tuple[Acquisition, Conflict, Outcome]:
+        """Block until the run has the lock, or the policy ``name`` no longer answers ``Wait``.
+
+        Returns the store's last answer, the last conflict, and the policy's decision on it.
+        """
+        self._log_conflict(conflict, outcome)
+        while True:
+            if name == "join" and is_joinable(conflict):
+                joined = self._to_join(conflict)
+                self._run.waiting = replace(self._run.waiting, joined=joined)
+            if conflict.is_with_itself or name in FOR_THE_NEWEST:
+                answer = self._wait_outside_the_line(answer)
+            else:
+                answer = self._wait(outcome.seconds)
+            if answer.is_acquired:
+                return answer, conflict, outcome
+            conflict = self._conflict(answer)
+            next_outcome = self._decide(name, conflict)
+            if not isinstance(next_outcome, Wait):
+                return answer, conflict, next_outcome
+            outcome = next_outcome
+
+    # --- what is decided ---
+
+    def _conflict(self, answer: Acquisition) -> Conflict:
+        """Describe the store's refusal for the policy. Also updates ``run.waiting``."""
+        run = self._run
+        waiting = run.waiting = self._waiting(answer)
+        return Conflict(
+            task_name=run.task.name,
+            task_id=run.id,
+            lock_key=run.key,
+            holder=_with_state(answer) if answer.is_kept else answer.holder,
+            is_holder_queued=self._is_kept_for_a_queued_run(answer),
+            is_same_call=answer.is_same_call and run.delivery.is_alone,
+            is_newest=answer.is_newest,
+            is_superseded=answer.is_superseded,
+            is_paused=answer.is_paused,
+            retries=run.retries,
+            is_redelivered=waiting.is_redelivered,
+            is_eager=run.is_eager,
+            can_requeue=run.can_requeue,
+            requeues=waiting.requeues,
+            delay=run.delay,
+            waited=waiting.seconds(),
+            lock_wait_timeout=run.options.lock_wait_timeout,
+            longest_wait=longest_wait(run.task.app),
+            args=run.args,
+            kwargs=run.kwargs,
+            is_holder_over=_is_over(answer),
+        )
+
+    def _waiting(self, answer: Acquisition) -> Waiting:
+        """The run's waiting state after this refusal: since when it waits, and its place in line.
+
+        The clock for ``lock_wait_timeout`` is reset if the run's own copy or retry holds the lock.
+        A paused lock resets it too, unless the run is eager.
+        """
+        waiting = self._run.waiting
+        if self._is_with_itself(answer):
+            return waiting.uncounted()
+        waiting = waiting.at_conflict(answer.place)
+        waits_out_pause = answer.is_paused and not self._run.is_eager
+        return waiting.uncounted() if waits_out_pause else waiting
+
+    def _policy(self, conflict: Conflict) -> str:
+        """Return the name of the policy for this conflict, and remember it for ``lock_refused``.
+
+        If an ``on_conflict`` callable raises or returns an unusable name, the run fails, and so do
+        the tasks that would have followed it.
+        """
+        run = self._run
+        try:
+            name = policy_name(run.options.on_conflict, conflict)
+            reason = run.options.why_no_join
+            if name == "join" and reason and not (run.is_eager and run.options.may_join):
+                raise ConfigurationError(
+                    f"The on_conflict callable of task {run.task.name} returned 'join', but "
+                    f"{reason}"
+                )
+        except Exception as error:
+            fail_downstream(run.task, error)
+            raise
+        self._policy_name = name
+        return name
+
+    def _decide(self, name: str, conflict: Conflict) -> Outcome:
+        """The decision of the policy ``name``. A stopping worker requeues instead of waiting."""
+        run, outcome = self._run, decide(name, conflict)
+        has_to_leave = isinstance(outcome, Wait) and not run.is_eager and run.locks.is_stopping()
+        return Requeue(run.delay) if has_to_leave else outcome
+
+    def _is_leaving(self, answer: Acquisition) -> bool:
+        """Whether the holder that the store has named releases the lock in a moment."""
+        if self._run.options.is_for_the_newest or answer.is_kept:
+            return False
+        return not self._is_with_itself(answer) and self._is_body_over(answer.holder)
+
+    def _is_body_over(self, holder: Holder) -> bool:
+        """Whether a holder's body is over, although it has not released the lock yet (R5).
+
+        Celery stores the result, and publishes what follows, before it calls the hook that releases
+        the lock. This reads the result backend, except under "wait", where the run waits anyway.
+        """
+        run, policy = self._run, self._run.options.on_conflict
+        if not holder.task_id or not holder.fencing_token:
+            return False
+        if holder.task_id == run.waiting.joined:
+            return False  # this run waits for the holder's outcome, and not for the lock
+        parent_id, _ = run.parents
+        if parent_id is not None and holder.task_id == str(parent_id):
+            # A parent may publish thousands of calls, and go on. If one of them has waited for it
+            # in vain, it was not about to end when it published the others of that moment either.
+            of_parent, published_at = vars(run.task).get(_IN_VAIN, (None, 0.0))
+            is_with_it = 0 < run.delivery.published_at < published_at + LONGEST_STAY / 2
+            if not (of_parent == parent_id and is_with_it):
+                return True
+        return policy != "wait" and is_finished(run.task, holder.task_id)
+
+    def _to_join(self, conflict: Conflict) -> str:
+        """The task id of the run whose outcome this run waits for: as a rule, the holder.
+
+        A holder without a fencing token has not taken the lock yet, and may be requeued without it.
+        Then this run stays with the run that it has joined before, if there is one.
+        """
+        joined = self._run.waiting.joined
+        return conflict.holder.task_id if conflict.holder.fencing_token or not joined else joined
+
+    def _is_led_by(self, holder: Holder) -> bool:
+        """Whether the holder is another run that is this run's parent or root task."""
+        return holder.task_id in {*map(known_as, self._run.parents)} - {"", self._run.id}
+
+    def _is_pointless(self, answer: Acquisition) -> bool:
+        """Whether waiting in the slot is useless: no release is near, or the worker stops."""
+        run, is_long_wait = self._run, self._is_kept_for_a_queued_run(answer) or answer.is_paused
+        is_stopping = not run.is_eager and run.locks.is_stopping()
+        return is_long_wait or self._is_with_itself(answer) or is_stopping
+
+    def _is_kept_for_a_queued_run(self, answer: Acquisition) -> bool:
+        """Whether this run has to wait for one in its queue. With a limit, any seat will do."""
+        return answer.is_holder_queued and self._run.options.lock_limit == 1
+
+    def _is_with_itself(self, answer: Acquisition) -> bool:
+        """Whether the lock is held under the run's own task id, by a copy of it or a retry."""
+        return answer.holder.task_id == self._run.id != "" and not _is_over(answer)
+
+    # --- what is done ---
+
+    def _log_conflict(self, conflict: Conflict, outcome: Outcome) -> str:
+        """Log what becomes of the run, and return the logged text.
+
+        A new outcome is logged at INFO, sent as ``lock_refused``, and noted in ``run.waiting``. A
+        repeated one is logged at DEBUG. After a long wait for its own parent or root task, the run
+        warns once of a possible deadlock.
+        """
+        run, holder, is_overtaken = self._run, conflict.holder, conflict.is_superseded
+        line = _OVERTAKEN_LINE if is_overtaken else _LINES[type(outcome)]
+        if is_overtaken and not holder.fencing_token:  # the newer call is still to come
+            line = _DEBOUNCED_LINE
+        log_args = run.task.name, run.id, run.key, holder if is_overtaken else holder.how_held()
+        last_logged = run.waiting.logged
+        if last_logged.startswith(outcome.name):
+            logger.debug(line, *log_args, extra=run.fields)
+            is_first_long_wait = last_logged == outcome.name and conflict.waited > LONG_WAIT
+            if is_first_long_wait and self._is_led_by(holder):
+                warn_of_circle(run.task.name, run.id, run.key, holder)
+                run.waiting = run.waiting.with_logged(f"{outcome.name}, in a circle")
+            return line % log_args
+        logger.info(line, *log_args, extra=run.fields)
+        run.waiting = run.waiting.with_logged(outcome.name)
+        if lock_refused.receivers:
+            what = {"policy": self._policy_name, "holder": holder, "outcome": outcome.name}
+            how_long = {"waited": conflict.waited, "requeues": conflict.requeues}
+            emit(lock_refused, run.task, run.options, run.id, run.key, **what, **how_long)
+        return line % log_args
+
+    def _requeue(self, answer: Acquisition, outcome: Requeue) -> Acquisition:
+        """Record the run's place in line, if it needs one, and requeue it by raising ``Requeued``.
+
+        Returns:
+            The store's answer, if the run got the lock after all, or could not be requeued.
+        """
+        run, conflict = self._run, self._conflict(answer)
+        stands_in_line = not run.options.is_for_the_newest and not conflict.is_with_itself
+        # A parked run needs no countdown: the main process holds it back until its turn.
+        is_parked = stands_in_line and run.delivery.can_be_parked
+        countdown = 0.0 if is_parked else self._on_time(answer, outcome.countdown)
+        due_in, late_by = countdown, self._late_by() if answer.is_first else 0.0
+        if late_by > DUE_FOR and not is_parked:
+            due_in += min(late_by, run.waiting.grace)  # or its place lapses before it has a slot
+        if (run.delivery.was_woken_without_slot or late_by > DUE_FOR) and not answer.is_paused:
+            run.waiting = replace(run.waiting, missed_turns=run.waiting.missed_turns + 1)
+        is_place_recorded = answer.place is not None and answer.place.due_in == due_in
+        waiting = run.waiting
+        if stands_in_line and not is_place_recorded:
+            answer = run.acquire(Place(waiting.place, waiting.served, due_in))
+            if answer.is_acquired:
+                return answer
+            waiting = self._waiting(answer)
+        run.own_lease.stay_in_line()
+        reason = LockHeldError(self._log_conflict(conflict, outcome), conflict.holder)
+        requeue(run, countdown, waiting.with_logged(run.waiting.logged), reason)
+        return answer
+
+    def _late_by(self) -> float:
+        """Seconds since a requeued run was due, which it has spent waiting for a slot."""
+        try:
+            due = datetime.fromisoformat(self._run.delivery.headers["eta"])
+        except (KeyError, TypeError, ValueError):
+            return 0.0
+        return time.time() - due.timestamp()
+
+    def _on_time(self, answer: Acquisition, delay: float) -> float:
+        """Shorten the delay of a run that no worker calls, so that it is back when a hold ends.
+
+        Under "rerun", a run comes for the end of this minimum hold. Other runs come for the last
+        one within their delay, because otherwise a whole crowd would come for each.
+        """
+        options = self._run.options
+        hold, left = options.lock_min_hold_from_start, 0.0
+        if _is_over(answer):
+            left = answer.look_in + 0.001
+        elif hold and answer.holder.fencing_token:  # the holder may be done by then
+            left = answer.holder.since + hold - time.time()
+        if left <= 0:
+            return delay
+        if options.is_for_the_newest:
+            # The store forgets the newest run when the lock expires. So come once before that: an
+            # outdated run is skipped then, and does not race with the newest one.
+            return min(delay, left - SHORTEST_DELAY if left > 2 * SHORTEST_DELAY else left)
+        if left >= delay:
+            return delay
+        return delay - (delay - left) % hold if hold else left
+
+    def _join(self, conflict: Conflict, outcome: Join) -> None:
+        """Go back to the queue for the holder's outcome, without a place in line.
+
+        Returns if the queue cannot take the run.
+        """
+        reason = LockHeldError(self._log_conflict(conflict, outcome), conflict.holder)
+        waiting = self._run.waiting.joining(self._to_join(conflict))
+        requeue(self._run, outcome.countdown, waiting, reason)
+
+    def _end(self, conflict: Conflict, outcome: Outcome) -> NoReturn:
+        """End the run without its body: raise ``LockHeldError`` for ``Fail``, else ``Skipped``.
+
+        First release its reservation, and store the outcomes that Celery would not store.
+        """
+        run, message = self._run, self._log_conflict(conflict, outcome)
+        if RESERVED in run.headers:
+            run.cancel_reservation()
+        if isinstance(outcome, Fail):
+            held = LockHeldError(f"{message} ({outcome.reason})", conflict.holder)
+            if not run.is_eager:
+                fail_downstream(run.task, held)
+            raise held
+        error = DuplicateTaskError(message, conflict.holder)
+        if not run.is_eager or run.task.app.conf.task_store_eager_result:
+            store_skipped(run.task, error, run.is_ignored)
+        skipped = Skipped(message)
+        skipped.error = error
+        raise skipped

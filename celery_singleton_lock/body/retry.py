@@ -1,0 +1,114 @@
+"""What becomes of the lock between a run and its retry, and of what is reserved for the run."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from typing import TYPE_CHECKING, Any
+
+from celery.exceptions import Retry
+
+from ..errors import KeyDerivationError, StoreError
+from ..escaping import logger_of
+from ..messages.headers import PINNED_KEY, RESERVED
+from ..options.lock_options import LONGEST
+from ..publishing.reservations import Call, reserved_key, seconds_until
+
+if TYPE_CHECKING:
+    from .run import Run
+
+logger = logger_of(__name__)
+
+
+@contextmanager
+def passing_on(run: Run, call: Call, eta: Any, countdown: float | None) -> Iterator[None]:
+    """While a retry is published, keep this run's lock or reservation for it.
+
+    With ``lock_on_retry="hold"`` the lock is kept for the countdown and one ttl more. A later retry
+    waits for it like any run. With a scope that begins at the publish, the retry is reserved for
+    longer. If no retry is published, all of that is taken back.
+
+    Args:
+        run: The run, which has a lock.
+        call: What the retry calls; it may have other arguments.
+        eta: When it is due; as for Celery's ``retry``.
+        countdown: In how many seconds.
+    """
+    options = call.options
+    if eta is None and countdown is None:
+        countdown = run.task.default_retry_delay
+    seconds = seconds_until(run.task.app, eta, countdown)
+    held_for = 0.0
+    if run.key.endswith(call.key):  # the retry needs the same lock; call.key has no prefix
+        if options.lock_scope == "one_in_total" and not run.is_eager:
+            held_for = seconds + options.lock_reservation_ttl
+        elif options.lock_on_retry == "hold":
+            held_for = seconds + options.lock_ttl
+    with ExitStack() as stack:
+        if not _is_key_derivable(call):
+            stack.enter_context(run.with_header(PINNED_KEY, call.key))
+        if held_for:
+            stack.enter_context(_promising(run, held_for))
+        # The message names the key kept for it, so that a worker which drops it can release that.
+        if (call.is_to_be_reserved or held_for) and not run.is_eager:
+            stack.enter_context(_reserving(run, call, seconds))
+        yield
+
+
+def _is_key_derivable(call: Call) -> bool:
+    """Whether ``call.key`` can still be derived from the arguments: the body may change them."""
+    try:
+        # The key prefix is "", because call.key has none.
+        return call.options.key("", call.args, call.kwargs) == call.key
+    except KeyDerivationError:
+        return False
+
+
+@contextmanager
+def _promising(run: Run, seconds: float) -> Iterator[None]:
+    """Promise the lock to the retry for ``seconds``. Take that back if the block fails."""
+    _promise(run, seconds)
+    try:
+        yield
+    except Retry:
+        raise  # Celery's sign that the retry goes ahead: the promise stands
+    except BaseException:
+        _promise(run, 0.0)
+        raise
+
+
+def _promise(run: Run, seconds: float) -> None:
+    """Have the store keep the lock for the retry for ``seconds`` after release; 0.0 cancels."""
+    try:
+        run.own_lease.hold(seconds)
+    except StoreError as error:
+        # Publish the retry all the same: it then waits for the lock like any run.
+        logger.warning("%s; %s is not held for a retry", error, run.key)
+
+
+@contextmanager
+def _reserving(run: Run, call: Call, seconds: float) -> Iterator[None]:
+    """Reserve a key for the retry, due in ``seconds``, and name it in the retry's headers.
+
+    If the block fails, cancel the reservation. If the key is the lock that this run holds, as with
+    ``"one_in_total"``, only set the header: :func:`_promising` keeps that lock for the retry.
+    """
+    options = call.options
+    key = reserved_key(options, run.locks.address.key_prefix + call.key)
+    is_other_key = key != run.key
+    if is_other_key:
+        claimant = call.claimant(run.id, run.is_ignored, run.may_expire)
+        ttl = min(seconds + options.lock_reservation_ttl, LONGEST)
+        try:
+            run.locks.store.reserve(key, claimant, ttl)
+        except StoreError as error:
+            logger.warning("%s; nothing is reserved for a retry", error)
+    try:
+        with run.with_header(RESERVED, key):
+            yield
+    except Retry:
+        raise  # Celery's sign that the retry goes ahead
+    except BaseException:
+        if is_other_key:
+            run.locks.cancel(key, run.id)
+        raise

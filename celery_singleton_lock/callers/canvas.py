@@ -1,0 +1,176 @@
+"""Gives an outcome to all that follows a run which does not run: groups, chords, chains, links."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any, NamedTuple
+from uuid import uuid4
+
+from celery import current_task, states
+from celery.app.task import Context
+from celery.exceptions import ChordError
+from celery.utils.functional import maybe_list
+
+from ..escaping import logger_of
+from .result_backend import stored_state
+from .results import DuplicateTaskError
+
+logger = logger_of(__name__)
+
+#: Seconds for which Redis remembers that a chord was told about one of its parts. Later, the stored
+#: result of the part is enough.
+CHORD_CLAIM_TTL = 60
+
+
+def store_skipped(task: Any, error: DuplicateTaskError, is_ignored: bool) -> None:
+    """Store REVOKED for the current run, and end its chord and the tasks that would follow it.
+
+    Celery's ``mark_as_revoked`` would store its own exception, without a holder.
+    """
+    request = task.request
+    fail_downstream(task, error, states.REVOKED)
+    task.backend.mark_as_failure(
+        request.id,
+        error,
+        request=request,
+        store_result=not is_ignored or task.store_errors_even_if_ignored,
+        call_errbacks=False,
+        state=states.REVOKED,
+    )
+
+
+def fail_downstream(task: Any, error: Exception, state: str = states.FAILURE) -> None:
+    """Store an outcome for all that would have followed the current run, which does not run.
+
+    Celery itself stores one for the steps of a chain, and for a chord whose body is one task. All
+    else it leaves PENDING, so that a caller would wait for ever: groups and chords that are steps
+    of a chain, a chord around a chord, a body that is a chain or a group, links, what comes after a
+    chord, and what follows a run whose own result is ignored. Some of these depend on its version.
+    """
+    request = task.request
+    if request.is_eager:
+        return  # its caller gets the error, and does not publish what would have followed
+    steps = []
+    for step in _downstream_of(task, error, state):
+        _store(task, step)
+        steps.append(step)
+    request.chain = None  # else Celery would report the same steps to the chord again
+    # Only after all outcomes are stored. When the last part of a header has ended, Celery fails the
+    # chord's body, unless that has an outcome already.
+    for step in steps:
+        _count_part(task, step)
+
+
+def is_published_by_canvas(task_id: str | None, options: Mapping[str, Any]) -> bool:
+    """Whether Celery publishes this call because the current run has ended.
+
+    Then it is a link, the next step of a chain, or the body of a chord. If publishing it raised an
+    error, the current run would fail with that, and the callers of this call would wait for ever.
+    """
+    if options.get("parent_id") is not None:
+        return True
+    if task_id is None or not current_task:
+        return False
+    request = current_task.request
+    if request.get("task") == "celery.chord_unlock":
+        return True
+    body = request.chord
+    return isinstance(body, Mapping) and (body.get("options") or {}).get("task_id") == task_id
+
+
+class _Downstream(NamedTuple):
+    """A task that would have followed: its request, which knows its chord, and its outcome."""
+
+    request: Context
+    error: Exception
+    state: str
+
+
+def _downstream_of(task: Any, error: Exception, state: str) -> Iterator[_Downstream]:
+    """All tasks that would have followed and have no outcome yet, each once.
+
+    These are the steps of the run's chain, its links, and what follows those. If the run or a
+    follower is a part of a chord, the chord's body is one, too. But if that follower has succeeded,
+    its chord knows, and the body is left alone: the current run is a second copy of a run that
+    ended long ago.
+
+    The body of a chord gets Celery's own ``ChordError``.
+    """
+    request, seen = task.request, set()
+    to_visit: list[tuple[Mapping[str, Any], Exception, str]]
+    to_visit = [
+        (each, error, state) for each in (*(request.chain or ()), *(request.callbacks or ()))
+    ]
+    to_visit += _body_of(request, error)
+    for signature, its_error, its_state in to_visit:  # the loop appends to it
+        for step in _single_tasks([signature]):
+            if step.id in seen:
+                continue
+            seen.add(step.id)
+            stored = stored_state(task, step.id)
+            if stored not in states.READY_STATES:
+                yield _Downstream(step, its_error, its_state)
+            if stored != states.SUCCESS:
+                to_visit += _body_of(step, its_error)
+
+
+def _body_of(member: Any, error: Exception) -> list[tuple[Mapping[str, Any], Exception, str]]:
+    """``[(body, error, state)]`` with which to fail the chord of ``member``; ``[]`` without one."""
+    if not member.chord:
+        return []
+    if member.chord.get("subtask_type") != "group":  # Celery passes a group the error unwrapped
+        error = ChordError(f"Dependency {member.id} raised {error!r}")
+    return [(member.chord, error, states.FAILURE)]
+
+
+def _store(task: Any, step: _Downstream) -> None:
+    """Store the outcome of a task that will not run. Only log errors, so the others get theirs."""
+    request, error, state = step
+    try:
+        task.backend.store_result(request.id, error, state, request=request)
+    except Exception:
+        logger.exception("Could not store that %s will not run; others are told", request.id)
+
+
+def _count_part(task: Any, step: _Downstream) -> None:
+    """Tell the follower's chord that this part has ended, as Celery does after a run."""
+    request, error, state = step
+    if request.chord and _claim_chord_part(task, request):
+        try:
+            task.backend.on_chord_part_return(request, state, error)
+        except Exception:
+            logger.exception("Could not tell the chord of %s; others are told", request.id)
+
+
+def _claim_chord_part(task: Any, part: Context) -> bool:
+    """Claim in Redis the right to report this part to its chord; False if another run has it.
+
+    Before Celery 5.7, a chord in Redis never ends if one of its parts is counted twice.
+    """
+    token = uuid4().hex.encode()
+    try:
+        client = task.backend.client
+        key = task.backend.get_key_for_group(part.group, f".{part.id}")
+        # If redis-py has sent the first command twice, the mark that is there is our own.
+        return bool(client.set(key, token, nx=True, ex=CHORD_CLAIM_TTL) or client.get(key) == token)
+    except Exception:
+        return True  # the result backend is no Redis, or is away
+
+
+def _single_tasks(signatures: Iterable[Mapping[str, Any]]) -> Iterator[Context]:
+    """All single tasks in these signatures, and all that follow them, as requests."""
+    for signature in signatures:
+        kind, options = signature.get("subtask_type"), signature["options"]
+        inner = signature["kwargs"]
+        if kind == "chord":
+            for member in _single_tasks(maybe_list(inner["header"])):
+                member.chord = None  # the chord was never published, so it counts no parts
+                yield member
+            yield from _single_tasks([inner["body"]])
+        elif kind in ("chain", "group"):
+            yield from _single_tasks(inner["tasks"])
+        elif options.get("task_id"):
+            yield Context(options, id=options["task_id"], group=options.get("group_id"))
+        # Celery puts what follows a chord into the options of its body.
+        for following in ("link", "chain"):
+            yield from _single_tasks(maybe_list(options.get(following)) or ())

@@ -1,0 +1,151 @@
+"""Whether the run that has a lock still goes on: by its worker's answer and its renewals."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from celery.exceptions import CeleryCommandException
+
+from ..errors import Holder
+from ..locking.keys import name_and_digest
+from ..options.parsing import named_lock_options
+from ..worker.startup_warnings import tasks_that_lock
+from .common import ask_workers
+from .output import as_data, span
+from .views import SeenLock
+
+#: What may be known of a run: it goes on; its worker is dead; its worker does not answer, and may
+#: be busy or dead; its worker answers and does not run it; nobody can be asked.
+RUNS, DEAD, SILENT, GONE, UNKNOWN = "runs", "dead", "silent", "gone", "unknown"
+#: A lock is renewed after a third of its ttl. If less than this part is left, a renewal was missed.
+RENEWED = 0.55
+#: Seconds between two looks at a lock whose worker does not answer.
+LOOK_EVERY = 0.5
+
+
+class RunStates:
+    """Finds out whether the holders of these locks still run. Asks their workers once, when made.
+
+    Args:
+        app: The app.
+        found: The locks, each with the ``holder`` to ask about.
+        seconds: How long workers have to answer.
+    """
+
+    def __init__(self, app: Any, found: Iterable[SeenLock], seconds: float) -> None:
+        self._app = app
+        #: Lock name → the ttls of the tasks that have it.
+        self._ttls: dict[str, list[float]] = {}
+        for task in tasks_that_lock(app):
+            options = task._singleton_options
+            self._ttls.setdefault(options.lock_name, []).append(options.lock_ttl)
+        holders = [each.holder for each in found if each.holder and each.holder.state == "held"]
+        asked = [each for each in holders if each.task_id]
+        workers, ids = [each.worker for each in asked], [each.task_id for each in asked]
+        self._answers: dict[str, Any] = {}
+        self._revoked: dict[str, Any] = {}
+        self._has_asked = True
+        if ids:
+            try:
+                self._answers = ask_workers(app, "query_task", seconds, workers, ids=ids)
+                # Celery forgets a run as soon as it has sent it the signal of "terminate", although
+                # the run may survive that.
+                in_doubt = [each.worker for each in asked if self._is_denied(each)]
+                self._revoked = ask_workers(app, "revoked", seconds, in_doubt)
+            except CeleryCommandException:  # without the broker, the store still shows the holders
+                self._has_asked = False
+
+    def _is_denied(self, holder: Holder) -> bool:
+        """Whether the holder's worker has answered that it does not know this run."""
+        return holder.worker in self._answers and holder.task_id not in self._answers[holder.worker]
+
+    @classmethod
+    def of_all_holders(cls, app: Any, found: Iterable[SeenLock], seconds: float) -> RunStates:
+        """Ask about each holder of these locks."""
+        return cls(app, [one for each in found for one in each.per_holder()], seconds)
+
+    def as_data(self, status: SeenLock) -> dict[str, Any]:
+        """A lock for the JSON output, with ``is_alive`` for each holder."""
+        data = as_data(status)
+        for holder, each in zip(data["holders"], status.per_holder(), strict=False):
+            holder["is_alive"] = is_alive(self.of(each))
+        return {**data, "is_alive": is_alive(self.of(status))}
+
+    def of(self, status: SeenLock) -> str:
+        """Whether the lock's holder still runs; empty unless the lock's state is ``"held"``.
+
+        If its worker has answered: ``RUNS`` or ``GONE``. Otherwise ``DEAD`` if a renewal was
+        missed, else ``SILENT``, or ``UNKNOWN`` if no worker could be asked.
+        """
+        holder = status.holder
+        if holder is None or holder.state != "held":
+            return ""
+        if not holder.task_id:  # a lock by hand: there is no run to ask a worker about
+            return DEAD if self._has_missed(status) else UNKNOWN
+        if holder.worker in self._answers:
+            is_revoked = holder.task_id in self._revoked.get(holder.worker, ())
+            has_survived = is_revoked and not self._has_missed(status)
+            return GONE if self._is_denied(holder) and not has_survived else RUNS
+        if self._has_missed(status):
+            return DEAD
+        return SILENT if self._has_asked else UNKNOWN
+
+    def watched(self, status: SeenLock, look: Callable[[], SeenLock]) -> str:
+        """The state of the holder's run. While its worker is silent, poll the lock for up to a ttl.
+
+        A renewal then means ``RUNS``, and a missed one ``DEAD``. Empty if the run has the lock no
+        longer.
+
+        Args:
+            status: The lock.
+            look: Returns the lock by now, with the same ``holder`` if that still has it.
+        """
+        give_up_at = time.monotonic() + _left(status)
+        while (run_state := self.of(status)) == SILENT and time.monotonic() < give_up_at:
+            time.sleep(LOOK_EVERY)
+            latest = look()
+            if latest.holder != status.holder:
+                return ""
+            if _left(latest) > _left(status):
+                return RUNS
+            status = latest
+        return run_state
+
+    def _has_missed(self, status: SeenLock) -> bool:
+        """Whether a renewal of the lock is overdue; false if no task here gives its ttl.
+
+        The store does not know the holder's ttl. Assume the shortest that it can have, or a holder
+        that lives would be taken for dead.
+        """
+        name, _ = name_and_digest(status.key)
+        if name not in self._ttls:
+            return False
+        ttl = min(self._ttls[name])
+        if status.holder and not status.holder.task_id:  # lock(app, name) has the app's ttl
+            ttl = min(ttl, named_lock_options(self._app, name, count=0).lock_ttl)
+        return _left(status) < ttl * RENEWED
+
+
+def _left(status: SeenLock) -> float:
+    """Seconds until the lock expires unless it is renewed; 0.0 if it has no holder."""
+    return (status.holder and status.holder.ttl_left) or 0.0
+
+
+def is_alive(run_state: str) -> bool | None:
+    """Whether the run goes on, for programs; ``None`` if that is unknown, or there is no run."""
+    return {RUNS: True, DEAD: False, GONE: False}.get(run_state)
+
+
+def said_of(run_state: str, status: SeenLock) -> str:
+    """What became of the run, in a sentence; empty if it goes on, and if nothing is known."""
+    left, what = span(_left(status)), "its seat" if status.limit > 1 else "the lock"
+    return {
+        DEAD: (
+            f"Its process is dead: it has not renewed {what}, which is free in {left}. On any pool "
+            "but prefork, a body that blocks the process looks the same, and still runs"
+        ),
+        SILENT: f"Its worker does not answer. If it is dead, {what} is free in {left}",
+        GONE: "Its worker answers, and does not run it",
+    }.get(run_state, "")

@@ -1,0 +1,314 @@
+"""Finds the lock that a user has named, to look at it or to do something to it."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any
+
+import click
+
+from ..app.task_pauses import TaskPauses
+from ..errors import Holder
+from ..escaping import bare, plain
+from ..inspection import Locks
+from ..locking.keys import is_wildcard, lock_told_by, name_and_digest, named_lock_key, queued_key
+from ..locking.stores.base import LockStatus
+from ..worker.startup_warnings import tasks_that_lock
+from .common import end_with_no
+from .output import SHOWN, has_been, is_in_queue, short
+from .parsing import names_like, task_ids
+from .views import SeenLock, with_seats
+
+#: How many locks an error names at most, if several may be meant.
+MOST_NAMED = 10
+#: The digest of a lock, or its first characters as lists show them.
+_DIGEST = re.compile(r"(?<![0-9A-Za-z])[0-9a-f]{8,40}(?![0-9A-Za-z])")
+_WITH_NAME = re.compile(r"(?<=:)[0-9a-f]{8,40}(?![0-9A-Za-z])")
+_UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+#: Characters from which the beginning of a digest or a UUID is enough to act on it.
+SHORTEST_PART = 4
+
+
+def names_meant(
+    app: Any, typed: str, in_use: Iterable[str], any_part: bool = False
+) -> dict[str, str]:
+    """The task names and lock names that a text may mean, each with its lock name.
+
+    That is the whole name or its last part, ``report`` for ``shop.report``, in any case.
+
+    Args:
+        app: The app.
+        typed: The text.
+        in_use: The lock names that the store has now. Manual locks are known only from there.
+        any_part: Whether any part of a name will do as well, which suits verbs that change nothing.
+    """
+    by_task = {each.name: each._singleton_options.lock_name for each in tasks_that_lock(app)}
+    known = {name: name for name in sorted({*in_use, *by_task.values()})} | by_task
+    text = typed if typed in known else bare(typed).removesuffix(".")
+    ending = re.compile(rf"(^|\.){re.escape(text)}$", re.IGNORECASE)
+    meant = names_like(text, known)
+    return {each: known[each] for each in sorted(meant) if any_part or ending.search(each)}
+
+
+def only_lock_name(typed: str, meant: dict[str, str]) -> str | None:
+    """The lock name in an answer of :func:`names_meant`; ``None`` if that is empty.
+
+    Raises:
+        click.UsageError: There are several.
+    """
+    if len(set(meant.values())) > 1:
+        raise click.UsageError(plain(said_of_several(typed, meant)))
+    return next(iter(meant.values()), None)
+
+
+def said_of_several(typed: str, meant: Iterable[str]) -> str:
+    """The error message for a name that fits several tasks or locks."""
+    return f"{typed} matches several names: {', '.join(meant)}. Give the whole name"
+
+
+def held_by(app: Any, typed: str) -> tuple[str, str | None]:
+    """The key of the only lock in use that a text matches, and a task id if it names a holder.
+
+    Beside all that :func:`key_of` takes, that is the task id of a holder, and the beginning of an
+    id or a key. A task name is not enough, because which lock it means changes by the second.
+
+    Raises:
+        CeleryCommandException, click.UsageError: It matches none, or several. They are listed.
+    """
+    locks = Locks(app)
+    try:
+        return key_of(locks, typed), None
+    except click.ClickException as error:
+        is_usage_error = isinstance(error, click.UsageError)
+        held = with_seats(locks, (each for each in locks if each.holder))
+        matches = _with_id(typed, held) or list(_with_part(app, typed, held))
+        if not matches:
+            raise
+    if len(matches) == 1:
+        return matches[0]
+    choices = (
+        f"  {shlex.quote(short(key))}" + (f" --holder {shlex.quote(task_id)}" if task_id else "")
+        for key, task_id in matches[:MOST_NAMED]
+    )
+    lines = f"{typed} has {len(matches)} matches, so nothing was released. Choose one:", *choices
+    # Scripts rely on the exit code: 2 if the text is not the name of one lock.
+    raise click.UsageError("\n".join(map(plain, lines))) if is_usage_error else end_with_no(*lines)
+
+
+def _with_id(typed: str, held: Sequence[SeenLock]) -> list[tuple[str, str | None]]:
+    """The lock key and task id of each holder whose whole id is in the text."""
+    # A text with a lock in it is about that lock, even if it also names a run that has another.
+    ids = [typed] if _WITH_NAME.search(typed) else task_ids(typed)
+    holders = [(each.key, one.task_id) for each in held for one in each.holders if one.task_id]
+    exact = [each for each in holders if each[1] == typed]
+    return [*(exact or (each for each in holders if each[1] in ids))]
+
+
+def _with_part(app: Any, typed: str, held: Sequence[SeenLock]) -> Iterator[tuple[str, str | None]]:
+    """The locks whose key begins with the text, and the holders whose id does."""
+    text = bare(typed).removesuffix("\u2026").rstrip(".")
+    in_use = {name_and_digest(each.key)[0] for each in held}
+    before, _, begin = text.rpartition(":")
+    names = names_meant(app, before.removeprefix("queued:"), in_use).values()
+    for each in held:
+        name, digest = name_and_digest(each.key)
+        is_short_form = (
+            (not before or name in names)
+            and is_in_queue(each.key) == before.startswith("queued:")
+            and digest.startswith(begin)
+        )
+        is_cut_key = each.key.startswith(text) and len(text) > len(each.key) - len(digest)
+        if len(begin) >= SHORTEST_PART and (is_short_form or is_cut_key):
+            yield each.key, None
+        else:
+            yield from ((each.key, one.task_id) for one in each.holders if _begins(one, typed))
+
+
+def _begins(holder: Holder, typed: str) -> bool:
+    """Whether the text is the beginning of the holder's task id, or that id as a terminal cuts it.
+
+    Without an ellipsis, only UUIDs count: ``order-1`` is another run than ``order-12``.
+    """
+    start, is_cut, end = bare(typed).replace("...", "\u2026").partition("\u2026")
+    is_enough = is_cut or (len(start) >= SHORTEST_PART and _UUID.fullmatch(holder.task_id))
+    task_id = plain(holder.task_id)
+    return bool(start and is_enough) and task_id.startswith(start) and task_id.endswith(end)
+
+
+def key_of(locks: Locks, typed: str) -> str:
+    """The key of the only lock that a text names: as a list shows it, a log line, or redis-cli.
+
+    Raises:
+        CeleryCommandException, click.UsageError: It names none, or several. They are listed.
+    """
+    # Also the idle locks of a paused task, which an earlier list may have shown.
+    found = [each for each in locks._statuses() if not is_wildcard(each.key)]
+    named = named_in(typed, found, locks.key_prefix)
+    free_key = None if named else _free_lock(typed, locks.key_prefix, found)
+    if free_key:
+        return free_key
+    if len(named) == 1 and not _has_several(typed):
+        return named[0].key
+    message = _candidates(typed, named or _like(typed, with_seats(locks, found)))
+    # Exit code 1 if the text names several locks, or looks like the "name:digest" of a free one.
+    # Anything else is a usage error, also what begins like a whole key: a valid one returned above.
+    if named or (
+        ":" in bare(typed, has_end=True) and not typed.startswith(f"{locks.key_prefix}{{")
+    ):
+        raise end_with_no(message)
+    raise click.UsageError(message)
+
+
+def lock_name_in(app: Any, typed: str) -> str | None:
+    """The lock name, if a text names a whole task: by a name, or as ``list`` shows its pause."""
+    pauses = TaskPauses(app)
+    in_row = re.match(r"(\u2026|\.\.\.)?(.+):\*(?: .*)?$", bare(typed))
+    if not in_row:
+        return pauses.lock_name_of(typed)
+    is_cut, name = in_row.groups()
+    meant = [each for each in pauses.lock_names() if each.endswith(name)] if is_cut else [name]
+    return pauses.lock_name_of(f"{meant[0]}:*") if len(meant) == 1 else None
+
+
+def holder_of(status: SeenLock, typed: str | None) -> Holder:
+    """The holder that ``--holder`` names; without that option, the only one.
+
+    Raises:
+        CeleryCommandException: That is not one holder. The message says what to type for each.
+    """
+    lock, holders = short(status.key), status.holders
+    if not holders:
+        raise end_with_no(f"Nobody has {lock}")
+    meant = holders if typed is None else _holders_named(typed, holders)
+    if len(meant) == 1:
+        return meant[0]
+    fault = f"{lock} has {len(holders)} holders"
+    if typed is not None:
+        fault = f"{typed!r} does not name one holder of {lock}"
+    choices = (f"  --holder {shlex.quote(_name_of(each))}  ({has_been(each)})" for each in holders)
+    raise end_with_no(f"{fault}, so nothing was released. Choose one:", *choices)
+
+
+def _name_of(holder: Holder) -> str:
+    """Its task id. Holders by hand have none, and may share a process, but never a lease."""
+    return plain(holder.task_id) or f"lease:{holder.fencing_token}"
+
+
+def _holders_named(typed: str, holders: Sequence[Holder]) -> list[Holder]:
+    """The holders that a text names in full, or as a narrow terminal has cut them."""
+    if exact := [each for each in holders if _name_of(each) == plain(typed)]:
+        return exact
+    if cut := re.fullmatch(r"(.+)(?:\u2026|\.\.\.)", bare(typed)):
+        return [each for each in holders if _name_of(each).startswith(cut[1])]
+    ids = task_ids(typed)
+    return [each for each in holders if _name_of(each) in ids or _begins(each, typed)]
+
+
+def named_in(text: str, found: Sequence[LockStatus], prefix: str) -> list[LockStatus]:
+    """The locks that a text names in full: by name and digest, or by the digest alone."""
+    text = text.replace("\\{", "{").replace("\\}", "}")  # as redis-cli shows a key in a list
+    return [each for each in found if _is_named(each, text, prefix)]
+
+
+def _is_named(status: LockStatus, text: str, prefix: str) -> bool:
+    """Whether the text names this lock, as ``shop.report:0d5f8a21`` or by the digest alone.
+
+    The name may be shortened to ``report`` or ``…port``. A reservation beside the lock has the same
+    digest, so it matches only with ``queued:`` and the whole name.
+    """
+    name, digest = name_and_digest(status.key)
+    for token in _DIGEST.finditer(text):
+        before = text[: token.start()]
+        if not digest.startswith(token[0]):
+            continue
+        if not before.endswith(":"):
+            return not is_in_queue(status.key)
+        before = before[:-1]
+        for shown in {name, plain(name)}:
+            if before.endswith(shown) and _may_stand(before[: -len(shown)], status.key, prefix):
+                return True
+        last = re.search(r"[^\s'\":]*$", before)  # perhaps the last part of a dotted name
+        if last and last[0] and name.endswith(f".{last[0]}") and not is_in_queue(status.key):
+            return True
+        cut = re.search("(?:\u2026|\\.\\.\\.)([^\u2026\\s]+)$", before)  # cut by a narrow terminal
+        if cut and plain(name).endswith(cut[1]) and not is_in_queue(status.key):
+            return True
+    return False
+
+
+def _may_stand(before: str, key: str, prefix: str) -> bool:
+    """Whether ``before``, the text in front of a lock name, fits the lock with this key.
+
+    If it ends like the start of a key (``singleton:{7}:1:``), that must be this key's start.
+    Otherwise it must end in ``queued:`` exactly if the key has that, and must not make the name a
+    longer one, as ``daily_`` does to ``report``.
+    """
+    in_key = re.search(r"([^\s'\"{]*)(\{\d+}:(?:queued:)?1:)$", before)
+    if in_key:
+        its_prefix, rest = in_key.groups()
+        return key.startswith(f"{prefix}{rest}") and its_prefix in ("", prefix)
+    if before.endswith("queued:") != is_in_queue(key):
+        return False
+    return not re.search(r"[\w.:-]$", before.removesuffix("queued:"))
+
+
+def _has_several(text: str) -> bool:
+    """Whether the text has digests of different locks, each after a colon, held or not."""
+    digests = sorted(set(_WITH_NAME.findall(text)))
+    return any(not digest.startswith(digests[0]) for digest in digests)
+
+
+def _free_lock(typed: str, prefix: str, found: Sequence[LockStatus]) -> str | None:
+    """The key of a free lock, typed as a whole key or as ``name:digest`` with the whole digest.
+
+    ``None`` if that is no valid key of this app, or is probably a typo for one of ``found``, the
+    locks that are in use.
+    """
+    text = bare(typed, has_end=True)
+    if is_wildcard(text):
+        return None
+    # lock_told_by() returns its argument only if that has the form of a lock key of this app.
+    key = text if lock_told_by(text, prefix) == text else ""
+    if not key:
+        is_queued = text.startswith("queued:")
+        name, _, digest = text.removeprefix("queued:").rpartition(":")
+        key = named_lock_key(prefix, name, digest) if len(digest) == 40 and name else ""
+        key = queued_key(key) if key and is_queued else key
+    if not key or "{" in key.removeprefix(prefix)[1:] or lock_told_by(key, prefix) != key:
+        return None
+    # The hash tag, such as {7}, follows from the digest. Rebuild the key to check it.
+    rebuilt_key = named_lock_key(prefix, *name_and_digest(key))
+    is_valid = key in (rebuilt_key, queued_key(rebuilt_key))
+    begin = name_and_digest(key)[1][:SHOWN]  # a known lock that begins alike is probably meant
+    is_alone = not any(name_and_digest(each.key)[1].startswith(begin) for each in found)
+    return key if is_valid and is_alone else None
+
+
+def _like(typed: str, found: Sequence[SeenLock]) -> list[SeenLock]:
+    """The locks to suggest if the text names none: those of that task id, or of a similar name."""
+    names = {name_and_digest(each.key)[0] for each in found}
+    text = bare(typed, has_end=True)
+    by_task_id = [each for each in found if any(one.task_id == text for one in each.holders)]
+    if by_task_id:
+        return by_task_id
+    in_text = [name for name in names if name and name in text]
+    meant = in_text or names_like(text, names) or names_like(text.rpartition(":")[0], names)
+    return [each for each in found if name_and_digest(each.key)[0] in meant]
+
+
+def _candidates(typed: str, found: Sequence[LockStatus | SeenLock]) -> str:
+    """The error message for a text that does not name one lock, with ``found`` as suggestions."""
+    if not found:
+        return (
+            f"No lock {plain(typed)} is held or waited for. 'singleton list' shows those that are, "
+            "and 'singleton holder TASK ARGUMENTS' tells the key of a free one"
+        )
+    named = [short(each.key) for each in found[:MOST_NAMED]]
+    if len(set(named)) < len(named):  # two short forms are equal, so show whole keys
+        named = [each.key for each in found[:MOST_NAMED]]
+    if len(named) == 1:
+        return f"{plain(typed)} does not name a lock in use. Did you mean {plain(named[0])}?"
+    more = f" and {len(found) - MOST_NAMED} more" if len(found) > MOST_NAMED else ""
+    return f"{plain(typed)} does not name one lock. It may be {plain(', '.join(named))}{more}"

@@ -1,0 +1,139 @@
+"""How the verbs write what they have found: in sentences, or as JSON."""
+
+from __future__ import annotations
+
+import json
+import time
+from dataclasses import asdict
+from typing import Any
+
+import click
+
+from ..app.task_pauses import TaskPause
+from ..errors import Holder
+from ..escaping import plain
+from ..locking.keys import name_and_digest
+from .views import SeenLock
+
+#: Characters of a digest that are shown: enough to tell ten thousand locks apart, as a rule.
+SHOWN = 8
+_UNITS = {"d": 86400, "h": 3600, "m": 60, "s": 1}
+
+
+def is_in_queue(key: str) -> bool:
+    """Whether this is the key of a queued run's reservation, and not of the lock beside it."""
+    return "}:queued:" in key
+
+
+def short(key: str) -> str:
+    """A lock as people see and type it: the lock name, and the first characters of the digest."""
+    name, digest = name_and_digest(key)
+    return f"{'queued:' if is_in_queue(key) else ''}{name}:{digest[:SHOWN]}"
+
+
+def span(seconds: float) -> str:
+    """A span of time in its two largest units: ``3m 20s``."""
+    left = max(0, round(seconds))
+    parts: list[str] = []
+    for unit, length in _UNITS.items():
+        if left >= length or (unit == "s" and not parts):
+            parts.append(f"{left // length}{unit}")
+            left %= length
+    return " ".join(parts[:2])
+
+
+def age(since: float) -> float:
+    """Seconds since a Unix timestamp; never negative."""
+    return max(0.0, time.time() - since)
+
+
+def counted(waiting: int) -> str:
+    """How many wait, in a sentence."""
+    return {0: "Nobody waits", 1: "1 waits"}.get(waiting, f"{waiting} wait")
+
+
+def whom(holder: Holder) -> str:
+    """The holder as part of a sentence: ``task 42 on celery@host (pid 7)``."""
+    subject = f"task {holder.task_id}" if holder.task_id else "code that is no task"
+    if holder.state == "reserved":
+        return f"{subject}, which {holder.worker} has published"
+    return f"{subject} on {holder.worker} (pid {holder.pid})"
+
+
+def has_been(holder: Holder) -> str:
+    """The words that follow "The lock has been": ``held by task … for 3m``."""
+    if holder.state == "reserved":
+        since = span(age(holder.since))
+        return f"reserved for task {holder.task_id}, which {holder.worker} published {since} ago"
+    return f"{whose(holder)} for {span(age(holder.since))}"
+
+
+def whose(holder: Holder) -> str:
+    """The words that follow "The lock is": ``held by task …``."""
+    state = (holder.state or "held").replace("_", " ")
+    preposition = {"held": "by", "handed over": "to"}.get(state, "for")
+    return f"{state} {preposition} {whom(holder)}"
+
+
+def paused_by(pause: Holder) -> str:
+    """The words that follow "The lock is": ``paused for another 5m by ann@host: deploy``."""
+    return f"paused for another {span(pause.ttl_left or 0.0)} by {pause.worker}"
+
+
+def said_of_task(paused: TaskPause) -> str:
+    """The pause of a whole task, in a sentence."""
+    text = f"{paused.lock_name} is {paused_by(paused.pause)}"
+    return text if paused.is_complete else f"Only a part of {text}. Pause it again, or resume it"
+
+
+def task_pause_as_data(paused: TaskPause) -> dict[str, Any]:
+    """The pause of a whole task as a dict for the JSON output."""
+    return {**paused._asdict(), "pause": _who(paused.pause)}
+
+
+def seats_taken(status: SeenLock) -> str:
+    """The sentence ``2 of 3 seats are taken``; empty unless the holders share the lock."""
+    count, limit = len(status.seats), status.limit
+    return f"{count} of {limit} seats {'is' if count == 1 else 'are'} taken" if limit > 1 else ""
+
+
+def as_data(status: SeenLock) -> dict[str, Any]:
+    """A lock's status as a dict for the JSON output."""
+    name, _ = name_and_digest(status.key)
+    return {
+        "key": status.key,
+        "lock_name": name,
+        "waiting": status.waiting,
+        "holder": status.holder and _who(status.holder),
+        "holders": [{**_who(seat.holder), "limit": seat.limit} for seat in status.seats],
+        "limit": status.limit or None,
+        "pause": status.pause and _who(status.pause),
+    }
+
+
+def _who(holder: Holder) -> dict[str, Any]:
+    """A holder or a pause as a dict for the JSON output, with its age in seconds."""
+    return {**asdict(holder), "age": round(age(holder.since), 3)}
+
+
+def say(ctx: click.Context, *lines: str) -> None:
+    """Print lines, with unprintable characters escaped."""
+    for line in lines:
+        ctx.obj.echo(plain(line))
+
+
+def confirm(ctx: click.Context, *lines: str) -> None:
+    """Print what a verb has done, unless ``celery -q`` leaves that out."""
+    if not ctx.obj.quiet:
+        say(ctx, *lines)
+
+
+def say_guess(ctx: click.Context, typed: str, meant: str) -> None:
+    """Print to stderr what was understood, if that is not what the user has typed."""
+    if meant != typed and not ctx.obj.quiet:
+        ctx.obj.error(plain(f"Took {typed} for {meant}"))
+
+
+def say_json(ctx: click.Context, found: Any) -> None:
+    """Print one JSON document, and nothing else."""
+    ctx.obj.echo(json.dumps(found, indent=2))

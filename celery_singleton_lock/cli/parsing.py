@@ -1,0 +1,234 @@
+"""Finds out what people mean by what they type, or paste out of logs, lists and code.
+
+Nothing here asks the store or a worker. The verbs check what is not certain.
+"""
+
+from __future__ import annotations
+
+import ast
+import itertools
+import json
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from typing import Any
+from uuid import UUID
+
+import click
+
+from ..escaping import bare
+from ..options.lock_options import LONGEST
+
+#: How many arguments of a call are tried in other spellings.
+MOST_SPELLED = 4
+#: Seconds in a unit of time → how people write that unit.
+_UNITS = {
+    1: ("", "s", "sec", "secs", "second", "seconds"),
+    60: ("m", "min", "mins", "minute", "minutes"),
+    3600: ("h", "hr", "hrs", "hour", "hours"),
+    86400: ("d", "day", "days"),
+    604800: ("w", "wk", "week", "weeks"),
+}
+_SECONDS = {name: seconds for seconds, names in _UNITS.items() for name in names}
+_SPAN = re.compile(r"(\d+(?:\.\d+)?)\s*([a-z]*)[\s,]*")
+#: How a text names a run, the surest first: in a log line, in a result, in Flower's address.
+_NAMING_RUNS = (
+    re.compile(r"\[([^][\s'\"]+)(?:\]|$)"),
+    re.compile(r"\btask (\S+) on \S+ \(pid"),
+    re.compile(r"celery-task-meta-([^\s'\"]+)|/task/([^\s'\"?]+)|AsyncResult: ([^\s>]+)"),
+    re.compile(r"""task_?id['"]?\s*[:=]\s*['"]?([^\s'",}]+)"""),
+    re.compile(r"\b([0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{4}-[0-9a-f]{12})\b", re.I),
+)
+#: Characters that only look like a hyphen, and characters without a width. Chats put them in.
+_LIKE_ASCII = dict.fromkeys((0x2010, 0x2011, 0x2012, 0x2013), "-")
+_LIKE_ASCII |= dict.fromkeys((0x200B, 0x2060, 0xFEFF), "")
+_CURLY = str.maketrans("\u2018\u2019\u201c\u201d", "''\"\"")
+
+
+def duration(text: str) -> float:
+    """Parse a duration into seconds: ``90``, ``10m``, ``1h 30m``, ``2 weeks``."""
+    typed = bare(text).lower()
+    parts = _SPAN.findall(typed)
+    units = [unit for _, unit in parts]
+    is_valid = parts and not _SPAN.sub("", typed) and all(unit in _SECONDS for unit in units)
+    if not is_valid or (len(parts) > 1 and "" in units):
+        raise click.BadParameter(f"{text!r} is no duration. Write 90s, 10m, 2h or 1d")
+    seconds = sum(float(number) * _SECONDS[unit] for number, unit in parts)
+    if not seconds:
+        raise click.BadParameter(f"{text!r} is no time at all. Write 90s, 10m, 2h or 1d")
+    if seconds > LONGEST:
+        raise click.BadParameter(f"{text!r} is too long. Write 366d at most")
+    return seconds
+
+
+def task_ids(text: str) -> list[str]:
+    """Candidates for the task id in a pasted text, such as a log line or a URL of Flower.
+
+    They range from the text as it is to the most likely id, which comes last.
+
+    Raises:
+        click.UsageError: It names several runs.
+    """
+    clean = text.translate(_LIKE_ASCII)
+    for pattern in _NAMING_RUNS:
+        named = _distinct("".join(found) for found in pattern.findall(clean))
+        if len(named) > 1:
+            raise click.UsageError(f"This names several runs. Ask for one: {', '.join(named)}")
+        if named:
+            break
+    lower = [each.lower() for each in named]
+    stripped = bare(clean).strip("<>(){}[]*#!?|")
+    others = [bare(clean), stripped, bare(stripped, has_end=True)]
+    return _distinct([text, *others, *lower, *named])
+
+
+def names_like(text: str, known: Iterable[str]) -> list[str]:
+    """The names in ``known`` that the text may mean, by the first of these rules that applies.
+
+    The name itself; a name that a terminal has cut in the middle; the name in other case; the last
+    part, as ``report`` of ``shop.report``; any part.
+    """
+    known, wanted = list(known), bare(text, has_end=True)
+    if text in known:
+        return [text]
+    start, is_cut, end = wanted.replace("...", "\u2026").partition("\u2026")
+    if is_cut and start and end:  # as a narrow terminal shows it
+        return [each for each in known if each.startswith(start) and each.endswith(end)]
+    same = [each for each in known if each.casefold() == wanted.casefold()]
+    part = wanted.replace("\u2026", "...").strip(".").casefold()  # a terminal may have cut an end
+    if same or not part:
+        return same
+    ends = [each for each in known if re.search(rf"(^|[.@]){re.escape(part)}$", each.casefold())]
+    return ends or [each for each in known if part in each.casefold()]
+
+
+def value_of(text: str) -> Any:
+    """Parse a typed argument as JSON, or as Python like ``Decimal('1.5')``; else keep the text."""
+    straight = text.translate(_CURLY)
+    for spelled in dict.fromkeys((text, straight)):
+        try:
+            return json.loads(spelled)
+        except ValueError:
+            pass
+        try:
+            return _evaluated(ast.parse(spelled.strip(), mode="eval").body)
+        except (ValueError, SyntaxError, TypeError, ArithmeticError, RecursionError, MemoryError):
+            pass
+    return text
+
+
+#: What may be called in an argument, with plain values.
+_TYPES = {
+    "Decimal": Decimal,
+    "UUID": UUID,
+    "date": date,
+    "datetime": datetime,
+    "time": time,
+    "timedelta": timedelta,
+}
+_WORDS = {"null": None, "true": True, "false": False}
+
+
+def _evaluated(node: ast.expr) -> Any:
+    """Evaluate literals and calls of ``_TYPES``, such as ``UUID(...)``; raise for other code."""
+    if isinstance(node, (ast.List, ast.Tuple)):
+        return [_evaluated(each) for each in node.elts]  # as JSON has it
+    if isinstance(node, ast.Dict):
+        return {
+            _evaluated(name): _evaluated(value)
+            for name, value in zip(node.keys, node.values, strict=True)
+            if name is not None
+        }
+    if isinstance(node, ast.Name) and node.id in _WORDS:
+        return _WORDS[node.id]
+    if isinstance(node, ast.Call) and not node.keywords:
+        name = node.func.attr if isinstance(node.func, ast.Attribute) else ast.unparse(node.func)
+        if name in _TYPES:
+            return _TYPES[name](*map(_evaluated, node.args))
+    value = ast.literal_eval(node)
+    if value is None or isinstance(value, (str, int, float)):
+        return value
+    raise ValueError("no plain data")
+
+
+def arguments_of(text: str) -> list[Any]:
+    """Parse ``--args``: ``["May"]``, ``['May', None]``, ``("May",)``, ``[May]``, or one value."""
+    value = value_of(text.rpartition(" {}")[0] or text)  # `list --args` adds empty kwargs: " {}"
+    if isinstance(value, list):
+        return value
+    if isinstance(value, str) and re.fullmatch(r"\s*[\[(].*[\])]\s*", value, re.DOTALL):
+        inner = value.strip()[1:-1]  # a shell has eaten the quotes
+        return [value_of(bare(each)) for each in inner.split(",") if bare(each)]
+    return [value]
+
+
+def keywords_of(text: str) -> dict[str, Any]:
+    """Keyword arguments: ``{"month": "May"}``, ``{'month': 'May'}``, ``month=May``.
+
+    Raises:
+        click.BadParameter: It is nothing of the kind.
+    """
+    value = value_of(text)
+    if isinstance(value, dict) and all(isinstance(name, str) for name in value):
+        return value
+    inner = re.sub(r"^\s*\{|\}\s*$", "", str(value)) if isinstance(value, str) else ""
+    pairs = [re.split(r"[:=]", each, maxsplit=1) for each in inner.split(",") if each.strip()]
+    if not all(len(pair) == 2 and bare(pair[0]).isidentifier() for pair in pairs):
+        raise click.BadParameter(f"""{text!r} names no arguments. Write '{{"month": "May"}}'""")
+    return {bare(name): value_of(bare(given)) for name, given in pairs}
+
+
+def call_in(text: str) -> tuple[str, list[Any], dict[str, Any]]:
+    """The name, arguments and keywords of ``shop.report(7, year=2026)``; other text is all name."""
+    call = re.fullmatch(r"([^(]+?)(?:\.(?:delay|si?))?\s*\((.*)\)", bare(text), re.DOTALL)
+    if not call:
+        return text, [], {}
+    name, source = call[1], f"f({call[2].translate(_CURLY)})"
+    try:
+        node = ast.parse(source, mode="eval").body
+    except (SyntaxError, ValueError):
+        node = None
+    if not isinstance(node, ast.Call):  # a shell has eaten the quotes
+        return name, [value_of(bare(each)) for each in call[2].split(",") if bare(each)], {}
+
+    def value(argument: ast.expr) -> Any:
+        return value_of(ast.get_source_segment(source, argument) or "")
+
+    keywords = {each.arg or "**": value(each.value) for each in node.keywords}
+    return name, [value(each) for each in node.args], keywords
+
+
+def other_spellings(values: Sequence[Any]) -> Iterator[list[Any]]:
+    """The same arguments with text in place of other values, or the other way: ``"7"`` for ``7``.
+
+    A command line has no types, so a text may also stand for a date or a UUID.
+    """
+    choices, left = [], MOST_SPELLED
+    for value in values:
+        others = _spellings(value) if left > 0 else []
+        left -= bool(others)
+        choices.append([value, *others])
+    # Skip the first combination: it is the arguments as they were given.
+    yield from itertools.islice(map(list, itertools.product(*choices)), 1, None)
+
+
+def _spellings(value: Any) -> list[Any]:
+    """The values of other types that the user may have meant, such as ``"7"`` for ``7``."""
+    if type(value) is int:
+        return [str(value)]
+    if type(value) is float:
+        return [str(value), *([int(value)] if value.is_integer() else [])]
+    if not isinstance(value, str):
+        return []
+    meant = []
+    for parse in (int, float, UUID, date.fromisoformat, datetime.fromisoformat, Decimal):
+        with suppress(ValueError, ArithmeticError):
+            meant.append(parse(value))
+    return meant
+
+
+def _distinct(texts: Iterable[str]) -> list[str]:
+    """The texts without empty ones and duplicates. Of duplicates, the last one stays."""
+    return [each for each in dict.fromkeys(reversed([*texts])) if each][::-1]

@@ -1,0 +1,144 @@
+"""Messages that no worker runs yet, as the broker has them.
+
+Only Redis shows them. RabbitMQ tells how many there are.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from typing import Any, NamedTuple
+
+from kombu.utils.encoding import bytes_to_str
+
+from ..internals import lists_of
+from ..messages.broker import redis_client
+from ..worker.brokers.redis_restore import RETURNS_AFTER, list_of
+from ..worker.startup_warnings import tasks_that_lock
+from .common import connected
+
+#: How many messages one command reads from Redis, so that other clients have their turn in between.
+READ_AT_ONCE = 500
+
+
+class Message(NamedTuple):
+    """One message.
+
+    Attributes:
+        task_id: The run.
+        task: The name of its task.
+        queue: Where it waits, or came from.
+        ahead: How many stand before it there; ``None`` if a worker has fetched it.
+        due_in: Seconds until the broker delivers it again, if a worker has fetched it and not
+            acknowledged it.
+    """
+
+    task_id: str
+    task: str
+    queue: str
+    ahead: int | None = None
+    due_in: float | None = None
+
+
+class Queues:
+    """What is in the queues of an app.
+
+    Args:
+        app: The app.
+    """
+
+    def __init__(self, app: Any) -> None:
+        self._app = app
+
+    def names(self) -> list[str]:
+        """The queues that the app knows, those of its singleton tasks, and all that a Redis has."""
+        routed = [queue_of(self._app, task.name) for task in tasks_that_lock(self._app)]
+        with self._channel() as channel:
+            bound = _bound(channel) if _is_redis(channel) else ()
+            return list(dict.fromkeys(filter(None, (*self._app.amqp.queues, *routed, *bound))))
+
+    def count(self, name: str) -> int:
+        """How many messages wait in a queue; 0 if the queue does not exist."""
+        with self._channel() as channel:
+            try:
+                return int(channel.queue_declare(name, passive=True).message_count)
+            except channel.connection.client.channel_errors:
+                return 0
+
+    def find(self, is_meant: Callable[[str], bool], names: Iterable[str]) -> list[Message] | None:
+        """The messages whose task id passes ``is_meant``: in the queues ``names``, or unacked.
+
+        ``None`` if the broker is not Redis, the only one whose messages can be listed.
+        """
+        with self._channel() as channel:
+            if not _is_redis(channel):
+                return None
+            return [each for each in _all(channel, names) if is_meant(each.task_id)]
+
+    @contextmanager
+    def _channel(self) -> Iterator[Any]:
+        with connected(self._app) as connection:
+            yield connection.default_channel
+
+
+def queue_of(app: Any, task_name: str) -> str:
+    """The queue to which calls of a task go by default; empty if that is no single queue."""
+    route = app.amqp.router.route({}, task_name)
+    queue = route.get("queue")
+    if queue is not None:
+        return str(getattr(queue, "name", queue))
+    return "" if route.get("exchange") else str(app.conf.task_default_queue)
+
+
+def _is_redis(channel: Any) -> bool:
+    return bool(channel.connection.client.transport.driver_type == "redis")
+
+
+def _bound(channel: Any) -> Iterator[str]:
+    """The names of the queues in kombu's binding sets in Redis.
+
+    That is every queue to which a task was sent, also by a call with ``queue=``.
+    """
+    from ..locking.stores.redis import LISTED, as_pattern
+
+    client, prefix = redis_client(channel), channel.global_keyprefix
+    tables = prefix + channel.keyprefix_queue % "*"
+    # as_pattern() escapes glob characters, so the final "*" is kept out of it.
+    for table in client.scan_iter(match=as_pattern(tables[:-1]) + "*", count=LISTED):
+        for binding in map(bytes_to_str, client.smembers(table)):
+            name = binding.rpartition(channel.sep)[2]
+            if "pidbox" not in name and not name.startswith("celeryev"):  # those of Celery itself
+                yield name
+
+
+def _all(channel: Any, names: Iterable[str]) -> Iterator[Message]:
+    """Yield the messages in these Redis queues in fetch order, then all unacknowledged ones."""
+    client, prefix = redis_client(channel), channel.global_keyprefix
+    for name in names:
+        ahead = 0
+        for key in lists_of(channel, name):
+            count = client.llen(prefix + key)
+            for last in range(count - 1, -1, -READ_AT_ONCE):  # workers fetch from the end
+                batch = client.lrange(prefix + key, max(0, last - READ_AT_ONCE + 1), last)
+                for text in reversed(batch):
+                    yield _read(json.loads(text))._replace(queue=name, ahead=ahead)
+                    ahead += 1
+    unacked: Any = client.zrange(prefix + channel.unacked_index_key, 0, -1, withscores=True)
+    parked: Any = client.zrange(list_of(channel), 0, -1, withscores=True)
+    # Delivery tag → when the message is delivered again. A singleton's message that waited in a
+    # dead worker does not wait for the visibility timeout: see worker/early_return.
+    due = {tag: since + channel.visibility_timeout for tag, since in unacked}
+    due |= {tag: since + RETURNS_AFTER for tag, since in parked if tag in due}
+    for tag, text in client.hscan_iter(prefix + channel.unacked_key, count=READ_AT_ONCE):
+        message, exchange, routing_key = json.loads(text)
+        due_in = max(0.0, due.get(tag, time.time()) - time.time())
+        yield _read(message)._replace(queue=routing_key or exchange, due_in=due_in)
+
+
+def _read(message: dict[str, Any]) -> Message:
+    """The task id and name of a raw kombu message. The caller fills in the queue."""
+    headers, properties = message.get("headers") or {}, message.get("properties") or {}
+    task_id = headers.get("id") or properties.get("correlation_id")
+    return Message(str(task_id), str(headers.get("task") or ""), "")

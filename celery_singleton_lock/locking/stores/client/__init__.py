@@ -1,0 +1,1 @@
+"""How the Redis store reaches its servers: addresses, connections, Sentinel and clusters."""

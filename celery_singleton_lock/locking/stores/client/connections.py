@@ -1,0 +1,470 @@
+"""How a script reaches its server: through redis-py's connections, without its client.
+
+redis-py opens the connections, with TLS, passwords, time limits and health checks. This module
+chooses a connection, and :mod:`.wire` talks over it. redis-py's client would need more CPU for that
+than a run needs for everything else about its lock.
+
+A connection is closed after any error, and after a signal in the middle of a command. Otherwise the
+next command could read the answer to the last one.
+
+The server may have closed a connection while it was not in use. A command that fails for that
+reason is sent again, once, over a new connection.
+
+Where replicas have to confirm a lock, WAIT follows the script in the same packet.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from abc import ABC, abstractmethod
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+from redis.exceptions import ConnectionError as RedisConnectionError
+from redis.exceptions import NoScriptError, RedisError, ResponseError
+
+from ..base import ALL_REPLICAS
+from ..scripts import Script
+from .resp import Value, exchange, packed
+
+#: Seconds. A connection that was not in use for longer is checked before it is used again.
+LOOKED_AT_AFTER = 10.0
+#: Seconds. A process that begins a long wait closes the connections that were not in use for
+#: longer. The one that renews leases every 10 s stays open.
+SPARE_AFTER = 12.0
+#: Seconds between two checks, during a long wait, whether another connection has failed.
+CHECKED_EVERY = 2.0
+#: Seconds that replicas have to confirm a write. Well below the time limit of a command.
+CONFIRMED_WITHIN = 0.5
+
+
+class NotConnectedError(Exception):
+    """No connection could be opened, so nothing was asked. The cause is redis-py's error."""
+
+
+class UnfitServerError(RedisError):
+    """A server of the wrong kind, such as a replica. The message says what to do."""
+
+
+class NotConfirmedError(RedisError):
+    """Too few replicas have confirmed a write in time, so a failover could lose it."""
+
+
+class ScriptCall(NamedTuple):
+    """One call of a script.
+
+    Attributes:
+        script: The script.
+        key_count: How many of the values are keys. All keys lie in one cluster slot.
+        values: Its keys and arguments, in the order of its header.
+        is_confirmed: Whether replicas have to confirm what it writes. The script has to write
+            something in any case, because otherwise WAIT confirms nothing: see trace.lua.
+    """
+
+    script: Script
+    key_count: int
+    values: Sequence[Value]
+    is_confirmed: bool = False
+
+    def packed(self, by_source: bool = False) -> bytes:
+        """The bytes to send. They name the script by its digest, or contain its source."""
+        script, key_count, values, _ = self
+        if by_source:
+            return packed(("EVAL", script.source, key_count, *values))
+        return packed(("EVALSHA", script.sha, str(key_count), *values))
+
+
+class Route(ABC):
+    """How to reach the server that keeps a lock, whichever that is now."""
+
+    @abstractmethod
+    def run(self, call: ScriptCall) -> tuple[Any, bool]:
+        """Call a script in one round trip. Returns its answer, and whether it was sent twice.
+
+        Raises:
+            NotConnectedError: Nothing was sent.
+            RedisError, OSError: The server refused, or it is not known whether the script has run.
+        """
+
+    @abstractmethod
+    def run_many(self, calls: Sequence[ScriptCall]) -> list[Any]:
+        """Call many scripts in one round trip. An error of the server stands in place of an answer.
+
+        The keys of all calls must have the same :meth:`server_of`.
+
+        Raises:
+            NotConnectedError, RedisError, OSError: See :meth:`run`.
+        """
+
+    @abstractmethod
+    def command(self, name: str, *words: Value) -> Any:
+        """The answer to a plain command. If it has a key, that is the first word.
+
+        Raises:
+            NotConnectedError, RedisError, OSError: See :meth:`run`.
+        """
+
+    @abstractmethod
+    def await_item(self, name: str, seconds: float) -> Any:
+        """The answer to BLPOP, which may take longer than the time limit of a command.
+
+        It is never sent twice: after a broken connection, the caller may have missed an item.
+
+        Raises:
+            NotConnectedError, RedisError, OSError: See :meth:`run`.
+        """
+
+    @abstractmethod
+    def to_each_server(self) -> list[Route]:
+        """A route to each server that keeps locks.
+
+        Raises:
+            NotConnectedError, RedisError, OSError: See :meth:`run`.
+        """
+
+    @abstractmethod
+    def server_of(self, key: str) -> str:
+        """Identifies the server that keeps this lock; empty if it is not known.
+
+        It changes after a failover. It also changes after a restart, if our user may send INFO.
+        """
+
+    @abstractmethod
+    def outlived(self, key: str, since: float) -> float | None:
+        """Seconds since the key's server started, if that is known to be after ``since``.
+
+        ``None`` otherwise. ``since`` is in seconds since the epoch, by the server's clock.
+        Failovers are not taken into account.
+        """
+
+    @abstractmethod
+    def close(self) -> None:
+        """Close all connections that are not in use. The next command opens a new one."""
+
+
+class Connections(Route):
+    """A free list of connections to one server.
+
+    Args:
+        new_connection: Makes a redis-py connection, which connects later.
+        mode: The mode that the server must have: ``"standalone"`` or ``"cluster"``.
+        confirmed_by: How many replicas have to confirm a lock, or :data:`ALL_REPLICAS`.
+        on_unconfirmed: Called if too few replicas confirm a lock. Another server may have taken
+            over.
+    """
+
+    def __init__(
+        self,
+        new_connection: Callable[[], Any],
+        mode: str = "standalone",
+        confirmed_by: int = 0,
+        on_unconfirmed: Callable[[], object] = lambda: None,
+    ) -> None:
+        self._new_connection = new_connection
+        self._mode = mode
+        self._confirmed_by = confirmed_by
+        self._on_unconfirmed = on_unconfirmed
+        #: Idle connections, each with when it was last used, by the monotonic clock.
+        self._free: deque[tuple[Any, float]] = deque()
+        #: Grows with each close(). A connection of an earlier era is closed after its use, and does
+        #: not go back into the free list.
+        self._era = 0
+        self._pid = os.getpid()
+        self._server = ""
+        #: When the server started: by its own clock, and by our monotonic clock.
+        self._started = 0.0, 0.0
+
+    def run(self, call: ScriptCall, is_moving: bool = False) -> tuple[Any, bool]:
+        """Call a script, by its source if the server does not know its digest.
+
+        ``is_moving`` means that a cluster is moving the lock's slot to this server.
+
+        Returns:
+            The answer, and whether the script may have run twice, because a connection broke.
+        """
+        before = _ASKING if is_moving else ()
+        confirming = self._confirming(call) if call.is_confirmed else ()
+
+        answers, is_asked_twice = self._ask((*before, call.packed(), *confirming))
+        answer = answers[len(before)]
+        if isinstance(answer, NoScriptError):
+            answers, is_again = self._ask((*before, call.packed(by_source=True), *confirming))
+            answer, is_asked_twice = answers[len(before)], is_asked_twice or is_again
+        if isinstance(answer, RedisError):
+            raise answer
+        if confirming:
+            self._check_confirmed(answers[-1])
+        return answer, is_asked_twice
+
+    def run_many(self, calls: Sequence[ScriptCall]) -> list[Any]:
+        """Call scripts in one pipeline. An error of the server stands in place of an answer.
+
+        If the server lacks a script, the scripts are loaded and the whole pipeline is sent again.
+        """
+        confirming = self._confirming(calls[0])  # all calls are of one kind
+        questions = [*(call.packed() for call in calls), *confirming]
+        answers, _ = self._ask(questions)
+        if any(isinstance(answer, NoScriptError) for answer in answers):
+            for script in {call.script for call in calls}:
+                self.command("SCRIPT", "LOAD", script.source)
+            answers, _ = self._ask(questions)
+        # A former primary in a cluster answers each call with MOVED, and refuses WAIT. The caller
+        # has to see MOVED, or it would ask this node for ever.
+        if confirming and not all(isinstance(answer, RedisError) for answer in answers):
+            self._check_confirmed(answers[-1])
+        return answers[: len(calls)]
+
+    def command(self, name: str, *words: Value, is_moving: bool = False) -> Any:
+        """Send a plain command, and return its answer.
+
+        ``is_moving`` means that a cluster is moving the key's slot to this server.
+        """
+        questions = (*(_ASKING if is_moving else ()), packed((name, *words)))
+        (*_, answer), _ = self._ask(questions)
+        if isinstance(answer, RedisError):
+            raise answer
+        return answer
+
+    def await_item(self, name: str, seconds: float) -> Any:
+        """Wait in BLPOP, and give up if another thread finds that the server has failed."""
+        connection = self._used_before() or self._connected()
+        era, until = self._era, time.monotonic() + seconds
+        try:
+            self._close_spares()
+            connection.send_packed_command([packed(("BLPOP", name, f"{seconds:.3f}"))])
+            while (left := until - time.monotonic()) > 0:
+                if connection.can_read(timeout=min(left, CHECKED_EVERY)):
+                    break
+                if era != self._era:
+                    raise RedisConnectionError("Another connection to it has failed")
+            answer = connection.read_response()
+        except BaseException as error:
+            connection.disconnect()
+            is_broken = isinstance(error, RedisError) and not isinstance(error, ResponseError)
+            if is_broken and era == self._era:
+                self.close()  # the free connections lead to the same server
+            raise
+        self._return_to_pool(connection, era)
+        return answer
+
+    def to_each_server(self) -> list[Route]:
+        return [self]
+
+    def server_of(self, key: str) -> str:
+        """``run_id@host:port`` of the server that was last connected; empty before the first."""
+        return self._server
+
+    def outlived(self, key: str, since: float) -> float | None:
+        """Seconds since the server started, if that is known to be after ``since``.
+
+        ``None`` otherwise. ``since`` is in seconds since the epoch, by the server's clock.
+        """
+        started, started_here = self._started
+        return max(0.0, time.monotonic() - started_here) if since < started else None
+
+    def close(self) -> None:
+        """Close the free connections now. Those in use are closed when their command ends."""
+        if self._pid != os.getpid():
+            # The parent process still uses its connections, so a forked child needs its own.
+            self._free, self._pid = deque(), os.getpid()
+        self._era += 1
+        with suppress(IndexError):  # another thread may take or close them at the same time
+            while True:
+                self._free.pop()[0].disconnect()
+
+    def _confirming(self, call: ScriptCall) -> tuple[bytes, ...]:
+        """The command to send after a call so that replicas confirm its writes; ``()`` if none.
+
+        That is WAIT. If all replicas have to confirm, it is ROLE, which lists them:
+        :meth:`_ask_over` then sends WAIT with their number.
+        """
+        if not (self._confirmed_by and call.is_confirmed):
+            return ()
+        return (_ROLE if self._confirmed_by == ALL_REPLICAS else _waiting_for(self._confirmed_by),)
+
+    def _check_confirmed(self, answer: Any) -> None:
+        """If too few replicas have confirmed a write, close the connections and raise.
+
+        Another server may have taken over then. ``answer`` is the reply to WAIT, or the pair
+        (confirmed, needed) if all replicas have to confirm.
+        """
+        if isinstance(answer, RedisError):
+            raise answer
+        confirmed_by, needed = answer if isinstance(answer, tuple) else (answer, self._confirmed_by)
+        if confirmed_by < needed:
+            self.close()
+            self._on_unconfirmed()
+            raise NotConfirmedError(
+                f"has too few replicas: {confirmed_by} of {needed} have confirmed the "
+                "lock, so a failover could free it"
+            )
+
+    def _ask(self, questions: Sequence[bytes]) -> tuple[list[Any], bool]:
+        """Send packed commands in one pipeline, and once more if a reused connection is broken.
+
+        Returns:
+            The answers, or errors in their place, and whether the commands were sent twice.
+
+        Raises:
+            NotConnectedError: No connection could be opened, and nothing was sent.
+        """
+        connection, era = self._used_before(), self._era
+        if connection is not None:
+            try:
+                return self._ask_over(connection, era, questions), False
+            except RedisConnectionError as error:
+                if type(error) is not RedisConnectionError:
+                    # A subclass can be the server's answer: it is loading, or refuses us.
+                    raise
+        is_asked_again = connection is not None
+        try:
+            connection = self._connected()
+        except Exception as error:
+            if not is_asked_again:
+                raise NotConnectedError from error
+            raise
+        return self._ask_over(connection, self._era, questions), is_asked_again
+
+    def _ask_over(self, connection: Any, era: int, questions: Sequence[bytes]) -> list[Any]:
+        """Send packed commands over a connection, and return the answers or errors in their place.
+
+        The connection then goes into the free list, unless :meth:`close` was called meanwhile.
+        ``era`` is the count of such calls when the connection was taken.
+        """
+        try:
+            answers = exchange(connection, questions)
+            if questions[-1] is _ROLE:  # all replicas have to confirm, so WAIT follows now
+                answers[-1] = _confirmed_by_all(connection, answers[-1])
+        except BaseException as error:
+            connection.disconnect()
+            if isinstance(error, (RedisError, OSError)):
+                self.close()  # the free connections lead to the same server, and may be dead, too
+            raise
+        self._return_to_pool(connection, era)
+        return answers
+
+    def _return_to_pool(self, connection: Any, era: int) -> None:
+        """Add a connection to the free list, unless :meth:`close` was called since ``era``."""
+        if era == self._era:
+            self._free.append((connection, time.monotonic()))
+        else:
+            connection.disconnect()
+
+    def _close_spares(self) -> None:
+        """Close the free connections that were idle for long, so that others can connect."""
+        with suppress(IndexError):  # none is left
+            while time.monotonic() - self._free[0][1] > SPARE_AFTER:
+                self._free.popleft()[0].disconnect()
+
+    def _connected(self) -> Any:
+        """A new connection, to a server of the right kind."""
+        connection = self._new_connection()
+        try:
+            connection.connect()
+            run_id = self._get_to_know(connection)
+        except BaseException:
+            connection.disconnect()
+            raise
+        server = f"{run_id}@{getattr(connection, 'host', '')}:{getattr(connection, 'port', '')}"
+        if server != self._server:
+            self.close()  # close the connections to the old primary, or to the server's former life
+            self._server = server
+        return connection
+
+    def _get_to_know(self, connection: Any) -> str:
+        """Check the kind of the server, and note when it started.
+
+        Returns:
+            The server's run id, which changes with each restart; empty if our user may not ask.
+        """
+        hello, info = exchange(connection, [packed(("HELLO",)), packed(("INFO", "server"))])
+        self._check_kind(hello)
+        about = as_fields(info) if isinstance(info, str) else {}
+        now, uptime = about.get("server_time_usec", ""), about.get("uptime_in_seconds", "")
+        if now.isdigit() and uptime.isdigit():  # some Redis-like services lack these fields
+            # The uptime is in whole seconds, so take the latest time at which it can have started.
+            started = int(now) // 1_000_000 - int(uptime) + 1
+            self._started = started, time.monotonic() - int(uptime)
+        return about.get("run_id", "")
+
+    def _check_kind(self, hello: Any) -> None:
+        """Raise if the reply to HELLO shows the wrong mode, or a replica outside a cluster."""
+        if isinstance(hello, ResponseError):
+            return  # a Redis user that may lock need not be allowed to send HELLO
+        about = as_mapping(hello)
+        mode, role = about.get("mode", self._mode), about.get("role", "master")
+        if mode != self._mode:
+            raise UnfitServerError(UNFIT.get(mode, f"is a Redis in {mode} mode"))
+        if role != "master" and mode != "cluster":  # in a cluster, a replica names its primary
+            raise UnfitServerError(UNFIT["replica"])
+
+    def _used_before(self) -> Any:
+        """Take a connection from the free list; ``None`` if none is left.
+
+        One that was idle for long is checked first, and dropped if the server has closed it.
+        """
+        if self._pid != os.getpid():
+            self.close()
+        while True:
+            try:
+                connection, since = self._free.pop()
+            except IndexError:
+                return None
+            if time.monotonic() - since < LOOKED_AT_AFTER or _is_quiet(connection):
+                return connection
+            connection.disconnect()
+
+
+#: Mode or role that a server reports → why it cannot keep locks at this address.
+UNFIT = {
+    "cluster": "is a node of a Redis Cluster: write redis+cluster:// for its address",
+    "standalone": "is no node of a Redis Cluster: write redis:// for its address",
+    "sentinel": "is a Redis Sentinel: write redis+sentinel://HOST:PORT/MASTER_NAME for its address",
+    "replica": "is a replica, which cannot keep locks: use its primary",
+}
+
+
+#: Sent before a question about a slot that a cluster is moving to the server.
+_ASKING = (packed(("ASKING",)),)
+_ROLE = packed(("ROLE",))
+
+
+def _waiting_for(replicas: int) -> bytes:
+    return packed(("WAIT", replicas, round(CONFIRMED_WITHIN * 1000)))
+
+
+def _confirmed_by_all(connection: Any, role: Any) -> Any:
+    """How many replicas have confirmed what was sent over a connection, and how many have to.
+
+    ROLE lists the replicas. Only then can WAIT be sent with their number. A replica with offset 0
+    does not count, because it still loads its first copy. At least one replica has to confirm.
+    """
+    if isinstance(role, RedisError):
+        return role
+    listed = role[2] if role[0] == "master" else ()  # a former primary lists none, and refuses WAIT
+    replicas = max(1, sum(offset not in (0, "0") for *_, offset in listed))
+    (confirmed_by,) = exchange(connection, [_waiting_for(replicas)])
+    return confirmed_by if isinstance(confirmed_by, RedisError) else (confirmed_by, replicas)
+
+
+def as_mapping(answer: Any) -> Mapping[str, Any]:
+    """An answer as a mapping. RESP3 returns one, RESP2 a list of names and values in turn."""
+    if isinstance(answer, Mapping):
+        return answer
+    return dict(zip(answer[::2], answer[1::2], strict=True))
+
+
+def as_fields(info: str) -> dict[str, str]:
+    """The fields in an answer to INFO."""
+    return dict(line.split(":", 1) for line in info.splitlines() if ":" in line)
+
+
+def _is_quiet(connection: Any) -> bool:
+    """Whether a connection is open. If the server has closed it, there is something to read."""
+    try:
+        return not connection.can_read(timeout=0)
+    except (RedisError, OSError):
+        return False

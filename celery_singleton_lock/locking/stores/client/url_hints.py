@@ -1,0 +1,85 @@
+"""Corrects addresses of a Redis as people paste them, and explains why a server refuses one."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Any
+
+from ....escaping import bare
+from ..base import WrongSpellingError
+
+#: The beginning of an address within a line of an .env file, a Dockerfile or a terminal.
+_BEGIN = re.compile(
+    r"(?<![\w.+-])(?:(?:rediss?|valkeys?)(?:\+\w+)?|unix|sentinel|memory|tcp)://", re.IGNORECASE
+)
+#: An address as cloud services show it for .NET: ``host:6380,password=…,ssl=True``.
+_OF_DOTNET = re.compile(r"[\w.:-]+,.*\w+=", re.DOTALL)
+#: Text without a scheme that can only be a server. Any other word, such as ``None``, is no address.
+_HOST = re.compile(
+    r"(?:[^@/\s]*@)?(?:localhost|\[[0-9a-fA-F:.]+]|[\w-]+(?:\.[\w-]+)+|[\w.-]+(?=:\d))"
+    r"(?::\d+)?(?:/\d*)?(?:\?.*)?"
+)
+#: A scheme with a slash or the colon missing.
+_SLASHES = re.compile(r"^(rediss?|valkeys?)(?::/|//)(?!/)")
+#: Schemes that mean the same. Docker and Kubernetes write ``tcp://`` for a linked service.
+_ALIASES = {"tcp": "redis", "redis+tcp": "redis", "redis+ssl": "rediss", "redis+tls": "rediss"}
+
+
+def as_url(text: str) -> str:
+    """The URL in a pasted text, without the text around it, and with a scheme.
+
+    For example, ``REDIS_URL=redis://host:6379`` and ``host:6379`` both give ``redis://host:6379``.
+
+    Raises:
+        WrongSpellingError: The text is an address in another format.
+    """
+    url = bare(text).rstrip(",")
+    begin = _BEGIN.search(url)
+    if begin and begin.start() > 0:
+        url = re.split(r"[\s'\"<>]", url[begin.start() :], maxsplit=1)[0]
+    scheme, separator, rest = url.partition("://")
+    if separator:
+        if "." not in scheme:  # else it is the path of a class
+            scheme = _ALIASES.get(scheme.lower(), scheme.lower())
+        return f"{scheme}://{rest}"
+    if _OF_DOTNET.match(url):
+        raise WrongSpellingError(
+            "is an address for .NET. Write rediss://:PASSWORD@HOST:6380/0, or redis:// without TLS"
+        )
+    if re.match(r"/[^/]", url):
+        return f"unix://{url}"
+    url = _SLASHES.sub(r"\1://", url.removeprefix("//"))
+    return f"redis://{url}" if _HOST.fullmatch(url) and "://" not in url else url
+
+
+def check_tls(connection_kwargs: Mapping[str, Any], is_tls: bool) -> None:
+    """Raise ``WrongSpellingError`` if an address has options for TLS, but not its scheme."""
+    if not is_tls and any(name.startswith("ssl") for name in connection_kwargs):
+        raise WrongSpellingError(
+            "has an option for TLS, ssl_…. Write rediss:// in place of redis://, or leave it out"
+        )
+
+
+#: Parts of errors: the server wants a password, or it does not understand a TLS handshake.
+_WANTS_PASSWORD = ("noauth", "authenticat", "wrongpass", "invalid username-password")
+_SPEAKS_NO_TLS = ("timeout connecting", "timed out", "wrong version number", "wrong_version_number")
+
+
+def advice_on(refusal: str, connection_kwargs: Mapping[str, Any], is_tls: bool) -> str:
+    """Advice on the address, to append to the error text ``refusal``; empty if there is none."""
+    text = refusal.lower()
+    if not connection_kwargs.get("password") and any(each in text for each in _WANTS_PASSWORD):
+        if connection_kwargs.get("username"):
+            return (
+                ". Its address has a user and no password. Write a colon before the password: "
+                "redis://:PASSWORD@HOST"
+            )
+        return ". Its address has no password. Write redis://:PASSWORD@HOST"
+    if "max number of clients" in text:
+        return ". Raise its maxclients, or set its timeout so that it closes idle connections"
+    if "certificate_verify_failed" in text:
+        return ". Name the authority that has signed its certificate with ?ssl_ca_certs=FILE"
+    if is_tls and any(each in text for each in _SPEAKS_NO_TLS):
+        return ". If it speaks no TLS at that port, write redis:// in place of rediss://"
+    return ""

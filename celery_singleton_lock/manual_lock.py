@@ -1,0 +1,299 @@
+"""Locks that are taken by hand: in a body, a web view, a script, a thread."""
+
+from __future__ import annotations
+
+import os
+import socket
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from datetime import timedelta
+from types import TracebackType
+from typing import Any
+
+from .app.context import current_execution
+from .app.events import about, emit
+from .app.locks import AppLocks, Hold
+from .app.orphans import KeptLock, release_if_orphaned
+from .errors import ConfigurationError, Holder, LockHeldError, StoreError
+from .escaping import logger_of
+from .locking.lease import Lease, LeaseView, NestedLease, NullLease
+from .locking.store_lease import StoreLease, new_owner_token
+from .locking.stores.base import Claimant, LockRequest, Place
+from .mutexes import new_mutex
+from .options.lock_options import LockOptions, is_enabled, limit_of, longest_wait
+from .options.parsing import named_lock_options
+from .options.policies import CUT_SHORT, LONGEST_WAIT
+from .signals import lock_refused
+
+logger = logger_of(__name__)
+
+_END_OF_LINE = Place()
+
+
+class _ManualLease(LeaseView):
+    """A lock that was taken by hand; renewed until :meth:`release`.
+
+    If the program drops this object without a release, the renewal thread releases the lock later,
+    with a warning.
+    """
+
+    def __init__(self, lock: Lock, locks: AppLocks, lease: StoreLease, waited: float) -> None:
+        """Start to renew the lock, and send ``lock_acquired`` with the seconds waited."""
+        self._lease = lease
+        # For signals: the sender, the options, and an empty task id, because this is no run.
+        origin = lock.app, lock._options, ""
+        self._hold = Hold(locks, lease, self, origin, "hand", lambda: _report_loss(lease))
+        locks.start_renewing(self._hold)
+        self._hold.begin(waited)
+
+    def release(self) -> bool:
+        """Release the lock. In a child that was forked since, do nothing: it is the parent's lock.
+
+        Returns:
+            Whether this call freed the lock. False also means that it had been lost.
+
+        Raises:
+            StoreError: The store did not answer. The lock expires.
+        """
+        return self._hold.lease.pid == os.getpid() and self._hold.end()
+
+
+class Lock:
+    """A lock that you can take, from :func:`lock` or ``task.lock()``.
+
+    ::
+
+        with lock(app, "inventory", sku) as lease:
+            ...
+
+        lease = lock(app, "inventory", sku).acquire(wait_timeout=5)
+        if lease: ...
+
+    You can use a ``Lock`` again, and in several threads. A thread, or a task of asyncio, can take
+    a lock that it has already, and so can the body of a task. The lock is released at the end of
+    the outer block.
+
+    ``lock_min_hold_from_start`` does not apply here. If Ctrl-C arrives just between the lock and
+    its block, the lock is held for as long as the ``Lock`` object lives.
+
+    Args:
+        app: The Celery app whose locks these are.
+        options: How the lock is named and how long it lives.
+        args: The positional arguments of the call.
+        kwargs: The keyword arguments of the call.
+
+    Attributes:
+        app: The Celery app whose locks these are.
+    """
+
+    def __init__(
+        self, app: Any, options: LockOptions, args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> None:
+        self.app = app
+        self._options = options
+        self._call = args, kwargs
+        # Arguments that have no lock key raise an error here, not at the first use. The prefix is
+        # left empty: the property `key` adds the app's.
+        self._call_key = options.key("", args, kwargs)
+        self._entered: list[tuple[object, Lease]] = []
+        self._leaving = new_mutex()
+
+    @property
+    def key(self) -> str:
+        """The lock key.
+
+        Raises:
+            ConfigurationError: The app has no store.
+        """
+        return AppLocks.of(self.app).address.key_prefix + self._call_key
+
+    def acquire(self, wait_timeout: float | timedelta = 0.0) -> Lease | None:
+        """Take the lock, and wait for it for ``wait_timeout`` seconds at most.
+
+        Returns:
+            The lease, or ``None`` if the lock was not free in time.
+
+        Raises:
+            StoreError: The store did not answer, so nobody knows whether the lock is free.
+        """
+        if isinstance(wait_timeout, timedelta):
+            wait_timeout = wait_timeout.total_seconds()
+        return self._acquire(wait_timeout)[0]
+
+    def holder(self) -> Holder | None:
+        """Who has the lock; ``None`` if it is free.
+
+        A lock that is kept for a run has a holder too.
+
+        Raises:
+            StoreError: The store did not answer.
+        """
+        if not is_enabled(self.app):
+            return None
+        return AppLocks.of(self.app).store.holder(self.key)
+
+    def holders(self) -> list[Holder]:
+        """All who have the lock, the first one first. With ``lock_limit``, there can be several.
+
+        Raises:
+            StoreError: The store did not answer.
+        """
+        if not is_enabled(self.app):
+            return []
+        return [seat.holder for seat in AppLocks.of(self.app).store.seats([self.key])[0]]
+
+    def __enter__(self) -> Lease:
+        """Take the lock, and wait for it for ``lock_wait_timeout`` seconds at most.
+
+        Raises:
+            LockHeldError: The lock was not free in time; ``holder`` says who has it.
+            StoreError: The store did not answer.
+        """
+        timeout = self._options.lock_wait_timeout
+        seconds = LONGEST_WAIT if timeout is None else timeout
+        lease, holder = self._acquire(seconds)
+        if lease is None:
+            # The setting singleton_longest_wait, which is for tests, may have cut the wait short.
+            longest = longest_wait(self.app)
+            why = f". {CUT_SHORT}" if longest < seconds else ""
+            seconds = min(seconds, longest)
+            message = f"{self.key} was held for {seconds:g} s, now by {holder}{why}"
+            raise LockHeldError(message, holder)
+        self._entered.append((current_execution(), lease))
+        return lease
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        """Release the lock. If the store does not answer, that is logged, and the lock expires."""
+        lease = self._pop_lease()
+        try:
+            self._release_logged(lease)
+        except BaseException:
+            # Ctrl-C or a soft time limit may have interrupted the first try before the release.
+            self._release_logged(lease)
+            raise
+
+    def _pop_lease(self) -> Lease:
+        """Remove the ``with`` block that ends from the open ones, and return its lease.
+
+        That is the last block that this thread, or task of asyncio, has entered. If it has entered
+        none, it is the last one of all.
+        """
+        with self._leaving:
+            if len(self._entered) == 1:
+                return self._entered.pop(0)[1]  # the first: another thread may be adding its own
+            current = current_execution()
+            own_entries = (pair for pair in reversed(self._entered) if pair[0] == current)
+            last = next(own_entries, self._entered[-1])
+            self._entered.remove(last)
+        return last[1]
+
+    def _release_logged(self, lease: Lease) -> None:
+        """Release the lease. If the store does not answer, log that and do not raise."""
+        try:
+            lease.release()
+        except StoreError as reason:
+            fields = about("", "", self.key)  # a lock by hand is logged without task name and id
+            logger.warning("%s; the lock %s expires by itself", reason, self.key, extra=fields)
+
+    def _acquire(self, seconds: float, task_id: str = "") -> tuple[Lease | None, Holder | None]:
+        """Take the lock within ``seconds``. Returns ``(lease, None)``, or ``(None, holder)``."""
+        if not is_enabled(self.app):
+            return NullLease(), None
+        locks = AppLocks.of(self.app)
+        key = locks.address.key_prefix + self._call_key
+        enclosing = locks.enclosing_lease(key, self._options.lock_limit)
+        if enclosing is not None:
+            return NestedLease(enclosing), None
+        lease = self._new_lease(locks, key, task_id)
+        try:
+            asked_at, waited = time.monotonic(), 0.0
+            answer = lease.acquire(_END_OF_LINE if seconds > 0 else None)
+            if not answer.is_acquired and seconds > 0:
+                self._emit_refusal("wait", answer.holder)
+                seconds = min(seconds, longest_wait(self.app))
+            while not answer.is_acquired:
+                waited = time.monotonic() - asked_at
+                kept = KeptLock(key, answer.holder, answer.kept_since, answer.is_stored)
+                if kept.since and release_if_orphaned(locks, self.app.Task(), self._options, kept):
+                    answer = lease.wait(0.0)  # just freed from a run that has ended: ask again
+                elif waited >= seconds:
+                    lease.release()  # leaves the line
+                    self._emit_refusal("fail", answer.holder, waited)
+                    return None, answer.holder
+                else:
+                    locks.prepare_to_hold()
+                    answer = lease.wait(seconds - waited)
+            waited = time.monotonic() - asked_at if waited else 0.0
+            held = _ManualLease(self, locks, lease, waited)
+        except BaseException:
+            with suppress(StoreError):
+                locks.release_lease(lease)
+            raise
+        return held, None
+
+    def _new_lease(self, locks: AppLocks, key: str, task_id: str) -> StoreLease:
+        """Build a lease, with its request to the store. This does not acquire the lock."""
+        options = self._options
+        locks.check_limit(options)
+        # Only tests pass a task id, to pose as a run. Otherwise a lock by hand belongs to no run,
+        # even if the body of a run takes it.
+        call = task_id and options.call_fingerprint(self._call_key, *self._call, is_ignored=False)
+        claimant = Claimant(task_id, socket.gethostname(), os.getpid(), call)
+        request = LockRequest(key, new_owner_token(options.lock_limit), options.lock_ttl, claimant)
+        return StoreLease(locks.store, request)
+
+    def _emit_refusal(self, outcome: str, holder: Holder, waited: float = 0.0) -> None:
+        """Send the signal ``lock_refused``, with an empty task id because this is no run."""
+        fields = {"holder": holder, "outcome": outcome, "waited": waited, "at": "hand"}
+        emit(lock_refused, self.app, self._options, "", self.key, **fields)
+
+
+def acquire_as_run(lock: Lock, task_id: str) -> Lease:
+    """Take a lock as a run of its call does, so that others see a run as its holder: for tests.
+
+    Raises:
+        LockHeldError: The lock is held already.
+    """
+    lease, holder = lock._acquire(0.0, task_id)
+    if lease is None:
+        raise LockHeldError(f"{lock.key} is held already, by {holder}", holder)
+    return lease
+
+
+def lock(app: Any, lock_name: str, *args: Any, lock_limit: int = 1) -> Lock:
+    """The lock with this name and these arguments, for code outside tasks.
+
+    A task has the same lock if it has this ``lock_name``, and ``lock_args`` that name as many
+    arguments. The settings ``singleton_lock_ttl`` (30 s) and ``singleton_lock_wait_timeout``
+    (60 s) apply.
+
+    ``lock_limit`` is how many may have the lock at once. With 1, you have it alone, whatever the
+    limit of a task with the same lock is.
+
+    Raises:
+        ConfigurationError: A setting is wrong, or the app is missing.
+        KeyDerivationError: An argument has no lock key.
+    """
+    if not hasattr(app, "conf"):
+        raise ConfigurationError(
+            f"The first argument of lock() is the Celery app, not a {type(app).__name__}: write "
+            'lock(app, "inventory", sku)'
+        )
+    limit = limit_of(lock_limit, "lock_limit of lock()")
+    return Lock(app, named_lock_options(app, lock_name, len(args), limit), args, {})
+
+
+def _report_loss(lease: StoreLease) -> None:
+    logger.warning(
+        "The lease on %s (fencing token %d), taken by hand, was lost before it was released: "
+        "somebody else may have the lock",
+        lease.key,
+        lease.fencing_token,
+        extra=about("", "", lease.key),  # a lock by hand is logged without task name and id
+    )

@@ -1,0 +1,462 @@
+"""Reads the options of a task: its attribute, else the app's setting, else the default.
+
+Read once, when Celery binds the task to its app, into one frozen object.
+"""
+
+from __future__ import annotations
+
+import copy
+import inspect
+import re
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
+from functools import lru_cache, partialmethod
+from typing import Any
+
+from ..callers.result_backend import why_no_join
+from ..errors import ConfigurationError
+from ..locking.keys import LockArgs, check_key_prefix
+from .lock_options import (
+    SCOPES,
+    LockOptions,
+    changed_settings,
+    is_enabled,
+    limit_of,
+    longest_wait,
+    own_setting,
+    seconds_of,
+)
+from .names import ATTRIBUTES, GIVEN, SETTINGS, check_attribute_names, hint, own_words, setting_name
+from .policies import (
+    FOR_ONE_HOLDER,
+    FOR_THE_NEWEST,
+    POLICIES,
+    OnConflict,
+    names_for_callables,
+    policy_names,
+)
+
+DEFAULT_KEY_PREFIX = "singleton:"
+
+
+DEFAULT_LOCK_TTL = 30.0
+
+
+DEFAULT_RESERVATION_TTL = 3600.0
+#: Locks by hand whose options are remembered, before all are forgotten.
+MOST_NAMES = 1000
+#: Where an app keeps these options, with the state of the settings that they were read from.
+_NAMED = "_singleton_named_options"
+
+_are_errors_deferred: ContextVar[bool] = ContextVar("are_errors_deferred", default=False)
+
+
+class AppLacksError(ConfigurationError):
+    """The task needs something that this app does not have.
+
+    Celery binds a shared task to every app of the process, even to one that nobody uses, such as
+    the app of pytest-celery. So this is raised only when the task is used, or when a worker of that
+    app starts.
+    """
+
+
+@contextmanager
+def errors_deferred() -> Iterator[None]:
+    """In this block, a task with wrong options raises when it is used, not when it is bound.
+
+    This way you learn of all such tasks, not only of the first.
+    """
+    before = _are_errors_deferred.set(True)
+    try:
+        yield
+    finally:
+        _are_errors_deferred.reset(before)
+
+
+def are_errors_deferred() -> bool:
+    """Whether errors in options are deferred until a task is used, by :func:`errors_deferred`."""
+    return _are_errors_deferred.get()
+
+
+def lock_options(task_class: Any, app: Any) -> LockOptions:
+    """The options of a task that is being bound to ``app``, checked.
+
+    Raises:
+        ConfigurationError: Something makes no sense, or a name is misspelt.
+    """
+    with own_words(app):  # errors name settings with the app's namespace, such as CELERY_
+        return _lock_options(task_class, app)
+
+
+def _lock_options(task_class: Any, app: Any) -> LockOptions:
+    _check_settings(app)
+    check_attribute_names(task_class)
+    reader = _Reader(task_class, app)
+    signature = _body_signature(task_class)
+    lock_args, lock_scope = reader.lock_args(signature), reader.one_of("lock_scope", *SCOPES)
+    on_conflict = reader.on_conflict(lock_scope)
+    if on_conflict is None:
+        _check_every_argument_counts(task_class.name, lock_args, signature)
+    lock_name = reader.lock_name() or task_class.name
+    if lock_name is not None:  # else only the task's instance will have a name
+        _check_can_be_sent(lock_name, f"The lock name of task {task_class.name!r}")
+    lock_ttl = reader.seconds("lock_ttl")
+    lock_limit = reader.lock_limit(lock_scope, on_conflict)
+    reason = why_no_join(task_class, app) if on_conflict == "join" or callable(on_conflict) else ""
+    if on_conflict == "join" and reason:
+        raise AppLacksError(f"on_conflict of task {task_class.name} is 'join', but {reason}")
+    return LockOptions(
+        task_name=task_class.name,
+        lock_name=lock_name,
+        lock_args=lock_args,
+        lock_ttl=DEFAULT_LOCK_TTL if lock_ttl is None else lock_ttl,
+        lock_min_hold_from_start=reader.seconds("lock_min_hold_from_start", may_be_zero=True)
+        or 0.0,
+        lock_scope=lock_scope,
+        lock_reservation_ttl=reader.seconds("lock_reservation_ttl") or DEFAULT_RESERVATION_TTL,
+        lock_on_retry=reader.one_of("lock_on_retry", "release", "hold"),
+        on_lease_lost=reader.one_of("on_lease_lost", "warn", "abort"),
+        on_conflict=on_conflict or "skip",
+        lock_wait_timeout=reader.seconds("lock_wait_timeout"),
+        signature=signature,
+        why_no_join=reason if lock_limit == 1 else f"its lock_limit is {lock_limit}, and not 1",
+        lock_limit=lock_limit,
+    )
+
+
+def _check_settings(app: Any) -> None:
+    """Raise if the app has a setting of this package that does not exist."""
+    # These two are called only because they raise for a wrong value.
+    is_enabled(app)
+    longest_wait(app)
+    namespace = setting_name(app, "")
+    for key in app.conf:
+        name = str(key)
+        if namespace and name.startswith(namespace):
+            name = name[len(namespace) :].lower()
+        if not name.startswith("singleton_") or name in SETTINGS:
+            continue
+        option = name.removeprefix("singleton_")
+        if option in ATTRIBUTES:
+            raise ConfigurationError(
+                f"{key} is no setting, because {option} is said by each task: "
+                f"@app.task(base=SingletonTask, {option}=...)"
+            )
+        raise ConfigurationError(
+            f"There is no setting {key}"
+            + (hint(name, SETTINGS) or ".")
+            + f" Known: {', '.join(SETTINGS)}"
+        )
+
+
+def named_lock_options(app: Any, lock_name: str, count: int, limit: int = 1) -> LockOptions:
+    """The checked options of a lock by hand that belongs to no task, and has ``count`` arguments.
+
+    They are read for each new name, and again if the app's settings have changed since.
+
+    Raises:
+        ConfigurationError: A setting makes no sense.
+    """
+    settings = changed_settings(app, "singleton_lock_ttl", "singleton_lock_wait_timeout")
+    checked_settings, cache = vars(app).get(_NAMED, (None, {}))
+    if settings != checked_settings or len(cache) >= MOST_NAMES:
+        with own_words(app):
+            _check_settings(app)  # it looks at all settings, which is too slow for each new name
+        cache = {}
+        vars(app)[_NAMED] = settings, cache
+    if not isinstance(lock_name, str) or not lock_name:
+        raise ConfigurationError(
+            f"The name of a lock must be a string that is not empty, not {lock_name!r}"
+        )
+    # A member of an enum equals its value, but may be spelt differently in the lock key.
+    cache_key = lock_name, type(lock_name), count, limit
+    options: LockOptions | None = cache.get(cache_key)
+    if options is None:
+        _check_can_be_sent(lock_name, "The name of a lock")
+        ttl = _seconds_in(app, "singleton_lock_ttl") or DEFAULT_LOCK_TTL
+        wait_timeout = _seconds_in(app, "singleton_lock_wait_timeout")
+        options = _nameless_options(count, limit, ttl, wait_timeout).named(lock_name)
+        cache[cache_key] = options
+    return options
+
+
+def _seconds_in(app: Any, name: str) -> float | None:
+    """The setting of that name as seconds, checked; ``None`` if it is not set."""
+    value = own_setting(app, name)
+    if value is None:
+        return None
+    return seconds_of(value, f"The setting {setting_name(app, name)}", may_be_zero=False)
+
+
+@lru_cache(maxsize=64)
+def _nameless_options(
+    count: int, limit: int, ttl: float, wait_timeout: float | None
+) -> LockOptions:
+    """Build the options of a lock without a task, as if for a body with ``count`` arguments."""
+    names = tuple(f"argument_{number}" for number in range(1, count + 1))
+    return LockOptions(
+        task_name="",
+        lock_name="",
+        lock_args=names,
+        lock_limit=limit,
+        lock_ttl=ttl,
+        lock_min_hold_from_start=0.0,
+        lock_scope="one_running",
+        lock_reservation_ttl=DEFAULT_RESERVATION_TTL,
+        lock_on_retry="release",
+        on_lease_lost="warn",
+        on_conflict="wait",
+        lock_wait_timeout=wait_timeout,
+        signature=inspect.Signature(
+            [inspect.Parameter(name, inspect.Parameter.POSITIONAL_ONLY) for name in names]
+        ),
+    )
+
+
+def key_prefix(app: Any, outer_prefix: str, outer_origin: str) -> str:
+    """The checked prefix of all lock keys: ``outer_prefix``, then ``singleton_key_prefix``.
+
+    ``outer_prefix`` is the ``global_keyprefix`` of the Redis that Celery uses, and ``outer_origin``
+    names it in error messages. Both are empty if the locks live elsewhere.
+    """
+    prefix = app.conf.get("singleton_key_prefix")
+    if prefix is None:
+        prefix = DEFAULT_KEY_PREFIX
+    if not isinstance(prefix, str):
+        raise ConfigurationError(
+            f"The setting singleton_key_prefix must be a string, not {prefix!r}"
+        )
+    _check_can_be_sent(prefix, "The setting singleton_key_prefix")
+    check_key_prefix(outer_prefix, outer_origin)
+    return outer_prefix + check_key_prefix(prefix, "The setting singleton_key_prefix")
+
+
+_ANY = inspect.Signature(
+    [
+        inspect.Parameter("args", inspect.Parameter.VAR_POSITIONAL),
+        inspect.Parameter("kwargs", inspect.Parameter.VAR_KEYWORD),
+    ]
+)
+
+
+class _Reader:
+    """Reads one task's options; knows where each value is from, for the error message."""
+
+    def __init__(self, task_class: Any, app: Any) -> None:
+        self._task_class = task_class
+        self._app = app
+
+    def read(self, attribute: str) -> tuple[Any, str]:
+        """The option's value, and a phrase that names its origin for error messages.
+
+        The task and its bases come first, then the app's setting. ``None`` is the value if unset.
+        """
+        for owner in self._task_class.__mro__:
+            # Binding overwrites a class's attributes with effective values, defaults included.
+            # Subclasses inherit only what the user has set, which is saved under GIVEN.
+            value = vars(owner).get(GIVEN, vars(owner)).get(attribute)
+            # A callable may be wrapped in staticmethod(), because an instance would pass itself to
+            # a plain function.
+            value = value.__func__ if isinstance(value, staticmethod) else value
+            if value is not None:
+                return value, f"{attribute} of task {self._task_class.name}"
+        setting = ATTRIBUTES[attribute]
+        return (self._app.conf.get(setting) if setting else None), f"The setting {setting}"
+
+    def lock_name(self) -> str | None:
+        value, origin = self.read("lock_name")
+        if value is None or (isinstance(value, str) and value):
+            return value
+        raise ConfigurationError(f"{origin} must be a string that is not empty, not {value!r}")
+
+    def lock_args(self, signature: inspect.Signature) -> LockArgs:
+        value, origin = self.read("lock_args")
+        if value is None:
+            return None
+        if callable(value):
+            _check_takes_no_self(value, origin, "the call's arguments")
+            return value  # type: ignore[no-any-return]
+        names = (value,) if isinstance(value, str) else value
+        # No set: its order is not the same in all processes, and lock keys depend on the order.
+        if not (isinstance(names, (list, tuple)) and all(isinstance(n, str) for n in names)):
+            raise ConfigurationError(
+                f"{origin} must be the name of an argument, several names, or a callable of the "
+                f"call's arguments, not {value!r}"
+            )
+        names = tuple(names)
+        takes_any = any(p.kind is p.VAR_KEYWORD for p in signature.parameters.values())
+        for name in names:
+            if name not in signature.parameters and not takes_any:
+                raise ConfigurationError(
+                    f"{origin} names {name!r}, but the task takes "
+                    f"{', '.join(signature.parameters) or 'no arguments'}"
+                    + _several_names(name, signature)
+                )
+        return names
+
+    def on_conflict(self, lock_scope: str) -> OnConflict | None:
+        """The task's policy, checked against its scope; ``None`` if neither sets one.
+
+        With "one_queued_one_running", later calls are not published because the queued run will do
+        their work. So that run must wait for the lock, and no policy may drop it.
+        """
+        value, origin = self.read("on_conflict")
+        if lock_scope == "one_queued_one_running" and value not in (None, "wait"):
+            raise ConfigurationError(
+                f"{origin} is {value!r}, but a task with lock_scope='one_queued_one_running' takes "
+                "'wait' only, its default: another policy would drop the very run "
+                "that the publish has promised"
+            )
+        if lock_scope == "one_queued_one_running":
+            return value or "wait"
+        if lock_scope == "one_in_total" and value in FOR_THE_NEWEST:
+            raise ConfigurationError(
+                f"{origin} is {value!r}, which needs the message of each call; a task with "
+                "lock_scope='one_in_total' publishes no second one. Leave out one of the two"
+            )
+        if callable(value):
+            _check_takes_no_self(value, origin, "the conflict")
+        if value is None or callable(value) or (isinstance(value, str) and value in POLICIES):
+            return value  # type: ignore[no-any-return]
+        raise ConfigurationError(
+            f"{origin} must be one of {policy_names()}, or a callable that returns one of "
+            f"{', '.join(map(repr, names_for_callables()))}, not {value!r}"
+            + hint(str(value), POLICIES)
+        )
+
+    def lock_limit(self, lock_scope: str, on_conflict: OnConflict | None) -> int:
+        """The task's limit, checked against the options that promise one run."""
+        value, origin = self.read("lock_limit")
+        limit = limit_of(value, origin)
+        if limit > 1 and lock_scope != "one_running":
+            raise ConfigurationError(
+                f"{origin} is {limit}, but lock_scope={lock_scope!r} promises one run at a time. "
+                "Leave out one of the two"
+            )
+        if limit > 1 and isinstance(on_conflict, str) and on_conflict in FOR_ONE_HOLDER:
+            raise ConfigurationError(
+                f"{origin} is {limit}, but on_conflict={on_conflict!r} needs one run at a time: "
+                f"{FOR_ONE_HOLDER[on_conflict]}. Leave out lock_limit, or set on_conflict to "
+                "'wait', 'skip' or 'fail'"
+            )
+        return limit
+
+    def one_of(self, attribute: str, default: str, *others: str) -> str:
+        value, origin = self.read(attribute)
+        if value is None:
+            return default
+        if value in (default, *others):
+            return value  # type: ignore[no-any-return]
+        *first, last = map(repr, (default, *others))
+        raise ConfigurationError(
+            f"{origin} must be {', '.join(first)} or {last}, not {value!r}"
+            + hint(str(value), (default, *others))
+        )
+
+    def seconds(self, attribute: str, may_be_zero: bool = False) -> float | None:
+        return seconds_of(*self.read(attribute), may_be_zero)
+
+
+def _several_names(text: str, signature: inspect.Signature) -> str:
+    """The end of an error message that corrects ``"a, b"`` to ``("a", "b")``.
+
+    Empty unless all words in ``text`` are parameters of the task.
+    """
+    names = re.findall(r"\w+", text)
+    if not names or not all(name in signature.parameters for name in names):
+        return ""
+    spelled = ", ".join(f'"{name}"' for name in names)
+    return f". Write lock_args={spelled if len(names) == 1 else f'({spelled})'}"
+
+
+def _check_can_be_sent(text: str, origin: str) -> None:
+    """Raise if ``text``, a part of lock keys, cannot be encoded as UTF-8."""
+    try:
+        text.encode()
+    except UnicodeEncodeError:
+        raise ConfigurationError(
+            f"{origin} is {text!r}, which no store can be sent: it holds half of a character (a "
+            "lone surrogate). Choose another one"
+        ) from None
+
+
+def _body_signature(task_class: Any) -> inspect.Signature:
+    """The body's signature without ``self``; ``(*args, **kwargs)`` if it cannot be inspected."""
+    try:
+        return _declared_signature(task_class)
+    except (TypeError, ValueError):  # a built-in function, a property, a wrapper around itself
+        return _ANY
+
+
+def _declared_signature(task_class: Any) -> inspect.Signature:
+    """Inspect the task's ``run``: its signature without ``self``, with mutable defaults copied."""
+    run = inspect.getattr_static(task_class, "run")
+    if isinstance(run, partialmethod):
+        return inspect.signature(run.__get__(object(), task_class))
+    function = getattr(run, "__func__", run)
+    signature = inspect.signature(function)
+    parameters = list(signature.parameters.values())
+    if not isinstance(run, staticmethod) and _takes_self(function, parameters):
+        del parameters[0]
+    return signature.replace(parameters=[_with_own_default(each) for each in parameters])
+
+
+def _takes_self(function: Any, parameters: Sequence[inspect.Parameter]) -> bool:
+    """Whether the first of ``parameters`` receives the task instance.
+
+    ``parameters`` belong to the innermost function. ``function`` may be a decorator's wrapper
+    around it, with other parameters.
+    """
+    outer_parameters = inspect.signature(function, follow_wrapped=False).parameters.values()
+    first = next(iter(outer_parameters), None)
+    if not parameters or first is None:
+        return bool(parameters)
+    # A decorator that takes the task as a parameter of its own may not pass it on to the body. One
+    # that takes *args does.
+    is_passed_on = first.kind is first.VAR_POSITIONAL
+    return is_passed_on or parameters[0].name in (first.name, "self")
+
+
+def _with_own_default(parameter: inspect.Parameter) -> inspect.Parameter:
+    """The parameter with a copy of its default, which the body cannot mutate.
+
+    Lock keys are made with the default: if a body changed it, later calls would have other keys.
+    """
+    if not isinstance(parameter.default, (list, dict, set)):
+        return parameter  # a sentinel has to stay the object with which lock_args compares
+    try:
+        return parameter.replace(default=copy.deepcopy(parameter.default))
+    except Exception:
+        return parameter  # what cannot be copied has no canonical form either
+
+
+def _check_takes_no_self(value: Any, origin: str, what: str) -> None:
+    """Raise if a callable option is written as a method. ``what`` names what it is called with."""
+    try:
+        first = next(iter(inspect.signature(value).parameters), None)
+    except ValueError:  # some built-in functions have no signature
+        return
+    if first == "self":
+        raise ConfigurationError(f"{origin} is called with {what} and nothing else: drop 'self'")
+
+
+def _check_every_argument_counts(
+    task_name: str, lock_args: LockArgs, signature: inspect.Signature
+) -> None:
+    """For a task without ``on_conflict``, raise if ``lock_args`` may leave out an argument.
+
+    The default policy, "skip", would drop calls that differ only in that argument.
+    """
+    if lock_args is None:
+        return
+    if callable(lock_args):
+        left_out = "some arguments (lock_args is a callable)"
+    else:
+        left_out = ", ".join(name for name in signature.parameters if name not in lock_args)
+    if left_out:
+        raise ConfigurationError(
+            f"The lock of task {task_name} leaves out {left_out}, so different calls share it, and "
+            "skipping one would lose it. Set on_conflict, on the task or with the setting "
+            f"singleton_on_conflict, to one of {policy_names()}"
+        )

@@ -1,0 +1,177 @@
+"""Has RabbitMQ go on to deliver messages while others wait in the worker.
+
+This is for a RabbitMQ that counts for each consumer by itself: a consumer tag may have only so many
+unacknowledged messages, its quota. Messages that Celery holds back for their eta count, and so do
+those that we hold back for their lock. Once the whole quota of a tag is here while a slot is free,
+the queue gets a new tag, which has a quota of its own. Then the old tag is cancelled, and the
+worker keeps its messages.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from celery import signals
+from celery.worker import state
+
+from ...escaping import logger_of
+from ...internals import consume_anew, consumer_tags_of, queue_named
+from ...messages.broker import has_one_active_consumer, has_quorum_queues, server_major
+
+logger = logger_of(__name__)
+
+#: Seconds between two looks for a free slot, where Celery has no event loop.
+LOOK_EVERY = 1.0
+
+
+def slots_of(consumer: Any) -> int:
+    """How many runs the worker's pool takes at a time."""
+    pool = consumer.pool
+    return int(pool.num_processes if pool.uses_semaphore else pool.limit)
+
+
+def counts_per_consumer(consumer: Any) -> bool:
+    """Whether the broker applies the prefetch limit to each consumer tag, not the whole worker."""
+    connection = consumer.connection
+    if connection.transport.driver_type != "amqp" or not consumer.initial_prefetch_count:
+        return False
+    if connection.qos_semantics_matches_spec or has_quorum_queues(consumer.app):
+        return True
+    return server_major(connection) >= 4  # RabbitMQ 4 always does, but older kombu does not know
+
+
+class PrefetchRotation:
+    """Gives a queue a new consumer tag when the quota of the old one is used up by waiting.
+
+    Args:
+        consumer: Celery's consumer, which is connected, and does not consume yet.
+    """
+
+    def __init__(self, consumer: Any) -> None:
+        self._consumer = consumer
+        #: Consumer tag → its messages that are here, by delivery tag. Some may be acknowledged.
+        self._messages: dict[str, dict[Any, Any]] = {}
+        #: Consumer tag → its quota.
+        self._quotas: dict[str, int] = {}
+        #: Consumer tags whose quota may be used up.
+        self._full: set[str] = set()
+        #: Queue → its consumer tag before this one.
+        self._old_tags: dict[str, str] = {}
+        #: Whether the next look is scheduled. Only used without an event loop.
+        self._is_looking = False
+        #: The quota of the next consumer tag.
+        self._quota = 0
+        # Celery before 5.7 has set a limit for the whole worker, and so has a later release if it
+        # did not notice a quorum queue. It would stay in force beside the quotas.
+        if getattr(consumer, "qos_global", True):
+            # Before the quota is set: a RabbitMQ without such limits takes this 0 for the quota.
+            consumer.task_consumer.channel.basic_qos(0, 0, True)  # no global limit
+        self._set_prefetch()
+        # Celery's own callback would set a higher limit for each message that waits.
+        consumer.qos.callback = lambda prefetch_count: self._set_prefetch()  # noqa: ARG005
+        signals.task_received.connect(self._note, sender=consumer)
+        if consumer.hub:
+            consumer.hub.on_tick.add(self._look)
+
+    def close(self) -> None:
+        """Stop counting messages, because the connection is gone or the worker stops."""
+        signals.task_received.disconnect(self._note, sender=self._consumer)
+        if self._consumer.hub:
+            self._consumer.hub.on_tick.discard(self._look)
+        self._full.clear()
+
+    def _set_prefetch(self) -> None:
+        """Set the broker's prefetch limit (quota) for new consumer tags, if it has changed.
+
+        Existing tags keep the old quota, so that is recorded for them first.
+        """
+        if self._quota != self._consumer.initial_prefetch_count:  # the pool has grown or shrunk
+            for tag in consumer_tags_of(self._consumer.task_consumer).values():
+                self._quotas.setdefault(tag, self._quota)  # no message has come to it yet
+            self._quota = self._consumer.initial_prefetch_count
+            self._consumer.task_consumer.channel.basic_qos(0, self._quota, False)  # not global
+
+    def _note(self, request: Any, **_: Any) -> None:
+        """On ``task_received``: count the message against its consumer tag's prefetch quota.
+
+        If the quota may be used up, mark the tag as full, for :meth:`_look` to replace.
+        """
+        tag = request.message.delivery_info["consumer_tag"]
+        if tag not in self._messages:
+            tasks = self._consumer.task_consumer
+            if tag in tasks.channel.no_ack_consumers or tag not in consumer_tags_of(tasks).values():
+                return  # it has no quota, or is cancelled
+            self._messages[tag] = {}
+        quota, messages = self._quotas.setdefault(tag, self._quota), self._messages[tag]
+        # By delivery tag, because a run that the worker keeps is received twice.
+        messages[request.message.delivery_tag] = request.message
+        if len(messages) >= quota:
+            self._full.add(tag)
+            if len(messages) > 2 * quota:
+                self._count(tag)  # forgets what is acknowledged, which piles up without a free slot
+            # Without an event loop, nothing calls _look in each round, so schedule it.
+            if not self._consumer.hub and not self._is_looking:
+                self._is_looking = True
+                self._consumer.call_soon(self._look)
+
+    def _count(self, tag: str) -> int:
+        """Forget the acknowledged messages of a consumer tag, and return how many are left."""
+        messages = {n: each for n, each in self._messages[tag].items() if not each.acknowledged}
+        self._messages[tag] = messages
+        return len(messages)
+
+    def _look(self) -> None:
+        """Replace the consumer tags whose prefetch quota is used up, if the worker wants messages.
+
+        Called at each round of Celery's event loop, and costs nothing until a quota is used up.
+        Without an event loop, it schedules itself again until the worker wants messages.
+        """
+        if self._full and not self._wants_more():
+            if not self._consumer.hub:
+                look = self._consumer.call_soon, (self._look,)
+                self._consumer.timer.call_after(LOOK_EVERY, *look)
+            return
+        self._is_looking = False
+        for tag in tuple(self._full):
+            self._full.discard(tag)
+            if self._count(tag) >= self._quotas[tag]:
+                self._renew(tag)
+
+    def _wants_more(self) -> bool:
+        """Whether a slot is free, and ``worker_eta_task_limit`` allows another message."""
+        consumer = self._consumer
+        most = consumer.app.conf.get("worker_eta_task_limit")
+        if most and consumer.qos.value >= most:  # it grows by 1 for each message that waits
+            return False
+        # With --autoscale, the pool grows only when more messages come.
+        slots = consumer.controller.max_concurrency or slots_of(consumer)
+        free = slots - len(state.reserved_requests)
+        if free <= 0:
+            return False
+        buckets = filter(None, consumer.task_buckets.values())  # runs with a rate limit wait there
+        return free > sum(len(each.contents) for each in buckets)
+
+    def _renew(self, tag: str) -> None:
+        """Replace a consumer tag whose prefetch quota is used up, so that its queue delivers again.
+
+        The new tag has a quota of its own. The worker keeps the messages of the old one.
+        """
+        del self._messages[tag], self._quotas[tag]
+        task_consumer = self._consumer.task_consumer
+        tags = consumer_tags_of(task_consumer)
+        name = next((name for name, each in tags.items() if each == tag), None)
+        if name is None:  # a remote command has cancelled it
+            return
+        channel = task_consumer.channel
+        if has_one_active_consumer(queue_named(task_consumer, name)):
+            return  # the queue would go to another worker
+        # The new tag comes before the old one goes, because an auto-delete queue is deleted with
+        # its last consumer. Neither command waits for an answer: the event loop must not stand
+        # still, and during an alarm RabbitMQ does not answer.
+        consume_anew(task_consumer, name)
+        channel.basic_cancel(tag, nowait=True)
+        # Keep the callback of the old tag until the next change. If a thread has just acknowledged
+        # a message, RabbitMQ may have sent another one to that tag before it was cancelled.
+        channel.callbacks.pop(self._old_tags.get(name), None)
+        self._old_tags[name] = tag
+        logger.debug("Queue %s has a new consumer: the messages of %s wait", name, tag)

@@ -1,0 +1,323 @@
+"""With Redis as the broker, the messages that waited in a dead worker soon come to another one.
+
+With Redis, a message comes again once it has been unacknowledged for the ``visibility_timeout``, an
+hour by default. That is too late for a singleton task, because other calls depend on its message:
+older calls were skipped in its favour, or the lock is reserved for it. And a worker that holds back
+runs may leave thousands.
+
+So the workers share a list in the broker, beside kombu's own. A worker lists each message of a
+singleton task from when it receives it until its run starts, whatever it waits for: its lock, its
+eta, Celery's ``rate_limit`` or a slot. It renews its entries every few seconds. After its death
+nothing renews them. Then any other worker has kombu put the messages back into their queues, as
+kombu does after the timeout.
+
+An entry is a delivery tag, which stays the same when the message is delivered again. So an entry
+that a worker leaves behind, as after a lost connection, could take the message from the next
+worker. To prevent that, whoever receives a redelivered message renews or removes its entry.
+
+If a worker was not dead, but stood still for as long, its messages are delivered twice. A second
+copy does not run if the first one has succeeded, because that has left a mark in the lock store.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Collection
+from itertools import zip_longest
+from typing import Any
+
+from celery import bootsteps
+from kombu.transport import virtual
+
+from ...escaping import logger_of
+from ...internals import finish_fetch
+from ...messages.broker import redis_client
+from ...mutexes import Bell, new_mutex
+from ...options.lock_options import is_enabled
+from ..forks import without_forks
+
+logger = logger_of(__name__)
+
+#: Seconds after which an entry that was not renewed counts as that of a dead worker. By then, the
+#: worker's locks have expired too, as a rule.
+RETURNS_AFTER = 30.0
+#: Seconds between two looks at which messages have come and gone here, and the number of looks
+#: after which this worker renews all its entries.
+LOOK_EVERY, RENEW_ALL_EVERY = 1.0, 10
+#: How many messages one command names at most, and how many are put back in one go, which blocks
+#: the main loop.
+NAMED_AT_ONCE, RESTORED_AT_ONCE = 1000, 100
+#: Seconds until the list expires if no worker uses it any more.
+LIST_LIVES = 86400
+
+#: Enters the first ``count`` delivery tags with the time of Redis, and removes the others. If any
+#: entries have lapsed, it returns the time up to which they have. The broker allows scripts,
+#: because kombu needs one for its own mutex.
+_UPDATE = """
+local list, lives, returns_after, count = KEYS[1], ARGV[1], ARGV[2], ARGV[3]
+local clock = redis.call("TIME")
+local now, entries = string.format("%s.%06d", clock[1], clock[2]), {}
+for i = 1, count do
+  entries[2 * i - 1], entries[2 * i] = now, ARGV[3 + i]
+end
+if #entries > 0 then
+  redis.call("ZADD", list, unpack(entries))
+end
+if #ARGV > 3 + count then
+  redis.call("ZREM", list, unpack(ARGV, 4 + count))
+end
+redis.call("EXPIRE", list, lives)
+local latest = string.format("%.6f", now - returns_after)
+return redis.call("ZCOUNT", list, "-inf", latest) > 0 and latest
+"""
+
+
+def list_of(channel: Any) -> str:
+    """The Redis key of the sorted set in which all workers list their waiting messages.
+
+    It maps a delivery tag to when its worker last renewed the entry, by the clock of Redis.
+    """
+    return f"{channel.global_keyprefix}{channel.unacked_index_key}:held-back"
+
+
+class EarlyReturn:
+    """Keeps this worker's entries, and puts back the messages of dead workers.
+
+    It lasts as long as the worker, because runs still start after a lost connection and during a
+    warm shutdown, and their entries have to be removed.
+
+    Args:
+        consumer: Celery's consumer, which is connected.
+
+    Attributes:
+        is_stopping: Whether the worker has begun to requeue its messages, because it stops. From
+            then on, no run may go to the pool.
+    """
+
+    def __init__(self, consumer: Any) -> None:
+        self._consumer = consumer
+        self.is_stopping = False
+        #: Delivery tag → request, for the messages that wait here, in the order of their arrival.
+        self._waiting: dict[str, Any] = {}
+        #: Delivery tags that the next look has to enter in the list, and to remove from it.
+        self._new: set[str] = set()
+        self._gone: set[str] = set()
+        #: The first guards these three. The second keeps the writes to the list in order.
+        self._mutex, self._writing = new_mutex(), new_mutex()
+        self._renewed_at = time.monotonic()
+        self._is_over, self._end = False, Bell()
+        self.connect()
+        # Not Celery's timer: in the solo pool that stands still while a body runs, and the other
+        # workers would take this one for dead.
+        self._thread = threading.Thread(
+            target=self._go_on, name="singleton-early-return", daemon=True
+        )
+        self._thread.start()
+
+    @staticmethod
+    def is_needed(consumer: Any) -> bool:
+        """Whether the broker is Redis, and kombu alone would put messages back much later."""
+        if consumer.connection.transport.driver_type != "redis":
+            return False
+        channel = consumer.task_consumer.channel
+        return bool(channel.ack_emulation and channel.visibility_timeout > 2 * RETURNS_AFTER)
+
+    def connect(self) -> None:
+        """Use the connection that the consumer has now."""
+        self._channel = self._consumer.task_consumer.channel
+        self._client, self._list = redis_client(self._channel), list_of(self._channel)
+
+    def disconnect(self) -> None:
+        """Let this worker's entries lapse, because it cannot reach the broker.
+
+        Celery drops the waiting runs then. If kombu could not requeue their messages, the entries
+        bring them back, so they are not removed.
+        """
+        with self._mutex:
+            self._channel, self._waiting, self._new = None, {}, set()
+
+    def note_received(self, request: Any) -> None:
+        """Have the next look enter a message that has just come."""
+        tag = request.message.delivery_tag
+        with self._mutex:
+            self._waiting[tag] = request
+            self._new.add(tag)
+            if request.delivery_info.get("redelivered"):  # it may have an entry already
+                self._gone.add(tag)
+
+    def forget(self, request: Any) -> None:
+        """Have the next look remove the entry of a run that has started, or never will."""
+        tag = request.message.delivery_tag
+        with self._mutex:
+            self._waiting.pop(tag, None)
+            if tag in self._new:  # most runs start before a look, and cost the broker nothing
+                self._new.remove(tag)
+            else:
+                self._gone.add(tag)
+
+    def _go_on(self) -> None:
+        """The thread's loop: keep this worker's entries in the broker up to date, until closed."""
+        looks, is_last = 0, False
+        while not is_last:
+            is_last = self._is_over
+            try:
+                with without_forks():
+                    self._look(renews_all=looks % RENEW_ALL_EVERY == 0 and not is_last)
+                looks += 1
+            except Exception as error:  # whatever the broker's client raises
+                logger.debug("The waiting messages were not listed in the broker: %r", error)
+            if not is_last:
+                self._end.wait(LOOK_EVERY)
+
+    def _look(self, renews_all: bool) -> None:
+        """Update the broker's list with the messages that have come and gone here.
+
+        With ``renews_all``, also renew all entries of this worker, and have the main loop requeue
+        the messages whose entries have lapsed, because their worker is dead.
+        """
+        if renews_all:
+            for request in self._requests():
+                if request.acknowledged:  # Celery has dropped it, as for an eta that is no date
+                    self.forget(request)
+        lapsed_until = self._write(renews_all)
+        if not renews_all:
+            return
+        last, self._renewed_at = self._renewed_at, time.monotonic()
+        # After an outage of the broker, the entries of living workers have lapsed too. They get one
+        # round to renew them.
+        if lapsed_until and self._renewed_at - last < 2 * LOOK_EVERY * RENEW_ALL_EVERY:
+            self._consumer.call_soon(self._restore_messages, float(lapsed_until))
+
+    def _requests(self) -> list[Any]:
+        with self._mutex:
+            return list(self._waiting.values())
+
+    def _write(self, renews_all: bool) -> Any:
+        """Send the changes to the broker. Returns up to which time entries have lapsed, if any."""
+        with self._writing:
+            with self._mutex:
+                new = set(self._waiting) if renews_all else self._new
+                gone = self._gone.difference(self._waiting)
+                self._new, self._gone = set(), set()
+            try:
+                return self._update(new, gone) if new or gone or renews_all else None
+            except Exception:
+                with self._mutex:  # for the next look. The broker may have entered the new ones
+                    self._new |= new & self._waiting.keys()
+                    self._gone |= gone | (new & self._waiting.keys())
+                raise
+
+    def _update(self, new: Collection[str], gone: Collection[str]) -> Any:
+        update = self._client.register_script(_UPDATE)
+        # In one call as a rule. The last call's answer counts, because all is renewed by then.
+        for entered, removed in zip_longest(_in_parts(new) or [[]], _in_parts(gone), fillvalue=()):
+            args: list[Any] = [LIST_LIVES, RETURNS_AFTER, len(entered), *entered, *removed]
+            lapsed_until = update([self._list], args)
+        return lapsed_until
+
+    def _restore_messages(self, latest: float) -> None:
+        """Put back the messages of dead workers: those whose entries are no newer than ``latest``.
+
+        Runs in the main loop, because nothing else may use the channel.
+        """
+        channel = self._channel
+        if channel is None or self.is_stopping:
+            return
+        try:
+            lapsed: Any = self._client.zrangebyscore(
+                self._list, "-inf", latest, 0, RESTORED_AT_ONCE
+            )
+            with self._client.pipeline(transaction=False) as pipe:
+                for tag in lapsed:
+                    pipe.zrem(self._list, tag)  # 0 if another worker was quicker
+                    pipe.zscore(channel.global_keyprefix + channel.unacked_index_key, tag)
+                answers, now = pipe.execute(), time.time()
+            for tag, is_ours, delivered_at in zip(lapsed, answers[::2], answers[1::2], strict=True):
+                # A message that was delivered a moment ago is with a living worker, which has not
+                # yet taken over the entry. That time is by its clock, which may be ahead of ours.
+                if is_ours and delivered_at and abs(now - delivered_at) > RETURNS_AFTER / 3:
+                    channel.qos.restore_by_tag(_text(tag))
+        except Exception as error:
+            logger.debug("The messages of a dead worker come again later: %r", error)
+            return
+        if len(lapsed) == RESTORED_AT_ONCE:
+            self._consumer.timer.call_after(LOOK_EVERY / 10, self._restore_messages, (latest,))
+
+    def requeue(self, has_pool_stopped: bool) -> None:
+        """Requeue the messages that wait here, because the worker stops.
+
+        Kombu would do so only after the last body has ended, which can take long. Runs that have
+        gone to the pool may still start, so their messages stay listed until the pool has stopped.
+        """
+        self.is_stopping, channel = True, self._channel
+        left = [each for each in self._requests() if has_pool_stopped or not each.is_in_pool]
+        if channel is None or not left:
+            return
+        try:
+            # Otherwise this worker would fetch the first message again, and leave it unread.
+            self._consumer.task_consumer.cancel()
+            finish_fetch(channel)
+            for count, request in enumerate(reversed(left), 1):  # each to the front of its queue
+                if not request.acknowledged:
+                    channel.qos.restore_by_tag(request.message.delivery_tag)
+                    # Only in this process, so that kombu does not restore it again when it closes.
+                    virtual.QoS.ack(channel.qos, request.message.delivery_tag)  # type: ignore[no-untyped-call]
+                self.forget(request)
+                if count % RESTORED_AT_ONCE == 0 or count == len(left):
+                    self._write(renews_all=False)  # now: later, the entry may be another worker's
+        except Exception as error:
+            logger.debug("The waiting messages come again when their entries lapse: %r", error)
+            self.disconnect()
+
+    def close(self) -> None:
+        """End the thread after a last look. A broker that does not answer delays that briefly."""
+        self._is_over = True
+        self._end.ring()
+        self._thread.join(2 * LOOK_EVERY)
+
+
+class EarlyReturnStep(bootsteps.StartStopStep):
+    """Gives Celery's consumer an :class:`EarlyReturn`, if its broker needs one."""
+
+    requires = ("celery.worker.consumer.tasks:Tasks",)
+
+    def include_if(self, consumer: Any) -> bool:
+        """Leave this step out if ``singleton_enabled`` is False."""
+        return is_enabled(consumer.app)
+
+    def start(self, consumer: Any) -> None:
+        """The consumer has a new connection."""
+        if early_return := early_return_of(consumer):
+            early_return.connect()
+        elif EarlyReturn.is_needed(consumer):
+            consumer.singleton_early_return = EarlyReturn(consumer)
+
+    def stop(self, consumer: Any) -> None:
+        """The connection is lost, or the worker stops and waits for its bodies next."""
+        early_return = early_return_of(consumer)
+        if early_return and consumer.blueprint.state != bootsteps.RUN:
+            early_return.requeue(has_pool_stopped=False)
+        elif early_return:
+            early_return.disconnect()
+
+    def shutdown(self, consumer: Any) -> None:
+        """All bodies have ended, and the connection is closed next."""
+        if early_return := early_return_of(consumer):
+            early_return.requeue(has_pool_stopped=True)
+            early_return.close()
+
+
+def early_return_of(consumer: Any) -> EarlyReturn | None:
+    """The :class:`EarlyReturn` of this consumer; ``None`` if it has none."""
+    return getattr(consumer, "singleton_early_return", None)
+
+
+def _in_parts(tags: Collection[str]) -> list[list[str]]:
+    """Split delivery tags into batches, one for each Redis command."""
+    left = list(tags)
+    return [left[first : first + NAMED_AT_ONCE] for first in range(0, len(left), NAMED_AT_ONCE)]
+
+
+def _text(tag: Any) -> str:
+    return tag.decode() if isinstance(tag, bytes) else str(tag)

@@ -1,0 +1,97 @@
+"""The settings that a process of an app really has, for ``celery singleton doctor`` to compare."""
+
+from __future__ import annotations
+
+import platform
+from importlib import import_module
+from typing import Any
+
+from billiard.common import TERM_SIGNAME
+
+from ..app.locks import AppLocks
+from ..errors import SingletonError
+from ..locking.keys import probe_key
+from ..messages.broker import visibility_timeout_in
+from ..options.lock_options import is_enabled
+from .pools import name_of, pool_named
+from .startup_warnings import on_setup, tasks_that_lock
+
+PACKAGES = ("celery-singleton-lock", "celery", "kombu", "redis")
+#: Seconds that the lock store has to answer. A worker's main loop waits for that long.
+STORE_ANSWERS_IN = 0.5
+
+
+def setup_of(app: Any, worker: Any = None, probe: str = "") -> dict[str, Any]:
+    """Versions, settings and warnings of this process, as data for JSON and without secrets.
+
+    Args:
+        app: The app.
+        worker: Celery's worker, if this process is one.
+        probe: The key of a lock that the asking process holds. If this process sees its holder,
+            both keep their locks in the same place.
+    """
+    with app.connection_for_read() as connection:  # does not connect
+        broker, transport = connection.as_uri(), connection.transport.driver_type
+    visibility = visibility_timeout_in(app.conf.broker_transport_options)
+    # Not from the metadata on disk, which pip may have replaced since this process started.
+    versions = {name: import_module(name.replace("-", "_")).__version__ for name in PACKAGES}
+    return {
+        "versions": {"python": platform.python_version(), **versions},
+        "is_enabled": is_enabled(app),
+        "broker": broker,
+        "visibility_timeout": visibility if transport == "redis" else None,
+        "result_backend": app.backend.as_uri(),
+        **_on_worker(app, worker),
+        **_on_locks(app, probe),
+    }
+
+
+def _on_worker(app: Any, worker: Any) -> dict[str, Any]:
+    """The worker's pool settings and warnings, for ``doctor``; empty outside a worker."""
+    if worker is None:
+        return {}
+    base_pool = name_of(worker.pool_cls)
+    limits = {task.name: task._singleton_options.lock_limit for task in tasks_that_lock(app)}
+    return {
+        "pool": worker.pool_cls.__module__.rpartition(".")[2],
+        "base_pool": base_pool,
+        # With REMAP_SIGTERM, the children of a worker ignore SIGTERM.
+        "terminate_signal": TERM_SIGNAME,
+        "slots": worker.concurrency,
+        "prefetched": worker.concurrency * worker.prefetch_multiplier,
+        "time_limit": pool_named(base_pool).enforced(worker.time_limit, worker.soft_time_limit),
+        "acks_late": bool(app.conf.task_acks_late),
+        "lock_limits": {name: limit for name, limit in limits.items() if limit > 1},
+        "knows_task_pauses": True,
+        "pauses_hand_overs": True,  # a run that was handed its lock does not start in a pause
+        "concerns": list(on_setup(worker)),
+    }
+
+
+def _on_locks(app: Any, probe: str) -> dict[str, Any]:
+    """Where this process keeps its locks, and whether that store works, for ``doctor``.
+
+    ``probe`` is the key of a lock that ``doctor`` holds. The field "probe" gets the task id of its
+    holder: empty if this process sees none, and ``None`` if the store did not answer.
+    """
+    report: dict[str, Any] = {"locks": None, "key_prefix": "", "probe": None, "clock_ahead": None}
+    try:
+        locks = AppLocks.of(app)
+    except SingletonError as error:
+        return {**report, "store_error": str(error)}
+    report.update(locks=str(locks), key_prefix=locks.address.key_prefix)
+
+    def look() -> None:
+        """Ask the store, and note in ``report`` what it answers. Runs in a thread."""
+        try:
+            report["clock_ahead"] = locks.store.check(probe_key(locks.address.key_prefix))
+            # The asking process has this lock. If we see its holder, both use one store.
+            holder = locks.store.holder(probe) if probe else None
+            report["probe"] = holder.task_id if holder else ""
+            report["store_concerns"] = locks.store.concerns()
+        except SingletonError as error:
+            report["store_error"] = str(error)
+
+    if not locks.background.run(look).wait(STORE_ANSWERS_IN):
+        report["store_error"] = f"The lock store {locks.store} did not answer in time"
+    return dict(report)  # a copy, because the thread may still write to it

@@ -1,0 +1,179 @@
+"""Keeps runs in the worker's main process if their queue does not take them back.
+
+The main process receives the message once more, as if the broker had delivered it again, with the
+headers that the run's next message would have had. So Celery holds the run back until its eta,
+:mod:`.parking` holds it back until its lock is free, and a revoke finds it. The run does not fill a
+slot meanwhile, so the worker can go on to empty a queue that is full.
+
+After a lost connection, the broker delivers each message again that was not acknowledged. A message
+that was acknowledged early exists only here. So this module keeps it over a lost connection, and
+sends it back to its queue when the worker stops.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from billiard.einfo import ExceptionInfo
+from billiard.exceptions import WorkerLostError
+from celery import bootsteps
+
+from ..app.locks import AppLocks
+from ..escaping import logger_of
+from ..messages.requeueing import RequeueError, log_lost_run, send
+from ..options.lock_options import is_enabled
+from .waiting.parking import MOST_PARKED, ParkingStep
+
+logger = logger_of(__name__)
+
+
+class LocalRedelivery:
+    """The runs that a worker's main process keeps, over all its connections to the broker.
+
+    Args:
+        consumer: Celery's consumer.
+    """
+
+    def __init__(self, consumer: Any) -> None:
+        self._consumer = consumer
+        #: Messages that are to be received once more.
+        self._messages: list[Any] = []
+        #: ``id()`` of each message that exists only here → the last request that was made of it.
+        self._without_broker_copy: dict[int, Any] = {}
+
+    def accept(self, request: Any, new_headers: dict[str, Any]) -> None:
+        """Keep a run that did not get its lock: this worker receives its message once more.
+
+        Args:
+            request: The run's request.
+            new_headers: The headers that would have changed in the run's next message.
+        """
+        message = request.message
+        if not request.acknowledged and message.channel is not channel_of(self._consumer):
+            return  # it came over a lost connection, so the broker delivers it again
+        headers = _headers_of(message)
+        headers.update(new_headers)
+        # The broker does not redeliver it this time. A header says whether it has done so before.
+        message.delivery_info["redelivered"] = False
+        if not request.delivery.message_id:  # the copies of a message are known by their common id
+            message.properties["message_id"] = request.delivery.owner_token
+        if request.acknowledged:
+            self._without_broker_copy[id(message)] = request
+        self._messages.append(message)
+        self._consumer.call_soon(self._receive)
+
+    def _receive(self) -> None:
+        """Pass the kept messages to Celery's consumer, as if the broker had redelivered them."""
+        messages, self._messages = self._messages, []
+        if AppLocks.of(self._consumer.app).is_stopping():
+            return
+        for message in messages:
+            # A message that exists only here counts as acknowledged, but its run has yet to start.
+            # After a lost connection, a thread of the pool may have started the run meanwhile. Then
+            # the message is acknowledged, and is kept no longer.
+            if id(message) in self._without_broker_copy or not message.acknowledged:
+                self._consumer.task_consumer.on_message(message)
+
+    def has_no_broker_copy(self, request: Any) -> bool:
+        """Whether a new request's message was acknowledged before, and so exists only here.
+
+        If so, this also records the request as the newest one of its message.
+        """
+        if id(request.message) not in self._without_broker_copy:
+            return False
+        self._without_broker_copy[id(request.message)] = (
+            request  # close() sends back the newest request
+        )
+        return True
+
+    def forget(self, request: Any) -> None:
+        """Keep a run no longer, because its body has begun, or never will."""
+        self._without_broker_copy.pop(id(request.message), None)
+
+    @property
+    def has_room(self) -> bool:
+        """Whether another run can be kept. If not, it waits in its slot."""
+        return len(self._without_broker_copy) < MOST_PARKED
+
+    def connect(self) -> None:
+        """Receive all kept runs once more over a new connection.
+
+        When a connection is lost, Celery forgets the runs whose body has not begun.
+        """
+        self._messages = [each.message for each in list(self._without_broker_copy.values())]
+        if self._messages:
+            self._consumer.call_soon(self._receive)
+
+    def close(self) -> None:
+        """Send all kept runs back to their queues, because the worker and its pool have stopped."""
+        left, self._without_broker_copy = (
+            self._without_broker_copy,
+            {},
+        )  # also runs that the pool had not started yet
+        tried: set[str] = set()
+        for request in left.values():
+            delivery = request.delivery._replace(headers=_headers_of(request.message))
+            try:
+                # Change no headers. Try each queue once, even if it has just refused a message.
+                send(self._consumer.app, delivery, {}, is_last=delivery.queue not in tried)
+            except RequeueError as error:
+                log_lost_run(request.name, request)
+                try:
+                    _end(request, delivery.is_alone, error)
+                except Exception:  # the result backend may be away, too
+                    logger.exception("The callers of %s were not told", request.id)
+            tried.add(delivery.queue)
+
+
+def _headers_of(message: Any) -> dict[str, Any]:
+    """The dict with a message's headers, to change in place. In protocol 1, that is its body."""
+    headers: dict[str, Any] = message.headers if "task" in message.headers else message.payload
+    return headers
+
+
+def _end(request: Any, is_alone: bool, error: RequeueError) -> None:
+    """Report a lost run as failed, so that its callers get an answer.
+
+    If other queues got the message too (not ``is_alone``), report it as revoked instead.
+    """
+    if not is_alone:  # another queue's copy with the same task id may have succeeded
+        request._announce_revoked(str(error), False, None, False)  # neither terminated nor expired
+        return
+    try:
+        raise WorkerLostError(f"Its worker stopped, and its queue did not take it back: {error}")
+    except WorkerLostError:
+        request.on_failure(ExceptionInfo())
+
+
+class LocalRedeliveryStep(bootsteps.StartStopStep):
+    """Gives Celery's consumer a :class:`LocalRedelivery`."""
+
+    requires = (ParkingStep,)
+
+    def include_if(self, consumer: Any) -> bool:
+        """Leave this step out if ``singleton_enabled`` is False."""
+        return is_enabled(consumer.app)
+
+    def start(self, consumer: Any) -> None:
+        """At each connection, redeliver the runs that could not be requeued."""
+        redelivery = redelivery_of(consumer)
+        if redelivery is None:
+            redelivery = consumer.singleton_redelivery = LocalRedelivery(consumer)
+        redelivery.connect()
+
+    def shutdown(self, consumer: Any) -> None:
+        """Requeue the kept runs. By now no more messages come, and all bodies have ended."""
+        redelivery = redelivery_of(consumer)
+        if redelivery:
+            redelivery.close()
+
+
+def channel_of(consumer: Any) -> Any:
+    """The channel on which this consumer gets messages now; ``None`` if it is not connected."""
+    connection = getattr(consumer, "connection", None)
+    return consumer.task_consumer.channel if connection and connection.connected else None
+
+
+def redelivery_of(consumer: Any) -> LocalRedelivery | None:
+    """The :class:`LocalRedelivery` of this consumer; ``None`` if it has none."""
+    return getattr(consumer, "singleton_redelivery", None)

@@ -1,0 +1,72 @@
+"""Gives back what is kept for a run as soon as the run is revoked.
+
+Celery itself ends a revoked run only when the run is due.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import wraps
+from typing import Any
+
+from celery.utils.functional import maybe_list
+from celery.worker import state as worker_state
+
+from ..messages.delivery import consumer_of
+from .received import all_received, received
+from .waiting.parking import parking_of
+
+
+def install_revoke_hooks() -> None:
+    """Wrap Celery's remote commands that revoke runs, to free at once what is kept for them."""
+    from celery.worker.control import Panel  # only workers need it
+
+    for name, revoked in (
+        ("revoke", _revoked_by_id),
+        ("terminate", _revoked_by_id),
+        ("revoke_by_stamped_headers", _revoked_by_stamp),
+    ):
+        if not hasattr(Panel.data[name], "singleton_own"):  # not wrapped yet
+            Panel.data[name] = _with_cleanup(Panel.data[name], revoked)
+
+
+def _revoked_by_id(task_id: Any = None, **_: Any) -> list[Any]:
+    """The requests with these task ids, which a remote command passes as ``task_id``."""
+    return list(filter(None, map(received, maybe_list(task_id) or ())))
+
+
+def _revoked_by_stamp(**_: Any) -> list[Any]:
+    """The requests with a revoked stamp, by the rule that Celery applies when they are due."""
+    revoked = {name: maybe_list(each) for name, each in worker_state.revoked_stamps.items()}
+
+    def is_revoked(request: Any) -> bool:
+        stamps = request.stamps or {}
+        return any(
+            stamp in (revoked.get(name) or ())
+            for name in request.stamped_headers or ()
+            for stamp in maybe_list(stamps.get(name)) or ()
+        )
+
+    return list(filter(is_revoked, all_received()))
+
+
+def _with_cleanup(
+    command: Callable[..., Any], revoked: Callable[..., list[Any]]
+) -> Callable[..., Any]:
+    """Wrap a revoke command, so that it also frees what is kept for the runs, and ends their wait.
+
+    ``revoked`` takes the command's keyword arguments, and returns the requests that it revokes.
+    """
+
+    @wraps(command)
+    def command_with_hook(state: Any, *args: Any, **kwargs: Any) -> Any:
+        answer = command(state, *args, **kwargs)
+        for request in revoked(**kwargs):
+            request.give_up()
+            if parking := parking_of(consumer_of(request.app)):
+                # On the way to the pool, Celery sees that the run is revoked, and acknowledges it.
+                parking.send_without_lock(request)
+        return answer
+
+    command_with_hook.singleton_own = command  # type: ignore[attr-defined]
+    return command_with_hook

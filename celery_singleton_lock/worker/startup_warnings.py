@@ -1,0 +1,216 @@
+"""What a worker warns about when it starts: settings that are legal, but cause trouble later."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator, Sequence
+from functools import partial
+from typing import Any
+
+from celery import Task
+from celery.app import routes
+
+from ..internals import is_of_package
+from ..messages.broker import has_one_active_consumer, visibility_timeout_in
+from ..options.lock_options import LockOptions
+from ..options.lookalikes import warnings_of_idle_options
+from ..options.names import in_own_words
+from .pools import Pool, name_of, pool_named
+
+#: How many tasks a warning in the worker's log names at most.
+NAMED = 3
+#: Packages whose pools are known to call a task's hooks.
+POOLS = ("celery", "celery_aio_pool")
+
+#: Tasks → their names, in a sentence.
+Names = Callable[[Sequence[Any]], str]
+
+
+def on_tasks(worker: Any) -> Iterator[str]:
+    """Warnings for the log of a worker that is about to start, one line each."""
+    lines = _on_tasks(worker, partial(_names, most=NAMED))
+    return (in_own_words(worker.app, line) for line in lines)
+
+
+def on_setup(worker: Any) -> Iterator[str]:
+    """All warnings, each with the names of all tasks, for ``celery singleton doctor``.
+
+    They include some that would be too much for the log at each start.
+    """
+    lines = (*_on_tasks(worker, _names), *_on_losses(worker.app, _names))
+    return (in_own_words(worker.app, line) for line in lines)
+
+
+def _on_tasks(worker: Any, names: Names) -> Iterator[str]:
+    """The warnings that both the worker's log and ``doctor`` show. ``names`` formats task names."""
+    app = worker.app
+    tasks = tasks_that_lock(app)
+    yield from _on_bodies_without_lock(worker, tasks, names)
+    pool = pool_named(name_of(worker.pool_cls))
+    if not pool.enforced(worker.time_limit, worker.soft_time_limit):
+        yield from on_missing_time_limits(pool, tasks, app.amqp.queues.consume_from, names)
+    with app.connection_for_read() as connection:  # does not connect
+        transport = connection.transport.driver_type
+    yield from _on_waiting(app, tasks, transport == "amqp", names)
+    if transport == "redis":
+        visibility = visibility_timeout_in(app.conf.broker_transport_options)
+        yield from _on_visibility(worker, tasks, visibility, names)
+    yield from warnings_of_idle_options(app, tasks, names)
+
+
+def _on_bodies_without_lock(worker: Any, tasks: Sequence[Any], names: Names) -> Iterator[str]:
+    """Warn of custom strategies and pools: they may not call ``before_start``, which locks."""
+    own = [task for task in tasks if task.Strategy != Task.Strategy]
+    if own:
+        yield (
+            f"The Strategy of {names(own)} is none of Celery's. If it does not call before_start, "
+            "as that of celery-batches does not, their bodies run without a lock. Take it in the "
+            'body: with lock(app, "NAME")'
+        )
+    pool = worker.pool_cls
+    if tasks and isinstance(pool, type) and not is_of_package(pool, *POOLS):
+        yield (
+            f"The pool {pool.__module__}.{pool.__qualname__} is none of Celery's. If it does not "
+            "call before_start, bodies run without a lock. See that self.lease.fencing_token is "
+            "above 0 in a body"
+        )
+
+
+def on_missing_time_limits(
+    pool: Pool, tasks: Sequence[Any], queues: Collection[str], names: Names | None = None
+) -> Iterator[str]:
+    """Warn of the tasks that have no time limit of their own which ``pool`` enforces.
+
+    Tasks that are routed to another queue than the worker's ``queues`` are left out.
+    """
+    endless = [
+        task
+        for task in tasks
+        if not pool.enforced(task.time_limit, task.soft_time_limit)
+        and _routed_to(task) in (None, *queues)
+    ]
+    if not endless:
+        return
+    fact = f"No time limit ends {(names or _names)(endless)}"
+    if pool.has_time_limit:
+        soft = "" if pool.has_soft_time_limit else f". The {pool.name} pool ignores soft limits"
+        yield (
+            f"{fact}, so a hung run would hold its lock for ever. "
+            f"Set task_time_limit, or the task's time_limit{soft}"
+        )
+        return
+    cause = "is not known to enforce" if pool.has_time_limit is None else "does not enforce"
+    yield (
+        f"{fact}, because the {pool.name} pool {cause} time_limit or soft_time_limit. A hung run "
+        "would hold its lock for ever. Start the worker with --pool prefork, or use task_routes to "
+        "send these tasks to one that has it"
+    )
+
+
+def _routed_to(task: Any) -> str | None:
+    """The queue that the task's ``queue`` or a mapping in ``task_routes`` names, if any.
+
+    Routers that are functions are not asked, because they expect the arguments of a call.
+    """
+    routers = routes.prepare(task.app.conf.task_routes)
+    found = (each(task.name) for each in routers if isinstance(each, routes.MapRoute))
+    route: dict[str, Any] = next(filter(None, found), {})
+    queue = getattr(task, "queue", None) or route.get("queue")
+    return str(getattr(queue, "name", queue)) if queue else None
+
+
+def _on_waiting(app: Any, tasks: Sequence[Any], is_amqp: bool, names: Names) -> Iterator[str]:
+    """Warn of settings that make waiting runs poll for their lock, not wait in the worker."""
+
+    def requeue_advice(waiting: Sequence[Any]) -> str:
+        return (
+            f"Runs of {names(waiting)} that wait for their lock go back to the queue, and look "
+            "for it again every few seconds, because"
+        )
+
+    waiting = [task for task in tasks if _may_wait(task)]
+    one_at_a_time = [
+        queue.name for queue in app.amqp.queues.values() if has_one_active_consumer(queue)
+    ]
+    if waiting and is_amqp and one_at_a_time:
+        yield (
+            f"{requeue_advice(waiting)} of x-single-active-consumer of the queue "
+            f"{', '.join(one_at_a_time)}. In other queues they would start as soon as the lock is "
+            "free"
+        )
+    limited = [task for task in waiting if task.rate_limit]
+    if limited:
+        yield (
+            f"{requeue_advice(limited)} of their rate_limit. Without it they would start as soon "
+            "as the lock is free"
+        )
+    if waiting and (most := app.conf.get("worker_eta_task_limit")):
+        yield (
+            f"{requeue_advice(waiting)} the worker may hold no more than {most} messages back. "
+            "Raise worker_eta_task_limit if more runs wait at a time"
+        )
+
+
+def _may_wait(task: Any) -> bool:
+    """Whether the task's policy is "wait" or "join", or a callable that may choose them."""
+    options: LockOptions = task._singleton_options
+    return options.on_conflict in ("wait", "join") or callable(options.on_conflict)
+
+
+def _on_visibility(
+    worker: Any, tasks: Sequence[Any], visibility: float, names: Names
+) -> Iterator[str]:
+    """Warn of time limits and retry delays above the Redis broker's visibility timeout."""
+    setting = f"The visibility_timeout of broker_transport_options, {visibility:g} s, is below the"
+    late = [
+        task
+        for task in tasks
+        if task.acks_late and (task.time_limit or worker.time_limit or 0) > visibility
+    ]
+    if late:
+        yield (
+            f"{setting} time limit of {names(late)}. The broker would deliver the message of a "
+            "live run again. Set it above the longest time limit"
+        )
+    delayed = [task for task in tasks if (task.default_retry_delay or 0) > visibility]
+    if delayed:
+        yield (
+            f"{setting} default_retry_delay of {names(delayed)}. The broker would deliver a "
+            "message that waits for its eta again. Set it above the longest delay, eta and "
+            "countdown included"
+        )
+
+
+def _on_losses(app: Any, names: Names) -> Iterator[str]:
+    """Warn of tasks that cannot use "join", and of those that lose a run with a killed process."""
+    tasks = tasks_that_lock(app)
+    # With a limit, "join" is never possible, so there is nothing to mend.
+    exclusive = [task for task in tasks if task._singleton_options.lock_limit == 1]
+    unshared = [task for task in exclusive if task._singleton_options.why_no_join]
+    if unshared:
+        yield (
+            f"An on_conflict callable of {names(unshared)} must not return 'join', because "
+            f"{unshared[0]._singleton_options.why_no_join}"
+        )
+    lost = [task for task in tasks if task.acks_late and not task.reject_on_worker_lost]
+    if lost:
+        yield (
+            f"A run of {names(lost)} is lost if its process is killed, although it "
+            "acknowledges late. Set task_reject_on_worker_lost"
+        )
+
+
+def tasks_that_lock(app: Any) -> list[Any]:
+    """The tasks of the app that take locks, sorted by name."""
+    return [task for _, task in sorted(app.tasks.items()) if _locks(task)]
+
+
+def _locks(task: Any) -> bool:
+    """Whether this task takes a lock."""
+    return isinstance(getattr(task, "_singleton_options", None), LockOptions)
+
+
+def _names(tasks: Sequence[Any], most: int | None = None) -> str:
+    """The names of the first ``most`` tasks, and which command names the others."""
+    named = ", ".join(task.name for task in tasks[:most])
+    left = len(tasks) - (most or len(tasks))
+    return f"{named} and {left} more (celery singleton doctor names them)" if left > 0 else named

@@ -1,0 +1,318 @@
+"""What a worker's main process and the store tell each other about runs that are held back.
+
+The main process tells the store which runs it holds back. When the store hands a lock to one of
+them, it calls that run. Both happen in threads, so that the main loop never waits for the store:
+reports are background, and a thread of its own listens for calls while runs wait.
+
+Celery's timer repeats the reports. While the process dozes, the listener does so instead, between
+two of its waits. So a process that only waits needs one connection.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+
+from ...app.locks import AppLocks
+from ...errors import StoreError
+from ...escaping import logger_of
+from ...locking.store_lease import HEARTBEAT_INTERVAL
+from ...locking.stores.base import PLACE_LIVES, ROUSED, Doze, Parked, ParkedRun
+from ...mutexes import new_mutex
+from .dozes import EARLY, Dozes
+
+logger = logger_of(__name__)
+
+#: Seconds that a thread sleeps to leave the interpreter to the main loop, which may have a run to
+#: send to the pool.
+ASIDE = 0.002
+#: Seconds that a listener waits for a call while the process is alert.
+LISTEN_FOR = 1.0
+#: Seconds for which a listener leaves its connection to a report, at most.
+DEAF_FOR = 0.25
+#: Seconds. A report that takes longer to fail has met a silent server, and not a refusal.
+REFUSED_WITHIN = 0.1
+#: Seconds without a refusal by the store, after which the next one is logged as a warning again.
+WARNS_AGAIN_AFTER = 60.0
+
+
+class WaitReporter:
+    """Reports to the store which runs one process holds back, and hears when it calls one of them.
+
+    Args:
+        locks: The app's locks.
+        mailbox: Names this process to the store, which sends its calls there.
+        waiting: Given a lock key, returns the first runs that wait for the lock here; whether
+            another run of this process has just gone to take it; and how many wait here in all.
+        on_handover: Called in a thread when the store has handed a lock to a run that waits here.
+            Gets the lock key, and the owner token of that run.
+        worker: The Celery node name, for people.
+        is_solo: Whether bodies run in the main loop, so that Celery's timer often stands still.
+
+    Attributes:
+        dozes: For which locks no report is due. End a doze when its waiting runs change.
+    """
+
+    def __init__(
+        self,
+        locks: AppLocks,
+        process_name: str,
+        waiting: Callable[[str], tuple[Sequence[ParkedRun], bool, int]],
+        on_handover: Callable[[str, str], None],
+        worker: str = "",
+        is_solo: bool = False,
+    ) -> None:
+        self._store, self._background = locks.store, locks.background
+        self._process_name = process_name
+        self._waiting = waiting
+        self._on_handover = on_handover
+        self._worker = worker
+        #: Lock key for which runs wait here → the box in which the store calls them.
+        self._boxes: dict[str, str] = {}
+        #: Lock keys that the next report to the store has to cover.
+        self._unreported: set[str] = set()
+        #: Boxes with a listener thread. The thread starts with the first lock key of its box, and
+        #: ends after the last.
+        self._boxes_with_listener: set[str] = set()
+        self._mutex = new_mutex()
+        self._is_over = False
+        self.dozes = Dozes(time.monotonic)
+        #: When Celery's timer has last called :meth:`heartbeat`.
+        self._heartbeat_at = time.monotonic()
+        #: Lock key → seconds in all, up to now, for which no run could get the lock; and since when
+        #: that is so again, or ``None`` if runs can get it now.
+        self._out_of_reach: dict[str, tuple[float, float | None]] = {}
+        #: Lock key → when the store has last granted a doze, if it has had no report since.
+        self._dozed_at: dict[str, float] = {}
+        self._needs_watchdog = is_solo
+        self._refused_at = -math.inf
+
+    def report(self, *keys: str) -> None:
+        """Have a thread report to the store which runs wait for these locks now."""
+        with self._mutex:
+            if not self._boxes:  # no run has waited, so Celery's timer had nothing to do
+                self._heartbeat_at = time.monotonic()
+            is_job_due = not self._unreported  # else a report is pending, and covers these too
+            self._unreported.update(keys)
+            unreported = self._unreported
+        if is_job_due and keys:
+            self._background.run(partial(self._report, unreported))
+
+    def heartbeat(self) -> None:
+        """Report waiting runs again where that is due, so that the store keeps them in line.
+
+        To be called every :data:`HEARTBEAT_INTERVAL` seconds.
+        """
+        self._heartbeat_at = time.monotonic()
+        self.report(*self.dozes.due(self._keys()))
+
+    def out_of_reach_for(self, key: str) -> float:
+        """Seconds in all for which the lock was paused, or its server away, while runs waited."""
+        seconds, since = self._out_of_reach.get(key, (0.0, None))
+        return seconds if since is None else seconds + time.monotonic() - since
+
+    def forget(self, key: str) -> None:
+        """Forget how long the lock was out of reach, because no run waits here for it any more."""
+        self._out_of_reach.pop(key, None)
+
+    def is_out_of_reach(self, key: str) -> bool:
+        """Whether the lock was paused, or its server away, at the last report."""
+        return self._out_of_reach.get(key, (0.0, None))[1] is not None
+
+    def decline(self, key: str, owner_token: str) -> None:
+        """Have the store pass on a lock that it handed to a run here which cannot take it.
+
+        The store hears this after all earlier reports, so it knows which runs wait here now. It
+        hears it before all later reports, which put the run back in line if it still waits.
+        """
+        with self._mutex:
+            self._unreported = set()  # a pending report comes too early to cover later ones
+        self._background.run(partial(self._store.decline, key, owner_token))
+
+    def close(self) -> None:
+        """Tell the store that no run waits here any more, and end the listeners."""
+        # From now on, each lock's report is: no first runs, none on its way, 0 in all.
+        self._is_over, self._waiting = True, lambda _: ((), False, 0)
+        self.report(*self._keys())
+
+    def _keys(self, box: str | None = None) -> list[str]:
+        """The locks for which runs wait here: all, or those of one box."""
+        with self._mutex:
+            boxes = self._boxes.copy()
+        return [key for key, its_box in boxes.items() if box in (None, its_box)]
+
+    def _report(self, keys: set[str]) -> None:
+        """In a thread: report to the store which runs wait here for the locks that are due.
+
+        It sleeps first to leave the GIL to the main loop, which may have a run to send to the pool.
+        """
+        time.sleep(ASIDE)
+        with self._mutex:
+            if keys is self._unreported:
+                self._unreported = set()
+        reports = defaultdict(list)  # one server of a cluster may be away, and the others not
+        for key in keys:
+            may_doze = self.dozes.ask(key)  # first, so that a later change of the runs ends it
+            parked = Parked(key, self._process_name, self._worker, os.getpid(), *self._waiting(key))
+            reports[self._store.server_of(key), may_doze].append(parked)
+            with self._mutex:
+                self._boxes.pop(key, None)
+                if parked.runs:
+                    self._boxes[key] = self._store.box_of(self._process_name, key)
+        for (_, may_doze), together in reports.items():
+            self._send_report(together, may_doze)
+            for each in together:  # only now, so that the listener gets the report's connection
+                self._listen_for(each.key)
+
+    def _send_report(self, parked: Sequence[Parked], may_doze: bool) -> None:
+        """Report waiting runs to one server of the store, and time how long locks are out of reach.
+
+        A lock is out of reach while an operator has paused it, or its server does not answer. If
+        the process has dozed, a silent server may have been away since the last report.
+        """
+        asked_at = time.monotonic()
+        dozed_at = {each.key: self._dozed_at.pop(each.key, asked_at) for each in parked}
+        dozes: Mapping[str, Doze] = {}
+        try:
+            if may_doze:
+                dozes = self._store.park_and_doze(parked)
+                out_of_reach = {key: asked_at for key, doze in dozes.items() if doze.is_paused}
+            else:
+                out_of_reach = dict.fromkeys(self._store.park(parked) or (), asked_at)
+        except StoreError as error:
+            self._log(error)
+            is_silent = time.monotonic() - asked_at > REFUSED_WITHIN
+            out_of_reach = dozed_at if is_silent else dict.fromkeys(dozed_at, asked_at)
+        for key in dozed_at:
+            doze = dozes.get(key, Doze())
+            self.dozes.begin(key, doze)
+            if doze.seconds:
+                self._dozed_at[key] = asked_at
+            seconds, since = self._out_of_reach.get(key, (0.0, None))
+            if key in out_of_reach:
+                self._out_of_reach[key] = seconds, out_of_reach[key] if since is None else since
+            elif since is not None:
+                self._out_of_reach[key] = self.out_of_reach_for(key), None
+
+    def _log(self, error: StoreError) -> None:
+        """Log that the store has not taken a report, or does not let this process listen.
+
+        A refusal is a warning, once. Unlike an outage, it may not end by itself, and may concern
+        nothing else: then runs would wait beside a free lock, and no other line would say why.
+        """
+        is_new = error.is_refused and time.monotonic() - self._refused_at > WARNS_AGAIN_AFTER
+        if error.is_refused:
+            self._refused_at = time.monotonic()
+        if is_new:
+            logger.warning(
+                "%s. While it refuses, runs that wait in this worker are not started when their "
+                "lock is free. If this Redis was split into shards, restart the worker",
+                error,
+            )
+        else:
+            logger.debug("%s; those who are held back wait until it does", error)
+
+    def _listen_for(self, key: str) -> None:
+        """If runs wait here for this lock, listen for the store to hand it to one of them.
+
+        Several locks may share a box. Each box has one thread, which ends when no lock needs it.
+        """
+        with self._mutex:
+            box = self._boxes.get(key)
+            if box is None or box in self._boxes_with_listener:
+                return
+            self._boxes_with_listener.add(box)
+            needs_watchdog, self._needs_watchdog = self._needs_watchdog, False
+        if needs_watchdog:
+            threading.Thread(target=self._watch, name="singleton-watchdog", daemon=True).start()
+        listen = partial(self._listen, box)
+        threading.Thread(target=listen, name="singleton-parking", daemon=True).start()
+
+    def _watch(self) -> None:
+        """A thread's loop: while a body blocks the main loop, give up the places of all dozes.
+
+        Else the store would hand locks to runs that cannot start. Their next report puts them back.
+        """
+        while not self._is_over:
+            left = self._heartbeat_at + PLACE_LIVES - time.monotonic()
+            if left <= 0 and self._dozed_at:
+                self._background.run(self._step_aside)
+            time.sleep(left if left > 0 else PLACE_LIVES)
+
+    def _step_aside(self) -> None:
+        """In a thread: leave the lines in which this process dozes."""
+        keys, self._dozed_at = self._dozed_at, {}
+        for key in keys:
+            self.dozes.end(key)
+        with suppress(StoreError):
+            self._store.park([Parked(key, self._process_name, self._worker, 0, ()) for key in keys])
+
+    def _listen(self, box: str) -> None:
+        """A thread's loop: follow each word of the store that arrives in ``box``.
+
+        It ends when no run waits here for a lock of this box any more, or the mailbox is closed.
+        """
+        while not self._is_over:
+            try:
+                seconds = self._doze_on(box)
+                while not self._is_over and (call := self._store.await_call(box, seconds)):
+                    self._handle_wakeup(*call)
+                    seconds = LISTEN_FOR
+            except Exception as error:
+                if isinstance(error, StoreError):
+                    self._log(error)
+                else:
+                    logger.exception("A run was not called; its lock goes to the next in line")
+                for key in self._keys(box):  # a word may be lost, or the store has restarted
+                    self.dozes.end(key)
+                time.sleep(HEARTBEAT_INTERVAL)
+                self._report_between_waits(self.dozes.due(self._keys(box)))
+            with self._mutex:
+                if box not in self._boxes.values():
+                    self._boxes_with_listener.discard(box)
+                    return
+
+    def _handle_wakeup(self, key: str, word: str) -> None:
+        """End the doze for this lock. Pass on a hand-over, or the announcement of an expiry."""
+        self.dozes.end(key)
+        if word != ROUSED:
+            self._on_handover(key, word)
+            time.sleep(ASIDE)  # leave the GIL to the main loop, which starts the run
+
+    def _doze_on(self, box: str) -> float:
+        """Renew the dozes of this box if one is about to end. Returns how long to listen next."""
+        keys = self._keys(box)
+        left = self.dozes.left(keys)
+        if left is not None and left < EARLY / 2:
+            self._report_between_waits(self.dozes.half_over(keys))
+            left = self.dozes.left(keys)
+        return left if left and left > 0 else LISTEN_FOR
+
+    def _report_between_waits(self, keys: Sequence[str]) -> None:
+        """Have runs reported while the listener's connection is free.
+
+        Not if Celery's timer stands still: then no run could start, so the places are to lapse.
+        """
+        if keys and time.monotonic() - self._heartbeat_at < PLACE_LIVES:
+            is_prompt = self._background.run(partial(self._report_or_doze_on, keys)).wait(DEAF_FOR)
+            if is_prompt and self.dozes.due(keys):  # a report follows
+                self._background.run(lambda: None).wait(DEAF_FOR)
+
+    def _report_or_doze_on(self, keys: Sequence[str]) -> None:
+        """In a thread: have the store repeat dozes, and report the runs where it does not."""
+        asked_at, unreported = time.monotonic(), set(keys)
+        dozes = {key: doze for key in keys if (doze := self.dozes.of(key))}
+        with suppress(StoreError):  # the report meets the same error
+            for key, seconds in self._store.doze_on(self._process_name, dozes).items():
+                self.dozes.repeat(key, asked_at, seconds)
+                self._dozed_at[key] = asked_at
+                unreported.remove(key)
+        for key in unreported:
+            self.dozes.end(key)
+        self.report(*unreported)

@@ -1,0 +1,147 @@
+"""Looks at runs that have been held back for long, because their lock may never come.
+
+There are two cases:
+
+- The lock is kept for a run that has ended: Redis has restarted from an older snapshot, and does
+  not know the end. Then the first waiting run goes to the pool, asks for the lock again, and frees
+  it.
+- The lock is held by a run that has led to the waiting one, and may wait for its result. Then
+  neither of them ends. All that the worker can do is to log a warning.
+"""
+
+from __future__ import annotations
+
+import socket
+import time
+import weakref
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Any
+
+from ...app.events import LONG_WAIT, warn_of_circle
+from ...app.locks import AppLocks
+from ...app.orphans import KeptLock, is_orphaned
+from ...errors import Holder, StoreError
+from ...escaping import known_as, logger_of
+from ..forks import without_forks
+from ..received import bodies_of, parents_of
+from .dozes import Dozes
+
+logger = logger_of(__name__)
+
+#: How many locks are looked at in one go. Each may cost a round trip.
+MOST = 20
+
+
+class StallCheck:
+    """Looks at the locks for which runs of one worker have waited for long.
+
+    Args:
+        locks: The app's locks.
+        look_again: Called in a thread with a run that is to ask for its lock in a slot.
+        dozes: The dozes of this process, with the holders that the store has named.
+    """
+
+    def __init__(self, locks: AppLocks, look_again: Callable[[Any], object], dozes: Dozes) -> None:
+        self._locks, self._dozes = locks, dozes
+        self._look_again = look_again
+        self._due = time.monotonic() + LONG_WAIT
+        self._is_looking = False
+        #: Lock key → when it was looked at last.
+        self._seen: dict[str, float] = {}
+        #: Lock key → the holder that seemed to have ended, so that a waiting run was sent to ask
+        #: again. For each holder, one run is enough.
+        self._doubted: dict[str, str] = {}
+        #: Waiting runs for which the warning was logged.
+        self._warned: weakref.WeakSet[Any] = weakref.WeakSet()
+
+    @property
+    def is_due(self) -> bool:
+        """Whether it is time to check again the locks for which runs have waited for long."""
+        return time.monotonic() >= self._due
+
+    def look(self, waiting: Mapping[str, Sequence[Any]]) -> None:
+        """Have a thread check whether runs wait for these locks in vain.
+
+        It checks :data:`MOST` locks at a time, those first that were checked longest ago.
+
+        Args:
+            waiting: Lock key → the first runs that wait for it here.
+        """
+        now = time.monotonic()
+        self._due = now + LONG_WAIT
+        self._seen = {key: self._seen.get(key, 0.0) for key in waiting}
+        self._doubted = {key: each for key, each in self._doubted.items() if key in waiting}
+        if self._is_looking:
+            return  # the last look still waits for a server, and another would hold up more jobs
+        keys = sorted(waiting, key=self._seen.__getitem__)[:MOST]
+        self._seen.update(dict.fromkeys(keys, now))
+        if keys:
+            self._is_looking = True
+            self._locks.background.run(partial(self._look_at, {key: waiting[key] for key in keys}))
+
+    def _look_at(self, waiting: Mapping[str, Sequence[Any]]) -> None:
+        """In a thread: check for each lock's holder whether runs wait in vain.
+
+        The answer to a report names a holder, which may have left since. The store is asked only
+        if that holder is suspect, or each process of a large fleet would ask every few seconds.
+        """
+        try:
+            for key, requests in waiting.items():
+                doze = self._dozes.of(key)
+                if doze and not (doze.holder and self._waiting_in_vain(key, doze.holder, requests)):
+                    continue
+                if holder := self._locks.store.status(key).holder:
+                    self._judge(key, holder, requests)
+        except StoreError as error:
+            logger.debug("%s; long waits are looked at later", error)
+        finally:
+            self._is_looking = False
+
+    def _judge(self, key: str, holder: Holder, requests: Sequence[Any]) -> None:
+        """Act if ``requests`` may wait for ever for this holder's lock.
+
+        If the holder runs and is an ancestor of a waiting run, warn of a deadlock, once per run. If
+        the lock seems kept for a run that has ended, send the first waiting run to the pool, once
+        per holder. There, it asks for the lock again, and can free it.
+        """
+        for request in self._waiting_in_vain(key, holder, requests):
+            if holder.state == "held":
+                self._warned.add(request)
+                warn_of_circle(request.name, known_as(request.id), key, holder)
+            else:
+                self._doubted[key] = holder.task_id
+                self._look_again(request)
+
+    def _waiting_in_vain(self, key: str, holder: Holder, requests: Sequence[Any]) -> Sequence[Any]:
+        """The runs for which :meth:`_judge` has to act."""
+        if holder.state == "held":
+            return [run for run in requests if run not in self._warned and _has_led_to(holder, run)]
+        is_new_holder = self._doubted.get(key) != holder.task_id
+        return requests[:1] if is_new_holder and self._seems_over(key, holder, requests[0]) else ()
+
+    def _seems_over(self, key: str, holder: Holder, request: Any) -> bool:
+        """Whether the lock may be kept for a run that has ended.
+
+        That depends on whether the run stores its outcome, which ``holder`` does not show, so this
+        tries both. The waiting run learns it when it asks for the lock in a slot, and then decides.
+        """
+        with without_forks():
+            return any(
+                is_orphaned(
+                    self._locks,
+                    request.task,
+                    request.lock_options,
+                    KeptLock(key, holder, holder.since, is_stored),
+                )
+                for is_stored in (True, False)
+            )
+
+
+def _has_led_to(holder: Holder, request: Any) -> bool:
+    """Whether the holder has published the waiting run, directly or through other runs."""
+    ancestors = [each for each in (*parents_of(request), request.root_id) if each != request.id]
+    if holder.task_id:
+        return holder.task_id in map(known_as, ancestors)
+    # The lock was taken by hand, so only the process shows whether an ancestor's body did it.
+    return holder.worker == socket.gethostname() and holder.pid in bodies_of(ancestors)

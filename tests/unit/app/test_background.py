@@ -1,0 +1,117 @@
+"""The worker's main loop does not wait for the lock store."""
+
+from __future__ import annotations
+
+import os
+import threading
+
+import pytest
+
+from celery_singleton_lock.app import background
+from celery_singleton_lock.app.background import BackgroundJobs
+from celery_singleton_lock.mutexes import Bell
+
+LONG = 10.0
+
+
+@pytest.fixture(autouse=True)
+def short_wait(monkeypatch):
+    monkeypatch.setattr(background, "LONGEST_WAIT", 0.02)
+
+
+@pytest.fixture
+def runner():
+    return BackgroundJobs()
+
+
+@pytest.fixture
+def hang():
+    """What a store does that does not answer, until the test is over."""
+    answers = threading.Event()
+    yield lambda: answers.wait(LONG)
+    answers.set()
+
+
+def test_errands_are_run_in_their_order_in_another_thread(runner):
+    done = []
+
+    def note(number):
+        done.append((number, threading.current_thread() is threading.main_thread()))
+
+    for number in range(3):
+        last = runner.run(lambda number=number: note(number))
+
+    assert last.wait(LONG)
+    assert done == [(0, False), (1, False), (2, False)]
+
+
+def test_one_that_fails_is_logged_and_the_next_one_runs(runner, caplog):
+    def fail():
+        raise KeyError("a fault of ours")
+
+    runner.run(fail)
+
+    assert runner.run(lambda: None).wait(LONG)
+    assert "a fault of ours" in caplog.text
+
+
+def test_what_has_to_come_first_is_waited_for(runner, monkeypatch):
+    monkeypatch.setattr(background, "LONGEST_WAIT", LONG)
+    done = []
+
+    runner.run_first(lambda: done.append(1))
+
+    assert done == [1]
+
+
+def test_a_store_that_hangs_is_waited_for_once(runner, hang, monkeypatch):
+    waits = []
+    wait = Bell.wait
+
+    def count(self, seconds):
+        waits.append(seconds)
+        return wait(self, seconds)
+
+    monkeypatch.setattr(Bell, "wait", count)
+
+    for _ in range(100):
+        runner.run_first(hang)
+
+    assert len(waits) == 1
+
+
+def test_when_it_answers_again_it_is_waited_for_again(runner, monkeypatch):
+    answers = threading.Event()
+    runner.run_first(lambda: answers.wait(LONG))
+    assert not runner._is_prompt
+
+    monkeypatch.setattr(background, "LONGEST_WAIT", LONG)
+    answers.set()
+
+    assert runner.run(lambda: None).wait(LONG)
+    runner.run_first(lambda: None)
+    assert runner._is_prompt
+
+
+def test_a_process_that_ends_waits_for_what_is_not_told_yet(runner, monkeypatch):
+    started, answers, told = threading.Event(), threading.Event(), []
+    runner.run(lambda: started.set() or told.append(answers.wait(LONG)))
+    assert started.wait(LONG)
+    monkeypatch.setattr(background, "LONGEST_FAREWELL", 0.01)
+
+    runner.finish()  # not for ever
+    assert not told
+    answers.set()
+    monkeypatch.setattr(background, "LONGEST_FAREWELL", LONG)
+    runner.finish()
+
+    assert told == [True]
+
+
+def test_a_forked_child_waits_for_nothing_of_its_parents(runner, hang, monkeypatch):
+    runner.run(hang)
+    pid = os.getpid()
+    monkeypatch.setattr(os, "getpid", lambda: pid + 1)
+    monkeypatch.setattr(Bell, "wait", lambda *_: pytest.fail("it waited"))
+
+    runner.finish()

@@ -1,0 +1,552 @@
+"""What a delivery that meets a held lock asks the store, and what it takes back to its queue."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import replace
+from datetime import datetime, timedelta, timezone
+from typing import Any, NamedTuple
+from uuid import uuid4
+
+import pytest
+from celery import Celery, states
+from celery.app.trace import build_tracer
+from celery.backends.cache import DummyClient
+
+from celery_singleton_lock import SingletonTask, lock_refused
+from celery_singleton_lock.app.locks import AppLocks
+from celery_singleton_lock.body import conflict as contender
+from celery_singleton_lock.callers import canvas as followers
+from celery_singleton_lock.locking.stores.base import (
+    MOST_PASSES,
+    PLACE_LIVES,
+    Claimant,
+    LockRequest,
+    Place,
+)
+from celery_singleton_lock.messages.headers import HEADER, PINNED_KEY, Waiting
+from delivered import delivered
+from hearing import hearing
+
+OTHER = Claimant("other", "celery@there", 12)
+
+
+class Fate(NamedTuple):
+    """What became of a delivery.
+
+    Attributes:
+        state: As Celery stores it, or IGNORED.
+        waiting: As the message that went back to the queue tells it, if one did.
+        asked: How often the store was asked.
+        refusals: What the signal told.
+    """
+
+    state: str | None
+    waiting: Waiting | None
+    asked: int
+    refusals: list[str]
+
+
+class SetsOnce(DummyClient):
+    """The client of Celery's backend in memory, which heeds ``nx``, as Redis does."""
+
+    def set(self, key, value, *args, nx=False, **options):
+        is_new = not nx or self.get(key) is None
+        if is_new:
+            super().set(key, value)
+        return is_new
+
+
+@pytest.fixture
+def app(store):
+    app = Celery("tests", broker="memory://", backend="cache+memory://", set_as_current=False)
+    app.conf.singleton_store_url = "memory://"
+    app.conf.task_default_queue = uuid4().hex  # a broker in memory is the whole process's
+    AppLocks.of(app).store = store
+    yield app
+    app.close()
+
+
+class Booking:
+    """A task, and a lock that another run has."""
+
+    def __init__(self, app: Celery, store: Any, **options: Any) -> None:
+        self._app, self._store = app, store
+        self.task = app.task(base=SingletonTask, name="book", shared=False, **options)(book)
+        self.key = self.task._singleton_options.key("singleton:", (), {})
+        store.acquire(LockRequest(self.key, "other", 60.0, OTHER))
+
+    def deliver(
+        self, waiting: Waiting | None = None, how: dict[str, Any] | None = None, **request: Any
+    ) -> Fate:
+        """Run the task as a worker does that gets a message for it."""
+        headers = {HEADER: list(vars(waiting).values())} if waiting else {}
+        request = {"id": "mine", "headers": headers, "delivery_info": {}, **request}
+        request = delivered(self._app, request, **(how or {}))
+        self._store.asked = 0
+        with hearing(self._app, lock_refused) as told:
+            info = build_tracer("book", self.task, app=self._app)("mine", (), {}, request).info
+        state, refusals = info.state if info else states.SUCCESS, [each.event for each in told]
+        return Fate(state, self._sent(), self._store.asked, [each.outcome for each in refusals])
+
+    def _sent(self) -> Waiting | None:
+        name = self._app.conf.task_default_queue
+        with self._app.connection() as connection, connection.SimpleQueue(name) as queue:
+            if not queue.qsize():
+                return None
+            message = queue.get_nowait()
+            message.ack()
+            self.headers = message.headers
+            return Waiting(*message.headers[HEADER])
+
+    def new_one_is_let_in(self) -> bool:
+        """Whether somebody who stands nowhere gets the lock now."""
+        return self._store.acquire(LockRequest(self.key, "new", 60.0, OTHER)).is_acquired
+
+
+def book():
+    return "booked"
+
+
+@pytest.fixture
+def new_booking(app, store):
+    return lambda **options: Booking(app, store, **options)
+
+
+@pytest.mark.parametrize("policy", ["skip", "fail"])
+def test_who_is_sent_away_asks_once_and_stands_nowhere(new_booking, store, clock, policy):
+    booking = new_booking(on_conflict=policy)
+
+    fate = booking.deliver()
+    clock.advance(0.01)
+    store.release(booking.key, "other")
+
+    assert (fate.asked, fate.refusals, fate.waiting) == (1, [policy], None)
+    assert booking.new_one_is_let_in()
+
+
+def test_nobody_waits_in_a_slot_for_a_lock_that_is_kept_after_its_run(new_booking, store):
+    booking = new_booking(on_conflict="skip")
+    booking.task.backend.store_result("other", None, states.SUCCESS)
+    store.release(booking.key, "other", at_least_for=60.0)
+
+    assert booking.deliver().asked == 1
+
+
+def test_who_goes_back_asks_once_and_takes_its_place_along(new_booking, store, clock):
+    booking = new_booking(on_conflict="wait")
+
+    fate = booking.deliver()
+    clock.advance(1.0)  # it is due by now
+    store.release(booking.key, "other")
+
+    assert (fate.asked, fate.refusals) == (1, ["wait"])
+    assert fate.waiting.place > 0
+    assert not booking.new_one_is_let_in()
+    assert booking.deliver(fate.waiting).state == states.SUCCESS
+
+
+def test_who_has_gone_without_its_lock_for_too_long_leaves_the_line(new_booking, store, clock):
+    booking = new_booking(on_conflict="wait", lock_wait_timeout=1)
+    first = booking.deliver()
+
+    fate = booking.deliver(replace(first.waiting, since=1.0))
+    clock.advance(0.2)
+    store.release(booking.key, "other")
+
+    assert (fate.state, fate.refusals) == (states.FAILURE, ["fail"])
+    assert booking.new_one_is_let_in()
+
+
+def test_who_comes_back_stands_where_it_stood(new_booking, store, clock):
+    booking = new_booking(on_conflict="wait")
+    first = booking.deliver()
+    clock.advance(1.0)
+
+    again = booking.deliver(first.waiting)
+
+    assert again.waiting.place == first.waiting.place
+    assert again.waiting.requeues == 2
+
+
+def test_a_retry_goes_back_with_a_place_whatever_its_policy(new_booking):
+    fate = new_booking(on_conflict="skip").deliver(retries=1)
+
+    assert (fate.asked, fate.refusals) == (1, ["wait"])
+    assert fate.waiting.place > 0
+
+
+def test_a_callable_is_asked_once_and_its_run_takes_a_place_when_it_has_answered(new_booking):
+    conflicts = []
+
+    def decide(conflict):
+        conflicts.append(conflict)
+        return "wait"
+
+    fate = new_booking(on_conflict=decide).deliver()
+
+    assert (fate.asked, fate.refusals) == (2, ["wait"])
+    assert fate.waiting.place > 0
+    assert [each.holder.task_id for each in conflicts] == ["other"]
+
+
+@pytest.mark.parametrize("ancestor", ["parent_id", "root_id"])
+def test_a_run_that_its_holder_has_led_to_says_once_that_it_may_wait_for_ever(
+    new_booking, caplog, ancestor
+):
+    booking, long_ago = new_booking(on_conflict="wait"), time.time() - 60
+    waiting = Waiting(since=long_ago, requeues=3, logged="wait")
+
+    waiting = booking.deliver(waiting, **{ancestor: "other"}).waiting
+    again = booking.deliver(waiting, **{ancestor: "other"})
+
+    (warning,) = (each for each in caplog.messages if "that run has led to it" in each)
+    assert "which is held by task other on celery@there" in warning
+    assert again.refusals == []
+
+
+def test_a_run_that_is_its_own_holder_takes_no_place(new_booking, store):
+    booking = new_booking(on_conflict="wait")
+    store.release(booking.key, "other")
+    store.acquire(LockRequest(booking.key, "first copy", 60.0, OTHER._replace(task_id="mine")))
+
+    fate = booking.deliver()
+
+    assert (fate.asked, fate.refusals, fate.waiting.place) == (1, ["wait"], 0)
+
+
+def test_a_run_that_finds_the_lock_free_as_it_is_about_to_go_back_runs(
+    new_booking, store, monkeypatch
+):
+    def decide(conflict):
+        store.release(conflict.lock_key, "other")
+        return "wait"
+
+    fate = new_booking(on_conflict=decide).deliver()
+
+    assert (fate.state, fate.waiting) == (states.SUCCESS, None)
+
+
+@pytest.fixture
+def often_passed(new_booking, store, has_time):
+    """A booking that has seen others let in often enough, and what it says of itself."""
+    booking = new_booking(on_conflict="wait")
+    place = store.acquire(
+        LockRequest(booking.key, "mine", 60.0, OTHER._replace(task_id="mine"), Place())
+    ).place
+    for _ in range(MOST_PASSES):
+        store._count_served(booking.key, True)
+    return booking, Waiting(since=1.0, requeues=1, place=place.number)
+
+
+CALLED = {"was_woken_without_slot": True}
+
+
+def test_a_run_that_was_called_waits_in_its_slot_for_a_moment(often_passed, store, monkeypatch):
+    booking, waiting = often_passed
+
+    def await_turn(key, place, seconds):
+        store.release(key, "other")
+
+    monkeypatch.setattr(store, "await_turn", await_turn)
+    fate = booking.deliver(waiting, CALLED)
+
+    assert (fate.state, fate.waiting) == (states.SUCCESS, None)
+
+
+@pytest.mark.parametrize("sent", [{}, {"parent_id": "other"}], ids=["any", "its holder's child"])
+@pytest.mark.parametrize("is_new", [True, False])
+@pytest.mark.parametrize("can_be_parked", [True, False])
+def test_no_other_run_of_a_backlog_waits_in_its_slot(often_passed, is_new, can_be_parked, sent):
+    booking, waiting = often_passed
+    how = {"number": 2**52, "can_be_parked": can_be_parked}
+
+    fate = booking.deliver(None if is_new else waiting, how, **sent)
+
+    assert (fate.state, fate.asked) == (states.IGNORED, 1)
+
+
+def test_of_a_burst_from_a_holder_that_goes_on_only_one_call_waits_for_it(new_booking, monkeypatch):
+    def waits(seconds):
+        how = {"message_id": f"{round(seconds * 1_000_000):014x}{0:018x}"}
+        return booking.deliver(how=how, parent_id="other").asked > 1
+
+    monkeypatch.setattr(contender, "LONGEST_STAY", 0.2)
+    booking = new_booking(on_conflict="skip")
+
+    assert [waits(seconds) for seconds in (7.0, 7.01, 7.02, 9.0)] == [True, False, False, True]
+
+
+def test_a_new_run_that_polls_has_not_been_passed_by_earlier_ones(often_passed):
+    booking, _ = often_passed
+
+    assert booking.deliver(how={"number": 2**52}).waiting.served == MOST_PASSES
+
+
+def test_the_lock_waits_for_a_run_that_is_late_from_its_queue_again(often_passed, store, clock):
+    booking, waiting = often_passed
+    late = {"headers": {"eta": (datetime.now(timezone.utc) - timedelta(seconds=12)).isoformat()}}
+
+    waiting = booking.deliver(booking.deliver(waiting, late).waiting, late).waiting
+    store.release(booking.key, "other")
+    clock.advance(12.0)
+
+    assert not booking.new_one_is_let_in()
+    assert booking.deliver(waiting, late).state == states.SUCCESS
+
+
+def test_nobody_stays_awake_for_a_lock_that_is_kept_for_a_retry(often_passed, store, monkeypatch):
+    booking, waiting = often_passed
+    store.hold(booking.key, "other", 60.0)
+    store.release(booking.key, "other")
+
+    def await_turn(key, place, seconds):
+        raise AssertionError("it must not wait")
+
+    monkeypatch.setattr(store, "await_turn", await_turn)
+    fate = booking.deliver(waiting, CALLED)
+
+    assert (fate.state, fate.waiting.place) == (states.IGNORED, waiting.place)
+
+
+def test_who_stays_awake_goes_when_another_copy_of_its_message_has_the_lock(
+    often_passed, store, monkeypatch
+):
+    booking, waiting = often_passed
+
+    def await_turn(key, place, seconds):
+        store.lose_data()
+        store.acquire(LockRequest(key, "copy", 60.0, OTHER._replace(task_id="mine")))
+
+    monkeypatch.setattr(store, "await_turn", await_turn)
+    fate = booking.deliver(waiting, CALLED)
+
+    assert (fate.state, fate.asked) == (states.IGNORED, 4)  # three times, and the copy once
+
+
+def test_who_was_called_in_vain_and_is_held_back_again_leaves_no_place_in_its_queue(
+    new_booking, store, clock, monkeypatch
+):
+    monkeypatch.setattr(contender, "LONGEST_STAY", 0.001)
+    booking = new_booking(on_conflict="wait")
+
+    fate = booking.deliver(how={"number": 7, "can_be_parked": True, "was_woken_without_slot": True})
+    clock.advance(PLACE_LIVES)
+    store.release(booking.key, "other")
+
+    assert (fate.waiting.place, fate.waiting.missed_turns) == (7, 1)
+    assert booking.new_one_is_let_in()
+
+
+@pytest.mark.parametrize("policy", ["wait"])
+def test_time_behind_its_own_lock_is_no_waiting(new_booking, store, policy):
+    booking = new_booking(on_conflict=policy, lock_wait_timeout=60)
+    store.lose_data()
+    store.acquire(LockRequest(booking.key, "copy", 60.0, OTHER._replace(task_id="mine")))
+
+    fate = booking.deliver(Waiting(since=1.0, requeues=9))
+
+    assert (fate.state, fate.waiting.since) == (states.IGNORED, None)
+
+
+@pytest.mark.parametrize("at_least_for", [None, 0.0, 60.0], ids=["held", "free", "kept"])
+@pytest.mark.parametrize(
+    "on_conflict", ["skip", "fail", "wait", "rerun", "join", lambda conflict: "skip"]
+)
+def test_a_paused_lock_sends_nobody_away_whatever_the_policy_says(
+    new_booking, store, on_conflict, at_least_for
+):
+    booking = new_booking(
+        on_conflict=on_conflict,
+        lock_wait_timeout=0.001,
+        acks_late=True,
+        reject_on_worker_lost=True,
+    )
+    if at_least_for is not None:
+        store.release(booking.key, "other", at_least_for)
+    store.pause(booking.key, "ann", 7, 60.0)
+
+    fate = booking.deliver()
+
+    assert (fate.state, fate.waiting.since, set(fate.refusals)) == (states.IGNORED, None, {"wait"})
+    store.force_release(booking.key, store.holder(booking.key))
+    store.resume(booking.key)
+    assert booking.deliver(fate.waiting).state == states.SUCCESS
+
+
+def test_a_run_keeps_its_place_as_often_as_it_meets_a_pause(new_booking, store):
+    booking = new_booking(on_conflict="skip")
+    store.release(booking.key, "other")
+    store.pause(booking.key, "ann", 7, 60.0)
+    how = {"can_be_parked": True}
+
+    first = booking.deliver(how=how)
+    again = booking.deliver(first.waiting, how=how)
+
+    assert (first.state, again.state) == (states.IGNORED, states.IGNORED)
+    assert again.waiting.place == first.waiting.place > 0
+
+
+@pytest.fixture
+def new_link(app):
+    """Makes results of tasks that are to follow a run."""
+    return lambda: app.AsyncResult(str(uuid4()))
+
+
+@pytest.mark.parametrize("answer", ["ignore", KeyError("sku")], ids=["no policy", "an error"])
+def test_a_callable_that_answers_with_no_policy_fails_its_run_and_who_would_have_followed(
+    new_booking, new_link, answer
+):
+    def on_conflict(conflict):
+        if isinstance(answer, Exception):
+            raise answer
+        return answer
+
+    booking, link = new_booking(on_conflict=on_conflict), new_link()
+
+    fate = booking.deliver(callbacks=[booking.task.si().set(task_id=link.id)])
+
+    assert (fate.state, link.state) == (states.FAILURE, states.FAILURE)
+
+
+def test_one_outcome_that_cannot_be_stored_does_not_keep_the_others_from_theirs(
+    new_booking, new_link, app, monkeypatch
+):
+    booking, first, second = new_booking(on_conflict="skip"), new_link(), new_link()
+    store_result = app.backend.store_result
+
+    def store_all_but_the_first(task_id, *args, **kwargs):
+        if task_id == first.id:
+            raise OSError("no space left")
+        return store_result(task_id, *args, **kwargs)
+
+    monkeypatch.setattr(app.backend, "store_result", store_all_but_the_first)
+    fate = booking.deliver(
+        callbacks=[booking.task.si().set(task_id=link.id) for link in (first, second)]
+    )
+
+    assert (fate.state, first.state) == (states.IGNORED, states.PENDING)
+    assert second.state == states.REVOKED
+
+
+@pytest.mark.parametrize(
+    ("options", "called_with", "state"),
+    [
+        ({"ignore_result": True}, {}, states.PENDING),
+        ({"ignore_result": True, "store_errors_even_if_ignored": True}, {}, states.REVOKED),
+        ({}, {"ignore_result": True}, states.PENDING),
+        ({"store_errors_even_if_ignored": True}, {"ignore_result": True}, states.REVOKED),
+    ],
+)
+def test_a_skipped_run_whose_result_is_ignored_is_stored_if_errors_are(
+    new_booking, app, options, called_with, state
+):
+    booking = new_booking(on_conflict="skip", **options)
+    app.backend.client.cache.clear()  # it is the whole process's
+
+    booking.deliver(**called_with)
+
+    assert app.AsyncResult("mine").state == state
+
+
+def test_what_follows_one_that_has_failed_already_is_told_and_what_follows_a_success_is_not(
+    new_booking, new_link, app
+):
+    booking, ends = new_booking(on_conflict="skip"), {}
+    for state, result in {states.FAILURE: KeyError("sku"), states.SUCCESS: "anvil"}.items():
+        member, body = new_link(), new_link()
+        app.backend.store_result(member.id, result, state)
+        chord = booking.task.si().set(task_id=body.id)
+        booking.deliver(callbacks=[booking.task.si().set(task_id=member.id, chord=chord)])
+        ends[state] = body.state
+
+    assert ends == {states.FAILURE: states.FAILURE, states.SUCCESS: states.PENDING}
+
+
+def test_a_chord_is_told_of_its_part_when_all_is_stored_and_once(
+    new_booking, new_link, app, monkeypatch
+):
+    booking, member, inner, outer = new_booking(on_conflict="skip"), *(new_link() for _ in "123")
+    told = []
+
+    def note(request, state, result):
+        told.append((request.id, inner.state, outer.state))
+
+    monkeypatch.setattr(app.backend, "on_chord_part_return", note)
+    outer_body = booking.task.si().set(task_id=outer.id)
+    inner_body = booking.task.si().set(task_id=inner.id, chord=outer_body)
+    booking.deliver(chain=[booking.task.si().set(task_id=member.id, chord=inner_body)])
+
+    failed = states.FAILURE
+    assert told == [(member.id, failed, failed), (inner.id, failed, failed)]
+
+
+def test_a_chord_is_told_once_of_a_part_for_which_two_ended_at_the_same_moment(
+    new_booking, new_link, app, monkeypatch
+):
+    # Given two in the header of a chord within a chord, of which neither saw what the other stored
+    booking, inner, outer = new_booking(on_conflict="skip"), new_link(), new_link()
+    told = []
+    monkeypatch.setattr(app.backend, "on_chord_part_return", lambda part, *_: told.append(part.id))
+    monkeypatch.setattr(app.backend, "client", SetsOnce())
+    monkeypatch.setattr(followers, "stored_state", lambda *_: states.PENDING)
+    outer_body = booking.task.si().set(task_id=outer.id)
+    inner_body = booking.task.si().set(task_id=inner.id, group_id="header", chord=outer_body)
+
+    for _ in range(2):
+        booking.deliver(chord=inner_body)
+
+    assert told.count(inner.id) == 1
+
+
+def test_steps_that_follow_the_body_of_a_chord_are_told(new_booking, new_link):
+    booking, body, next_step = new_booking(on_conflict="skip"), new_link(), new_link()
+    after = booking.task.si().set(task_id=next_step.id)
+
+    booking.deliver(chord=booking.task.si().set(task_id=body.id, chain=[after]))
+
+    assert (body.state, next_step.state) == (states.FAILURE, states.FAILURE)
+
+
+def test_the_outcome_of_who_has_had_its_turn_already_stays(new_booking, new_link, app):
+    booking, link = new_booking(on_conflict="skip"), new_link()
+    app.backend.store_result(link.id, KeyError("sku"), states.FAILURE)
+
+    booking.deliver(callbacks=[booking.task.si().set(task_id=link.id)])
+
+    assert link.state == states.FAILURE
+
+
+@pytest.mark.filterwarnings("ignore:.*newest update is lost")
+@pytest.mark.parametrize(
+    ("policy", "hold", "left", "countdown"),
+    [
+        ("wait", 60.0, 30.0, 4.0),
+        ("wait", 60.0, 1.0, 1.0),
+        ("wait", 1.0, 0.5, 3.5),
+        ("rerun", 60.0, 30.0, 4.0),
+        ("rerun", 1.0, 0.5, 0.4),  # a last look whether it is still the newest
+        ("rerun", 1.0, 0.1, 0.1),
+    ],
+)
+def test_a_run_that_no_worker_calls_is_back_when_a_minimum_hold_ends(
+    new_booking, store, monkeypatch, policy, hold, left, countdown
+):
+    booking, asked = new_booking(on_conflict=policy, lock_min_hold_from_start=hold), []
+    store.release(booking.key, "other", at_least_for=left)
+    requeue = contender.requeue
+    monkeypatch.setattr("celery_singleton_lock.body.run.requeue_delay", lambda _: 4.0)
+    monkeypatch.setattr(contender, "requeue", lambda *args: asked.append(args[1]) or requeue(*args))
+
+    booking.deliver()
+
+    assert asked == [pytest.approx(countdown, abs=0.01)]
+
+
+def test_a_run_takes_a_key_along_that_its_main_process_cannot_derive(new_booking):
+    booking = new_booking(on_conflict="wait", lock_args=lambda: "acme")
+
+    booking.deliver(how={"can_be_parked": True})
+
+    assert f"singleton:{booking.headers[PINNED_KEY]}" == booking.key
+    assert booking.headers["eta"] is None

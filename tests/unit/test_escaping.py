@@ -1,0 +1,36 @@
+"""What users have sent stays text."""
+
+from __future__ import annotations
+
+import logging
+
+import pytest
+
+from celery_singleton_lock.errors import Holder
+from celery_singleton_lock.escaping import logger_of, plain
+
+#: What somebody may have put into a task id, and how it is shown.
+TEXTS = {
+    "order 7 für Zoë 漢字": "order 7 für Zoë 漢字",
+    "7\nshop.pay:0d5f  held": "7\\nshop.pay:0d5f  held",
+    "\x1b]0;another title\x07": "\\x1b]0;another title\\x07",
+    "\u202etxt.exe": "\\u202etxt.exe",
+    "zero\u200bwidth": "zero\\u200bwidth",
+    "half a pair \ud83d": "half a pair \\ud83d",
+    "\U000e0041": "\\U000e0041",
+}
+
+
+@pytest.mark.parametrize(("text", "shown"), TEXTS.items())
+def test_text_has_one_line_and_all_of_it_is_seen(text, shown):
+    assert plain(text) == shown
+    assert shown in str(Holder(text, "celery@here", 7, 0.0, 1))
+    assert shown in str(Holder("", text, 7, 0.0, 0, state="paused"))
+
+
+@pytest.mark.parametrize(("text", "shown"), TEXTS.items())
+def test_a_log_line_is_one_line(caplog, text, shown):
+    with caplog.at_level(logging.INFO):
+        logger_of("celery_singleton_lock.here").info("Task %s: %s, %.1f s", text, OSError(text), 7)
+
+    assert caplog.messages == [f"Task {shown}: {shown}, 7.0 s"]

@@ -1,0 +1,80 @@
+"""What the main process keeps of the runs that did not go back to their queue."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+from celery import Celery
+
+from celery_singleton_lock.messages.delivery import Delivery
+from celery_singleton_lock.messages.requeueing import RequeueError
+from celery_singleton_lock.worker import local_redelivery as keeping
+from celery_singleton_lock.worker.local_redelivery import LocalRedelivery
+
+
+def new_request(channel, is_acknowledged, **more):
+    return SimpleNamespace(
+        message=SimpleNamespace(
+            channel=channel, headers={"task": "order"}, properties={}, delivery_info={}
+        ),
+        acknowledged=is_acknowledged,
+        delivery=Delivery("token", queue="orders"),
+        **{"id": "one", "name": "order", "args": (), "kwargs": {}, **more},
+    )
+
+
+@pytest.mark.parametrize(
+    ("is_acknowledged", "is_old", "is_kept"),
+    [(False, False, True), (False, True, False), (True, True, True)],
+    ids=["unacknowledged", "over a lost connection", "acknowledged, over a lost connection"],
+)
+def test_what_the_broker_delivers_again_is_not_kept(is_acknowledged, is_old, is_kept):
+    soon = []
+    consumer = SimpleNamespace(
+        connection=SimpleNamespace(connected=True),
+        task_consumer=SimpleNamespace(channel="new"),
+        call_soon=soon.append,
+    )
+    channel = "old" if is_old else "new"
+
+    LocalRedelivery(consumer).accept(new_request(channel, is_acknowledged), {"eta": None})
+
+    assert bool(soon) is is_kept
+
+
+@pytest.mark.parametrize("has_begun", [False, True], ids=["waits", "has begun"])
+def test_over_a_new_connection_it_is_received_again_until_it_has_begun(has_begun):
+    soon, received = [], []
+    tasks = SimpleNamespace(channel="new", on_message=received.append)
+    app = Celery(set_as_current=False, changes={"singleton_store_url": "memory://"})
+    redelivery = LocalRedelivery(
+        SimpleNamespace(task_consumer=tasks, call_soon=soon.append, app=app)
+    )
+    request = new_request("old", True)
+    request.message.acknowledged = True
+    redelivery.accept(request, {})
+    soon.clear()
+
+    redelivery.connect()
+    if has_begun:  # in a thread
+        redelivery.forget(request)
+    soon.pop()()
+
+    assert received == [request.message][has_begun:]
+
+
+def test_a_worker_that_stops_gives_back_each_run_that_it_can(monkeypatch, caplog):
+    # Given a result backend that is away, too
+    failures = Mock(side_effect=ConnectionError("away"))
+    redelivery = LocalRedelivery(SimpleNamespace(app=None, call_soon=Mock()))
+    runs = [new_request("new", True, on_failure=failures) for _ in range(3)]
+    for each in runs:
+        redelivery.accept(each, {})
+    monkeypatch.setattr(keeping, "send", Mock(side_effect=RequeueError))
+
+    redelivery.close()
+
+    assert failures.call_count == 3
+    assert sum("is lost" in each.message for each in caplog.records) == 3

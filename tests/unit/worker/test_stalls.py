@@ -1,0 +1,104 @@
+"""Runs that wait for long: what is looked at, and what is said."""
+
+from __future__ import annotations
+
+import os
+import socket
+from dataclasses import replace
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+
+from celery_singleton_lock.errors import Holder, StoreError
+from celery_singleton_lock.locking.stores.base import Claimant, Doze, LockRequest
+from celery_singleton_lock.locking.stores.memory import MemoryStore
+from celery_singleton_lock.worker.received import note_received, parents_of
+from celery_singleton_lock.worker.waiting import stalls as long_waits
+from celery_singleton_lock.worker.waiting.dozes import Dozes
+from celery_singleton_lock.worker.waiting.stalls import StallCheck
+
+KEY = "singleton:{7}:1:report:42"
+
+
+class Request:
+    """Of a run that a worker has received."""
+
+    name, worker_pid = "report", None
+
+    def __init__(self, task_id, parent_id=None, root_id=None):
+        self.id, self.parent_id, self.root_id = task_id, parent_id, root_id or task_id
+
+
+def holder(task_id, worker="celery@here", pid=7):
+    return Holder(task_id, worker, pid, 0.0, 1, state="held")
+
+
+@pytest.fixture
+def family():
+    """A run, what it has published, and what that has."""
+    found = [Request("a"), Request("b", "a", "a"), Request("c", "b", "a")]
+    for each in found:
+        note_received(each)
+    return found
+
+
+def test_a_run_knows_who_has_led_to_it(family):
+    assert parents_of(family[2]) == ["b", "a"]
+    assert [long_waits._has_led_to(holder(each), family[2]) for each in "abcx"] == [
+        True,
+        True,
+        False,  # another copy of its own message
+        False,
+    ]
+
+
+def test_a_lock_by_hand_may_be_of_a_body_that_has_led_to_it(family):
+    by_hand = holder("", socket.gethostname(), os.getpid())
+
+    assert long_waits._has_led_to(by_hand, family[2])
+    assert not long_waits._has_led_to(by_hand, family[0])  # nobody has published that one
+
+
+def test_while_a_server_hangs_nobody_asks_it_again_and_again(monkeypatch, family, caplog):
+    background, store, asked = [], MemoryStore(), []
+    store.acquire(LockRequest(KEY, "a", 60.0, Claimant("a", "celery@here", 7)))
+    locks = SimpleNamespace(store=store, background=SimpleNamespace(run=background.append))
+    waits, status = StallCheck(locks, asked.append, Dozes()), store.status
+
+    def hang(key):
+        raise StoreError("away")
+
+    store.status = hang
+    for _ in range(3):
+        waits.look({KEY: [family[1]], "other": [family[2]]})
+    assert len(background) == 1
+    background.pop()()
+    store.status = status
+    waits.look({KEY: [family[1]]})
+    background.pop()()
+    waits.look({KEY: [family[1]]})
+    background.pop()()
+
+    (warning,) = (each.message for each in caplog.records if each.levelname == "WARNING")
+    assert "Task report[b] waits for" in warning
+    assert asked == []
+
+
+@pytest.mark.parametrize(
+    ("named", "holds", "questions", "warnings"),
+    [("x", "x", 0, 0), ("a", "x", 1, 0), ("a", "a", 1, 1)],
+)
+def test_a_process_that_dozes_asks_only_about_a_suspect_holder(
+    family, caplog, named, holds, questions, warnings
+):
+    store, dozes = MemoryStore(), Dozes()
+    store.acquire(LockRequest(KEY, "a", 60.0, Claimant(holds, "celery@here", 7)))
+    dozes.ask(KEY)
+    dozes.begin(KEY, Doze(8.0, holder=replace(store.holder(KEY), task_id=named)))
+    store.status = Mock(wraps=store.status)
+    locks = SimpleNamespace(store=store, background=SimpleNamespace(run=lambda job: job()))
+
+    StallCheck(locks, Mock(), dozes).look({KEY: [family[1]]})
+
+    assert (store.status.call_count, caplog.text.count("has led to")) == (questions, warnings)

@@ -1,0 +1,190 @@
+"""What a worker says when it starts: what is legal, and will bite."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import pytest
+from celery import Celery, Task
+from celery.concurrency import prefork
+from kombu import Queue
+
+from celery_singleton_lock import SingletonTask
+from celery_singleton_lock.worker.startup_warnings import on_tasks
+
+
+@pytest.fixture
+def app():
+    return Celery("advice", set_as_current=False, broker="redis://localhost:1", changes={})
+
+
+def said(app, time_limit=None, soft_time_limit=None, pool_cls=prefork.TaskPool):
+    limits = {"time_limit": time_limit, "soft_time_limit": soft_time_limit}
+    worker = SimpleNamespace(app=app, pool_cls=pool_cls, **limits)
+    return list(on_tasks(worker))
+
+
+def add(app, name, base=SingletonTask, **options):
+    app.task(base=base, shared=False, name=name, **options)(body)
+
+
+def body():
+    """Does nothing."""
+
+
+class Batches(Task):
+    """As that of celery-batches."""
+
+    def Strategy(self, task, app, consumer):
+        """Calls no hook of the task."""
+
+
+def test_tasks_whose_strategy_may_take_no_lock_are_named(app):
+    add(app, "shop.count", base=type("Both", (SingletonTask, Batches), {}), time_limit=60)
+    add(app, "shop.plain", base=Batches)
+
+    (line,) = said(app)
+
+    assert line.startswith("The Strategy of shop.count is none of Celery's. If it")
+
+
+@pytest.mark.parametrize(
+    ("package", "is_known"),
+    [("celery.concurrency.solo", True), ("celery_aio_pool", True), ("x", False)],
+)
+def test_a_pool_that_may_take_no_lock_is_named(app, package, is_known):
+    pool = type("Pool", (), {"__module__": package})
+    add(app, "shop.a", time_limit=60)
+
+    lines = said(app, pool_cls=pool)
+
+    assert any(line.startswith("The pool x.Pool is none") for line in lines) != is_known
+
+
+@pytest.mark.parametrize("limit", ["time_limit", "soft_time_limit"])
+def test_tasks_that_nothing_ends_are_named(app, limit):
+    for name in ("shop.a", "shop.b", "shop.c", "shop.d", "shop.e"):
+        add(app, name)
+    add(app, "shop.ended", **{limit: 60})
+    add(app, "shop.plain", base=Task)
+
+    (line,) = said(app)
+
+    assert "No time limit ends shop.a, shop.b, shop.c and 2 more (celery singleton doctor" in line
+    assert "task_time_limit" in line
+
+
+@pytest.mark.parametrize("limit", ["time_limit", "soft_time_limit"])
+def test_the_workers_time_limit_is_one_for_all_its_tasks(app, limit):
+    add(app, "shop.a")
+
+    assert said(app, **{limit: 60}) == []
+
+
+def test_the_workers_time_limit_is_that_of_tasks_that_have_none(app):
+    add(app, "shop.a", acks_late=True)
+    add(app, "shop.b", acks_late=True, time_limit=60)
+
+    (line,) = said(app, time_limit=3601)
+
+    assert "time limit of shop.a. " in line
+
+
+def pool_in(module):
+    """A subclass of the pool in this module, without importing gevent or eventlet."""
+    return type("Own", (type("TaskPool", (), {"__module__": module}),), {"__module__": "celery.x"})
+
+
+@pytest.mark.parametrize("owner", ["worker", "task"])
+@pytest.mark.parametrize("limit", ["time_limit", "soft_time_limit"])
+@pytest.mark.parametrize(
+    ("module", "enforced", "remedy"),
+    [
+        ("celery.concurrency.prefork", ("time_limit", "soft_time_limit"), None),
+        ("celery.concurrency.gevent", ("time_limit",), "Set task_time_limit"),
+        ("celery.concurrency.thread", (), "--pool prefork"),
+        ("celery.concurrency.solo", (), "--pool prefork"),
+        ("celery.concurrency.eventlet", (), "--pool prefork"),
+        ("shop.prefork", (), "is not known to enforce"),
+    ],
+)
+def test_only_a_time_limit_that_the_pool_enforces_counts(
+    app, module, enforced, remedy, limit, owner
+):
+    limits = {"worker": {}, "task": {}, owner: {limit: 60}}
+    add(app, "shop.a", **limits["task"])
+
+    lines = said(app, pool_cls=pool_in(module), **limits["worker"])
+
+    assert len(lines) == (limit not in enforced)
+    assert all(line.startswith("No time limit ends shop.a") and remedy in line for line in lines)
+
+
+def test_tasks_that_are_routed_to_other_workers_need_no_time_limit_here(app):
+    app.conf.task_routes = [lambda *_: 1 / 0, {"shop.far*": "far", "shop.near": {"queue": "near"}}]
+    for name in ("shop.far_away", "shop.near", "shop.unrouted"):
+        add(app, name)
+    add(app, "shop.elsewhere")
+    app.tasks["shop.elsewhere"].queue = "far"
+    app.amqp.queues.select(["near"])
+
+    (line,) = said(app, pool_cls="threads")
+
+    assert line.startswith("No time limit ends shop.near, shop.unrouted, because the threads pool")
+
+
+@pytest.mark.parametrize(
+    ("options", "transport_options", "is_short"),
+    [
+        ({"time_limit": 3601, "acks_late": True}, {}, True),
+        ({"time_limit": 3600, "acks_late": True}, {}, False),
+        ({"time_limit": 3601, "acks_late": False}, {}, False),
+        ({"time_limit": 3601, "acks_late": True}, {"visibility_timeout": 4000}, False),
+        ({"time_limit": 60, "acks_late": True}, {"visibility_timeout": 30}, True),
+        ({"time_limit": 60, "default_retry_delay": 100}, {"visibility_timeout": 30}, True),
+    ],
+)
+def test_a_visibility_timeout_that_is_too_short_is_told(app, options, transport_options, is_short):
+    options = {"default_retry_delay": 1, **options}
+    add(app, "shop.a", **options)
+    app.conf.broker_transport_options = transport_options
+
+    lines = said(app)
+
+    assert len(lines) == is_short
+    assert all("visibility_timeout" in line and "shop.a" in line for line in lines)
+
+
+def test_a_broker_that_knows_no_visibility_timeout_has_none_that_is_too_short(app):
+    app.conf.broker_url = "amqp://localhost:1"
+    add(app, "shop.a", time_limit=9999, acks_late=True)
+
+    assert said(app) == []
+
+
+@pytest.mark.parametrize(
+    ("settings", "options", "reason"),
+    [
+        ({}, {}, None),
+        ({}, {"rate_limit": "10/s"}, "rate_limit"),
+        ({"worker_eta_task_limit": 100}, {}, "no more than 100"),
+        ({"broker_url": "amqp://localhost:1", "task_queues": True}, {}, "single-active-consumer"),
+        ({"task_queues": True}, {}, None),  # Redis has none: the argument means nothing
+        ({"broker_url": "amqp://localhost:1", "task_queues": False}, {}, None),
+    ],
+)
+def test_tasks_that_cannot_wait_in_line_are_named_with_the_reason(app, settings, options, reason):
+    if "task_queues" in settings:
+        told = {"x-single-active-consumer": settings["task_queues"]}
+        queue = Queue("celery", queue_arguments=told)
+        settings = {**settings, "task_queues": [queue]}
+    app.conf.update(settings, result_backend="cache+memory://")
+    add(app, "shop.waits", on_conflict="wait", time_limit=60, **options)
+    add(app, "shop.shares", on_conflict="join", time_limit=60, **options)
+    add(app, "shop.skips", time_limit=60, **options)
+
+    lines = said(app)
+
+    assert [reason in line and "shop.shares, shop.waits that" in line for line in lines] == (
+        [True] if reason else []
+    )
