@@ -14,6 +14,7 @@ from celery.exceptions import Ignore
 from celery.result import EagerResult
 from celery.signals import task_postrun
 
+from . import features  # noqa: F401 -- registers them
 from .app.context import current_lease, wrap_task_call
 from .body.retry import passing_on
 from .body.run import Run

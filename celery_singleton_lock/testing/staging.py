@@ -26,7 +26,7 @@ from ..options.names import ATTRIBUTES, SETTINGS, hint, setting_name
 _ADDRESS = ("singleton_store_url", "singleton_store_confirm", "singleton_key_prefix")
 #: The methods that need an answer from the store.
 _VERBS = LockStore.__abstractmethods__ - {"close", "__str__"}
-_VERBS |= {"agree", "seats", "note_delayed", "newer_delayed"}
+_VERBS |= {"agree", "seats", "note_delayed", "newer_delayed", "run_operation"}
 
 
 @contextmanager
@@ -185,7 +185,7 @@ def store_away(app: Any) -> Iterator[None]:
     with ExitStack() as stack:
         # After the block, record that the store answers again ("": about no lock in particular).
         stack.callback(locks.outages.record_success, "")
-        for verb in _VERBS:
+        for verb in _VERBS.intersection(dir(locks.store)):
             stack.enter_context(patch.object(locks.store, verb, raise_error))
         yield
 

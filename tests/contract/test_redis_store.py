@@ -18,7 +18,6 @@ from celery_singleton_lock.locking.stores import store_from_url
 from celery_singleton_lock.locking.stores.base import (
     Claim,
     Claimant,
-    DelayedCall,
     Doze,
     Generation,
     LockRequest,
@@ -250,10 +249,8 @@ ASKED = {
     redis_store.RENEW: lambda store: store.renew(KEY, "a", 60.0),
     redis_store.RENEW_SEAT: lambda store: store.renew(KEY, "2.a", 60.0),
     redis_store.HOLDERS: lambda store: store.seats([KEY]),
-    redis_store.DEBOUNCE: lambda store: store.note_delayed(DelayedCall(KEY, "buy", 1, ME, 5.0)),
     redis_store.RELEASE: lambda store: store.release(KEY, "a", 1.0, True, MARK),
     redis_store.DECLINE: lambda store: store.decline(KEY, "a"),
-    redis_store.COUNT_START: lambda store: store.count_start("singleton:{7}:starts:abc", "a", 60.0),
     redis_store.HOLD: lambda store: store.hold(KEY, "a", 60.0),
     redis_store.RESERVE: lambda store: store.reserve(KEY, ME, 60.0),
     redis_store.AGREE: lambda store: store.agree([KEY]),

@@ -32,16 +32,18 @@ PACKAGE = Path(celery_singleton_lock.__file__).parents[1]
 def check_meaning(left, earlier, headers, delivery):
     """Read all that the messages say, with the modules of a release that do so."""
     now = time.time()
+    waiting_in = released.attribute(headers.Waiting, "from_headers")
+    pinned_key_in = released.attribute(headers, "pinned_key_in")
 
     def message(scene, name=None):
         told = left[scene][name] if name else left[scene]
         return at(now, told["messages"][-1])
 
-    waiting = headers.Waiting.from_headers(message("publishes", "a run that waits")["headers"])
+    waiting = waiting_in(message("publishes", "a run that waits")["headers"])
     assert astuple(waiting)[: len(WAITING)] == (*{**WAITING, "requeues": 3}.values(),)
-    waiting = headers.Waiting.from_headers(message("waits")["headers"])
+    waiting = waiting_in(message("waits")["headers"])
     assert (waiting.since, waiting.place) == (now, int(now * 1_000_000))
-    assert headers.Waiting.from_headers(message("joins")["headers"]).joined == "<the first>"
+    assert waiting_in(message("joins")["headers"]).joined == "<the first>"
 
     update = message("publishes", "update")
     assert update["headers"][headers.GENERATION] == int(now * 1_000_000)
@@ -51,7 +53,7 @@ def check_meaning(left, earlier, headers, delivery):
     for name in ("once", "refill"):
         (key,) = left["publishes"][name]["reserved"]
         assert headers.reserved_in(message("publishes", name)["headers"]) == key
-    kept = headers.pinned_key_in(message("retries")["headers"], "shop.reprice")
+    kept = pinned_key_in(message("retries")["headers"], "shop.reprice")
     assert kept == "{61}:1:shop.reprice:f77d8bf6052d429e9ae0d824b40143ad084d2175"
 
     if earlier.has_debouncing:

@@ -10,6 +10,7 @@ import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import replace
+from typing import Any
 
 from ...errors import Holder
 from ...mutexes import Bell, new_mutex
@@ -27,11 +28,9 @@ from .base import (
     Attempt,
     Claim,
     Claimant,
-    DelayedCall,
     Generation,
     LockRequest,
     LockStatus,
-    LockStore,
     Mark,
     Parked,
     Place,
@@ -41,7 +40,6 @@ from .base import (
     is_same_call,
     limit_in,
 )
-from .memory_bursts import Burst
 from .memory_entries import (
     GUARD,
     NOBODY,
@@ -54,6 +52,7 @@ from .memory_entries import (
     left_of,
 )
 from .memory_lines import MemoryLines, StandingPlace
+from .operations import Operation, Record, RunsOperations
 
 #: Minimum seconds between two sweeps. The more entries there are, the longer the pause, so that
 #: sweeps meet at most so many entries per second. That takes a small part of one CPU.
@@ -61,7 +60,7 @@ SWEEP_EVERY = 1.0
 SWEPT_PER_SECOND = 100_000
 
 
-class MemoryStore(MemoryLines, LockStore):
+class MemoryStore(MemoryLines, RunsOperations):
     """A store for one process.
 
     Args:
@@ -78,15 +77,13 @@ class MemoryStore(MemoryLines, LockStore):
         self._locks: dict[str, Entry] = {}
         #: Lock key, task name → the newest of its runs that has had the lock; when to forget it.
         self._newest: dict[tuple[str, str], tuple[int, Holder, float]] = {}
-        #: Lock key, task name → its delayed calls.
-        self._bursts: dict[tuple[str, str], Burst] = {}
         #: Lock key → who has paused it; until when.
         self._pauses: dict[str, tuple[Holder, float]] = {}
         #: Key of a mark → when it lapses.
         self._marks: dict[str, float] = {}
-        #: Name of a run → the owner tokens of its starts, and when to forget them.
-        self._starts: dict[str, tuple[frozenset[str], float]] = {}
-        #: WaitReporter → lock keys, and the owner tokens of the runs that they were handed to.
+        #: Key of an operation → the data of its feature.
+        self._records: dict[str, Record] = {}
+        #: Name of a process → lock keys, and the owner tokens of the runs that they were handed to.
         self._calls: defaultdict[str, deque[tuple[str, str]]] = defaultdict(deque)
         self._sweep_at = 0.0
         self._last_fencing_token = 0
@@ -201,26 +198,13 @@ class MemoryStore(MemoryLines, LockStore):
                 self._free(key, held)
             return True
 
-    def count_start(self, name: str, owner_token: str, seconds: float) -> int:
-        """Record a start of the message ``name``, and return how many starts it has had."""
+    def run_operation(self, operation: Operation, key: str, **args: str | int) -> Any:
         with self._mutex:
             self._sweep()
-            now = self._clock()
-            before, until = self._starts.get(name, (frozenset(), 0.0))
-            starts = (before if until > now else frozenset()) | {owner_token}
-            self._starts[name] = starts, now + seconds
-            return len(starts)
-
-    def note_delayed(self, call: DelayedCall, is_revoked: bool = False) -> None:
-        with self._mutex:
-            self._sweep()
-            burst = self._bursts.setdefault((call.key, call.task_name), Burst())
-            burst.note(call, is_revoked, self._clock())
-
-    def newer_delayed(self, call: DelayedCall) -> Holder | None:
-        with self._mutex:
-            burst = self._bursts.get((call.key, call.task_name))
-            return burst.newer_than(call, self._clock()) if burst else None
+            now_ms, record = round(self._clock() * 1000), self._records.get(key)
+            if record is None or record.expires_at_ms <= now_ms:
+                record = self._records[key] = Record()
+            return operation.in_memory(record, now_ms, **args)
 
     def decline(self, key: str, owner_token: str) -> bool:
         """Pass on a lock that was handed to this owner and is not taken yet; else return False."""
@@ -336,10 +320,9 @@ class MemoryStore(MemoryLines, LockStore):
             self._served.clear()
             self._served_until.clear()
             self._newest.clear()
-            self._bursts.clear()
             self._pauses.clear()
             self._marks.clear()
-            self._starts.clear()
+            self._records.clear()
             self._calls.clear()
             self._last_fencing_token = 0
             self._epoch += 1
@@ -748,11 +731,12 @@ class MemoryStore(MemoryLines, LockStore):
         for key in [key for key, until in self._served_until.items() if until <= now]:
             del self._served[key], self._served_until[key]
         self._marks = {key: until for key, until in self._marks.items() if until > now}
-        self._starts = {key: each for key, each in self._starts.items() if each[1] > now}
         self._pauses = {key: each for key, each in self._pauses.items() if each[1] > now}
-        self._bursts = {key: each for key, each in self._bursts.items() if each.expires_at > now}
+        self._records = {
+            key: each for key, each in self._records.items() if each.expires_at_ms > now * 1000
+        }
         left = len(self._locks) + len(self._lines) + len(self._newest) + len(self._served)
-        left += len(self._marks) + len(self._starts) + len(self._bursts)
+        left += len(self._marks) + len(self._records)
         self._sweep_at = now + max(SWEEP_EVERY, left / SWEPT_PER_SECOND)
 
     def _renew(self, claim: Claim) -> bool:

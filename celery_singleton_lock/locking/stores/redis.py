@@ -90,11 +90,9 @@ from .base import (
     Attempt,
     Claim,
     Claimant,
-    DelayedCall,
     Doze,
     LockRequest,
     LockStatus,
-    LockStore,
     Mark,
     Parked,
     Place,
@@ -118,16 +116,16 @@ from .client.resp import Value
 from .client.sentinel import PrimaryBySentinel
 from .client.url_hints import advice_on, check_tls
 from .client.urls import CLUSTER, SENTINEL, RedisAddress, read_url
+from .operations import Operation, RunsOperations
 from .replies import (
     acquisition_in,
     doze_in,
-    holder_in,
     reservation_in,
     shown_holder_in,
     status_in,
     waiters_in,
 )
-from .scripts import Order, Script, load_script
+from .scripts import Order, Script, load_script, script_of
 
 #: Version of what the scripts leave in Redis. A new release raises it if the scripts of the old one
 #: would misread its locks. Workers of the old release may go on until the deploy has replaced them.
@@ -184,10 +182,8 @@ RENEW = load_script("trace", "renew", IS_CONFIRMED=0)
 RENEW_SEAT = load_script("trace", *_PASSING, "renew_seat", **_LINE)
 RELEASE = load_script("release_alone", *_PASSING, "keep", "release", **_LINE)
 HOLD = load_script("clock", "limit", ("seats",), "hold")
-COUNT_START = load_script("count_start")
 _REFUSING = ("trace", "clock", "kept", "same_call", "reserve_taken")
 RESERVE = load_script(*_REFUSING, *_READING, ("seats",), "reserve", **_LINE)
-DEBOUNCE = load_script("clock", "debounce", NEWEST_LIVES_MS=round(NEWEST_LIVES * 1000))
 AGREE = load_script("agree")
 DECLINE = load_script(*_PASSING, "decline", **_LINE)
 PARK = load_script("party", *_PASSING, "serve", "park", **_LINE)
@@ -235,7 +231,7 @@ _AS_SENT_ONCE = {
 T = TypeVar("T")
 
 
-class RedisStore(LockStore):
+class RedisStore(RunsOperations):
     """A store for a fleet: one Redis server, the one that Sentinel names, or a cluster.
 
     Each method takes one round trip, unless its docstring says otherwise. A command is sent once
@@ -465,34 +461,9 @@ class RedisStore(LockStore):
         # lost. Then the second one finds the lock gone.
         return bool(is_ours or is_asked_twice)
 
-    def count_start(self, name: str, owner_token: str, seconds: float) -> int:
-        """Record a start of the message ``name``, and return how many starts it has had."""
-        lives_ms = _ms(seconds)
-        return int(
-            self._run(COUNT_START, name, starts=name, own_token=owner_token, lives_ms=lives_ms)
-        )
-
-    def note_delayed(self, call: DelayedCall, is_revoked: bool = False) -> None:
-        self._debounce(call, "revoked" if is_revoked else "received")
-
-    def newer_delayed(self, call: DelayedCall) -> Holder | None:
-        newer = self._debounce(call, "due")
-        return holder_in((*newer, 0)) if newer else None
-
-    def _debounce(self, call: DelayedCall, event: str) -> Any:
-        return self._run(
-            DEBOUNCE,
-            call.key,
-            burst=f"{beside(call.key, 'burst')}:{call.task_name}",
-            event=event,
-            own_generation=call.generation,
-            own_task_id=call.claimant.task_id,
-            own_worker=call.claimant.worker,
-            own_pid=call.claimant.pid,
-            due_in_ms=_ms_or_0(call.due_in),
-            soon_ms=_ms(call.soon),
-            longest_ms=_ms(call.longest),
-        )
+    def run_operation(self, operation: Operation, key: str, **args: Value) -> Any:
+        script = script_of(operation.lua)
+        return self._run(script, key, **{script.keys[0]: key}, **args)
 
     def decline(self, key: str, owner_token: str) -> bool:
         """Pass on a lock that was handed to this owner and is not taken yet; else return False."""

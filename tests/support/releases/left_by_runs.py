@@ -21,6 +21,7 @@ from celery.exceptions import Ignore
 from click.testing import CliRunner
 from kombu.transport.memory import Channel
 
+import released
 from celery_singleton_lock import SingletonTask, locks
 from celery_singleton_lock.cli import singleton
 from celery_singleton_lock.messages.headers import HEADER, Waiting
@@ -231,9 +232,8 @@ def _of_publishes(shop: Shop) -> dict[str, Any]:
         reserved = {key: shop.locks.hget(key, "call") for key in shop.found()}
         found[task] = {"messages": shop.messages_of(result), "reserved": reserved}
         shop.locks.flushdb()
-    # Earlier releases have other names for this method and for a field.
-    next_header = getattr(Waiting, "next_header", None) or Waiting.put_back
-    headers = {HEADER: next_header(Waiting(*WAITING.values()))}
+    run = Waiting(*WAITING.values())  # by position: earlier releases have another name for a field
+    headers = {HEADER: released.attribute(run, "next_header")()}
     waiting = shop.call("its id", "buy", "anvil", **ELSEWHERE, headers=headers)
     return {**found, "a run that waits": {"messages": shop.messages_of(waiting)}}
 

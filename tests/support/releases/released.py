@@ -12,7 +12,7 @@ from importlib import import_module
 from importlib.util import find_spec
 from pathlib import Path
 from types import ModuleType
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 #: Programs of this folder import modules from there.
 SUPPORT = Path(__file__).parents[1]
@@ -167,3 +167,12 @@ def _slow_store(stores: Path) -> str:
         if f"    def {each.name}(" not in written
     ]
     return _OWN_STORE.replace("...", "\n\n".join(methods))
+
+
+#: Private name in the current tree → its name in earlier releases.
+OLD_NAMES = {"from_headers": "told_by", "next_header": "put_back", "pinned_key_in": "kept_key_in"}
+
+
+def attribute(owner: Any, name: str) -> Any:
+    """An attribute of the current tree, or what an earlier release has in its place."""
+    return getattr(owner, name if hasattr(owner, name) else OLD_NAMES[name])

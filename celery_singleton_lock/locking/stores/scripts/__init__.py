@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from functools import cache
 from hashlib import sha1
 from importlib.resources import files
 from operator import itemgetter
@@ -93,7 +94,17 @@ def load_script(*names: str | tuple[str, ...], **constants: int) -> Script:
             named twice stands at its first position.
         constants: Values for the constants that the files use.
     """
-    texts = [_text_of(name) for name in dict.fromkeys(names)]
+    return _joined([_text_of(name) for name in dict.fromkeys(names)], constants)
+
+
+@cache
+def script_of(text: str) -> Script:
+    """The script of a feature's operation. Its header may name files with ``-- USES``."""
+    used = " ".join(re.findall(r"^-- USES +(.*)", text, re.MULTILINE)).split()
+    return _joined([*map(_text_of, used), text], {})
+
+
+def _joined(texts: list[str], constants: dict[str, int]) -> Script:
     named = _NAMED.findall(texts[-1])
     keys = tuple(name for kind, name in named if kind == "KEYS")
     args = tuple(name for kind, name in named if kind == "ARGV")
