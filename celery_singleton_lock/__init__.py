@@ -29,6 +29,7 @@ What you catch (all are a ``SingletonError``):
 - ``ConfigurationError``, ``KeyDerivationError``: an option, or an argument, makes no sense.
 """
 
+from . import features as _features  # noqa: F401 -- registers them with the core
 from .callers.results import DuplicateTaskError, SingletonEagerResult, SingletonResult
 from .errors import (
     ConfigurationError,

@@ -240,7 +240,7 @@ class Lock:
     def _new_lease(self, locks: AppLocks, key: str, task_id: str) -> StoreLease:
         """Build a lease, with its request to the store. This does not acquire the lock."""
         options = self._options
-        locks.check_limit(options)
+        locks.check_store(options)
         # Only tests pass a task id, to pose as a run. Otherwise a lock by hand belongs to no run,
         # even if the body of a run takes it.
         call = task_id and options.call_fingerprint(self._call_key, *self._call, is_ignored=False)

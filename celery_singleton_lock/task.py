@@ -14,10 +14,10 @@ from celery.exceptions import Ignore
 from celery.result import EagerResult
 from celery.signals import task_postrun
 
-from . import features  # noqa: F401 -- registers them
 from .app.context import current_lease, wrap_task_call
-from .body.retry import passing_on
+from .body.retry import keeping_for_retry
 from .body.run import Run
+from .body.start import start
 from .body.started import defer_started, store_started
 from .callers.canvas import is_published_by_canvas
 from .callers.results import (
@@ -44,6 +44,7 @@ from .options.lock_options import LockOptions, is_enabled
 from .options.names import ATTRIBUTES, GIVEN, check_call_options, option_meant
 from .options.parsing import AppLacksError, are_errors_deferred, lock_options
 from .options.policies import OnConflict
+from .options.registry import Feature
 from .publishing.reservations import Call, needs_no_key, publish, signed
 from .worker.brokers.redis_restore import EarlyReturnStep
 from .worker.dead_child import DeadChildrenStep
@@ -183,7 +184,9 @@ class SingletonTask(Task):
         defer_started(cls)
         for name in ATTRIBUTES:  # effective values, for people to see
             setattr(cls, name, _unbound(getattr(options, name)))
-        _warn_if_updates_can_be_lost(cls, options)
+        for feature in options.hooks(Feature):
+            for warning in feature.warnings(cls, options):
+                warnings.warn(warning, stacklevel=2)
         throws = cls.throws if isinstance(cls.throws, (tuple, list)) else (cls.throws,)
         cls.throws = (*(each for each in throws if each is not LockHeldError), LockHeldError)
         app.steps["worker"].update((StoreCheck, Monitoring, DeadChildrenStep))
@@ -339,7 +342,7 @@ class SingletonTask(Task):
         call = self._singleton_next_call(run, args, kwargs)
         if options.get("task_id") not in (None, self.request.id):
             call = None  # the store keeps a lock for this run's task id, and for no new one
-        with passing_on(run, call, eta, countdown) if call else nullcontext():
+        with keeping_for_retry(run, call, eta, countdown) if call else nullcontext():
             if options.get("headers") is not None:
                 ours = next_headers(self.request.headers or {})
                 options["headers"] = {**ours, **options["headers"]}
@@ -362,7 +365,7 @@ class SingletonTask(Task):
         run, options = Run(self), self._singleton_options
         try:
             if options is not None:
-                run.start(options, args, kwargs)
+                start(run, options, args, kwargs)
         except (Ignore, LockHeldError) as ending:
             # Without the traceback: Celery would send the code of each frame to the main process,
             # 64 kB here on Python 3.14. A worker of Celery 5.7 that stops may not read that. Then
@@ -465,17 +468,6 @@ def _release_after_any_ending(task: Any, state: Any, retval: Any, **_: Any) -> N
     """
     if isinstance(task, SingletonTask):
         Run.of(task).end(state, retval)
-
-
-def _warn_if_updates_can_be_lost(task_class: Any, options: LockOptions) -> None:
-    is_safe = task_class.acks_late and task_class.reject_on_worker_lost
-    if options.is_for_the_newest and not is_safe:
-        warnings.warn(
-            f"Task {options.task_name} has on_conflict={options.on_conflict!r}, but its newest "
-            "update is lost if a worker dies with its message. Set acks_late=True and "
-            "reject_on_worker_lost=True to have the message delivered again",
-            stacklevel=3,
-        )
 
 
 def _warn_of_a_task_cls_that_is_replaced(task_class: Any, app: Any) -> None:

@@ -22,6 +22,7 @@ from ..locking.renewal import LeaseRenewer
 from ..locking.store_lease import StoreLease
 from ..locking.stores.base import Claim, LockStore, Place, limit_in
 from ..options.lock_options import LockOptions
+from ..options.registry import Feature
 from ..signals import lease_lost, lock_acquired, lock_released
 from .address import StoreAddress, find_store
 from .background import BackgroundJobs
@@ -116,8 +117,15 @@ class AppLocks:
             )
         return hold.lease
 
-    def check_limit(self, options: LockOptions) -> None:
-        """Raise ``ConfigurationError`` if the store cannot let so many runs have one lock."""
+    def check_store(self, options: LockOptions) -> None:
+        """Raise ``ConfigurationError`` if the store lacks something that these options need."""
+        for feature in options.hooks(Feature):
+            for flag in feature.store_flags:
+                if not getattr(self.store, flag, False):
+                    raise ConfigurationError(
+                        f"The options of {options.task_name} need a lock store with {flag} = True, "
+                        f"which {self.store} is not. Set singleton_store_url to a Redis"
+                    )
         if options.lock_limit > 1 and not self.store.knows_limits:
             raise ConfigurationError(
                 f"lock_limit of {options.task_name} is {options.lock_limit}, but the lock store "

@@ -1,4 +1,4 @@
-"""A run meets a held lock: it waits for it, goes back to its queue, or ends, as its policy says.
+"""A run finds its lock held: it waits, is requeued, or ends, as its policy says.
 
 The policies themselves are in :mod:`..options.policies`. This module acts on what they decide.
 """
@@ -10,41 +10,32 @@ from collections.abc import Callable
 from dataclasses import replace
 from datetime import datetime
 from functools import partial
-from typing import TYPE_CHECKING, NoReturn
+from typing import NoReturn
 
-from ..app.events import LONG_WAIT, emit, warn_of_circle
 from ..callers.canvas import fail_downstream, store_skipped
 from ..callers.result_backend import is_finished
 from ..callers.results import DuplicateTaskError, Skipped
 from ..errors import ConfigurationError, Holder, LockHeldError
-from ..escaping import known_as, logger_of
 from ..locking.stores.base import DUE_FOR, Acquisition, Place
 from ..messages.headers import RESERVED, Waiting
 from ..options.lock_options import longest_wait
 from ..options.policies import (
-    FOR_THE_NEWEST,
     POLICIES,
-    SHORTEST_DELAY,
     Conflict,
     Fail,
-    Join,
     Outcome,
+    Policy,
     Requeue,
-    Skip,
     Wait,
     decide,
-    is_joinable,
     policy_name,
     requeue_delay,
 )
-from ..signals import lock_refused
+from .conflict_log import log_conflict
 from .paused import first_equal_call
 from .requeue import requeue
-
-if TYPE_CHECKING:
-    from .run import Run
-
-logger = logger_of(__name__)
+from .run import Run
+from .store_access import acquire, ask
 
 #: Seconds that a run waits in its slot although its policy does not say so: because the body of the
 #: holder is over, or because it was the run's turn when its worker had no free slot.
@@ -55,15 +46,21 @@ MOST_LOOKED_AT = 100
 #: run's parent, and when it was published.
 _IN_VAIN = "_singleton_waited_in_vain"
 
-_LINES = {
-    Skip: "Task %s[%s] skipped: %s is %s",
-    Fail: "Task %s[%s] failed: %s is %s",
-    Requeue: "Task %s[%s] goes back to the queue: %s is %s",
-    Wait: "Task %s[%s] waits in line: %s is %s",
-    Join: "Task %s[%s] waits in the queue for the outcome of the same call: %s is %s",
-}
-_OVERTAKEN_LINE = "Task %s[%s] skipped: %s was taken since by the newer %s"
-_DEBOUNCED_LINE = "Task %s[%s] skipped: %s is left to the newer %s"
+
+class ConflictHooks:
+    """How a feature's policy acts on what it has decided, in the process of the body."""
+
+    def before_wait(self, run: Run, conflict: Conflict) -> None:
+        """The run is about to wait in its slot, because it is eager or cannot be requeued."""
+
+    def carry_out(self, run: Run, conflict: Conflict, outcome: Outcome) -> bool:
+        """The run is about to be skipped, failed or requeued.
+
+        Returns:
+            False to have the core do that. True if the feature has taken over, and the run is still
+            here: then its policy is asked again.
+        """
+        return False
 
 
 def _with_state(kept: Acquisition) -> Holder:
@@ -89,9 +86,9 @@ class ConflictHandler:
     def __init__(self, run: Run) -> None:
         self._run = run
         self._looks = run.waiting.requeues  # tries so far, for the backoff
-        self._policy_name = ""
+        self._policy = run.options.policy
 
-    def meet(self, answer: Acquisition) -> None:
+    def resolve(self, answer: Acquisition) -> None:
         """Return once the run has its lock, or end the run.
 
         Args:
@@ -104,20 +101,27 @@ class ConflictHandler:
         if answer.is_paused and (first := first_equal_call(self._run, answer.holder)):
             self.end_as_duplicate_of(first)
         answer = self._await_leaving_holder(answer)
-        while not answer.is_acquired:  # more than once if no queue takes the run back
-            answer = self._meet_conflict(answer)
+        while not answer.is_acquired:  # more than once if the run cannot be requeued
+            answer = self._apply_policy(answer)
+
+    def end(self, answer: Acquisition, outcome: Outcome) -> NoReturn:
+        """Skip or fail the run, as if the store had given ``answer``, and without its policy."""
+        self._end(self._conflict(answer), outcome)
 
     def end_as_duplicate_of(self, first: Holder) -> NoReturn:
-        """Skip or fail a run, because an equal call waits for the end of a pause in its place."""
+        """Skip or fail a run, because an equal call waits for the end of a pause in its stead."""
         run = self._run
         if run.waiting.place:  # a free lock must not wait for this run, nor stay handed to it
             run.locks.cancel(run.key, run.id, place=Place(run.waiting.place))
-            run.ask(partial(run.locks.store.decline, run.key, run.own_lease.request.owner_token))
+            ask(run, partial(run.locks.store.decline, run.key, run.own_lease.request.owner_token))
         conflict = self._conflict(Acquisition(False, first, is_same_call=True))
-        self._policy_name = "fail" if run.options.on_conflict == "fail" else "skip"
-        self._end(conflict, POLICIES[self._policy_name](conflict))
+        if not self._policy.drops_duplicates:  # the task has another policy by now
+            self._policy = POLICIES["skip"]
+        outcome = self._policy.decide(conflict)
+        self._is_carried_out(conflict, outcome)
+        self._end(conflict, outcome)
 
-    def _meet_conflict(self, answer: Acquisition) -> Acquisition:
+    def _apply_policy(self, answer: Acquisition) -> Acquisition:
         """Apply the policy to one refusal: wait in the slot, requeue the run, or end it.
 
         Returns:
@@ -125,14 +129,11 @@ class ConflictHandler:
             requeued, skipped or failed leaves by an exception.
         """
         conflict = self._conflict(answer)
-        name = self._policy(conflict)
-        outcome = self._decide(name, conflict)
+        self._policy = self._choose_policy(conflict)
+        outcome = self._decide(conflict)
         if isinstance(outcome, Wait):
-            answer, conflict, outcome = self._wait_in_slot(name, answer, conflict, outcome)
-        if answer.is_acquired:
-            return answer
-        if isinstance(outcome, Join):
-            self._join(conflict, outcome)
+            answer, conflict, outcome = self._wait_in_slot(answer, conflict, outcome)
+        if answer.is_acquired or self._is_carried_out(conflict, outcome):
             return answer
         if not isinstance(outcome, Requeue):
             self._end(conflict, outcome)
@@ -149,7 +150,7 @@ class ConflictHandler:
 
         A run that needs the whole lock may have to wait for several holders, one after the other.
         """
-        if answer.place and self._run.can_requeue and self._run.options.on_conflict != "join":
+        if answer.place and self._run.can_requeue and not self._policy.awaits_outcomes:
             return answer  # it waits anyway, and needs no slot for that
         give_up_at = time.monotonic() + LONGEST_STAY
         while not answer.is_acquired and time.monotonic() < give_up_at:
@@ -176,29 +177,29 @@ class ConflictHandler:
             return answer, False
         if _is_over(answer):
             return answer, False  # its minimum hold has outlasted a body, as it will the others
-        (seats,) = run.ask(partial(run.locks.store.seats, [run.key]))
+        (seats,) = ask(run, partial(run.locks.store.seats, [run.key]))
         held = [seat.holder for seat in seats if seat.holder.state == "held"]
         if any(map(self._is_body_over, held[-MOST_LOOKED_AT:])):
             return answer, True
         if len(seats) < run.options.lock_limit:  # a holder may have left since the refusal
-            answer = run.acquire(answer.place)
+            answer = acquire(run, answer.place)
         return answer, False
 
     def _wait(self, seconds: float) -> Acquisition:
         """Wait in line for up to ``seconds``, then ask for the lock again."""
         self._run.locks.prepare_to_hold()
-        return self._run.acquire(seconds=seconds)
+        return acquire(self._run, seconds=seconds)
 
     def _wait_outside_the_line(self, answer: Acquisition) -> Acquisition:
         """Sleep with a growing delay, then ask for the lock again, without a place in line.
 
-        A run polls like this if its own copy or retry holds the lock. So do all runs under "rerun",
-        where the newest run is next.
+        A run polls like this if its own copy or retry holds the lock. So do all runs of a policy
+        under which the newest run is next.
         """
         time.sleep(self._on_time(answer, self._run.delay))
         self._looks += 1
         self._run.delay = requeue_delay(self._looks)
-        return self._run.acquire()
+        return acquire(self._run)
 
     def _stay(
         self, answer: Acquisition, is_pointless: Callable[[Acquisition], bool]
@@ -212,25 +213,24 @@ class ConflictHandler:
         return answer
 
     def _wait_in_slot(
-        self, name: str, answer: Acquisition, conflict: Conflict, outcome: Wait
+        self, answer: Acquisition, conflict: Conflict, outcome: Wait
     ) -> tuple[Acquisition, Conflict, Outcome]:
-        """Block until the run has the lock, or the policy ``name`` no longer answers ``Wait``.
+        """Block until the run has the lock, or the policy no longer answers ``Wait``.
 
         Returns the store's last answer, the last conflict, and the policy's decision on it.
         """
-        self._log_conflict(conflict, outcome)
+        self._log(conflict, outcome)
         while True:
-            if name == "join" and is_joinable(conflict):
-                joined = self._to_join(conflict)
-                self._run.waiting = replace(self._run.waiting, joined=joined)
-            if conflict.is_with_itself or name in FOR_THE_NEWEST:
+            if isinstance(self._policy, ConflictHooks):
+                self._policy.before_wait(self._run, conflict)
+            if conflict.is_with_itself or self._policy.is_for_the_newest:
                 answer = self._wait_outside_the_line(answer)
             else:
                 answer = self._wait(outcome.seconds)
             if answer.is_acquired:
                 return answer, conflict, outcome
             conflict = self._conflict(answer)
-            next_outcome = self._decide(name, conflict)
+            next_outcome = self._decide(conflict)
             if not isinstance(next_outcome, Wait):
                 return answer, conflict, next_outcome
             outcome = next_outcome
@@ -278,44 +278,46 @@ class ConflictHandler:
         waits_out_pause = answer.is_paused and not self._run.is_eager
         return waiting.uncounted() if waits_out_pause else waiting
 
-    def _policy(self, conflict: Conflict) -> str:
-        """Return the name of the policy for this conflict, and remember it for ``lock_refused``.
+    def _choose_policy(self, conflict: Conflict) -> Policy:
+        """The policy for this conflict.
 
         If an ``on_conflict`` callable raises or returns an unusable name, the run fails, and so do
-        the tasks that would have followed it.
+        the tasks downstream of it.
         """
-        run = self._run
+        run, options = self._run, self._run.options
         try:
-            name = policy_name(run.options.on_conflict, conflict)
-            reason = run.options.why_no_join
-            if name == "join" and reason and not (run.is_eager and run.options.may_join):
+            name = policy_name(options.on_conflict, conflict)
+            # What a task may lack is needed only by runs that wait in a queue.
+            reason = "" if run.is_eager else options.unusable_policies.get(name)
+            if POLICIES[name].why_one_holder and options.lock_limit > 1:
+                reason = f"its lock_limit is {options.lock_limit}, and not 1"
+            if reason:
                 raise ConfigurationError(
-                    f"The on_conflict callable of task {run.task.name} returned 'join', but "
+                    f"The on_conflict callable of task {run.task.name} returned {name!r}, but "
                     f"{reason}"
                 )
         except Exception as error:
             fail_downstream(run.task, error)
             raise
-        self._policy_name = name
-        return name
+        return options.policy_named(name)
 
-    def _decide(self, name: str, conflict: Conflict) -> Outcome:
-        """The decision of the policy ``name``. A stopping worker requeues instead of waiting."""
-        run, outcome = self._run, decide(name, conflict)
+    def _decide(self, conflict: Conflict) -> Outcome:
+        """The decision of the policy. A stopping worker requeues instead of waiting."""
+        run, outcome = self._run, decide(self._policy, conflict)
         has_to_leave = isinstance(outcome, Wait) and not run.is_eager and run.locks.is_stopping()
         return Requeue(run.delay) if has_to_leave else outcome
 
     def _is_leaving(self, answer: Acquisition) -> bool:
         """Whether the holder that the store has named releases the lock in a moment."""
-        if self._run.options.is_for_the_newest or answer.is_kept:
+        if self._run.options.policy.is_for_the_newest or answer.is_kept:
             return False
         return not self._is_with_itself(answer) and self._is_body_over(answer.holder)
 
     def _is_body_over(self, holder: Holder) -> bool:
         """Whether a holder's body is over, although it has not released the lock yet (R5).
 
-        Celery stores the result, and publishes what follows, before it calls the hook that releases
-        the lock. This reads the result backend, except under "wait", where the run waits anyway.
+        Celery stores the result, and publishes the next steps, before it calls the hook that
+        releases the lock. This reads the result backend, unless the run waits anyway.
         """
         run, policy = self._run, self._run.options.on_conflict
         if not holder.task_id or not holder.fencing_token:
@@ -331,19 +333,6 @@ class ConflictHandler:
             if not (of_parent == parent_id and is_with_it):
                 return True
         return policy != "wait" and is_finished(run.task, holder.task_id)
-
-    def _to_join(self, conflict: Conflict) -> str:
-        """The task id of the run whose outcome this run waits for: as a rule, the holder.
-
-        A holder without a fencing token has not taken the lock yet, and may be requeued without it.
-        Then this run stays with the run that it has joined before, if there is one.
-        """
-        joined = self._run.waiting.joined
-        return conflict.holder.task_id if conflict.holder.fencing_token or not joined else joined
-
-    def _is_led_by(self, holder: Holder) -> bool:
-        """Whether the holder is another run that is this run's parent or root task."""
-        return holder.task_id in {*map(known_as, self._run.parents)} - {"", self._run.id}
 
     def _is_pointless(self, answer: Acquisition) -> bool:
         """Whether waiting in the slot is useless: no release is near, or the worker stops."""
@@ -361,33 +350,8 @@ class ConflictHandler:
 
     # --- what is done ---
 
-    def _log_conflict(self, conflict: Conflict, outcome: Outcome) -> str:
-        """Log what becomes of the run, and return the logged text.
-
-        A new outcome is logged at INFO, sent as ``lock_refused``, and noted in ``run.waiting``. A
-        repeated one is logged at DEBUG. After a long wait for its own parent or root task, the run
-        warns once of a possible deadlock.
-        """
-        run, holder, is_overtaken = self._run, conflict.holder, conflict.is_superseded
-        line = _OVERTAKEN_LINE if is_overtaken else _LINES[type(outcome)]
-        if is_overtaken and not holder.fencing_token:  # the newer call is still to come
-            line = _DEBOUNCED_LINE
-        log_args = run.task.name, run.id, run.key, holder if is_overtaken else holder.how_held()
-        last_logged = run.waiting.logged
-        if last_logged.startswith(outcome.name):
-            logger.debug(line, *log_args, extra=run.fields)
-            is_first_long_wait = last_logged == outcome.name and conflict.waited > LONG_WAIT
-            if is_first_long_wait and self._is_led_by(holder):
-                warn_of_circle(run.task.name, run.id, run.key, holder)
-                run.waiting = run.waiting.with_logged(f"{outcome.name}, in a circle")
-            return line % log_args
-        logger.info(line, *log_args, extra=run.fields)
-        run.waiting = run.waiting.with_logged(outcome.name)
-        if lock_refused.receivers:
-            what = {"policy": self._policy_name, "holder": holder, "outcome": outcome.name}
-            how_long = {"waited": conflict.waited, "requeues": conflict.requeues}
-            emit(lock_refused, run.task, run.options, run.id, run.key, **what, **how_long)
-        return line % log_args
+    def _log(self, conflict: Conflict, outcome: Outcome) -> str:
+        return log_conflict(self._run, self._policy, conflict, outcome)
 
     def _requeue(self, answer: Acquisition, outcome: Requeue) -> Acquisition:
         """Record the run's place in line, if it needs one, and requeue it by raising ``Requeued``.
@@ -396,7 +360,7 @@ class ConflictHandler:
             The store's answer, if the run got the lock after all, or could not be requeued.
         """
         run, conflict = self._run, self._conflict(answer)
-        stands_in_line = not run.options.is_for_the_newest and not conflict.is_with_itself
+        stands_in_line = not run.options.policy.is_for_the_newest and not conflict.is_with_itself
         # A parked run needs no countdown: the main process holds it back until its turn.
         is_parked = stands_in_line and run.delivery.can_be_parked
         countdown = 0.0 if is_parked else self._on_time(answer, outcome.countdown)
@@ -408,12 +372,12 @@ class ConflictHandler:
         is_place_recorded = answer.place is not None and answer.place.due_in == due_in
         waiting = run.waiting
         if stands_in_line and not is_place_recorded:
-            answer = run.acquire(Place(waiting.place, waiting.served, due_in))
+            answer = acquire(run, Place(waiting.place, waiting.served, due_in))
             if answer.is_acquired:
                 return answer
             waiting = self._waiting(answer)
         run.own_lease.stay_in_line()
-        reason = LockHeldError(self._log_conflict(conflict, outcome), conflict.holder)
+        reason = LockHeldError(self._log(conflict, outcome), conflict.holder)
         requeue(run, countdown, waiting.with_logged(run.waiting.logged), reason)
         return answer
 
@@ -426,42 +390,25 @@ class ConflictHandler:
         return time.time() - due.timestamp()
 
     def _on_time(self, answer: Acquisition, delay: float) -> float:
-        """Shorten the delay of a run that no worker calls, so that it is back when a hold ends.
-
-        Under "rerun", a run comes for the end of this minimum hold. Other runs come for the last
-        one within their delay, because otherwise a whole crowd would come for each.
-        """
+        """Shorten the delay of a run that polls, so that it is there when a minimum hold ends."""
         options = self._run.options
         hold, left = options.lock_min_hold_from_start, 0.0
         if _is_over(answer):
             left = answer.look_in + 0.001
         elif hold and answer.holder.fencing_token:  # the holder may be done by then
             left = answer.holder.since + hold - time.time()
-        if left <= 0:
-            return delay
-        if options.is_for_the_newest:
-            # The store forgets the newest run when the lock expires. So come once before that: an
-            # outdated run is skipped then, and does not race with the newest one.
-            return min(delay, left - SHORTEST_DELAY if left > 2 * SHORTEST_DELAY else left)
-        if left >= delay:
-            return delay
-        return delay - (delay - left) % hold if hold else left
+        return options.policy.delay_during_hold(delay, left, hold) if left > 0 else delay
 
-    def _join(self, conflict: Conflict, outcome: Join) -> None:
-        """Go back to the queue for the holder's outcome, without a place in line.
-
-        Returns if the queue cannot take the run.
-        """
-        reason = LockHeldError(self._log_conflict(conflict, outcome), conflict.holder)
-        waiting = self._run.waiting.joining(self._to_join(conflict))
-        requeue(self._run, outcome.countdown, waiting, reason)
+    def _is_carried_out(self, conflict: Conflict, outcome: Outcome) -> bool:
+        policy = self._policy
+        return isinstance(policy, ConflictHooks) and policy.carry_out(self._run, conflict, outcome)
 
     def _end(self, conflict: Conflict, outcome: Outcome) -> NoReturn:
         """End the run without its body: raise ``LockHeldError`` for ``Fail``, else ``Skipped``.
 
         First release its reservation, and store the outcomes that Celery would not store.
         """
-        run, message = self._run, self._log_conflict(conflict, outcome)
+        run, message = self._run, self._log(conflict, outcome)
         if RESERVED in run.headers:
             run.cancel_reservation()
         if isinstance(outcome, Fail):

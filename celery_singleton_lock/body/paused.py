@@ -11,16 +11,14 @@ from __future__ import annotations
 
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING
 
 from ..errors import Holder
 from ..locking.keys import beside
 from ..messages.headers import RESERVED, reserved_in
 from ..options.lock_options import LONGEST
 from ..publishing.reservations import seconds_until
-
-if TYPE_CHECKING:
-    from .run import Run
+from .run import Run
+from .store_access import ask
 
 
 def first_equal_call(run: Run, pause: Holder) -> Holder | None:
@@ -29,7 +27,7 @@ def first_equal_call(run: Run, pause: Holder) -> Holder | None:
     If the earlier call expires before both this one and the pause do, it may never run. Then this
     run takes its place, and the earlier one finds that out in :func:`successor_of`.
     """
-    if run.is_eager or run.options.on_conflict not in ("skip", "fail"):
+    if run.is_eager or not run.options.policy.drops_duplicates:
         return None
     digest = run.options.call_digest(run.args, run.kwargs)
     key = _prefix(run) + digest
@@ -40,13 +38,13 @@ def first_equal_call(run: Run, pause: Holder) -> Holder | None:
     if run.expires is not None:
         seconds = min(seconds, seconds_until(run.task.app, run.expires, None))
     reserve = partial(store.reserve, key, run.own_lease.request.claimant, seconds)
-    if not run.ask(reserve).is_reserved:
-        first = run.ask(partial(store.holder, key))
+    if not ask(run, reserve).is_reserved:
+        first = ask(run, partial(store.holder, key))
         if first and (first.ttl_left or 0.0) >= min(pause_left, seconds):
             return None if run.was_let_in else replace(first, state="reserved")
         if first:
-            run.ask(partial(store.cancel, key, first.task_id))
-        if not run.ask(reserve).is_reserved:
+            ask(run, partial(store.cancel, key, first.task_id))
+        if not ask(run, reserve).is_reserved:
             return None  # a third call was quicker, and one run too many does no harm
     run.headers[RESERVED] = key
     return None
@@ -57,7 +55,7 @@ def successor_of(run: Run) -> Holder | None:
     key = reserved_in(run.headers)
     if not (key and key.startswith(_prefix(run))) or run.retries or run.waiting.is_redelivered:
         return None  # a run whose body may have begun is never skipped (R5)
-    first = run.ask(partial(run.locks.store.holder, key))
+    first = ask(run, partial(run.locks.store.holder, key))
     return first if first and first.task_id != run.id else None
 
 

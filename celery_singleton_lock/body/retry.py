@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from celery.exceptions import Retry
 
@@ -13,20 +13,18 @@ from ..escaping import logger_of
 from ..messages.headers import PINNED_KEY, RESERVED
 from ..options.lock_options import LONGEST
 from ..publishing.reservations import Call, reserved_key, seconds_until
-
-if TYPE_CHECKING:
-    from .run import Run
+from .run import Run
 
 logger = logger_of(__name__)
 
 
 @contextmanager
-def passing_on(run: Run, call: Call, eta: Any, countdown: float | None) -> Iterator[None]:
+def keeping_for_retry(run: Run, call: Call, eta: Any, countdown: float | None) -> Iterator[None]:
     """While a retry is published, keep this run's lock or reservation for it.
 
     With ``lock_on_retry="hold"`` the lock is kept for the countdown and one ttl more. A later retry
     waits for it like any run. With a scope that begins at the publish, the retry is reserved for
-    longer. If no retry is published, all of that is taken back.
+    longer. If no retry is published, all of that is undone.
 
     Args:
         run: The run, which has a lock.
@@ -66,7 +64,7 @@ def _is_key_derivable(call: Call) -> bool:
 
 @contextmanager
 def _promising(run: Run, seconds: float) -> Iterator[None]:
-    """Promise the lock to the retry for ``seconds``. Take that back if the block fails."""
+    """Promise the lock to the retry for ``seconds``. Cancel that if the block fails."""
     _promise(run, seconds)
     try:
         yield

@@ -111,27 +111,6 @@ def stored_outcome(task: Any, task_id: str) -> StoredOutcome:
         return StoredOutcome(None, None)  # no backend answers, or the error cannot be rebuilt here
 
 
-def why_no_join(task_class: Any, app: Any) -> str:
-    """Why a run of this task cannot end with the outcome of another run; empty if it can.
-
-    Connects to nothing. With ``task_always_eager`` it is always empty, because no run goes back to
-    a queue to wait for an outcome.
-    """
-    if app.conf.task_always_eager:
-        return ""
-    if task_class.ignore_result:
-        return "its results are ignored: set ignore_result=False on it, or choose another policy"
-    readers = readers_of_results(task_class, app)
-    if readers == "nobody":
-        return "there is no result backend: set result_backend, or choose another policy"
-    if readers == "caller":
-        return (
-            "with an rpc:// result backend only the caller can read an outcome: set "
-            "result_backend to another one, or choose another policy"
-        )
-    return ""
-
-
 def readers_of_results(task_class: Any, app: Any) -> str:
     """Who can read the result of a run: ``"all"``, its ``"caller"`` alone, or ``"nobody"``.
 

@@ -1,5 +1,15 @@
-"""What a task can have on top of its lock, one module each."""
+"""What a task can have on top of its lock, one module each. ARCHITECTURE.md says how to add one."""
 
-from . import debounce, delivery_limit
+from ..options.registry import register
+from .debounce import Debounce
+from .delivery_limit import DeliveryLimit
+from .join import Join
+from .rerun import Rerun
 
-__all__ = ["debounce", "delivery_limit"]
+# Hooks are called in this order, and error messages list the policies in it.
+register(
+    DeliveryLimit(),
+    Rerun(),
+    Join(),
+    Debounce(),
+)

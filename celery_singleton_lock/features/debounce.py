@@ -1,15 +1,118 @@
-"""Debouncing."""
+"""``on_conflict="debounce"``: as "rerun", and a call with a countdown gives way to a newer one.
+
+The worker that receives such a message notes it in the store. The caller does not, because it
+cannot know whether the broker has taken the message. When the call is due, its run asks the store
+whether a newer one was noted. If a note is missing, the call runs.
+"""
 
 from __future__ import annotations
 
 import math
+import os
+import time
+from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
-from ..errors import Holder
+from celery.utils.time import maybe_iso8601, maybe_make_aware
+
+from ..app.locks import AppLocks
+from ..body.conflict import ConflictHandler
+from ..body.run import Run
+from ..body.store_access import ask
+from ..errors import Holder, StoreError
+from ..escaping import known_as
 from ..locking.keys import beside
-from ..locking.stores.base import NEWEST_LIVES, DelayedCall
+from ..locking.stores.base import NEWEST_LIVES, Acquisition, Claimant, DelayedCall
 from ..locking.stores.operations import Operation, Record, RunsOperations, store_method
+from ..messages.headers import Waiting, generation_in, lock_key_in
+from ..options.lock_options import LONGEST
+from ..options.policies import Superseded
+from ..publishing.reservations import Call
+from ..worker.request import ReceiveHooks, SingletonRequest
+from .rerun import Rerun
+
+#: Message header, if ``lock_args`` is a callable: the lock key as the caller has derived it,
+#: without the app's prefix. The main process needs the key, and cannot call that callable.
+CALLERS_KEY = "singleton_callers_key"
+
+
+class Debounced(Superseded):
+    """The run is skipped, because a newer call is due soon."""
+
+    log_line = "Task %s[%s] skipped: %s is left to the newer %s"
+
+
+class Debounce(Rerun, ReceiveHooks):
+    """Notes each delayed call in the store, and skips it if a newer one is due soon."""
+
+    name = "debounce"
+
+    def on_publish(self, call: Call, headers: dict[str, Any]) -> None:
+        super().on_publish(call, headers)
+        if callable(call.options.lock_args):
+            headers[CALLERS_KEY] = call.key
+
+    def on_receive(self, request: SingletonRequest) -> None:
+        _note_in_background(request, is_revoked=False)
+
+    def on_discard(self, request: SingletonRequest) -> None:
+        _note_in_background(request, is_revoked=True)
+
+    def before_acquire(self, run: Run) -> None:
+        call = _delayed_call(run.task, run.key, run.claimant(), run.delivery.headers)
+        if call and (newer := ask(run, partial(run.locks.store.newer_delayed, call))):
+            ConflictHandler(run).end(Acquisition(False, newer, is_superseded=True), Debounced())
+
+
+def _note_in_background(request: Any, is_revoked: bool) -> None:
+    """Note a delayed call in the store, so that older calls give way to it; or undo that.
+
+    A call that may expire is not noted. If older calls gave way to it, none might run at all.
+    """
+    if not request.eta:
+        return
+    locks, delivery = AppLocks.of(request.app), request.delivery
+    callers_key = lock_key_in(delivery.headers, CALLERS_KEY, request.lock_options.lock_name)
+    key = delivery.key or (callers_key and locks.address.key_prefix + callers_key)
+    if not key or request.expires is not None:
+        return
+    task, claimant = request.task, Claimant(known_as(request.id), request.hostname, os.getpid())
+
+    def note() -> None:
+        call = _delayed_call(task, key, claimant, delivery.headers)
+        if call and (call.countdown or is_revoked):  # a run that comes again is no new call
+            with suppress(StoreError):  # without the note, older calls run too
+                locks.store.note_delayed(call, is_revoked)
+
+    locks.background.run(note)
+
+
+def _delayed_call(
+    task: Any, key: str, claimant: Claimant, headers: Mapping[str, Any]
+) -> DelayedCall | None:
+    """The call of a message with these headers; ``None`` if it is not debounced.
+
+    It is not if it has no delay, if it is a retry, or if it has no publish time, which
+    ``send_task`` does not add. A run that was requeued has no countdown left, so it gives way
+    only to a call that is about due. That thins out the calls that a pause has held up.
+    """
+    generation, waiting = generation_in(headers), Waiting.from_headers(headers)
+    if not (generation and headers.get("eta")) or headers.get("retries") or waiting.is_redelivered:
+        return None
+    if waiting.requeues:
+        return DelayedCall(key, task.name, generation, claimant, countdown=0.0)
+    try:
+        due_at = maybe_make_aware(maybe_iso8601(headers["eta"]), task.app.timezone).timestamp()
+    except (ValueError, OverflowError):  # a year that has no timestamp
+        return None
+    countdown, due_in = due_at - generation / 1_000_000, max(0.0, due_at - time.time())
+    if not 0 < countdown <= LONGEST or due_in > LONGEST:
+        return None
+    return DelayedCall(key, task.name, generation, claimant, countdown, due_in)
+
 
 # --- in the store. DelayedCall has the rules ---
 

@@ -1,8 +1,46 @@
-"""The delivery limit."""
+"""A run that kills its worker each time fails, when its queue would have dropped its message.
+
+A quorum queue counts how often a message is redelivered, and has a limit for that. A run that is
+requeued while it waits for its lock is a new message, of which the queue knows nothing. So the lock
+store counts how often a redelivered run starts, which costs such a run a round trip.
+"""
 
 from __future__ import annotations
 
+from contextlib import suppress
+
+from ..body.run import Run
+from ..body.start import RunHooks
+from ..callers.canvas import fail_downstream
+from ..errors import DeliveryLimitError, StoreError
+from ..locking.keys import message_key
 from ..locking.stores.operations import Operation, Record, RunsOperations, store_method
+from ..options.registry import Feature
+
+#: Seconds that a start is remembered: longer than any supervisor waits before it starts a worker.
+REMEMBERED_FOR = 86_400.0
+
+
+class DeliveryLimit(Feature, RunHooks):
+    """Every task has this feature, because the limit belongs to its queue."""
+
+    def after_acquire(self, run: Run) -> None:
+        delivery, task = run.delivery, run.task
+        if not run.waiting.is_redelivered or delivery.limit is None or not task.acks_late:
+            return
+        name = message_key(run.key, "starts", delivery.message_digest(run.id))
+        starts = 0
+        with suppress(StoreError):
+            starts = run.locks.store.count_start(name, delivery.owner_token, REMEMBERED_FOR)
+        if starts <= delivery.limit:  # the start at the first delivery is not counted
+            return
+        error = DeliveryLimitError(
+            f"The worker of {task.name}[{run.id}] has died each time that it ran, and the delivery "
+            f"limit of its queue is {delivery.limit}"
+        )
+        fail_downstream(task, error)
+        raise error
+
 
 # --- in the store ---
 

@@ -33,9 +33,6 @@ RESERVED = "singleton_reserved"
 #: the retry's arguments give another key, because the body or a base class has changed them.
 #: Also of a run that waits in line, if only the run could derive its key.
 PINNED_KEY = "singleton_key"
-#: Message header under "debounce", if ``lock_args`` is a callable: the lock key as the caller has
-#: derived it, without the app's prefix. The main process cannot, because it knows no tenant.
-CALLERS_KEY = "singleton_callers_key"
 
 #: Seconds for which a free lock waits for a run that has missed one turn.
 FIRST_GRACE = 15.0
@@ -178,13 +175,6 @@ class Waiting:
         """A copy whose waiting time leaves out ``seconds`` in which no run could get the lock."""
         return self if self.since is None else replace(self, since=self.since + seconds)
 
-    def joining(self, task_id: str) -> Waiting:
-        """A copy for a run that now waits in its queue for the outcome of the run ``task_id``.
-
-        It needs no place in line for that.
-        """
-        return replace(self, joined=task_id, free_for=0.0, place=0, served=0)
-
     def with_logged(self, outcome: str) -> Waiting:
         """A copy that records ``outcome`` as logged and signalled, so that this happens once.
 
@@ -203,14 +193,6 @@ class Waiting:
 
 #: For a run whose message has no such header.
 NEVER = Waiting()
-
-
-def generation_now() -> int:
-    """The generation of a call that is published now: µs since the epoch, by this machine's clock.
-
-    Under ``on_conflict="rerun"``, it decides which of the waiting runs is the newest.
-    """
-    return time.time_ns() // 1000
 
 
 def generation_in(headers: Mapping[str, Any]) -> int:

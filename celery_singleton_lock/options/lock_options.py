@@ -1,6 +1,6 @@
 """The options of one task as one frozen object, and the app's settings that may change later.
 
-:mod:`.reading` makes the object, once, when Celery binds the task to its app.
+:mod:`.parsing` makes the object, once, when Celery binds the task to its app.
 """
 
 from __future__ import annotations
@@ -8,17 +8,17 @@ from __future__ import annotations
 import inspect
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import cached_property
-from typing import Any
+from typing import Any, TypeVar
 
 from ..errors import ConfigurationError, KeyDerivationError
 from ..locking.binding import Parameters
 from ..locking.keys import LockArgs, call_digest, call_key, digest_in
 from ..locking.stores.base import UNSTORED, UNSURE
 from .names import SETTINGS, setting_name
-from .policies import FOR_THE_NEWEST, OnConflict
+from .policies import POLICIES, OnConflict, Policy, names_for_callables
 
 #: What there is at most one of, in this order: a run that runs; a run in its queue, and another one
 #: that runs; a run from its publish to its end.
@@ -30,6 +30,8 @@ LONGEST = 366 * 24 * 3600.0
 HIGHEST_LIMIT = 10_000
 #: Where an app remembers the settings that :func:`setting` has read.
 _KNOWN = "_singleton_settings"
+
+Hooks = TypeVar("Hooks")
 
 
 @dataclass(frozen=True)
@@ -49,9 +51,10 @@ class LockOptions:
         lock_reservation_ttl: Seconds that a reservation outlives the eta of a lost message.
         on_lease_lost: "warn", or "abort": the body is stopped.
         signature: The body's signature, without a bound ``self``.
-        why_no_join: Why an ``on_conflict`` callable must not return "join"; empty if it may, and
-            where ``on_conflict`` is no callable.
+        unusable_policies: If ``on_conflict`` is a callable: the name of a policy that it must not
+            return → what the task or its app lacks for that.
         lock_limit: How many runs may have the lock at once.
+        features: What the task has on top of its lock, from ``features/``.
     """
 
     task_name: str
@@ -66,26 +69,44 @@ class LockOptions:
     lock_reservation_ttl: float
     on_lease_lost: str
     signature: inspect.Signature
-    why_no_join: str = ""
+    unusable_policies: Mapping[str, str] = field(default_factory=dict, compare=False)
     lock_limit: int = 1
+    features: tuple[object, ...] = ()
+
+    def hooks(self, kind: type[Hooks]) -> Sequence[Hooks]:
+        """The task's features that have this kind of hooks, in their order."""
+        return [each for each in self.features if isinstance(each, kind)]
+
+    @cached_property
+    def policy(self) -> Policy:
+        """The task's policy. For a callable, "wait" stands in for it until there is a conflict."""
+        return self.policy_named("wait" if callable(self.on_conflict) else self.on_conflict)
+
+    def policy_named(self, name: str) -> Policy:
+        """The policy of that name; the task's own instance, if a feature has made one."""
+        return next((each for each in self.hooks(Policy) if each.name == name), POLICIES[name])
+
+    @cached_property
+    def policy_names(self) -> Sequence[str]:
+        """The policies that the task may choose: one, unless ``on_conflict`` is a callable."""
+        if not callable(self.on_conflict):
+            return [self.on_conflict]
+        is_alone = self.lock_limit == 1
+        return [n for n in names_for_callables() if is_alone or not POLICIES[n].why_one_holder]
+
+    @cached_property
+    def awaits_outcomes(self) -> bool:
+        """Whether a run may end with the outcome of another one."""
+        return any(POLICIES[name].awaits_outcomes for name in self.policy_names)
 
     @cached_property
     def compares_calls(self) -> bool:
         """Whether a run sends the store a digest of its call, for other runs to compare."""
-        return self.may_join or callable(self.on_conflict) or self.lock_scope != "one_running"
+        is_reserved = self.lock_scope != "one_running"
+        return self.awaits_outcomes or callable(self.on_conflict) or is_reserved
 
     @cached_property
-    def may_join(self) -> bool:
-        """Whether a run may end with the outcome of another one."""
-        return self.on_conflict == "join" or (callable(self.on_conflict) and self.lock_limit == 1)
-
-    @cached_property
-    def is_for_the_newest(self) -> bool:
-        """Whether only the newest call counts, as under "rerun" and "debounce"."""
-        return self.on_conflict in FOR_THE_NEWEST
-
-    @cached_property
-    def may_redeliver_locally(self) -> bool:
+    def may_be_kept(self) -> bool:
         """Whether the lock may be kept for a run's task id after that run has released it."""
         is_held = self.lock_on_retry == "hold" or self.lock_scope == "one_in_total"
         return is_held or self.lock_min_hold_from_start > 0

@@ -14,7 +14,6 @@ from contextvars import ContextVar
 from functools import lru_cache, partialmethod
 from typing import Any
 
-from ..callers.result_backend import why_no_join
 from ..errors import ConfigurationError
 from ..locking.keys import LockArgs, check_key_prefix
 from .lock_options import (
@@ -29,13 +28,12 @@ from .lock_options import (
 )
 from .names import ATTRIBUTES, GIVEN, SETTINGS, check_attribute_names, hint, own_words, setting_name
 from .policies import (
-    FOR_ONE_HOLDER,
-    FOR_THE_NEWEST,
     POLICIES,
     OnConflict,
+    listed_policies,
     names_for_callables,
-    policy_names,
 )
+from .registry import with_features
 
 DEFAULT_KEY_PREFIX = "singleton:"
 
@@ -86,7 +84,7 @@ def lock_options(task_class: Any, app: Any) -> LockOptions:
         ConfigurationError: Something makes no sense, or a name is misspelt.
     """
     with own_words(app):  # errors name settings with the app's namespace, such as CELERY_
-        return _lock_options(task_class, app)
+        return with_features(task_class, _lock_options(task_class, app))
 
 
 def _lock_options(task_class: Any, app: Any) -> LockOptions:
@@ -103,9 +101,7 @@ def _lock_options(task_class: Any, app: Any) -> LockOptions:
         _check_can_be_sent(lock_name, f"The lock name of task {task_class.name!r}")
     lock_ttl = reader.seconds("lock_ttl")
     lock_limit = reader.lock_limit(lock_scope, on_conflict)
-    reason = why_no_join(task_class, app) if on_conflict == "join" or callable(on_conflict) else ""
-    if on_conflict == "join" and reason:
-        raise AppLacksError(f"on_conflict of task {task_class.name} is 'join', but {reason}")
+    unusable = _unusable_policies(task_class, app, on_conflict or "skip")
     return LockOptions(
         task_name=task_class.name,
         lock_name=lock_name,
@@ -120,9 +116,25 @@ def _lock_options(task_class: Any, app: Any) -> LockOptions:
         on_conflict=on_conflict or "skip",
         lock_wait_timeout=reader.seconds("lock_wait_timeout"),
         signature=signature,
-        why_no_join=reason if lock_limit == 1 else f"its lock_limit is {lock_limit}, and not 1",
+        unusable_policies=unusable,
         lock_limit=lock_limit,
     )
+
+
+def _unusable_policies(task_class: Any, app: Any, on_conflict: OnConflict) -> dict[str, str]:
+    """The policies that an ``on_conflict`` callable must not return, each with the reason.
+
+    Raises:
+        AppLacksError: ``on_conflict`` names a policy that the task cannot use.
+    """
+    if callable(on_conflict):
+        reasons = ((n, POLICIES[n].why_unusable(task_class, app)) for n in names_for_callables())
+        return {name: reason for name, reason in reasons if reason}
+    if reason := POLICIES[on_conflict].why_unusable(task_class, app):
+        raise AppLacksError(
+            f"on_conflict of task {task_class.name} is {on_conflict!r}, but {reason}"
+        )
+    return {}
 
 
 def _check_settings(app: Any) -> None:
@@ -310,17 +322,18 @@ class _Reader:
             )
         if lock_scope == "one_queued_one_running":
             return value or "wait"
-        if lock_scope == "one_in_total" and value in FOR_THE_NEWEST:
+        policy = POLICIES.get(value) if isinstance(value, str) else None
+        if lock_scope == "one_in_total" and policy and policy.is_for_the_newest:
             raise ConfigurationError(
                 f"{origin} is {value!r}, which needs the message of each call; a task with "
                 "lock_scope='one_in_total' publishes no second one. Leave out one of the two"
             )
         if callable(value):
             _check_takes_no_self(value, origin, "the conflict")
-        if value is None or callable(value) or (isinstance(value, str) and value in POLICIES):
+        if value is None or callable(value) or policy:
             return value  # type: ignore[no-any-return]
         raise ConfigurationError(
-            f"{origin} must be one of {policy_names()}, or a callable that returns one of "
+            f"{origin} must be one of {listed_policies()}, or a callable that returns one of "
             f"{', '.join(map(repr, names_for_callables()))}, not {value!r}"
             + hint(str(value), POLICIES)
         )
@@ -334,11 +347,11 @@ class _Reader:
                 f"{origin} is {limit}, but lock_scope={lock_scope!r} promises one run at a time. "
                 "Leave out one of the two"
             )
-        if limit > 1 and isinstance(on_conflict, str) and on_conflict in FOR_ONE_HOLDER:
+        why = POLICIES[on_conflict].why_one_holder if isinstance(on_conflict, str) else ""
+        if limit > 1 and why:
             raise ConfigurationError(
                 f"{origin} is {limit}, but on_conflict={on_conflict!r} needs one run at a time: "
-                f"{FOR_ONE_HOLDER[on_conflict]}. Leave out lock_limit, or set on_conflict to "
-                "'wait', 'skip' or 'fail'"
+                f"{why}. Leave out lock_limit, or set on_conflict to 'wait', 'skip' or 'fail'"
             )
         return limit
 
@@ -458,5 +471,5 @@ def _check_every_argument_counts(
         raise ConfigurationError(
             f"The lock of task {task_name} leaves out {left_out}, so different calls share it, and "
             "skipping one would lose it. Set on_conflict, on the task or with the setting "
-            f"singleton_on_conflict, to one of {policy_names()}"
+            f"singleton_on_conflict, to one of {listed_policies()}"
         )

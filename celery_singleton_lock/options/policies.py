@@ -1,8 +1,10 @@
-"""What becomes of a run that meets a held lock.
+"""What becomes of a run that finds its lock held.
 
-A policy sees one frozen :class:`Conflict` and answers with an outcome; it touches no store,
-no broker and no task. ``body/contender`` acts on the outcome. Whether a duplicate is published at
-all is decided earlier, in ``publishing/reservations``.
+A policy sees one frozen :class:`Conflict` and answers with an outcome; it touches no store, no
+broker and no task. ``body/conflict`` acts on the outcome. Whether a duplicate is published at all
+is decided earlier, in ``publishing/reservations``.
+
+"skip", "fail" and "wait" are here. The other policies are in ``features/``.
 """
 
 from __future__ import annotations
@@ -11,7 +13,7 @@ import math
 import random
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Union
+from typing import Any, ClassVar, Union
 
 from ..errors import ConfigurationError, Holder
 
@@ -100,113 +102,130 @@ class Conflict:
         return min(timeout, self.longest_wait) - self.waited
 
 
+class Outcome:
+    """What a policy decides."""
+
+    #: For the signal ``lock_refused``.
+    name: ClassVar[str]
+    #: For the log. It gets the task's name, the task id, the lock key and the holder.
+    log_line: ClassVar[str]
+
+
 @dataclass(frozen=True)
-class Skip:
+class Skip(Outcome):
     """The run ends at once, as REVOKED."""
 
     name = "skip"
+    log_line = "Task %s[%s] skipped: %s is %s"
+
+
+class Superseded(Skip):
+    """The run is skipped, because a newer call of its task has had the lock."""
+
+    log_line = "Task %s[%s] skipped: %s was taken since by the newer %s"
 
 
 @dataclass(frozen=True)
-class Fail:
+class Fail(Outcome):
     """The run ends as an error."""
 
     reason: str
     name = "fail"
+    log_line = "Task %s[%s] failed: %s is %s"
 
 
 @dataclass(frozen=True)
-class Requeue:
-    """The run waits without a slot: it comes again after ``countdown`` seconds, or when called."""
+class Requeue(Outcome):
+    """The run waits without a slot: it comes again after ``countdown`` seconds, or when woken."""
 
     countdown: float
     name = "wait"
+    log_line = "Task %s[%s] goes back to the queue: %s is %s"
 
 
 @dataclass(frozen=True)
-class Join(Requeue):
-    """The run goes back to the queue, and waits there for the outcome of the lock's holder."""
-
-    name = "join"
-
-
-@dataclass(frozen=True)
-class Wait:
+class Wait(Outcome):
     """The run waits in line in its slot, for so many seconds at most."""
 
     seconds: float
     name = "wait"
+    log_line = "Task %s[%s] waits in line: %s is %s"
 
 
-Outcome = Union[Skip, Fail, Requeue, Join, Wait]
-Policy = Callable[[Conflict], Outcome]
 #: A policy's name, or a callable that sees the conflict and returns one.
 OnConflict = Union[str, Callable[[Conflict], str]]
 
 
-def skip(conflict: Conflict) -> Outcome:
-    """One run is enough: this one ends at once."""
-    return Skip()
+class Policy:
+    """One value of ``on_conflict``. What a subclass does not override is as under ``"wait"``.
 
-
-def fail(conflict: Conflict) -> Outcome:
-    """A second run is a mistake: it fails, and its caller gets the error."""
-    return Fail("its on_conflict is 'fail'")
-
-
-def wait(conflict: Conflict) -> Outcome:
-    """Every run counts: wait in line, until ``lock_wait_timeout``."""
-    left = conflict.left()
-    return Requeue(min(conflict.delay, left)) if left > 0 else _waited_too_long(conflict)
-
-
-def rerun(conflict: Conflict) -> Outcome:
-    """One further run is enough, with the newest arguments: the others end at once."""
-    return Requeue(conflict.delay) if conflict.is_newest else Skip()
-
-
-def join(conflict: Conflict) -> Outcome:
-    """One run is enough, and all share its outcome: requeue until that outcome is there.
-
-    If the holder is not a run of the same call, there is no outcome to share: wait for the lock.
+    The core never compares the name of a feature's policy. It reads these attributes.
     """
-    outcome = wait(conflict)
-    if isinstance(outcome, Requeue) and is_joinable(conflict):
-        return Join(outcome.countdown)
-    return outcome
+
+    name: str
+    #: Whether a duplicate ends, as under "skip" and "fail". Then equal calls that pile up in a
+    #: pause become one run, and a ``lock_scope`` may drop any call with the same lock.
+    drops_duplicates = False
+    #: Whether only the newest call counts. Such runs poll and do not wait in line, because the
+    #: store keeps the lock for the newest. A callable cannot return such a policy: the store has to
+    #: know of it before the first conflict, and a callable is asked only then.
+    is_for_the_newest = False
+    #: Whether a run may wait for the outcome of the holder, and not for the lock. The store then
+    #: compares calls, and ``Waiting.joined`` names that holder.
+    awaits_outcomes = False
+    #: Why it takes no ``lock_limit`` above 1, for the error message; empty if it does.
+    why_one_holder = ""
+
+    def why_unusable(self, task_class: Any, app: Any) -> str:
+        """What the task or its app lacks for this policy, for an error message; else empty."""
+        return ""
+
+    def decide(self, conflict: Conflict) -> Outcome:
+        """What becomes of the run, unless the rules of :func:`decide` overrule it."""
+        left = conflict.left()
+        return Requeue(min(conflict.delay, left)) if left > 0 else _waited_too_long(conflict)
+
+    def delay_during_hold(self, delay: float, left: float, min_hold: float) -> float:
+        """When a polling run asks again, if the holder's minimum hold ends in ``left`` seconds.
+
+        By default it comes for the end of the last hold within its usual ``delay``, because
+        otherwise a whole crowd would come for each.
+        """
+        if left >= delay:
+            return delay
+        return delay - (delay - left) % min_hold if min_hold else left
 
 
-def is_joinable(conflict: Conflict) -> bool:
-    """Whether the holder is a run of the same call, and not the same run."""
-    is_run = bool(conflict.holder.task_id) and not conflict.is_with_itself
-    return conflict.is_same_call and is_run
+class _SkipPolicy(Policy):
+    """One run is enough: this one ends at once."""
+
+    name = "skip"
+    drops_duplicates = True
+
+    def decide(self, conflict: Conflict) -> Outcome:
+        return Skip()
 
 
-def _waited_too_long(conflict: Conflict) -> Fail:
-    is_cut_short = conflict.waited >= conflict.longest_wait
-    why = CUT_SHORT if is_cut_short else "its lock_wait_timeout is over"
-    return Fail(f"it has waited {conflict.waited:.1f} s, {why}")
+class _FailPolicy(Policy):
+    """A second run is a mistake: it fails, and its caller gets the error."""
+
+    name = "fail"
+    drops_duplicates = True
+
+    def decide(self, conflict: Conflict) -> Outcome:
+        return Fail("its on_conflict is 'fail'")
 
 
+class _WaitPolicy(Policy):
+    """Every run counts: it waits in line, until ``lock_wait_timeout``."""
+
+    name = "wait"
+
+
+#: All policies by name. ``registry.register`` adds those of the features.
 POLICIES: dict[str, Policy] = {
-    "skip": skip,
-    "fail": fail,
-    "wait": wait,
-    "rerun": rerun,
-    "join": join,
-    "debounce": rerun,  # and before that, a delayed call may give way: see messages/delayed
+    each.name: each for each in (_SkipPolicy(), _FailPolicy(), _WaitPolicy())
 }
-#: Policies under which only the newest call counts. A callable cannot return them: the store has to
-#: know of them before the first conflict, and a callable is asked only then.
-FOR_THE_NEWEST = ("rerun", "debounce")
-#: Policy that takes no ``lock_limit`` above 1 → why, for the error message.
-FOR_ONE_HOLDER = {
-    **dict.fromkeys(FOR_THE_NEWEST, "an older call could end after the newest one"),
-    "join": "a duplicate shares the outcome of that run",
-}
-#: Policies that may end a run which went back to its queue before. Under the others, it goes back
-#: again.
-_PATIENT = (wait, rerun, join)
 
 
 def policy_name(on_conflict: OnConflict, conflict: Conflict) -> str:
@@ -226,26 +245,27 @@ def policy_name(on_conflict: OnConflict, conflict: Conflict) -> str:
     return name
 
 
-def decide(name: str, conflict: Conflict) -> Outcome:
-    """What becomes of the run under the policy of that name.
+def decide(policy: Policy, conflict: Conflict) -> Outcome:
+    """What becomes of the run under that policy.
 
-    In these cases, the run goes back to its queue although the policy would skip or fail it (R5):
+    In these cases, the run is requeued although the policy would skip or fail it (R5):
 
     - The lock is held under the run's own task id.
     - An operator has paused the lock.
     - The run is a retry or a redelivered copy.
-    - The run went back to its queue before, and the policy is "skip" or "fail".
+    - The run was requeued before, and the policy drops duplicates.
 
-    ``expires`` bounds that waiting, and ``lock_wait_timeout`` does not. A run that has no queue to
-    go back to waits in its slot. An update that a newer one has overtaken is always skipped: it
+    ``expires`` bounds that waiting, and ``lock_wait_timeout`` does not. A run that cannot be
+    requeued waits in its slot. An update that a newer one has overtaken is always skipped: it
     would undo what the newer one did.
     """
-    policy = POLICIES[name]
     if conflict.is_superseded:
-        return Skip()
+        return Superseded()
     has_to_wait = conflict.is_with_itself or (conflict.is_paused and not conflict.is_eager)
-    outcome = Requeue(conflict.delay) if has_to_wait else policy(conflict)
-    must_not_end = conflict.was_under_way or (policy not in _PATIENT and conflict.was_let_in_before)
+    outcome = Requeue(conflict.delay) if has_to_wait else policy.decide(conflict)
+    must_not_end = conflict.was_under_way or (
+        policy.drops_duplicates and conflict.was_let_in_before
+    )
     if isinstance(outcome, (Skip, Fail)) and must_not_end:
         outcome = Requeue(conflict.delay)
     if conflict.waited >= conflict.longest_wait and not has_to_wait:
@@ -264,6 +284,12 @@ def decide(name: str, conflict: Conflict) -> Outcome:
     return Wait(left) if left > 0 else _waited_too_long(conflict)
 
 
+def _waited_too_long(conflict: Conflict) -> Fail:
+    is_cut_short = conflict.waited >= conflict.longest_wait
+    why = CUT_SHORT if is_cut_short else "its lock_wait_timeout is over"
+    return Fail(f"it has waited {conflict.waited:.1f} s, {why}")
+
+
 def requeue_delay(requeues: int) -> float:
     """Seconds until the next try: growing, and random so that many runs do not come at once."""
     longest = min(LONGEST_DELAY, SHORTEST_DELAY * 2.0 ** min(requeues, 30))
@@ -272,9 +298,9 @@ def requeue_delay(requeues: int) -> float:
 
 def names_for_callables() -> list[str]:
     """The names of the policies that a callable may return."""
-    return [name for name in POLICIES if name not in FOR_THE_NEWEST]
+    return [name for name, policy in POLICIES.items() if not policy.is_for_the_newest]
 
 
-def policy_names() -> str:
+def listed_policies() -> str:
     """The names of the policies, for error messages."""
     return ", ".join(repr(name) for name in POLICIES)

@@ -31,7 +31,7 @@ from ..locking.canonical import are_plain
 from ..locking.keys import queued_key
 from ..locking.stores.base import Claimant, Reservation
 from ..messages.delivery import new_message_id
-from ..messages.headers import CALLERS_KEY, GENERATION, RESERVED, generation_now
+from ..messages.headers import RESERVED
 from ..options.lock_options import LONGEST, LockOptions, ignores_result, setting
 from ..signals import lock_refused
 
@@ -89,9 +89,16 @@ class Call(NamedTuple):
         return Claimant(known_as(task_id), socket.gethostname(), os.getpid(), summary)
 
 
+class PublishHooks:
+    """How a feature takes part in a publish, in the process of the caller."""
+
+    def on_publish(self, call: Call, headers: dict[str, Any]) -> None:
+        """A call or a retry is about to be published. The feature may add to its headers."""
+
+
 def needs_no_key(options: LockOptions, args: Any, kwargs: Any) -> bool:
     """Whether the caller would derive the lock key only to check a call that surely has one."""
-    is_for_the_worker = options.lock_scope == "one_running" and not options.is_for_the_newest
+    is_for_the_worker = options.lock_scope == "one_running" and not options.hooks(PublishHooks)
     is_well_formed = type(args) in (tuple, list) and type(kwargs) is dict
     if not (is_for_the_worker and is_well_formed and options.lock_args is None):
         return False
@@ -143,10 +150,10 @@ def publish(task: Any, call: Call, message: Mapping[str, Any], send: Callable[..
     Raises:
         LockHeldError: The call is a duplicate, and the policy is "fail".
     """
-    if call.options.is_for_the_newest:
-        headers = {GENERATION: generation_now(), **(message.get("headers") or {})}
-        if call.options.on_conflict == "debounce" and callable(call.options.lock_args):
-            headers[CALLERS_KEY] = call.key
+    if features := call.options.hooks(PublishHooks):
+        headers = dict(message.get("headers") or {})
+        for feature in features:
+            feature.on_publish(call, headers)
         message = {**message, "headers": headers}
 
     def send_signed(**more: Any) -> Any:
@@ -266,7 +273,7 @@ def _reserve(
         kept = KeptLock(key, holder, reservation.kept_since, reservation.is_stored)
         if release_if_orphaned(locks, task, call.options, kept):
             continue  # the lock was kept for a run that has ended, and is free now
-        is_covered = reservation.is_same_call or call.options.on_conflict in ("skip", "fail")
+        is_covered = reservation.is_same_call or call.options.policy.drops_duplicates
         # A lock by hand has no result for the caller. Another call does not cover this one if the
         # policy lets every call run. And a run may publish its own successor.
         if not holder.task_id or not is_covered or _is_current_run(task.app, holder.task_id):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import cached_property, partial, wraps
 from typing import Any
 
@@ -31,7 +31,6 @@ from ..options.lock_options import LockOptions, ignores_result
 from .brokers.ack_timeout import ack_timeout_of
 from .brokers.redis_restore import early_return_of
 from .dead_child import comes_again_after, is_process_gone, release_lock, release_lock_when_gone
-from .debouncing import note_delayed
 from .forks import without_forks
 from .local_redelivery import channel_of, redelivery_of
 from .received import note_received
@@ -46,6 +45,20 @@ COUNTED_FOR = 30.0
 _have_died = LimitedSet(maxlen=10_000)
 
 
+class ReceiveHooks:
+    """How a feature takes part in the worker's main process.
+
+    That process serves all tasks, so these must neither block nor raise. Call the store in
+    ``AppLocks.background``.
+    """
+
+    def on_receive(self, request: SingletonRequest) -> None:
+        """A message of the task has arrived."""
+
+    def on_discard(self, request: SingletonRequest) -> None:
+        """Its run will not start, because it was revoked or has expired."""
+
+
 class SingletonRequest(Request):
     """Celery's request, which also knows the owner token and the lock key of its run.
 
@@ -55,6 +68,7 @@ class SingletonRequest(Request):
     """
 
     _child_lease: ChildLease | None = None
+    _hooks: Sequence[ReceiveHooks] = ()
     #: The locks of the app; ``None`` if the run takes no lock.
     _locks: AppLocks | None = None
     #: Whether the worker has cancelled the run, and keeps its lock for the message's next delivery.
@@ -119,12 +133,8 @@ class SingletonRequest(Request):
         self._early_return = None if self.acknowledged else early_return_of(consumer)
         if self._early_return:
             self._early_return.note_received(self)
-        if self.eta and self._is_debounced:
-            note_delayed(self)
-
-    @property
-    def _is_debounced(self) -> bool:
-        return self.lock_options is not None and self.lock_options.on_conflict == "debounce"
+        for feature in self._hooks:
+            feature.on_receive(self)
 
     def _pass_to_child(self) -> None:
         """Put the :class:`Delivery` into what Celery sends to the process of the body."""
@@ -273,8 +283,8 @@ class SingletonRequest(Request):
         locks = self._locks
         if locks is not None and self.time_start is None:
             locks.background.run(self.free_kept_locks)
-            if self.eta and self._is_debounced:
-                note_delayed(self, is_revoked=True)
+            for feature in self._hooks:
+                feature.on_discard(self)
 
     @property
     def has_reported(self) -> bool:
@@ -323,6 +333,7 @@ class SingletonRequest(Request):
             self.lock_limit = options.lock_limit
             self.may_overlap = options.lock_limit > 1 or bool(options.lock_min_hold_from_start)
             self._locks = AppLocks.of(self.app)
+            self._hooks = options.hooks(ReceiveHooks)
         except SingletonError:  # worker_check tells what is wrong
             return None
         prefix = self._locks.address.key_prefix
@@ -365,9 +376,9 @@ class SingletonRequest(Request):
         has_tried = is_retried or self.request_dict.get("retries")
         is_held = options.lock_on_retry == "hold" and has_tried
         is_for_copy = options.lock_scope == "one_in_total"
-        # Under "rerun", the lock may be kept for this run because it is the newest. A run with a
-        # place has to leave the line.
-        if not (is_held or is_for_copy or waiting.place or options.is_for_the_newest):
+        # The lock may also be kept for this run because it is the newest. A run with a place
+        # has to leave the line.
+        if not (is_held or is_for_copy or waiting.place or options.policy.is_for_the_newest):
             return
         claim = self.lock_claim(locks)
         if claim is not None:

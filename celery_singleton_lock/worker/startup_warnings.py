@@ -14,6 +14,7 @@ from ..messages.broker import has_one_active_consumer, visibility_timeout_in
 from ..options.lock_options import LockOptions
 from ..options.lookalikes import warnings_of_idle_options
 from ..options.names import in_own_words
+from ..options.policies import POLICIES
 from .pools import Pool, name_of, pool_named
 
 #: How many tasks a warning in the worker's log names at most.
@@ -151,9 +152,9 @@ def _on_waiting(app: Any, tasks: Sequence[Any], is_amqp: bool, names: Names) -> 
 
 
 def _may_wait(task: Any) -> bool:
-    """Whether the task's policy is "wait" or "join", or a callable that may choose them."""
-    options: LockOptions = task._singleton_options
-    return options.on_conflict in ("wait", "join") or callable(options.on_conflict)
+    """Whether any number of the task's runs may wait, as under "wait" or a callable."""
+    policy = task._singleton_options.policy
+    return not (policy.drops_duplicates or policy.is_for_the_newest)
 
 
 def _on_visibility(
@@ -181,16 +182,17 @@ def _on_visibility(
 
 
 def _on_losses(app: Any, names: Names) -> Iterator[str]:
-    """Warn of tasks that cannot use "join", and of those that lose a run with a killed process."""
+    """Warn of policies that a callable must not return, and of runs that a kill would lose."""
     tasks = tasks_that_lock(app)
-    # With a limit, "join" is never possible, so there is nothing to mend.
-    exclusive = [task for task in tasks if task._singleton_options.lock_limit == 1]
-    unshared = [task for task in exclusive if task._singleton_options.why_no_join]
-    if unshared:
-        yield (
-            f"An on_conflict callable of {names(unshared)} must not return 'join', because "
-            f"{unshared[0]._singleton_options.why_no_join}"
-        )
+    for name in POLICIES:
+        # A task whose limit rules the policy out is not named, because no setting would help.
+        able = (task for task in tasks if name in task._singleton_options.policy_names)
+        lacking = [task for task in able if name in task._singleton_options.unusable_policies]
+        if lacking:
+            yield (
+                f"An on_conflict callable of {names(lacking)} must not return {name!r}, because "
+                f"{lacking[0]._singleton_options.unusable_policies[name]}"
+            )
     lost = [task for task in tasks if task.acks_late and not task.reject_on_worker_lost]
     if lost:
         yield (

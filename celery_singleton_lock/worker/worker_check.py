@@ -52,7 +52,7 @@ class StoreCheck(bootsteps.StartStopStep):
                 )
             for task in worker.app.tasks.values():
                 if options := getattr(task, "_singleton_checked", None):
-                    locks.check_limit(options)
+                    locks.check_store(options)
             locks.check()
             concerns = locks.store.concerns()
         except SingletonError as error:

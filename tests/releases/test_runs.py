@@ -59,7 +59,7 @@ def check_meaning(left, earlier, headers, delivery):
     if earlier.has_debouncing:
         debounced = message("bursts")["headers"]
         assert headers.generation_in(debounced) == int(now * 1_000_000)
-        key = headers.lock_key_in(debounced, headers.CALLERS_KEY, "shop.index")
+        key = headers.lock_key_in(debounced, "singleton_callers_key", "shop.index")
         (noted,) = left["bursts"]["keys"]
         assert noted == f"singleton:{key.replace(':', ':burst:', 1)}:shop.index"
 

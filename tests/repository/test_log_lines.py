@@ -5,7 +5,7 @@ from __future__ import annotations
 import ast
 import re
 
-from celery_singleton_lock.body import conflict as contender
+from celery_singleton_lock.options.policies import Outcome
 from pages import ROOT
 
 FIELD = re.compile(r"%(\.\d)?[a-z]")
@@ -20,10 +20,16 @@ def logged(path):
                 yield line.value
 
 
+def subclasses(base):
+    for each in base.__subclasses__():
+        yield each
+        yield from subclasses(each)
+
+
 def test_each_line_that_is_logged_is_explained_and_no_other():
     modules = (ROOT / "celery_singleton_lock").rglob("*.py")
     lines = {line for module in modules for line in logged(module)}
-    lines |= {*contender._LINES.values(), contender._OVERTAKEN_LINE, contender._DEBOUNCED_LINE}
+    lines |= {each.log_line for each in subclasses(Outcome)}
 
     page = (ROOT / "docs" / "operations" / "log-lines.md").read_text("utf-8")
     explained = re.findall(r"^(?:\| |- )`([^`]{20,})`", page, re.MULTILINE)

@@ -6,6 +6,7 @@ import os
 import time
 
 from history import KEPT_FOR
+from present import or_wait
 from worker_app import _client, _recorded, _wait_at_gate, by_label
 
 newest = {"on_conflict": "rerun", "acks_late": True, "reject_on_worker_lost": True}
@@ -51,4 +52,6 @@ def update_soon(self, label, number):
     return number
 
 
-debounced = by_label(name="rerun_tasks.debounced", **{**newest, "on_conflict": "debounce"})(_update)
+debounced = by_label(
+    name="rerun_tasks.debounced", **{**newest, "on_conflict": or_wait("debounce")}
+)(_update)

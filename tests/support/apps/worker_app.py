@@ -27,6 +27,7 @@ from celery.worker.request import Request
 
 from celery_singleton_lock import Conflict, SingletonTask
 from history import KEPT_FOR, History, Run
+from present import or_wait
 from waiting import DEADLINE, SHORT_TTL
 
 #: Settings for a worker, as JSON. Celery's own, this package's, and ``history_url``.
@@ -434,7 +435,7 @@ def run_soon(self, label):
         return label
 
 
-@by_label(on_conflict="join")
+@by_label(on_conflict=or_wait("join"))
 def share(self, label, answer="shared"):
     """Runs until its gate is opened, and returns what it is told to, or raises."""
     with _recorded(self, label):
@@ -444,7 +445,7 @@ def share(self, label, answer="shared"):
     return answer
 
 
-@by_label(on_conflict="join", lock_ttl=SHORT_TTL)
+@by_label(on_conflict=or_wait("join"), lock_ttl=SHORT_TTL)
 def share_with_short_ttl(self, label):
     """As ``share``, with a ttl that a test can wait for, and a busy machine can keep."""
     with _recorded(self, label):
@@ -452,7 +453,7 @@ def share_with_short_ttl(self, label):
     return "shared"
 
 
-@by_label(on_conflict="join", acks_late=True, reject_on_worker_lost=True)
+@by_label(on_conflict=or_wait("join"), acks_late=True, reject_on_worker_lost=True)
 def share_late(self, label, answer="shared"):
     """As ``share``, and runs again if its process dies."""
     with _recorded(self, label):
@@ -460,7 +461,7 @@ def share_late(self, label, answer="shared"):
     return answer
 
 
-@by_label(on_conflict="join", lock_on_retry="hold")
+@by_label(on_conflict=or_wait("join"), lock_on_retry="hold")
 def share_after_retry(self, label):
     """Succeeds in its retry, and keeps its lock for it."""
     with _recorded(self, label):
@@ -477,7 +478,7 @@ class InContext(Task):
         return ["in context", self.run(*args, **kwargs)]
 
 
-@by_label(base=type("Both", (SingletonTask, InContext), {}), on_conflict="join")
+@by_label(base=type("Both", (SingletonTask, InContext), {}), on_conflict=or_wait("join"))
 def share_in_context(self, label):
     with _recorded(self, label):
         _wait_at_gate(label)

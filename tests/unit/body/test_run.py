@@ -283,7 +283,7 @@ def test_a_lock_that_was_lost_before_its_body_began_is_no_loss_to_tell(
     def body(self):
         raise AssertionError("must not run")
 
-    monkeypatch.setattr(Run, "_start_renewal", interrupted)
+    monkeypatch.setattr(Run, "start_renewal", interrupted)
     task = new_task(app, body)
     deliver(task, id="four")
 

@@ -9,7 +9,6 @@ import pytest
 from celery import states
 
 from celery_singleton_lock import DuplicateTaskError, Holder, SingletonTask, locks
-from celery_singleton_lock.body.conflict import _DEBOUNCED_LINE
 from celery_singleton_lock.cli import liveness as alive
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest, Place
 from cli_of_one_app import HERE, THERE
@@ -116,6 +115,7 @@ def test_why_warns_if_any_holder_has_published_the_waiting_run(singleton_says, a
     assert "A holder has led to this run" in singleton_says("why", "me")[1]
 
 
+@pytest.mark.feature("debounce")
 def test_why_knows_debounced_calls(singleton_says, app):
     late = {"acks_late": True, "reject_on_worker_lost": True}
 
@@ -124,7 +124,11 @@ def test_why_knows_debounced_calls(singleton_says, app):
         """Does nothing."""
 
     newer = Holder("new", HERE, 7, 1.0, 0)
-    error = DuplicateTaskError(_DEBOUNCED_LINE % ("index", "old", index.lock().key, newer), newer)
+    from celery_singleton_lock.features.debounce import Debounced
+
+    error = DuplicateTaskError(
+        Debounced.log_line % ("index", "old", index.lock().key, newer), newer
+    )
     app.backend.store_result("old", error, states.REVOKED)
     message = {"id": "new", "name": "index", "args": [], "kwargs": {}}
     app.control.say.update(query_task={HERE: {}}, scheduled={HERE: [{"request": message}]})

@@ -19,7 +19,8 @@ def receive():
     app = Celery("shop", set_as_current=False, broker="memory://", backend="cache+memory://")
     app.conf.update(singleton_store_url="memory://", task_default_queue=uuid4().hex)
 
-    @app.task(name="order", base=SingletonTask, on_conflict="join", shared=False)
+    # With a callable, the main process makes a fingerprint of each call.
+    @app.task(name="order", base=SingletonTask, on_conflict=lambda _: "wait", shared=False)
     def order():
         return "ordered"
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import astuple
+from dataclasses import astuple, replace
 from typing import Any, NamedTuple
 from uuid import uuid4
 
@@ -13,16 +13,19 @@ from celery.app.trace import build_tracer
 
 from celery_singleton_lock import (
     ConfigurationError,
+    Conflict,
+    Holder,
     SingletonTask,
     lock_acquired,
     lock_refused,
     lock_released,
 )
 from celery_singleton_lock.app.locks import AppLocks
-from celery_singleton_lock.body.joining import JOIN_GRACE
+from celery_singleton_lock.features.join import JOIN_GRACE, AwaitOutcome, Join
 from celery_singleton_lock.locking.lease import NullLease
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest, Place
 from celery_singleton_lock.messages.headers import HEADER, Waiting
+from celery_singleton_lock.options.policies import Fail, Requeue, Wait, decide
 from delivered import delivered
 from hearing import hearing
 
@@ -706,3 +709,38 @@ def test_arguments_that_have_no_digest_are_nobodys_equals(app):
 
     assert options.call_fingerprint("the key", ("anvil", object()), {}, False) == ""
     assert options.call_fingerprint("the key", ("anvil", 1), {}, False) != ""
+
+
+# --- what the policy decides ---
+
+OTHER_CALL = Conflict("shop.buy", "mine", "key", Holder("theirs", "celery@there", 7, 1.0, 1))
+SAME_CALL = replace(OTHER_CALL, is_same_call=True, delay=0.2)
+
+
+def test_a_duplicate_joins_a_run_of_the_same_call_and_is_requeued_for_any_other_holder():
+    assert decide(Join(), SAME_CALL) == AwaitOutcome(0.2)
+    assert decide(Join(), replace(OTHER_CALL, delay=0.2)) == Requeue(0.2)
+    manual = replace(SAME_CALL, holder=replace(OTHER_CALL.holder, task_id=""))
+    assert decide(Join(), manual) == Requeue(0.2)
+
+
+@pytest.mark.parametrize("change", [{"retries": 1}, {"is_redelivered": True}, {"requeues": 1}])
+def test_who_was_let_in_before_may_join(change):
+    assert decide(Join(), replace(SAME_CALL, **change)) == AwaitOutcome(0.2)
+
+
+def test_nobody_joins_itself():
+    assert decide(Join(), replace(SAME_CALL, task_id="theirs")) == Requeue(0.2)
+
+
+def test_who_has_joined_fails_when_its_wait_timeout_is_over_and_not_before():
+    waits = replace(SAME_CALL, lock_wait_timeout=10.0, requeues=3)
+
+    assert decide(Join(), replace(waits, waited=9.9)).countdown <= 0.1 + 1e-9
+    assert isinstance(decide(Join(), replace(waits, waited=10.0)), Fail)
+    late = replace(waits, waited=10.0, is_redelivered=True)
+    assert decide(Join(), late) == Requeue(0.2)
+
+
+def test_an_eager_run_joins_nobody_and_waits_where_it_is():
+    assert decide(Join(), replace(SAME_CALL, is_eager=True)) == Wait(60.0)

@@ -1,0 +1,145 @@
+"""How a run calls the store, so that it is requeued and not lost if the store is down (R7)."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import NoReturn, TypeVar
+
+from ..app.orphans import KeptLock, release_if_orphaned
+from ..callers.results import end_succeeded_copy
+from ..errors import StoreError
+from ..locking.stores.base import Acquisition, Place
+from ..messages.headers import GENERATION
+from ..options.policies import requeue_delay
+from .requeue import end_at_shutdown, try_requeue
+from .run import Run
+
+Answer = TypeVar("Answer")
+
+#: Seconds between two checks whether the worker stops.
+LOOK_EVERY = 0.05
+#: With ``task_always_eager``, a store that was down is not asked again for so many times as long as
+#: it took to find that out, and so many seconds at most. That makes a test suite fail fast.
+REMEMBERED_FOR = 5
+LONGEST_REMEMBERED = 10.0
+
+
+def acquire(run: Run, place: Place | None = None, seconds: float | None = None) -> Acquisition:
+    """Ask for the run's lock, and stand in line at ``place`` if it is refused.
+
+    With ``seconds``, first wait in line for up to that long; ``place`` is not used then.
+
+    Raises:
+        Ignore: A copy of the message has succeeded, or the run was requeued; see :func:`ask`.
+    """
+    lease = run.own_lease
+    question = partial(lease.acquire, place) if seconds is None else partial(lease.wait, seconds)
+    answer = ask(run, question)
+    if answer.is_done:
+        end_succeeded_copy(run.task)
+    if answer.generation:  # its requeues and retries must not count as newer calls
+        run.headers[GENERATION] = answer.generation
+    if answer.kept_since:  # after a restart of Redis, it may be kept for a run that has ended
+        kept = KeptLock(run.key, answer.holder, answer.kept_since, answer.is_stored)
+        if ask(run, partial(release_if_orphaned, run.locks, run.task, run.options, kept)):
+            return acquire(run, place, seconds)
+    return _with_pause_first(run, answer) if answer.pause else answer
+
+
+def _with_pause_first(run: Run, answer: Acquisition) -> Acquisition:
+    """A refusal of a lock that is both held and paused, as if it was only paused.
+
+    So a call waits although the last run has not ended yet. The holder still counts for a run that
+    has its task id or waits for its outcome.
+    """
+    holder_id = answer.holder.task_id
+    is_own = holder_id == run.id and (answer.is_holder_queued or not answer.is_kept)
+    is_concerned = holder_id and (is_own or holder_id == run.waiting.joined)
+    if not answer.pause or answer.is_superseded or is_concerned:
+        return answer
+    return answer._replace(
+        holder=answer.pause,
+        is_paused=True,
+        is_kept=False,
+        is_holder_queued=False,
+        is_same_call=False,
+    )
+
+
+def ask(run: Run, question: Callable[[], Answer]) -> Answer:
+    """Return what ``question`` gets from the store. If that fails, requeue the run.
+
+    An eager run has no queue, and asks once.
+
+    Raises:
+        StoreError: The run is eager, and the store did not answer.
+        Requeued: The store did not answer; the run is in its queue again.
+        Reject, StoreError: Neither the store nor the broker answers, and the worker stops.
+    """
+    outages, asked_at = run.locks.outages, time.time()
+    if outages.remembered and run.is_eager:
+        outages.raise_remembered()
+    failure = None
+    try:
+        answer = question()
+    except StoreError as error:
+        failure = error
+    if failure:  # outside the except block, or the error that ends the run would chain it
+        answer = _ask_again(run, question, failure, asked_at)
+    if outages.unanswered:
+        outages.record_success(run.key)
+    if run.waiting.away_since is not None:
+        run.waiting = run.waiting.after_outage()
+    return answer
+
+
+def _ask_again(
+    run: Run, question: Callable[[], Answer], error: StoreError, asked_at: float
+) -> Answer:
+    """Requeue the run after ``error``. For as long as that fails too, repeat the question."""
+    if run.is_eager:
+        _fail_eager_run(run, error, time.time() - asked_at)
+    tries = 0
+    while True:
+        run.locks.outages.record_failure(error, run.key)
+        run.waiting = run.waiting.in_outage(asked_at)
+        delay = requeue_delay(run.waiting.requeues + tries)
+        try_requeue(run, delay, run.waiting, error)
+        _sleep(run, delay, error)
+        tries += 1
+        try:
+            return question()
+        except StoreError as again:
+            error = again
+
+
+def _sleep(run: Run, seconds: float, reason: StoreError) -> None:
+    """Sleep for ``seconds``. If the worker stops meanwhile, end the run with an exception."""
+    give_up_at = time.monotonic() + seconds
+    while time.monotonic() < give_up_at and not run.locks.is_stopping():
+        time.sleep(LOOK_EVERY)
+    if run.locks.is_stopping():
+        end_at_shutdown(run, reason)
+
+
+def _fail_eager_run(run: Run, error: StoreError, seconds: float) -> NoReturn:
+    """Raise the store's error in an eager run. ``seconds`` is how long the failed call took.
+
+    With ``task_always_eager`` the error is cached for a while, so that a test suite fails fast.
+    """
+    outages, with_advice = run.locks.outages, with_eager_advice(error)
+    outages.record_failure(error, run.key, "eager runs fail")
+    if run.task.app.conf.task_always_eager:
+        outages.remember(with_advice, min(REMEMBERED_FOR * seconds, LONGEST_REMEMBERED))
+    raise with_advice from error
+
+
+def with_eager_advice(error: StoreError) -> StoreError:
+    """A copy of the error whose message adds the settings that let tests run without Redis."""
+    return StoreError(
+        f"{error}. Eager runs need their locks too: in tests, set singleton_store_url = "
+        "'memory://', or singleton_enabled = False",
+        error.is_unsent,
+    )

@@ -1,0 +1,220 @@
+"""``on_conflict="join"``: a duplicate ends with the outcome of the run that has the lock.
+
+The store has a digest of the holder's task and arguments. A run with the same digest notes the
+holder's task id in its message, and is requeued without a place in line. At each delivery:
+
+1. It reads the holder's result. A value is returned in place of the body's. An error is raised,
+   before ``autoretry_for`` could see it.
+2. If there is no result yet, it asks for the lock. If another run of the same call has the lock,
+   it joins that one.
+3. If the holder has left no outcome, another duplicate may have run instead. It joins that one.
+4. Otherwise it waits in the queue until the lock has been free for :data:`JOIN_GRACE`. Then it
+   takes the lock. If there is still no result, its body runs. If the holder was revoked or its
+   process was lost, it does so at once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from celery import states
+
+from ..body.conflict import ConflictHooks
+from ..body.conflict_log import log_conflict
+from ..body.requeue import requeue
+from ..body.run import Run
+from ..body.start import RunHooks
+from ..body.store_access import ask
+from ..callers.canvas import fail_downstream
+from ..callers.result_backend import StoredOutcome, readers_of_results, stored_outcome
+from ..errors import LockHeldError, StoreError
+from ..escaping import logger_of
+from ..locking.keys import beside
+from ..locking.stores.base import LockRequest
+from ..options.policies import Conflict, Outcome, Policy, Requeue, requeue_delay
+from ..options.registry import Feature
+
+logger = logger_of(__name__)
+
+#: Seconds that a run waits for an outcome although the lock is free. Results are stored before the
+#: release, so what can still come is that of a redelivered copy, or of a retry without delay.
+JOIN_GRACE = 2.0
+#: Seconds that it is known who ran instead of a run that left no outcome: others that have
+#: joined that one are back within the longest delay of a requeue, if their queue is not stuck.
+STAND_IN_LIVES = 600.0
+
+
+class AwaitOutcome(Requeue):
+    """The run is requeued, and waits in the queue for the outcome of the lock's holder."""
+
+    name = "join"
+    log_line = "Task %s[%s] waits in the queue for the outcome of the same call: %s is %s"
+
+
+class Join(Feature, Policy, ConflictHooks, RunHooks):
+    """One run is enough, and all share its outcome. Behind any other holder, a run just waits."""
+
+    name = "join"
+    awaits_outcomes = True
+    why_one_holder = "a duplicate shares the outcome of that run"
+
+    def why_unusable(self, task_class: Any, app: Any) -> str:
+        if app.conf.task_always_eager:  # no run is requeued to wait for an outcome
+            return ""
+        if task_class.ignore_result:
+            return (
+                "its results are ignored: set ignore_result=False on it, or choose another policy"
+            )
+        readers = readers_of_results(task_class, app)
+        if readers == "nobody":
+            return "there is no result backend: set result_backend, or choose another policy"
+        if readers == "caller":
+            return (
+                "with an rpc:// result backend only the caller can read an outcome: set "
+                "result_backend to another one, or choose another policy"
+            )
+        return ""
+
+    def decide(self, conflict: Conflict) -> Outcome:
+        outcome = super().decide(conflict)
+        if isinstance(outcome, Requeue) and _is_joinable(conflict):
+            return AwaitOutcome(outcome.countdown)
+        return outcome
+
+    def before_wait(self, run: Run, conflict: Conflict) -> None:
+        if _is_joinable(conflict):
+            run.waiting = replace(run.waiting, joined=_to_join(run, conflict))
+
+    def carry_out(self, run: Run, conflict: Conflict, outcome: Outcome) -> bool:
+        if not isinstance(outcome, AwaitOutcome):
+            return False
+        reason = LockHeldError(log_conflict(run, self, conflict, outcome), conflict.holder)
+        joined = _to_join(run, conflict)
+        without_place = replace(run.waiting, joined=joined, free_for=0.0, place=0, served=0)
+        requeue(run, outcome.countdown, without_place, reason)
+        return True
+
+    def before_acquire(self, run: Run) -> None:
+        if run.waiting.joined and (outcome := _await_outcome(run)):
+            _end_as(run, outcome)  # it needs no lock
+
+    def after_acquire(self, run: Run) -> None:
+        if run.waiting.joined and (outcome := _outcome_with_lock(run)):
+            _end_as(run, outcome)  # it holds the lock until its end: others may have joined it
+
+
+def _is_joinable(conflict: Conflict) -> bool:
+    """Whether the holder is a run of the same call, and not the same run."""
+    is_run = bool(conflict.holder.task_id) and not conflict.is_with_itself
+    return conflict.is_same_call and is_run
+
+
+def _to_join(run: Run, conflict: Conflict) -> str:
+    """The task id of the run whose outcome this run waits for: as a rule, the holder.
+
+    A holder without a fencing token has not taken the lock yet, and may be requeued without it.
+    Then this run stays with the run that it has joined before, if there is one.
+    """
+    joined = run.waiting.joined
+    return conflict.holder.task_id if conflict.holder.fencing_token or not joined else joined
+
+
+def _await_outcome(run: Run) -> StoredOutcome | None:
+    """The outcome of the run that this one has joined; ``None`` if it should ask for the lock.
+
+    A stand-in is a run that ran instead of a joined run which left no outcome. Its outcome
+    counts too.
+
+    Raises:
+        Requeued: The lock is free, but an outcome may still come. The run was requeued to wait.
+    """
+    outcome = stored_outcome(run.task, run.waiting.joined)
+    if outcome.is_sharable:
+        return outcome
+    if ask(run, partial(run.locks.store.holder, run.key)) is not None:
+        return None
+
+    def stand_in_for(task_id: str) -> str:
+        """The task id of the run that ran instead of ``task_id``; empty if none did."""
+        stand_in = ask(run, partial(run.locks.store.holder, _stand_in_key(run.key, task_id)))
+        return stand_in.task_id if stand_in else ""
+
+    outcome = _outcome_of(run, stand_in_for)  # the joined run may have ended since the first read
+    if outcome.is_sharable:
+        return outcome
+    grace_left = JOIN_GRACE - run.waiting.free_for
+    if not (outcome.is_none_ever or run.waiting.place or grace_left <= 0):
+        _wait_with_lock_free(run, grace_left)
+    return None
+
+
+def _outcome_of(run: Run, stand_in_for: Callable[[str], str]) -> StoredOutcome:
+    """The outcome of the joined run or, if it left none, of the run that ran instead.
+
+    ``stand_in_for`` says which run ran instead of another. If it names none, this run, or one
+    that was looked at before, the last outcome is returned, although it cannot be shared.
+    """
+    joined, seen = run.waiting.joined, {"", run.id}
+    while True:
+        seen.add(joined)
+        outcome = stored_outcome(run.task, joined)
+        if outcome.is_sharable:
+            return outcome
+        joined = stand_in_for(joined)
+        if joined in seen:
+            return outcome
+
+
+def _stand_in_key(key: str, joined: str) -> str:
+    """The key of a helper lock that records which run ran instead of the run ``joined``."""
+    return f"{beside(key, 'instead')}:{joined}"
+
+
+def _wait_with_lock_free(run: Run, left: float) -> None:
+    """Requeue the run for up to ``left`` seconds: the joined run's outcome may still come."""
+    waiting = run.waiting
+    countdown = min(requeue_delay(waiting.requeues), left)
+    line = "Task %s[%s] waits for the outcome of %s, although the lock is free"
+    log_args = run.task.name, run.id, waiting.joined
+    logger.debug(line, *log_args, extra=run.fields)  # the start of the wait was logged at INFO
+    waiting = replace(waiting, free_for=waiting.free_for + countdown)
+    requeue(run, countdown, waiting, LockHeldError(line % log_args))
+
+
+def _outcome_with_lock(run: Run) -> StoredOutcome | None:
+    """The outcome to share for a joining run that has the lock; ``None`` if it must run its body.
+
+    If the joined run left no outcome, the first run to get here records itself in the store as its
+    stand-in, and runs the body. Later runs find that record, and share the stand-in's outcome.
+    """
+    own_request = run.own_lease.request
+
+    def stand_in_for(task_id: str) -> str:
+        """Try to become the stand-in for ``task_id``. If another run is, return its id, else ""."""
+        key = _stand_in_key(run.key, task_id)
+        request = LockRequest(key, own_request.owner_token, STAND_IN_LIVES, own_request.claimant)
+        try:
+            answer = run.locks.store.acquire(request)
+        except StoreError:
+            return ""  # one body too many is better than none
+        return "" if answer.is_acquired else answer.holder.task_id
+
+    outcome = _outcome_of(run, stand_in_for)
+    return outcome if outcome.is_sharable else None
+
+
+def _end_as(run: Run, outcome: StoredOutcome) -> None:
+    """Give the run the joined run's outcome: raise its error, or put its value in ``run.shared``.
+
+    Raises:
+        Exception: The joined run's error. The tasks downstream of this run fail too.
+    """
+    log_args = run.task.name, run.id, run.waiting.joined
+    logger.info("Task %s[%s] ends with the outcome of %s", *log_args, extra=run.fields)
+    if outcome.state == states.FAILURE:
+        fail_downstream(run.task, outcome.result)
+        raise outcome.result
+    run.shared = (outcome.result,)  # returned in place of the body's value, even if it is None

@@ -1,0 +1,54 @@
+"""How the core gets to know the modules of ``features/``, without importing any of them."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+from .lock_options import LockOptions
+from .policies import POLICIES, Policy
+
+#: In the order in which their hooks are called.
+_FEATURES: list[Feature] = []
+
+
+class Feature:
+    """Something that a task can have on top of its lock.
+
+    A feature also derives from each kind of hooks that it needs. Each kind is defined beside the
+    code that calls it, and ARCHITECTURE.md lists them. All of this is private, so that it can
+    change with any release.
+    """
+
+    #: The ``knows_…`` flags that the store must have. Without them, a worker refuses to start.
+    store_flags: tuple[str, ...] = ()
+
+    def for_task(self, task_class: Any, options: LockOptions) -> Feature | None:
+        """The feature for a task that Celery binds; ``None`` if that task does not use it.
+
+        By default, a policy is for the tasks that may choose it, and any other feature is for all
+        tasks. A feature with options of its own reads them from ``task_class``, and returns a new
+        instance that has them.
+
+        Raises:
+            ConfigurationError: An option makes no sense.
+        """
+        return self if not isinstance(self, Policy) or self.name in options.policy_names else None
+
+    def warnings(self, task_class: Any, options: LockOptions) -> list[str]:
+        """What to warn of when a task with this feature has been bound."""
+        return []
+
+
+def register(*features: Feature) -> None:
+    """Make these features available to the tasks that are bound from now on."""
+    for feature in features:
+        if isinstance(feature, Policy) and POLICIES.setdefault(feature.name, feature) != feature:
+            raise ValueError(f"{type(feature).__name__} needs a name that no other policy has")
+        _FEATURES.append(feature)
+
+
+def with_features(task_class: Any, options: LockOptions) -> LockOptions:
+    """The options of a task, with the features that it uses."""
+    used = (each.for_task(task_class, options) for each in _FEATURES)
+    return replace(options, features=tuple(each for each in used if each))
