@@ -1,4 +1,4 @@
-"""Locks that are taken by hand: in a body, a web view, a script, a thread."""
+"""Manual locks: in a body, a web view, a script, a thread."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _END_OF_LINE = Place()
 
 
 class _ManualLease(LeaseView):
-    """A lock that was taken by hand; renewed until :meth:`release`.
+    """A manual lock that was acquired; renewed until :meth:`release`.
 
     If the program drops this object without a release, the renewal thread releases the lock later,
     with a warning.
@@ -198,7 +198,7 @@ class Lock:
         try:
             lease.release()
         except StoreError as reason:
-            fields = about("", "", self.key)  # a lock by hand is logged without task name and id
+            fields = about("", "", self.key)  # a manual lock is logged without task name and id
             logger.warning("%s; the lock %s expires by itself", reason, self.key, extra=fields)
 
     def _acquire(self, seconds: float, task_id: str = "") -> tuple[Lease | None, Holder | None]:
@@ -241,7 +241,7 @@ class Lock:
         """Build a lease, with its request to the store. This does not acquire the lock."""
         options = self._options
         locks.check_store(options)
-        # Only tests pass a task id, to pose as a run. Otherwise a lock by hand belongs to no run,
+        # Only tests pass a task id, to pose as a run. Otherwise a manual lock belongs to no run,
         # even if the body of a run takes it.
         call = task_id and options.call_fingerprint(self._call_key, *self._call, is_ignored=False)
         claimant = Claimant(task_id, socket.gethostname(), os.getpid(), call)
@@ -295,5 +295,5 @@ def _report_loss(lease: StoreLease) -> None:
         "somebody else may have the lock",
         lease.key,
         lease.fencing_token,
-        extra=about("", "", lease.key),  # a lock by hand is logged without task name and id
+        extra=about("", "", lease.key),  # a manual lock is logged without task name and id
     )

@@ -113,7 +113,7 @@ class SingletonTask(Task):
     lock_limit: ClassVar[int | None] = None
     #: Longest time in seconds that a run waits for its lock. Then it fails with ``LockHeldError``,
     #: unless it is a retry or a redelivered copy. Default: ``singleton_lock_wait_timeout``;
-    #: ``None`` means no limit, and 60 s for locks by hand and eager runs.
+    #: ``None`` means no limit, and 60 s for manual locks and eager runs.
     lock_wait_timeout: ClassVar[float | timedelta | None] = None
 
     # Advanced: the defaults need no thought.
@@ -222,7 +222,7 @@ class SingletonTask(Task):
         return current_lease(self)
 
     def lock(self, *args: Any, **kwargs: Any) -> Lock:
-        """The lock of a call with these arguments, to be taken by hand.
+        """The lock of a call with these arguments, to be taken manually.
 
         Raises:
             KeyDerivationError: An argument has no lock key.
@@ -355,7 +355,7 @@ class SingletonTask(Task):
         note_consumer(app, consumer)
         install_revoke_hooks()
         add_remote_command()
-        with asked_before_the_pool(consumer):  # so that worker/parking can hold runs back
+        with asked_before_the_pool(consumer):  # so that runs can be parked
             return super().start_strategy(app, consumer, **kwargs)
 
     def before_start(self, task_id: str, args: Any, kwargs: Any) -> None:
@@ -392,8 +392,8 @@ class SingletonTask(Task):
         except ConfigurationError as error:
             if not is_canvas_step:
                 raise
-            # The call follows a run that has ended. If it was not published, its callers would wait
-            # for ever.
+            # A run that has ended publishes this call. If it was not published, its callers would
+            # wait for ever.
             logger.error("%s. The call is published without it", error)
         return {name: value for name, value in options.items() if not option_meant(name)}
 

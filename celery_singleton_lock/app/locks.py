@@ -182,7 +182,7 @@ class AppLocks:
         return lease
 
     def take_away(self, key: str) -> bool:
-        """Free a lock although it is held here, and have its holder hear of it: for tests.
+        """Free a lock although it is held here, and have its holder notice: for tests.
 
         Returns:
             Whether it was held here.
@@ -215,17 +215,17 @@ class AppLocks:
 
 
 class Hold:
-    """A lock that this process has, from :meth:`AppLocks.keep` to :meth:`end`.
+    """A lock that this process has, from :meth:`AppLocks.start_renewing` to :meth:`end`.
 
     It sends ``lock_acquired`` once, and then either ``lock_released`` or ``lease_lost`` once.
 
     Args:
         locks: The app's.
         lease: It was acquired just now.
-        owner: The run, or what a caller got for a lock by hand. If it is gone without a word, the
+        owner: The run, or what a caller got for a manual lock. If it is gone without a word, the
             renewal thread releases the lock.
         about: Of the signals: who sends them, the options of the task, and the run's task id.
-        at: Where the lock was acquired: "start", or by "hand".
+        at: Where the lock was acquired: "start", or "hand" for a manual lock.
         on_lost: Called once if the lease is lost before its end.
     """
 

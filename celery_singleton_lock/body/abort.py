@@ -37,8 +37,8 @@ class Abort(ABC):
     """Raises ``LeaseLostError``, once, in the body that runs where this was made.
 
     Args:
-        body: Its code, to tell it from what Celery runs before and after it; ``None`` if it has
-            none that could be seen.
+        body: Its code, to distinguish it from what Celery runs before and after it; ``None`` if it
+            has none that could be seen.
     """
 
     def __init__(self, body: CodeType | None) -> None:

@@ -361,7 +361,7 @@ class ConflictHandler:
         """
         run, conflict = self._run, self._conflict(answer)
         stands_in_line = not run.options.policy.is_for_the_newest and not conflict.is_with_itself
-        # A parked run needs no countdown: the main process holds it back until its turn.
+        # A parked run needs no countdown: the main process has it until its turn.
         is_parked = stands_in_line and run.delivery.can_be_parked
         countdown = 0.0 if is_parked else self._on_time(answer, outcome.countdown)
         due_in, late_by = countdown, self._late_by() if answer.is_first else 0.0

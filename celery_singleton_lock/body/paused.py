@@ -25,7 +25,7 @@ def first_equal_call(run: Run, pause: Holder) -> Holder | None:
     """The equal call that waits already, if this run is its duplicate. Else this run waits for all.
 
     If the earlier call expires before both this one and the pause do, it may never run. Then this
-    run takes its place, and the earlier one finds that out in :func:`successor_of`.
+    run replaces it, and the earlier one finds that out in :func:`successor_of`.
     """
     if run.is_eager or not run.options.policy.drops_duplicates:
         return None
@@ -51,7 +51,7 @@ def first_equal_call(run: Run, pause: Holder) -> Holder | None:
 
 
 def successor_of(run: Run) -> Holder | None:
-    """The equal call that has taken the place of this one in a pause, if there is one."""
+    """The equal call that has replaced this one in a pause, if there is one."""
     key = reserved_in(run.headers)
     if not (key and key.startswith(_prefix(run))) or run.retries or run.waiting.is_redelivered:
         return None  # a run whose body may have begun is never skipped (R5)

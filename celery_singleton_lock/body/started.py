@@ -1,7 +1,7 @@
 """With ``track_started``, a run is STARTED when its body begins, and not while it waits.
 
 Celery stores that state before it calls ``before_start``, so before the run has asked for its lock.
-To take it back afterwards would lose the state before it, such as RETRY, and callers could still
+To undo that afterwards would lose the state before it, such as RETRY, and callers could still
 see it in between. So Celery's tracer does not get to see the option, and the run stores the state.
 """
 

@@ -17,7 +17,7 @@ class StoredOutcome(NamedTuple):
     """What the result backend says about a run.
 
     Attributes:
-        state: Its state; ``None`` if the backend cannot tell.
+        state: Its state; ``None`` if the backend cannot say.
         result: The value that it returned, or the error that it raised.
     """
 
@@ -40,7 +40,7 @@ class StoredOutcome(NamedTuple):
 
 
 def is_finished(task: Any, task_id: str) -> bool:
-    """Whether an outcome of this run is stored; False if the result backend cannot tell."""
+    """Whether an outcome of this run is stored; False if the result backend cannot say."""
     return stored_state(task, task_id) in states.READY_STATES
 
 
@@ -68,7 +68,7 @@ def _stored_at(task: Any, task_id: str, default: float) -> float:
         if isinstance(moment, str):
             moment = datetime.fromisoformat(moment)
     except Exception:
-        return default  # the backend is away by now, or has a date of another form
+        return default  # the backend is down by now, or has a date of another form
     if moment is None:
         return default
     if moment.tzinfo is None:
@@ -138,11 +138,11 @@ def _backend_class_at(url: Any, loader: Any) -> type:
 
 
 def stored_state(task: Any, task_id: str) -> str | None:
-    """The state that is stored for a run; ``None`` if the result backend cannot tell."""
+    """The state that is stored for a run; ``None`` if the result backend cannot say."""
     conf = task.app.conf
     if conf.task_always_eager and not conf.task_store_eager_result:
         return None  # nothing is stored, and Celery would log a warning about the look
     try:
         return cast(str, task.backend.get_state(task_id))
     except Exception:
-        return None  # there is no result backend, or none that can be asked, or it is away
+        return None  # there is no result backend, or none that can be asked, or it is down

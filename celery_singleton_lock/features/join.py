@@ -43,7 +43,7 @@ logger = logger_of(__name__)
 #: release, so what can still come is that of a redelivered copy, or of a retry without delay.
 JOIN_GRACE = 2.0
 #: Seconds that it is known who ran instead of a run that left no outcome: others that have
-#: joined that one are back within the longest delay of a requeue, if their queue is not stuck.
+#: joined that one come again within the longest delay of a requeue, if their queue is not stuck.
 STAND_IN_LIVES = 600.0
 
 

@@ -1,10 +1,10 @@
-"""What this package writes into messages, and how it reads it back.
+"""What this package writes into messages, and how it reads it.
 
 Each value from the wire is checked here. If it has the wrong type or is out of bounds, it is logged
 and counts as absent, because a message must end neither a worker nor a run that could go on.
 
 Workers of other releases read these headers too. Before you change one, see "Earlier releases" in
-CONTRIBUTING.md.
+tests/README.md.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from ..locking.stores.base import Place
 
 logger = logger_of(__name__)
 
-#: Message header of a run that went back to its queue: the fields of :class:`Waiting`, as a list.
+#: Message header of a run that was requeued: the fields of :class:`Waiting`, as a list.
 #: Dropped once the run has its lock, so that a later retry starts afresh.
 HEADER = "singleton_waiting"
 #: Message header under "rerun": when the call was published, in µs since the epoch. A retry is as
@@ -93,18 +93,18 @@ class Waiting:
 
     Attributes:
         since: Its first conflict, in seconds since the epoch by the clock of the worker that
-            met it; ``None`` before the first.
-        requeues: How often it has gone back to its queue.
+            found it; ``None`` before the first.
+        requeues: How often it was requeued.
         is_redelivered: Whether the broker has ever redelivered a message of this run. The broker
-            forgets that when the run goes back to its queue, because that is a new message.
+            forgets that when the run is requeued, because that is a new message.
         away_since: Since when the store has not answered, in seconds since the epoch by the clock
             of the worker that asked it; ``None`` while it answers.
         place: The number of its place in line; 0 if it has none.
         served: The line's count of runs that got the lock, as it was when this run joined.
         joined: The task id of the run whose outcome it waits for; empty if it waits for none.
         free_for: Seconds that it has waited for that outcome although the lock was free.
-        told: The outcome that was last logged and sent as a signal: "wait" or "join"; empty if none
-            was. More text follows if a warning was logged, too.
+        logged: The outcome that was last logged and sent as a signal: "wait" or "join"; empty if
+            none was. More text follows if a warning was logged, too.
         missed_turns: How often it was first in line, but got a slot too late to take the lock.
     """
 
@@ -132,7 +132,7 @@ class Waiting:
     def from_headers(cls, headers: Mapping[str, Any] | None) -> Waiting:
         """Parse the waiting header of a message. Without that header, the run has never waited.
 
-        The header is only there if the run went back to its queue before. So if it cannot be read,
+        The header is only there if the run was requeued before. So if it cannot be read,
         the run counts as requeued once, and is not skipped.
         """
         if not headers or headers.get(HEADER) is None:
@@ -158,7 +158,7 @@ class Waiting:
         return replace(self, since=self.since + time.time() - self.away_since, away_since=None)
 
     def at_conflict(self, place: Place | None) -> Waiting:
-        """A copy for a run that has met a held lock, with its ``place`` in line if it has one.
+        """A copy for a run that has found a held lock, with its ``place`` in line if it has one.
 
         The waiting time starts now, unless it has started before.
         """
@@ -168,7 +168,7 @@ class Waiting:
         return replace(self, since=since, place=place.number, served=place.served)
 
     def uncounted(self) -> Waiting:
-        """A copy with the waiting time reset, for a run that met its own lock or a paused one."""
+        """A copy with the waiting time reset, for a run that found its own lock or a paused one."""
         return replace(self, since=None)
 
     def without(self, seconds: float) -> Waiting:

@@ -41,7 +41,7 @@ class LockOptions:
     Attributes:
         task_name: The task.
         lock_args: Which arguments count: ``None`` for all, names, or a callable.
-        on_conflict: What becomes of a run that meets a held lock.
+        on_conflict: What becomes of a run that finds a held lock.
         lock_scope: One of :data:`SCOPES`.
         lock_wait_timeout: Longest time in seconds without the lock; ``None`` for the policy's own.
         lock_name: The name of the lock; tasks with the same one share locks.

@@ -42,7 +42,7 @@ DEFAULT_LOCK_TTL = 30.0
 
 
 DEFAULT_RESERVATION_TTL = 3600.0
-#: Locks by hand whose options are remembered, before all are forgotten.
+#: Manual locks whose options are remembered, before all are forgotten.
 MOST_NAMES = 1000
 #: Where an app keeps these options, with the state of the settings that they were read from.
 _NAMED = "_singleton_named_options"
@@ -163,7 +163,7 @@ def _check_settings(app: Any) -> None:
 
 
 def named_lock_options(app: Any, lock_name: str, count: int, limit: int = 1) -> LockOptions:
-    """The checked options of a lock by hand that belongs to no task, and has ``count`` arguments.
+    """The checked options of a manual lock that belongs to no task, and has ``count`` arguments.
 
     They are read for each new name, and again if the app's settings have changed since.
 

@@ -17,14 +17,14 @@ from typing import Any, ClassVar, Union
 
 from ..errors import ConfigurationError, Holder
 
-#: Seconds before a run that went back to its queue tries again: at first, and at most. With Redis
+#: Seconds before a run that was requeued tries again: at first, and at most. With Redis
 #: as the broker, its message is unacknowledged in a worker meanwhile. So the longest delay has to
 #: be far below any sensible visibility timeout.
 SHORTEST_DELAY = 0.1
 LONGEST_DELAY = 5.0
-#: Seconds that an eager run or a lock by hand waits if there is no ``lock_wait_timeout``.
+#: Seconds that an eager run or a manual lock waits if there is no ``lock_wait_timeout``.
 LONGEST_WAIT = 60.0
-#: Why a run or a lock by hand has waited for less than its ``lock_wait_timeout``.
+#: Why a run or a manual lock has waited for less than its ``lock_wait_timeout``.
 CUT_SHORT = "singleton_longest_wait, which is set for tests, allows no more"
 
 
@@ -47,9 +47,9 @@ class Conflict:
         retries: How many of its retries the run has used.
         is_redelivered: Whether the broker has delivered this message before.
         is_eager: Whether the run is in the caller's process.
-        can_requeue: Whether the run can go back to its queue. If not, it waits in its slot.
-        requeues: How often the run has gone back to its queue.
-        delay: Seconds until the next try, if the run goes back to its queue.
+        can_requeue: Whether the run can be requeued. If not, it waits in its slot.
+        requeues: How often the run was requeued.
+        delay: Seconds until the next try, if the run is requeued.
         waited: Seconds since the run first found its lock held.
         lock_wait_timeout: The task's ``lock_wait_timeout``.
         longest_wait: The app's ``singleton_longest_wait``; infinite by default.
@@ -93,7 +93,7 @@ class Conflict:
 
     @property
     def was_let_in_before(self) -> bool:
-        """Whether this is a retry, was redelivered, or went back to its queue before."""
+        """Whether this is a retry, was redelivered, or was requeued before."""
         return self.was_under_way or self.requeues > 0
 
     def left(self, default: float = math.inf) -> float:

@@ -115,7 +115,7 @@ def signed(message: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def is_settled_at_start(app: Any, message: Mapping[str, Any]) -> bool:
-    """Whether a call is published in any case, so that only its run meets the lock.
+    """Whether a call is published in any case, so that only its run asks for the lock.
 
     That is so for these calls:
 
@@ -274,7 +274,7 @@ def _reserve(
         if release_if_orphaned(locks, task, call.options, kept):
             continue  # the lock was kept for a run that has ended, and is free now
         is_covered = reservation.is_same_call or call.options.policy.drops_duplicates
-        # A lock by hand has no result for the caller. Another call does not cover this one if the
+        # A manual lock has no result for the caller. Another call does not cover this one if the
         # policy lets every call run. And a run may publish its own successor.
         if not holder.task_id or not is_covered or _is_current_run(task.app, holder.task_id):
             return None

@@ -1,4 +1,4 @@
-"""The worker's main process receives a run, and hears from Celery how it goes on and ends."""
+"""The worker's main process receives a run, and learns from Celery how it goes on and ends."""
 
 from __future__ import annotations
 
@@ -37,8 +37,8 @@ from .received import note_received
 from .waiting.parking import parking_of
 
 #: Seconds for which a redelivered run may wait here for the lock that its dead process had. Its
-#: message stays the same meanwhile, so that its queue counts the returns. Then the run goes back to
-#: its queue as a new message, because the process may still be alive after all.
+#: message stays the same meanwhile, so that its queue counts the returns. Then the run is
+#: requeued as a new message, because the process may still be alive after all.
 COUNTED_FOR = 30.0
 #: Task ids of runs whose child has died, and whose message comes again for that. Their queue may
 #: count how often it does.
@@ -73,9 +73,9 @@ class SingletonRequest(Request):
     _locks: AppLocks | None = None
     #: Whether the worker has cancelled the run, and keeps its lock for the message's next delivery.
     _is_for_copy = False
-    #: How long the run has waited for its lock. :mod:`.parking` updates it.
+    #: How long the run has waited for its lock. The parking updates it.
     waiting = Waiting()
-    #: When :mod:`.parking` first saw the run in the pool, by the monotonic clock; else 0.0.
+    #: When the parking first saw the run in the pool, by the monotonic clock; else 0.0.
     seen_in_pool_at = 0.0
     #: The options of the run's task; ``None`` if that takes no lock.
     lock_options: LockOptions | None = None
@@ -124,7 +124,7 @@ class SingletonRequest(Request):
             # Celery sends the same objects to the child, so pickle writes each of them only once.
             sent=(self.body, message.content_type, message.content_encoding, headers),
         )
-        if RETURNS[0] in headers:  # its queue counts how often it has come back
+        if RETURNS[0] in headers:  # its queue counts how often it was redelivered
             self._delivery = self._delivery._replace(
                 counted_for=min(COUNTED_FOR, ack_timeout_of(consumer) / 3),
                 has_died=known_as(self.id) in _have_died,
@@ -173,7 +173,7 @@ class SingletonRequest(Request):
             return ""
 
     def prepare_for_pool(self, was_woken_without_slot: bool) -> None:
-        """Prepare the run to go to the pool after it was held back.
+        """Prepare the run to go to the pool after it was parked.
 
         ``was_woken_without_slot`` says that the lock was handed to it, so that it is first in line.
         """
@@ -258,7 +258,7 @@ class SingletonRequest(Request):
             result = super().on_failure(exc_info, *args, **kwargs)
         finally:
             if known is not None and known is not self:
-                # This run went back to its queue, and its next delivery is here already. Celery has
+                # This run was requeued, and its next delivery is here already. Celery has
                 # just removed the task id of both from its list. Without it, revoke(terminate=True)
                 # would not find the body of the next one.
                 worker_state.requests[self.id] = known
@@ -293,14 +293,14 @@ class SingletonRequest(Request):
         return result is None or result.ready()
 
     def _stop_waiting(self) -> None:
-        """Have :mod:`.keeping` and :mod:`.early_return` forget a run that starts or is revoked."""
+        """The run starts or is revoked, so it needs no redelivery or early return any more."""
         if self._redelivery:
             self._redelivery.forget(self)
         if self._early_return:
             self._early_return.forget(self)
 
     def _note_end(self, comes_again: bool = False, is_refused: bool = False) -> None:
-        """Clean up after any ending of the run, and report it to :mod:`.parking`."""
+        """Clean up after any ending of the run, and report it to the parking."""
         if self._is_for_copy and self.acknowledged and not comes_again:
             # The worker has cancelled the run, but the body went on to its end. So its message is
             # not delivered again, and the lock must not be kept for that.
@@ -308,7 +308,7 @@ class SingletonRequest(Request):
         self._leave_pool(is_refused)
 
     def _leave_pool(self, is_refused: bool = False) -> None:
-        """Tell :mod:`.parking` that the run has left its slot. A second call does no harm."""
+        """Notify the parking that the run has left its slot. A second call does no harm."""
         parking = parking_of(self._its_consumer)
         if parking and parking.is_in_use and self._delivery.key:
             if is_refused and self.lock_limit > 1:
@@ -334,10 +334,11 @@ class SingletonRequest(Request):
             self.may_overlap = options.lock_limit > 1 or bool(options.lock_min_hold_from_start)
             self._locks = AppLocks.of(self.app)
             self._hooks = options.hooks(ReceiveHooks)
-        except SingletonError:  # worker_check tells what is wrong
+        except SingletonError:  # worker_check reports what is wrong
             return None
         prefix = self._locks.address.key_prefix
-        # With protocol 1, a header is in one of the two: keeping.py writes it into the body.
+        # With protocol 1, a header is in one of the two: a local redelivery writes it into the
+        # body.
         headers = self.request_dict if PINNED_KEY in self.request_dict else self.message.headers
         pinned = pinned_key_in(headers, options.lock_name)
         if pinned:

@@ -16,6 +16,8 @@ from celery_singleton_lock.worker.pools import POOLS
 from pages import ROOT
 from servers import LEAST_PRIVILEGES
 
+ARCHITECTURE = (ROOT / "ARCHITECTURE.md").read_text("utf-8")
+
 
 @pytest.mark.parametrize(
     "of", [brokers_page, conflicts_page, endings_page], ids=["brokers", "conflicts", "endings"]
@@ -93,22 +95,21 @@ def test_the_public_workflow_runs_the_default_and_all_labelled_environments_and_
     assert sorted(",".join(jobs).split(",")) == sorted(re.findall(r"[\w-]+", commands))
 
 
-def test_every_module_is_in_the_layout_that_newcomers_read():
-    layout = (ROOT / "CONTRIBUTING.md").read_text("utf-8").split("```")[1]
-    named, wing = set(), ""
-    for line in layout.strip().splitlines():
-        name = line.split()[0]
-        wing = "" if not line.startswith(" ") else wing
-        named.add(wing + name.rstrip("/"))
-        wing = name if name.endswith("/") and not line.startswith(" ") else wing
-    package = ROOT / "celery_singleton_lock"
-    found = {each.relative_to(package) for each in package.rglob("*.py")}
-    modules = {each.with_suffix("").as_posix() for each in found if len(each.parts) <= 2}
-    modules |= {each.parent.as_posix() for each in found if each.name == "__init__.py"}
+def test_every_folder_of_the_package_is_on_the_map():
+    folders = {each.parent.name for each in ROOT.glob("celery_singleton_lock/*/__init__.py")}
 
-    assert named == {each for each in modules if "__init__" not in each and each.count("/") < 2} - {
-        "."
+    assert {each for each in folders if f"{each}/" not in ARCHITECTURE} == set()
+
+
+def test_the_map_has_every_kind_of_hooks_where_it_is():
+    package = ROOT / "celery_singleton_lock"
+    kinds = {
+        (name, path.relative_to(package).with_suffix("").as_posix())
+        for path in package.rglob("*.py")
+        for name in re.findall(r"^class (\w+Hooks|Policy):", path.read_text("utf-8"), re.MULTILINE)
     }
+
+    assert kinds == set(re.findall(r"\| `(\w+)` \| `([\w/]+)` \|", ARCHITECTURE))
 
 
 def test_what_the_model_stands_for_is_in_the_code():
@@ -124,8 +125,7 @@ def test_what_the_model_stands_for_is_in_the_code():
 def test_newcomers_are_sent_to_modules_that_there_are():
     package = ROOT / "celery_singleton_lock"
     folders = "|".join(each.name for each in package.iterdir() if each.is_dir())
-    page = (ROOT / "CONTRIBUTING.md").read_text("utf-8")
-    named = set(re.findall(rf"`((?:{folders})/\w[\w/]*)(?:\.\w+)?`", page))
+    named = set(re.findall(rf"`((?:{folders})/\w[\w/]*)(?:\.\w+)?`", ARCHITECTURE))
 
     assert len(named) > 10
     assert {each for each in named if not [*package.glob(f"{each}*")]} == set()

@@ -15,7 +15,7 @@ NAMED_TUPLES = {"_asdict", "_make", "_replace"}
 PYTHONS = {"_current_frames", "_get_running_loop"}
 
 
-def test_every_logger_is_made_by_plain_text_which_escapes_what_users_have_sent():
+def test_every_logger_is_made_by_one_module_which_escapes_what_users_have_sent():
     makers = [
         path.name
         for path, tree in MODULES.items()

@@ -21,7 +21,16 @@ def _names(*patterns: str) -> list[str]:
 #: For users: their blocks of code are run.
 NAMES = _names("README.md", "docs/**/*.md", "benchmarks/README.md", "tests/model/README.md")
 #: All that people read, but for the changelog.
-PROSE = [*NAMES, *_names("CONTRIBUTING.md", "examples/*/README.md", "tests/support/tables/*.md")]
+PROSE = [
+    *NAMES,
+    *_names(
+        "ARCHITECTURE.md",
+        "CONTRIBUTING.md",
+        "tests/README.md",
+        "examples/*/README.md",
+        "tests/support/tables/*.md",
+    ),
+]
 
 _MARKDOWN = MarkdownIt("commonmark").enable("table")
 _FILE = re.compile(r"([Ss]ave\s+this\s+as|[Aa]dd\s+this\s+to)\s+`([\w./]+)`")

@@ -120,6 +120,7 @@ def test_code_that_shares_a_lock_is_not_told_that_it_has_it_alone(app):
         lock(app, "export").acquire()
 
 
+@pytest.mark.feature("join")
 def test_a_callable_cannot_join_one_of_several_holders(new_task, another_takes):
     task = new_task(lock_limit=2, on_conflict=lambda conflict: "join")
     assert all(another_takes(task.lock()) for _ in range(2))

@@ -8,7 +8,7 @@ import pytest
 from celery import Celery
 from celery.app.trace import build_tracer
 
-from celery_singleton_lock import ConfigurationError, DuplicateTaskError, SingletonTask, locks
+from celery_singleton_lock import ConfigurationError, DuplicateTaskError, SingletonTask
 from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.body.conflict import ConflictHooks
 from celery_singleton_lock.body.start import RunHooks
@@ -38,8 +38,8 @@ def app(store, monkeypatch):
     POLICIES.update(policies)
 
 
-def new_task(app, events, **options):
-    @app.task(base=SingletonTask, name=uuid4().hex, shared=False, lazy=False, **options)
+def new_task(app, events, base=SingletonTask, **options):
+    @app.task(base=base, name=uuid4().hex, shared=False, lazy=False, **options)
     def task():
         events.append("body")
 
@@ -70,7 +70,7 @@ class Recorder(Feature, PublishHooks, ReceiveHooks, RunHooks):
         self.events.append("discarded")
 
     def before_acquire(self, run):
-        self.events.append(f"before, {len(locks(run.task.app).list())} held")
+        self.events.append(f"before, held by {run.task.holder()}")
 
     def lock_request(self, run, request):
         return request._replace(ttl=777.0)
@@ -80,8 +80,7 @@ class Recorder(Feature, PublishHooks, ReceiveHooks, RunHooks):
 
 
 def recorded_task(app, events):
-    base = type("Recorded", (SingletonTask,), {"events": events})
-    return app.task(base=base, name="recorded", shared=False)(lambda: events.append("body"))
+    return new_task(app, events, base=type("Recorded", (SingletonTask,), {"events": events}))
 
 
 def test_hooks_are_called_in_order_from_the_publish_to_the_body(app):
@@ -94,7 +93,7 @@ def test_hooks_are_called_in_order_from_the_publish_to_the_body(app):
     build_tracer(task.name, task, app=app)(request.id, (), {}, request.request_dict)
     hands.close()
 
-    assert events == ["received, published", "before, 0 held", "after, for 777 s", "body"]
+    assert events == ["received, published", "before, held by None", "after, for 777 s", "body"]
     assert task.holder() is None
 
 

@@ -11,6 +11,7 @@ from kombu import Queue
 
 from celery_singleton_lock import SingletonTask
 from celery_singleton_lock.worker.startup_warnings import on_tasks
+from present import or_wait
 
 
 @pytest.fixture
@@ -180,7 +181,7 @@ def test_tasks_that_cannot_wait_in_line_are_named_with_the_reason(app, settings,
         settings = {**settings, "task_queues": [queue]}
     app.conf.update(settings, result_backend="cache+memory://")
     add(app, "shop.waits", on_conflict="wait", time_limit=60, **options)
-    add(app, "shop.shares", on_conflict="join", time_limit=60, **options)
+    add(app, "shop.shares", on_conflict=or_wait("join"), time_limit=60, **options)
     add(app, "shop.skips", time_limit=60, **options)
 
     lines = said(app)
