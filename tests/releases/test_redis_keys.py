@@ -141,7 +141,7 @@ def test_a_run_in_its_queue_is_passed_until_it_is_due(left):
     assert (refused.place.number, refused.place.served, refused.seen) == (6, 0, 2)
 
 
-def test_who_is_held_back(left, client):
+def test_who_is_parked(left, client):
     store = left("held, and runs are held back")
 
     assert store.status(LOCK).waiting == 3
@@ -159,7 +159,7 @@ def test_who_is_held_back(left, client):
         assert ask(store, OTHER, owner_token).is_acquired
 
 
-def test_a_run_that_is_held_back_and_called(left):
+def test_a_run_that_is_parked_and_woken(left):
     store = left("handed over to a run that is held back")
 
     holder = store.holder(LOCK)
@@ -256,7 +256,7 @@ def test_a_lock_whose_retry_will_not_come_is_kept_for_a_time(left):
     assert LONG < refused.look_in <= 90.0
 
 
-def test_a_lock_that_its_own_copy_has_met_leaves_a_mark(left):
+def test_a_lock_that_its_own_copy_has_asked_for_leaves_a_mark(left):
     store = left("held, and met by a copy")
 
     assert store.release(LOCK, "holder's", mark=Mark(MARK, LONG))
@@ -351,7 +351,7 @@ def test_a_lock_that_is_kept_for_an_update(left):
     assert ask(store, OTHER, **update(102)).is_acquired
 
 
-def test_a_lock_that_was_put_back_after_a_loss_of_data(left):
+def test_a_lock_that_was_restored_after_a_loss_of_data(left):
     store = left("held again after a loss of data")
 
     holder = store.holder(LOCK)

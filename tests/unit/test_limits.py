@@ -1,4 +1,4 @@
-"""``lock_limit`` without a worker: the option, locks by hand, and eager runs."""
+"""``lock_limit`` without a worker: the option, manual locks, and eager runs."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def test_a_misspelt_limit_is_named_and_a_longer_name_stays_the_users(new_task):
         new_task(lock_limt=3)
 
 
-def test_so_many_have_a_lock_by_hand_and_no_more(app, another_takes):
+def test_so_many_have_a_manual_lock_and_no_more(app, another_takes):
     export = lock(app, "export", lock_limit=2)
 
     first, second, third = (another_takes(export) for _ in range(3))
@@ -115,7 +115,7 @@ def test_code_that_has_the_lock_takes_no_second_seat(app, outer):
         assert len(inner.holders()) == 1
 
 
-def test_code_that_shares_a_lock_is_not_told_that_it_has_it_alone(app):
+def test_code_that_shares_a_lock_does_not_seem_to_have_it_alone(app):
     with lock(app, "export", lock_limit=3), pytest.raises(ConfigurationError, match="Release it"):
         lock(app, "export").acquire()
 

@@ -54,7 +54,7 @@ def new_task(app, body=echo, **options):
 # held -----------------------------------------------------------------------------------------
 
 
-def test_a_run_that_meets_a_held_lock_is_a_duplicate_of_its_holder(app):
+def test_a_run_that_finds_a_held_lock_is_a_duplicate_of_its_holder(app):
     pay = new_task(app)
 
     with held(pay.lock(7)) as holder:
@@ -66,7 +66,7 @@ def test_a_run_that_meets_a_held_lock_is_a_duplicate_of_its_holder(app):
     assert pay.delay(7).get() == 7
 
 
-def test_a_lock_by_hand_can_be_held_too(app):
+def test_a_manual_lock_can_be_held_too(app):
     with (
         held(lock(app, "inventory", "anvil")) as holder,
         pytest.raises(LockHeldError) as caught,
@@ -115,7 +115,7 @@ def test_no_policy_makes_a_test_wait_and_the_error_says_what_cut_it_short(app, p
         pay.delay(7).get()
 
 
-def test_no_lock_by_hand_makes_a_test_wait(app):
+def test_no_manual_lock_makes_a_test_wait(app):
     anvils = lock(app, "inventory", "anvil")
 
     with held(anvils):
@@ -124,7 +124,7 @@ def test_no_lock_by_hand_makes_a_test_wait(app):
             anvils.__enter__()
 
 
-def test_a_task_that_is_less_patient_is_told_of_its_own_option(app):
+def test_a_task_that_is_less_patient_has_its_own_option_in_the_error(app):
     pay = new_task(app, on_conflict="wait", lock_wait_timeout=0.01)
 
     with settings(app, singleton_longest_wait=600), held(pay.lock(7)):
@@ -134,7 +134,7 @@ def test_a_task_that_is_less_patient_is_told_of_its_own_option(app):
         result.get()
 
 
-# Lost leases, and a store that is away --------------------------------------------------------
+# Lost leases, and a store that is down --------------------------------------------------------
 
 
 def test_a_run_that_loses_its_lock_hears_of_it_at_once(app):
@@ -166,7 +166,7 @@ def test_what_nobody_holds_cannot_be_lost(app):
         lose(lock(app, "inventory", "anvil"))
 
 
-def test_a_store_that_is_away_answers_nobody_and_is_back_after_the_block(app):
+def test_a_store_that_is_down_answers_nobody_and_answers_again_after_the_block(app):
     pay, anvils = new_task(app), lock(app, "inventory", "anvil")
 
     with store_away(app):
@@ -255,7 +255,7 @@ def test_a_run_is_no_duplicate_and_a_duplicate_is_one_of_its_holder(app):
         assert_duplicate(second, of=first)
 
 
-def test_whether_a_task_has_run_is_told_without_its_result(app):
+def test_whether_a_task_has_run_is_known_without_its_result(app):
     pay = new_task(app)
 
     with held(pay.lock(7)), assert_not_run(pay):
@@ -264,7 +264,7 @@ def test_whether_a_task_has_run_is_told_without_its_result(app):
         pay.delay(7)
 
 
-def test_a_lock_that_is_staged_or_taken_by_hand_is_no_run(app):
+def test_a_lock_that_is_staged_or_taken_manually_is_no_run(app):
     pay = new_task(app)
 
     with assert_not_run(pay), held(pay.lock(7)), pay.lock(8):
@@ -333,7 +333,7 @@ def test_seats_that_a_lock_has_not_leave_it_free(app, seats, error):
     assert_free(lock(app, "stock"))
 
 
-def test_time_passes_for_each_seat_and_none_is_seen_while_the_store_is_away(app):
+def test_time_passes_for_each_seat_and_none_is_seen_while_the_store_is_down(app):
     pay = new_task(app, lock_limit=2, on_conflict="skip", lock_min_hold_from_start=3600)
     assert [pay.delay(7).state for _ in range(3)] == ["SUCCESS", "SUCCESS", "REVOKED"]
 

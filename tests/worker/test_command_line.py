@@ -102,7 +102,7 @@ def test_a_pause_drops_no_run_whatever_its_policy(operator, worker, new_label):
 
 
 @pytest.mark.parametrize("task", [hold, run_soon, share], ids=["skip", "a short wait", "join"])
-def test_runs_that_meet_a_pause_wait_in_silence(
+def test_runs_that_find_a_pause_wait_in_silence(
     operator, worker, history, new_log, new_label, task
 ):
     # Given runs whose lock is paused for longer than one of them may wait for it. Under "skip",
@@ -142,7 +142,7 @@ def test_the_lock_of_a_dead_worker_is_released_without_force(
     assert run_or_fail.apply_async((label,), queue=worker.worker_queue).get(timeout=DEADLINE)
 
 
-def test_celery_has_the_command_and_it_ends_with_69_if_the_store_is_away(worker, nowhere):
+def test_celery_has_the_command_and_it_ends_with_69_if_the_store_is_down(worker, nowhere):
     away = json.dumps({"singleton_store_url": f"redis://{nowhere}/0"})
 
     code, said = worker.container.exec_run(

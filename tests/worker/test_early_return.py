@@ -42,7 +42,7 @@ def listed(client):
 
 
 @pytest.mark.parametrize("pool", ["prefork", "threads"])
-def test_whatever_a_message_waits_for_it_comes_back_soon_after_its_worker_is_killed(
+def test_whatever_a_message_waits_for_it_is_redelivered_soon_after_its_worker_is_killed(
     start_worker, kill_settings, sender, client, history, new_label, pool
 ):
     def send(task, *args, **options):

@@ -159,7 +159,7 @@ def steady_places():
 @pytest.mark.parametrize("said", ["by its name", BY_A_CALLABLE])
 @pytest.mark.parametrize("policy", named(each for each in POLICIES if each.end))
 @pytest.mark.parametrize("place", list(places()))
-def test_all_are_told_at_once_of_a_duplicate_that_does_not_run(scene, place, policy, said):
+def test_all_callers_learn_at_once_of_a_duplicate_that_does_not_run(scene, place, policy, said):
     expected = place.outcome(policy)
     scene.hold()
 

@@ -75,7 +75,7 @@ def test_a_duplicate_ends_with_the_value_of_the_holder(worker, history, label, l
     assert f"[{duplicate.id}] ends with the outcome of {holder.id}" in log()
 
 
-def test_a_duplicate_ends_with_the_error_of_the_holder_and_all_are_told(
+def test_a_duplicate_ends_with_the_error_of_the_holder_and_all_callers_get_it(
     worker, history, label, new_label, hold, join
 ):
     noted, after = new_label(), new_label()
@@ -121,7 +121,7 @@ def test_who_has_joined_fills_no_slot(worker, new_label, label, hold, join):
     assert other.get(timeout=DEADLINE)
 
 
-def test_a_lock_that_is_held_by_hand_has_no_outcome(history, label, join):
+def test_a_lock_that_is_held_manually_has_no_outcome(history, label, join):
     with share.lock(label):
         duplicate = join(did="goes back to the queue")
         open_gate(label)

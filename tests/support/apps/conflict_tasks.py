@@ -1,4 +1,4 @@
-"""Tasks that meet a held lock, one per conflict policy, and the parts around them in a canvas.
+"""Tasks that find a held lock, one per conflict policy, and the parts around them in a canvas.
 
 All of them note their runs under one label; those that lock share its lock.
 """

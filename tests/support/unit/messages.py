@@ -97,7 +97,7 @@ class Hands:
         )
 
     def put_back(self, message: Any, countdown: float = 0.0, is_last: bool = False) -> None:
-        """Have the run of a message go back to its queue, as the run itself does."""
+        """Have the run of a message be requeued, as the run itself does."""
         request = self.request(message)
         task = request.task
         args, kwargs, embed = request._payload

@@ -138,7 +138,7 @@ class Run:
         )
 
     def prepare_for_pool(self, was_woken_without_slot: bool) -> None:
-        """It goes to the pool after it was held back."""
+        """It goes to the pool after it was parked."""
         self.delivery = self.delivery._replace(was_woken_without_slot=was_woken_without_slot)
 
     def __repr__(self) -> str:
@@ -180,7 +180,7 @@ class Worker:
             self.in_pool.append(run)
 
     def apply_eta_task(self, run: Run) -> None:
-        """Celery's, for one that was held back."""
+        """Celery's, for one that was parked."""
         state.reserved_requests.add(run)
         self.in_pool.append(run)
 

@@ -47,7 +47,7 @@ MEETINGS = {
     "one_in_total": ("one_in_total",),
     "retry": ("retry",),
 }
-#: What a worker logs of a run that meets a held lock.
+#: What a worker logs of a run that finds a held lock.
 _MET = re.compile(r"\[([-0-9a-f]+)\] (?:waits|goes back|skipped|failed)")
 #: What it logs of a debounced call that gives way, with the task id of the newer call.
 _LEFT_TO = re.compile(r"is left to the newer task ([-0-9a-f]+)")

@@ -5,14 +5,14 @@ import signal
 import pytest
 from celery.exceptions import SoftTimeLimitExceeded
 
-from celery_singleton_lock.body import conflict as contender
+from celery_singleton_lock.body import conflict as conflict_module
 from waiting import DEADLINE
 
 
 @pytest.fixture
 def has_time(monkeypatch):
     """Who waits in its slot for a lock that is about to come does so on any busy machine."""
-    monkeypatch.setattr(contender, "LONGEST_STAY", DEADLINE)
+    monkeypatch.setattr(conflict_module, "LONGEST_STAY", DEADLINE)
 
 
 @pytest.fixture

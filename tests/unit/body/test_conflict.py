@@ -1,4 +1,4 @@
-"""What a delivery that meets a held lock asks the store, and what it takes back to its queue."""
+"""What a delivery that finds a held lock asks the store, and what it takes back to its queue."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from celery.backends.cache import DummyClient
 
 from celery_singleton_lock import SingletonTask, lock_refused
 from celery_singleton_lock.app.locks import AppLocks
-from celery_singleton_lock.body import conflict as contender
+from celery_singleton_lock.body import conflict as conflict_module
 from celery_singleton_lock.callers import canvas as followers
 from celery_singleton_lock.locking.stores.base import (
     MOST_PASSES,
@@ -114,7 +114,7 @@ def new_booking(app, store):
 
 
 @pytest.mark.parametrize("policy", ["skip", "fail"])
-def test_who_is_sent_away_asks_once_and_stands_nowhere(new_booking, store, clock, policy):
+def test_who_is_skipped_asks_once_and_stands_nowhere(new_booking, store, clock, policy):
     booking = new_booking(on_conflict=policy)
 
     fate = booking.deliver()
@@ -133,7 +133,7 @@ def test_nobody_waits_in_a_slot_for_a_lock_that_is_kept_after_its_run(new_bookin
     assert booking.deliver().asked == 1
 
 
-def test_who_goes_back_asks_once_and_takes_its_place_along(new_booking, store, clock):
+def test_who_is_requeued_asks_once_and_takes_its_place_along(new_booking, store, clock):
     booking = new_booking(on_conflict="wait")
 
     fate = booking.deliver()
@@ -158,7 +158,7 @@ def test_who_has_gone_without_its_lock_for_too_long_leaves_the_line(new_booking,
     assert booking.new_one_is_let_in()
 
 
-def test_who_comes_back_stands_where_it_stood(new_booking, store, clock):
+def test_who_comes_again_stands_where_it_stood(new_booking, store, clock):
     booking = new_booking(on_conflict="wait")
     first = booking.deliver()
     clock.advance(1.0)
@@ -169,7 +169,7 @@ def test_who_comes_back_stands_where_it_stood(new_booking, store, clock):
     assert again.waiting.requeues == 2
 
 
-def test_a_retry_goes_back_with_a_place_whatever_its_policy(new_booking):
+def test_a_retry_is_requeued_with_a_place_whatever_its_policy(new_booking):
     fate = new_booking(on_conflict="skip").deliver(retries=1)
 
     assert (fate.asked, fate.refusals) == (1, ["wait"])
@@ -215,7 +215,7 @@ def test_a_run_that_is_its_own_holder_takes_no_place(new_booking, store):
     assert (fate.asked, fate.refusals, fate.waiting.place) == (1, ["wait"], 0)
 
 
-def test_a_run_that_finds_the_lock_free_as_it_is_about_to_go_back_runs(
+def test_a_run_that_finds_the_lock_free_as_it_is_about_to_be_requeued_runs(
     new_booking, store, monkeypatch
 ):
     def decide(conflict):
@@ -242,7 +242,7 @@ def often_passed(new_booking, store, has_time):
 CALLED = {"was_woken_without_slot": True}
 
 
-def test_a_run_that_was_called_waits_in_its_slot_for_a_moment(often_passed, store, monkeypatch):
+def test_a_run_that_was_woken_waits_in_its_slot_for_a_moment(often_passed, store, monkeypatch):
     booking, waiting = often_passed
 
     def await_turn(key, place, seconds):
@@ -271,7 +271,7 @@ def test_of_a_burst_from_a_holder_that_goes_on_only_one_call_waits_for_it(new_bo
         how = {"message_id": f"{round(seconds * 1_000_000):014x}{0:018x}"}
         return booking.deliver(how=how, parent_id="other").asked > 1
 
-    monkeypatch.setattr(contender, "LONGEST_STAY", 0.2)
+    monkeypatch.setattr(conflict_module, "LONGEST_STAY", 0.2)
     booking = new_booking(on_conflict="skip")
 
     assert [waits(seconds) for seconds in (7.0, 7.01, 7.02, 9.0)] == [True, False, False, True]
@@ -324,10 +324,10 @@ def test_who_stays_awake_goes_when_another_copy_of_its_message_has_the_lock(
     assert (fate.state, fate.asked) == (states.IGNORED, 4)  # three times, and the copy once
 
 
-def test_who_was_called_in_vain_and_is_held_back_again_leaves_no_place_in_its_queue(
+def test_who_was_woken_in_vain_and_is_parked_again_leaves_no_place_in_its_queue(
     new_booking, store, clock, monkeypatch
 ):
-    monkeypatch.setattr(contender, "LONGEST_STAY", 0.001)
+    monkeypatch.setattr(conflict_module, "LONGEST_STAY", 0.001)
     booking = new_booking(on_conflict="wait")
 
     fate = booking.deliver(how={"number": 7, "can_be_parked": True, "was_woken_without_slot": True})
@@ -353,7 +353,7 @@ def test_time_behind_its_own_lock_is_no_waiting(new_booking, store, policy):
 @pytest.mark.parametrize(
     "on_conflict", ["skip", "fail", "wait", "rerun", "join", lambda conflict: "skip"]
 )
-def test_a_paused_lock_sends_nobody_away_whatever_the_policy_says(
+def test_a_paused_lock_skips_no_run_whatever_the_policy_says(
     new_booking, store, on_conflict, at_least_for
 ):
     booking = new_booking(
@@ -374,7 +374,7 @@ def test_a_paused_lock_sends_nobody_away_whatever_the_policy_says(
     assert booking.deliver(fate.waiting).state == states.SUCCESS
 
 
-def test_a_run_keeps_its_place_as_often_as_it_meets_a_pause(new_booking, store):
+def test_a_run_keeps_its_place_as_often_as_it_finds_a_pause(new_booking, store):
     booking = new_booking(on_conflict="skip")
     store.release(booking.key, "other")
     store.pause(booking.key, "ann", 7, 60.0)
@@ -449,7 +449,7 @@ def test_a_skipped_run_whose_result_is_ignored_is_stored_if_errors_are(
     assert app.AsyncResult("mine").state == state
 
 
-def test_what_follows_one_that_has_failed_already_is_told_and_what_follows_a_success_is_not(
+def test_steps_after_a_failed_one_get_the_outcome_and_steps_after_a_success_do_not(
     new_booking, new_link, app
 ):
     booking, ends = new_booking(on_conflict="skip"), {}
@@ -463,7 +463,7 @@ def test_what_follows_one_that_has_failed_already_is_told_and_what_follows_a_suc
     assert ends == {states.FAILURE: states.FAILURE, states.SUCCESS: states.PENDING}
 
 
-def test_a_chord_is_told_of_its_part_when_all_is_stored_and_once(
+def test_a_chord_counts_its_part_when_all_is_stored_and_once(
     new_booking, new_link, app, monkeypatch
 ):
     booking, member, inner, outer = new_booking(on_conflict="skip"), *(new_link() for _ in "123")
@@ -481,7 +481,7 @@ def test_a_chord_is_told_of_its_part_when_all_is_stored_and_once(
     assert told == [(member.id, failed, failed), (inner.id, failed, failed)]
 
 
-def test_a_chord_is_told_once_of_a_part_for_which_two_ended_at_the_same_moment(
+def test_a_chord_counts_a_part_once_for_which_two_ended_at_the_same_moment(
     new_booking, new_link, app, monkeypatch
 ):
     # Given two in the header of a chord within a chord, of which neither saw what the other stored
@@ -499,7 +499,7 @@ def test_a_chord_is_told_once_of_a_part_for_which_two_ended_at_the_same_moment(
     assert told.count(inner.id) == 1
 
 
-def test_steps_that_follow_the_body_of_a_chord_are_told(new_booking, new_link):
+def test_steps_after_the_body_of_a_chord_get_the_outcome(new_booking, new_link):
     booking, body, next_step = new_booking(on_conflict="skip"), new_link(), new_link()
     after = booking.task.si().set(task_id=next_step.id)
 
@@ -529,14 +529,16 @@ def test_the_outcome_of_who_has_had_its_turn_already_stays(new_booking, new_link
         ("rerun", 1.0, 0.1, 0.1),
     ],
 )
-def test_a_run_that_no_worker_calls_is_back_when_a_minimum_hold_ends(
+def test_a_run_that_no_worker_wakes_is_there_when_a_minimum_hold_ends(
     new_booking, store, monkeypatch, policy, hold, left, countdown
 ):
     booking, asked = new_booking(on_conflict=policy, lock_min_hold_from_start=hold), []
     store.release(booking.key, "other", at_least_for=left)
-    requeue = contender.requeue
+    requeue = conflict_module.requeue
     monkeypatch.setattr("celery_singleton_lock.body.run.requeue_delay", lambda _: 4.0)
-    monkeypatch.setattr(contender, "requeue", lambda *args: asked.append(args[1]) or requeue(*args))
+    monkeypatch.setattr(
+        conflict_module, "requeue", lambda *args: asked.append(args[1]) or requeue(*args)
+    )
 
     booking.deliver()
 

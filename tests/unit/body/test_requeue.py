@@ -1,4 +1,4 @@
-"""How long a run has waited for its lock, when the store was away for some of that time."""
+"""How long a run has waited for its lock, when the store was down for some of that time."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from celery.app.trace import build_tracer
 
 from celery_singleton_lock import SingletonTask
 from celery_singleton_lock.app.locks import AppLocks
-from celery_singleton_lock.body import requeue as going_back
+from celery_singleton_lock.body import requeue
 from celery_singleton_lock.callers.results import RedeliverLocally
 from celery_singleton_lock.errors import StoreError
 from celery_singleton_lock.locking.store_lease import StoreLease
@@ -107,7 +107,7 @@ def test_the_time_of_an_outage_does_not_count_towards_the_wait_timeout(
     clock.advance(4)
     monkeypatch.setattr(store, "acquire", Outage(store, clock, 3).acquire)
     if is_broker_away:
-        monkeypatch.setattr(going_back, "send", Mock(side_effect=RequeueError))
+        monkeypatch.setattr(requeue, "send", Mock(side_effect=RequeueError))
 
     for _ in range(4):
         state, headers = deliver(headers)
@@ -120,7 +120,7 @@ def test_the_time_of_an_outage_does_not_count_towards_the_wait_timeout(
     assert deliver(headers) == (states.FAILURE, None)
 
 
-def test_with_the_broker_away_a_run_waits_in_its_slot_for_the_holder(
+def test_with_the_broker_down_a_run_waits_in_its_slot_for_the_holder(
     app, book, deliver, store, monkeypatch
 ):
     # Given a lock that is free as soon as somebody waits for it
@@ -133,7 +133,7 @@ def test_with_the_broker_away_a_run_waits_in_its_slot_for_the_holder(
 
     monkeypatch.setattr(StoreLease, "wait", free_and_wait)
     goes_back = Mock(side_effect=BrokerAwayError)
-    monkeypatch.setattr(going_back, "send", goes_back)
+    monkeypatch.setattr(requeue, "send", goes_back)
 
     assert deliver({}) == (states.SUCCESS, None)
     assert goes_back.call_count == 1

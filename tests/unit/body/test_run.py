@@ -145,7 +145,7 @@ def take_away(store, task):
 
 @pytest.mark.parametrize(("owner", "name"), [(AppLocks, "of"), (AppLocks, "release_lease")])
 @pytest.mark.parametrize("on_lease_lost", ["warn", "abort"])
-def test_a_time_limit_that_comes_while_the_lock_is_given_back_leaks_none(
+def test_a_time_limit_that_comes_while_the_lock_is_released_leaks_none(
     app, store, monkeypatch, soft_time_limit, owner, name, on_lease_lost
 ):
     def body(self):
@@ -166,7 +166,7 @@ def test_a_time_limit_that_comes_while_the_lock_is_given_back_leaks_none(
     assert signal.getsignal(signal.SIGUSR1) is soft_time_limit
 
 
-def test_so_does_one_that_comes_while_an_abort_is_called_off(
+def test_so_does_one_that_comes_while_an_abort_is_cancelled(
     app, store, monkeypatch, soft_time_limit
 ):
     def body(self):
@@ -188,7 +188,7 @@ def test_so_does_one_that_comes_while_an_abort_is_called_off(
 
 
 @pytest.mark.usefixtures("has_time")
-def test_a_lock_whose_run_ended_without_a_word_is_given_back(app, store, monkeypatch):
+def test_a_lock_whose_run_ended_without_a_word_is_released(app, store, monkeypatch):
     # Given a signal that ends Celery's own telling
     monkeypatch.setattr(Run, "end", lambda *_, **__: None)
     tokens = []
@@ -205,7 +205,7 @@ def test_a_lock_whose_run_ended_without_a_word_is_given_back(app, store, monkeyp
     wait_until(lambda: store.holder(key_of(task)) is None, "the lock is free")
 
 
-def test_a_run_that_goes_back_for_an_outage_takes_no_traceback_along(app, store, monkeypatch):
+def test_a_run_that_is_requeued_for_an_outage_takes_no_traceback_along(app, store, monkeypatch):
     def refuse(request):
         raise StoreError("away")
 
@@ -234,7 +234,7 @@ def test_a_run_leaves_nothing_to_the_garbage_collector(app):
         gc.enable()
 
 
-def test_a_loss_that_the_renewal_never_saw_is_told_at_the_end(app, store, losses, monkeypatch):
+def test_a_loss_that_the_renewal_never_saw_is_reported_at_the_end(app, store, losses, monkeypatch):
     # Given a body that lets nothing else run for longer than its ttl
     monkeypatch.setattr(AppLocks.of(app)._renewer, "add", lambda *args: None)
 
@@ -272,7 +272,7 @@ def test_a_body_that_has_returned_is_not_aborted(app, store, losses, monkeypatch
     assert task.AsyncResult("two").state == "SUCCESS"
 
 
-def test_a_lock_that_was_lost_before_its_body_began_is_no_loss_to_tell(
+def test_a_lock_that_was_lost_before_its_body_began_is_no_loss_to_report(
     app, store, losses, monkeypatch, caplog
 ):
     # Given a time limit that comes when the lock is taken and not yet looked after
@@ -310,7 +310,7 @@ def test_a_copy_that_need_not_run_passes_on_the_lock_that_was_handed_to_it(app, 
     def body(self):
         raise AssertionError("must not run")
 
-    # Given a copy that was held back until its lock was free
+    # Given a copy that was parked until its lock was free
     task = new_task(app, body, on_conflict="wait")
     task.backend.store_result("five", None, "SUCCESS")
     copy = delivered(app, {"id": "five", "delivery_info": {"redelivered": True}}, key=key_of(task))

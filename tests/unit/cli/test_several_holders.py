@@ -147,7 +147,7 @@ def test_release_judges_and_frees_only_the_named_holder(
 
 
 @pytest.mark.parametrize("words", [(), ("--holder", "fir"), ("--holder", "")])
-def test_release_says_what_to_type_also_for_holders_by_hand(singleton_says, app, key, ask, words):
+def test_release_says_what_to_type_also_for_manual_holders(singleton_says, app, key, ask, words):
     ask("3.first 3.1 3.2")
     before = locks(app).holders(key)
 

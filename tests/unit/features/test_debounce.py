@@ -35,14 +35,14 @@ class Index:
 
     def receive(self):
         request = self.hands.request(self.hands.receive())
-        self.finish_errands()
+        self.finish_background_jobs()
         return request
 
     def call(self, number, **options):
         self.publish(number, **options)
         return self.receive()
 
-    def finish_errands(self):
+    def finish_background_jobs(self):
         assert AppLocks.of(self.task.app).background.run(int).wait(DEADLINE)
 
     def run(self, *requests):
@@ -110,7 +110,7 @@ def test_a_call_runs_if_the_newer_one_is_revoked(index):
     first, second = index.call(1), index.call(2)
 
     second.give_up()
-    index.finish_errands()
+    index.finish_background_jobs()
 
     assert index.run(first) == [1]
 

@@ -138,7 +138,7 @@ def scene(new_scene):
 # In the queue ---------------------------------------------------------------------------------
 
 
-def test_who_meets_the_same_call_goes_back_to_the_queue_without_a_place(scene):
+def test_who_finds_the_same_call_is_requeued_without_a_place(scene):
     scene.hold()
 
     fate = scene.deliver()
@@ -164,7 +164,7 @@ def test_who_stood_in_line_for_another_call_leaves_the_line_when_it_joins(scene,
     scene.hold("new")
 
 
-def test_who_meets_another_call_meanwhile_stands_in_line_and_still_looks_for_the_outcome(scene):
+def test_who_finds_another_call_meanwhile_stands_in_line_and_still_looks_for_the_outcome(scene):
     scene.hold("another", call="another call")
 
     fate = scene.deliver(JOINED)
@@ -175,7 +175,7 @@ def test_who_meets_another_call_meanwhile_stands_in_line_and_still_looks_for_the
     assert scene.deliver(fate.waiting).value == "shared"
 
 
-def test_who_has_joined_goes_back_as_long_as_there_is_no_outcome(scene):
+def test_who_has_joined_is_requeued_as_long_as_there_is_no_outcome(scene):
     scene.hold()
 
     fate = scene.deliver(JOINED)
@@ -203,7 +203,7 @@ def test_who_has_joined_joins_the_next_run_of_the_same_call(scene):
 
 
 def test_who_has_joined_does_not_change_to_one_that_the_lock_was_only_handed_to(scene):
-    # Given one in line that is handed the lock, and may still go back to its queue without it
+    # Given one in line that is handed the lock, and may still be requeued without it
     scene.hold()
     heir = Claimant("heir", "celery@there", 7, scene._call)
     scene.store.acquire(LockRequest(scene.key, "heir", 60.0, heir, Place()))
@@ -223,7 +223,7 @@ def test_a_retry_and_a_redelivered_copy_join_too(scene):
     assert scene.deliver(delivery_info={"redelivered": True}).waiting.joined == "theirs"
 
 
-def test_who_has_joined_does_so_again_after_the_store_was_away(scene, store):
+def test_who_has_joined_does_so_again_after_the_store_was_down(scene, store):
     scene.hold()
     store.is_away = True
 
@@ -406,7 +406,7 @@ def test_two_that_have_joined_each_other_do_not_go_round_in_circles(scene):
     assert scene.deliver(GRACE_OVER, task_id="third").value == "its own"
 
 
-def test_a_store_that_goes_away_with_the_lock_in_hand_costs_no_run(scene, store, monkeypatch):
+def test_a_store_that_goes_down_with_the_lock_in_hand_costs_no_run(scene, store, monkeypatch):
     acquire = store.acquire
 
     def acquire_and_go(key, *args):
@@ -649,7 +649,7 @@ def test_a_callable_may_name_join_where_that_is_possible(new_scene):
     assert scene.deliver(fate.waiting).value == "shared"
 
 
-def test_a_callable_that_names_it_where_it_is_not_is_told_so_then(new_scene):
+def test_a_callable_that_names_it_where_it_is_not_fails_then(new_scene):
     scene = new_scene(on_conflict=lambda conflict: "join", ignore_result=True)
     scene.hold()
 

@@ -129,7 +129,7 @@ def test_a_forged_header_neither_fails_a_run_nor_drops_it(task, forged):
 
 @settings(max_examples=settings().max_examples // 3)
 @given(forged=FORGED)
-def test_a_message_that_is_thrown_away_frees_nothing_of_others(task, forged):
+def test_a_message_that_is_discarded_frees_nothing_of_others(task, forged):
     # Given a lock of somebody else, and a message that names it
     store = AppLocks.of(task.app).store
     request = received(task, {**forged, RESERVED: forged.get(RESERVED) or "singleton:{1}:x"})
@@ -169,7 +169,7 @@ def test_a_number_out_of_range_makes_the_waiting_header_unreadable_in_any_field(
 
 
 @given(told=ANYTHING.filter(lambda each: each is not None) | NEARLY_RIGHT)
-def test_a_waiting_header_that_cannot_be_read_still_says_that_the_run_was_put_back(told):
+def test_a_waiting_header_that_cannot_be_read_still_says_that_the_run_was_requeued(told):
     waiting = Waiting.from_headers({HEADER: told})
 
     is_readable = isinstance(told, list) and waiting.next_header()[: len(told)] != [None, 2]
@@ -213,7 +213,7 @@ def test_the_main_process_overwrites_what_the_wire_says_of_a_delivery(app, task)
     assert Delivery(*request.request_dict["properties"][DELIVERY]).owner_token != "forged"
 
 
-def test_a_run_that_is_thrown_away_before_it_started_leaves_what_was_kept_for_it(app):
+def test_a_run_that_is_discarded_before_it_started_leaves_what_was_kept_for_it(app):
     task = app.task(base=SingletonTask, name="wire.kept", shared=False, lock_on_retry="hold")(body)
     store = AppLocks.of(app).store
     request = received(task, {})
@@ -228,7 +228,7 @@ def test_a_run_that_is_thrown_away_before_it_started_leaves_what_was_kept_for_it
     assert store.holder(key) is None
 
 
-def test_a_run_that_is_thrown_away_in_its_queue_leaves_the_line(app):
+def test_a_run_that_is_discarded_in_its_queue_leaves_the_line(app):
     # Given a run that was put back with its place, and somebody behind it
     task = app.task(base=SingletonTask, name="wire.line", shared=False, on_conflict="wait")(body)
     store = AppLocks.of(app).store

@@ -426,7 +426,7 @@ def test_half_a_character_in_a_lock_name_is_refused_at_once(app, option):
         bound(app, **option)
 
 
-def test_an_instance_as_a_base_is_told_as_that(app):
+def test_an_instance_as_a_base_is_named_as_the_mistake(app):
     with pytest.raises(ConfigurationError, match=r"write base=SingletonTask$"):
         bound(app, base=SingletonTask())
 
@@ -437,7 +437,7 @@ def test_an_instance_as_a_base_is_told_as_that(app):
         bound(app, base=Mine())
 
 
-def test_introspection_of_a_task_meets_no_trap(app):
+def test_introspection_of_a_task_does_not_raise(app):
     task = bound(app)
 
     assert create_autospec(task._get_current_object()).lock is not None
@@ -520,7 +520,7 @@ class SellsLater(SingletonTask):
 
 
 @pytest.mark.parametrize("task_class", [SellsOne, SellsFast, SellsLater])
-def test_a_body_whose_parameters_python_cannot_tell_has_keys(app, task_class):
+def test_a_body_whose_parameters_python_cannot_inspect_has_keys(app, task_class):
     app.conf.singleton_store_url = "memory://"
     task = app.register_task(task_class())
 

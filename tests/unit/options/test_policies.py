@@ -1,4 +1,4 @@
-"""What becomes of a run that meets a held lock: the policies, and R5 above them."""
+"""What becomes of a run that finds a held lock: the policies, and R5 above them."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def decide(name, conflict):
     return policies.decide(POLICIES[name], conflict)
 
 
-def test_a_duplicate_is_skipped_fails_or_goes_back_as_its_policy_says():
+def test_a_duplicate_is_skipped_fails_or_is_requeued_as_its_policy_says():
     assert decide("skip", MET) == Skip()
     assert isinstance(decide("fail", MET), Fail)
     assert isinstance(decide("wait", MET), Requeue)
@@ -43,7 +43,7 @@ def test_a_callable_sees_the_frozen_conflict_and_names_a_policy():
         MET.task_id = "x"
 
 
-def test_a_callable_that_names_no_policy_is_told_the_names():
+def test_a_callable_that_names_no_policy_gets_the_names_in_its_error():
     with pytest.raises(ConfigurationError, match=r"shop\.buy.*'ignore'.*'skip'"):
         policy_name(lambda conflict: "ignore", MET)
 
@@ -52,7 +52,7 @@ def test_a_callable_that_names_no_policy_is_told_the_names():
 @pytest.mark.parametrize(
     "change", [{"retries": 1}, {"is_redelivered": True}, {"requeues": 1}, {"task_id": "theirs"}]
 )
-def test_who_was_let_in_before_goes_back_to_the_queue_whatever_the_policy(policy, change):
+def test_who_was_let_in_before_is_requeued_whatever_the_policy(policy, change):
     assert isinstance(decide(policy, replace(MET, **change)), Requeue)
 
 

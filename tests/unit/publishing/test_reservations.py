@@ -218,7 +218,7 @@ def test_one_queued_per_call_under_a_shared_lock(app, sent):
     assert sent() == [first.id, other.id]
 
 
-def test_a_lock_that_is_held_by_hand_has_no_result_so_the_call_is_published(app, sent):
+def test_a_lock_that_is_held_manually_has_no_result_so_the_call_is_published(app, sent):
     task = new_task(app, lock_scope=LIFETIME)
 
     with task.lock("anvil"):
@@ -557,7 +557,7 @@ def test_what_cannot_be_published_is_not_reserved(app, store, sent):
     assert sent() == []
 
 
-def test_what_was_reserved_is_given_back_if_the_publish_is_interrupted(app, store, monkeypatch):
+def test_what_was_reserved_is_released_if_the_publish_is_interrupted(app, store, monkeypatch):
     task = new_task(app, lock_scope=LIFETIME)
 
     def interrupted(*args, **kwargs):
@@ -570,7 +570,7 @@ def test_what_was_reserved_is_given_back_if_the_publish_is_interrupted(app, stor
     assert store.holder(key_of(task, "anvil")) is None
 
 
-def test_what_was_interrupted_while_it_was_reserved_is_given_back(app, store, monkeypatch):
+def test_what_was_interrupted_while_it_was_reserved_is_released(app, store, monkeypatch):
     task = new_task(app, lock_scope=LIFETIME)
     reserve = store.reserve
 
@@ -585,7 +585,7 @@ def test_what_was_interrupted_while_it_was_reserved_is_given_back(app, store, mo
     assert store.holder(key_of(task, "anvil")) is None
 
 
-def test_while_the_store_is_away_every_call_is_published(app, store, sent, caplog):
+def test_while_the_store_is_down_every_call_is_published(app, store, sent, caplog):
     task = new_task(app, lock_scope=LIFETIME)
     store.is_away = True
 
@@ -618,7 +618,7 @@ def test_the_callers_own_headers_are_sent_too(app, sent):
         message.requeue()
 
 
-def test_a_copy_of_a_result_tells_it_too(app):
+def test_a_copy_of_a_result_says_so_too(app):
     task = new_task(app, lock_scope=LIFETIME)
     task.delay("anvil")
 
@@ -668,7 +668,7 @@ def test_what_was_promised_to_a_publish_is_not_dropped_at_the_start(app, on_conf
         new_task(app, lock_scope=QUEUED, on_conflict=on_conflict).name  # noqa: B018
 
 
-def test_one_that_waits_in_its_queue_goes_back_there_by_default(app):
+def test_one_that_waits_in_its_queue_is_requeued_by_default(app):
     assert new_task(app, lock_scope=QUEUED).on_conflict == "wait"
     assert new_task(app, name="other", lock_scope=QUEUED, on_conflict="wait").on_conflict == "wait"
 
@@ -705,7 +705,7 @@ def test_where_the_queue_is_noted_is_in_the_slot_of_its_lock():
 
 
 @pytest.mark.parametrize("error", [ValueError("no key"), StoreError("away")])
-def test_what_cannot_be_given_back_ends_no_worker(app, monkeypatch, caplog, error):
+def test_what_cannot_be_released_ends_no_worker(app, monkeypatch, caplog, error):
     def refuse(*args):
         raise error
 

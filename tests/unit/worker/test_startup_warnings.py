@@ -145,7 +145,9 @@ def test_tasks_that_are_routed_to_other_workers_need_no_time_limit_here(app):
         ({"time_limit": 60, "default_retry_delay": 100}, {"visibility_timeout": 30}, True),
     ],
 )
-def test_a_visibility_timeout_that_is_too_short_is_told(app, options, transport_options, is_short):
+def test_a_visibility_timeout_that_is_too_short_is_reported(
+    app, options, transport_options, is_short
+):
     options = {"default_retry_delay": 1, **options}
     add(app, "shop.a", **options)
     app.conf.broker_transport_options = transport_options
