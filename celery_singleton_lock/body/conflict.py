@@ -35,7 +35,7 @@ from .conflict_log import log_conflict
 from .paused import first_equal_call
 from .requeue import requeue
 from .run import Run
-from .store_access import acquire, ask
+from .store_access import acquire, ask, is_holder_over, is_with_itself
 
 #: Seconds that a run waits in its slot although its policy does not say so: because the body of the
 #: holder is over, or because it was the run's turn when its worker had no free slot.
@@ -73,11 +73,6 @@ def _with_state(kept: Acquisition) -> Holder:
 
 def _has_left(holder: Holder, answer: Acquisition) -> bool:
     return answer.holder.task_id != holder.task_id
-
-
-def _is_over(answer: Acquisition) -> bool:
-    """Whether the holder has ended, and only its minimum hold keeps the lock."""
-    return answer.is_kept and not answer.is_holder_queued
 
 
 class ConflictHandler:
@@ -173,9 +168,13 @@ class ConflictHandler:
         A refusal names only one holder, so this costs a round trip. Under "wait", it is saved.
         """
         run = self._run
-        if run.options.on_conflict == "wait" or answer.is_paused or self._is_with_itself(answer):
+        if (
+            run.options.on_conflict == "wait"
+            or answer.is_paused
+            or is_with_itself(self._run, answer)
+        ):
             return answer, False
-        if _is_over(answer):
+        if is_holder_over(answer):
             return answer, False  # its minimum hold has outlasted a body, as it will the others
         (seats,) = ask(run, partial(run.locks.store.seats, [run.key]))
         held = [seat.holder for seat in seats if seat.holder.state == "held"]
@@ -262,7 +261,7 @@ class ConflictHandler:
             longest_wait=longest_wait(run.task.app),
             args=run.args,
             kwargs=run.kwargs,
-            is_holder_over=_is_over(answer),
+            is_holder_over=is_holder_over(answer),
         )
 
     def _waiting(self, answer: Acquisition) -> Waiting:
@@ -272,7 +271,7 @@ class ConflictHandler:
         A paused lock resets it too, unless the run is eager.
         """
         waiting = self._run.waiting
-        if self._is_with_itself(answer):
+        if is_with_itself(self._run, answer):
             return waiting.uncounted()
         waiting = waiting.at_conflict(answer.place)
         waits_out_pause = answer.is_paused and not self._run.is_eager
@@ -311,7 +310,7 @@ class ConflictHandler:
         """Whether the holder that the store has named releases the lock in a moment."""
         if self._run.options.policy.is_for_the_newest or answer.is_kept:
             return False
-        return not self._is_with_itself(answer) and self._is_body_over(answer.holder)
+        return not is_with_itself(self._run, answer) and self._is_body_over(answer.holder)
 
     def _is_body_over(self, holder: Holder) -> bool:
         """Whether a holder's body is over, although it has not released the lock yet (R5).
@@ -338,15 +337,11 @@ class ConflictHandler:
         """Whether waiting in the slot is useless: no release is near, or the worker stops."""
         run, is_long_wait = self._run, self._is_kept_for_a_queued_run(answer) or answer.is_paused
         is_stopping = not run.is_eager and run.locks.is_stopping()
-        return is_long_wait or self._is_with_itself(answer) or is_stopping
+        return is_long_wait or is_with_itself(self._run, answer) or is_stopping
 
     def _is_kept_for_a_queued_run(self, answer: Acquisition) -> bool:
         """Whether this run has to wait for one in its queue. With a limit, any seat will do."""
         return answer.is_holder_queued and self._run.options.lock_limit == 1
-
-    def _is_with_itself(self, answer: Acquisition) -> bool:
-        """Whether the lock is held under the run's own task id, by a copy of it or a retry."""
-        return answer.holder.task_id == self._run.id != "" and not _is_over(answer)
 
     # --- what is done ---
 
@@ -393,7 +388,7 @@ class ConflictHandler:
         """Shorten the delay of a run that polls, so that it is there when a minimum hold ends."""
         options = self._run.options
         hold, left = options.lock_min_hold_from_start, 0.0
-        if _is_over(answer):
+        if is_holder_over(answer):
             left = answer.look_in + 0.001
         elif hold and answer.holder.fencing_token:  # the holder may be done by then
             left = answer.holder.since + hold - time.time()

@@ -48,16 +48,24 @@ def acquire(run: Run, place: Place | None = None, seconds: float | None = None) 
     return _with_pause_first(run, answer) if answer.pause else answer
 
 
+def is_holder_over(answer: Acquisition) -> bool:
+    """Whether the holder in a refusal has ended, and only its minimum hold keeps the lock."""
+    return answer.is_kept and not answer.is_holder_queued
+
+
+def is_with_itself(run: Run, answer: Acquisition) -> bool:
+    """Whether the lock is held under the run's own task id, by a copy of it or a retry."""
+    return answer.holder.task_id == run.id != "" and not is_holder_over(answer)
+
+
 def _with_pause_first(run: Run, answer: Acquisition) -> Acquisition:
     """A refusal of a lock that is both held and paused, as if it was only paused.
 
     So a call waits although the last run has not ended yet. The holder still counts for a run that
     has its task id or waits for its outcome.
     """
-    holder_id = answer.holder.task_id
-    is_own = holder_id == run.id and (answer.is_holder_queued or not answer.is_kept)
-    is_concerned = holder_id and (is_own or holder_id == run.waiting.joined)
-    if not answer.pause or answer.is_superseded or is_concerned:
+    is_awaited = answer.holder.task_id == run.waiting.joined != ""
+    if not answer.pause or answer.is_superseded or is_awaited or is_with_itself(run, answer):
         return answer
     return answer._replace(
         holder=answer.pause,
