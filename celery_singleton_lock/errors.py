@@ -35,7 +35,7 @@ class Holder:
         state: Only where the store was asked who has the lock: ``"held"``; ``"handed_over"``: the
             next in line is about to take it; ``"reserved"``: for a run that was published;
             ``"kept"``: after a release, for a retry, a follow-up or a minimum time. And
-            ``"paused"``: an operator lets nobody in; ``worker`` tells who and why.
+            ``"paused"``: an operator lets nobody in; ``worker`` says who and why.
         ttl_left: Only together with ``state``: seconds until the lock is free if nobody renews it.
     """
 

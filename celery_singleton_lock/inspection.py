@@ -83,7 +83,7 @@ class Locks:
         return self._locks.store.lines(keys)
 
     def force_release(self, key: str, holder: Holder) -> bool:
-        """Release a lock in the place of its holder; the next in line gets it.
+        """Release a lock that somebody else holds; the next in line gets it.
 
         The holder is not stopped. It learns of the release with its next renewal, within a third of
         its ttl. Until then two bodies may run. Compare ``lease.fencing_token`` where that matters.
@@ -99,10 +99,10 @@ class Locks:
         return self._locks.store.force_release(key, holder)
 
     def pause(self, key: str | Task, seconds: float | timedelta, reason: str = "") -> None:
-        """Let nobody take the lock for so long; its present holder goes on until the end.
+        """Let nobody take the lock for so long; its present holder runs to its end.
 
-        Runs that meet a paused lock wait, whatever their ``on_conflict`` says. A new pause replaces
-        an earlier one.
+        Runs that find the lock paused wait, whatever their ``on_conflict`` says. A new pause
+        replaces an earlier one.
 
         Args:
             key: A lock key. Or a task, a task name or a lock name, to pause all locks of that lock
@@ -144,7 +144,7 @@ class Locks:
             name = self._task_pauses.lock_name_of(key)
             return name is not None and self._task_pauses.resume(name)
         if whole := self._task_pauses.over(key):
-            self._task_pauses.copy_to(key, whole)  # or a worker of an earlier release would go on
+            self._task_pauses.copy_to(key, whole)  # or a worker of an earlier release would take it
             return False
         return self._locks.store.resume(key)
 

@@ -58,7 +58,7 @@ def has_gone_to_pool(request: Any) -> bool:
 
 
 def note_timer_entry(request: Any, entry: Any) -> None:
-    """Let Celery know the timer of a held-back run, which it cancels when a connection is lost."""
+    """Let Celery know the timer of a parked run, which it cancels when a connection is lost."""
     request._eta_timer_entry = entry
 
 

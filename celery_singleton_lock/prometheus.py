@@ -30,19 +30,19 @@ logger = logger_of(__name__)
 
 #: Where the processes of one worker leave their counts for each other.
 _DIRECTORY = "PROMETHEUS_MULTIPROC_DIR"
-#: Process id → the process's place in the pool. A child that replaces another one has its place.
-_places: dict[int, str] = {}
+#: Process id → the process's slot in the pool. A child that replaces another one has its slot.
+_pool_slots: dict[int, str] = {}
 
 
 @worker_process_init.connect
-def _ignore_event(**_: Any) -> None:
+def _note_pool_slot(**_: Any) -> None:
     """In a new pool process, note its index in the pool, which names its metrics files.
 
     A child that replaces a dead one then reuses its files, so that they do not pile up.
     """
     index = getattr(current_process(), "index", None)
     if index is not None:  # else it is the solo pool, which has no process of its own
-        _places[os.getpid()] = f"{os.getppid()}-{index}"
+        _pool_slots[os.getpid()] = f"{os.getppid()}-{index}"
 
 
 def _process_id() -> str:
@@ -50,7 +50,7 @@ def _process_id() -> str:
 
     A pool process has the same id as the one that it replaces.
     """
-    return _places.get(os.getpid(), f"{os.getpid()}-main")
+    return _pool_slots.get(os.getpid(), f"{os.getpid()}-main")
 
 
 if _DIRECTORY in os.environ:  # if files had process ids for names, each dead child would leave one
@@ -104,7 +104,7 @@ def _count(signal: Any, event: Any, **_: Any) -> None:
         if signal is outage_began:
             _store_errors.inc()
             return
-        if not event.task_name.isprintable():  # a lock by hand may be named by a user
+        if not event.task_name.isprintable():  # a manual lock may be named by a user
             event = replace(event, task_name=plain(event.task_name))
         if signal is lock_acquired:
             _acquired.labels(event.task_name).inc()

@@ -6,7 +6,7 @@ Connect as to Celery's own signals::
     def count(sender, event, **kwargs):
         refused.labels(event.task_name, event.outcome).inc()
 
-``sender`` is the task; of a lock by hand it is the app, and of an outage ``None``.
+``sender`` is the task; of a manual lock it is the app, and of an outage ``None``.
 
 Receivers run between Celery's own hooks: keep them short. They run in the process that has the
 lock, ``lease_lost`` mostly in its renewal thread. For a run that waits without a slot, and for one
@@ -28,15 +28,15 @@ class LockEvent:
     """What a receiver gets as ``event``.
 
     Attributes:
-        task_name: The name of the task, or of a lock by hand.
-        task_id: The run; empty when a duplicate was published, and for a lock by hand.
+        task_name: The name of the task, or of a manual lock.
+        task_id: The run; empty when a duplicate was published, and for a manual lock.
         lock_key: The lock.
         fencing_token: The number of the lease; 0 in ``lock_refused``.
-        at: Who asked for the lock: a run at its ``"start"``, a ``"publish"``, or code by
-            ``"hand"``.
+        at: Who asked for the lock: a run at its ``"start"``, a ``"publish"``, or a manual lock
+            (``"hand"``).
         scope: The task's ``lock_scope``.
         policy: The task's ``on_conflict``, or what its callable has returned. ``None`` if the
-            callable was not asked, and for a lock by hand.
+            callable was not asked, and for a manual lock.
         holder: Only in ``lock_refused``: who has the lock, if that is known. If several runs have
             it, one of them. For a debounced call, the newer call.
         outcome: Only in ``lock_refused``: what happens to the run. ``"skip"``, ``"fail"``,
@@ -44,8 +44,8 @@ class LockEvent:
         waited: Only in ``lock_acquired`` and ``lock_refused``: how many seconds the run has waited
             for its lock. Outages do not count, and neither does the time behind another copy of
             the same run.
-        requeues: Only in ``lock_acquired`` and ``lock_refused``: how often the run went back to
-            its queue or was held back.
+        requeues: Only in ``lock_acquired`` and ``lock_refused``: how often the run was requeued or
+            parked.
         held: Only in ``lock_released`` and ``lease_lost``: seconds since the lock was acquired.
     """
 
@@ -69,7 +69,7 @@ class OutageEvent:
 
     Attributes:
         store: The lock store, without its password.
-        reason: Why it counts as away.
+        reason: Why it counts as down.
         lasted: Only in ``outage_ended``: how many seconds the outage has lasted.
     """
 
@@ -84,9 +84,9 @@ class OutageEvent:
 lock_acquired = Signal(name="lock_acquired", providing_args={"event"})
 #: A run is done with its lock. If the store did not answer then, the lock expires by itself.
 lock_released = Signal(name="lock_released", providing_args={"event"})
-#: A lease ended although its run goes on: another run may have the lock.
+#: A lease ended although its run continues: another run may have the lock.
 lease_lost = Signal(name="lease_lost", providing_args={"event"})
-#: A run met a held lock, or a publish was a duplicate. A run that waits sends it once, however
+#: A run found its lock held, or a publish was a duplicate. A run that waits sends it once, however
 #: often it tries, and once more if it ends without the lock.
 lock_refused = Signal(name="lock_refused", providing_args={"event"})
 #: The lock store does not answer this process any more. Runs wait; nothing is lost.

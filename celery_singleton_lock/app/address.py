@@ -28,7 +28,7 @@ class StoreAddress:
         key_prefix: What all lock keys of the app begin with.
         origin: The setting that led here, for people.
         stands_in_for: The error of the Redis that Celery uses, if that did not answer and this
-            process's memory takes its place.
+            process's memory is used instead.
     """
 
     new_store: Callable[[], LockStore] = field(repr=False)  # it knows the password
@@ -41,8 +41,8 @@ def find_store(app: Any) -> StoreAddress:
     """The store of ``app``.
 
     It is at ``singleton_store_url``, else in the Redis of the result backend, else in that of the
-    broker. With ``task_always_eager``, this process's memory takes the place of a Redis of Celery
-    that is missing or does not answer.
+    broker. With ``task_always_eager``, this process's memory replaces a Redis of Celery that is
+    missing or does not answer.
 
     Raises:
         ConfigurationError: There is none, or its address makes no sense.
@@ -76,7 +76,7 @@ def _find_store(app: Any) -> StoreAddress:
 def _for_eager_runs(app: Any) -> StoreAddress:
     """The Redis that Celery uses if it answers, else the memory of this process.
 
-    An app that always runs eagerly needs that Redis for nothing else, so it may well be away.
+    An app that always runs eagerly needs that Redis for nothing else, so it may well be down.
     """
     reason = None
     try:

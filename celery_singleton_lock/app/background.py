@@ -1,4 +1,4 @@
-"""Runs the store calls of the worker's main process in a thread, so that its loop does not wait."""
+"""A thread in which the worker's main process uses the store, so that its loop does not wait."""
 
 from __future__ import annotations
 
@@ -15,26 +15,26 @@ from ..mutexes import Bell, new_mutex
 
 logger = logger_of(__name__)
 
-#: Seconds that the main process waits at most for an job that has to be done first. For example,
-#: it releases a dead run's lock before the run's message goes back to the queue.
+#: Seconds that the main process waits at most for a job that has to be done first. For example,
+#: it releases a dead run's lock before the run's message is requeued.
 LONGEST_WAIT = 0.1
-#: Seconds that a process waits at its end for the background that are left.
-LONGEST_FAREWELL = 2.0
+#: Seconds that a process waits at its end for the jobs that are left.
+LONGEST_WAIT_AT_EXIT = 2.0
 
 Job = Callable[[], object]
 
 
 class BackgroundJobs:
-    """Runs background one after the other, in a daemon thread of this process.
+    """Runs jobs one after the other, in a daemon thread of this process.
 
-    The thread starts with the first job. What an job raises is logged.
+    The thread starts with the first job. What a job raises is logged.
     """
 
     def __init__(self) -> None:
         self._jobs: queue.SimpleQueue[tuple[Job, Bell]] = queue.SimpleQueue()
         self._starting = new_mutex()
         self._pid: int | None = None
-        self._is_prompt = True  # whether background end fast enough for run_first() to wait
+        self._is_prompt = True  # whether jobs end fast enough for run_first() to wait
 
     def run(self, job: Job) -> Bell:
         """Queue ``job`` for the background thread. The returned bell rings once it has run."""
@@ -52,20 +52,20 @@ class BackgroundJobs:
     def run_first(self, job: Job) -> None:
         """Have ``job`` run, and wait until it has, for :data:`LONGEST_WAIT` seconds at most.
 
-        After one wait in vain, later calls do not wait until the store answers in time again. While
-        it hangs, many such waits would add up and block the main loop.
+        After one wait that timed out, later calls do not wait until the store answers in time
+        again. While it hangs, many such waits would add up and block the main loop.
         """
         done = self.run(job)
         if self._is_prompt:
             self._is_prompt = done.wait(LONGEST_WAIT)
 
     def finish(self) -> None:
-        """Wait until all background are done, for :data:`LONGEST_FAREWELL` seconds at most."""
+        """Wait until all jobs are done, for :data:`LONGEST_WAIT_AT_EXIT` seconds at most."""
         if self._pid == os.getpid():
-            self.run(lambda: None).wait(LONGEST_FAREWELL)
+            self.run(lambda: None).wait(LONGEST_WAIT_AT_EXIT)
 
     def _run_all(self) -> None:
-        """The thread's loop. After a fast job, :meth:`run_first` waits for background again."""
+        """The thread's loop. After a fast job, :meth:`run_first` waits for jobs again."""
         while True:
             job, done = self._jobs.get()
             began = time.monotonic()

@@ -72,7 +72,7 @@ def _of_broker(app: Any) -> CeleryRedis | None:
         is_sentinel = isinstance(connection.transport, SentinelTransport)
         if is_sentinel:
             _check_master_name(connection.transport_options, "broker")
-        # Without limits, a host that never answers would keep the caller for minutes. The lock
+        # Without limits, a host that never answers would block the caller for minutes. The lock
         # store does not take these limits over, and has its own.
         connection.transport_options.setdefault("socket_connect_timeout", BROKER_TIMEOUT)
         connection.transport_options.setdefault("socket_timeout", BROKER_TIMEOUT)

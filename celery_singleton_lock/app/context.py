@@ -1,8 +1,8 @@
-"""Who runs here: whose lease ``self.lease`` is, and which locks the code that asks has already.
+"""The current execution: whose lease ``self.lease`` is, and which locks the caller has already.
 
 An execution is a thread, a greenlet, or a task of asyncio in one of them. It may inherit the
 context of its parent. Then ``self.lease`` is the lease of the parent's run. A lock of the parent is
-not its own all the same: both would go on at the same time.
+not its own all the same: both would run at the same time.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class _Frame:
 
     task: Any
     lease: Lease | None = None
-    run: Callable[[], Any] = lambda: None  # weak: nothing else tells that a run is gone
+    run: Callable[[], Any] = lambda: None  # weak: nothing else reveals that a run is gone
 
 
 _frames: ContextVar[tuple[_Frame, ...]] = ContextVar("frames", default=())
@@ -115,20 +115,20 @@ def _lease_of(stack: list[Any], frame: _Frame | None) -> Lease | None:
 
 
 class ExecutionId:
-    """Identifies a thread, greenlet or asyncio task. A reused thread id gets another mark."""
+    """Identifies a thread, greenlet or asyncio task. A reused thread id gets another one."""
 
     def __init__(self, execution: object) -> None:
         self.execution = execution
 
 
-_owner: ContextVar[ExecutionId | None] = ContextVar("mark", default=None)
+_owner: ContextVar[ExecutionId | None] = ContextVar("owner", default=None)
 
 
 def current_execution() -> object:
     """The id of the current thread or greenlet, with the current asyncio task if there is one."""
     # current_task() raises outside a loop.
     task = None if asyncio._get_running_loop() is None else asyncio.current_task()
-    # Weak, because a mark must not keep its task alive. A dead reference equals no other one.
+    # Weak, because an id must not keep its task alive. A dead reference equals no other one.
     return threading.get_ident() if task is None else (threading.get_ident(), weakref.ref(task))
 
 
@@ -142,7 +142,7 @@ def owner_here() -> ExecutionId:
 
 
 def wrap_task_call(task_class: Any, run_of: Callable[[Any, Any], Any]) -> None:
-    """Give the class a ``__call__`` that tells the call of a run's body from a direct one.
+    """Give the class a ``__call__`` that distinguishes a run's body from a direct call.
 
     Celery's request stack is no guide: a ``__call__`` of the user's need not make a request, and
     Celery's own makes one for some bodies too. In a worker Celery calls ``__call__`` for any task.

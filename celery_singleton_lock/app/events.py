@@ -34,7 +34,7 @@ def emit(
     """
     if not signal.receivers:
         return
-    # No conflict policy applies to a lock that is taken by hand.
+    # No conflict policy applies to a manual lock.
     if more.get("at") != "hand" and isinstance(options.on_conflict, str):
         more = {"policy": options.on_conflict, **more}
     event = LockEvent(options.task_name, task_id, key, scope=options.lock_scope, **more)

@@ -1,8 +1,8 @@
 """Frees locks that are kept for a run which has ended, so that no run would take or free them.
 
 This can happen when Redis restarts from an older snapshot: there, a lock may still be reserved or
-kept for a run that has ended since. So only a lock that was kept before the restart can be left
-over.
+kept for a run that has ended since. So only a lock that was kept before the restart can be
+orphaned.
 """
 
 from __future__ import annotations

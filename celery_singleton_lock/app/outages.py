@@ -13,7 +13,7 @@ logger = logger_of(__name__)
 
 
 class Outages:
-    """Says once that the store does not answer, and once that it does again.
+    """Reports once that the store does not answer, and once that it does again.
 
     Runs that ask for their lock and the thread that renews leases notice a silence apart from each
     other. For programs, an outage begins when the first of the two gets no answer, and ends when
@@ -25,7 +25,8 @@ class Outages:
 
     def __init__(self, store: LockStore) -> None:
         self._store = store
-        #: The first lock that a run has asked for in vain, until its server answers; else empty.
+        #: The first lock that a run has asked for without an answer, until its server answers; else
+        #: empty.
         self.unanswered = ""
         self._without_answer: set[str] = set()  # "runs", "leases", or both
         self._began = 0.0, ""  # when the outage began, and its first error
@@ -53,7 +54,7 @@ class Outages:
     def record_success(self, key: str) -> None:
         """Note that the store has answered for ``key``. If that ends an outage, log and signal it.
 
-        Only the server that was away counts: in a cluster, the others answer all the time.
+        Only the server that was down counts: in a cluster, the others answer all the time.
         """
         if self.unanswered and self._store.is_same_server(self.unanswered, key):
             self.unanswered, self.remembered = "", None
@@ -65,7 +66,7 @@ class Outages:
         self.remembered = time.monotonic() + seconds, str(error)
 
     def raise_remembered(self) -> None:
-        """Raise the cached ``StoreError`` if an eager run found the store away a moment ago."""
+        """Raise the cached ``StoreError`` if an eager run found the store down a moment ago."""
         until, reason = self.remembered or (0.0, "")
         if time.monotonic() < until:
             raise StoreError(reason, is_unsent=True)
@@ -77,12 +78,12 @@ class Outages:
             who: "runs", or "leases" for the renewal thread. An outage lasts while either fails.
             error: Why it gets no answer; ``None`` if it does again.
         """
-        was_away = bool(self._without_answer)
+        was_down = bool(self._without_answer)
         (self._without_answer.add if error else self._without_answer.discard)(who)
-        if error and not was_away:
+        if error and not was_down:
             self._began = time.monotonic(), str(error)
             outage_began.send(sender=None, event=OutageEvent(str(self._store), str(error)))
-        elif was_away and not self._without_answer:
+        elif was_down and not self._without_answer:
             since, reason = self._began
             event = OutageEvent(str(self._store), reason, time.monotonic() - since)
             outage_ended.send(sender=None, event=event)

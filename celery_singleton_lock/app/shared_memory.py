@@ -1,4 +1,4 @@
-"""What the processes of one worker tell each other without a store."""
+"""What the processes of one worker share with each other without a store."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import os
 class StopFlag:
     """Set in the worker's main process when it stops, and seen in the children that it forked.
 
-    In a warm shutdown, Celery lets running bodies finish, and does not tell them about it.
+    In a warm shutdown, Celery lets running bodies finish, and does not notify them.
     """
 
     def __init__(self) -> None:

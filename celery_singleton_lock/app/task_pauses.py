@@ -1,8 +1,8 @@
 """The pause of a whole task: of all locks with one lock name, also those of later calls.
 
-The store keeps it once in each bucket, under the digest ``*``. Workers of earlier releases do not
-look there, so each lock that is known gets a copy. All of these have a marker in the text that says
-who has paused them: ``ann@host, for all of shop.report: deploy``.
+The store has it once in each bucket, under the digest ``*``. Workers of earlier releases do not
+look there, so each lock that is known gets a copy. All of these have a fixed phrase in the text
+that says who has paused them: ``ann@host, for all of shop.report: deploy``.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Gives an outcome to all that follows a run which does not run: groups, chords, chains, links."""
+"""Gives an outcome to all tasks downstream of a run that does not run, in any kind of canvas."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ from .results import DuplicateTaskError
 
 logger = logger_of(__name__)
 
-#: Seconds for which Redis remembers that a chord was told about one of its parts. Later, the stored
-#: result of the part is enough.
+#: Seconds for which Redis remembers that a part was reported to its chord. Later, the stored result
+#: of the part is enough.
 CHORD_CLAIM_TTL = 60
 
 
 def store_skipped(task: Any, error: DuplicateTaskError, is_ignored: bool) -> None:
-    """Store REVOKED for the current run, and end its chord and the tasks that would follow it.
+    """Store REVOKED for the current run, and end its chord and the tasks downstream of it.
 
     Celery's ``mark_as_revoked`` would store its own exception, without a holder.
     """
@@ -40,16 +40,17 @@ def store_skipped(task: Any, error: DuplicateTaskError, is_ignored: bool) -> Non
 
 
 def fail_downstream(task: Any, error: Exception, state: str = states.FAILURE) -> None:
-    """Store an outcome for all that would have followed the current run, which does not run.
+    """Store an outcome for all tasks downstream of the current run, which does not run.
 
     Celery itself stores one for the steps of a chain, and for a chord whose body is one task. All
     else it leaves PENDING, so that a caller would wait for ever: groups and chords that are steps
     of a chain, a chord around a chord, a body that is a chain or a group, links, what comes after a
-    chord, and what follows a run whose own result is ignored. Some of these depend on its version.
+    chord, and what comes after a run whose own result is ignored. Some of these depend on its
+    version.
     """
     request = task.request
     if request.is_eager:
-        return  # its caller gets the error, and does not publish what would have followed
+        return  # its caller gets the error, and does not publish the later steps
     steps = []
     for step in _downstream_of(task, error, state):
         _store(task, step)
@@ -79,7 +80,7 @@ def is_published_by_canvas(task_id: str | None, options: Mapping[str, Any]) -> b
 
 
 class _Downstream(NamedTuple):
-    """A task that would have followed: its request, which knows its chord, and its outcome."""
+    """A downstream task: its request, which knows its chord, and its outcome."""
 
     request: Context
     error: Exception
@@ -87,12 +88,12 @@ class _Downstream(NamedTuple):
 
 
 def _downstream_of(task: Any, error: Exception, state: str) -> Iterator[_Downstream]:
-    """All tasks that would have followed and have no outcome yet, each once.
+    """All downstream tasks that have no outcome yet, each once.
 
-    These are the steps of the run's chain, its links, and what follows those. If the run or a
-    follower is a part of a chord, the chord's body is one, too. But if that follower has succeeded,
-    its chord knows, and the body is left alone: the current run is a second copy of a run that
-    ended long ago.
+    These are the steps of the run's chain, its links, and what comes after those. If the run or
+    such a step is a part of a chord, the chord's body is one, too. But if that step has
+    succeeded, its chord knows, and the body is left alone: the current run is a second copy of a
+    run that ended long ago.
 
     The body of a chord gets Celery's own ``ChordError``.
     """
@@ -133,7 +134,7 @@ def _store(task: Any, step: _Downstream) -> None:
 
 
 def _count_part(task: Any, step: _Downstream) -> None:
-    """Tell the follower's chord that this part has ended, as Celery does after a run."""
+    """Report to the step's chord that this part has ended, as Celery does after a run."""
     request, error, state = step
     if request.chord and _claim_chord_part(task, request):
         try:
@@ -151,14 +152,14 @@ def _claim_chord_part(task: Any, part: Context) -> bool:
     try:
         client = task.backend.client
         key = task.backend.get_key_for_group(part.group, f".{part.id}")
-        # If redis-py has sent the first command twice, the mark that is there is our own.
+        # If redis-py has sent the first command twice, the token that is there is our own.
         return bool(client.set(key, token, nx=True, ex=CHORD_CLAIM_TTL) or client.get(key) == token)
     except Exception:
-        return True  # the result backend is no Redis, or is away
+        return True  # the result backend is no Redis, or is down
 
 
 def _single_tasks(signatures: Iterable[Mapping[str, Any]]) -> Iterator[Context]:
-    """All single tasks in these signatures, and all that follow them, as requests."""
+    """All single tasks in these signatures, and all downstream of them, as requests."""
     for signature in signatures:
         kind, options = signature.get("subtask_type"), signature["options"]
         inner = signature["kwargs"]
@@ -171,6 +172,6 @@ def _single_tasks(signatures: Iterable[Mapping[str, Any]]) -> Iterator[Context]:
             yield from _single_tasks(inner["tasks"])
         elif options.get("task_id"):
             yield Context(options, id=options["task_id"], group=options.get("group_id"))
-        # Celery puts what follows a chord into the options of its body.
+        # Celery puts what comes after a chord into the options of its body.
         for following in ("link", "chain"):
             yield from _single_tasks(maybe_list(options.get(following)) or ())

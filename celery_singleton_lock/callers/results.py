@@ -98,7 +98,7 @@ def _combined_result(theirs: type[AsyncResult]) -> type[SingletonResult]:
 
 
 class SingletonEagerResult(EagerResult):
-    """The result of an eager run, which also tells whether the run was skipped."""
+    """The result of an eager run, which also says whether the run was skipped."""
 
     @property
     def is_duplicate(self) -> bool:
@@ -112,9 +112,9 @@ class SingletonEagerResult(EagerResult):
 
 
 class Skipped(Ignore):
-    """Strictly private: tells the worker's main process that this run was skipped.
+    """Strictly private: notifies the worker's main process that this run was skipped.
 
-    Of an eager run, it tells ``apply()``, which makes the caller's result out of ``error``.
+    Of an eager run, it notifies ``apply()``, which makes the caller's result out of ``error``.
     """
 
     error: DuplicateTaskError | None = None
@@ -132,14 +132,14 @@ def end_succeeded_copy(task: Any) -> NoReturn:
 
 
 class Requeued(Ignore):
-    """Strictly private: tells the worker's main process that this run went back to its queue."""
+    """Strictly private: notifies the worker's main process that this run was requeued."""
 
 
 class RedeliverLocally(Requeued):
-    """Strictly private: tells the main process to keep this run, which its queue did not take back.
+    """Strictly private: asks the main process to redeliver this run, which could not be requeued.
 
     Args:
-        reason: Why the run does not go on now.
+        reason: Why the run does not start now.
         new_headers: The headers that would have changed in the run's next message.
     """
 

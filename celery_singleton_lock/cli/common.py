@@ -69,7 +69,7 @@ def connected(app: Any) -> Iterator[Any]:
     """Yield a connection to the broker. Retries only once, so that a command fails fast.
 
     Raises:
-        CeleryCommandException: The broker is away, or refuses us.
+        CeleryCommandException: The broker is down, or refuses us.
     """
     with app.connection_for_write() as connection:
         of_transport = (*connection.connection_errors, *connection.channel_errors)
@@ -83,8 +83,8 @@ def connected(app: Any) -> Iterator[Any]:
             connection.ensure_connection(max_retries=1, interval_start=0)
             yield connection
         except errors as error:
-            is_away = isinstance(error, (OperationalError, OSError))
-            message = f"The broker {'did not answer' if is_away else 'refused'}: {error}"
+            is_down = isinstance(error, (OperationalError, OSError))
+            message = f"The broker {'did not answer' if is_down else 'refused'}: {error}"
             raise CeleryCommandException(
                 plain(message).rstrip("."), exit_code=UNAVAILABLE
             ) from error
@@ -103,7 +103,7 @@ def ask_workers(
         arguments: The arguments of the command.
 
     Raises:
-        CeleryCommandException: The broker is away.
+        CeleryCommandException: The broker is down.
     """
     asked = sorted(set(workers)) if workers is not None else None
     if asked == []:

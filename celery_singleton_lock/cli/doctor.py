@@ -127,7 +127,7 @@ def _on_time_limits(app: Any, fleet: Fleet, pools: Mapping[str, Pool]) -> Iterat
 
 
 def _on_pauses(app: Any, fleet: Fleet) -> Iterator[str]:
-    """Warn where a paused task may run all the same. The pause itself is nothing to mend."""
+    """Warn where a paused task may run all the same. The pause itself is no problem."""
     older = [
         each for each in fleet.with_locks if "knows_task_pauses" not in fleet.setups.get(each, {})
     ]

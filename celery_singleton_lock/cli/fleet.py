@@ -151,7 +151,7 @@ def _workers_of(locks: Locks, found: Sequence[SeenLock]) -> set[str]:
 def why_locks_may_be_elsewhere(app: Any, seconds: float) -> list[str]:
     """Why a lock that is not found here may be held all the same, one line each.
 
-    Nothing if a worker answers, and keeps its locks where this process looks.
+    Nothing if a worker answers, and stores its locks where this process looks.
     """
     try:
         fleet = ask_fleet(app, seconds)
@@ -159,12 +159,12 @@ def why_locks_may_be_elsewhere(app: Any, seconds: float) -> list[str]:
         return [f"{error}. So nobody can tell whether this is where the locks are"]
     if not fleet.tasks:
         return ["No worker answers, so nobody can tell whether this is where the locks are"]
-    return list(_on_places(fleet))
+    return list(_on_stores(fleet))
 
 
 def differences(fleet: Fleet) -> Iterator[str]:
     """What may let two runs of one lock overlap, or keep one from running; one line each."""
-    yield from _on_places(fleet)
+    yield from _on_stores(fleet)
     yield from _on_switched_off(fleet)
     yield from _on_releases(fleet)
     yield from _on_tasks(fleet)
@@ -175,7 +175,7 @@ def differences(fleet: Fleet) -> Iterator[str]:
     yield from _on_silence(fleet)
 
 
-def _on_places(fleet: Fleet) -> Iterator[str]:
+def _on_stores(fleet: Fleet) -> Iterator[str]:
     """Warn of workers that cannot reach their store, or differ in store or key prefix.
 
     They are compared with each other and with this process. ``sees_us`` says whether a worker has
@@ -187,33 +187,33 @@ def _on_places(fleet: Fleet) -> Iterator[str]:
             yield f"{worker} cannot reach its locks: {setup['store_error']}"
         elif setup["is_enabled"]:
             workers_by_store[setup["sees_us"], setup["locks"], setup["key_prefix"]].append(worker)
-    places = _merged(workers_by_store)
+    stores = _merged(workers_by_store)
     here = f"{fleet.here['locks']}, with the prefix {fleet.here['key_prefix']}"
-    if len(places) > 1:
+    if len(stores) > 1:
         where = "; ".join(
             f"{', '.join(workers)}: {locks}, with the prefix {prefix}"
-            for (_, locks, prefix), workers in places.items()
+            for (_, locks, prefix), workers in stores.items()
         )
         yield (
             f"Workers keep their locks in different places, so runs of one lock can overlap. "
             f"{where}. Give all of them one singleton_store_url and one singleton_key_prefix"
         )
-    elif places and not next(iter(places))[0]:  # the workers agree, but sees_us is false
-        ((_, locks, prefix),) = places
+    elif stores and not next(iter(stores))[0]:  # the workers agree, but sees_us is false
+        ((_, locks, prefix),) = stores
         yield (
             f"This command looks for locks in {here}, and the workers keep theirs in {locks}, with "
             f"the prefix {prefix}. Run it with the settings of the workers"
         )
 
 
-def _merged(places: Mapping[tuple[bool, str, str], list[str]]) -> dict[Any, list[str]]:
+def _merged(stores: Mapping[tuple[bool, str, str], list[str]]) -> dict[Any, list[str]]:
     """Merge the groups of workers that see our probe lock: they share a store, whatever its URL.
 
-    ``places`` maps (sees the probe, address of the store, key prefix) to workers.
+    ``stores`` maps (sees the probe, address of the store, key prefix) to workers.
     """
     merged: dict[Any, list[str]] = {}
-    for place, workers in places.items():
-        same = next((each for each in merged if each[0] and place[0]), place)
+    for store, workers in stores.items():
+        same = next((each for each in merged if each[0] and store[0]), store)
         merged.setdefault(same, []).extend(workers)
     return merged
 

@@ -1,4 +1,4 @@
-"""Whether the run that has a lock still goes on: by its worker's answer and its renewals."""
+"""Whether the run that has a lock is still alive: by its worker's answer and its renewals."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from .common import ask_workers
 from .output import as_data, span
 from .views import SeenLock
 
-#: What may be known of a run: it goes on; its worker is dead; its worker does not answer, and may
+#: What may be known of a run: it is alive; its worker is dead; its worker does not answer, and may
 #: be busy or dead; its worker answers and does not run it; nobody can be asked.
 RUNS, DEAD, SILENT, GONE, UNKNOWN = "runs", "dead", "silent", "gone", "unknown"
 #: A lock is renewed after a third of its ttl. If less than this part is left, a renewal was missed.
@@ -82,7 +82,7 @@ class RunStates:
         holder = status.holder
         if holder is None or holder.state != "held":
             return ""
-        if not holder.task_id:  # a lock by hand: there is no run to ask a worker about
+        if not holder.task_id:  # a manual lock: there is no run to ask a worker about
             return DEAD if self._has_missed(status) else UNKNOWN
         if holder.worker in self._answers:
             is_revoked = holder.task_id in self._revoked.get(holder.worker, ())
@@ -134,12 +134,12 @@ def _left(status: SeenLock) -> float:
 
 
 def is_alive(run_state: str) -> bool | None:
-    """Whether the run goes on, for programs; ``None`` if that is unknown, or there is no run."""
+    """Whether the run is alive, for programs; ``None`` if that is unknown, or there is no run."""
     return {RUNS: True, DEAD: False, GONE: False}.get(run_state)
 
 
 def said_of(run_state: str, status: SeenLock) -> str:
-    """What became of the run, in a sentence; empty if it goes on, and if nothing is known."""
+    """What became of the run, in a sentence; empty if it is alive, and if nothing is known."""
     left, what = span(_left(status)), "its seat" if status.limit > 1 else "the lock"
     return {
         DEAD: (

@@ -15,7 +15,7 @@ from ..escaping import plain
 from ..locking.keys import name_and_digest
 from .views import SeenLock
 
-#: Characters of a digest that are shown: enough to tell ten thousand locks apart, as a rule.
+#: Characters of a digest that are shown: enough to distinguish ten thousand locks, as a rule.
 SHOWN = 8
 _UNITS = {"d": 86400, "h": 3600, "m": 60, "s": 1}
 

@@ -73,7 +73,7 @@ def pause(
     is_handed_over = any(each.state == "handed_over" for each in holders)
     setups = _setups(app, name_and_digest(key)[0], timeout) if is_handed_over else None
     for holder in holders:
-        if _goes_on(holder, setups):
+        if _may_run(holder, setups):
             confirm(ctx, f"Until that run ends, it is still {whose(holder)}")
 
 
@@ -128,7 +128,7 @@ def _not_stopped(app: Any, name: str, seconds: float) -> Iterator[str]:
     """Lines on what may run although all locks of this name are paused."""
     locks, setups = Locks(app), _setups(app, name, seconds)
     found = with_seats(locks, (each for each in locks if name_and_digest(each.key)[0] == name))
-    count = sum(_goes_on(holder, setups) for each in found for holder in each.holders)
+    count = sum(_may_run(holder, setups) for each in found for holder in each.holders)
     if count:
         yield "1 run goes on until its end" if count == 1 else f"{count} runs go on until their end"
     if setups is None:
@@ -148,7 +148,7 @@ def _not_stopped(app: Any, name: str, seconds: float) -> Iterator[str]:
         )
 
 
-def _goes_on(holder: Holder, setups: dict[str, Setup] | None) -> bool:
+def _may_run(holder: Holder, setups: dict[str, Setup] | None) -> bool:
     """Whether this holder runs, or may start although its lock is paused."""
     is_stopped = "pauses_hand_overs" in (setups or {}).get(holder.worker, {})
     return holder.state == "held" or (holder.state == "handed_over" and not is_stopped)

@@ -1,6 +1,6 @@
 """Messages that no worker runs yet, as the broker has them.
 
-Only Redis shows them. RabbitMQ tells how many there are.
+Only Redis can list them. RabbitMQ only reports how many there are.
 """
 
 from __future__ import annotations
@@ -105,7 +105,7 @@ def _bound(channel: Any) -> Iterator[str]:
 
     client, prefix = redis_client(channel), channel.global_keyprefix
     tables = prefix + channel.keyprefix_queue % "*"
-    # as_pattern() escapes glob characters, so the final "*" is kept out of it.
+    # as_pattern() escapes glob characters, so the final "*" is left out of it.
     for table in client.scan_iter(match=as_pattern(tables[:-1]) + "*", count=LISTED):
         for binding in map(bytes_to_str, client.smembers(table)):
             name = binding.rpartition(channel.sep)[2]
@@ -128,7 +128,7 @@ def _all(channel: Any, names: Iterable[str]) -> Iterator[Message]:
     unacked: Any = client.zrange(prefix + channel.unacked_index_key, 0, -1, withscores=True)
     parked: Any = client.zrange(list_of(channel), 0, -1, withscores=True)
     # Delivery tag → when the message is delivered again. A singleton's message that waited in a
-    # dead worker does not wait for the visibility timeout: see worker/early_return.
+    # dead worker does not wait for the visibility timeout: see worker/brokers/redis_restore.py.
     due = {tag: since + channel.visibility_timeout for tag, since in unacked}
     due |= {tag: since + RETURNS_AFTER for tag, since in parked if tag in due}
     for tag, text in client.hscan_iter(prefix + channel.unacked_key, count=READ_AT_ONCE):

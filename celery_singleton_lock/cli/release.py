@@ -1,4 +1,4 @@
-"""``release``: an operator frees a lock in the place of its holder."""
+"""``release``: an operator force-releases a lock that somebody else holds."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def release(
     status = look_at(locks, key)
     holder = holder_of(status, named or task_id)
     status = status.about(holder)
-    may_still_run, explanation = _what_goes_on(ctx, status, timeout, may_wait=not force)
+    may_still_run, explanation = _may_still_run(ctx, status, timeout, may_wait=not force)
     if may_still_run and not force:
         remedies = _how_to_end(ctx, holder, timeout) if holder.task_id else []
         raise end_with_no(f"{short(key)} is {whose(holder)}. {explanation}", *remedies)
@@ -72,7 +72,7 @@ def _too_late(locks: Locks, status: SeenLock) -> CeleryCommandException:
     return end_with_no(f"{short(key)} {what} meanwhile, so nothing was released")
 
 
-def _what_goes_on(
+def _may_still_run(
     ctx: click.Context, status: SeenLock, seconds: float, may_wait: bool
 ) -> tuple[bool, str]:
     """Whether to treat the holder as still running, and a sentence that explains it.

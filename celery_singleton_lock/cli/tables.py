@@ -1,4 +1,4 @@
-"""Tables that fit a terminal: they cut what tells least, and a cut name can still be pasted."""
+"""Tables that fit a terminal: they cut what matters least, and a cut name can still be pasted."""
 
 from __future__ import annotations
 
@@ -36,12 +36,12 @@ class Column(NamedTuple):
 
 
 def cut_start(text: str, width: int) -> str:
-    """Cut off the start, because the end tells more: ``…synchronise_tracking_numbers:0d5f8a21``."""
+    """Cut off the start, because the end says more: ``…synchronise_tracking_numbers:0d5f8a21``."""
     return _CUT + text[len(text) - width + 1 :]
 
 
 def cut_middle(text: str, width: int) -> str:
-    """Cut out the middle, because both ends tell something: ``celery@or…x2x4z``."""
+    """Cut out the middle, because both ends matter: ``celery@or…x2x4z``."""
     tail = (width - 1) // 2
     return text[: width - 1 - tail] + _CUT + text[len(text) - tail :]
 

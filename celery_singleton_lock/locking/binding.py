@@ -2,8 +2,8 @@
 
 A signature may not say what callers really have to pass. A decorator with ``functools.wraps``, or
 a ``__call__`` of the user, can add or consume arguments on the way to the body. So a call that does
-not fit its signature is bound, too. Missing arguments stay missing, and surplus ones are kept
-apart.
+not fit its signature is bound, too. Missing arguments stay missing, and surplus ones are collected
+separately.
 """
 
 from __future__ import annotations

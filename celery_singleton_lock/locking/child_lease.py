@@ -59,7 +59,7 @@ class ChildLease:
 
     @property
     def is_held(self) -> bool:
-        """Whether to go on renewing.
+        """Whether to continue renewing.
 
         If the store refuses a renewal, that is no loss: the child may not have taken its lock yet.
         """

@@ -67,10 +67,10 @@ class NullLease(Lease):
 
 
 class LeaseView(Lease):
-    """Shows another lease. Subclasses decide what :meth:`release` does.
+    """Wraps another lease. Subclasses decide what :meth:`release` does.
 
     Args:
-        lease: The lease to show.
+        lease: The lease to wrap.
     """
 
     def __init__(self, lease: Lease) -> None:
@@ -102,8 +102,8 @@ class NestedLease(LeaseView):
 class UncertainLease(Lease):
     """Stands for a lease that cannot be found, and behaves like a lost one.
 
-    For example, code in a thread asks for the lease of a task while a run of that task goes on. The
-    run's body may have started the thread, or not.
+    For example, code in a thread asks for the lease of a task while a run of that task is in
+    progress. The run's body may have started the thread, or not.
 
     Args:
         task_name: The task whose lease was asked for.

@@ -1,4 +1,4 @@
-"""Keeps leases alive while their runs go on, in one thread.
+"""Renews leases while their runs are in progress, in one thread.
 
 All leases that are due soon are renewed in one pipelined round trip. So a thousand held leases cost
 one round trip per third of their ttl. A lost lease is reported through a callback.
@@ -28,12 +28,12 @@ logger = logger_of(__name__)
 
 #: A lease is renewed when this part of its ttl has passed. Two more tries fit into the rest.
 RENEW_AFTER = 1 / 3
-#: When any lease is due, others are renewed in the same trip, up to this part of their pause early.
-#: From then on they are due at the same time.
+#: When any lease is due, others are renewed in the same trip, up to this part of their interval
+#: early. From then on they are due at the same time.
 RENEW_EARLY = 1 / 2
 #: Maximum seconds between two looks at a lease, however long its ttl is. So a lease that has ended
 #: is soon forgotten.
-LONGEST_PAUSE = 60.0
+LONGEST_INTERVAL = 60.0
 #: If the store does not answer, a lease is tried again after this part of its ttl.
 RETRY_AFTER = 1 / 10
 #: Seconds that the thread waits for another lease when there is none.
@@ -79,8 +79,9 @@ class LeaseRenewer:
     ) -> None:
         self._clock = clock
         self._on_outage = on_outage
-        #: Pause in seconds → the leases that are renewed after this pause. All leases of a queue
-        #: have the same pause, so a new one goes to the end, and the first one is due first.
+        #: Interval in seconds → the leases that are renewed after this interval. All leases of a
+        #: queue have the same interval, so a new one goes to the end, and the first one is due
+        #: first.
         self._queues: dict[float, dict[RenewableLease, _Renewal]] = {}
         self._mutex = new_mutex()
         self._changed = threading.Condition(self._mutex)
@@ -194,7 +195,7 @@ class LeaseRenewer:
         with self._mutex:
             taken = self._pop(lambda due, _: due <= now)
             if taken:
-                taken += self._pop(lambda due, pause: due - pause * RENEW_EARLY <= now)
+                taken += self._pop(lambda due, interval: due - interval * RENEW_EARLY <= now)
         return [renewal for renewal in taken if not renewal.lease.is_over]
 
     def _pop(self, is_due: Callable[[float, float], bool]) -> list[_Renewal]:
@@ -203,8 +204,8 @@ class LeaseRenewer:
         Each queue is sorted by due time, so only its front has to be checked.
         """
         popped = []
-        for pause, queue in self._queues.items():
-            while queue and is_due(_first(queue).due, pause):
+        for interval, queue in self._queues.items():
+            while queue and is_due(_first(queue).due, interval):
                 popped.append(queue.pop(next(iter(queue))))
         return popped
 
@@ -255,7 +256,7 @@ class LeaseRenewer:
         self._on_outage(None)
 
     def _restore(self, renewal: _Renewal) -> bool:
-        """Put a lock back that the store has lost, and go on renewing it. False if that failed."""
+        """Restore a lock that the store has lost, and schedule its renewal. False if that failed."""
         if not renewal.lease.restore():
             return False
         logger.warning(
@@ -272,7 +273,7 @@ class LeaseRenewer:
         Only the first ``StoreError`` of an outage is logged and passed to ``on_outage``.
         """
         if not isinstance(error, StoreError):
-            # A bug here or in the store. Log it, and go on renewing the leases.
+            # A bug here or in the store. Log it, and continue renewing the leases.
             logger.error("Renewing %d leases failed", len(due), exc_info=error)
         elif not self._unanswered:
             self._unanswered = due[0].lease
@@ -296,10 +297,10 @@ class LeaseRenewer:
 
     def _push(self, renewal: _Renewal, part_of_ttl: float) -> None:
         """Schedule a renewal after that fraction of the ttl, and wake the thread if need be."""
-        pause = min(renewal.lease.ttl * part_of_ttl, LONGEST_PAUSE)
+        interval = min(renewal.lease.ttl * part_of_ttl, LONGEST_INTERVAL)
         with self._mutex:
-            renewal.due = self._clock() + pause
-            self._queues.setdefault(pause, {})[renewal.lease] = renewal
+            renewal.due = self._clock() + interval
+            self._queues.setdefault(interval, {})[renewal.lease] = renewal
             if renewal.due < self._wakes_at:
                 self._changed.notify()
 

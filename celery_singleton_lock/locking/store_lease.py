@@ -17,7 +17,7 @@ from ..mutexes import new_mutex
 from .lease import Lease
 from .stores.base import PLACE_LIVES, Acquisition, Claim, LockRequest, LockStore, Place
 
-#: Seconds after which a run that waits in line asks again, to keep its place. It asks at least
+#: Seconds after which a run that waits in line asks again, to stay in line. It asks at least
 #: twice before the place would lapse.
 HEARTBEAT_INTERVAL = PLACE_LIVES / 3
 #: Seconds by which Redis may be late to end a blocking command: it looks ten times a second.
@@ -93,7 +93,7 @@ class StoreLease(Lease):
         self._is_drowsy = False
         self.pid = os.getpid()
         # release() runs in the body's thread, and the renewal thread calls confirm() and restore().
-        # Without this mutex, restore() could put back a lock that release() is freeing.
+        # Without this mutex, restore() could recreate a lock that release() is freeing.
         self._release_mutex = new_mutex()
 
     @property
@@ -212,7 +212,7 @@ class StoreLease(Lease):
         """Wait in line, then ask for the lock again.
 
         The wait ends when the lock is handed to this run, when the holder's lease may have expired,
-        or when it is time to ask again to keep the place. It takes ``seconds`` at most.
+        or when it is time to ask again to stay in line. It takes ``seconds`` at most.
 
         Raises:
             StoreError: The store did not answer.
@@ -228,14 +228,14 @@ class StoreLease(Lease):
     def _doze(self, seconds: float) -> bool:
         """Sleep for as long as the store allows, and return whether it has allowed any.
 
-        Only a lock by hand dozes, because a run has to notice that its worker stops. It stays alert
+        Only a manual lock dozes, because a run has to notice that its worker stops. It stays alert
         for one wait before each doze, so a line that moves costs no further round trip.
         """
         store, request = self._store, self._request
         has_dozed = (
             self._is_drowsy
             and not request.claimant.task_id
-            # After a restart, the caller has to look whether the lock is kept in vain.
+            # After a restart, the caller has to look whether the lock is orphaned.
             and (not self._kept_since or store.outlived(self.key, self._kept_since) is None)
             and store.doze(self.key, request.owner_token, seconds)
         )
@@ -265,8 +265,8 @@ class StoreLease(Lease):
         """Take note of the store's answer to a renewal that was sent at ``asked_at``.
 
         A yes proves, however late it comes, that no other run had the lock in between. Once another
-        run has taken a lock, only :meth:`restore` can put the old owner token back, after the store
-        has lost data. After a no, the lease stays lost.
+        run has taken a lock, only :meth:`restore` can write the old owner token again, after the
+        store has lost data. After a no, the lease stays lost.
         """
         with self._release_mutex:
             if self._state is not _State.HELD:
@@ -278,7 +278,7 @@ class StoreLease(Lease):
                 self._state = _State.LOST
 
     def restore(self) -> bool:
-        """After a refused renewal, put the lock back if the store has lost it.
+        """After a refused renewal, restore the lock if the store has lost it.
 
         This works only while the lease has not ended by its own clock. Otherwise the lock may have
         expired, and another run may have had it, before the store lost its data. It never works

@@ -15,9 +15,9 @@ RETURNS = ("x-delivery-count", "x-acquired-count")
 #: The default delivery limit of a quorum queue, since RabbitMQ 4.0. The queue drops a message that
 #: has come back more often.
 DEFAULT_LIMIT = 20
-#: When a worker dies, all messages that it held back return to their queue, and each return counts.
-#: So a message is sent anew after half of its queue's delivery limit, and after so many returns at
-#: the latest, because a policy of the broker may have set a lower limit.
+#: When a worker dies, all messages that it had parked return to their queue, and each return
+#: counts. So a message is sent anew after half of its queue's delivery limit, and after so many
+#: returns at the latest, because a policy of the broker may have set a lower limit.
 MOST_RETURNS = 3
 
 

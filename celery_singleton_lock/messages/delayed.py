@@ -24,8 +24,8 @@ def delayed_call(
     """The call of a message with these headers; ``None`` if it is not debounced.
 
     It is not if it has no delay, if it is a retry, or if it has no publish time, which
-    ``send_task`` does not add. A run that went back to its queue has no countdown left, so it gives
-    way only to a call that is about due. That thins out the calls that a pause has held up.
+    ``send_task`` does not add. A run that was requeued has no countdown left, so it gives way only
+    to a call that is about due. That thins out the calls that a pause has held up.
     """
     generation, waiting = generation_in(headers), Waiting.from_headers(headers)
     if not (generation and headers.get("eta")) or headers.get("retries") or waiting.is_redelivered:

@@ -1,8 +1,8 @@
 """What the worker's main process passes to a run about the delivery of its message.
 
 Only the main process sees the message itself: which queue it came from, when it was received, and
-what it looked like before anything was decoded. A run needs that to go back to its queue as it
-came, and to know its copies.
+what it looked like before anything was decoded. A run needs that to be requeued as it came, and to
+know its copies.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ DELIVERY = "singleton_delivery"
 
 #: What :func:`new_message_id` makes.
 _OWN_ID = re.compile("([0-9a-f]{14})[0-9a-f]{18}")
-#: Where a message keeps its queue, and when it was first received. If the main process receives it
-#: once more, its consumer tag may not lead to the queue any more.
+#: The attribute of a message that has its queue, and when it was first received. If the main
+#: process receives it once more, its consumer tag may not lead to the queue any more.
 _FIRST = "singleton_first"
-#: Where an app keeps its worker's consumer.
+#: The attribute of an app that has its worker's consumer.
 _CONSUMER = "_singleton_consumer"
 
 
@@ -42,22 +42,23 @@ class Delivery(NamedTuple):
         key: The lock key, derived from the message as it came; ``None`` if only the run can derive
             it.
         queue: The queue that the message was consumed from; empty if that is not certain.
-        is_amqp: Whether the broker speaks AMQP, and can tell where a message goes.
+        is_amqp: Whether the broker speaks AMQP, and can report where a message goes.
         can_requeue: Whether a message that is sent to that queue alone is delivered from there.
         is_alone: Whether no other queue has a copy of the message, with the same task id.
         message_id: Names the publish: all copies of one message share it, and no other message
             of the same task id has it. Empty if the publisher gave none.
         received_at: When the message was first received, by the monotonic clock of this machine.
         number: The run's place in a lock's line, if it has none yet: when its message was received,
-            in µs by the store's clock. 0 if no main process can hold the run back.
-        can_be_parked: Whether the main process may hold the run back for its lock, now or when it
-            comes again.
+            in µs by the store's clock. 0 if no main process can park the run.
+        can_be_parked: Whether the main process may park the run to wait for its lock, now or when
+            it comes again.
         can_redeliver_locally: Whether the main process takes the run if it cannot be requeued.
         was_woken_without_slot: Whether the lock was handed to the run. It may have passed on since,
             because no slot was free in time.
-        limit: How often the queue takes the message back before it drops it; ``None`` for no limit.
+        limit: How often the message may return to its queue before that drops it; ``None`` for no
+            limit.
         counted_for: Seconds after ``received_at`` for which a run that died may stay the same,
-            unacknowledged message, so that its queue goes on to count how often it comes back.
+            unacknowledged message, so that its queue continues to count how often it comes back.
         has_died: Whether the run's process has died on this worker, and the run comes again for
             that.
         body: The body as it was sent, still encoded. If the message has protocol 1: decoded, as the
@@ -106,7 +107,7 @@ class Delivery(NamedTuple):
         ``sent`` is the body, its content type and encoding, and the headers.
         """
         info, properties = message.delivery_info or {}, message.properties or {}
-        first = getattr(message, _FIRST, None)  # a message that the worker keeps comes here again
+        first = getattr(message, _FIRST, None)  # a local redelivery comes here again
         if first is None:
             first = queue_of(consumer, info), time.monotonic()
             setattr(message, _FIRST, first)

@@ -1,14 +1,15 @@
-"""Send a run back to the queue that it came from: one message, there and nowhere else (R7).
+"""Requeue a run: one message, to the queue that it came from and nowhere else (R7).
 
 The message that was received is published anew, as it was: its body is not decoded and encoded
-again, its headers and properties are kept. It goes through the default exchange to the queue that
-the worker consumed it from. Its first exchange might copy it into several queues.
+again, its headers and properties stay the same. It goes through the default exchange to the queue
+that the worker consumed it from. Its first exchange might copy it into several queues.
 
-A delay is an eta: a worker holds the message until then.
+A delay is an eta: the message waits in a worker until then.
 
 A broker may not take it: the queue is full or gone, the user may not write there, memory or disk
-are short, a node is away. Then the caller has to keep the run. If the whole broker is away, the run
-has to wait in its slot: the worker's main process does nothing until it is connected again.
+are short, a node is down. Then the caller has to redeliver the run locally. If the whole broker is
+down, the run has to wait in its slot: the worker's main process does nothing until it is connected
+again.
 """
 
 from __future__ import annotations
@@ -79,7 +80,7 @@ _NO_HEADERS = _SAID_ANEW | frozenset(
 
 
 class RequeueError(Exception):
-    """The run's queue does not take it back, or the worker does not know which queue that is."""
+    """The run's queue rejects it, or the worker does not know which queue that is."""
 
 
 class BrokerAwayError(RequeueError):
@@ -131,20 +132,20 @@ def send(app: Any, delivery: Delivery, new_headers: dict[str, Any], is_last: boo
     except SoftTimeLimitExceeded:
         raise
     except Exception as error:  # each transport has its own errors, and none may fail the run
-        error_class = RequeueError if _is_there(app) else BrokerAwayError
+        error_class = RequeueError if _is_broker_up(app) else BrokerAwayError
         untried[delivery.queue] = time.monotonic() + UNTRIED_FOR, error_class
         logger.warning("The queue %s takes no run back: %r", delivery.queue, error)
         raise error_class(str(error)) from error
 
 
-def _is_there(app: Any) -> bool:
+def _is_broker_up(app: Any) -> bool:
     """Whether this process can connect to the broker."""
     with app.connection_for_write() as connection:
         try:
             connection.ensure_connection(max_retries=1 + len(connection.alt), interval_start=0)
         except SoftTimeLimitExceeded:
             raise
-        except Exception as error:  # a broker that refuses the password is there
+        except Exception as error:  # a broker that refuses the password is up
             return not isinstance(error, (OperationalError, *connection.connection_errors))
     return True
 

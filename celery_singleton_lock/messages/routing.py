@@ -58,7 +58,7 @@ def _may_bring(queue: Any, info: Mapping[str, Any]) -> bool:
     For brokers without AMQP, where no consumer tag names the queue.
     """
     message = _Binding(info["exchange"], "direct", str(info.get("routing_key")))
-    return any(_may_meet(each, message, is_amqp=False) for each in _bindings(queue))
+    return any(_may_overlap(each, message, is_amqp=False) for each in _bindings(queue))
 
 
 def is_broadcast(queue: Any, is_amqp: bool) -> bool:
@@ -86,14 +86,14 @@ def source_of(consumer: Any, queue: Any, is_amqp: bool) -> Source:
             return source
     queues, is_for_all = consumer.app.amqp.queues, is_broadcast(queue, is_amqp)
     count = len(queues)
-    # Without AMQP, a broadcast is not kept in queues, so a message that is sent to one queue alone
-    # reaches no worker.
+    # Without AMQP, a broadcast is not stored in queues, so a message that is sent to one queue
+    # alone reaches no worker.
     can_requeue = is_amqp or not is_for_all
     source = Source(
         queue.name,
         can_requeue,
         is_alone=not (is_for_all or _is_shared(queue, queues, is_amqp)),
-        # Only this worker gets such a queue's messages. If held-back ones used up its prefetch
+        # Only this worker gets such a queue's messages. If parked ones used up its prefetch
         # quota, the one that they wait for, such as the holder's retry, could not come.
         can_be_parked=can_requeue and not has_one_active_consumer(queue),
         limit=delivery_limit(queue, consumer),
@@ -106,7 +106,7 @@ def _is_shared(queue: Any, queues: Mapping[str, Any], is_amqp: bool) -> bool:
     """Whether another one of ``queues`` may get the same messages."""
     others = [each for each in queues.values() if each.name != queue.name]
     theirs = {each for other in others for each in _bindings(other)}
-    return any(_may_meet(*each, is_amqp) for each in product(_bindings(queue), theirs))
+    return any(_may_overlap(*each, is_amqp) for each in product(_bindings(queue), theirs))
 
 
 def _bindings(queue: Any) -> Iterator[_Binding]:
@@ -116,7 +116,7 @@ def _bindings(queue: Any) -> Iterator[_Binding]:
         yield _Binding(exchange.name, exchange.type, key or "")
 
 
-def _may_meet(one: _Binding, other: _Binding, is_amqp: bool) -> bool:
+def _may_overlap(one: _Binding, other: _Binding, is_amqp: bool) -> bool:
     """Whether both bindings may bring the same message."""
     if one.exchange != other.exchange or one.kind in _TO_ONE:
         return False

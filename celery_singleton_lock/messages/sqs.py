@@ -13,7 +13,8 @@ OF_ONE_PUBLISH = ("MessageDeduplicationId", "DelaySeconds", "delay_seconds")
 def note_redelivery(delivery_info: dict[str, Any] | None) -> None:
     """Set ``redelivered`` for a message from SQS, which only says how often it has delivered it.
 
-    A message that the worker keeps has the flag already, because this is no new delivery.
+    A message that the worker redelivers locally has the flag already, because this is no new
+    delivery.
     """
     if delivery_info and "sqs_message" in delivery_info:
         attributes = delivery_info["sqs_message"].get("Attributes") or {}

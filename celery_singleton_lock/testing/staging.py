@@ -31,12 +31,12 @@ _VERBS |= {"agree", "seats", "note_delayed", "newer_delayed", "run_operation"}
 
 @contextmanager
 def fresh_locks(app: Any, longest_wait: float | timedelta = 5.0) -> Iterator[None]:
-    """Keep the locks of ``app`` in memory for a ``with`` block. At its start, no lock is held.
+    """Store the locks of ``app`` in memory for a ``with`` block. At its start, no lock is held.
 
     Args:
         app: The Celery app.
         longest_wait: Seconds after which a waiting run fails with ``LockHeldError``, whatever its
-            task says. Otherwise a run that meets :func:`held` could wait for ever.
+            task says. Otherwise a run that finds its lock :func:`held` could wait for ever.
     """
     address = {"singleton_store_url": "memory://"}
     with settings(app, **address, singleton_longest_wait=longest_wait):
@@ -104,7 +104,7 @@ def held(lock: Lock, *, seats: int | None = None) -> Iterator[Holder]:
     Args:
         lock: ``task.lock(...)``, with the arguments of the other run; or ``lock(app, name, ...)``.
         seats: So many other runs take one seat each. By default, one run has the whole lock, so
-            your call meets a conflict whatever its ``lock_limit`` is.
+            your call has a conflict whatever its ``lock_limit`` is.
 
     Returns:
         The other run, as errors and results name it in ``holder``. Of several, the first.
@@ -171,7 +171,7 @@ def let_time_pass(app: Any, seconds: float | timedelta) -> None:
 def store_away(app: Any) -> Iterator[None]:
     """Let the lock store of ``app`` be out of reach for a ``with`` block.
 
-    Eager tasks and locks by hand raise ``StoreError``. A worker sends its runs back to their queue.
+    Eager tasks and manual locks raise ``StoreError``. A worker requeues its runs.
 
     Raises:
         ConfigurationError: ``singleton_enabled`` is ``False``.

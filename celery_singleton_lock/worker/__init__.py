@@ -1,1 +1,1 @@
-"""The worker's main process: receives runs, holds them back, and cleans up after dead children."""
+"""The worker's main process: receives runs, parks them, and cleans up after dead children."""

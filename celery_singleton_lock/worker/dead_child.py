@@ -35,7 +35,7 @@ LOOK_AT_DYING_EVERY = 0.02
 class DeadChildrenStep(bootsteps.StartStopStep):
     """Has a prefork pool look for dead processes more often than Celery does.
 
-    Celery hears that a child has ended a moment before it can reap the child. If it looks too
+    Celery learns that a child has ended a moment before it can reap the child. If it looks too
     early, it finds nothing, and looks again up to 5 s later.
     """
 

@@ -28,7 +28,7 @@ def setup_of(app: Any, worker: Any = None, probe: str = "") -> dict[str, Any]:
         app: The app.
         worker: Celery's worker, if this process is one.
         probe: The key of a lock that the asking process holds. If this process sees its holder,
-            both keep their locks in the same place.
+            both use the same lock store.
     """
     with app.connection_for_read() as connection:  # does not connect
         broker, transport = connection.as_uri(), connection.transport.driver_type
@@ -69,7 +69,7 @@ def _on_worker(app: Any, worker: Any) -> dict[str, Any]:
 
 
 def _on_locks(app: Any, probe: str) -> dict[str, Any]:
-    """Where this process keeps its locks, and whether that store works, for ``doctor``.
+    """Where this process stores its locks, and whether that store works, for ``doctor``.
 
     ``probe`` is the key of a lock that ``doctor`` holds. The field "probe" gets the task id of its
     holder: empty if this process sees none, and ``None`` if the store did not answer.

@@ -1,13 +1,13 @@
-"""Keeps runs in the worker's main process if their queue does not take them back.
+"""Redelivers runs within the worker's main process if they cannot be requeued.
 
 The main process receives the message once more, as if the broker had delivered it again, with the
-headers that the run's next message would have had. So Celery holds the run back until its eta,
-:mod:`.parking` holds it back until its lock is free, and a revoke finds it. The run does not fill a
-slot meanwhile, so the worker can go on to empty a queue that is full.
+headers that the run's next message would have had. So Celery delays the run until its eta,
+:mod:`.waiting.parking` parks it until its lock is free, and a revoke finds it. The run does not
+fill a slot meanwhile, so the worker can continue to empty a queue that is full.
 
 After a lost connection, the broker delivers each message again that was not acknowledged. A message
-that was acknowledged early exists only here. So this module keeps it over a lost connection, and
-sends it back to its queue when the worker stops.
+that was acknowledged early exists only here. So this module retains it over a lost connection, and
+requeues it when the worker stops.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ logger = logger_of(__name__)
 
 
 class LocalRedelivery:
-    """The runs that a worker's main process keeps, over all its connections to the broker.
+    """The runs that a worker's main process redelivers itself, over all its broker connections.
 
     Args:
         consumer: Celery's consumer.
@@ -42,7 +42,7 @@ class LocalRedelivery:
         self._without_broker_copy: dict[int, Any] = {}
 
     def accept(self, request: Any, new_headers: dict[str, Any]) -> None:
-        """Keep a run that did not get its lock: this worker receives its message once more.
+        """Accept a run that did not get its lock: this worker receives its message once more.
 
         Args:
             request: The run's request.
@@ -63,14 +63,14 @@ class LocalRedelivery:
         self._consumer.call_soon(self._receive)
 
     def _receive(self) -> None:
-        """Pass the kept messages to Celery's consumer, as if the broker had redelivered them."""
+        """Pass accepted messages to Celery's consumer, as if the broker had redelivered them."""
         messages, self._messages = self._messages, []
         if AppLocks.of(self._consumer.app).is_stopping():
             return
         for message in messages:
             # A message that exists only here counts as acknowledged, but its run has yet to start.
             # After a lost connection, a thread of the pool may have started the run meanwhile. Then
-            # the message is acknowledged, and is kept no longer.
+            # the message is acknowledged, and is not redelivered.
             if id(message) in self._without_broker_copy or not message.acknowledged:
                 self._consumer.task_consumer.on_message(message)
 
@@ -81,22 +81,21 @@ class LocalRedelivery:
         """
         if id(request.message) not in self._without_broker_copy:
             return False
-        self._without_broker_copy[id(request.message)] = (
-            request  # close() sends back the newest request
-        )
+        # close() requeues the newest request.
+        self._without_broker_copy[id(request.message)] = request
         return True
 
     def forget(self, request: Any) -> None:
-        """Keep a run no longer, because its body has begun, or never will."""
+        """Forget a run, because its body has begun, or never will."""
         self._without_broker_copy.pop(id(request.message), None)
 
     @property
     def has_room(self) -> bool:
-        """Whether another run can be kept. If not, it waits in its slot."""
+        """Whether another run can be accepted. If not, it waits in its slot."""
         return len(self._without_broker_copy) < MOST_PARKED
 
     def connect(self) -> None:
-        """Receive all kept runs once more over a new connection.
+        """Receive all accepted runs once more over a new connection.
 
         When a connection is lost, Celery forgets the runs whose body has not begun.
         """
@@ -105,11 +104,9 @@ class LocalRedelivery:
             self._consumer.call_soon(self._receive)
 
     def close(self) -> None:
-        """Send all kept runs back to their queues, because the worker and its pool have stopped."""
-        left, self._without_broker_copy = (
-            self._without_broker_copy,
-            {},
-        )  # also runs that the pool had not started yet
+        """Requeue all accepted runs, because the worker and its pool have stopped."""
+        # These include runs that the pool had not started yet.
+        left, self._without_broker_copy = self._without_broker_copy, {}
         tried: set[str] = set()
         for request in left.values():
             delivery = request.delivery._replace(headers=_headers_of(request.message))
@@ -120,7 +117,7 @@ class LocalRedelivery:
                 log_lost_run(request.name, request)
                 try:
                     _end(request, delivery.is_alone, error)
-                except Exception:  # the result backend may be away, too
+                except Exception:  # the result backend may be down, too
                     logger.exception("The callers of %s were not told", request.id)
             tried.add(delivery.queue)
 
@@ -162,7 +159,7 @@ class LocalRedeliveryStep(bootsteps.StartStopStep):
         redelivery.connect()
 
     def shutdown(self, consumer: Any) -> None:
-        """Requeue the kept runs. By now no more messages come, and all bodies have ended."""
+        """Requeue the accepted runs. By now no more messages come, and all bodies have ended."""
         redelivery = redelivery_of(consumer)
         if redelivery:
             redelivery.close()

@@ -18,7 +18,7 @@ logger = logger_of(__name__)
 
 
 class Monitoring(bootsteps.StartStopStep):
-    """Tells monitors when a run meets a held lock, and when a run loses its lease.
+    """Notifies monitors when a run finds its lock held, and when a run loses its lease.
 
     The events are ``singleton-refused`` and ``singleton-lost``. They are not named ``task-…``:
     monitors would take them for states of the task. A thread sends them, because a broker may hang,
@@ -41,7 +41,7 @@ class Monitoring(bootsteps.StartStopStep):
 
     def _on_refused(self, sender: Any, event: LockEvent, **_: Any) -> None:
         holder = event.holder.task_id if event.holder else None
-        limit = getattr(sender, "lock_limit", None) or 1  # the app sends for a lock by hand
+        limit = getattr(sender, "lock_limit", None) or 1  # the app sends for a manual lock
         self._send("singleton-refused", event, outcome=event.outcome, holder=holder, limit=limit)
 
     def _on_lost(self, event: LockEvent, **_: Any) -> None:
@@ -50,10 +50,9 @@ class Monitoring(bootsteps.StartStopStep):
     def _send(self, kind: str, event: LockEvent, **fields: Any) -> None:
         """Have a thread of this process send a Celery event about a run's lock to monitors."""
         if event.at != "start":
-            return  # a publish or a lock by hand: a monitor knows no run that this is about
-        if (
-            self._background is None or self._background[0] != os.getpid()
-        ):  # a fork copies no thread
+            return  # a publish or a manual lock: a monitor knows no run that this is about
+        # A fork copies no thread.
+        if self._background is None or self._background[0] != os.getpid():
             self._background = os.getpid(), BackgroundJobs()
         fields = {"uuid": event.task_id, "name": event.task_name, "key": event.lock_key, **fields}
         self._background[1].run(partial(self._send_now, kind, fields))

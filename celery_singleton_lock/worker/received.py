@@ -10,7 +10,7 @@ from typing import Any
 
 from celery.worker import state
 
-#: Task id → the last request with that id, for as long as Celery keeps it.
+#: Task id → the last request with that id, for as long as Celery refers to it.
 #: Not a WeakValueDictionary, whose Python code would run twice for each message.
 _received: dict[str, weakref.ref[Any]] = {}
 
@@ -34,7 +34,7 @@ def request_of(task_id: Any) -> Any:
 
 
 def all_received() -> list[Any]:
-    """All requests of singleton tasks that Celery still keeps."""
+    """All requests of singleton tasks that Celery still refers to."""
     return list(filter(None, map(received, list(_received))))
 
 
@@ -53,7 +53,7 @@ def parents_of(request: Any) -> list[str]:
 def bodies_of(task_ids: Iterable[str]) -> set[int]:
     """The process ids of the runs with these task ids that are on this worker.
 
-    A lock that a body takes by hand records no task id, so only its process id leads to the run.
+    A manual lock in a body records no task id, so only its process id leads to the run.
     """
     requests = filter(None, map(request_of, task_ids))
     return {each.worker_pid or os.getpid() for each in requests}

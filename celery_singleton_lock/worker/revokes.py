@@ -1,4 +1,4 @@
-"""Gives back what is kept for a run as soon as the run is revoked.
+"""Releases what is kept for a run as soon as the run is revoked.
 
 Celery itself ends a revoked run only when the run is due.
 """

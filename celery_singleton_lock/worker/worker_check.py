@@ -11,7 +11,7 @@ from ..app.locks import AppLocks
 from ..errors import ConfigurationError, SingletonError
 from ..escaping import logger_of
 from ..options.lock_options import is_enabled
-from . import startup_warnings as advice
+from . import startup_warnings
 
 logger = logger_of(__name__)
 
@@ -19,7 +19,7 @@ logger = logger_of(__name__)
 class StoreCheck(bootsteps.StartStopStep):
     """Refuses to start a worker that cannot lock, with one line that says what to do.
 
-    It also tells the runs in the pool that the worker stops. Celery stops this step before the
+    It also notifies the runs in the pool that the worker stops. Celery stops this step before the
     pool, which then waits for all runs to end. A run that waits in its slot has to leave it.
     """
 
@@ -29,7 +29,7 @@ class StoreCheck(bootsteps.StartStopStep):
         """Whether locks are enabled. Even if not, a task with wrong options stops the worker."""
         for task in worker.app.tasks.values():
             error = getattr(task, "_singleton_checked", None)
-            if isinstance(error, ConfigurationError):  # it was kept when Celery bound the task
+            if isinstance(error, ConfigurationError):  # it was deferred when Celery bound the task
                 raise _refusal(error)
         if not is_enabled(worker.app):
             logger.warning("singleton_enabled is False: no task of this app takes a lock")
@@ -60,11 +60,11 @@ class StoreCheck(bootsteps.StartStopStep):
         locks.stop_flag.set(False)
         locks.store.close()  # the first children that are forked need not inherit a connection
         logger.info("Singleton locks live in %s", locks)
-        for line in (*advice.on_tasks(worker), *concerns):
+        for line in (*startup_warnings.on_tasks(worker), *concerns):
             logger.warning(line)
 
     def stop(self, worker: Any) -> None:
-        """Tell the runs that wait in their slots that the worker stops."""
+        """Notify the runs that wait in their slots that the worker stops."""
         AppLocks.of(worker.app).stop_flag.set(True)
 
     terminate = stop

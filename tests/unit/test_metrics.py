@@ -97,7 +97,7 @@ def test_a_worker_says_so_when_its_metrics_miss_what_its_children_count(monkeypa
 
 
 def test_the_main_process_has_no_place_in_the_pool_under_the_solo_pool_either():
-    prometheus._ignore_event()  # Celery's signal, which the solo pool sends too
+    prometheus._note_pool_slot()  # Celery's signal, which the solo pool sends too
 
     assert prometheus._process_id() == f"{os.getpid()}-main"
 

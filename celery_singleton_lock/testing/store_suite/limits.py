@@ -49,12 +49,12 @@ class Room:
         assert all(self.store.release(KEY, owner, **more) for owner in owners.split())
 
     def park(self, owners):
-        """Report that a process holds back these runs."""
+        """Report that a process has parked these runs."""
         runs = [ParkedRun(ord(each[-1]), each, each[-1]) for each in owners.split()]
         self.store.park([Parked(KEY, "one", "celery@here", 7, runs)])
 
     def called(self):
-        """The owner tokens that the process has heard of since."""
+        """The owner tokens for which the process has had a wake-up since."""
         box = self.store.box_of("one", KEY)
         return " ".join(call[1] for call in iter(lambda: self.store.await_call(box, 0.01), None))
 
@@ -235,7 +235,7 @@ def test_a_process_hears_of_its_seats_in_order_and_once(room):
 
     room.park("4.b 4.c")
     assert room.enter("4.b") == "b"
-    room.park("4.b 4.c")  # it has not heard of them yet
+    room.park("4.b 4.c")  # it has not read their wake-ups yet
 
     assert room.called() == "4.b 4.c"
     assert (room.who(), room.who("handed_over")) == ("ab", "c")

@@ -1,4 +1,4 @@
-"""The line of a lock, which every store keeps: first come, first served."""
+"""The line of a lock, which every store has: first come, first served."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Runs that a worker's main process holds back: the store calls each one when it gets the lock."""
+"""Runs that a worker's main process has parked: the store wakes each one when it gets the lock."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ AFTER = 0.1
 
 
 class Process:
-    """A main process that holds back runs. Each run is a letter, which is its owner token."""
+    """A main process that parks runs. Each run is a letter, which is its owner token."""
 
     _numbers = count(1)
 
@@ -30,7 +30,7 @@ class Process:
         self._store, self._name, self._runs = store, name, []
 
     def parks(self, letters):
-        """Hold back these runs, in this order, behind all earlier runs of any process."""
+        """Park these runs, in this order, behind all earlier runs of any process."""
         self._runs += [ParkedRun(next(self._numbers), each, f"task-{each}") for each in letters]
         self.shows()
 
@@ -43,8 +43,8 @@ class Process:
         """Report that no run waits here: there is no free slot, or the process has stopped."""
         self._store.park([Parked(KEY, self._name, "celery@here", 7, [])])
 
-    def was_woken_without_slot(self):
-        """Wait briefly for the store to hand the lock to a run, and stop holding that run back.
+    def is_called(self):
+        """Wait briefly for the store to hand the lock to a run, and unpark that run.
 
         Returns the run's letter; ``None`` if the lock was handed to no run of this process.
         """
@@ -76,9 +76,7 @@ def test_those_who_are_held_back_are_called_in_the_order_in_which_they_came(stor
     one.parks("d")
 
     served, holder = "", "holder"
-    while store.release(KEY, holder) and (
-        holder := one.was_woken_without_slot() or other.was_woken_without_slot()
-    ):
+    while store.release(KEY, holder) and (holder := one.is_called() or other.is_called()):
         assert not take(store, "new")
         assert take(store, holder)
         served += holder
@@ -90,8 +88,8 @@ def test_those_who_are_held_back_are_called_in_the_order_in_which_they_came(stor
 def test_a_free_lock_is_handed_to_who_is_held_back_at_once(store, one):
     one.parks("ab")
 
-    assert one.was_woken_without_slot() == "a"
-    assert one.was_woken_without_slot() is None
+    assert one.is_called() == "a"
+    assert one.is_called() is None
     assert store.holder(KEY).task_id == "task-a"
 
 
@@ -101,23 +99,23 @@ def test_who_is_on_its_way_to_a_free_lock_is_not_overtaken(store, one):
 
     one.shows(is_one_on_its_way=True)
 
-    assert one.was_woken_without_slot() is None
+    assert one.is_called() is None
     assert take(store, "a", Place(9))
     assert not take(store, "c")
     store.release(KEY, "a")
-    assert one.was_woken_without_slot() == "b"
+    assert one.is_called() == "b"
 
 
 def test_a_call_that_nobody_follows_goes_to_the_next(store, one, let_time_pass):
     take(store, "holder")
     one.parks("ab")
     store.release(KEY, "holder")
-    assert one.was_woken_without_slot() == "a"
+    assert one.is_called() == "a"
 
     let_time_pass(HANDED_OVER_FOR + AFTER)
     one.shows()
 
-    assert one.was_woken_without_slot() == "b"
+    assert one.is_called() == "b"
 
 
 def test_a_process_that_is_not_heard_of_is_passed_over(store, one, other, let_time_pass):
@@ -130,7 +128,7 @@ def test_a_process_that_is_not_heard_of_is_passed_over(store, one, other, let_ti
 
     store.release(KEY, "holder")
 
-    assert (one.was_woken_without_slot(), other.was_woken_without_slot()) == (None, "c")
+    assert (one.is_called(), other.is_called()) == (None, "c")
 
 
 def test_a_process_without_a_slot_gives_the_lock_back_and_keeps_its_places(store, one, other):
@@ -138,22 +136,22 @@ def test_a_process_without_a_slot_gives_the_lock_back_and_keeps_its_places(store
     one.parks("ab")
     other.parks("c")
     store.release(KEY, "holder")
-    assert one.was_woken_without_slot() == "a"
+    assert one.is_called() == "a"
 
     one.leaves()
     assert store.decline(KEY, "a")
 
-    assert other.was_woken_without_slot() == "c"
+    assert other.is_called() == "c"
     assert take(store, "c")
     one.shows()  # the process has a slot again
     other.parks("d")
     store.release(KEY, "c")
-    assert one.was_woken_without_slot() == "b"
+    assert one.is_called() == "b"
 
 
 def test_a_lock_that_was_taken_meanwhile_is_not_given_back(store, one):
     one.parks("ab")
-    assert one.was_woken_without_slot() == "a"
+    assert one.is_called() == "a"
     assert take(store, "a")
 
     assert not store.decline(KEY, "a")
@@ -180,7 +178,7 @@ def test_those_who_are_held_back_and_those_who_are_awake_stand_in_one_line(store
     one.parks("a")  # before "awake", because its number is lower
 
     store.release(KEY, "holder")
-    assert one.was_woken_without_slot() == "a"
+    assert one.is_called() == "a"
     assert take(store, "a")
     store.release(KEY, "a")
 
@@ -189,7 +187,7 @@ def test_those_who_are_held_back_and_those_who_are_awake_stand_in_one_line(store
 
 def test_nobody_who_is_held_back_is_needed_for_a_lock_to_be_free(store, one):
     one.parks("a")
-    assert one.was_woken_without_slot() == "a"
+    assert one.is_called() == "a"
     assert take(store, "a")
     one.leaves()
 

@@ -1,4 +1,4 @@
-"""What a store tells people about its locks, and what people may do to them."""
+"""What a store reports about its locks, and what people may do to them."""
 
 from __future__ import annotations
 
@@ -35,12 +35,12 @@ def told(store, prefix=PREFIX):
 
 
 def park(store, task_ids, in_all=0):
-    """Report that a worker holds back these runs. ``in_all`` also counts runs not listed."""
+    """Report that a worker has parked these runs. ``in_all`` also counts runs not listed."""
     runs = [ParkedRun(n, f"by-{each}", each) for n, each in enumerate(task_ids, 1)]
     store.park([Parked(KEY, "there", "celery@there", 9, runs, in_all=in_all)])
 
 
-# --- what the store tells ---
+# --- what the store reports ---
 
 
 def test_a_free_lock_is_told_of_as_free(store):

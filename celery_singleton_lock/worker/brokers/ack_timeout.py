@@ -1,8 +1,8 @@
-"""Has a worker go on after RabbitMQ has waited too long for an acknowledgement.
+"""Keeps a worker running after RabbitMQ has waited too long for an acknowledgement.
 
 After its ``consumer_timeout``, half an hour by default, RabbitMQ closes the channel. Celery's own
 worker ends then, and this one connects again. No client can ask RabbitMQ for that timeout, but the
-error names it. From then on, the worker holds messages back for less than that.
+error names it. From then on, the worker parks messages for less than that.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
-"""Has RabbitMQ go on to deliver messages while others wait in the worker.
+"""Has RabbitMQ continue to deliver messages while others wait in the worker.
 
 This is for a RabbitMQ that counts for each consumer by itself: a consumer tag may have only so many
-unacknowledged messages, its quota. Messages that Celery holds back for their eta count, and so do
-those that we hold back for their lock. Once the whole quota of a tag is here while a slot is free,
-the queue gets a new tag, which has a quota of its own. Then the old tag is cancelled, and the
-worker keeps its messages.
+unacknowledged messages, its quota. Messages that wait in Celery for their eta count, and so do
+those that are parked for their lock. Once the whole quota of a tag is here while a slot is free,
+the queue gets a new tag, which has a quota of its own. Then the old tag is cancelled, and its
+messages stay in the worker.
 """
 
 from __future__ import annotations
@@ -94,7 +94,7 @@ class PrefetchRotation:
     def _note(self, request: Any, **_: Any) -> None:
         """On ``task_received``: count the message against its consumer tag's prefetch quota.
 
-        If the quota may be used up, mark the tag as full, for :meth:`_look` to replace.
+        If the quota may be used up, note the tag as full, for :meth:`_look` to replace.
         """
         tag = request.message.delivery_info["consumer_tag"]
         if tag not in self._messages:
@@ -103,7 +103,7 @@ class PrefetchRotation:
                 return  # it has no quota, or is cancelled
             self._messages[tag] = {}
         quota, messages = self._quotas.setdefault(tag, self._quota), self._messages[tag]
-        # By delivery tag, because a run that the worker keeps is received twice.
+        # By delivery tag, because a run that is redelivered locally is received twice.
         messages[request.message.delivery_tag] = request.message
         if len(messages) >= quota:
             self._full.add(tag)
@@ -154,7 +154,7 @@ class PrefetchRotation:
     def _renew(self, tag: str) -> None:
         """Replace a consumer tag whose prefetch quota is used up, so that its queue delivers again.
 
-        The new tag has a quota of its own. The worker keeps the messages of the old one.
+        The new tag has a quota of its own. The messages of the old one stay in the worker.
         """
         del self._messages[tag], self._quotas[tag]
         task_consumer = self._consumer.task_consumer

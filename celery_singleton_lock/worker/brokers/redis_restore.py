@@ -2,13 +2,13 @@
 
 With Redis, a message comes again once it has been unacknowledged for the ``visibility_timeout``, an
 hour by default. That is too late for a singleton task, because other calls depend on its message:
-older calls were skipped in its favour, or the lock is reserved for it. And a worker that holds back
-runs may leave thousands.
+older calls were skipped in its favour, or the lock is reserved for it. And a worker that parks runs
+may leave thousands.
 
 So the workers share a list in the broker, beside kombu's own. A worker lists each message of a
 singleton task from when it receives it until its run starts, whatever it waits for: its lock, its
 eta, Celery's ``rate_limit`` or a slot. It renews its entries every few seconds. After its death
-nothing renews them. Then any other worker has kombu put the messages back into their queues, as
+nothing renews them. Then any other worker has kombu restore the messages to their queues, as
 kombu does after the timeout.
 
 An entry is a delivery tag, which stays the same when the message is delivered again. So an entry
@@ -45,7 +45,7 @@ RETURNS_AFTER = 30.0
 #: Seconds between two looks at which messages have come and gone here, and the number of looks
 #: after which this worker renews all its entries.
 LOOK_EVERY, RENEW_ALL_EVERY = 1.0, 10
-#: How many messages one command names at most, and how many are put back in one go, which blocks
+#: How many messages one command names at most, and how many are restored in one go, which blocks
 #: the main loop.
 NAMED_AT_ONCE, RESTORED_AT_ONCE = 1000, 100
 #: Seconds until the list expires if no worker uses it any more.
@@ -82,7 +82,7 @@ def list_of(channel: Any) -> str:
 
 
 class EarlyReturn:
-    """Keeps this worker's entries, and puts back the messages of dead workers.
+    """Renews this worker's entries, and restores the messages of dead workers.
 
     It lasts as long as the worker, because runs still start after a lost connection and during a
     warm shutdown, and their entries have to be removed.
@@ -117,7 +117,7 @@ class EarlyReturn:
 
     @staticmethod
     def is_needed(consumer: Any) -> bool:
-        """Whether the broker is Redis, and kombu alone would put messages back much later."""
+        """Whether the broker is Redis, and kombu alone would restore messages much later."""
         if consumer.connection.transport.driver_type != "redis":
             return False
         channel = consumer.task_consumer.channel
@@ -210,14 +210,15 @@ class EarlyReturn:
 
     def _update(self, new: Collection[str], gone: Collection[str]) -> Any:
         update = self._client.register_script(_UPDATE)
-        # In one call as a rule. The last call's answer counts, because all is renewed by then.
+        # In one script call as a rule. The last one's answer counts, because all is renewed by
+        # then.
         for entered, removed in zip_longest(_in_parts(new) or [[]], _in_parts(gone), fillvalue=()):
             args: list[Any] = [LIST_LIVES, RETURNS_AFTER, len(entered), *entered, *removed]
             lapsed_until = update([self._list], args)
         return lapsed_until
 
     def _restore_messages(self, latest: float) -> None:
-        """Put back the messages of dead workers: those whose entries are no newer than ``latest``.
+        """Restore the messages of dead workers: those whose entries are no newer than ``latest``.
 
         Runs in the main loop, because nothing else may use the channel.
         """

@@ -1,6 +1,6 @@
 """Takes the messages that TLS has read ahead.
 
-TLS reads more from its socket than it was asked for, and no event tells Celery's loop about the
+TLS reads more from its socket than it was asked for, and no event notifies Celery's loop of the
 rest. So the loop would take only one message at each event, and while runs wait, events are rare.
 """
 

@@ -97,12 +97,12 @@ def test_a_process_that_ends_waits_for_what_is_not_told_yet(runner, monkeypatch)
     started, answers, told = threading.Event(), threading.Event(), []
     runner.run(lambda: started.set() or told.append(answers.wait(LONG)))
     assert started.wait(LONG)
-    monkeypatch.setattr(background, "LONGEST_FAREWELL", 0.01)
+    monkeypatch.setattr(background, "LONGEST_WAIT_AT_EXIT", 0.01)
 
     runner.finish()  # not for ever
     assert not told
     answers.set()
-    monkeypatch.setattr(background, "LONGEST_FAREWELL", LONG)
+    monkeypatch.setattr(background, "LONGEST_WAIT_AT_EXIT", LONG)
     runner.finish()
 
     assert told == [True]
