@@ -115,7 +115,7 @@ def _lease_of(stack: list[Any], frame: _Frame | None) -> Lease | None:
 
 
 class ExecutionId:
-    """Identifies a thread, greenlet or asyncio task. A reused thread id gets another one."""
+    """Identifies a thread, greenlet or asyncio task. A reused thread id gets a new object."""
 
     def __init__(self, execution: object) -> None:
         self.execution = execution

@@ -25,8 +25,7 @@ class Outages:
 
     def __init__(self, store: LockStore) -> None:
         self._store = store
-        #: The first lock that a run has asked for without an answer, until its server answers; else
-        #: empty.
+        #: The first lock for which a run got no answer, until its server answers; else empty.
         self.unanswered = ""
         self._without_answer: set[str] = set()  # "runs", "leases", or both
         self._began = 0.0, ""  # when the outage began, and its first error

@@ -192,7 +192,7 @@ def holder_of(status: SeenLock, typed: str | None) -> Holder:
 
 
 def _name_of(holder: Holder) -> str:
-    """Its task id. Manual holders have none, and may share a process, but never a lease."""
+    """Its task id. Holders of manual locks have none, and may share a process, but no lease."""
     return plain(holder.task_id) or f"lease:{holder.fencing_token}"
 
 

@@ -256,7 +256,7 @@ class LeaseRenewer:
         self._on_outage(None)
 
     def _restore(self, renewal: _Renewal) -> bool:
-        """Restore a lock that the store has lost, and schedule its renewal. False if that failed."""
+        """Restore a lock that the store has lost, and schedule its renewal. False on failure."""
         if not renewal.lease.restore():
             return False
         logger.warning(

@@ -30,7 +30,7 @@ def forked(check):
 def test_a_fork_waits_for_a_thread(monkeypatch):
     is_inside, is_awaited, is_over = threading.Event(), threading.Event(), threading.Event()
 
-    class HeardBell(Bell):
+    class WatchedBell(Bell):
         def wait(self, seconds):
             is_awaited.set()
             return super().wait(seconds)
@@ -41,7 +41,7 @@ def test_a_fork_waits_for_a_thread(monkeypatch):
             is_awaited.wait(DEADLINE)
             is_over.set()
 
-    monkeypatch.setattr(forks, "Bell", HeardBell)
+    monkeypatch.setattr(forks, "Bell", WatchedBell)
     monkeypatch.setattr(forks, "LONGEST_WAIT", DEADLINE)
     thread = threading.Thread(target=work)
     thread.start()
@@ -54,7 +54,7 @@ def test_a_fork_waits_for_a_thread(monkeypatch):
     assert has_waited
 
 
-def test_a_thread_that_hangs_keeps_a_fork_for_a_while_and_no_other_thread(monkeypatch):
+def test_a_thread_that_hangs_delays_a_fork_for_a_while_and_no_other_thread(monkeypatch):
     monkeypatch.setattr(forks, "LONGEST_WAIT", 0.01)
     is_inside, may_end = threading.Event(), threading.Event()
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 PAGE = (Path(__file__).parents[2] / "docs" / "operations" / "metrics.md").read_text("utf-8")
 
-#: One run has its lock; another one meets it held by hand.
+#: One run has its lock; another one finds it held as a manual lock.
 TWO_RUNS = """
 from threading import Thread
 
@@ -56,13 +56,13 @@ from opentelemetry.sdk.metrics.export import InMemoryMetricReader
 reader = InMemoryMetricReader()
 metrics.set_meter_provider(MeterProvider([reader]))
 """
-    told = """
+    report = """
 for each in reader.get_metrics_data().resource_metrics[0].scope_metrics[0].metrics:
     for point in each.data.data_points:
         count = point.value if hasattr(point, "value") else point.count
         print(each.name, dict(point.attributes), count)
 """
-    printed = run(reader + block_of("OpenTelemetry") + TWO_RUNS + told)
+    printed = run(reader + block_of("OpenTelemetry") + TWO_RUNS + report)
 
     assert sorted(printed.splitlines()) == [
         "celery.singleton.acquired {'task': 'shop.report'} 2",

@@ -30,7 +30,7 @@ def store(request, redis_server, client, earlier, release, monkeypatch):
 
 @pytest.fixture(params=[pytest.param(time.sleep, marks=pytest.mark.matrix, id="later")])
 def let_time_pass(request):
-    """Takes its time, so only the longest runs play it. How long each key lives is on record."""
+    """Takes its time, so only the longest runs include it. How long each key lives is on record."""
     return request.param
 
 

@@ -97,8 +97,8 @@ with start_worker(app, pool="threads", concurrency=2, perform_ping_check=False):
 """
 
 
-def test_a_worker_an_eager_run_and_a_lock_by_hand_use_it(shop):
-    played = subprocess.run(
+def test_a_worker_an_eager_run_and_a_manual_lock_use_it(shop):
+    process = subprocess.run(
         [sys.executable, "-c", textwrap.dedent(PROGRAM)],
         cwd=shop,
         capture_output=True,
@@ -106,11 +106,11 @@ def test_a_worker_an_eager_run_and_a_lock_by_hand_use_it(shop):
         check=False,
     )
 
-    assert played.stdout.splitlines() == [
+    assert process.stdout.splitlines() == [
         "by hand: True 1",
         "eager: May",
         "published: [True, False]",
         "in line: [0, 1, 2]",
         "in total: ['north', 'north']",
         "free: True",
-    ], played.stderr
+    ], process.stderr

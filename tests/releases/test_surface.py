@@ -84,15 +84,15 @@ def test_what_is_new_breaks_nothing(now):
         (["f"], "f(a, b=1): cannot be called any more"),
     ],
 )
-def test_a_break_is_told_in_one_line(now, why):
+def test_a_break_is_reported_in_one_line(now, why):
     assert breaks(["f(a, b=1)"], now) == [why]
 
 
-def test_of_a_class_that_is_gone_its_methods_are_not_told():
+def test_the_methods_of_a_class_that_is_gone_are_not_reported():
     assert breaks(["m.A", "m.A.b(c)", "m.A is a m.B", "m.B"], ["m.B"]) == ["m.A: gone"]
 
 
-def test_a_value_that_has_changed_is_told_with_both():
+def test_a_value_that_has_changed_is_reported_with_both():
     assert breaks(["ttl by default: 30.0"], ["ttl by default: 60.0"]) == [
         "ttl by default: was 30.0, is 60.0"
     ]

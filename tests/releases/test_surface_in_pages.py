@@ -17,15 +17,15 @@ def test_tasks_are_defined_as_the_pages_say(earlier, monkeypatch):
     monkeypatch.setenv("PYTHONPATH", str(SUPPORT))
     pages = sorted(each for each in earlier.recorded.glob("pages/*.md") if each.name != ABOUT_TESTS)
 
-    played = subprocess.run(
+    process = subprocess.run(
         [sys.executable, programs.__file__, *map(str, pages)],
         capture_output=True,
         text=True,
         check=False,
     )
 
-    assert played.returncode == 0, played.stdout + played.stderr
-    assert {line.partition(",")[0] for line in played.stdout.splitlines()} == {
+    assert process.returncode == 0, process.stdout + process.stderr
+    assert {line.partition(",")[0] for line in process.stdout.splitlines()} == {
         page.name for page in pages
     }
 
@@ -42,7 +42,7 @@ def test_tests_of_users_pass_with_the_fixtures_that_they_know(earlier, tmp_path,
             tests += block.text.count("def test_")
 
     words = [sys.executable, "-m", "pytest", "-q", "-p", "celery_singleton_lock"]
-    played = subprocess.run(words, cwd=tmp_path, capture_output=True, text=True, check=False)
+    process = subprocess.run(words, cwd=tmp_path, capture_output=True, text=True, check=False)
 
-    assert played.returncode == 0, played.stdout
-    assert f"{tests} passed" in played.stdout
+    assert process.returncode == 0, process.stdout
+    assert f"{tests} passed" in process.stdout

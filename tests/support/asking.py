@@ -19,8 +19,8 @@ def ask(app: Any, host: str, question: str) -> Any:
     def answer() -> list[Any]:
         nonlocal patience
         patience *= 2
-        told = getattr(app.control.inspect([host], timeout=patience), question)()
-        return [told[host]] if told else []
+        replies = getattr(app.control.inspect([host], timeout=patience), question)()
+        return [replies[host]] if replies else []
 
     return wait_until(answer, f"{host} answers")[0]
 

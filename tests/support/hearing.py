@@ -1,4 +1,4 @@
-"""What the signals tell of the locks of one app."""
+"""The signals that are emitted about the locks of one app."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from celery_singleton_lock import signals
 SIGNALS = [each for each in vars(signals).values() if isinstance(each, Signal)]
 
 
-class Told(NamedTuple):
-    """What one signal has told."""
+class Emitted(NamedTuple):
+    """One signal that was emitted."""
 
     name: str
     sender: Any
@@ -22,21 +22,21 @@ class Told(NamedTuple):
 
 
 @contextmanager
-def hearing(app: Any, *asked: Any) -> Iterator[list[Told]]:
-    """Collect what these signals tell meanwhile, or all of them.
+def hearing(app: Any, *asked: Any) -> Iterator[list[Emitted]]:
+    """Collect the signals that are emitted meanwhile: those asked for, or all of them.
 
     Not of other apps: a lock that another test has abandoned is released at any time.
     """
-    told: list[Told] = []
+    emitted: list[Emitted] = []
 
     def note(signal: Any, sender: Any, event: Any, **_: Any) -> None:
         if getattr(sender, "app", sender) in (app, None):
-            told.append(Told(signal.name, sender, event))
+            emitted.append(Emitted(signal.name, sender, event))
 
     for each in asked or SIGNALS:
         each.connect(note)
     try:
-        yield told
+        yield emitted
     finally:
         for each in asked or SIGNALS:
             each.disconnect(note)

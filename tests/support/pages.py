@@ -35,7 +35,7 @@ class Block:
         language: Of the fence; empty where it says none.
         text: What a reader copies.
         line: Where it begins on the page.
-        name: The file that the page tells to save it as, or to add it to, if it does.
+        name: The file that the page says to save it as, or to add it to, if it does.
         is_addition: Whether it goes to the end of that file.
     """
 

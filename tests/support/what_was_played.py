@@ -1,4 +1,4 @@
-"""A pytest plug-in: a test run ends with a line that says what it has played, and on what."""
+"""A pytest plug-in: a test run ends with a line that says what it has run, and on what."""
 
 from __future__ import annotations
 
@@ -44,15 +44,15 @@ def pytest_sessionfinish(session: pytest.Session) -> None:
 @pytest.hookimpl(optionalhook=True)
 def pytest_testnodedown(node: Any) -> None:
     """Each process of pytest-xdist collects the same."""
-    told = getattr(node, "workeroutput", {}).get("left_out", 0)
-    node.config.stash[LEFT_OUT] = max(told, node.config.stash[LEFT_OUT])
+    reported = getattr(node, "workeroutput", {}).get("left_out", 0)
+    node.config.stash[LEFT_OUT] = max(reported, node.config.stash[LEFT_OUT])
 
 
 def pytest_terminal_summary(terminalreporter: Any, config: pytest.Config) -> None:
-    played = sum(len(terminalreporter.stats.get(each, ())) for each in ("passed", "failed"))
+    ran = sum(len(terminalreporter.stats.get(each, ())) for each in ("passed", "failed"))
     left_out = config.stash[LEFT_OUT]
-    others = "" if not left_out else f" of {played + left_out:,}"
-    terminalreporter.write_line(f"Played {played:,}{others} tests with {', '.join(_versions())}")
+    others = "" if not left_out else f" of {ran + left_out:,}"
+    terminalreporter.write_line(f"Played {ran:,}{others} tests with {', '.join(_versions())}")
 
 
 def _versions() -> list[str]:
@@ -64,10 +64,10 @@ def _server() -> str:
     if given_url():
         return "the Redis of SINGLETON_REDIS_URL"
     try:
-        told = subprocess.run([server_binary(), "--version"], capture_output=True, text=True)
+        reported = subprocess.run([server_binary(), "--version"], capture_output=True, text=True)
     except RedisServerNotFound:
         return "no Redis server"
-    return " ".join(told.stdout.split()[:3])  # Redis server v=7.0.15
+    return " ".join(reported.stdout.split()[:3])  # Redis server v=7.0.15
 
 
 def _rabbitmq() -> list[str]:

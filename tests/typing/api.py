@@ -79,7 +79,7 @@ def count(sender: SingletonTask, event: LockEvent, **kwargs: object) -> str | No
 lock_refused.connect(count)
 
 
-def by_hand(app: Celery, task: Buy) -> int | None:
+def manual_lock(app: Celery, task: Buy) -> int | None:
     with lock(app, "inventory", "anvil") as lease:
         lease.check()
     taken = task.lock("anvil", 1).acquire(wait_timeout=timedelta(seconds=1))

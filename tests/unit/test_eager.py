@@ -21,7 +21,7 @@ from celery_singleton_lock import (
     StoreError,
 )
 from celery_singleton_lock.app.locks import AppLocks
-from celery_singleton_lock.body import requeue as going_back
+from celery_singleton_lock.body import requeue
 from celery_singleton_lock.locking.stores.base import LockRequest
 from hearing import hearing
 
@@ -56,9 +56,9 @@ def locks(app):
 
 @pytest.fixture
 def events(app):
-    """What the signals told, in order."""
-    with hearing(app) as told:
-        yield told
+    """The signals that were emitted, in order."""
+    with hearing(app) as emitted:
+        yield emitted
 
 
 def a_task(app, body, **options):
@@ -74,7 +74,7 @@ def own_token(self, sku):
     return self.lease.fencing_token
 
 
-def test_a_run_has_a_lease_and_gives_it_back(app, locks, events):
+def test_a_run_has_a_lease_and_releases_it(app, locks, events):
     def body(self, sku):
         holder = locks.store.holder(self.lease.key)
         return holder.task_id == self.request.id and holder.fencing_token > 0
@@ -83,8 +83,8 @@ def test_a_run_has_a_lease_and_gives_it_back(app, locks, events):
 
     assert task.delay("anvil").get()
     assert locks.store.holder(task._singleton_options.key("singleton:", ("anvil",), {})) is None
-    assert [told.name for told in events] == ["lock_acquired", "lock_released"]
-    acquired, released = (told.event for told in events)
+    assert [emitted.name for emitted in events] == ["lock_acquired", "lock_released"]
+    acquired, released = (emitted.event for emitted in events)
     assert (acquired.task_name, acquired.held, acquired.waited) == ("shop.buy", 0.0, 0.0)
     assert replace(released, held=0.0) == acquired
     assert released.held > 0.0
@@ -100,10 +100,10 @@ def test_an_eager_run_that_raises_to_its_caller_frees_its_lock(app, locks, event
         task.apply(("anvil",), throw=True)
 
     assert locks.store.holder(task._singleton_options.key("singleton:", ("anvil",), {})) is None
-    assert [told.name for told in events] == ["lock_acquired", "lock_released"]
+    assert [emitted.name for emitted in events] == ["lock_acquired", "lock_released"]
 
 
-def test_a_nested_call_of_the_same_lock_does_not_meet_itself(app, locks):
+def test_a_nested_call_of_the_same_lock_does_not_conflict_with_itself(app, locks):
     def body(self, sku, depth):
         inner = self.apply((sku, depth - 1)).result if depth else []
         assert locks.store.holder(key), "the nested call must not have given it back"
@@ -152,7 +152,7 @@ def test_a_skipped_run_is_revoked_and_raises_to_its_caller(app, locks, events):
 
 
 @pytest.mark.parametrize("is_stored", [False, True])
-def test_a_run_that_meets_another_looks_for_results_only_where_they_are_stored(
+def test_a_run_that_finds_its_lock_held_looks_for_results_only_where_they_are_stored(
     app, locks, monkeypatch, is_stored
 ):
     app.conf.task_store_eager_result = is_stored
@@ -199,7 +199,7 @@ def test_a_run_that_has_waited_too_long_fails_and_leaves_the_line(app, locks):
     assert locks.store.holder(key) is None
 
 
-def test_a_lock_that_is_given_back_early_is_free_for_the_rest_of_the_body(app, locks, events):
+def test_a_lock_that_is_released_early_is_free_for_the_rest_of_the_body(app, locks, events):
     @app.task(base=SingletonTask, bind=True, name="shop.buy", shared=False)
     def task(self, depth):
         assert self.lease.release()
@@ -210,10 +210,10 @@ def test_a_lock_that_is_given_back_early_is_free_for_the_rest_of_the_body(app, l
         return depth
 
     assert task.delay(1).get() == 1
-    assert [told.name for told in events] == ["lock_acquired", "lock_released"]
+    assert [emitted.name for emitted in events] == ["lock_acquired", "lock_released"]
 
 
-def test_an_eager_run_whose_store_is_away_fails(app, locks, store, caplog):
+def test_an_eager_run_whose_store_is_down_fails(app, locks, store, caplog):
     def body(self, sku):
         raise AssertionError("must not run")
 
@@ -246,25 +246,25 @@ def test_a_lock_whose_release_failed_keeps_calls_out_for_its_ttl_and_no_longer(
     assert task.delay("anvil").state == states.SUCCESS
 
 
-def test_with_always_eager_a_store_that_is_away_is_not_asked_each_time(
+def test_with_always_eager_a_store_that_is_down_is_not_asked_each_time(
     app, locks, store, monkeypatch
 ):
     task = a_task(app, sell)
     locks.store = store
     store.is_away = True
-    monkeypatch.setattr(going_back, "REMEMBERED_FOR", 1e9)
+    monkeypatch.setattr(requeue, "REMEMBERED_FOR", 1e9)
     for _ in range(3):
         with pytest.raises(StoreError, match="away"):
             task.delay("anvil").get()
 
-    assert store.asked == 2  # to take it, and to give it back: the first time it may have answered
+    assert store.asked == 2  # to take it, and to release it: the first time it may have answered
 
 
 def test_with_always_eager_a_store_that_is_back_is_found(app, locks, store, monkeypatch):
     task = a_task(app, sell)
     locks.store = store
     store.is_away = True
-    monkeypatch.setattr(going_back, "REMEMBERED_FOR", 0)
+    monkeypatch.setattr(requeue, "REMEMBERED_FOR", 0)
     with pytest.raises(StoreError):
         task.delay("anvil").get()
 
@@ -278,7 +278,7 @@ def test_an_eager_run_of_an_app_with_workers_asks_each_time(app, locks, store, m
     app.conf.task_always_eager = False
     locks.store = store
     store.is_away = True
-    monkeypatch.setattr(going_back, "REMEMBERED_FOR", 1e9)
+    monkeypatch.setattr(requeue, "REMEMBERED_FOR", 1e9)
     assert isinstance(task.apply(("anvil",)).result, StoreError)
 
     store.is_away = False
@@ -301,7 +301,7 @@ def test_a_tracer_may_know_no_id_of_its_run(app, locks):
     assert traced_without_id(a_task(app, body), "anvil").retval == ""
 
 
-def test_a_run_without_an_id_does_not_take_a_lock_by_hand_for_its_own(app, locks):
+def test_a_run_without_an_id_does_not_take_a_manual_lock_for_its_own(app, locks):
     task = a_task(app, sell, on_conflict="fail")
     key = another_runs(task, "anvil")
     locks.store.release(key, "theirs")
@@ -354,13 +354,13 @@ def test_a_direct_call_takes_no_lock(app, locks):
     assert task("anvil") == 0
 
 
-def test_a_lease_that_was_lost_is_told_once_at_the_end(app, locks, events):
+def test_a_lease_that_was_lost_is_reported_once_at_the_end(app, locks, events):
     def body(self, sku):
         locks.store.release(self.lease.key, self.lease.claim.owner_token)  # an operator, say
 
     a_task(app, body).delay("anvil").get()
 
-    assert [told.name for told in events] == ["lock_acquired", "lease_lost"]
+    assert [emitted.name for emitted in events] == ["lock_acquired", "lease_lost"]
 
 
 def test_tasks_of_an_app_whose_locks_are_switched_off_ask_no_store(app, locks, store, events):

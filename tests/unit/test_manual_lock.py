@@ -1,4 +1,4 @@
-"""Locks that are taken by hand are those of the tasks."""
+"""Manual locks are the same locks as those of the tasks."""
 
 from __future__ import annotations
 
@@ -25,17 +25,17 @@ from celery_singleton_lock import (
     StoreError,
     lock,
 )
-from celery_singleton_lock.app import context as here
+from celery_singleton_lock.app import context
 from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.locking import renewal
-from celery_singleton_lock.options import parsing as reading
+from celery_singleton_lock.options import parsing
 from celery_singleton_lock.options.lock_options import is_enabled
 from waiting import DEADLINE, wait_until
 
 
 @pytest.fixture
 def app():
-    app = Celery("by-hand", set_as_current=False, broker="memory://")
+    app = Celery("manual", set_as_current=False, broker="memory://")
     app.conf.task_always_eager = True
     return app
 
@@ -87,7 +87,7 @@ def test_a_lock_is_held_within_its_with_block_and_excludes_runs_of_the_task(task
     assert elsewhere(task.delay, "anvil").get() == "anvil"
 
 
-def test_a_lock_is_given_back_by_whatever_ends_the_block(anvils):
+def test_a_lock_is_released_by_whatever_ends_the_block(anvils):
     with pytest.raises(KeyboardInterrupt), anvils:
         raise KeyboardInterrupt
 
@@ -157,7 +157,7 @@ def test_a_block_may_be_left_in_another_thread_than_it_was_entered_in(anvils):
     assert elsewhere(anvils.acquire).release()
 
 
-def test_a_block_that_has_lost_its_lock_does_not_give_back_that_of_another_thread(app, anvils):
+def test_a_block_that_has_lost_its_lock_does_not_release_that_of_another_thread(app, anvils):
     with anvils:
         AppLocks.of(app).store.lose_data()
         theirs = elsewhere(anvils.__enter__)
@@ -181,7 +181,7 @@ def test_a_coroutine_that_was_started_within_a_block_does_not_hold_its_lock(anvi
     assert asyncio.run(both()) is None
 
 
-def test_a_block_whose_end_is_interrupted_gives_the_lock_back(app, anvils, monkeypatch):
+def test_a_block_whose_end_is_interrupted_releases_the_lock(app, anvils, monkeypatch):
     store = AppLocks.of(app).store
     release = store.release
 
@@ -219,7 +219,7 @@ def test_a_setting_that_is_changed_later_counts_from_then_on(app):
     ],
 )
 def test_a_setting_with_a_namespace_counts_each_time_it_is_changed(namespace, name):
-    app = Celery("by-hand", set_as_current=False, broker="memory://", namespace=namespace)
+    app = Celery("manual", set_as_current=False, broker="memory://", namespace=namespace)
     app.conf.singleton_store_url = "memory://"
 
     for ttl in (70, 80):
@@ -230,7 +230,7 @@ def test_a_setting_with_a_namespace_counts_each_time_it_is_changed(namespace, na
 
 @pytest.mark.parametrize("namespace", ["CELERY", "CELERY_"])
 def test_a_misspelt_setting_is_named_with_either_spelling_of_its_namespace(namespace):
-    app = Celery("by-hand", set_as_current=False, broker="memory://", namespace=namespace)
+    app = Celery("manual", set_as_current=False, broker="memory://", namespace=namespace)
     app.conf.CELERY_SINGLETON_LOCK_TLL = 7
 
     with pytest.raises(ConfigurationError, match="CELERY_SINGLETON_LOCK_TTL"):
@@ -300,8 +300,8 @@ def test_one_more_lock_costs_what_the_first_one_did(app):
         each.release()
 
 
-def test_a_thread_that_takes_the_place_of_another_has_none_of_its_locks(app, monkeypatch):
-    monkeypatch.setattr(here, "threading", SimpleNamespace(get_ident=lambda: 7))
+def test_a_thread_that_replaces_another_has_none_of_its_locks(app, monkeypatch):
+    monkeypatch.setattr(context, "threading", SimpleNamespace(get_ident=lambda: 7))
     held = elsewhere(lock(app, "inventory", "anvil").acquire)
 
     assert elsewhere(lock(app, "inventory", "anvil").acquire) is None
@@ -317,23 +317,23 @@ def test_within_its_body_a_runs_lock_can_be_taken_again(task):
     assert task.holder("anvil") is None
 
 
-def test_within_a_lock_by_hand_a_run_of_its_task_can_be_called(task):
+def test_within_a_manual_lock_a_run_of_its_task_can_be_called(task):
     with task.lock("anvil"):
         assert task.delay("anvil").get() == "anvil"
         assert task.holder("anvil") is not None
 
 
-def test_a_lease_that_nobody_has_any_more_is_given_back(app, caplog):
+def test_a_lease_that_nobody_has_any_more_is_released(app, caplog):
     app.conf.singleton_lock_ttl = 0.3
     forgotten = lock(app, "inventory", "anvil")
     forgotten.acquire()
     gc.collect()
 
     wait_until(lambda: "ended without releasing it" in caplog.text, "it was noticed")
-    wait_until(lambda: forgotten.holder() is None, "it is given back")
+    wait_until(lambda: forgotten.holder() is None, "it is released")
 
 
-def test_a_lease_by_hand_is_renewed(app, monkeypatch):
+def test_a_manual_lease_is_renewed(app, monkeypatch):
     monkeypatch.setattr(renewal, "RENEW_AFTER", 0.001)
     store = AppLocks.of(app).store
     renewed = threading.Event()
@@ -347,11 +347,11 @@ def test_a_lease_by_hand_is_renewed(app, monkeypatch):
         lease.check()
 
 
-def test_a_lost_lease_by_hand_is_warned_of_and_its_check_raises(app, caplog):
+def test_a_lost_manual_lease_is_warned_of_and_its_check_raises(app, caplog):
     app.conf.singleton_lock_ttl = 0.3
     anvils = lock(app, "inventory", "anvil")
     with anvils as lease:
-        with AppLocks.of(app).store._mutex:  # the renewal would put it back
+        with AppLocks.of(app).store._mutex:  # the renewal would restore it
             AppLocks.of(app).store.lose_data()
             another_holds(app, anvils.key)
 
@@ -361,7 +361,7 @@ def test_a_lost_lease_by_hand_is_warned_of_and_its_check_raises(app, caplog):
     assert anvils.holder().task_id == "theirs"
 
 
-def test_a_store_that_is_away_is_an_error_at_the_beginning_and_a_warning_at_the_end(
+def test_a_store_that_is_down_is_an_error_at_the_beginning_and_a_warning_at_the_end(
     app, anvils, store, caplog
 ):
     AppLocks.of(app).store = store
@@ -389,7 +389,7 @@ def test_what_makes_no_sense_is_said_at_once(app, task):
 
 
 def test_celerys_own_tasks_have_no_lock():
-    app = Celery("by-hand", set_as_current=False, task_cls=SingletonTask, broker="memory://")
+    app = Celery("manual", set_as_current=False, task_cls=SingletonTask, broker="memory://")
 
     with pytest.raises(ConfigurationError, match="without a lock"):
         app.tasks["celery.chord_unlock"].lock()
@@ -408,7 +408,7 @@ def test_locks_that_are_switched_off_are_free_for_all(app, task, anvils):
 
 
 @pytest.mark.parametrize("args", [("inventory", "anvil"), (None, "inventory")])
-def test_a_lock_without_its_app_is_told_how_to_write_it(args):
+def test_the_error_for_a_lock_without_its_app_says_how_to_write_it(args):
     with pytest.raises(ConfigurationError, match=r'write lock\(app, "inventory", sku\)$'):
         lock(*args)
 
@@ -449,7 +449,7 @@ def test_locks_that_differ_in_name_arguments_or_limit_have_options_of_their_own(
 
 
 def test_only_so_many_names_are_remembered(app, monkeypatch):
-    monkeypatch.setattr(reading, "MOST_NAMES", 5)
+    monkeypatch.setattr(parsing, "MOST_NAMES", 5)
     for number in range(23):
         lock(app, f"order {number}")
 

@@ -41,12 +41,12 @@ def counted():
 
 
 def test_a_run_that_waited_is_counted_from_its_conflict_to_its_release(counted):
-    for signal, told in [
+    for signal, fields in [
         (lock_refused, {"outcome": "wait"}),
         (lock_acquired, {"waited": 7.0, "requeues": 3}),
         (lock_released, {"held": 2.0}),
     ]:
-        signal.send(sender=None, event=LockEvent("waits", "id", "key", **told))
+        signal.send(sender=None, event=LockEvent("waits", "id", "key", **fields))
 
     assert counted("conflicts_total", task="waits", outcome="wait") == 1
     assert counted("acquired_total", task="waits") == 1
@@ -58,12 +58,12 @@ def test_a_run_that_waited_is_counted_from_its_conflict_to_its_release(counted):
 
 
 def test_what_ends_without_a_lock_or_loses_it_is_counted(counted):
-    for signal, told in [
+    for signal, fields in [
         (lock_refused, {"outcome": "fail", "waited": 5.0, "requeues": 2}),
         (lock_refused, {"outcome": "skip", "at": "publish"}),
         (lease_lost, {"held": 4.0}),
     ]:
-        signal.send(sender=None, event=LockEvent("loses", "id", "key", **told))
+        signal.send(sender=None, event=LockEvent("loses", "id", "key", **fields))
 
     assert counted("conflicts_total", task="loses", outcome="fail") == 1
     assert counted("conflicts_total", task="loses", outcome="skip") is None
@@ -96,7 +96,7 @@ def test_a_worker_says_so_when_its_metrics_miss_what_its_children_count(monkeypa
     assert served == [(9540,), (9540,)]
 
 
-def test_the_main_process_has_no_place_in_the_pool_under_the_solo_pool_either():
+def test_the_main_process_has_no_slot_in_the_pool_under_the_solo_pool_either():
     prometheus._note_pool_slot()  # Celery's signal, which the solo pool sends too
 
     assert prometheus._process_id() == f"{os.getpid()}-main"

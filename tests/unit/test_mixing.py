@@ -111,26 +111,26 @@ def test_a_before_start_that_does_not_call_the_next_one_is_found_out_by_its_runs
 
 
 def test_only_the_body_is_in_the_flask_context(app):
-    told = {}
+    seen = {}
 
-    def tell(place):
-        told[place] = bool(current_app)
+    def note(place):
+        seen[place] = bool(current_app)
 
     class FlaskSingletonTask(SingletonTask, FlaskTask):
         def before_start(self, *args):
-            tell("hook")
+            note("hook")
             super().before_start(*args)
 
     def sku_alone(sku):
-        tell("lock_args")
+        note("lock_args")
         return sku
 
     def skip(conflict):
-        tell("on_conflict")
+        note("on_conflict")
         return "skip"
 
     def body(self, sku):
-        tell("body")
+        note("body")
 
     options = {"lock_args": sku_alone, "on_conflict": skip}
     task = new_task(app, body, base=FlaskSingletonTask, **options)
@@ -139,13 +139,13 @@ def test_only_the_body_is_in_the_flask_context(app):
     with pytest.raises(DuplicateTaskError):
         task.delay("anvil").get()
 
-    assert told == {"hook": False, "lock_args": False, "on_conflict": False, "body": True}
+    assert seen == {"hook": False, "lock_args": False, "on_conflict": False, "body": True}
 
 
 # base= and the app's task_cls -----------------------------------------------------------------
 
 
-def test_a_base_takes_the_place_of_the_apps_task_class_and_that_is_warned_of():
+def test_a_base_replaces_the_apps_task_class_and_that_is_warned_of():
     app = new_app(task_cls=FlaskTask)
 
     task = new_task(app, context_and_token, base=SingletonTask)
@@ -590,7 +590,7 @@ def test_apply_runs_a_body_here_and_takes_its_lock(app):
         task.apply(("anvil",)).get()
 
 
-def test_a_direct_call_may_have_its_lock_taken_by_hand(app):
+def test_a_direct_call_may_have_its_lock_taken_manually(app):
     task = new_task(app, context_and_token, base=SingletonTask)
 
     with task.lock("anvil") as lease:

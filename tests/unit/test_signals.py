@@ -1,4 +1,4 @@
-"""What programs and people hear of locks: each thing once, and nothing that is not so."""
+"""What programs and people learn of locks: each thing once, and nothing that is not so."""
 
 from __future__ import annotations
 
@@ -45,10 +45,10 @@ def app(store):
 
 
 @pytest.fixture
-def told(app):
-    """What the signals have told: name, sender and event."""
-    with hearing(app) as told:
-        yield told
+def emitted(app):
+    """The signals that were emitted: name, sender and event."""
+    with hearing(app) as emitted:
+        yield emitted
 
 
 @pytest.fixture
@@ -73,7 +73,7 @@ class Buyer:
         )
 
     def runs(self, headers=None):
-        """One delivery; the headers of the message that went back, if one did."""
+        """One delivery; the headers of the message that was requeued, if one was."""
         request = {"id": "mine", "headers": headers or {}, "delivery_info": {}}
         request = delivered(self._app, request)
         build_tracer("buy", self.task, app=self._app)("mine", (), {}, request)
@@ -96,8 +96,8 @@ def held(app):
     return partial(another_holds, app)
 
 
-def test_a_run_that_waits_is_told_of_once_and_how_long_when_it_has_its_lock(
-    app, told, own_lines, store, clock, held
+def test_a_run_that_waits_emits_one_refusal_and_then_how_long_it_has_waited(
+    app, emitted, own_lines, store, clock, held
 ):
     buyer = Buyer(app, on_conflict="wait")
     held(buyer.key)
@@ -110,8 +110,8 @@ def test_a_run_that_waits_is_told_of_once_and_how_long_when_it_has_its_lock(
     clock.advance(1.0)
     assert buyer.runs(headers) is None
 
-    (_, sender, refused), (_, _, acquired), (_, _, released) = told
-    assert [name for name, *_ in told] == ["lock_refused", "lock_acquired", "lock_released"]
+    (_, sender, refused), (_, _, acquired), (_, _, released) = emitted
+    assert [name for name, *_ in emitted] == ["lock_refused", "lock_acquired", "lock_released"]
     assert sender == buyer.task
     assert (refused.outcome, refused.policy, refused.requeues) == ("wait", "wait", 0)
     assert refused.holder.task_id == "theirs"
@@ -123,7 +123,7 @@ def test_a_run_that_waits_is_told_of_once_and_how_long_when_it_has_its_lock(
     assert (waits.task_name, waits.task_id, waits.lock_key) == ("buy", "mine", buyer.key)
 
 
-def test_a_run_that_gives_up_tells_that_too(app, told, clock, held):
+def test_a_run_that_gives_up_emits_that_too(app, emitted, clock, held):
     buyer = Buyer(app, on_conflict="wait", lock_wait_timeout=1)
     held(buyer.key)
 
@@ -131,41 +131,41 @@ def test_a_run_that_gives_up_tells_that_too(app, told, clock, held):
     clock.advance(2.0)
     buyer.runs(headers)
 
-    assert [event.outcome for _, _, event in told] == ["wait", "fail"]
-    assert round(told[-1][-1].waited) == 2
+    assert [event.outcome for _, _, event in emitted] == ["wait", "fail"]
+    assert round(emitted[-1][-1].waited) == 2
 
 
-def test_a_callable_policy_is_told_by_what_it_returned(app, told, held):
+def test_a_callable_policy_is_reported_by_what_it_returned(app, emitted, held):
     buyer = Buyer(app, on_conflict=lambda conflict: "fail")
     buyer.runs()
     held(buyer.key)
     buyer.runs()
 
-    assert [event.policy for _, _, event in told] == [None, None, "fail"]
+    assert [event.policy for _, _, event in emitted] == [None, None, "fail"]
 
 
-def test_a_lock_whose_release_the_store_does_not_answer_has_an_end_too(app, told, store):
+def test_a_lock_whose_release_the_store_does_not_answer_has_an_end_too(app, emitted, store):
     def body():
         store.is_away = True
 
     app.task(base=SingletonTask, name="leave", shared=False)(body).apply()
 
-    assert [name for name, *_ in told] == ["lock_acquired", "lock_released"]
+    assert [name for name, *_ in emitted] == ["lock_acquired", "lock_released"]
 
 
-def test_a_publish_that_is_a_duplicate_tells_so(app, told, store):
+def test_a_publish_that_is_a_duplicate_emits_a_refusal(app, emitted, store):
     store.is_shared_between_processes = True
     task = app.task(base=SingletonTask, name="buy", lock_scope="one_in_total", shared=False)(buy)
     first = task.delay()
 
     assert task.delay().is_duplicate
 
-    ((name, sender, event),) = told
+    ((name, sender, event),) = emitted
     assert (name, sender, event.at, event.outcome) == ("lock_refused", task, "publish", "skip")
     assert (event.scope, event.task_id, event.holder.task_id) == ("one_in_total", "", first.id)
 
 
-def test_locks_by_hand_tell_of_themselves(app, told, held):
+def test_manual_locks_emit_signals_too(app, emitted, held):
     anvils = lock(app, "inventory", "anvil")
     with anvils:
         pass
@@ -175,48 +175,50 @@ def test_locks_by_hand_tell_of_themselves(app, told, held):
     with pytest.raises(LockHeldError), lock(app, "inventory", "anvil"):
         pytest.fail("somebody else has it")
 
-    assert [(name, event.outcome) for name, _, event in told] == [
+    assert [(name, event.outcome) for name, _, event in emitted] == [
         ("lock_acquired", None),
         ("lock_released", None),
         ("lock_refused", "fail"),
         ("lock_refused", "wait"),
         ("lock_refused", "fail"),
     ]
-    assert {(sender, event.at, event.task_name) for _, sender, event in told} == {
+    assert {(sender, event.at, event.task_name) for _, sender, event in emitted} == {
         (app, "hand", "inventory")
     }
-    assert told[0][-1].waited == 0.0
-    assert told[-1][-1].waited >= 0.01
+    assert emitted[0][-1].waited == 0.0
+    assert emitted[-1][-1].waited >= 0.01
 
 
-def test_a_lock_by_hand_that_was_lost_unnoticed_is_told_of_at_its_end(
-    app, told, store, held, caplog
+def test_a_manual_lock_that_was_lost_unnoticed_is_reported_at_its_end(
+    app, emitted, store, held, caplog
 ):
     anvils = lock(app, "inventory", "anvil")
     with anvils:
         store.lose_data()
         held(anvils.key)
 
-    assert [name for name, *_ in told] == ["lock_acquired", "lease_lost"]
+    assert [name for name, *_ in emitted] == ["lock_acquired", "lease_lost"]
     assert "was lost before it was released" in caplog.text
 
 
-def test_an_outage_begins_and_ends_once_whoever_notices_it(app, told, store, clock):
+def test_an_outage_begins_and_ends_once_whoever_notices_it(app, emitted, store, clock):
     outages, error = AppLocks.of(app).outages, StoreError("no answer")
 
     outages.record_failure(error, "key")
     outages.record("leases", error)
     outages.record_failure(error, "key")
     outages.record_success("key")
-    assert [name for name, *_ in told] == ["outage_began"]
+    assert [name for name, *_ in emitted] == ["outage_began"]
     outages.record("leases", None)
 
-    (_, _, began), (name, _, ended) = told
+    (_, _, began), (name, _, ended) = emitted
     assert (name, began.reason, began.store) == ("outage_ended", "no answer", str(store))
     assert ended.lasted > 0.0
 
 
-def test_an_outage_of_one_server_of_several_is_told_once(app, told, own_lines, store, monkeypatch):
+def test_an_outage_of_one_server_of_several_is_reported_once(
+    app, emitted, own_lines, store, monkeypatch
+):
     monkeypatch.setattr(store, "server_of", lambda key: key[0])
     outages, error = Outages(store), StoreError("no answer")
 
@@ -225,7 +227,7 @@ def test_an_outage_of_one_server_of_several_is_told_once(app, told, own_lines, s
         outages.record_success("b1")
     outages.record_success("a2")
 
-    assert [name for name, *_ in told] == ["outage_began", "outage_ended"]
+    assert [name for name, *_ in emitted] == ["outage_began", "outage_ended"]
     assert len(own_lines()) == 2
 
 

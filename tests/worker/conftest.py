@@ -2,7 +2,7 @@
 
 Broker, results and the history of the bodies are in one Redis, locks in another, unless
 ``SINGLETON_REDIS_URL`` names one for all. Nothing is ever flushed: labels, queues and task ids
-are new in each test, so a body that is left over from a failed test disturbs nobody.
+are new in each test, so a body that remains from a failed test disturbs nobody.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ LIBRARIES = {"gevent": "gevent", "eventlet": "eventlet"}
 SLOTS = {"solo": 1, "prefork": 4}
 
 #: Seconds until the message of a dead worker comes back. Longer than the longest delay of a run
-#: that was put back: so long such a message sits in a worker that lives.
+#: that was requeued: so long such a message sits in a worker that lives.
 VISIBILITY_TIMEOUT = 7
 
 WORKERS = pytest.StashKey[list[CeleryTestWorker]]()
@@ -176,7 +176,7 @@ def close_app() -> Callable[[Celery], None]:
 
 
 def _close(app: Celery) -> None:
-    # A result that is left over, as by a failed test, would connect again when it is collected.
+    # A result that is left behind, as by a failed test, would connect again when it is collected.
     # RedisTestBackend.teardown prevents that too, but wakes each lazy task that it looks at.
     for each in gc.get_objects():
         if issubclass(type(each), AsyncResult) and each.app is app:
@@ -430,7 +430,7 @@ def kill_settings(broker_server: RedisServer) -> dict[str, Any]:
         "broker_url": broker_server.url(),
         "broker_transport_options": {
             "visibility_timeout": VISIBILITY_TIMEOUT,
-            # A worker that is killed while it puts messages back bars the others so long.
+            # A worker that is killed while it restores messages bars the others so long.
             "unacked_mutex_expire": 2,
         },
         "task_default_queue": f"kills-{uuid4().hex[:12]}",

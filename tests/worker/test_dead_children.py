@@ -140,7 +140,7 @@ def test_a_waiting_run_that_is_killed_is_handed_no_lock(
     assert run_or_fail.apply_async((label,), queue=own_worker.worker_queue).get(timeout=DEADLINE)
 
 
-def test_a_killed_childs_message_that_goes_back_to_the_queue_runs_again(
+def test_a_killed_childs_message_that_is_requeued_runs_again(
     own_worker, history, label, lock_is_gone
 ):
     # Its first run kills its own process; late acknowledgement, reject_on_worker_lost.
@@ -178,7 +178,7 @@ def test_a_run_that_the_pool_starts_again_has_another_fencing_token(
     order.write_text(label)
     first.kill()
 
-    # Then the same delivery runs again, and what its first run writes late can be told from it
+    # Then the same delivery runs again, and what its first run writes late can be distinguished
     killed, again = history.wait_for_starts(label, count=2)
     assert killed.pid == second.pid
     assert again.fencing_token > killed.fencing_token

@@ -70,7 +70,7 @@ def line_up(held, start_worker, private_server, label):
         ),
     ],
 )
-def test_a_worker_keeps_its_place_with_few_round_trips(
+def test_a_worker_stays_in_line_with_few_round_trips(
     line_up, held, our_app, private_server, label, pool
 ):
     _, results = line_up(15, pool=pool)
@@ -108,7 +108,7 @@ def test_why_does_not_trust_the_place_of_a_killed_worker(line_up, our_app, priva
         context = CLIContext(our_app, no_color=True, workdir=None, quiet=False)
         return CliRunner().invoke(singleton, ["why", result.id], obj=context).output
 
-    # Given a run that a dozing worker holds back
+    # Given a run that a dozing worker has parked
     dead, (result,) = line_up(1)
     wait_until(lambda: "fills no slot. The lock" in why(), "its worker confirms that")
 

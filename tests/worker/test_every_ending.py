@@ -224,7 +224,7 @@ def stage(app, ending, pool, worker_of_ending, broker, label, history, watch):
 def test_the_lock_leaves_with_its_run(ending, pool, stage, watch):
     outcome = ending.outcome(pool)
 
-    ending.play(stage)
+    ending.trigger(stage)
     runs = stage.settle(outcome)
 
     assert len(runs) == outcome.runs

@@ -47,21 +47,21 @@ class Sale(NamedTuple):
 def sale(tmp_path_factory: pytest.TempPathFactory) -> Sale:
     """One small sale in all ways, on a server on which there are other keys."""
 
-    def play(folder: Path) -> tuple[list[dict[str, Any]], list[str]]:
+    def run_example(folder: Path) -> tuple[list[dict[str, Any]], list[str]]:
         with shared_server() as url, redis.Redis.from_url(url, decode_responses=True) as client:
             before = set(client.keys("*"))
             options = (*SMALL_SALE, f"--output={folder}")
             runs = figures(run("flash_sale", *options, SINGLETON_REDIS_URL=url))
             return runs, [key for key in set(client.keys("*")) - before if "flash-sale" in key]
 
-    folder, (runs, left) = play_once(tmp_path_factory, "sale", play)
+    folder, (runs, left) = run_once(tmp_path_factory, "sale", run_example)
     return Sale(folder, {(each["name"], each["has_accidents"]): each for each in runs}, left)
 
 
-def play_once(
-    tmp_path_factory: pytest.TempPathFactory, name: str, play: Callable[[Path], Any]
+def run_once(
+    tmp_path_factory: pytest.TempPathFactory, name: str, run_example: Callable[[Path], Any]
 ) -> tuple[Path, Any]:
-    """A folder, and what ``play(folder)`` said; pytest's other processes do not play it again."""
+    """A folder, and what ``run_example(folder)`` said; pytest's other processes reuse that."""
     base = tmp_path_factory.getbasetemp()
     folder = (base.parent if "PYTEST_XDIST_WORKER" in os.environ else base) / name
     folder.mkdir(exist_ok=True)
@@ -69,7 +69,7 @@ def play_once(
     with (folder / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not said.exists():
-            said.write_text(json.dumps(play(folder)), "utf-8")
+            said.write_text(json.dumps(run_example(folder)), "utf-8")
     return folder, json.loads(said.read_text("utf-8"))
 
 
@@ -87,17 +87,17 @@ def shared_server() -> Iterator[str]:
 @pytest.fixture(scope="module")
 def recipes(tmp_path_factory: pytest.TempPathFactory) -> list[dict[str, Any]]:
     """What became of each lock recipe, and of our lock."""
-    return play_once(tmp_path_factory, "recipes", lambda _: figures(run("lock_recipes")))[1]
+    return run_once(tmp_path_factory, "recipes", lambda _: figures(run("lock_recipes")))[1]
 
 
 @pytest.fixture(scope="module")
 def beat(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, dict[str, dict[str, Any]]]:
     """The pictures' folder and the figures of both parts, by name."""
 
-    def play(folder: Path) -> list[dict[str, Any]]:
+    def run_example(folder: Path) -> list[dict[str, Any]]:
         return figures(run("beat_overlap", "--seconds=8", "--away=3", f"--output={folder}"))
 
-    folder, runs = play_once(tmp_path_factory, "beat", play)
+    folder, runs = run_once(tmp_path_factory, "beat", run_example)
     return folder, {each["name"]: each for each in runs}
 
 
@@ -224,9 +224,9 @@ def test_ctrl_c_ends_everything(module, options, under_way, tmp_path):
 
 
 def test_each_recipe_has_an_accident_that_it_does_not_survive(recipes):
-    as_told, *others = recipes
+    as_published, *others = recipes
 
-    assert as_told["is_good"]["recipe"]
+    assert as_published["is_good"]["recipe"]
     assert [each["recipe"] for each in others if each["is_good"]["recipe"]] == []
 
 

@@ -24,7 +24,7 @@ def test_runs_that_wait_for_several_locks_start_when_these_are_free(
             hold_in_line.apply_async((label,), queue=queue)
         history.wait_for_starts(*labels, count=4)
         results = [run_in_line.apply_async((label,), queue=queue) for label in labels * 2]
-        wait_until(lambda: worker.logs().count("waits in line for") == 8, "all are held back")
+        wait_until(lambda: worker.logs().count("waits in line for") == 8, "all are parked")
 
         open_gate(*labels)
 
@@ -32,7 +32,7 @@ def test_runs_that_wait_for_several_locks_start_when_these_are_free(
         assert "refused" not in worker.logs()
 
 
-def test_one_server_keeps_one_list_for_all_locks_of_a_worker(lock_server):
+def test_one_server_has_one_list_for_all_locks_of_a_worker(lock_server):
     with closing(store_from_url(patient(lock_server.url()), "the test")) as store:
         store.check(probe_key("singleton:"))
 

@@ -67,7 +67,7 @@ def send(task, label, *workers, count=1, **options):
 
 
 def line_up(task, label, *workers, count=1):
-    """Send runs, and wait until each is held back."""
+    """Send runs, and wait until each is parked."""
     results = send(task, label, *workers, count=count)
     wait_until(lambda: ids(results) <= logged("waits in line", workers), "all wait")
     return results
@@ -160,7 +160,7 @@ def test_exactly_so_many_run_at_a_time_on_rabbitmq(new_queue, history, label, ne
 def test_a_callable_may_name_the_lock(pair, seat, history, label):
     holders = seat(tasks.by_callable, *pair)
     waiting = send(tasks.by_callable, label, *pair)
-    wait_until(lambda: ids(waiting) <= logged("waits in line for", pair), "it is held back")
+    wait_until(lambda: ids(waiting) <= logged("waits in line for", pair), "it is parked")
 
     end_one_by_one(history, label, holders + waiting)
 
@@ -373,18 +373,18 @@ def test_waiting_runs_wake_when_all_holders_died_with_their_worker(
 
 
 @pytest.mark.matrix
-def test_all_seats_are_put_back_when_redis_has_lost_its_data(
+def test_all_seats_are_restored_when_redis_has_lost_its_data(
     start_worker, private_server, new_app, seat, history, label
 ):
     store = {"singleton_store_url": patient(private_server.url())}
     worker = start_worker(concurrency=SLOTS, singleton_lock_ttl=SHORT_TTL, **store, **WITH_LIMITS)
     holders = seat(tasks.wait, worker)
-    overview, key = locks(new_app(**store)), tasks.wait.lock(label).key
+    all_locks, key = locks(new_app(**store)), tasks.wait.lock(label).key
 
     with private_server.client() as client:
         client.flushall()
 
-    wait_until(lambda: len(overview.holders(key)) == LIMIT, "each run has its seat again")
+    wait_until(lambda: len(all_locks.holders(key)) == LIMIT, "each run has its seat again")
     end_one_by_one(history, label, holders + line_up(tasks.wait, label, worker, count=2))
 
 

@@ -1,4 +1,4 @@
-"""R4 where the store fails a run: what can be put back is, and whoever lost learns of it."""
+"""R4 where the store fails a run: what can be restored is, and whoever lost learns of it."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def test_a_body_that_lost_its_lease_is_stopped_if_the_task_says_so(
 
 
 @pytest.mark.parametrize("pool", ["prefork", "threads"])
-def test_a_lock_that_the_store_has_lost_is_put_back_under_its_body(
+def test_a_lock_that_the_store_has_lost_is_restored_under_its_body(
     start_worker, private_server, history, label, pool
 ):
     worker = start_worker(pool=pool, singleton_store_url=private_server.url())
@@ -95,14 +95,14 @@ def test_a_lock_that_somebody_else_has_by_then_is_not_taken_from_them(
     history.wait_for_ends(label, count=2)
 
 
-def test_a_store_that_is_away_for_less_than_half_a_ttl_costs_no_lease(
+def test_a_store_that_is_down_for_less_than_half_a_ttl_costs_no_lease(
     start_worker, private_server, history, label
 ):
     worker = start_worker(singleton_store_url=private_server.url(), singleton_lock_ttl=12.0)
     result = hold.apply_async((label,), queue=worker.worker_queue)
     history.wait_for_starts(label)
 
-    # The first renewal is due after 4 s; the store is away then, for a command's 2 s at least.
+    # The first renewal is due after 4 s; the store is down then, for a command's 2 s at least.
     private_server.process.send_signal(signal.SIGSTOP)
     worker.wait_for_log("Leases cannot be renewed")
     private_server.process.send_signal(signal.SIGCONT)

@@ -140,15 +140,15 @@ def test_runs_that_celery_retries_by_itself_overlap_with_no_other(send, history,
 
 
 def test_calls_that_no_worker_sees_take_no_lock(app, worker, call, send, history, label):
-    # Given a lock that keeps runs of the task away
+    # Given a lock that blocks runs of the task
     send("bound", label)
     history.wait_for_starts(label)
     with pytest.raises(DuplicateTaskError):
-        send("tell_token", label).get(timeout=DEADLINE)
+        send("return_token", label).get(timeout=DEADLINE)
 
-    # Then a call in another body is not kept away, nor are those that Celery's own tasks make
+    # Then a call in another body is not blocked, nor are those that Celery's own tasks make
     assert send("call_directly", label).get(timeout=DEADLINE) == 0
-    task = call("tell_token")
+    task = call("return_token")
     for calls, answer in [
         (xmap(task, [label], app=app), [0]),
         (xstarmap(task, [(label,)], app=app), [0]),

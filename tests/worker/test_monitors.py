@@ -1,4 +1,4 @@
-"""What `celery events` and Flower see of runs that meet a lock: both go by Celery's own state."""
+"""What `celery events` and Flower see of refused runs: both go by Celery's own state."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class Monitor:
         if event["type"].startswith("singleton-"):
             self.events.append(event)
 
-    def told_of(self, task_id):
+    def events_of(self, task_id):
         return [each for each in self.events if each["uuid"] == task_id]
 
     def wait_until(self, condition, what):
@@ -69,37 +69,37 @@ def test_a_skipped_run_is_revoked_and_the_holder_is_named(monitor, worker, histo
 
     skipped = hold.apply_async((label,), queue=worker.worker_queue).id
 
-    monitor.wait_until(lambda: monitor.told_of(skipped), "it is told that it was refused")
+    monitor.wait_until(lambda: monitor.events_of(skipped), "monitors learn that it was refused")
     monitor.wait_until(
         lambda: monitor.state.tasks[skipped].state == states.REVOKED, "it is seen as revoked"
     )
-    (event,) = monitor.told_of(skipped)
+    (event,) = monitor.events_of(skipped)
     assert (event["type"], event["outcome"]) == ("singleton-refused", "skip")
     assert event["limit"] == 1
     assert (event["holder"], event["hostname"]) == (holder.id, worker.hostname())
 
 
-def test_a_run_that_waits_is_told_of_once_and_ends_as_succeeded(monitor, worker, history, label):
+def test_a_run_that_waits_is_reported_once_and_ends_as_succeeded(monitor, worker, history, label):
     hold_in_line.apply_async((label,), queue=worker.worker_queue)
     history.wait_for_starts(label)
 
     waiting = run_in_line.apply_async((label,), queue=worker.worker_queue)
-    monitor.wait_until(lambda: monitor.told_of(waiting.id), "it is told that it waits")
+    monitor.wait_until(lambda: monitor.events_of(waiting.id), "monitors learn that it waits")
     open_gate(label)
     waiting.get(timeout=DEADLINE)
 
     monitor.wait_until(
         lambda: monitor.state.tasks[waiting.id].state == states.SUCCESS, "it is seen as succeeded"
     )
-    assert [each["outcome"] for each in monitor.told_of(waiting.id)] == ["wait"]
+    assert [each["outcome"] for each in monitor.events_of(waiting.id)] == ["wait"]
 
 
-def test_a_run_that_has_lost_its_lease_is_told_of(monitor, worker, history, label, lock_server):
+def test_a_run_that_has_lost_its_lease_is_reported(monitor, worker, history, label, lock_server):
     result = stop_when_lost.apply_async((label,), queue=worker.worker_queue)
     history.wait_for_starts(label)
 
     with lock_server.client() as client:
         client.delete(stop_when_lost.lock(label).key)
 
-    monitor.wait_until(lambda: monitor.told_of(result.id), "it is told that it was lost")
-    assert [each["type"] for each in monitor.told_of(result.id)] == ["singleton-lost"]
+    monitor.wait_until(lambda: monitor.events_of(result.id), "monitors learn that it was lost")
+    assert [each["type"] for each in monitor.events_of(result.id)] == ["singleton-lost"]

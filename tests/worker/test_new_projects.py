@@ -49,12 +49,12 @@ def test_the_examples_run_with_both_test_runners(project):
     (project / "test_worker.py").unlink()  # it takes 5 s, and knows nothing of Django
 
     # Without pytest-celery, which readers need not have, and which is slow to import.
-    told, _ = run(project, "-m", "pytest", "-p", "no:celery")
-    told_by_django, _ = run(project, "manage.py", "test", "-p", "test_unittest.py")
+    output, _ = run(project, "-m", "pytest", "-p", "no:celery")
+    django_output, _ = run(project, "manage.py", "test", "-p", "test_unittest.py")
 
-    assert "8 passed" in told, told
-    assert "System check identified no issues" in told_by_django
-    assert re.search(r"Ran 1 test .*\n\nOK", told_by_django), told_by_django
+    assert "8 passed" in output, output
+    assert "System check identified no issues" in django_output
+    assert re.search(r"Ran 1 test .*\n\nOK", django_output), django_output
 
 
 def test_the_check_names_every_wrong_option_and_a_worker_refuses_to_start(project):
@@ -62,12 +62,12 @@ def test_the_check_names_every_wrong_option_and_a_worker_refuses_to_start(projec
     wrong = tasks.replace('"sku"', '"skew"').replace("bind=True", "lock_ttl=0, bind=True")
     (project / "shop" / "tasks.py").write_text(wrong)
 
-    told, exit_code = run(project, "manage.py", "check")
-    # Celery plays the same check before the worker looks at its tasks.
+    output, exit_code = run(project, "manage.py", "check")
+    # Celery runs the same check before the worker looks at its tasks.
     worker = run(project, "-m", "celery", "-A", "shop", "worker", "--pool", "solo")
 
     assert (exit_code, worker[1]) == (1, 1)
-    assert re.findall(r"E001\) (\w+) of task shop\.tasks\.(\w+)", told) == [
+    assert re.findall(r"E001\) (\w+) of task shop\.tasks\.(\w+)", output) == [
         ("lock_args", "count_stock"),
         ("lock_ttl", "place_order"),
     ]
@@ -75,8 +75,8 @@ def test_the_check_names_every_wrong_option_and_a_worker_refuses_to_start(projec
 
 
 def test_the_check_says_so_if_there_is_no_celery_app(tmp_path):
-    told = run(
+    output = run(
         tmp_path, "-c", "from celery_singleton_lock import apps; print(apps.check_options())"
     )
 
-    assert "celery_singleton_lock.W001" in told[0]
+    assert "celery_singleton_lock.W001" in output[0]

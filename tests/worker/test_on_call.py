@@ -46,10 +46,10 @@ def say(own_settings):
     """Runs ``celery singleton`` in a shell of its own; the exit code and what it says."""
 
     def say(*words, **changed):
-        told = json.dumps({**own_settings, **changed})
+        as_json = json.dumps({**own_settings, **changed})
         done = subprocess.run(
             [sys.executable, "-m", "celery", "-A", "fleet_app", "singleton", *words],
-            env={**os.environ, "PYTHONPATH": SUPPORT, "WORKER_APP_SETTINGS": told},
+            env={**os.environ, "PYTHONPATH": SUPPORT, "WORKER_APP_SETTINGS": as_json},
             capture_output=True,
             text=True,
         )
@@ -74,8 +74,8 @@ def test_why_a_run_does_not_run_is_known_in_each_case(start, say, send, private_
     dead.ready()
     lost = send(fleet_app.bill, "lost", queue="old")
     wait_until(lambda: "has held" in say("why", lost)[1], "it runs")
-    followers = [send(fleet_app.bill, "lost", queue="old") for _ in range(3)]
-    wait_until(lambda: "held back by" in say("why", followers[2])[1], "they wait")
+    waiters = [send(fleet_app.bill, "lost", queue="old") for _ in range(3)]
+    wait_until(lambda: "held back by" in say("why", waiters[2])[1], "they wait")
     start(name="alive", concurrency=4, task_default_queue="celery,old").ready()
 
     # When there is a run for each reason not to run
@@ -107,7 +107,7 @@ def test_why_a_run_does_not_run_is_known_in_each_case(start, say, send, private_
         "expired": r"It has ended: REVOKED",
         "never published": r"nobody has published it under this id",
     }
-    # Then the reason is told
+    # Then the reason is shown
     for kind, reason in reasons.items():
         wait_until(lambda k=kind, r=reason: re.search(r, say("why", ids[k])[1]), kind)
 
@@ -119,10 +119,10 @@ def test_why_a_run_does_not_run_is_known_in_each_case(start, say, send, private_
     assert re.search(
         r"held back by dead@\w+, where it fills no slot\. That worker does not answer"
         r"|the broker delivers the message again in \d+s|held back by alive|has held",
-        say("why", followers[2])[1],
+        say("why", waiters[2])[1],
     )
     wait_until(
-        lambda: "alive" in say("why", followers[2])[1],
+        lambda: "alive" in say("why", waiters[2])[1],
         "the other worker has it",
         timeout=DEADLINE + RETURNS_AFTER,
     )
@@ -171,8 +171,8 @@ def test_doctor_names_each_worker_that_is_set_up_wrongly(start, say, send, wrong
     routes = {"fleet_app.mail": {"queue": "mails"}}
 
     def found():
-        told = json.loads(say("doctor", "--json", "--timeout", "5", task_routes=routes)[1])
-        return told["concerns"] if len(told["setups"]) == 1 + len(wrong) else None
+        found = json.loads(say("doctor", "--json", "--timeout", "5", task_routes=routes)[1])
+        return found["concerns"] if len(found["setups"]) == 1 + len(wrong) else None
 
     concerns = wait_until(found, "all answer")
 

@@ -41,7 +41,7 @@ def test_duplicates_of_a_task_that_outlives_its_ttl_are_all_skipped(
     open_gate(label)
     history.wait_for_ends(label)
 
-    # Then one body ran, and each duplicate was told whose
+    # Then one body ran, and each duplicate learnt whose
     (body,) = history.runs(label)
     assert body.task_id == first.id
     assert body.end - body.start > 1.3 * hold_beyond_ttl.lock_ttl

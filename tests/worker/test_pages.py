@@ -11,7 +11,7 @@ from reader import Reader
 from redis_server import RedisServer
 from servers import redis_or_skip
 
-#: What newcomers read is played by each test command, and of the other pages a sample.
+#: What newcomers read is run by each test command, and of the other pages a sample.
 FIRST_READ = ("README.md", "docs/tutorial/")
 WITH_BLOCKS = [
     pytest.param(name, marks=() if name.startswith(FIRST_READ) else pytest.mark.table)

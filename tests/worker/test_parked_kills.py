@@ -27,12 +27,12 @@ KEYS = 4
 #: Seconds that a body takes.
 BODY = 0.02
 #: Seconds after which Redis delivers the messages of a dead worker again, at least; and more for
-#: each run that waits. After a third of it, who is held back looks for the lock by itself.
+#: each run that waits. After a third of it, a parked run looks for the lock by itself.
 VISIBILITY_TIMEOUT, MORE_FOR_EACH = 10, 0.02
 #: What a run may leave in the store for longer than a ttl: the last fencing token of a bucket, the
 #: mark that it has succeeded, and how often others went before who was in its queue.
 KEPT = (":fencing", ":done:", ":served")
-#: Bytes in the main process for each that it holds back.
+#: Bytes in the main process for each that it has parked.
 MOST_MEMORY = 12_000
 PINGS = 200
 
@@ -65,7 +65,7 @@ def on_redis(given, new_app, locks, name):
     settings = {
         "broker_transport_options": {
             "visibility_timeout": visibility_timeout,
-            # A worker that is killed while it puts messages back bars the others so long.
+            # A worker that is killed while it restores messages bars the others so long.
             "unacked_mutex_expire": 2,
         },
         "singleton_store_url": locks.url(),
@@ -92,10 +92,10 @@ def behind_sentinel(on_redis):
 
 
 @pytest.fixture
-def play(given, name, new_app, launch_worker, history, new_label):
+def run_crowd(given, name, new_app, launch_worker, history, new_label):
     """Has accidents befall a crowd at a place; returns its runs by label, and the crowd."""
 
-    def play(place, **accidents):
+    def run_crowd(place, **accidents):
         settings = {**place.settings, "task_default_queue": name, "result_expires": 3600}
         sender, labels = new_app(**settings), [new_label() for _ in range(KEYS)]
 
@@ -124,19 +124,19 @@ def play(given, name, new_app, launch_worker, history, new_label):
         runs = killer.runs()
         return crowd, [[run for run in runs if run.label == label] for label in labels]
 
-    return play
+    return run_crowd
 
 
 @pytest.mark.parametrize("where", ["on_rabbitmq", "on_redis", "behind_sentinel"])
 def test_nobody_in_a_crowd_is_lost_and_no_two_run_at_once_whatever_is_killed(
-    request, given, play, where
+    request, given, run_crowd, where
 ):
     place = request.getfixturevalue(where)
     accidents = {"worker": given.parked_kills, "broker": given.parked_restarts}
     if where == "behind_sentinel":
         accidents = {"locks": given.parked_restarts}
 
-    crowd, by_label = play(place, **accidents)
+    crowd, by_label = run_crowd(place, **accidents)
 
     # All are done, or it had not ended. What is left of their locks expires:
     def left_behind():
@@ -186,7 +186,7 @@ def test_who_waits_costs_little_memory_and_keeps_nobody_waiting(
     wait_until(lambda: "waits in line" in worker.logs(), "one waits")
     before, memory = [ping() for _ in range(PINGS)], main.memory_full_info().uss
 
-    # When many others want it: with the one above, the long form has all that a worker holds back
+    # When many others want it: with the one above, the long form has all that a worker parks
     results = [send(run_in_line, label) for _ in range(given.parked_at_once - 1)]
     log = f"[{results[-1].id}] waits in line"
     wait_until(lambda: log in worker.logs(), "all wait", timeout=4 * DEADLINE)
@@ -194,7 +194,7 @@ def test_who_waits_costs_little_memory_and_keeps_nobody_waiting(
     # Then each costs little, and others run meanwhile
     each = (main.memory_full_info().uss - memory) / len(results)
     after = [ping() for _ in range(PINGS)]
-    print(f"{given.parked_at_once} held back: {each / 1000:.1f} kB each; an unrelated task takes")
+    print(f"{given.parked_at_once} parked: {each / 1000:.1f} kB each; an unrelated task takes")
     print(f"  before: {figures(before)}\n   after: {figures(after)}")
     assert each < MOST_MEMORY
     open_gate(label)

@@ -56,7 +56,7 @@ def test_a_task_with_a_rate_limit_waits_in_its_queue(waiting, app, history, labe
     assert app.control.rate_limit(run_in_line.name, "100/s", **where)
 
     second = run_in_line.apply_async((label,), queue=worker.worker_queue)
-    wait_until(lambda: f"[{second.id}] goes back to the queue" in worker.logs(), "it goes back")
+    wait_until(lambda: f"[{second.id}] goes back to the queue" in worker.logs(), "it is requeued")
     open_gate(label)
 
     assert [each.get(timeout=DEADLINE) for each in (first, second)] == [label] * 2
@@ -74,10 +74,10 @@ def test_who_waits_does_not_mind_what_becomes_of_the_pool(waiting, app, label):
 
 
 @pytest.mark.matrix
-def test_runs_that_a_dead_worker_held_back_do_not_wait_for_the_visibility_timeout(
+def test_runs_that_a_dead_worker_had_parked_do_not_wait_for_the_visibility_timeout(
     start_worker, kill_settings, broker_server, sender, history, label
 ):
-    # Given runs that are held back, with Redis as the broker and its timeout of an hour
+    # Given runs that are parked, with Redis as the broker and its timeout of an hour
     settings = {**kill_settings, "broker_transport_options": {}}
     start_worker(name="one", concurrency=1, **settings)
     sender.send_task(hold_in_line.name, (label,))
@@ -87,7 +87,7 @@ def test_runs_that_a_dead_worker_held_back_do_not_wait_for_the_visibility_timeou
     with broker_server.client() as client:
         wait_until(
             lambda: client.zcard("unacked_index:held-back") == 20,
-            "Redis knows that they are held back",
+            "Redis knows that they are parked",
         )
 
     # When their worker is killed

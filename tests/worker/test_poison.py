@@ -51,7 +51,7 @@ def die(dead_letters, label):
 def test_runs_that_kill_their_worker_end_as_their_queue_says(
     new_queue, die, history, label, deadly
 ):
-    # Given a queue that takes a message back 3 times
+    # Given a queue that lets a message return 3 times
     queue = new_queue("limited")
 
     sent = die(queue, deadly, f"{queue.name}-dead")
@@ -69,7 +69,7 @@ def test_runs_that_kill_their_worker_end_as_their_queue_says(
 def test_a_run_that_kills_its_process_ends_although_others_use_its_lock(
     new_queue, dead_letters, history, label
 ):
-    # Given a queue that takes a message back 3 times, and a lock that is never free for long
+    # Given a queue that lets a message return 3 times, and a lock that is never free for long
     queue = new_queue("limited")
     assert dead_letters(f"{queue.name}-dead") == 0
     queue.start()

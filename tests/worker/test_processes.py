@@ -84,13 +84,13 @@ def test_a_forked_child_shares_neither_connections_nor_renewal_with_its_parent(p
         )
 
     by_parent, by_child = lock_commands(tap, "worker_app.parent"), lock_commands(tap, "app.child")
-    # one to take it, one to give it back, the rest renewals
+    # one to take it, one to release it, the rest renewals
     assert len(by_parent) >= 4
     assert len(by_child) >= 4
     assert {each.port for each in by_parent}.isdisjoint(each.port for each in by_child)
 
 
-@pytest.mark.parametrize("whose", ["task", "by_hand"])
+@pytest.mark.parametrize("whose", ["task", "manual"])
 def test_a_forked_child_that_unwinds_leaves_its_parents_lock_alone(private_server, whose):
     program = Path(worker_app.__file__).with_name("forked_exit.py")
 
@@ -178,7 +178,7 @@ def locked_server():
         "redis://user:{password}@{locked}/0",
     ],
 )
-def test_a_worker_without_a_usable_store_refuses_to_start_and_tells_no_password(
+def test_a_worker_without_a_usable_store_refuses_to_start_and_prints_no_password(
     launch_worker, locked_server, nowhere, tmp_path, url
 ):
     locked = f"127.0.0.1:{locked_server.port}"
@@ -203,7 +203,7 @@ def test_a_worker_that_cannot_reach_the_redis_it_would_lock_in_names_the_setting
     assert setting in line
 
 
-def test_a_worker_that_starts_tells_no_password(start_worker, locked_server, label):
+def test_a_worker_that_starts_logs_no_password(start_worker, locked_server, label):
     url = f"redis://:{RIGHT_PASSWORD}@127.0.0.1:{locked_server.port}/0"
 
     worker = start_worker(pool="solo", singleton_store_url=url)
@@ -228,13 +228,13 @@ def test_a_worker_whose_locks_are_switched_off_needs_no_store_and_runs_copies_si
     assert "singleton_enabled is False" in worker.logs()
 
 
-def test_a_worker_says_what_will_bite(start_worker):
+def test_a_worker_warns_of_what_will_cause_trouble(start_worker):
     worker = start_worker(pool="prefork")
 
     assert "WARNING/MainProcess] No time limit ends conflict_tasks.duplicate_call" in worker.logs()
 
 
-def test_a_worker_says_nothing_where_nothing_will_bite(start_worker):
+def test_a_worker_says_nothing_where_nothing_will_cause_trouble(start_worker):
     worker = start_worker(pool="prefork", task_time_limit=600)
 
     assert "time limit" not in worker.logs()

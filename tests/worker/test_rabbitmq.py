@@ -94,8 +94,8 @@ def test_a_killed_workers_run_is_redelivered_and_waits_until_the_dead_ones_lock_
     first = first._replace(end=time.monotonic())
     open_gate(label)
 
-    # Then its message goes to the other worker at once, meets the lock, and is not dropped
-    wait_until(lambda: f"[{result.id}] {BACK}" in survivor.logs(), "the copy met the lock")
+    # Then its message goes to the other worker at once, finds the lock, and is not dropped
+    wait_until(lambda: f"[{result.id}] {BACK}" in survivor.logs(), "the copy found the lock held")
     for each in results:
         each.get(timeout=DEADLINE)
     runs = [first, *history.wait_for_ends(label, count=1 + others)[1:]]
@@ -106,7 +106,7 @@ def test_a_killed_workers_run_is_redelivered_and_waits_until_the_dead_ones_lock_
     wait_for_empty_queue(survivor)
 
 
-def test_a_killed_childs_lock_is_free_before_its_message_is_back(
+def test_a_killed_childs_lock_is_free_before_its_message_is_requeued(
     start_workers, send, history, label, wait_for_empty_queue
 ):
     (worker,) = start_workers(app_module="unhurried_app")
@@ -121,7 +121,7 @@ def test_a_killed_childs_lock_is_free_before_its_message_is_back(
     wait_for_empty_queue(worker)
 
 
-def test_a_body_that_sends_its_own_message_back_does_not_meet_its_own_lock(
+def test_a_body_that_requeues_its_own_message_does_not_conflict_with_its_own_lock(
     start_workers, send, history, label, wait_for_empty_queue
 ):
     (worker,) = start_workers(task_acks_late=True)
@@ -162,7 +162,7 @@ def test_runs_that_wait_for_a_lock_let_others_by_and_all_run_in_the_end(
     wait_for_empty_queue(worker)
 
 
-def test_a_message_that_was_put_back_says_what_it_said_before(
+def test_a_requeued_message_says_what_it_said_before(
     start_workers, send, history, label, wait_for_empty_queue
 ):
     (worker,) = start_workers()
@@ -170,11 +170,11 @@ def test_a_message_that_was_put_back_says_what_it_said_before(
     history.wait_for_starts(label)
     expires = datetime.now(timezone.utc) + timedelta(minutes=5)
 
-    told = send(worker, tell_message, label, headers={"mine": 1}, priority=3, expires=expires)
-    wait_until(lambda: f"[{told.id}] waits in line" in worker.logs(), "it waits")
+    reporting = send(worker, tell_message, label, headers={"mine": 1}, priority=3, expires=expires)
+    wait_until(lambda: f"[{reporting.id}] waits in line" in worker.logs(), "it waits")
     open_gate(label)
 
-    headers, priority, expires_then = told.get(timeout=DEADLINE)
+    headers, priority, expires_then = reporting.get(timeout=DEADLINE)
     assert (headers["mine"], priority) == (1, 3)
     assert datetime.fromisoformat(expires_then) == expires
     assert overlaps(history.wait_for_ends(label, count=2)) == 0
@@ -201,11 +201,11 @@ def test_a_run_that_outlives_its_connection_does_not_run_again(
     result = send(worker, hold, label)
     history.wait_for_starts(label)
 
-    # When the connection is lost, a copy comes, meets the lock under its own id, and waits
+    # When the connection is lost, a copy comes, finds the lock under its own id, and waits
     close_connections()
     wait_until(lambda: worker.logs().count(f"[{result.id}] received") > 1, "the copy is there")
     if celery.VERSION >= (5, 7):  # before, it stands in line for the child that runs the first
-        wait_until(lambda: f"[{result.id}] {BACK}" in worker.logs(), "it met the lock")
+        wait_until(lambda: f"[{result.id}] {BACK}" in worker.logs(), "it found the lock held")
     open_gate(label)
 
     # Then it ends without running, since the first one has succeeded
@@ -216,7 +216,7 @@ def test_a_run_that_outlives_its_connection_does_not_run_again(
 
 
 @pytest.mark.by_version
-def test_who_waits_while_the_connection_is_lost_keeps_no_others_away_later(
+def test_a_run_that_waits_while_the_connection_is_lost_blocks_no_others_later(
     start_workers, close_connections, send, app, rabbitmq, history, label
 ):
     # Given more runs that wait than messages may come ahead of their time
@@ -311,7 +311,7 @@ def test_one_update_follows_a_run_and_a_killed_one_comes_again(
     first = send(worker, update, label, 1)
     (run,) = history.wait_for_starts(label)
     *older, newest = [send(worker, update, label, number) for number in range(2, 8)]
-    wait_until(lambda: f"[{newest.id}] {BACK}" in worker.logs(), "it was put back")
+    wait_until(lambda: f"[{newest.id}] {BACK}" in worker.logs(), "it was requeued")
 
     os.kill(run.pid, signal.SIGKILL)
     open_gate(label)

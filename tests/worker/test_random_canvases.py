@@ -25,7 +25,7 @@ LONGEST = 5 * DEADLINE
 
 
 class Sent:
-    """A canvas that was published; each part is made when its name is met."""
+    """A canvas that was published; each part is made when its name is looked up."""
 
     def __init__(self, canvas, policy, duplicate, label, queue):
         self.canvas, self.ids, self._policy = canvas, {}, policy
@@ -33,10 +33,10 @@ class Sent:
         eval(canvas.text, {}, _Names(self)).apply_async(queue=queue)
 
     @property
-    def told(self):
+    def with_errback(self):
         """The parts whose errback has to run; of others it may."""
         has_own = self.canvas.has_errback and self._policy is not SKIP
-        return self.canvas.told | ({DUPLICATE} if has_own else set())
+        return self.canvas.with_errback | ({DUPLICATE} if has_own else set())
 
     def part(self, name):
         signature = self._duplicate if name == DUPLICATE else step.si(self._label, name)
@@ -52,7 +52,7 @@ class Sent:
                 yield f"{name} is {state}"
             if bodies[task_id] != runs:
                 yield f"{name} has run {bodies[task_id]} times"
-            if errbacks[task_id] > 1 or (name in self.told and not errbacks[task_id]):
+            if errbacks[task_id] > 1 or (name in self.with_errback and not errbacks[task_id]):
                 yield f"the errback of {name} has run {errbacks[task_id]} times"
 
 
@@ -100,8 +100,8 @@ def test_every_part_of_any_canvas_with_a_duplicate_comes_to_an_end(
 
     sent = [Sent(each, policy, duplicate, label, worker.worker_queue) for each in canvases]
     if policy is JOIN:
-        met = [f"[{each.ids[DUPLICATE]}] {JOIN.did}" for each in sent]
-        wait_until(lambda: all(text in log() for text in met), "all have met it", LONGEST)
+        joined = [f"[{each.ids[DUPLICATE]}] {JOIN.did}" for each in sent]
+        wait_until(lambda: all(text in log() for text in joined), "all have joined it", LONGEST)
         app.backend.store_result(held.task_id, KeyError(label), states.FAILURE)
     wait_until(lambda: has_done_all(app, worker, redis_server), "the worker has done all", LONGEST)
 

@@ -18,7 +18,7 @@ WORKERS = ("one@shop", "two@shop")
 
 
 class Caller(Reader):
-    _played = 0  # each script gets a file of its own
+    _scripts = 0  # each script gets a file of its own
 
     def saves(self, page, *only):
         for block in blocks(ROOT / "docs" / "how-to" / page):
@@ -29,12 +29,12 @@ class Caller(Reader):
         for name in WORKERS:
             command = f"celery -A recipe_bursts worker --concurrency 2 --hostname {name}"
             self.does(Block("sh", command, 0, None, False))
-        self.plays(f"await_workers{WORKERS}")
+        self.runs(f"await_workers{WORKERS}")
 
-    def plays(self, *calls, of="recipe_bursts"):
-        self._played += 1
+    def runs(self, *calls, of="recipe_bursts"):
+        self._scripts += 1
         text = "\n".join([f"from {of} import *", *calls])
-        self.does(Block("python", text, self._played, None, False))
+        self.does(Block("python", text, self._scripts, None, False))
 
 
 @pytest.fixture
@@ -46,9 +46,9 @@ def caller(tmp_path):
 @pytest.mark.by_version
 def test_the_newest_call_stops_all_others_and_runs_to_its_end(caller):
     caller.saves("replace-the-running-run.md")
-    caller.plays("replace_before_any_worker_starts()")
+    caller.runs("replace_before_any_worker_starts()")
     caller.starts_workers()
-    caller.plays(
+    caller.runs(
         "only_the_newest_early_call_starts()",
         "replace_in_a_burst(1, callers=1)",
         "replace_in_a_burst(2, callers=4)",
@@ -62,19 +62,19 @@ def test_a_chain_has_its_lock_to_its_end_whichever_step_fails_or_retries(caller,
     shop = tmp_path / "shop.py"
     shop.write_text(shop.read_text("utf-8").replace("bind=True", f"bind=True, lock_limit={limit}"))
     caller.starts_workers()
-    caller.plays("chains_in_a_burst(7)", "groups_and_chords_are_refused()")
+    caller.runs("chains_in_a_burst(7)", "groups_and_chords_are_refused()")
 
 
 def test_runs_that_need_two_locks_neither_overlap_nor_deadlock(caller):
     caller.saves("lock-by-hand.md")
     caller.starts_workers()
-    caller.plays("opposite_moves_in_a_burst()")
+    caller.runs("opposite_moves_in_a_burst()")
 
 
 def test_exactly_five_runs_of_each_burst_wait_and_the_others_fail(caller):
     caller.saves("wait-in-line.md")
     caller.starts_workers()
-    caller.plays(*["too_many_in_a_burst()"] * 3)
+    caller.runs(*["too_many_in_a_burst()"] * 3)
 
 
 @pytest.mark.parametrize("web", ["django", "flask", "fastapi"])
@@ -82,4 +82,4 @@ def test_only_staff_see_the_locks_and_nobody_can_change_them(caller, web):
     if web == "django":
         caller.does(Block("sh", "django-admin startproject project .", 0, None, False))
     caller.saves("admin-page.md", "on_call.py", f"{web}_locks.py")
-    caller.plays(f"look_at_the_locks(with_{web}())", of="recipe_visits")
+    caller.runs(f"look_at_the_locks(with_{web}())", of="recipe_visits")

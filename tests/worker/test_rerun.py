@@ -33,15 +33,15 @@ def first(publish, history, label):
     return result
 
 
-def wait_for_put_back(worker, result):
-    wait_until(lambda: f"[{result.id}] goes back to the queue" in worker.logs(), "it went back")
+def wait_for_requeue(worker, result):
+    wait_until(lambda: f"[{result.id}] goes back to the queue" in worker.logs(), "it was requeued")
 
 
 @pytest.mark.parametrize("worker", ["prefork", "threads", "gevent"], indirect=True)
 def test_one_run_follows_with_the_newest_arguments(worker, publish, first, history, label):
     others = [publish(number) for number in range(2, 22)]
     *older, newest = others
-    wait_for_put_back(worker, newest)
+    wait_for_requeue(worker, newest)
 
     open_gate(label)
 
@@ -74,9 +74,9 @@ def test_what_comes_late_although_it_is_older_does_not_undo_the_newer(publish, h
 
 def test_no_update_is_left_out_for_a_newer_one_that_expires(worker, publish, first, label):
     older = publish(2)
-    wait_for_put_back(worker, older)
+    wait_for_requeue(worker, older)
     newer = publish(3, expires=4.0)
-    wait_for_put_back(worker, newer)
+    wait_for_requeue(worker, newer)
     with pytest.raises(TaskRevokedError, match="expired"):
         newer.get(timeout=DEADLINE)
     assert not older.ready()
@@ -90,7 +90,7 @@ def test_no_update_is_left_out_for_a_newer_one_that_expires(worker, publish, fir
 def test_a_newer_update_that_may_expire_and_does_not_is_the_last(worker, publish, first, label):
     older, newer = publish(2), publish(3, expires=600)
     for each in (older, newer):
-        wait_for_put_back(worker, each)
+        wait_for_requeue(worker, each)
 
     open_gate(label)
 
@@ -104,9 +104,9 @@ def test_a_run_that_nobody_published_through_the_task_is_as_new_as_its_arrival(
 ):
     send = {"queue": worker.worker_queue}
     older = app.send_task(update.name, (label, 2), **send)
-    wait_for_put_back(worker, older)
+    wait_for_requeue(worker, older)
     newer = app.send_task(update.name, (label, 3), **send)
-    wait_for_put_back(worker, newer)
+    wait_for_requeue(worker, newer)
     open_gate(label)
 
     assert newer.get(timeout=DEADLINE) == 3
@@ -119,7 +119,7 @@ def test_a_retry_does_not_undo_what_is_newer(worker, publish, history, label):
     retried = publish(1, update_with_retry)
     history.wait_for_starts(label)
     newer = publish(2, update_with_retry)
-    wait_for_put_back(worker, newer)
+    wait_for_requeue(worker, newer)
     open_gate(label)
 
     assert newer.get(timeout=DEADLINE) == 2
@@ -136,9 +136,9 @@ def test_a_retry_that_nothing_newer_came_before_is_run(publish, label):
 
 def test_tasks_that_share_a_lock_follow_each_for_itself(worker, publish, first, history, label):
     theirs = [publish(number, update_too) for number in (2, 3)]
-    wait_for_put_back(worker, theirs[1])
+    wait_for_requeue(worker, theirs[1])
     ours = publish(4)
-    wait_for_put_back(worker, ours)
+    wait_for_requeue(worker, ours)
 
     open_gate(label)
 
@@ -149,7 +149,7 @@ def test_tasks_that_share_a_lock_follow_each_for_itself(worker, publish, first, 
     assert [each.task_id for each in history.runs(label)] == [first.id, theirs[1].id, ours.id]
 
 
-def test_steps_after_one_that_was_left_out_are_told(worker, publish, first, label):
+def test_steps_after_one_that_was_left_out_get_an_outcome(worker, publish, first, label):
     queue = worker.worker_queue
     left_out = chain(update.si(label, 2).set(queue=queue), collect.si([]).set(queue=queue))()
     newer = publish(3)
@@ -165,7 +165,7 @@ def test_who_is_killed_is_run_again_and_the_newest_is_last(
     worker, publish, first, history, label, whom
 ):
     newest = publish(2)
-    wait_for_put_back(worker, newest)
+    wait_for_requeue(worker, newest)
     (run,) = history.runs(label)
     os.kill(run.pid, signal.SIGKILL)
     if whom == "the newest":
@@ -181,7 +181,7 @@ def test_who_is_killed_is_run_again_and_the_newest_is_last(
 
 def test_a_revoked_follow_up_keeps_nobody_out(worker, publish, first, held_locks, label):
     follow_up = publish(2)
-    wait_for_put_back(worker, follow_up)
+    wait_for_requeue(worker, follow_up)
 
     follow_up.revoke()
     open_gate(label)

@@ -29,7 +29,7 @@ class Updates:
     Args:
         seed: For the length of the bursts.
         publish: Called with the number of each; returns its result.
-        runs: Tells what the bodies wrote down.
+        runs: Returns what the bodies wrote down.
     """
 
     def __init__(self, seed, publish, runs):
@@ -84,7 +84,7 @@ def test_the_newest_update_is_there_whatever_was_killed(
         label = new_label()
         updates = Updates(seed, partial(task.delay, label), partial(history.runs, label))
         killer = Killer(workers, broker, updates)
-        play(seed, given, updates, killer)
+        run_bursts(seed, given, updates, killer)
 
         runs = killer.runs()
         cut_short = [each for each in updates.runs() if not each.is_over]
@@ -99,7 +99,7 @@ def test_the_newest_update_is_there_whatever_was_killed(
         assert hits
 
 
-def play(seed, given, updates, killer):
+def run_bursts(seed, given, updates, killer):
     """Publish all of them while the plan is carried out, and let what is left be done."""
     of_workers = given.rerun_kills // 5
     steps = plan(seed, given.rerun_kills - of_workers, of_workers)

@@ -54,9 +54,7 @@ def kept_for(client, key):
     return now[0] + now[1] / 1e6 + left / 1e3 - int(since) / 1e6
 
 
-def test_the_next_call_after_get_runs_although_the_lock_is_not_given_back_yet(
-    worker, history, label
-):
+def test_the_next_call_after_get_runs_although_the_lock_is_not_released_yet(worker, history, label):
     for _ in range(3):
         assert leave_slowly.apply_async((label,), queue=worker.worker_queue).get(timeout=DEADLINE)
 
@@ -169,7 +167,7 @@ def test_a_redelivered_copy_of_any_other_run_does(app, history, label, state):
     assert len(history.runs(label)) == 1
 
 
-def test_a_copy_looks_for_that_success_with_the_lock_in_hand(
+def test_a_copy_looks_for_that_success_while_it_holds_the_lock(
     app, history, label, held_locks, monkeypatch
 ):
     # Given a first copy that succeeds while the second one asks for its lock
@@ -317,7 +315,7 @@ def test_nobody_gets_in_before_a_retry_that_holds_the_lock(worker, history, labe
         run_or_fail.apply_async((label,), queue=worker.worker_queue).get(timeout=DEADLINE)
 
     assert caught.value.holder.task_id == result.id
-    # When the last retry is used up, the promise is taken back.
+    # When the last retry is used up, the promise is withdrawn.
     with pytest.raises(MaxRetriesExceededError):
         result.get(timeout=DEADLINE)
     wait_until(lambda: not held_locks(), "the lock is gone")

@@ -154,7 +154,7 @@ def test_a_retry_that_does_not_end_the_body_keeps_it_after_that(publish, history
     history.wait_for_ends(label, count=2)
 
 
-def test_a_killed_child_gives_it_back(publish, history, label, is_free):
+def test_a_killed_child_releases_it(publish, history, label, is_free):
     first = publish(hold_once)
     (run,) = history.wait_for_starts(label)
 
@@ -182,7 +182,7 @@ def test_a_killed_child_whose_message_comes_again_keeps_it(publish, history, lab
 @pytest.mark.parametrize(
     "task", [pytest.param(each, id=name) for name, each in REFUSE_ONCE.items()]
 )
-def test_a_run_that_another_hook_refuses_gives_it_back(publish, is_free, task):
+def test_a_run_that_another_hook_refuses_releases_it(publish, is_free, task):
     publish(task)
 
     wait_until(is_free(task), "it is free")
@@ -204,7 +204,7 @@ def test_a_retry_with_another_lock_keeps_that_and_not_its_own(publish, history, 
     assert first.get(timeout=DEADLINE) in (label, other)  # both of its attempts succeed
 
 
-def test_one_that_has_waited_too_long_gives_it_back(publish, history, label, is_free):
+def test_one_that_has_waited_too_long_releases_it(publish, history, label, is_free):
     publish(hold_one_ahead_impatiently)
     history.wait_for_starts(label)
     second = publish(hold_one_ahead_impatiently)
@@ -295,7 +295,7 @@ def test_a_call_that_is_revoked_long_before_it_is_due_is_published_anew(
 
 
 @pytest.mark.parametrize("task", [hold_once, hold_one_ahead])
-def test_a_revoked_message_gives_it_back(worker, publish, is_free, task):
+def test_a_revoked_message_releases_it(worker, publish, is_free, task):
     first = publish(task, countdown=4)
     # A worker that has received messages also listens to what revokes them.
     wait_until(lambda: f"[{first.id}] received" in worker.logs(), "it has arrived")
@@ -307,7 +307,7 @@ def test_a_revoked_message_gives_it_back(worker, publish, is_free, task):
     wait_until(is_free(task), "it is free")
 
 
-def test_an_expired_message_gives_it_back(publish, is_free):
+def test_an_expired_message_releases_it(publish, is_free):
     first = publish(hold_once, countdown=1.5, expires=1)
 
     with pytest.raises(TaskRevokedError):
@@ -315,7 +315,7 @@ def test_an_expired_message_gives_it_back(publish, is_free):
     wait_until(is_free(hold_once), "it is free")
 
 
-def test_a_revoked_retry_gives_it_back(publish, is_free):
+def test_a_revoked_retry_releases_it(publish, is_free):
     first = publish(retry_after_gate)
     wait_until(lambda: first.state == states.RETRY, "it waits for its retry")
 
@@ -324,7 +324,7 @@ def test_a_revoked_retry_gives_it_back(publish, is_free):
     wait_until(is_free(retry_after_gate), "it is free")
 
 
-def test_a_message_that_no_worker_knows_gives_it_back(app, worker, label, is_free):
+def test_a_message_that_no_worker_knows_releases_it(app, worker, label, is_free):
     key = key_of(hold_once, label)
     AppLocks.of(app).store.reserve(key, Claimant("gone", "publisher", 1), 60.0)
 
@@ -344,7 +344,7 @@ def test_a_purged_message_is_waited_for_until_its_reservation_ends(app, label, i
     wait_until(is_free(hold_once_briefly_reserved), "it is over")
 
 
-def test_a_broker_that_cannot_be_reached_gives_it_back(new_app, nowhere, label, is_free):
+def test_a_broker_that_cannot_be_reached_releases_it(new_app, nowhere, label, is_free):
     app = new_app(broker_url=f"redis://{nowhere}/0", task_publish_retry=False)
 
     with pytest.raises(OperationalError):
@@ -363,7 +363,7 @@ def impatient_app(request, new_app, broker_proxy):
     )
 
 
-def test_a_broker_that_is_gone_by_now_gives_it_back(
+def test_a_broker_that_is_gone_by_now_releases_it(
     impatient_app, broker_proxy, new_label, label, is_free
 ):
     task = bound_to(impatient_app, hold_once_briefly_reserved)
@@ -376,7 +376,7 @@ def test_a_broker_that_is_gone_by_now_gives_it_back(
     assert is_free(hold_once)()
 
 
-def test_a_publish_without_an_answer_gives_it_back(impatient_app, broker_proxy, label, is_free):
+def test_a_publish_without_an_answer_releases_it(impatient_app, broker_proxy, label, is_free):
     task = bound_to(impatient_app, hold_once)
     broker_proxy.lose_replies(once=True, names={"LPUSH"})
 
@@ -389,7 +389,7 @@ def test_a_publish_without_an_answer_gives_it_back(impatient_app, broker_proxy, 
 # settled at start --------------------------------------------------------------------------------
 
 
-def test_members_of_a_chord_are_published_and_told(publish, worker, history, label):
+def test_members_of_a_chord_are_published_and_get_an_outcome(publish, worker, history, label):
     publish(hold_once)
     history.wait_for_starts(label)
 
@@ -406,7 +406,7 @@ def test_members_of_a_group_run_where_nothing_is_reserved(worker, history, label
 
     result = members.apply_async()
     history.wait_for_starts(label)
-    wait_until(lambda: sum(each.ready() for each in result) == 2, "the others are told")
+    wait_until(lambda: sum(each.ready() for each in result) == 2, "the others have an outcome")
     open_gate(label)
 
     outcomes = [each.get(timeout=DEADLINE, propagate=False) for each in result]
@@ -414,7 +414,7 @@ def test_members_of_a_group_run_where_nothing_is_reserved(worker, history, label
     assert sum(isinstance(each, DuplicateTaskError) for each in outcomes) == 2
 
 
-def test_who_does_not_call_the_task_meets_what_is_reserved(app, worker, publish, label):
+def test_who_does_not_call_the_task_finds_what_is_reserved(app, worker, publish, label):
     first = publish(hold_once, countdown=3)
 
     bypassing = app.send_task(hold_once.name, (label,), queue=worker.worker_queue)
@@ -426,7 +426,7 @@ def test_who_does_not_call_the_task_meets_what_is_reserved(app, worker, publish,
     assert first.get(timeout=DEADLINE) == label
 
 
-def test_what_an_older_release_reserved_is_given_back_at_the_start(app, worker, history, label):
+def test_what_an_older_release_reserved_is_released_at_the_start(app, worker, history, label):
     for bucket in (0, 1):  # one is not the lock's own
         key = f"singleton:{{{bucket}}}:1:worker_app.older:{label}"
         task_id = f"{label}-{bucket}"

@@ -1,4 +1,4 @@
-"""What becomes of a run that meets a held lock, and what its callers and monitors see (R6)."""
+"""What becomes of a run that finds its lock held, and what its callers and monitors see (R6)."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def holder(worker, history, label):
 
 
 def wait_for_requeue(worker, result):
-    wait_until(lambda: f"[{result.id}] waits in line" in worker.logs(), "the run was put back")
+    wait_until(lambda: f"[{result.id}] waits in line" in worker.logs(), "the run was requeued")
 
 
 @pytest.fixture(params=["json", "pickle"])
@@ -39,7 +39,7 @@ def sender_and_worker(request, new_app, start_worker):
     return new_app(**own), start_worker(pool="threads", **own)
 
 
-def test_the_caller_of_a_skipped_run_is_told_who_holds_the_lock(sender_and_worker, history, label):
+def test_the_caller_of_a_skipped_run_learns_who_holds_the_lock(sender_and_worker, history, label):
     sender, worker = sender_and_worker
     holder = sender.send_task(hold.name, (label,), queue=worker.worker_queue)
     history.wait_for_starts(label)
@@ -77,7 +77,7 @@ def test_a_run_that_fails_on_conflict_says_so_and_its_errback_runs(
 def test_every_requeued_run_runs_once_with_its_own_id_and_all_its_retries(
     worker, history, holder, label
 ):
-    # Given ten contenders that all met the lock
+    # Given ten runs that all found the lock held
     contenders = [
         run_later.apply_async((label, number), queue=worker.worker_queue) for number in range(10)
     ]

@@ -39,13 +39,13 @@ def publish_in_any_case(task, label, send):
     return task.apply_async((label,), task_id=f"own-{label}", **send).get(timeout=DEADLINE)
 
 
-def lock_by_hand(task, label, send):
+def lock_manually(task, label, send):
     with task.lock(label):
         return True
 
 
 @pytest.mark.parametrize("is_stored", [True, False], ids=["", "nothing is stored"])
-@pytest.mark.parametrize("again", [publish_again, publish_in_any_case, lock_by_hand])
+@pytest.mark.parametrize("again", [publish_again, publish_in_any_case, lock_manually])
 def test_what_was_reserved_for_a_run_that_has_ended_is_free(
     worker, private_server, new_task, history, label, again, is_stored
 ):
@@ -76,7 +76,7 @@ def test_who_waits_in_line_does_not_wait_for_a_run_that_has_ended(
     second = task.apply_async((label,), task_id=f"own-{label}", **send)
     worker.wait_for_log(f"[{second.id}] waits in line")
 
-    # When the first one ends, and Redis does not hear of it
+    # When the first one ends, and Redis does not learn of it
     private_server.kill()
     open_gate(label)
     assert first.get(timeout=DEADLINE) == label

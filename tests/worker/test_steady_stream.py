@@ -18,7 +18,7 @@ BEFORE = 4
 
 @pytest.fixture
 def stream(worker_with_many_slots, history, held_locks, label):
-    """Begins a stream of newcomers that ends with the test; tells who of them was sent when."""
+    """Begins a stream of newcomers that ends with the test; returns who of them was sent when."""
     queue, is_over, threads = worker_with_many_slots.worker_queue, threading.Event(), []
     all_will_run = {}
 

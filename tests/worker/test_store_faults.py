@@ -1,4 +1,4 @@
-"""R7: in whatever way a Redis fails, a run that meets it at its start is run once it is back."""
+"""R7: in whatever way a Redis fails, a run that hits it at its start is run once it is back."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from worker_app import add, hold, hold_with_short_ttl, open_gate, run, run_late
 
 pytestmark = pytest.mark.table
 
-AWAY = "runs go back to their queue"
+OUTAGE_WARNING = "runs go back to their queue"
 PROCESSES = 2
 
 
@@ -158,7 +158,7 @@ def healed(proxies):
 
 
 @pytest.fixture(scope="module")
-def locks_away(launch, own_server, new_proxy):
+def locks_down(launch, own_server, new_proxy):
     """A worker whose locks are in a Redis of their own."""
     site = Site(own_server, new_proxy())
     url = site.store.url(2) + "?socket_timeout=2"
@@ -179,7 +179,7 @@ def worker_of_one_redis(launch, own_server, new_proxy):
 
 
 @pytest.fixture
-def all_away(worker_of_one_redis):
+def all_down(worker_of_one_redis):
     """The same, with no message of an earlier test in its hands.
 
     It would not survive the loss of its broker: a message that it is about to reject ends it.
@@ -201,10 +201,10 @@ def has_nothing_left(worker, site, log):
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-def test_runs_that_meet_a_failure_of_the_store_go_back_to_their_queue_until_it_is_over(
-    locks_away, new_log, history, new_label, fault
+def test_runs_that_hit_a_failure_of_the_store_are_requeued_until_it_is_over(
+    locks_down, new_log, history, new_label, fault
 ):
-    site, worker = locks_away
+    site, worker = locks_down
     log = new_log(worker)
     labels = [new_label() for _ in range(6)]
     site.fail(FAULTS[fault])
@@ -215,11 +215,11 @@ def test_runs_that_meet_a_failure_of_the_store_go_back_to_their_queue_until_it_i
             for task, label in zip([run, run_late] * 3, labels, strict=True)
         ]
 
-        def puts_back():
+        def requeues():
             return log().count("ignored")
 
-        wait_until(lambda: puts_back() >= 12, "each was put back about twice")
-        asked, ignored = len(site.store.asked), puts_back()
+        wait_until(lambda: requeues() >= 12, "each was requeued about twice")
+        asked, ignored = len(site.store.asked), requeues()
         assert history.runs(*labels) == []
     finally:
         site.recover(FAULTS[fault])
@@ -229,15 +229,15 @@ def test_runs_that_meet_a_failure_of_the_store_go_back_to_their_queue_until_it_i
     runs = history.runs(*labels)
     assert sorted(each.label for each in runs) == sorted(labels), "each ran once"
     assert {each.retries for each in runs} == {0}
-    assert 1 <= log().count(AWAY) <= PROCESSES, "one warning per outage and process"
+    assert 1 <= log().count(OUTAGE_WARNING) <= PROCESSES, "one warning per outage and process"
     assert 1 <= log().count("answers again") <= PROCESSES
     assert not re.findall("WARNING.* expires by itself", log()), "no run had one"
     assert asked <= 4 * (ignored + PROCESSES), "no busy loop"
 
 
-def test_the_main_loop_does_not_wait_for_a_store_that_hangs(locks_away, app, new_log, label):
+def test_the_main_loop_does_not_wait_for_a_store_that_hangs(locks_down, app, new_log, label):
     # Given a hundred messages that have expired, and for which something was reserved
-    site, worker = locks_away
+    site, worker = locks_down
     log, queue = new_log(worker), worker.worker_queue
     site.fail(FAULTS["silent"])
     for number in range(100):
@@ -257,9 +257,9 @@ def test_the_main_loop_does_not_wait_for_a_store_that_hangs(locks_away, app, new
 
 @pytest.mark.parametrize(("fault", "task"), BROKER_FAULTS)
 def test_with_the_broker_in_the_same_redis_they_wait_in_their_slots(
-    app, all_away, new_log, history, new_label, fault, task
+    app, all_down, new_log, history, new_label, fault, task
 ):
-    site, worker = all_away
+    site, worker = all_down
     log = new_log(worker)
     label = new_label()
     # Given a run that has asked, and has no answer yet
@@ -271,7 +271,7 @@ def test_with_the_broker_in_the_same_redis_they_wait_in_their_slots(
         site.wait_for_acknowledgement(worker.worker_queue, result.id)
     site.fail(FAULTS[fault])
     try:
-        wait_until(lambda: AWAY in log(), "it knows")
+        wait_until(lambda: OUTAGE_WARNING in log(), "it knows")
         if fault != "silent":
             wait_until(lambda: "cannot go back" in log(), "it waits")
         assert history.runs(label) == []
@@ -283,13 +283,13 @@ def test_with_the_broker_in_the_same_redis_they_wait_in_their_slots(
     wait_until(lambda: not site.locks(), "no lock is left")
     runs = history.runs(label)
     assert [each.retries for each in runs] == [0]
-    assert log().count(AWAY) == 1, "one warning per outage"
+    assert log().count(OUTAGE_WARNING) == 1, "one warning per outage"
 
 
 def test_a_key_that_is_no_lock_is_named_and_its_run_waits_until_somebody_removes_it(
-    locks_away, new_log, history, label
+    locks_down, new_log, history, label
 ):
-    site, worker = locks_away
+    site, worker = locks_down
     log = new_log(worker)
     first = hold.apply_async((label,), queue=worker.worker_queue)
     (lock,) = wait_until(site.locks, "the lock is taken")
@@ -298,8 +298,8 @@ def test_a_key_that_is_no_lock_is_named_and_its_run_waits_until_somebody_removes
     wait_until(lambda: not site.locks(), "the lock is gone")
     site.client(2).set(lock, "somebody else's data")
     second = hold.apply_async((label,), queue=worker.worker_queue)
-    wait_until(lambda: AWAY in log(), "it says that it waits")
-    (line,) = [line for line in log().splitlines() if AWAY in line]
+    wait_until(lambda: OUTAGE_WARNING in log(), "it says that it waits")
+    (line,) = [line for line in log().splitlines() if OUTAGE_WARNING in line]
     assert "WRONGTYPE" in line
     assert line.endswith(lock)
 
@@ -309,11 +309,11 @@ def test_a_key_that_is_no_lock_is_named_and_its_run_waits_until_somebody_removes
     assert len(history.runs(label)) == 2
 
 
-def test_copies_of_one_message_that_meet_a_failure_do_not_overlap(
-    app, all_away, new_log, history, label
+def test_copies_of_one_message_that_hit_a_failure_do_not_overlap(
+    app, all_down, new_log, history, label
 ):
     # Given a run that has asked, and a broker that delivers its message again meanwhile
-    site, worker = all_away
+    site, worker = all_down
     log = new_log(worker)
     site.store.freeze()
     with app.connection(site.server.url()) as connection:
@@ -324,7 +324,7 @@ def test_copies_of_one_message_that_meet_a_failure_do_not_overlap(
     site.broker.heal()
     wait_until(lambda: log().count("received") >= 2, "it has come again")
     site.store.refuse()
-    wait_until(lambda: log().count("ignored") >= 4, "both were put back")
+    wait_until(lambda: log().count("ignored") >= 4, "both were requeued")
 
     site.store.heal()
 
@@ -336,10 +336,10 @@ def test_copies_of_one_message_that_meet_a_failure_do_not_overlap(
     assert len(runs) in (1, 2)
 
 
-def test_a_run_that_never_heard_of_its_lock_gets_the_same_one_when_it_asks_again(
-    app, all_away, new_log, history, label
+def test_a_run_whose_grant_got_lost_gets_the_same_lock_when_it_asks_again(
+    app, all_down, new_log, history, label
 ):
-    site, worker = all_away
+    site, worker = all_down
     log = new_log(worker)
     site.store.freeze()
     with app.connection(site.server.url()) as connection:
@@ -362,17 +362,17 @@ def test_a_run_that_never_heard_of_its_lock_gets_the_same_one_when_it_asks_again
     wait_until(lambda: not site.locks(), "no lock is left")
 
 
-def test_a_run_that_never_heard_of_its_lock_and_went_back_runs_when_the_ttl_is_over(
-    locks_away, new_log, history, label
+def test_a_run_whose_grant_got_lost_and_that_was_requeued_runs_when_the_ttl_is_over(
+    locks_down, new_log, history, label
 ):
-    site, worker = locks_away
+    site, worker = locks_down
     log = new_log(worker)
     open_gate(label)
     site.store.lose_replies(once=True)
     result = hold_with_short_ttl.apply_async((label,), queue=worker.worker_queue)
     (lock,) = wait_until(site.locks, "the lock is taken")
     taken = site.client(2).hgetall(lock)
-    wait_until(lambda: "ignored" in log(), "it went back")
+    wait_until(lambda: "ignored" in log(), "it was requeued")
     assert site.locks() == [lock]
 
     site.store.heal()
@@ -385,9 +385,9 @@ def test_a_run_that_never_heard_of_its_lock_and_went_back_runs_when_the_ttl_is_o
 
 @pytest.mark.parametrize("fault", ["refused", "silent", "loading"])
 def test_a_body_outlives_a_failure_that_is_shorter_than_its_ttl(
-    locks_away, new_log, history, label, fault
+    locks_down, new_log, history, label, fault
 ):
-    site, worker = locks_away
+    site, worker = locks_down
     log = new_log(worker)
     result = hold_with_short_ttl.apply_async((label,), queue=worker.worker_queue)
     (running,) = history.wait_for_starts(label)
@@ -409,9 +409,9 @@ def test_a_body_outlives_a_failure_that_is_shorter_than_its_ttl(
 
 
 def test_a_release_that_the_store_does_not_answer_leaves_the_lock_to_its_ttl(
-    locks_away, new_log, history, label
+    locks_down, new_log, history, label
 ):
-    site, worker = locks_away
+    site, worker = locks_down
     log = new_log(worker)
     result = hold_with_short_ttl.apply_async((label,), queue=worker.worker_queue)
     history.wait_for_starts(label)
@@ -428,7 +428,7 @@ def test_a_release_that_the_store_does_not_answer_leaves_the_lock_to_its_ttl(
     wait_until(lambda: not site.locks(), "the lock is gone", timeout=DEADLINE)
 
 
-def test_a_worker_that_stops_while_the_store_is_away_leaves_its_runs_in_their_queue(
+def test_a_worker_that_stops_while_the_store_is_down_leaves_its_runs_in_their_queue(
     start_worker, own_server, new_proxy, redis_server, history, new_label
 ):
     # Given an early and a late acknowledged run that have asked, and have no answer yet
@@ -444,7 +444,7 @@ def test_a_worker_that_stops_while_the_store_is_away_leaves_its_runs_in_their_qu
     worker.container.kill("SIGTERM")
 
     assert worker.container.wait_for_exit() == 0
-    assert worker.logs().index("Warm shutdown") < worker.logs().index(AWAY)
+    assert worker.logs().index("Warm shutdown") < worker.logs().index(OUTAGE_WARNING)
     with redis_server.client() as client:
         assert client.llen(worker.worker_queue) == 2
     assert "is lost" not in worker.logs()
@@ -457,7 +457,7 @@ def test_a_worker_that_stops_while_the_store_is_away_leaves_its_runs_in_their_qu
     assert len(history.runs(*labels)) == 2
 
 
-def test_a_worker_that_stops_while_both_are_away_leaves_a_late_acknowledged_run_with_the_broker(
+def test_a_worker_that_stops_while_both_are_down_leaves_a_late_acknowledged_run_with_the_broker(
     app, start_worker, own_server, new_proxy, history, label
 ):
     site = Site(own_server, new_proxy(), new_proxy())

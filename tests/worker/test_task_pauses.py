@@ -32,7 +32,7 @@ def test_a_paused_task_waits_through_a_restart_and_then_all_runs_start(
             f"{task.name} meets the pause",
         )
 
-    # Given a pause that a retry and a reserved run have met
+    # Given a pause that a retry and a reserved run have run into
     worker, results = start_worker(include=["paused_tasks"]), {}
     call(pause_and_retry)
     call(reserved)

@@ -85,7 +85,7 @@ def test_a_run_waits_for_a_held_lock_but_not_for_long(app):
     assert value(result) == 7
 
 
-def test_a_run_that_loses_its_lock_hears_of_it(app):
+def test_a_run_that_loses_its_lock_notices(app):
     with pytest.raises(LeaseLostError):
         value(app.tasks["lose"].delay(7))
 

@@ -97,7 +97,7 @@ def test_no_time_limit_counts_while_a_run_waits(worker, new_log, history, label)
     assert waiting.get(timeout=DEADLINE) == label
 
 
-def test_a_run_that_has_given_its_lock_back_may_publish_its_own_successor(worker, history, label):
+def test_a_run_that_has_released_its_lock_may_publish_its_own_successor(worker, history, label):
     first = hand_on.apply_async((label,), queue=worker.worker_queue)
 
     both = history.wait_for_starts(label, count=2)  # although the first goes on
@@ -130,7 +130,7 @@ def test_a_waiting_run_that_is_revoked_leaves_the_line(start_worker, new_log, hi
 @pytest.mark.by_version
 @pytest.mark.parametrize("task", [run_in_line, run_in_line_late])
 @pytest.mark.parametrize("pool", ["prefork", "threads", "solo"])
-def test_a_warm_shutdown_sends_waiting_runs_back_to_their_queue(
+def test_a_warm_shutdown_requeues_waiting_runs(
     start_worker, shared_worker, new_log, history, label, pool, task
 ):
     # Given a run that waits for a lock of another worker
@@ -142,7 +142,7 @@ def test_a_warm_shutdown_sends_waiting_runs_back_to_their_queue(
     waiting = task.apply_async((label,), queue=worker.worker_queue)
     stands_in_line(log, waiting)
 
-    # When its worker is told to stop, it does so although the lock is held
+    # When its worker is asked to stop, it does so although the lock is held
     os.kill(worker.container.process.pid, signal.SIGTERM)
     worker.container.wait_for_exit()
 
@@ -165,7 +165,7 @@ def test_nobody_waits_in_a_slot_for_a_lock_that_is_kept_for_a_retry(
     wait_until(lambda: retrying.state == states.RETRY, "the lock is kept for its retry")
 
     waiting = run_in_line.apply_async((label,), queue=worker.worker_queue)
-    wait_until(lambda: f"[{waiting.id}] waits in line" in log(), "it goes back")
+    wait_until(lambda: f"[{waiting.id}] waits in line" in log(), "it is requeued")
 
     wait_until(retrying.ready, "the retry has had its slot")
     assert waiting.get(timeout=DEADLINE) == label
@@ -173,7 +173,7 @@ def test_nobody_waits_in_a_slot_for_a_lock_that_is_kept_for_a_retry(
     assert [each.task_id for each in runs] == [retrying.id, retrying.id, waiting.id]
 
 
-def test_a_lock_that_turns_to_be_kept_for_a_retry_sends_those_who_wait_back(
+def test_waiting_runs_are_requeued_once_their_lock_is_kept_for_a_retry(
     start_worker, new_log, history, label
 ):
     # Given two slots, one for a run that will retry, and one for a run that waits for it
@@ -187,7 +187,7 @@ def test_a_lock_that_turns_to_be_kept_for_a_retry_sends_those_who_wait_back(
     open_gate(label)
 
     for each in waiting:
-        wait_until(lambda each=each: f"[{each.id}] waits in line" in log(), "it goes back")
+        wait_until(lambda each=each: f"[{each.id}] waits in line" in log(), "it is requeued")
     assert [each.get(timeout=DEADLINE) for each in waiting] == [label] * 2
     assert retrying.get(timeout=DEADLINE) == label
     runs = history.wait_for_ends(label, count=4)

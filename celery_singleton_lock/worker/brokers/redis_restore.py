@@ -210,8 +210,7 @@ class EarlyReturn:
 
     def _update(self, new: Collection[str], gone: Collection[str]) -> Any:
         update = self._client.register_script(_UPDATE)
-        # In one script call as a rule. The last one's answer counts, because all is renewed by
-        # then.
+        # Usually one script call. The last one's answer counts, because all is renewed by then.
         for entered, removed in zip_longest(_in_parts(new) or [[]], _in_parts(gone), fillvalue=()):
             args: list[Any] = [LIST_LIVES, RETURNS_AFTER, len(entered), *entered, *removed]
             lapsed_until = update([self._list], args)

@@ -1,4 +1,4 @@
-"""The workers' app, in a worker that holds back only a few runs."""
+"""The workers' app, in a worker that parks only a few runs."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """A program that publishes, and reads results, with the release that ``PYTHONPATH`` names.
 
-It does what each line tells it, and answers with a line. Both are JSON. See callers.py.
+It does what each line says, and answers with a line. Both are JSON. See callers.py.
 """
 
 from __future__ import annotations

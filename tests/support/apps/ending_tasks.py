@@ -116,7 +116,7 @@ def _is_first(label: str) -> bool:
 
 @contextmanager
 def _lingering() -> Iterator[None]:
-    """Keeps a body that has sent itself again, so that the new message meets the old lock."""
+    """Delays a body that has sent itself again, so that the new message finds the old lock."""
     try:
         yield
     finally:

@@ -1,6 +1,6 @@
 """A program that forks a child that unwinds; exits 0 if the lock outlived the child.
 
-Usage: ``python forked_exit.py STORE_URL task|by_hand``: the lock of a body, or one taken by hand.
+Usage: ``python forked_exit.py STORE_URL task|manual``: the lock of a body, or a manual one.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ def parent(self):
     return store_from_url(app.conf.singleton_store_url, "the test").holder(self.lease.key) is None
 
 
-def by_hand():
-    taken = lock(app, "by_hand")
+def manual():
+    taken = lock(app, "manual")
     with taken:
         pid = os.fork()
         if pid == 0:
@@ -37,4 +37,4 @@ def by_hand():
 
 if __name__ == "__main__":
     app.conf.singleton_store_url = sys.argv[1]
-    sys.exit(by_hand() if sys.argv[2] == "by_hand" else parent.apply(throw=True).get())
+    sys.exit(manual() if sys.argv[2] == "manual" else parent.apply(throw=True).get())

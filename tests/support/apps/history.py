@@ -18,7 +18,7 @@ from waiting import wait_until
 
 PREFIX = "worker_app:history:"
 EFFECTS = "worker_app:effects:"
-#: Seconds that a history is kept: in a Redis that is not ours, nothing stays behind.
+#: Seconds that a history is stored: in a Redis that is not ours, nothing stays behind.
 KEPT_FOR = 3600
 
 

@@ -172,14 +172,14 @@ def fail_twice(self, label, number):
 
 
 @app.task(bind=True, lock_name="worker_app.bound")
-def tell_token(self, label):
+def return_token(self, label):
     """Shares its locks with ``bound``."""
     return self.lease.fencing_token
 
 
 @app.task(base=Task)
 def call_directly(label):
-    return tell_token(label)
+    return return_token(label)
 
 
 @app.task(base=Task)

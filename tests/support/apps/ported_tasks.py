@@ -19,7 +19,7 @@ class OnceTask(SingletonTask):
 
 
 def ported(name, base=OnceTask, **options):
-    """One example. Its name is also its lock's, and tells the tests' fixtures whose that is."""
+    """One example. Its name is also its lock's, and shows the tests' fixtures whose that is."""
     return task(base=base, bind=True, name=f"worker_app.ported.{name}", **options)
 
 

@@ -73,7 +73,7 @@ def replace_in_a_burst(video, callers):
 
 
 def replace_before_any_worker_starts():
-    """No worker hears the revokes, and a slow caller publishes its outdated call last."""
+    """No worker receives the revokes, and a slow caller publishes its outdated call last."""
     publish = shop.render.apply_async
 
     def overtaken(*args, **options):

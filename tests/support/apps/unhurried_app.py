@@ -1,6 +1,6 @@
 """The app of the worker tests, with a main process that waits for the lock store for long.
 
-By default it sends the message of a dead run back after a tenth of a second, released or not.
+By default it requeues the message of a dead run after a tenth of a second, released or not.
 """
 
 from __future__ import annotations

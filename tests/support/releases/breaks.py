@@ -1,4 +1,4 @@
-"""What programs that were written for an earlier release meet in this one; see ``surface.py``."""
+"""What programs that were written for an earlier release find in this one; see ``surface.py``."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ class Fact(NamedTuple):
     Attributes:
         name: What it is about.
         call: The parameters, if it can be called.
-        value: What is always the same, if that is told.
+        value: What is always the same, if that is recorded.
     """
 
     name: str
@@ -40,19 +40,21 @@ def breaks(before: Iterable[str], now: Iterable[str]) -> list[str]:
     now = set(now)
     known = {Fact.of(line).name: Fact.of(line) for line in sorted(now, key=len)}
     gone = [Fact.of(line) for line in before if line not in now]
-    # Of these, nothing that they have is told beside them.
-    whole = {fact.name for fact in gone if fact.name not in known or _is_untold(fact, known)}
-    told = [
-        (_is_untold(fact, known), why)
+    # Of these, nothing that they have is reported beside them.
+    whole = {
+        fact.name for fact in gone if fact.name not in known or _is_hidden_by_error(fact, known)
+    }
+    reasons = [
+        (_is_hidden_by_error(fact, known), why)
         for fact in gone
         if not any(_is_part(fact.name, of=name) for name in whole)
         if fact.value not in whole  # another name for the same
         for why in _why(fact, known.get(fact.name))
     ]
-    return [*dict.fromkeys(why for _, why in sorted(told))]
+    return [*dict.fromkeys(why for _, why in sorted(reasons))]
 
 
-def _is_untold(fact: Fact, known: Mapping[str, Fact]) -> bool:
+def _is_hidden_by_error(fact: Fact, known: Mapping[str, Fact]) -> bool:
     """Whether an error stands for all that begins like this; its reason is often another break."""
     return not fact.value and fact.name in known and known[fact.name].value != ""
 

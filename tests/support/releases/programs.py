@@ -23,7 +23,7 @@ IN_MEMORY = {
 }
 
 
-def play(page: Path) -> None:
+def run_page(page: Path) -> None:
     """Run the programs of a page, and have Celery bind their tasks, which checks the options."""
     files: dict[str | None, ModuleType] = {}
     for block in blocks(page):
@@ -48,5 +48,5 @@ if __name__ == "__main__":
             if status:
                 sys.exit(f"{page.name} fails")
         else:
-            play(page)
+            run_page(page)
             break

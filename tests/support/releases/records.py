@@ -96,7 +96,7 @@ def text(record: Any, depth: int, indent: str = "") -> str:
 
 
 def play(package: Path, name: str, url: str = "", told: str = "") -> Any:
-    """What the package in that folder leaves; or what it makes of what it is told.
+    """What the package in that folder leaves; or what it makes of its input.
 
     Args:
         package: The folder that the package lies in.

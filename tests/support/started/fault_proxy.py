@@ -1,4 +1,4 @@
-"""A Redis that fails when it is told to: a TCP proxy on loopback, in front of a real one."""
+"""A Redis that fails on demand: a TCP proxy on loopback, in front of a real one."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ class FaultProxy:
         self._set("refuse")
 
     def freeze(self) -> None:
-        """Take commands and say nothing. Who still waits when this ends meets what comes next."""
+        """Take commands and say nothing. Who still waits when this ends gets what comes next."""
         self._set("freeze")
 
     def cut(self) -> None:

@@ -29,7 +29,7 @@ class Node:
 
     Args:
         *options: As on redis-server's command line.
-        late: Seconds by which its replicas hear later of what it does than its clients.
+        late: Seconds by which its replicas learn of what it does later than its clients.
 
     Attributes:
         port: Its port for everybody.
@@ -98,7 +98,7 @@ class Node:
         self._proxy.send_signal(signal.SIGUSR2)
 
     def copies(self) -> int:
-        """How many replicas have told it that they have its data."""
+        """How many replicas have reported to it that they have its data."""
         with self.client() as client:
             # One that still loads its first copy is listed with an offset of 0.
             return sum(int(offset) > 0 for *_, offset in client.role()[2])
@@ -178,7 +178,7 @@ class SentinelFleet(_Fleet):
 
     Args:
         priorities: The ``replica-priority`` of each replica.
-        late: Seconds by which they hear of what the primary does later than its clients.
+        late: Seconds by which they learn of what the primary does later than its clients.
 
     Attributes:
         servers: The primary that was, and its replicas.
@@ -219,7 +219,7 @@ class SentinelFleet(_Fleet):
 
     def primary(self) -> Node:
         """The server that is the primary now, as the Sentinels have it."""
-        port = self._told()["port"]
+        port = self._sentinel_state()["port"]
         return next(each for each in self.servers if each.port == port)
 
     def primary_of(self, key: str) -> Node:
@@ -244,14 +244,14 @@ class SentinelFleet(_Fleet):
     def is_settled(self) -> bool:
         """Whether all Sentinels know each other and all replicas."""
         return all(
-            told["num-other-sentinels"] == 2 and told["num-slaves"] >= len(self.servers) - 1
-            for told in (self._told(each) for each in self.sentinels)
+            state["num-other-sentinels"] == 2 and state["num-slaves"] >= len(self.servers) - 1
+            for state in (self._sentinel_state(each) for each in self.sentinels)
         )
 
-    def _told(self, sentinel: RedisServer | None = None) -> dict[str, Any]:
+    def _sentinel_state(self, sentinel: RedisServer | None = None) -> dict[str, Any]:
         with (sentinel or self.sentinels[0]).client() as client:
-            told: dict[str, Any] = client.sentinel_masters()[self.name]
-            return told
+            state: dict[str, Any] = client.sentinel_masters()[self.name]
+            return state
 
 
 class ClusterFleet(_Fleet):
@@ -259,7 +259,7 @@ class ClusterFleet(_Fleet):
 
     Args:
         replicas: How many for each primary.
-        late: Seconds by which they hear of what it does later than its clients.
+        late: Seconds by which they learn of what it does later than its clients.
 
     Attributes:
         servers: First the three primaries that were, then the replicas.
@@ -271,7 +271,7 @@ class ClusterFleet(_Fleet):
             *("--cluster-enabled", "yes", "--cluster-node-timeout", str(PATIENCE_MS)),
             *("--repl-diskless-sync-delay", "0", "--cluster-replica-validity-factor", "0"),
             *("--cluster-require-full-coverage", "no"),
-            # A replica whose primary has told it nothing yet cannot show that it has the data.
+            # A replica whose primary has sent it nothing yet cannot show that it has the data.
             *("--repl-ping-replica-period", "1"),
             *("--cluster-migration-barrier", "100"),  # each replica stays with its primary
         )
@@ -375,7 +375,7 @@ def _nodes(client: redis.Redis) -> Any:
 
 def _is_ok(client: redis.Redis) -> bool:
     info = client.cluster("info")
-    # A node is content before it has heard who has the other slots, and refuses their keys.
+    # A node is content before it has learnt who has the other slots, and refuses their keys.
     return info["cluster_state"] == "ok" and int(info["cluster_slots_assigned"]) == SLOTS
 
 

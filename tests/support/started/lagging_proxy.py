@@ -1,7 +1,7 @@
 """A program: passes on what clients say to a Redis, and what servers say to each other with faults.
 
 ``python lagging_proxy.py PORT UPSTREAM SECONDS``: the stream to replicas is so late. Ended with its
-server, it takes along what the replicas have not heard yet, as a network does. SIGUSR1 cuts the
+server, it takes along what the replicas have not received yet, as a network does. SIGUSR1 cuts the
 server off from replicas and Sentinels, but not from clients; SIGUSR2 ends that.
 """
 

@@ -113,11 +113,11 @@ class RabbitmqServer:
 
     def restart(self) -> None:
         """End the node in good order, and start it with what it had."""
-        with self.away():
+        with self.down():
             pass
 
     @contextmanager
-    def away(self) -> Iterator[None]:
+    def down(self) -> Iterator[None]:
         """A block in which the node is down; then it has what it had."""
         node = self._processes.pop()
         node.terminate()
@@ -236,11 +236,11 @@ class GivenRabbitmq:
     def version(self) -> tuple[int, ...]:
         """As (4, 3, 6)."""
         with Connection(self.url) as connection:
-            told = connection.connection.server_properties["version"]
-        return tuple(map(int, told.split(".")))
+            reported = connection.connection.server_properties["version"]
+        return tuple(map(int, reported.split(".")))
 
     def messages(self, queue: str) -> int:
-        """How many there are; a client is not told of those that others have not acknowledged."""
+        """How many there are; a client cannot see those that others have not acknowledged."""
         with Connection(self.url) as connection, connection.channel() as channel:
             return channel.queue_declare(queue, passive=True).message_count
 

@@ -23,7 +23,7 @@ class Command(NamedTuple):
 
 
 class Wiretap(NamedTuple):
-    """What was heard.
+    """What was captured.
 
     Attributes:
         commands: In order; complete when the ``with`` block has ended.
@@ -41,20 +41,20 @@ def wiretap(server: Any) -> Iterator[Wiretap]:
         tap = Wiretap([], client)
         first_word, last_word = uuid4().hex, uuid4().hex
         client.echo(first_word)
-        heard = _next(monitor)
-        while heard.words[-1] != first_word:
-            heard = _next(monitor)
-        own_port = heard.port
+        command = _next(monitor)
+        while command.words[-1] != first_word:
+            command = _next(monitor)
+        own_port = command.port
         try:
             yield tap
         finally:
             client.echo(last_word)
-            while (heard := _next(monitor)).words[-1] != last_word:
-                if heard.port not in (own_port, 0):
-                    tap.commands.append(heard)
+            while (command := _next(monitor)).words[-1] != last_word:
+                if command.port not in (own_port, 0):
+                    tap.commands.append(command)
 
 
 def _next(monitor: Any) -> Command:
-    heard = monitor.next_command()
+    command = monitor.next_command()
     # What a script calls comes from no port.
-    return Command(int(heard["client_port"] or 0), heard["command"].split(" "))
+    return Command(int(command["client_port"] or 0), command["command"].split(" "))

@@ -100,12 +100,12 @@ class Ending:
 
     Attributes:
         name: What ends it.
-        how: What the task is told to do; see ``ending_tasks``.
+        how: What the task is asked to do; see ``ending_tasks``.
         outcomes: By pool; text where it cannot happen, with the reason.
         task: The task, of ``ending_tasks``.
-        play: Makes it happen.
+        trigger: Makes it happen.
         options: For ``apply_async``.
-        settings: For the worker; with some, or when told so, the worker is this run's alone.
+        settings: For the worker; with some, or with ``own_worker``, the worker is this run's alone.
         own_worker: It does not survive this, or not as it was.
         since: The first Celery that has this.
     """
@@ -114,7 +114,7 @@ class Ending:
     how: str
     outcomes: Mapping[str, Fates]
     task: str = "end"
-    play: Callable[[Any], None] = lambda stage: stage.send()
+    trigger: Callable[[Any], None] = lambda stage: stage.send()
     options: Mapping[str, Any] = field(default_factory=dict)
     settings: Mapping[str, Any] = field(default_factory=dict)
     own_worker: bool = False
@@ -131,7 +131,7 @@ class Ending:
             isinstance(fate, Mapping)
             or (isinstance(fate, Outcome) and isinstance(fate.state, Mapping))
             or self.since != OLDEST
-            or self.play in PLAYED_BY_CELERY
+            or self.trigger in TRIGGERED_IN_CELERY
         )
 
     @property
@@ -253,17 +253,17 @@ def kill_the_worker_that_shuts_down(stage: Any) -> None:
     stage.worker.container.wait_for_exit()
 
 
-def restart_after(play: Callable[[Any], None]) -> Callable[[Any], None]:
+def restart_after(trigger: Callable[[Any], None]) -> Callable[[Any], None]:
     """Then a new worker, for whatever the first one left at the broker."""
 
-    def play_and_restart(stage: Any) -> None:
-        play(stage)
+    def trigger_and_restart(stage: Any) -> None:
+        trigger(stage)
         stage.wait_for_death()
         stage.redeliver()
         stage.worker.container.start()
         stage.worker.ready()
 
-    return play_and_restart
+    return trigger_and_restart
 
 
 def die_of_memory(stage: Any) -> None:
@@ -280,7 +280,7 @@ def lose_the_connection(stage: Any) -> None:
 
 
 def lose_the_connection_for_a_while(stage: Any) -> None:
-    """The copy that it delivers then meets the first one's lock, if it comes at all."""
+    """The copy that it delivers then finds the first one's lock, if it comes at all."""
     lose_the_connection(stage)
     if stage.is_late:
         stage.wait_for_copy()
@@ -337,7 +337,7 @@ def restart_the_pool(stage: Any) -> None:
 
 
 #: What they do, or wait for, is not the same on all Celerys.
-PLAYED_BY_CELERY = (shut_down_cold, shut_down_softly, lose_the_connection_for_a_while)
+TRIGGERED_IN_CELERY = (shut_down_cold, shut_down_softly, lose_the_connection_for_a_while)
 
 
 # --- the table ----------------------------------------------------------------------------------
@@ -348,7 +348,7 @@ NO_SOFT_LIMIT = "this pool ignores soft time limits"
 NO_CHILDREN = "this pool has no child processes"
 ONE_THREAD = "this pool hears nothing while a body runs"
 
-#: A rejection is stored since Celery 5.7; before, nobody ever hears of it.
+#: A rejection is stored since Celery 5.7; before, nobody ever learns of it.
 REJECTED = {"5.4": "PENDING", "5.7": "FAILURE"}
 
 
@@ -511,7 +511,7 @@ DEATHS: Sequence[Ending] = [
         "body: wait",
         DEAD,
         NO_CHILDREN,
-        play=kill_the_child,
+        trigger=kill_the_child,
         own_worker=True,
     ),
     _ending(
@@ -519,7 +519,7 @@ DEATHS: Sequence[Ending] = [
         "body: wait",
         DEAD,
         NO_CHILDREN,
-        play=kill_the_child,
+        trigger=kill_the_child,
         own_worker=True,
         **LATE,
     ),
@@ -563,7 +563,7 @@ DEATHS: Sequence[Ending] = [
         "body: wait",
         FAILURE,
         NO_CHILDREN,
-        play=terminate_the_child,
+        trigger=terminate_the_child,
         own_worker=True,
     ),
     _ending(
@@ -584,7 +584,7 @@ DEATHS: Sequence[Ending] = [
         "`MemoryError`, early acknowledgement (on prefork and solo the worker stops)",
         "body: MemoryError",
         FAILURE,
-        play=die_of_memory,
+        trigger=die_of_memory,
         own_worker=True,
     ),
     _ending(
@@ -593,7 +593,7 @@ DEATHS: Sequence[Ending] = [
         Outcome("FAILURE", AT_ONCE, BACK),
         Outcome("FAILURE", AT_ONCE, UNACKNOWLEDGED),
         solo=Outcome("FAILURE", AT_ONCE, BACK),
-        play=die_of_memory,
+        trigger=die_of_memory,
         own_worker=True,
         **LATE,
     ),
@@ -609,7 +609,7 @@ REVOCATIONS: Sequence[Ending] = [
         gevent={"5.4": "this pool cannot end single runs before Celery 5.5", "5.5": REVOKED},
         threads="this pool cannot end single runs",
         solo=ONE_THREAD,
-        play=revoke_with("SIGTERM"),
+        trigger=revoke_with("SIGTERM"),
         own_worker=True,
     ),
     _ending(
@@ -619,7 +619,7 @@ REVOCATIONS: Sequence[Ending] = [
         "a `GreenletExit` has no survivors here",
         threads="this pool cannot end single runs",
         solo=ONE_THREAD,
-        play=revoke_in_vain,
+        trigger=revoke_in_vain,
         own_worker=True,
     ),
     _ending(
@@ -628,7 +628,7 @@ REVOCATIONS: Sequence[Ending] = [
         REVOKED,
         ONE_THREAD,
         threads="this pool cannot end single runs",
-        play=revoke_with("SIGTERM"),
+        trigger=revoke_with("SIGTERM"),
         own_worker=True,
     ),
     _ending(
@@ -636,7 +636,7 @@ REVOCATIONS: Sequence[Ending] = [
         "body: wait",
         Outcome("REVOKED", NOTICED),
         NO_CHILDREN,
-        play=revoke_with("SIGKILL"),
+        trigger=revoke_with("SIGKILL"),
         own_worker=True,
     ),
     _ending(
@@ -644,7 +644,7 @@ REVOCATIONS: Sequence[Ending] = [
         "body: wait",
         Outcome("REVOKED or FAILURE"),
         NO_CHILDREN,
-        play=revoke_with("SIGUSR1"),
+        trigger=revoke_with("SIGUSR1"),
         own_worker=True,
     ),
     _ending(
@@ -654,14 +654,14 @@ REVOCATIONS: Sequence[Ending] = [
         "see above",
         threads=SUCCESS,
         solo=ONE_THREAD,
-        play=terminate_in_vain,
+        trigger=terminate_in_vain,
         own_worker=True,
     ),
     _ending(
         "revoked before its start",
         "body: return",
         Outcome("REVOKED", NEVER_TAKEN, runs=0),
-        play=revoke_before_the_start,
+        trigger=revoke_before_the_start,
     ),
     _ending(
         "expired before its start",
@@ -679,7 +679,7 @@ COLD_LATE = {
 }
 COLD_EARLY = {"5.4": FAILURE, "5.5": Outcome("RETRY", AT_ONCE, LOST)}
 #: 5.4 ends the process without a word to its greenlets; later ones may end before they have
-#: stored what they tell other pools' callers.
+#: stored what the callers get on other pools.
 COLD_LATE_GREENLETS = {
     "5.4": Outcome("PENDING", BY_TTL, BACK, task="end_late_with_ttl"),
     "5.5": Outcome("PENDING or RETRY", AT_ONCE, LOST),
@@ -695,7 +695,7 @@ SOFT_GREENLETS = {
     "5.4": Outcome("SUCCESS or PENDING or RETRY", message=DONE_OR_LOST),
     "5.6": Outcome("SUCCESS or PENDING", message=DONE_OR_LOST),
 }
-#: The worker does not wait for its threads: the acknowledgement meets a connection that may be
+#: The worker does not wait for its threads: the acknowledgement finds a connection that may be
 #: closed by then.
 COLD_LATE_THREADS = SUCCESS._replace(message=DONE_OR_BACK)
 #: Celery 5.5 raises an error of its own in the body, and up to 5.6 the worker then goes on.
@@ -704,7 +704,7 @@ COLD_SOLO = {"5.4": SUCCESS, "5.5": FAILURE}
 STILL_UNACKNOWLEDGED = Outcome("PENDING", BY_TTL, BACK)
 
 SHUTDOWNS: Sequence[Ending] = [
-    _ending("warm shutdown", "body: wait", SUCCESS, play=shut_down_warm, own_worker=True),
+    _ending("warm shutdown", "body: wait", SUCCESS, trigger=shut_down_warm, own_worker=True),
     _ending(
         "cold shutdown, late acknowledgement",
         "body: wait",
@@ -712,7 +712,7 @@ SHUTDOWNS: Sequence[Ending] = [
         COLD_LATE_GREENLETS,
         threads=COLD_LATE_THREADS,
         solo=COLD_SOLO,
-        play=shut_down_cold,
+        trigger=shut_down_cold,
         own_worker=True,
         **LATE,
     ),
@@ -723,7 +723,7 @@ SHUTDOWNS: Sequence[Ending] = [
         COLD_EARLY_GREENLETS,
         threads=SUCCESS,
         solo=COLD_SOLO,
-        play=shut_down_cold,
+        trigger=shut_down_cold,
         own_worker=True,
     ),
     _ending(
@@ -731,7 +731,7 @@ SHUTDOWNS: Sequence[Ending] = [
         "body: wait, ignore the end",
         SUCCESS,
         "see above",
-        play=shut_down_cold,
+        trigger=shut_down_cold,
         own_worker=True,
     ),
     _ending(
@@ -739,7 +739,7 @@ SHUTDOWNS: Sequence[Ending] = [
         "body: wait",
         COLD_LATE,
         "as a cold shutdown",
-        play=shut_down_cold,
+        trigger=shut_down_cold,
         settings={"worker_soft_shutdown_timeout": 1.0},
         since="5.5",
         **LATE,
@@ -751,7 +751,7 @@ SHUTDOWNS: Sequence[Ending] = [
         gevent=SOFT_GREENLETS,
         eventlet=SOFT_GREENLETS,
         solo=COLD_SOLO,
-        play=shut_down_softly,
+        trigger=shut_down_softly,
         settings={"worker_soft_shutdown_timeout": 6.0},
         since="5.5",
         **LATE,
@@ -761,7 +761,7 @@ SHUTDOWNS: Sequence[Ending] = [
         "body: wait",
         Outcome("PENDING", BY_TTL, LOST),
         solo=STILL_UNACKNOWLEDGED,
-        play=kill_the_worker_that_shuts_down,
+        trigger=kill_the_worker_that_shuts_down,
         own_worker=True,
         task="end_with_ttl",
     ),
@@ -770,7 +770,7 @@ SHUTDOWNS: Sequence[Ending] = [
         "body: wait",
         Outcome("PENDING", BY_TTL, LOST),
         solo=STILL_UNACKNOWLEDGED,
-        play=kill_the_worker,
+        trigger=kill_the_worker,
         own_worker=True,
         task="end_with_ttl",
     ),
@@ -778,7 +778,7 @@ SHUTDOWNS: Sequence[Ending] = [
         "main process killed (power cut), late acknowledgement",
         "body: wait, once",
         Outcome("SUCCESS", BY_TTL, AGAIN, runs=2),
-        play=restart_after(kill_the_worker),
+        trigger=restart_after(kill_the_worker),
         own_worker=True,
         task="end_late_with_ttl",
     ),
@@ -801,7 +801,7 @@ SHUTDOWNS: Sequence[Ending] = [
         "body: wait",
         SUCCESS,
         "see prefork",
-        play=shrink_the_pool,
+        trigger=shrink_the_pool,
         own_worker=True,
     ),
     _ending(
@@ -809,7 +809,7 @@ SHUTDOWNS: Sequence[Ending] = [
         "body: wait",
         SUCCESS,
         "see prefork",
-        play=restart_the_pool,
+        trigger=restart_the_pool,
         settings={"worker_pool_restarts": True},
     ),
 ]
@@ -824,7 +824,7 @@ REDELIVERIES: Sequence[Ending] = [
         "broker connection lost, early acknowledgement",
         "body: wait",
         SUCCESS,
-        play=lose_the_connection_for_a_while,
+        trigger=lose_the_connection_for_a_while,
         settings=OWN_BROKER,
         solo=SUCCESS,
     ),
@@ -832,7 +832,7 @@ REDELIVERIES: Sequence[Ending] = [
         "broker connection lost, late acknowledgement",
         "body: wait",
         SUCCESS,
-        play=lose_the_connection_for_a_while,
+        trigger=lose_the_connection_for_a_while,
         settings=OWN_BROKER,
         solo=ONE_THREAD,
         **LATE,
@@ -844,7 +844,7 @@ REDELIVERIES: Sequence[Ending] = [
         threads={"5.4": "the worker stops", "5.7": SUCCESS},
         solo=ONE_THREAD,
         gevent={"5.4": "the worker stops", "5.5": SUCCESS_AGAIN},
-        play=lose_the_connection_and_the_run,
+        trigger=lose_the_connection_and_the_run,
         settings=CANCELS,
         **LATE,
     ),
@@ -853,7 +853,7 @@ REDELIVERIES: Sequence[Ending] = [
         "body: wait",
         SUCCESS,
         solo=ONE_THREAD,
-        play=redeliver_while_it_runs,
+        trigger=redeliver_while_it_runs,
         **LATE,
     ),
     _ending(
@@ -861,7 +861,7 @@ REDELIVERIES: Sequence[Ending] = [
         "body: wait, once",
         Outcome("SUCCESS", NOTICED, AGAIN, runs=2),
         NO_CHILDREN,
-        play=redeliver_while_it_dies,
+        trigger=redeliver_while_it_dies,
         settings={"concurrency": 2},
         **LATE,
     ),
@@ -869,7 +869,7 @@ REDELIVERIES: Sequence[Ending] = [
         "redelivered, and the copy comes when it has succeeded",
         "body: wait",
         SUCCESS,
-        play=redeliver_behind_it,
+        trigger=redeliver_behind_it,
         settings=ONE_SLOT,
         **LATE,
     ),
@@ -877,7 +877,7 @@ REDELIVERIES: Sequence[Ending] = [
         "the same with `worker_deduplicate_successful_tasks`",
         "body: wait",
         SUCCESS,
-        play=redeliver_behind_it,
+        trigger=redeliver_behind_it,
         settings={**ONE_SLOT, "worker_deduplicate_successful_tasks": True},
         **LATE,
     ),
@@ -902,7 +902,7 @@ SPAWNED: Sequence[Ending] = [
         "body: wait",
         DEAD,
         NO_CHILDREN,
-        play=kill_the_child,
+        trigger=kill_the_child,
         settings=SPAWN,
         since="5.7",
     ),

@@ -161,14 +161,14 @@ class Crowd:
         else:
             self._mishaps[accident.what]()
         self._accidents.append((accident.what, began, time.monotonic()))
-        self._tell(accident.what)
+        self._report(accident.what)
 
     def wait_for_the_last(self) -> None:
         """Until all are done."""
         self._wait(lambda: self._done() == self._size, "all are done")
-        self._tell("done")
+        self._report("done")
 
-    def _tell(self, what: str) -> None:
+    def _report(self, what: str) -> None:
         print(f"{time.monotonic() - self._began:6.1f} s: {what}, {self._load}", flush=True)
 
     def _wait(self, condition: Callable[[], bool], what: str) -> None:

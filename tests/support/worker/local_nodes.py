@@ -216,7 +216,7 @@ class LocalWorker(LocalProcess, CeleryWorkerContainer):
     def wait_for_exit(self, timeout: float = DEADLINE) -> int:
         """Wait for its end by itself, and return the exit code.
 
-        Before 5.7, Celery may hang if it is told to stop while it reads from a child process how a
+        Before 5.7, Celery may hang if it is asked to stop while it reads from a child process how a
         run has ended. Then it is killed, as its supervisor would do.
         """
         if celery.VERSION < (5, 7) and self._pool == "prefork":

@@ -41,7 +41,7 @@ class OneQueue:
         (self._queue,) = broker_tasks.queues_of(kind, self.name)
 
     def start(self, number: int = 1, **settings: Any) -> list[Any]:
-        """So many workers, each with two slots unless told; all are ready."""
+        """So many workers, each with two slots by default; all are ready."""
         given = {
             "concurrency": 2,
             "app_module": broker_tasks.__name__,

@@ -75,33 +75,34 @@ class Node:
             return [self]
         return [step for each in self.children for step in each.steps()]
 
-    def run(self, ran: set[str], told: set[str], is_followed: bool = False) -> bool:
+    def run(self, ran: set[str], with_errback: set[str], is_followed: bool = False) -> bool:
         """Whether it succeeds if the duplicate does not run.
 
-        Adds the parts that run to ``ran``, and those whose errbacks a chord calls to ``told``.
+        Adds the parts that run to ``ran``, and those whose errbacks a chord calls to
+        ``with_errback``.
         """
         if self.kind == "chain":
             *others, last = self.children
-            are_done = all(each.run(ran, told, True) for each in others)
-            return are_done and last.run(ran, told, is_followed)
+            are_done = all(each.run(ran, with_errback, True) for each in others)
+            return are_done and last.run(ran, with_errback, is_followed)
         if self.kind == "chord":
             *header, body = self.children
-            if _run_all(header, ran, told):
-                return body.run(ran, told, is_followed)
+            if _run_all(header, ran, with_errback):
+                return body.run(ran, with_errback, is_followed)
             if body.has_errback and not is_followed:  # else Celery has made it a chain
-                told.add(body.kind)
+                with_errback.add(body.kind)
             return False
         if self.kind == "group":
-            return _run_all(self.children, ran, told)
+            return _run_all(self.children, ran, with_errback)
         if self.kind == DUPLICATE:
             return False
         ran.add(self.kind)
-        _run_all(self.links, ran, told)
+        _run_all(self.links, ran, with_errback)
         return True
 
 
-def _run_all(nodes: list[Node], ran: set[str], told: set[str]) -> bool:
-    return False not in [each.run(ran, told) for each in nodes]
+def _run_all(nodes: list[Node], ran: set[str], with_errback: set[str]) -> bool:
+    return False not in [each.run(ran, with_errback) for each in nodes]
 
 
 class RandomCanvas(NamedTuple):
@@ -111,14 +112,14 @@ class RandomCanvas(NamedTuple):
         text: In Python.
         parts: The names of its parts; one is :data:`DUPLICATE`.
         run: The names of those that run.
-        told: The names of those whose errback a chord calls.
+        with_errback: The names of those whose errback a chord calls.
         has_errback: Whether the duplicate has one.
     """
 
     text: str
     parts: frozenset[str]
     run: frozenset[str]
-    told: frozenset[str]
+    with_errback: frozenset[str]
     has_errback: bool
 
     @classmethod
@@ -134,10 +135,10 @@ class RandomCanvas(NamedTuple):
         duplicate = random.choice(parts)
         duplicate.kind = DUPLICATE
         ran: set[str] = set()
-        told: set[str] = set()
-        root.run(ran, told)
+        with_errback: set[str] = set()
+        root.run(ran, with_errback)
         names = frozenset(part.kind for part in parts)
-        return cls(str(root), names, frozenset(ran), frozenset(told), duplicate.has_errback)
+        return cls(str(root), names, frozenset(ran), frozenset(with_errback), duplicate.has_errback)
 
 
 def _node(random: Random, depth: int) -> Node:

@@ -95,7 +95,7 @@ class Broker:
         self._client = client
 
     def restore_overdue(self) -> None:
-        """Put back what was delivered and not acknowledged in time.
+        """Restore what was delivered and not acknowledged in time.
 
         Workers do that too, but only every 100 s, and kombu before 5.7 has no setting for it.
         """
@@ -137,7 +137,7 @@ class Broker:
         If not, or if a message may be on its way to one of them, closes none and returns False.
         """
         ports = self._ports_of(*consumers)
-        # Of a run that was put back, the delivery that is not acknowledged yet says nothing of
+        # Of a run that was requeued, the delivery that is not acknowledged yet says nothing of
         # the new message: see that none has been handed out.
         if not self._end_fetches(ports):
             return False
@@ -263,7 +263,7 @@ class Killer:
         wait_until(lambda: self.supervise() or meanwhile() or attempt(step), what)
 
     def supervise(self) -> None:
-        """Do what goes on beside the workers: start what ended, put back what is overdue."""
+        """Do the work beside the workers: start what ended, restore what is overdue."""
         for worker in self._workers:
             if worker.container.status == "exited":
                 assert GAVE_UP in worker.logs()[-1000:], f"{worker.hostname()} ended by itself"

@@ -38,7 +38,7 @@ _ASKS_WORKERS = re.compile(r"(celery -A \w+ (?:singleton (?:why|release|doctor)|
 
 
 class Reader:
-    """Plays the blocks of one page, in their order.
+    """Runs the blocks of one page, in their order.
 
     A ``text`` block is compared with what the block before it has printed; ``…`` stands for
     anything. After a worker, each of its lines is awaited in the worker's log.
@@ -59,7 +59,7 @@ class Reader:
         self._environment = {**os.environ, "PATH": programs, "PYTHONPATH": str(folder)}
 
     def does(self, block: Block) -> None:
-        """Play one block.
+        """Run one block.
 
         Raises:
             AssertionError: It does not do what the page says.
@@ -67,7 +67,7 @@ class Reader:
         text = block.text.replace("localhost:6379", f"localhost:{self._server.port}")
         if block.is_addition:
             text = (self._folder / str(block.name)).read_text("utf-8") + text
-        play = {
+        run_block = {
             "": self._sh,
             "console": self._console,
             "python": self._python,
@@ -78,7 +78,7 @@ class Reader:
             "toml": self._toml,
             "yaml": self._yaml,
         }[block.language]
-        play(text, block.name or f"line_{block.line}.py")
+        run_block(text, block.name or f"line_{block.line}.py")
 
     def __enter__(self) -> Reader:
         return self

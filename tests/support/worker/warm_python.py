@@ -59,7 +59,7 @@ class Program(ForkServerProcess):
         self, target: str, folder: Path, log: Path, *args: str, environment: Mapping[str, str]
     ) -> None:
         super().__init__(name="MainProcess")  # as logs call it
-        self._told = target, folder, log, args, dict(environment)
+        self._command = target, folder, log, args, dict(environment)
         self.start()
         atexit.register(end, self)  # else multiprocessing waits for it there
 
@@ -70,7 +70,7 @@ class Program(ForkServerProcess):
         # As long as anybody has that open, the fork server outlives its tests.
         os.close(forkserver._forkserver._forkserver_alive_fd)
         os.setsid()
-        target, folder, log, args, environment = self._told
+        target, folder, log, args, environment = self._command
         with log.open("ab") as file:
             os.dup2(file.fileno(), 1)
             os.dup2(file.fileno(), 2)
@@ -95,7 +95,7 @@ class Program(ForkServerProcess):
         """As of a :class:`subprocess.Popen`."""
         self.join(timeout)
         if (code := self.poll()) is None:
-            raise subprocess.TimeoutExpired(self._told[0], timeout or 0.0)
+            raise subprocess.TimeoutExpired(self._command[0], timeout or 0.0)
         return code
 
     def send_signal(self, number: int) -> None:

@@ -32,7 +32,7 @@ def hang():
     answers.set()
 
 
-def test_errands_are_run_in_their_order_in_another_thread(runner):
+def test_jobs_are_run_in_their_order_in_another_thread(runner):
     done = []
 
     def note(number):
@@ -93,19 +93,19 @@ def test_when_it_answers_again_it_is_waited_for_again(runner, monkeypatch):
     assert runner._is_prompt
 
 
-def test_a_process_that_ends_waits_for_what_is_not_told_yet(runner, monkeypatch):
-    started, answers, told = threading.Event(), threading.Event(), []
-    runner.run(lambda: started.set() or told.append(answers.wait(LONG)))
+def test_a_process_that_ends_waits_for_unfinished_jobs(runner, monkeypatch):
+    started, answers, finished = threading.Event(), threading.Event(), []
+    runner.run(lambda: started.set() or finished.append(answers.wait(LONG)))
     assert started.wait(LONG)
     monkeypatch.setattr(background, "LONGEST_WAIT_AT_EXIT", 0.01)
 
     runner.finish()  # not for ever
-    assert not told
+    assert not finished
     answers.set()
     monkeypatch.setattr(background, "LONGEST_WAIT_AT_EXIT", LONG)
     runner.finish()
 
-    assert told == [True]
+    assert finished == [True]
 
 
 def test_a_forked_child_waits_for_nothing_of_its_parents(runner, hang, monkeypatch):

@@ -155,7 +155,7 @@ def new_task(app, base=SingletonTask, body=follow, **options):
     return app.tasks[task.name]
 
 
-def follower(app, base):
+def stepping_task(app, base):
     """A task whose body follows steps. It notes its own token, and then the lease that is there."""
 
     def body(self, steps):
@@ -173,7 +173,8 @@ def follower(app, base):
     return task
 
 
-#: An eager run of the task in another thread or coroutine would meet the lock of the first.
+#: An eager run of the task in another thread or coroutine would conflict with the lock of the
+#: first.
 ways = st.tuples(
     st.lists(st.sampled_from(["direct call", "eager run", "eager run of another"]), max_size=3),
     st.lists(st.sampled_from(["direct call", *ELSEWHERE]), max_size=3),
@@ -191,7 +192,7 @@ def test_a_lease_is_that_of_the_run_wherever_that_is_certain_and_of_no_direct_ca
     app.tasks.pop("shop.task", None)
     app.tasks.pop("shop.other", None)
 
-    task = follower(app, BASES[base])
+    task = stepping_task(app, BASES[base])
     deliver(task, steps)
 
     token, lease = task.found
@@ -349,7 +350,7 @@ def test_a_run_that_was_refused_has_no_lease_to_pass_for_one(app):
 
 
 def test_a_run_that_ended_without_a_word_leaves_nothing_uncertain(app, monkeypatch):
-    # Given a signal that ends Celery's own telling
+    # Given a signal that ends Celery's own report of the run's end
     monkeypatch.setattr(renewal, "RENEW_AFTER", 0.001)
     monkeypatch.setattr(Run, "end", lambda *_, **__: None)
     task = new_task(app)
@@ -361,7 +362,7 @@ def test_a_run_that_ended_without_a_word_leaves_nothing_uncertain(app, monkeypat
     task.apply(([],))
 
     gc.collect()
-    wait_until(lambda: task.holder([]) is None, "what they held is given back")
+    wait_until(lambda: task.holder([]) is None, "what they held is released")
 
 
 def test_a_pool_may_run_the_body_beside_its_hooks(app):

@@ -1,4 +1,4 @@
-"""What a child and the main process that forked it tell each other."""
+"""What a child and the main process that forked it share with each other."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from celery_singleton_lock.app.shared_memory import ChildKeys
 TOKEN = "0" * 32
 
 
-def test_a_key_that_a_child_has_told_is_known():
+def test_a_key_that_a_child_has_written_is_known():
     keys = ChildKeys()
     keys.write(TOKEN, "singleton:{1}:1:b\u00fcro:0")
     keys.write(TOKEN, "singleton:{1}:1:x:1")
@@ -27,7 +27,7 @@ def test_another_childs_and_another_runs_key_is_not(pid, token):
     assert keys.read(os.getpid() + pid, token) is None
 
 
-def test_a_key_that_is_too_long_is_not_told():
+def test_a_key_that_is_too_long_is_not_written():
     keys = ChildKeys()
     keys.write(TOKEN, "x" * 1000)
 

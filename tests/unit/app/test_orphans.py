@@ -37,7 +37,7 @@ def report():
 
 
 @pytest.mark.parametrize(
-    ("state", "is_stored", "up_for", "is_given_back"),
+    ("state", "is_stored", "up_for", "is_released"),
     [
         (states.SUCCESS, True, None, False),  # it is no older than the server: a retry may come
         (states.SUCCESS, True, 0.0, True),
@@ -47,12 +47,12 @@ def report():
         (states.REVOKED, True, 1.0, True),
         (states.RETRY, True, 9999.0, False),
         (states.PENDING, True, 9999.0, False),
-        (states.PENDING, False, TTL - 1, False),  # nobody can tell, so it has one ttl
+        (states.PENDING, False, TTL - 1, False),  # nobody can know, so it has one ttl
         (states.PENDING, False, TTL + 1, True),
     ],
 )
-def test_a_lock_that_is_kept_for_a_run_is_given_back_if_that_has_ended(
-    report, state, is_stored, up_for, is_given_back
+def test_a_lock_that_is_kept_for_a_run_is_released_if_that_has_ended(
+    report, state, is_stored, up_for, is_released
 ):
     locks, options = AppLocks.of(report.app), report._singleton_options
     holder = locks.store.reserve(KEY, Claimant("theirs", "web", 7), 3600.0).holder
@@ -61,5 +61,5 @@ def test_a_lock_that_is_kept_for_a_run_is_given_back_if_that_has_ended(
 
     kept = KeptLock(KEY, holder, holder.since, is_stored)
 
-    assert release_if_orphaned(locks, report, options, kept) is is_given_back
-    assert (locks.store.holder(KEY) is None) is is_given_back
+    assert release_if_orphaned(locks, report, options, kept) is is_released
+    assert (locks.store.holder(KEY) is None) is is_released

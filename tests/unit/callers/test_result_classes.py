@@ -1,4 +1,4 @@
-"""Results that tell of the publish, and are what other bases make of them too."""
+"""Results that report on the publish, and are what other bases make of them too."""
 
 from __future__ import annotations
 

@@ -11,7 +11,7 @@ LOCK = "lock_name=shop.buy lock_scope=one_running"
 
 
 def setup(**changed):
-    """What a worker tells that is set up well."""
+    """The report of a worker that is set up well."""
     return {
         "sees_us": True,
         "locks": "redis://a/0 (from singleton_store_url)",
@@ -26,14 +26,14 @@ def setup(**changed):
 
 def fleet(two=None, here=None, **changed):
     """Two workers, of which the second may differ."""
-    told = {
+    reported = {
         "here": {**setup(), **(here or {})},
         "setups": {ONE: setup(), TWO: {**setup(), **(two or {})}},
         "tasks": {ONE: {"shop.buy": LOCK}, TWO: {"shop.buy": LOCK}},
         "queues": {ONE: ["celery"], TWO: ["celery"]},
         "silent": [],
     }
-    return Fleet(**{**told, **changed})
+    return Fleet(**{**reported, **changed})
 
 
 def test_a_fleet_that_is_set_up_well_has_no_differences():
@@ -63,19 +63,19 @@ ELSEWHERE = {"sees_us": False, "locks": "redis://a/5 (from singleton_store_url)"
         ),
     ],
 )
-def test_each_difference_is_told_once_with_who_differs(found, parts):
+def test_each_difference_is_reported_once_with_who_differs(found, parts):
     (line,) = differences(found)
 
     assert all(part in line for part in parts), line
 
 
-def test_one_place_may_have_several_names():
+def test_one_store_may_have_several_names():
     other_name = {"locks": "redis://127.0.0.1/0 (from broker_url)"}
 
     assert list(differences(fleet(other_name))) == []
 
 
-def test_a_shell_that_looks_elsewhere_than_all_workers_is_told_so():
+def test_a_shell_that_looks_elsewhere_than_all_workers_gets_a_warning():
     (line,) = differences(fleet(setups={ONE: setup(**ELSEWHERE), TWO: setup(**ELSEWHERE)}))
 
     assert line.startswith("This command looks for locks in redis://a/0")

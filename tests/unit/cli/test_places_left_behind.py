@@ -19,7 +19,7 @@ UNKNOWN = "That worker cannot be asked, because the broker is away"
 
 @pytest.fixture
 def key(take, store):
-    """A lock that is held. The store says that the worker THERE holds back "run" for it."""
+    """A lock that is held. The store says that the worker THERE has parked "run" for it."""
     key = take("holder")
     store.park([Parked(key, "old", THERE, 9, [ParkedRun(1, "by-run", "run")], in_all=1)])
     return key
@@ -70,7 +70,7 @@ def test_a_run_that_was_delivered_again_is_found_at_its_new_place(
 
 
 @pytest.mark.parametrize(("place", "how"), [(Place(5), "awake"), (Place(5, due_in=60.0), "queued")])
-def test_a_run_that_is_held_back_no_more_is_found_where_it_waits(take, key, why, place, how):
+def test_a_run_that_is_no_longer_parked_is_found_where_it_waits(take, key, why, place, how):
     take("run", place=place)
 
     remarks, found = why()
@@ -121,7 +121,7 @@ def test_workers_further_back_are_not_asked_if_its_own_has_it(app, store, key, s
 
 
 @pytest.mark.parametrize("place", [None, Place(5), Place(5, due_in=1.0)], ids=str)
-def test_no_place_lapses_while_a_slow_machine_plays_these_tests(
+def test_no_place_lapses_while_a_slow_machine_runs_these_tests(
     store, take, key, monkeypatch, place
 ):
     if place:

@@ -73,7 +73,7 @@ def test_a_task_its_name_and_its_lock_name_mean_the_same(singleton_says, app):
     assert "stock is paused" in singleton_says("why", "stock")[1]
 
 
-def test_locks_by_hand_are_paused_by_their_name(app):
+def test_manual_locks_are_paused_by_their_name(app):
     with lock(app, "stock: east", 1):
         locks(app).pause("stock: east", 600)
 

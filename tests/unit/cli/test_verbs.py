@@ -1,4 +1,4 @@
-"""``celery singleton …``: each verb on a store in memory; workers say what they are told."""
+"""``celery singleton …``: each verb on a store in memory; the workers' answers are scripted."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 from celery import states
 
 from celery_singleton_lock import DuplicateTaskError, SingletonTask, lock, locks
-from celery_singleton_lock.cli import liveness as alive
+from celery_singleton_lock.cli import liveness
 from celery_singleton_lock.locking.stores.base import (
     Claimant,
     LockRequest,
@@ -27,7 +27,7 @@ def runs_it(ids):
     return {each: ("active", {}) for each in ids}
 
 
-def test_list_tells_of_all_locks_oldest_first(singleton_says, take, store, app):
+def test_list_shows_all_locks_oldest_first(singleton_says, take, store, app):
     app.control.say["query_task"] = {HERE: runs_it, THERE: runs_it}
     key, other = take("a"), take("b", "rope", worker=THERE)
     take("c", place=Place())
@@ -74,7 +74,7 @@ def test_arguments_are_shown_as_their_worker_shows_them(singleton_says, take, ap
     assert "('***',) {}" in singleton_says("list", "--args")[1]
 
 
-def test_holder_tells_the_key_of_a_call_and_whether_anybody_has_it(singleton_says, take):
+def test_holder_shows_the_key_of_a_call_and_whether_anybody_has_it(singleton_says, take):
     key = take("a")
 
     assert singleton_says("holder", "buy", "--args", '["anvil"]')[0] == 0
@@ -96,11 +96,11 @@ def test_holder_tells_the_key_of_a_call_and_whether_anybody_has_it(singleton_say
         ("skipped", "skipped", f"because task holder on {HERE} (pid 7) had its lock"),
         ("ended", "ended", "It has ended: SUCCESS"),
         ("fetched", "at worker", f"{THERE} has fetched it, and it waits for a slot"),
-        ("put back", "at worker", f"The lock has been held by task holder on {HERE}"),
+        ("requeued", "at worker", f"The lock has been held by task holder on {HERE}"),
         ("nobody", "unknown", "No lock, line, result or worker knows it"),
     ],
 )
-def test_why_tells_where_a_run_is(singleton_says, take, store, app, task_id, state, text):
+def test_why_shows_where_a_run_is(singleton_says, take, store, app, task_id, state, text):
     key = take("holder")
     runs = [ParkedRun(number, f"by-{each}", each) for number, each in enumerate("pq", 1)]
     store.park([Parked(key, "box", THERE, 9, runs, in_all=42)])
@@ -122,7 +122,7 @@ def test_why_tells_where_a_run_is(singleton_says, take, store, app, task_id, sta
     app.control.say["query_task"] = {
         THERE: lambda ids: {"fetched": ("reserved", message)} if ids == ["fetched"] else {}
     }
-    app.control.say["scheduled"] = {THERE: [{"request": {**message, "id": "put back"}}]}
+    app.control.say["scheduled"] = {THERE: [{"request": {**message, "id": "requeued"}}]}
 
     code, said = singleton_says("why", task_id)
 
@@ -147,7 +147,7 @@ def test_a_lock_whose_run_goes_on_is_not_released(singleton_says, take, store, a
 @pytest.fixture
 def all_are_overdue(monkeypatch):
     """No lock was renewed when it was due."""
-    monkeypatch.setattr(alive, "RENEWED", 2.0)
+    monkeypatch.setattr(liveness, "RENEWED", 2.0)
 
 
 def share_lock_name(app, *ttls):
@@ -161,7 +161,7 @@ def share_lock_name(app, *ttls):
     return lock(app, "stock", "anvil").key
 
 
-def test_a_lock_by_hand_is_not_judged_by_the_ttl_of_a_task(singleton_says, app):
+def test_a_manual_lock_is_not_judged_by_the_ttl_of_a_task(singleton_says, app):
     key = share_lock_name(app, 300)
 
     with lock(app, "stock", "anvil"):
@@ -174,7 +174,7 @@ def test_a_silent_worker_that_releases_its_lock_is_not_said_to_answer(
     singleton_says, take, store, monkeypatch
 ):
     key = take("a")
-    monkeypatch.setattr(alive.time, "sleep", lambda _: store.release(key, "by-a"))
+    monkeypatch.setattr(liveness.time, "sleep", lambda _: store.release(key, "by-a"))
 
     code, said = singleton_says("release", key)
 
@@ -193,7 +193,7 @@ def test_a_worker_that_is_silent_and_renews_its_lock_is_alive(
     def renew(_):
         store.renew(key, "by-a", 60.0)  # more is left than before, even if the next look is late
 
-    monkeypatch.setattr(alive.time, "sleep", renew)
+    monkeypatch.setattr(liveness.time, "sleep", renew)
     code, said = singleton_says("release", key, "-y")
 
     assert (code, "renews the lock, so its run goes on" in said) == (1, True)
@@ -216,13 +216,13 @@ def test_a_lock_that_nobody_uses_is_released_if_the_operator_says_so(
     assert (store.holder(key).task_id, store.holder(key).state) == ("b", "handed_over")
 
 
-def test_a_reserved_lock_is_released_and_a_lock_by_hand_only_by_force(singleton_says, take, store):
-    by_hand = take("", "rope")
+def test_a_reserved_lock_is_released_and_a_manual_lock_only_by_force(singleton_says, take, store):
+    manual = take("", "rope")
     store.reserve(take("a"), Claimant("c", "publisher", 1), 60.0)
 
-    assert singleton_says("release", by_hand, "-y")[0] == 1
-    assert singleton_says("release", by_hand, "-y", "--force")[0] == 0
-    assert singleton_says("release", by_hand, "-y")[0] == 1  # it is free
+    assert singleton_says("release", manual, "-y")[0] == 1
+    assert singleton_says("release", manual, "-y", "--force")[0] == 0
+    assert singleton_says("release", manual, "-y")[0] == 1  # it is free
 
 
 def test_a_lock_that_changes_hands_meanwhile_is_not_released(singleton_says, take, store, app):
@@ -280,22 +280,22 @@ def test_a_lock_that_is_not_named_clearly_is_not_touched(singleton_says, take):
 
 
 @pytest.mark.parametrize("words", [("list",), ("why", "a"), ("release", "buy:1")])
-def test_a_store_that_is_away_is_one_line_and_exit_code_69(singleton_says, store, words):
+def test_a_store_that_is_down_is_one_line_and_exit_code_69(singleton_says, store, words):
     store.is_away = True
 
     assert singleton_says(*words) == (69, "Error: away\n")
 
 
-def test_a_broker_that_is_away_is_one_line_too(singleton_says, app):
-    def is_away(**_):
+def test_a_broker_that_is_down_is_one_line_too(singleton_says, app):
+    def is_down(**_):
         raise ConnectionRefusedError("away")
 
-    app.control.say["query_task"] = {HERE: is_away}
+    app.control.say["query_task"] = {HERE: is_down}
 
     assert singleton_says("why", "a") == (69, "Error: The broker did not answer: away\n")
 
 
-def test_locks_that_only_their_own_process_sees_are_not_told_to_be_free(singleton_says, store):
+def test_locks_that_only_their_own_process_sees_are_not_reported_as_free(singleton_says, store):
     store.is_shared_between_processes = False
 
     code, said = singleton_says("list")

@@ -85,7 +85,7 @@ def test_an_id_that_has_dots_or_brackets_is_found_as_it_is(singleton_says, take)
         assert "held" in singleton_says("why", task_id)[1]
 
 
-# --- locks: what `release`, `pause` and `resume` are told ----------------------------------------
+# --- locks: what `release`, `pause` and `resume` are given ---------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -304,7 +304,7 @@ def warnings(app):
         ("heimdall", "lock_scope, lock_args"),
     ],
 )
-def test_an_option_that_does_nothing_is_told_when_a_worker_starts(option, meant):
+def test_an_option_that_does_nothing_is_reported_when_a_worker_starts(option, meant):
     app = app_with()
     app.task(base=SingletonTask, shared=False, name="shop.buy", **{option: 60})(body)
 
@@ -339,16 +339,16 @@ class Config:
         ("LOCK_FILE", None),
     ],
 )
-def test_a_setting_that_does_nothing_is_told_in_the_words_of_the_framework(name, right):
+def test_a_setting_that_does_nothing_is_reported_in_the_words_of_the_framework(name, right):
     app = Celery("shop", set_as_current=False)
     app.config_from_object(type("Own", (Config,), {name: 60}), namespace="CELERY")
 
-    told = [f"The setting {name} does nothing. Write {right}"] if right else []
-    assert warnings(app) == told
+    expected = [f"The setting {name} does nothing. Write {right}"] if right else []
+    assert warnings(app) == expected
 
 
 @pytest.mark.parametrize("name", ["lock_ttl", "SINGLETON_LOCK_TTL", "CELERY_SINGLETON_LOCK_TTL"])
-def test_a_setting_without_a_namespace_is_told_too(name):
+def test_a_setting_without_a_namespace_is_reported_too(name):
     (line,) = warnings(app_with(**{name: 60}))
 
     assert line == f"The setting {name} does nothing. Write singleton_lock_ttl"

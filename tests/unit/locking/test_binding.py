@@ -1,4 +1,4 @@
-"""Calls are bound by hand, as Python would bind them."""
+"""Calls are bound by our own code, as Python would bind them."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def test_only_a_default_may_be_without_a_canonical_form():
     unset = object()
 
     def body(a=unset, /, b=unset, *, c=unset):
-        """Its defaults tell that nothing was given."""
+        """Its defaults show that nothing was given."""
 
     assert key(body) == key(body) != key(body, 1)
     for args, kwargs in [((unset,), {}), ((1, unset), {}), ((), {"b": unset}), ((), {"c": unset})]:

@@ -227,7 +227,7 @@ def test_arguments_are_not_glued_together():
     assert key(f, ["1", "2"]) != key(f, "1", "2")
 
 
-def test_parameters_that_hold_each_others_values_do_not_meet():
+def test_parameters_that_hold_each_others_values_do_not_collide():
     def takes_any(*args, **kwargs):
         """Everything lands in two parameters."""
 
@@ -337,7 +337,7 @@ def test_two_calls_share_a_key_exactly_when_they_mean_the_same(signature, one, o
 
 
 @given(signatures(), calls, st.randoms(use_true_random=False))
-def test_a_call_has_one_key_however_it_is_spelt_whatever_is_missing_or_left_over(
+def test_a_call_has_one_key_however_it_is_spelt_whatever_is_missing_or_surplus(
     signature, call, random
 ):
     known, *left = meaning(signature, call)
@@ -466,7 +466,7 @@ class Moody(dict):
 
 
 @pytest.mark.parametrize("error", [ValueError("s3cret"), TypeError("s3cret"), KeyError("s3cret")])
-def test_an_error_of_a_users_type_is_told_as_what_it_is(error):
+def test_an_error_of_a_users_type_is_reported_as_what_it_is(error):
     with pytest.raises(KeyDerivationError) as caught:
         key(f, 1, b=Moody(error))
 
@@ -480,12 +480,12 @@ def test_an_error_of_a_users_type_is_told_as_what_it_is(error):
     [10**5000, {10**5000: 1}, {10**5000, 1}, [{"a": {10**5000}}]],
     ids=["value", "key", "set", "deep"],
 )
-def test_an_integer_that_is_too_long_is_told_as_that(value):
+def test_an_integer_that_is_too_long_is_reported_as_that(value):
     with pytest.raises(KeyDerivationError, match="holds an integer that JSON cannot spell"):
         key(f, 1, b=value)
 
 
-def test_a_callable_that_raises_in_a_library_is_told_by_its_own_line():
+def test_a_callable_that_raises_in_a_library_is_reported_by_its_own_line():
     def raising(a, b):
         return json.loads("no JSON")
 
@@ -537,7 +537,7 @@ def test_the_same_arguments_of_another_task_are_another_call():
     )
 
 
-def test_a_digest_tells_nothing_of_the_arguments():
+def test_a_digest_reveals_nothing_of_the_arguments():
     assert "4111-1111" not in digest("4111-1111")
     assert re.fullmatch("[0-9a-f]{40}", digest("4111-1111"))
 

@@ -28,14 +28,14 @@ class Renewal(LeaseRenewer):
 
 
 @pytest.fixture
-def told():
-    """What is told of outages."""
+def reported():
+    """What is reported of outages."""
     return []
 
 
 @pytest.fixture
-def renewer(clock, told):
-    return Renewal(clock, told.append)
+def renewer(clock, reported):
+    return Renewal(clock, reported.append)
 
 
 @pytest.fixture
@@ -140,7 +140,7 @@ def test_a_lease_that_another_run_has_is_reported_once(renewer, new_lease, clock
     assert lease.is_lost
 
 
-def test_renewal_outlives_a_store_that_is_away_for_half_a_ttl(
+def test_renewal_outlives_a_store_that_is_down_for_half_a_ttl(
     renewer, new_lease, clock, store, lost, caplog
 ):
     lease = new_lease(ttl=30)
@@ -163,7 +163,7 @@ def test_renewal_outlives_a_store_that_is_away_for_half_a_ttl(
     assert [record.levelname for record in caplog.records] == ["WARNING", "INFO"]
 
 
-def test_a_store_that_stays_away_loses_the_lease_by_the_leases_own_clock(
+def test_a_store_that_stays_down_loses_the_lease_by_the_leases_own_clock(
     renewer, new_lease, clock, store, lost
 ):
     lease = new_lease(ttl=30)
@@ -222,7 +222,7 @@ def test_a_loss_that_the_body_has_seen_first_is_reported_as_well(
     assert lost == [lease]
 
 
-def test_a_lock_that_the_store_has_lost_is_put_back(renewer, new_lease, clock, store, lost, caplog):
+def test_a_lock_that_the_store_has_lost_is_restored(renewer, new_lease, clock, store, lost, caplog):
     lease = new_lease(ttl=30)
     lease.acquire()
     renewer.add(lease, lost.append)
@@ -241,7 +241,7 @@ def test_a_lock_that_the_store_has_lost_is_put_back(renewer, new_lease, clock, s
     assert "report was restored" in line
 
 
-def test_putting_a_lock_back_is_tried_until_the_lease_ends(renewer, new_lease, clock, store, lost):
+def test_restoring_a_lock_is_tried_until_the_lease_ends(renewer, new_lease, clock, store, lost):
     lease = new_lease(ttl=30)
     lease.acquire()
     renewer.add(lease, lost.append)
@@ -338,7 +338,7 @@ def test_a_lease_that_is_over_is_not_remembered_for_its_whole_ttl(renewer, new_l
     assert not any(renewer._queues.values())
 
 
-def test_an_outage_that_hits_only_what_is_put_back_is_told_once(
+def test_an_outage_that_hits_only_the_restore_is_reported_once(
     renewer, new_lease, clock, store, lost, caplog
 ):
     lease = new_lease(ttl=30)
@@ -355,8 +355,8 @@ def test_an_outage_that_hits_only_what_is_put_back_is_told_once(
     assert [record.levelname for record in caplog.records] == ["WARNING"]
 
 
-def test_each_outage_is_told_although_no_lease_outlives_it(
-    renewer, new_lease, clock, store, lost, told
+def test_each_outage_is_reported_although_no_lease_outlives_it(
+    renewer, new_lease, clock, store, lost, reported
 ):
     for number in range(2):
         lease = new_lease(str(number), ttl=30)
@@ -367,15 +367,15 @@ def test_each_outage_is_told_although_no_lease_outlives_it(
         renewer.renew_due()
         renewer.forget(lease)
         renewer.renew_due()
-        assert len(told) == 2 * number + 1
+        assert len(reported) == 2 * number + 1
         store.is_away = False
         renewer.renew_due()
 
-    assert [error and str(error) for error in told] == ["away", None] * 2
+    assert [error and str(error) for error in reported] == ["away", None] * 2
 
 
-def test_an_outage_of_one_server_of_several_is_told_once(
-    renewer, new_lease, clock, store, lost, told, monkeypatch
+def test_an_outage_of_one_server_of_several_is_reported_once(
+    renewer, new_lease, clock, store, lost, reported, monkeypatch
 ):
     back_at = clock() + 250
 
@@ -395,7 +395,7 @@ def test_an_outage_of_one_server_of_several_is_told_once(
         clock.advance(30)
         renewer.renew_due()
 
-    assert [error and str(error) for error in told] == ["no answer", None]
+    assert [error and str(error) for error in reported] == ["no answer", None]
 
 
 def test_two_stores_take_a_trip_each(renewer, new_lease, clock, store, lost):

@@ -20,7 +20,7 @@ from waiting import DEADLINE
 
 @contextmanager
 def lost_reply(store):
-    """What is asked within is carried out, and not heard of."""
+    """What is asked within is carried out, and its reply is lost."""
     store.loses_replies = True
     with pytest.raises(StoreError):
         yield
@@ -106,7 +106,7 @@ def test_a_lease_that_is_over_by_its_own_clock_alone_asks_once_and_lives_on(
     assert store.asked == asked + 1
 
 
-def test_a_lease_in_doubt_whose_store_is_away_is_lost_for_now_only(new_lease, store, clock):
+def test_a_lease_in_doubt_whose_store_is_down_is_lost_for_now_only(new_lease, store, clock):
     lease = renewed_elsewhere(new_lease, store, clock)
 
     store.is_away = True
@@ -238,7 +238,7 @@ def test_after_a_lost_reply_asking_again_gives_the_same_lease(new_lease, store):
     assert lease.is_held
 
 
-def test_a_lock_whose_reply_was_lost_is_given_back_all_the_same(new_lease, store):
+def test_a_lock_whose_reply_was_lost_is_released_all_the_same(new_lease, store):
     lease = new_lease()
     with lost_reply(store):
         lease.acquire()
@@ -283,7 +283,7 @@ def test_a_release_that_was_interrupted_can_be_made_again(new_lease, store):
     assert lease.release()
 
 
-def test_the_check_of_a_lease_that_was_given_back_says_so(new_lease):
+def test_the_check_of_a_lease_that_was_released_says_so(new_lease):
     lease = new_lease()
     lease.acquire()
     lease.release()
@@ -302,7 +302,7 @@ def test_a_confirmed_loss_stays_a_loss(new_lease, clock):
     assert lease.is_lost
 
 
-def test_a_lease_that_has_ended_by_its_own_clock_is_not_put_back(new_lease, clock, store):
+def test_a_lease_that_has_ended_by_its_own_clock_is_not_restored(new_lease, clock, store):
     lease = new_lease(ttl=10)
     lease.acquire()
     store.lose_data()
@@ -312,7 +312,7 @@ def test_a_lease_that_has_ended_by_its_own_clock_is_not_put_back(new_lease, cloc
     assert store.holder("report") is None
 
 
-def test_a_lease_that_is_put_back_lives_a_full_ttl_from_then_on(new_lease, clock, store):
+def test_a_lease_that_is_restored_lives_a_full_ttl_from_then_on(new_lease, clock, store):
     lease = new_lease(ttl=10)
     lease.acquire()
     for _ in range(3):  # as often as the store loses it
@@ -325,7 +325,7 @@ def test_a_lease_that_is_put_back_lives_a_full_ttl_from_then_on(new_lease, clock
     assert store.holder("report") is not None
 
 
-def test_a_lock_that_was_put_back_and_then_deleted_stays_deleted(new_lease, store):
+def test_a_lock_that_was_restored_and_then_deleted_stays_deleted(new_lease, store):
     lease = new_lease()
     lease.acquire()
     store.lose_data()
@@ -338,9 +338,7 @@ def test_a_lock_that_was_put_back_and_then_deleted_stays_deleted(new_lease, stor
 
 
 @pytest.mark.parametrize("is_answered", [True, False])
-def test_a_lease_that_was_given_back_stays_so_whatever_the_store_loses(
-    new_lease, store, is_answered
-):
+def test_a_lease_that_was_released_stays_so_whatever_the_store_loses(new_lease, store, is_answered):
     lease = new_lease()
     lease.acquire()
     store.is_away = not is_answered
@@ -356,7 +354,7 @@ def test_a_lease_that_was_given_back_stays_so_whatever_the_store_loses(
     assert store.holder("report") is None
 
 
-def test_a_release_waits_for_a_lock_that_is_being_put_back(new_lease, store):
+def test_a_release_waits_for_a_lock_that_is_being_restored(new_lease, store):
     lease = new_lease()
     lease.acquire()
     store.lose_data()
@@ -369,13 +367,13 @@ def test_a_release_waits_for_a_lock_that_is_being_put_back(new_lease, store):
 
     store.restore = slow_restore
     with ThreadPoolExecutor(2) as threads:
-        put_back = threads.submit(lease.restore)
+        restored = threads.submit(lease.restore)
         assert has_begun.wait(DEADLINE)
         released = threads.submit(lease.release)
         assert not wait([released], timeout=0.1).done
         may_go_on.set()
 
-    assert put_back.result()
+    assert restored.result()
     assert released.result()
     assert store.holder("report") is None
 
@@ -424,7 +422,7 @@ def sleeps(store, monkeypatch):
     return slept
 
 
-def test_who_waits_sleeps_until_it_has_to_show_that_it_lives(new_lease, sleeps):
+def test_a_waiting_run_sleeps_until_its_next_heartbeat(new_lease, sleeps):
     new_lease(task_id="first").acquire()
     second = new_lease(task_id="second")
     second.acquire(Place())

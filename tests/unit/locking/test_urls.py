@@ -59,7 +59,7 @@ def test_spellings_and_what_people_are_shown_of_them(url, shown):
         ("fake_clock.FakeClock://", "fake_clock.FakeClock, which is no subclass of LockStore"),
     ],
 )
-def test_what_is_nearly_right_is_told_how_to_be_right(url, message):
+def test_a_url_that_is_nearly_right_gets_a_hint_how_to_fix_it(url, message):
     with pytest.raises(ConfigurationError, match=message) as caught:
         store_from_url(url, "The setting singleton_store_url")
 

@@ -35,8 +35,8 @@ def body():
 
 def mark(task, waiting=NEVER, **delivery):
     """What the run of a message leaves that has just come."""
-    told = {"owner_token": "mine", "message_id": "one", "received_at": time.monotonic()}
-    return mark_for(task, "its id", Delivery(**{**told, **delivery}), waiting, KEY)
+    given = {"owner_token": "mine", "message_id": "one", "received_at": time.monotonic()}
+    return mark_for(task, "its id", Delivery(**{**given, **delivery}), waiting, KEY)
 
 
 def test_the_copies_of_one_message_look_for_one_mark_in_the_bucket_of_the_lock(task):
@@ -82,11 +82,11 @@ def test_a_mark_lives_as_long_as_the_broker_may_deliver_a_copy(app, task, visibi
     assert mark(task).seconds == lives + MARGIN
 
 
-def test_a_message_id_of_ours_tells_when_the_message_was_published():
+def test_a_message_id_of_ours_records_when_the_message_was_published():
     before = time.time()
-    told = Delivery("mine", message_id=new_message_id()).published_at
+    given = Delivery("mine", message_id=new_message_id()).published_at
 
-    assert before - 0.001 <= told <= time.time() + 0.001
+    assert before - 0.001 <= given <= time.time() + 0.001
     assert Delivery("mine", message_id="somebody's own").published_at == 0.0
 
 

@@ -1,4 +1,4 @@
-"""A run that goes back to its queue is the message that it was, whatever its call has said."""
+"""A run that is requeued is the message that it was, whatever its call has said."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ def hands(app, task):
 
 
 @pytest.mark.parametrize("theirs", [{"id": "req-77", "task": "x"}, {"tenant": 1}, 5, "x", [1]])
-def test_a_header_that_is_named_headers_goes_back_as_it_came(task, hands, theirs):
+def test_a_header_that_is_named_headers_is_requeued_as_it_came(task, hands, theirs):
     task.apply_async((1,), headers={"headers": theirs, "mine": 2})
     first = hands.receive()
 
@@ -167,7 +167,7 @@ def test_a_property_of_one_publish_to_sqs_is_not_repeated(task, hands, name):
     assert properties["MessageGroupId"] == "orders"
 
 
-def test_a_message_of_the_older_protocol_goes_back_too(app, task, hands):
+def test_a_message_of_the_older_protocol_is_requeued_too(app, task, hands):
     app.conf.task_protocol = 1
     task.apply_async((1,), {"sku": "anvil"}, headers={"mine": 1}, retries=2, task_id="its id")
     first = hands.receive()
@@ -176,9 +176,9 @@ def test_a_message_of_the_older_protocol_goes_back_too(app, task, hands):
     hands.put_back(first)
 
     request = hands.request(hands.receive())
-    told = request.request_dict
+    fields = request.request_dict
     assert (request.id, list(request.args), request.kwargs) == ("its id", [1], {"sku": "anvil"})
-    assert (told["retries"], told["mine"]) == (2, 1)
+    assert (fields["retries"], fields["mine"]) == (2, 1)
 
 
 def test_a_delay_is_an_eta_where_the_worker_can_hold_messages(app, task, hands):
@@ -209,7 +209,7 @@ def test_a_message_goes_to_the_one_queue_that_it_came_from(app, task):
 
 
 @pytest.mark.parametrize("kind", ["two queues that both got it", "a broadcast", "nobody's"])
-def test_a_message_whose_queue_is_not_certain_does_not_go_back(app, task, kind):
+def test_a_message_whose_queue_is_not_certain_is_not_requeued(app, task, kind):
     name = uuid4().hex
     exchange = Exchange(name, type="topic")
     queues = [Queue(uuid4().hex, [binding(exchange, routing_key=key)]) for key in ("a.*", "*.b")]
@@ -231,7 +231,7 @@ def test_a_message_whose_queue_is_not_certain_does_not_go_back(app, task, kind):
 
 
 @pytest.mark.parametrize("deaths", ["forged", ["forged"], [{"queue": 1}], [None]])
-def test_forged_notes_of_a_broker_do_not_keep_a_message_from_going_back(task, hands, deaths):
+def test_forged_notes_of_a_broker_do_not_prevent_a_requeue(task, hands, deaths):
     task.apply_async(headers={"x-death": deaths, "x-first-death-queue": deaths})
 
     hands.put_back(hands.receive())
@@ -252,7 +252,7 @@ def test_a_message_from_a_delay_queue_of_release_0_1_keeps_its_expiration(task, 
 @pytest.mark.parametrize(
     "error", [ChannelError("it is full"), OperationalError("it is away"), OSError(), KeyError()]
 )
-def test_whatever_a_client_library_raises_means_that_the_run_cannot_go_back(
+def test_whatever_a_client_library_raises_means_that_the_run_cannot_be_requeued(
     task, hands, monkeypatch, error
 ):
     task.delay()
@@ -263,10 +263,10 @@ def test_whatever_a_client_library_raises_means_that_the_run_cannot_go_back(
 
 
 @pytest.mark.parametrize(
-    ("error", "is_away"),
+    ("error", "is_down"),
     [(AccessRefused("a new password"), False), (OperationalError("no route"), True)],
 )
-def test_a_broker_that_refuses_a_login_is_not_away(task, hands, monkeypatch, error, is_away):
+def test_a_broker_that_refuses_a_login_is_not_down(task, hands, monkeypatch, error, is_down):
     task.delay()
     monkeypatch.setattr(requeueing, "_publish", Mock(side_effect=error))
     monkeypatch.setattr(Connection, "ensure_connection", Mock(side_effect=error))
@@ -274,7 +274,7 @@ def test_a_broker_that_refuses_a_login_is_not_away(task, hands, monkeypatch, err
     with pytest.raises(RequeueError) as raised:
         hands.put_back(hands.receive())
 
-    assert isinstance(raised.value, BrokerAwayError) is is_away
+    assert isinstance(raised.value, BrokerAwayError) is is_down
 
 
 def test_a_queue_that_has_refused_a_message_is_left_alone_for_a_while(

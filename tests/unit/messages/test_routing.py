@@ -74,7 +74,7 @@ def test_a_queue_is_alone_if_no_other_gets_its_messages(queue, others, is_alone)
         (Queue("q", FANOUT), [], False),  # each consumer gets a copy
     ],
 )
-def test_so_it_is_where_no_consumer_tag_tells_the_queue(queue, others, is_alone):
+def test_so_it_is_where_no_consumer_tag_names_the_queue(queue, others, is_alone):
     delivery = seen_by_a_worker_of(queue, others, is_amqp=False)
 
     assert (delivery.queue, delivery.is_alone) == ("q", is_alone)
@@ -125,11 +125,11 @@ def test_each_value_gets_into_the_field_of_its_name_although_they_are_passed_by_
     app, task_consumer = Celery(set_as_current=False), SimpleNamespace(queues=[queue])
     consumer = SimpleNamespace(app=app, task_consumer=task_consumer)
     message = SimpleNamespace(delivery_info={"routing_key": "a"}, properties={"message_id": "m"})
-    told = {name: name for name in ("number", "can_redeliver_locally")}
+    passed = {name: name for name in ("number", "can_redeliver_locally")}
     sent = {name: name for name in ("body", "content_type", "content_encoding", "headers")}
 
-    seen = Delivery.seen_by(consumer, message, "token", "key", sent=tuple(sent), **told)
+    seen = Delivery.seen_by(consumer, message, "token", "key", sent=tuple(sent), **passed)
 
     found = {"queue": "a", "can_requeue": True, "limit": 5, "message_id": "m"}
-    expected = Delivery("token", "key", properties=message.properties, **found, **told, **sent)
+    expected = Delivery("token", "key", properties=message.properties, **found, **passed, **sent)
     assert seen._replace(received_at=0.0) == expected

@@ -1,4 +1,4 @@
-"""A pool forks while threads of ours run. No child is born with a lock that nobody gives back.
+"""A pool forks while threads of ours run. No child is born with a lock that nobody releases.
 
 kombu has one lock for all uses of a cached property. A child that finds it locked waits for ever as
 soon as it stores a result.
@@ -30,17 +30,17 @@ def release(request):
     release_lock(request, comes_again=False)
 
 
-def tell_monitors(request):
+def notify_monitors(request):
     monitoring = Monitoring.__new__(Monitoring)
     monitoring._app, monitoring._worker_name = request.app, "celery@here"
     monitoring._send_now("singleton-refused", {"uuid": request.id})
 
 
-def tell_its_call(request):
+def fingerprint_its_call(request):
     return request.call_fingerprint
 
 
-@pytest.mark.parametrize("job", [release, tell_monitors, tell_its_call])
+@pytest.mark.parametrize("job", [release, notify_monitors, fingerprint_its_call])
 def test_a_thread_looks_at_kombu_s_cached_properties_only_where_forks_wait_for_it(receive, job):
     request, looks = receive(), []
 

@@ -1,4 +1,4 @@
-"""What the main process keeps of the runs that did not go back to their queue."""
+"""How the main process redelivers the runs that could not be requeued."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from celery import Celery
 
 from celery_singleton_lock.messages.delivery import Delivery
 from celery_singleton_lock.messages.requeueing import RequeueError
-from celery_singleton_lock.worker import local_redelivery as keeping
+from celery_singleton_lock.worker import local_redelivery
 from celery_singleton_lock.worker.local_redelivery import LocalRedelivery
 
 
@@ -30,7 +30,9 @@ def new_request(channel, is_acknowledged, **more):
     [(False, False, True), (False, True, False), (True, True, True)],
     ids=["unacknowledged", "over a lost connection", "acknowledged, over a lost connection"],
 )
-def test_what_the_broker_delivers_again_is_not_kept(is_acknowledged, is_old, is_kept):
+def test_what_the_broker_delivers_again_is_not_redelivered_locally(
+    is_acknowledged, is_old, is_kept
+):
     soon = []
     consumer = SimpleNamespace(
         connection=SimpleNamespace(connected=True),
@@ -65,14 +67,14 @@ def test_over_a_new_connection_it_is_received_again_until_it_has_begun(has_begun
     assert received == [request.message][has_begun:]
 
 
-def test_a_worker_that_stops_gives_back_each_run_that_it_can(monkeypatch, caplog):
-    # Given a result backend that is away, too
+def test_a_worker_that_stops_requeues_each_run_that_it_can(monkeypatch, caplog):
+    # Given a result backend that is down, too
     failures = Mock(side_effect=ConnectionError("away"))
     redelivery = LocalRedelivery(SimpleNamespace(app=None, call_soon=Mock()))
     runs = [new_request("new", True, on_failure=failures) for _ in range(3)]
     for each in runs:
         redelivery.accept(each, {})
-    monkeypatch.setattr(keeping, "send", Mock(side_effect=RequeueError))
+    monkeypatch.setattr(local_redelivery, "send", Mock(side_effect=RequeueError))
 
     redelivery.close()
 

@@ -1,4 +1,4 @@
-"""Whatever comes in whatever order: who waits keeps no message away, and none is lost for it."""
+"""Whatever comes in whatever order: waiting runs block no message, and none is lost for it."""
 
 from __future__ import annotations
 
@@ -238,7 +238,7 @@ def test_a_queue_with_a_single_active_consumer_keeps_its_consumer(app):
     assert len(worker.held) == 4
 
 
-def test_a_worker_holds_back_no_more_than_celery_may(app):
+def test_no_more_messages_wait_in_a_worker_than_celery_allows(app):
     limited = Celery("shop", broker="memory://", set_as_current=False)
     limited.conf.worker_eta_task_limit = 10
     worker = Worker(limited, Rabbitmq(["waits"] * 30), 1, 4)

@@ -105,7 +105,7 @@ def test_what_a_child_holds_is_renewed_no_more_as_soon_as_it_has_reported(receiv
     assert not any(renewer._queues.values())
 
 
-def test_the_next_delivery_of_a_run_that_went_back_can_still_be_revoked(receive):
+def test_the_next_delivery_of_a_run_that_was_requeued_can_still_be_revoked(receive):
     first, second = (receive(task_id="went back") for _ in range(2))
     state.task_reserved(first)
     state.task_reserved(second)
@@ -128,10 +128,10 @@ def test_a_retry_that_died_has_held_its_lock_since_its_own_start(receive, monkey
     )
     retry.time_start = now - 2
 
-    with hearing(retry.app, lock_released) as told:
+    with hearing(retry.app, lock_released) as emitted:
         release_lock(retry, comes_again=False)
 
-    (released,) = told
+    (released,) = emitted
     assert 2 <= released.event.held <= 2 + time.time() - now
 
 
@@ -144,14 +144,14 @@ def test_for_a_retry_and_for_what_is_reserved_at_the_publish_the_lock_may_be_kep
     assert not receive(headers={RESERVED: queued_key(new.delivery.key)}).may_have_its_lock
 
 
-def test_a_childs_lease_has_the_key_that_the_child_tells_and_keeps_no_request_alive(receive):
+def test_a_childs_lease_has_the_key_that_the_child_writes_and_keeps_no_request_alive(receive):
     request = receive()
     request.on_accepted(os.getpid(), time.monotonic())
     lease = request._child_lease
     assert lease.claim.key == request.delivery.key
 
-    AppLocks.of(request.app).child_keys.write(request.delivery.owner_token, "told")
-    assert lease.claim.key == "told"
+    AppLocks.of(request.app).child_keys.write(request.delivery.owner_token, "written")
+    assert lease.claim.key == "written"
 
     state.task_ready(request)
     alive = weakref.ref(request)

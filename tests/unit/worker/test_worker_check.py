@@ -1,4 +1,4 @@
-"""What a worker tells the runs that wait in its slots."""
+"""How a worker notifies the runs that wait in its slots."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from celery_singleton_lock.worker.worker_check import StoreCheck
 
 
 @pytest.mark.parametrize("kind", ["stop", "terminate"])
-def test_runs_that_wait_are_told_of_each_kind_of_shutdown(kind):
+def test_runs_that_wait_are_notified_of_each_kind_of_shutdown(kind):
     app = Celery("shop", set_as_current=False)
     app.conf.task_always_eager = True
     worker = SimpleNamespace(app=app)
@@ -25,7 +25,9 @@ def test_runs_that_wait_are_told_of_each_kind_of_shutdown(kind):
 
 
 @pytest.mark.parametrize("exit_code", [0, 1])
-def test_runs_that_wait_in_the_workers_own_process_are_told_of_its_signal(monkeypatch, exit_code):
+def test_runs_that_wait_in_the_workers_own_process_are_notified_of_its_signal(
+    monkeypatch, exit_code
+):
     app = Celery("shop", set_as_current=False)
     app.conf.task_always_eager = True
 

@@ -1,4 +1,4 @@
-"""A run that goes back to its queue comes again as it was (R6)."""
+"""A run that is requeued comes again as it was (R6)."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ OPTIONS = {
 
 
 @pytest.mark.parametrize("options", [{}, OPTIONS], ids=["plain", "with everything"])
-def test_a_run_that_was_put_back_is_told_what_it_would_have_been_told_before(
+def test_a_requeued_run_sees_the_request_that_it_would_have_seen_before(
     worker, shared_worker, history, label, new_label, options
 ):
     noted, after = new_label(), new_label()

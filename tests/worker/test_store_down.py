@@ -11,8 +11,8 @@ from patience import patient
 from waiting import DEADLINE, wait_until
 from worker_app import run, run_late
 
-AWAY = "runs go back to their queue"
-#: So long a run waits for an answer. The broker has to be gone by then, or it goes back there.
+OUTAGE_WARNING = "runs go back to their queue"
+#: So long a run waits for an answer. The broker has to be gone by then, or the run is requeued.
 ASKED_FOR = "?socket_timeout=8"
 
 
@@ -42,14 +42,14 @@ def test_a_run_waits_in_its_queue_until_the_store_is_back(
     worker = start_worker(concurrency=1, singleton_store_url=patient(private_server.url()))
     private_server.kill()
     results = [task.apply_async((f"{label}{n}",), queue=worker.worker_queue) for n in range(5)]
-    worker.wait_for_log(AWAY)
-    wait_until(lambda: worker.logs().count("ignored") >= 5, "all five were put back")
+    worker.wait_for_log(OUTAGE_WARNING)
+    wait_until(lambda: worker.logs().count("ignored") >= 5, "all five were requeued")
     assert history.runs(*(f"{label}{n}" for n in range(5))) == []
 
     private_server.restart()
 
     assert [result.get(timeout=DEADLINE) for result in results] == [f"{label}{n}" for n in range(5)]
-    assert worker.logs().count(AWAY) == 1, "one warning per outage"
+    assert worker.logs().count(OUTAGE_WARNING) == 1, "one warning per outage"
     assert worker.logs().count("answers again") == 1
 
 
@@ -61,17 +61,17 @@ def test_a_store_that_takes_commands_and_does_not_answer_loses_no_run(
     private_server.process.send_signal(signal.SIGSTOP)
     try:
         result = run.apply_async((label,), queue=worker.worker_queue)
-        worker.wait_for_log(AWAY)
+        worker.wait_for_log(OUTAGE_WARNING)
     finally:
         private_server.process.send_signal(signal.SIGCONT)
 
-    # What was sent is carried out late: the lock is taken, and given back, by nobody's run.
+    # What was sent is carried out late: the lock is taken, and released, by nobody's run.
     assert result.get(timeout=DEADLINE) == label
     assert len(history.runs(label)) == 1
     wait_until(lambda: not held_locks(), "the lock is gone")
 
 
-def test_with_the_broker_away_too_a_run_waits_in_its_slot(
+def test_with_the_broker_down_too_a_run_waits_in_its_slot(
     start_worker, private_server, broker_server, send, history, label
 ):
     worker = start_worker(
@@ -84,7 +84,7 @@ def test_with_the_broker_away_too_a_run_waits_in_its_slot(
         send(run, label, worker)
         wait_for_acknowledgement(worker, broker_server)
         broker_server.kill()
-        worker.wait_for_log(AWAY)
+        worker.wait_for_log(OUTAGE_WARNING)
         assert history.runs(label) == []
     finally:
         private_server.process.send_signal(signal.SIGCONT)
@@ -104,7 +104,7 @@ def test_a_worker_that_waits_for_both_shuts_down_and_logs_what_early_acknowledge
     send(run, label, worker)
     wait_for_acknowledgement(worker, broker_server)
     broker_server.kill()
-    worker.wait_for_log(AWAY)
+    worker.wait_for_log(OUTAGE_WARNING)
 
     worker.container.kill("SIGTERM")
     worker.wait_for_log("is lost")

@@ -1,4 +1,4 @@
-"""A run that goes back to its queue on a real broker, and those that must not or cannot."""
+"""A run that is requeued on a real broker, and those that must not or cannot."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ def test_a_message_is_as_it_was_when_it_comes_again(new_hands, kind, countdown):
 
 
 @pytest.mark.parametrize("kind", ["classic", "quorum", "broadcast"])
-def test_a_run_whose_queue_is_gone_is_told_so(new_hands, kind):
+def test_requeueing_to_a_queue_that_is_gone_raises_an_error(new_hands, kind):
     queue = Broadcast(uuid4().hex) if kind == "broadcast" else None
     hands = new_hands(kind, queue)
     if queue:

@@ -1,4 +1,4 @@
-"""A run that its queue does not take back still gets its lock, and keeps no slot from others."""
+"""A run that cannot be requeued still gets its lock, and keeps no slot from others."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ def labels(new_label):
 
 
 @pytest.fixture
-def play(new_queue, history, labels):
-    """Has a run meet a lock that another worker has, in the one slot of its own worker.
+def start_conflict(new_queue, history, labels):
+    """Has a run ask for a lock that another worker has, in the one slot of its own worker.
 
-    Returns its queue and its worker; that run, and one behind it that needs no lock. It meets the
-    lock when the gate of the second label is opened.
+    Returns its queue and its worker; that run, and one behind it that needs no lock. It asks for
+    the lock when the gate of the second label is opened.
     """
 
-    def play(kind="direct", task=broker_tasks.wait, new_queue=new_queue):
+    def start_conflict(kind="direct", task=broker_tasks.wait, new_queue=new_queue):
         elsewhere, queue = new_queue("direct"), new_queue(kind)
         elsewhere.start()
         elsewhere.send(task, labels[0])
@@ -43,16 +43,16 @@ def play(new_queue, history, labels):
         wait_until(lambda: f"[{plain.id}] received" in worker.logs(), "all are in the worker")
         return queue, worker, waiter, plain
 
-    return play
+    return start_conflict
 
 
 @pytest.fixture
-def refused(play, troubled, labels):
-    """A block in which a worker keeps a run that may not go back: their queue, and these two."""
+def refused(start_conflict, troubled, labels):
+    """A block in which a worker may not requeue a run: their queue, and these two."""
 
     @contextmanager
     def refused():
-        queue, worker, waiter, plain = play()
+        queue, worker, waiter, plain = start_conflict()
         with troubled("its user may not write there"):
             open_gate(labels[1])
             plain.get(timeout=DEADLINE)
@@ -65,9 +65,9 @@ def refused(play, troubled, labels):
 @pytest.mark.parametrize("why", REFUSALS)
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_run_that_its_queue_refuses_gets_its_lock(
-    play, troubled, history, labels, kind, why, task
+    start_conflict, troubled, history, labels, kind, why, task
 ):
-    _, worker, waiter, plain = play(kind, task)
+    _, worker, waiter, plain = start_conflict(kind, task)
 
     with troubled(why):
         open_gate(labels[1])
@@ -86,16 +86,16 @@ def test_a_run_that_its_queue_refuses_gets_its_lock(
 
 @needs_quorum_queues
 def test_a_run_whose_queue_has_lost_too_many_nodes_gets_its_lock(
-    play, rabbitmq, app, launch_worker, labels
+    start_conflict, rabbitmq, app, launch_worker, labels
 ):
     if isinstance(rabbitmq, GivenRabbitmq):
         pytest.skip("stops a node of a cluster, but not one that was given")
     with RabbitmqServer() as node, RabbitmqServer(node) as other:
-        _, _, waiter, plain = play(
+        _, _, waiter, plain = start_conflict(
             "quorum", new_queue=lambda kind: OneQueue(kind, node.url, app, launch_worker)
         )
 
-        with other.away():
+        with other.down():
             open_gate(labels[1])
 
             assert plain.get(timeout=DEADLINE) == "done"
@@ -127,7 +127,7 @@ def test_a_refused_run_is_in_its_queue_again_when_its_worker_has_stopped(refused
     assert waiter.get(timeout=DEADLINE) == waiter.id
 
 
-def test_a_refused_run_that_is_lost_with_its_worker_is_told_to_its_caller(refused, labels):
+def test_a_refused_run_that_is_lost_with_its_worker_is_reported_to_its_caller(refused, labels):
     with refused() as (_, worker, waiter):
         worker.container.kill("SIGTERM")
         wait_until(lambda: f"[{waiter.id}] is lost" in worker.logs(), "it is logged")

@@ -1,4 +1,4 @@
-"""Who waits on RabbitMQ keeps no other message away, whatever its version and kind of queue."""
+"""Waiting runs block no other message on RabbitMQ, whatever its version and kind of queue."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from timeline import overlaps
 from waiting import DEADLINE, wait_until
 from worker_app import open_gate
 
-#: Each version of Celery is played with another RabbitMQ.
+#: Each version of Celery is tested with another RabbitMQ.
 pytestmark = [pytest.mark.table, pytest.mark.by_version]
 
 
@@ -42,7 +42,7 @@ def test_a_task_without_a_lock_ends_while_others_wait(new_queue, history, label,
 
 
 @pytest.mark.parametrize("pool", ["threads", "gevent"])
-def test_who_waits_keeps_no_message_away_whatever_the_pool(new_queue, history, label, pool):
+def test_waiting_runs_block_no_other_message_whatever_the_pool(new_queue, history, label, pool):
     queue = new_queue("direct")
     queue.start(pool=pool)
     queue.send(broker_tasks.wait, label)
@@ -85,14 +85,14 @@ def test_workers_that_die_again_and_again_cost_no_run_that_waits(new_queue, hist
     (worker,) = queue.start()
     waiting = queue.send(broker_tasks.wait, label, count=20)
 
-    # When their worker dies five times, with all that it holds back
+    # When their worker dies five times, with all that it has parked
     known = 0
 
-    def held_back():
+    def parked():
         return set(re.findall(r"\[([-\w]+)\] waits in line", worker.logs()[known:]))
 
     for _ in range(5):
-        wait_until(lambda: len(held_back()) == 20, "all are held back")
+        wait_until(lambda: len(parked()) == 20, "all are parked")
         worker.container.kill()
         known = len(worker.logs())
         worker.container.start()
