@@ -1,0 +1,63 @@
+"""The times, limits and special strings that all stores agree on, and how to parse those strings.
+
+Users import them from :mod:`.base`.
+"""
+
+from __future__ import annotations
+
+import re
+
+#: Instead of the message of an :class:`Attempt` that continues an earlier one.
+CONTINUED = "*"
+#: Instead of a number of replicas: every connected replica has to confirm a lock.
+ALL_REPLICAS = -1
+#: Prefix of a call's digest if the run's outcome will not be stored. Comparisons ignore it.
+UNSTORED = "-"
+#: Prefix of a call's digest if the run's message may expire. It follows :data:`UNSTORED`, and
+#: comparisons ignore it, too.
+UNSURE = "~"
+#: Seconds. A run that waits awake, or a process with parked runs, loses its place if it does
+#: not ask again within this time. If it dozes, the time counts from the end of its doze.
+PLACE_LIVES = 2.0
+#: From :meth:`LockStore.await_call`, instead of an owner token: the doze for this lock is over.
+ROUSED = "!"
+#: Seconds. A run that waits in its queue loses its place if it is so late to ask again.
+DUE_FOR = 2.0
+#: Seconds that a waiting run has to take a lock which was handed to it.
+HANDED_OVER_FOR = 2.0
+#: Seconds. If a kept lock expires within this time, the store announces that to the first run in
+#: line. Longer than a waiting run takes to ask again, so that no expiry is missed.
+ANNOUNCED_WITHIN = PLACE_LIVES / 2
+#: Seconds that a lock is kept for the newest run that was refused under "rerun".
+FOLLOW_UP_FOR = 10.0
+#: How many later runs may overtake a run that waits in its queue. Then the lock is left for it.
+MOST_PASSES = 3
+#: How many later runs may overtake it in all. Between the two limits, only a run may do so that has
+#: itself been overtaken :data:`MOST_PASSES` times.
+MOST_PASSES_IN_ALL = 6
+#: Seconds that a line's count of served runs lives. Longer than a requeued run usually waits for
+#: a free slot.
+SERVED_LIVES = 600.0
+#: Seconds that the newest run of a task is remembered under "rerun". Longer than an older run is
+#: likely to be still on its way.
+NEWEST_LIVES = 3600.0
+#: Under "debounce", a call runs at the latest so many countdowns after the first of its burst.
+MOST_COUNTDOWNS = 10
+
+_WITH_LIMIT = re.compile(r"([1-9][0-9]*)\.[^.]*")
+
+
+def limit_in(owner_token: str) -> int:
+    """How many runs this owner allows at once: 3 for ``"3.<hex>"``, and 1 for ``"<hex>"``."""
+    found = "." in owner_token and _WITH_LIMIT.fullmatch(owner_token)
+    return int(found[1]) if found else 1
+
+
+def announced_in(word: str) -> float | None:
+    """The seconds in an announcement from :meth:`LockStore.await_call`; ``None`` for a token."""
+    return int(word[1:]) / 1000 if word[:1] == "+" and word[1:].isdecimal() else None
+
+
+def is_same_call(one: str, other: str) -> bool:
+    """Whether two digests are of the same call, ignoring flag prefixes; false if one is empty."""
+    return one.lstrip(UNSTORED + UNSURE) == other.lstrip(UNSTORED + UNSURE) != ""

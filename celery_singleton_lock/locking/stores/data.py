@@ -1,0 +1,392 @@
+"""What a store is asked, and what it answers: plain data. Users import it from :mod:`.base`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from ...errors import Holder
+from .constants import MOST_COUNTDOWNS
+
+#: The holder in an answer that names none.
+NO_HOLDER = Holder("", "", 0, 0.0, 0)
+
+
+class Claimant(NamedTuple):
+    """How a run identifies itself when it asks for a lock. Other runs that ask get to see it.
+
+    Attributes:
+        task_id: The task id of the run; empty for code that is no task.
+        worker: The Celery node name, or the host name outside a worker.
+        pid: The process that runs the body.
+        call: Digest of the call with all its arguments; empty where it is not needed. It is
+            prefixed with :data:`UNSTORED` if the run's outcome will not be stored, and with
+            :data:`UNSURE` if its message may expire.
+    """
+
+    task_id: str
+    worker: str
+    pid: int
+    call: str = ""
+
+
+class Attempt(Claimant):
+    """A claimant that also says which call it belongs to, because callers may reuse a task id.
+
+    If a lock is kept after a run, the same task id alone does not let an attempt take it. It also
+    has to continue that run, or to come from the same message. If one of the two is a plain
+    :class:`Claimant`, the task id is enough.
+
+    These are attributes and not fields, because users' stores unpack a claimant into four values.
+
+    Attributes:
+        message: Identifies its message, or is :data:`CONTINUED` for a retry or a replacement.
+        period: Its minimum hold in seconds. If it takes a kept lock after that time is over, its
+            ``since`` is now, so that a new period begins.
+    """
+
+    message: str
+    period: float
+
+    @classmethod
+    def of(cls, claimant: Claimant, message: str, period: float) -> Attempt:
+        """The same claimant, with these attributes."""
+        attempt = cls(*claimant)
+        attempt.message, attempt.period = message, period
+        return attempt
+
+
+class Claim(NamedTuple):
+    """What the store needs to renew a lock.
+
+    Attributes:
+        key: The lock key.
+        owner_token: The secret of the execution that holds the lock.
+        ttl: Seconds that the lock shall live from now on.
+    """
+
+    key: str
+    owner_token: str
+    ttl: float
+
+
+class Place(NamedTuple):
+    """Where a run stands in a lock's line, first come first served.
+
+    Attributes:
+        number: Its number in line; lower numbers come first. 0 asks for the place that this owner
+            token has already, or else for a new one at the end.
+        served: The line's count of runs that got the lock, as it was when this run joined.
+        due_in: How the run waits. ``None``: it is awake, and the lock can be handed to it. Above 0:
+            it is in its queue, and asks again after so many seconds. 0.0: it is on its way to where
+            it will wait, so it only gets a number, and other runs do not give way to it yet.
+    """
+
+    number: int = 0
+    served: int = 0
+    due_in: float | None = None
+
+
+class ParkedRun(NamedTuple):
+    """A run that is parked in a worker's main process until its lock is handed to it.
+
+    The field names are a wire format: the Redis store sends them as JSON keys to its scripts.
+
+    Attributes:
+        number: Its place in line: when it came, in µs since the epoch.
+        owner_token: The secret of its execution.
+        task_id: Its task id.
+        call: Digest of its call, with the prefixes that :class:`Claimant` describes.
+    """
+
+    number: int
+    owner_token: str
+    task_id: str
+    call: str = ""
+
+
+class Parked(NamedTuple):
+    """The runs that one worker's main process has parked for one lock.
+
+    Attributes:
+        key: The lock key.
+        mailbox: Name of the process. The store reports there which run has got the lock: see
+            :meth:`LockStore.await_call`.
+        worker: The worker's name, for people.
+        pid: The process id.
+        runs: The first of the runs, by number. If empty, the process leaves the line.
+        is_one_on_its_way: Whether another run of the process is about to take the lock. If the lock
+            is free now, it is left for that run.
+        in_all: How many runs wait in the process, including those not in ``runs``; 0: only these.
+    """
+
+    key: str
+    mailbox: str
+    worker: str
+    pid: int
+    runs: Sequence[ParkedRun]
+    is_one_on_its_way: bool = False
+    in_all: int = 0
+
+
+class Doze(NamedTuple):
+    """The answer to ``park_and_doze`` for one lock.
+
+    Attributes:
+        seconds: For how long the process need not report its runs again; 0.0 if it stays alert.
+        is_paused: Whether an operator has paused the lock.
+        holder: If it dozes: who has the lock, with state and ttl; ``None`` if it is free.
+    """
+
+    seconds: float = 0.0
+    is_paused: bool = False
+    holder: Holder | None = None
+
+
+class Generation(NamedTuple):
+    """How new a run of a task is, under ``"rerun"``: among waiting runs, only the newest counts.
+
+    Attributes:
+        task_name: The task.
+        number: When the run was published, in µs since the epoch. If it is 0, or later than now by
+            the store's clock, the time of its arrival counts.
+        may_expire: Whether its message may expire before it runs. The lock is never kept for such a
+            run: if older runs gave way to it and it then expired, no update would run at all.
+    """
+
+    task_name: str
+    number: int = 0
+    may_expire: bool = False
+
+
+class DelayedCall(NamedTuple):
+    """A call with a countdown, under ``"debounce"``.
+
+    When it is due, it gives way to the newest call that was noted, if all of these are true:
+
+    - That call is newer, was not revoked, and is due within :attr:`soon` seconds.
+    - That call starts within :attr:`longest` seconds after the first call gave way.
+    - This call is not the last one that was let through. Else a copy of it may be running (R5).
+
+    Attributes:
+        key: The lock key.
+        task_name: The task. Calls of other tasks with the same lock do not count.
+        generation: When it was published, in µs since the epoch by its caller's clock.
+        claimant: Its task id, and the worker that has received it.
+        countdown: Seconds from its publish until it is due.
+        due_in: Seconds from now until it is due; 0.0 if it is.
+    """
+
+    key: str
+    task_name: str
+    generation: int
+    claimant: Claimant
+    countdown: float
+    due_in: float = 0.0
+
+    @property
+    def soon(self) -> float:
+        """One countdown, and a second for clocks that differ."""
+        return self.countdown + 1.0
+
+    @property
+    def longest(self) -> float:
+        """What is left of :data:`MOST_COUNTDOWNS` when this call is due."""
+        return (MOST_COUNTDOWNS - 1) * self.countdown
+
+
+class Reserved(NamedTuple):
+    """A reservation that lies beside the lock: one run may wait in the queue while another runs.
+
+    Attributes:
+        key: The key of the reservation.
+        seconds: How long the reservation lives after each time that its run is requeued.
+    """
+
+    key: str
+    seconds: float
+
+
+class Mark(NamedTuple):
+    """Says that the run of a message has succeeded, so that another copy of it does not run.
+
+    Attributes:
+        key: The key of the mark: one for all copies of a message.
+        seconds: How long the mark lives: about as long as the broker may deliver a copy.
+        is_needed: Whether to leave the mark in any case. Otherwise the store leaves it only if a
+            copy of the message asked for the lock during the run.
+    """
+
+    key: str
+    seconds: float = 0.0
+    is_needed: bool = False
+
+
+class LockRequest(NamedTuple):
+    """What a run asks for when it asks for a lock.
+
+    Attributes:
+        key: The lock key.
+        owner_token: The secret of the asking execution.
+        ttl: Seconds that the lock shall live.
+        claimant: What other runs get to know about this one.
+        place: Where to wait in line if the lock is refused; ``None``: nowhere. A run never waits in
+            line for a lock that is held under its own task id.
+        reserved: This run's reservation. The store deletes it when the run gets the lock, and
+            prolongs it when the lock is refused. A reservation of another run is left alone.
+        generation: Refuse the lock if a newer run of the same task has had it already. The newest
+            run that was refused, and cannot expire, gets the lock after its release: the lock is
+            kept until that run asks again, and the run does not wait in line. Recorded generations
+            that are later than now by the store's clock do not count: that clock has stepped back.
+        mark: Refuse the lock if this mark is there.
+    """
+
+    key: str
+    owner_token: str
+    ttl: float
+    claimant: Claimant
+    place: Place | None = None
+    reserved: Reserved | None = None
+    generation: Generation | None = None
+    mark: Mark | None = None
+
+    @property
+    def claim(self) -> Claim:
+        """What the store needs to renew the lock."""
+        return Claim(self.key, self.owner_token, self.ttl)
+
+
+class Reservation(NamedTuple):
+    """The answer to ``reserve``.
+
+    Attributes:
+        is_reserved: Whether the lock is reserved for the asking task id now.
+        holder: Who has the lock or the reservation now: the asking run, or another one.
+        is_running: Whether the holder has taken the lock, so its body runs or has just ended.
+        is_same_call: Whether holder and asking run are the same call, if both gave their digest.
+        is_over: Whether the holder's last run has ended, and the lock is only kept for some time
+            after it.
+        is_stored: Whether the holder's outcome will be stored. True if it did not say.
+        is_sure: Whether the holder will run: its message does not expire. True if it did not say.
+        kept_since: If the lock is kept for a run that is in its queue: since when, in seconds since
+            the epoch by the store's clock. Else 0.0.
+    """
+
+    is_reserved: bool
+    holder: Holder
+    is_running: bool = False
+    is_same_call: bool = False
+    is_over: bool = False
+    is_stored: bool = True
+    is_sure: bool = True
+    kept_since: float = 0.0
+
+
+class Acquisition(NamedTuple):
+    """The answer to ``acquire``.
+
+    Attributes:
+        is_acquired: Whether the asking run has the lock now.
+        holder: Who has the lock now: the asking run, or another one. If a free lock is left for a
+            run in line, that run, with no fencing token yet.
+        epoch: If acquired: identifies the store's data. If the store shows another epoch later, it
+            has lost data since; see :meth:`LockStore.restore`.
+        place: If refused: where the asking run stands in line now, if it asked for a place.
+        seen: How many runs got the lock since the asking run joined the line. Only those count that
+            got it while some run was waiting in its queue.
+        look_in: If refused: seconds after which the lock may be free without any run being woken.
+            Ask again then.
+        is_kept: Whether the lock is kept although no run has it: for a minimum time, or for a run
+            that is in its queue.
+        is_holder_queued: Whether the holder is in its queue: the lock is kept for its retry, or was
+            reserved for it.
+        is_same_call: Whether holder and asking run are the same call, if both gave their digest.
+        generation: The number of the asking run's generation, if it gave one.
+        is_newest: If refused: whether no newer run of the task waits for the lock. The lock will be
+            kept for this run then, unless its message may expire or a newer run asks meanwhile.
+        is_superseded: Whether the lock was refused because a newer run has had it. ``holder`` is
+            that newer run.
+        is_done: Whether the lock was refused because a copy of the run's message has succeeded
+            already. The asking run has left the line, and all other fields are unset.
+        is_paused: Whether the lock was refused because an operator has paused it; see
+            :meth:`LockStore.pause`.
+        kept_since: If the lock is kept for a run in its queue: since when, in seconds since the
+            epoch by the store's clock. Else 0.0.
+        is_stored: If the lock is kept for a run in its queue: whether its outcome will be stored.
+        pause: If the lock was refused because another run has it, and is paused as well: that
+            pause, with the seconds left.
+        is_first: If refused, and ``seen`` has reached :data:`MOST_PASSES`: whether no earlier run
+            waits in line.
+    """
+
+    is_acquired: bool
+    holder: Holder
+    epoch: str = ""
+    place: Place | None = None
+    seen: int = 0
+    look_in: float = 0.0
+    is_kept: bool = False
+    is_holder_queued: bool = False
+    is_same_call: bool = False
+    generation: int = 0
+    is_newest: bool = False
+    is_superseded: bool = False
+    is_done: bool = False
+    is_paused: bool = False
+    kept_since: float = 0.0
+    is_stored: bool = True
+    pause: Holder | None = None
+    is_first: bool = False
+
+
+class LockStatus(NamedTuple):
+    """One lock that is held, kept, paused or waited for, as people see it.
+
+    Attributes:
+        key: The lock key. For a reservation that lies beside its lock, the reservation's key.
+        holder: Who has the lock, with state and ttl; ``None`` if it is free. If several runs have
+            it, the one that took it first.
+        waiting: How many runs wait for it: parked by their worker, awake, or in their queue.
+            Runs that died within the last seconds may still count.
+        pause: If an operator has paused the lock: who and why, as a holder whose state is
+            ``"paused"``. A run that has the lock already keeps it until the run ends.
+    """
+
+    key: str
+    holder: Holder | None
+    waiting: int = 0
+    pause: Holder | None = None
+
+
+class Seat(NamedTuple):
+    """One of the holders of a lock.
+
+    Attributes:
+        holder: The run, with state and ttl.
+        limit: How many runs it allows at once, itself included: its ``lock_limit``.
+    """
+
+    holder: Holder
+    limit: int = 1
+
+
+class Waiter(NamedTuple):
+    """A run that waits for a lock, as people see it.
+
+    Attributes:
+        task_id: The task id of the run; empty for code that is no task.
+        worker: Its worker, or the host name outside a worker.
+        pid: The process that it waits in, or was in last.
+        since: Since when it waits, in seconds since the epoch.
+        state: ``"parked"``: in its worker's main process, without a slot; ``"awake"``: in its slot,
+            or in code that is no task; ``"queued"``: in its queue, for a moment.
+        behind: How many more runs of the same worker wait right behind it. The store knows only
+            their number.
+    """
+
+    task_id: str
+    worker: str
+    pid: int
+    since: float
+    state: str
+    behind: int = 0
