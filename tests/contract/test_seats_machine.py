@@ -48,10 +48,16 @@ def store(private_server):
 class OrderedAsRedis(MemoryStore):
     """While the clock stands still, seats have the same age. Redis orders those by owner token."""
 
-    def _living(self, key):
-        if lock := super()._living(key):
-            lock.seats = sorted(lock.seats, key=lambda each: (each.holder.since, each.made_for))
-        return lock
+    def _start_empty(self, epoch):
+        super()._start_empty(epoch)
+        lock_of = self._entries.lock
+
+        def with_seats_in_order(key):
+            if lock := lock_of(key):
+                lock.seats = sorted(lock.seats, key=lambda each: (each.holder.since, each.made_for))
+            return lock
+
+        self._entries.lock = with_seats_in_order
 
 
 class Twins:

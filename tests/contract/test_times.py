@@ -6,9 +6,9 @@ import time
 
 import pytest
 
-from celery_singleton_lock.locking.stores import memory
 from celery_singleton_lock.locking.stores import redis as redis_store
 from celery_singleton_lock.locking.stores.base import Claimant, DelayedCall, Place, announced_in
+from celery_singleton_lock.locking.stores.memory import entries
 from celery_singleton_lock.testing.store_suite.limits import KEY, Room
 
 #: Seconds within which an expiry is announced here, so that a busy machine misses none.
@@ -17,7 +17,7 @@ SOON = 40.0
 
 @pytest.fixture
 def room(store, monkeypatch):
-    monkeypatch.setattr(memory, "ANNOUNCED_WITHIN", SOON)
+    monkeypatch.setattr(entries, "ANNOUNCED_WITHIN", SOON)
     call = redis_store.RedisStore._call
 
     def call_with_soon(*args):

@@ -232,7 +232,7 @@ OPERATIONS = {
     ("manual_lock.py", "_leaving"): locking_by_hand,
     ("locking/renewal.py", "_mutex"): renewing,
     ("locking/store_lease.py", "_release_mutex"): leasing,
-    ("locking/stores/memory.py", "_mutex"): storing,
+    ("locking/stores/memory/__init__.py", "_mutex"): storing,
     ("prometheus.py", "_counting"): counting,
     ("body/abort.py", "_mutex"): aborting,
     ("worker/waiting/dozes.py", "_mutex"): dozing,

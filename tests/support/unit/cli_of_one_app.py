@@ -16,8 +16,8 @@ from absent_store import AbsentStore
 from celery_singleton_lock import SingletonTask
 from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.cli import singleton
-from celery_singleton_lock.locking.stores import memory, memory_lines
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest
+from celery_singleton_lock.locking.stores.memory import hand_over, lines
 from celery_singleton_lock.worker.diagnostics import setup_of
 
 HERE, THERE = "celery@here", "celery@there"
@@ -57,10 +57,9 @@ class Workers:
 @pytest.fixture
 def app(monkeypatch: pytest.MonkeyPatch) -> Celery:
     """With the task ``buy(sku)``."""
-    for name in ("PLACE_LIVES", "HANDED_OVER_FOR"):  # a test looks several times
-        monkeypatch.setattr(memory, name, 600.0)
-    for name in ("PLACE_LIVES", "DUE_FOR"):  # for runs that are awake, or in their queue
-        monkeypatch.setattr(memory_lines, name, 600.0)
+    monkeypatch.setattr(hand_over, "HANDED_OVER_FOR", 600.0)  # a test looks several times
+    for name in ("PLACE_LIVES", "DUE_FOR"):  # for runs that are parked, awake, or in their queue
+        monkeypatch.setattr(lines, name, 600.0)
     why = import_module("celery_singleton_lock.cli.why")  # in its package, the command hides it
     monkeypatch.setattr(why, "LOOK_AGAIN_AFTER", 0.0)  # nothing would happen meanwhile
     app = Celery("shop", broker="memory://", backend="cache+memory://", set_as_current=False)

@@ -235,7 +235,7 @@ def often_passed(new_booking, store, has_time):
         LockRequest(booking.key, "mine", 60.0, OTHER._replace(task_id="mine"), Place())
     ).place
     for _ in range(MOST_PASSES):
-        store._count_served(booking.key, True)
+        store._lines.count_served(booking.key, True)
     return booking, Waiting(since=1.0, requeues=1, place=place.number)
 
 

@@ -28,7 +28,7 @@ def paused(app):
 
 def copies(store):
     """The locks that a worker of 64d00bf sees as paused."""
-    return {key for key in store._pauses if not key.endswith("*")}
+    return {key for key in store._admission.pauses if not key.endswith("*")}
 
 
 def with_argument(sku):

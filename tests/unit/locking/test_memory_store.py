@@ -21,13 +21,14 @@ def use_all_there_is(store, key):
     """A lock that is kept after its release, a line, a count, an update, a reservation."""
     store.acquire(LockRequest(key, "a", 60.0, ME, generation=Generation("shop.index", 0)))
     store.acquire(LockRequest(key, "b", 60.0, THEM, Place(due_in=0.5)))
-    store._count_served(key, True)
+    store._lines.count_served(key, True)
     store.release(key, "a", at_least_for=5.0)
     store.reserve(f"queued:{key}", ME, 60.0)
 
 
 def sizes(store):
-    return [len(each) for each in (store._locks, store._lines, store._served, store._newest)]
+    tables = store._entries.by_key, store._lines.by_key, store._lines._served, store._history.newest
+    return [len(each) for each in tables]
 
 
 def test_what_is_over_is_forgotten_though_nobody_asks_for_it_again():
@@ -41,7 +42,7 @@ def test_what_is_over_is_forgotten_though_nobody_asks_for_it_again():
     store.acquire(LockRequest("another", "c", 60.0, ME))
 
     assert sizes(store) == [1, 0, 0, 0]
-    assert store._served_until == {}
+    assert store._lines._served_until == {}
 
 
 def test_what_is_not_over_stays():
@@ -68,7 +69,7 @@ def test_a_count_stays_while_somebody_is_in_its_queue():
 
     store.acquire(LockRequest("another", "c", 60.0, ME))
 
-    assert store._served == {"report": 1}
+    assert store._lines._served == {"report": 1}
 
 
 def test_fencing_tokens_grow_over_what_was_forgotten():
@@ -79,7 +80,7 @@ def test_fencing_tokens_grow_over_what_was_forgotten():
     store.acquire(LockRequest("another", "a", 1.0, ME))
     clock.advance(-5.0)
 
-    assert "report" not in store._locks
+    assert "report" not in store._entries.by_key
     again = store.acquire(LockRequest("report", "b", 1.0, THEM)).holder.fencing_token
 
     assert again > first
@@ -104,9 +105,9 @@ def test_a_sweep_comes_once_in_a_while():
     store.acquire(LockRequest("report", "a", 0.5, ME))
     clock.advance(0.9)
     store.acquire(LockRequest("another", "a", 0.5, ME))
-    assert len(store._locks) == 2
+    assert len(store._entries.by_key) == 2
 
     clock.advance(0.1)
     store.acquire(LockRequest("a third", "a", 0.5, ME))
 
-    assert set(store._locks) == {"another", "a third"}
+    assert set(store._entries.by_key) == {"another", "a third"}

@@ -465,7 +465,7 @@ def test_a_yes_that_comes_too_late_is_asked_again_and_no_loss(
     def late(claims):
         answers = renew_many(claims)
         clock.advance(40)
-        store._locks["report"].expires_at = clock() + 30
+        store._entries.by_key["report"].expires_at = clock() + 30
         return answers
 
     store.renew_many = late

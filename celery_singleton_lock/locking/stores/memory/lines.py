@@ -1,4 +1,4 @@
-"""The lines of the store in memory: which runs wait for a lock, and whose turn it is."""
+"""Which runs wait for each lock, and whose turn it is."""
 
 from __future__ import annotations
 
@@ -6,8 +6,8 @@ import math
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
-from ...errors import Holder
-from .base import (
+from ....errors import Holder
+from ..base import (
     DUE_FOR,
     MOST_PASSES,
     MOST_PASSES_IN_ALL,
@@ -22,12 +22,12 @@ from .base import (
     Waiter,
     limit_in,
 )
-from .memory_entries import Entry, as_holder, has_room, is_with_itself
+from .entries import Entry, as_holder, has_room, is_with_itself
 
 
 @dataclass
 class StandingPlace:
-    """A place in a lock's line: that of one run, or of all runs that one process holds back."""
+    """A place in a lock's line: that of one run, or of all runs that one process has parked."""
 
     number: int  # the lowest goes first; it is the time at which the run came, in µs
     owner_token: str
@@ -36,7 +36,7 @@ class StandingPlace:
     due_at: float
     lapses_at: float
     served: int  # the line's count of served runs when this run joined
-    #: The process that holds the run back, if one does, and the runs that wait there behind it.
+    #: The process that has parked the run, if one has, and the runs that wait there behind it.
     mailbox: str = ""
     behind: Sequence[ParkedRun] = ()
     #: How many runs wait at this place, including those that only their process knows.
@@ -74,19 +74,26 @@ class StandingPlace:
         return [*runs, last._replace(behind=self.count - len(runs) - 1)]
 
 
-class MemoryLines:
-    """The part of the store that keeps lines, as line.lua does. Callers have its mutex."""
+class Lines:
+    """The lines of all locks."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
-        #: Lock key → owner token → place.
-        self._lines: dict[str, dict[str, StandingPlace]] = {}
+        #: Lock key → name of a place → that place. It may have lapsed: see :meth:`of`.
+        self.by_key: dict[str, dict[str, StandingPlace]] = {}
         #: Lock key → how many runs got the lock while another run was in its queue.
         self._served: dict[str, int] = {}
         #: Lock key → when to forget that count.
         self._served_until: dict[str, float] = {}
 
-    def _own_place(self, request: LockRequest) -> Place | None:
+    def of(self, key: str) -> list[StandingPlace]:
+        """The places in a lock's line, in any order. Lapsed ones are deleted."""
+        line, now = self.by_key.get(key, {}), self._clock()
+        for name in [name for name, each in line.items() if each.lapses_at <= now]:
+            del line[name]
+        return list(line.values())
+
+    def own_place(self, request: LockRequest) -> Place | None:
         """The asking run's place in line.
 
         A redelivered run has a new owner token, so it takes over the place of its earlier delivery.
@@ -95,17 +102,17 @@ class MemoryLines:
         place, task_id = request.place, request.claimant.task_id
         if place is None:
             return None
-        own = self._lines.get(request.key, {}).get(request.owner_token)
+        own = self.by_key.get(request.key, {}).get(request.owner_token)
         if own:
             return place._replace(number=own.number, served=own.served)
-        former = self._standing_at(request.key, place.number) if place.number else None
+        former = self.at_number(request.key, place.number) if place.number else None
         if former and former.claimant.task_id == task_id != "":
-            self._leave(request.key, former.owner_token)
+            self.leave(request.key, former.owner_token)
         elif former:
             return place._replace(number=0)
         return place
 
-    def _next_in_line(
+    def next_in_line(
         self, key: str, asker: Place | None = None, limit: int = 1, seats: Sequence[Entry] = ()
     ) -> tuple[StandingPlace | None, bool]:
         """Which waiting run a free lock is for, and whether any run is in its queue.
@@ -116,9 +123,7 @@ class MemoryLines:
         for the first run in its queue. If there is room for both beside ``seats``, only one seat is
         left free. ``asker`` and ``limit`` are the place and the limit of the asking run.
         """
-        line = self._lines.get(key, {})
-        self._drop_lapsed(line)
-        in_order = sorted(line.values(), key=lambda each: each.number)
+        in_order = sorted(self.of(key), key=lambda each: each.number)
         ahead = next((each for each in in_order if each.is_awake), None)
         first, served_then = math.inf, None
         if ahead:
@@ -139,7 +144,7 @@ class MemoryLines:
         """Whether a run in its queue goes before another run, so that it does not starve.
 
         ``first`` and ``served_then`` are the number of the other run's place, and the count of
-        served runs when it came. ``next_in_line`` in line.lua has the same rules.
+        served runs when it came.
         """
         served = self._served.get(key, 0)
         # 1. It is due to ask again, and the other run is new in line.
@@ -161,43 +166,48 @@ class MemoryLines:
             return served
         return place.served if place.served <= served else 0  # the count had lapsed, and restarted
 
-    def _count_served(self, key: str, is_anybody_queued: bool) -> None:
+    def count_served(self, key: str, is_anybody_queued: bool) -> None:
         """Count that a run gets the lock, to limit how often a run in its queue is overtaken."""
         if is_anybody_queued:
             self._served[key] = self._served.get(key, 0) + 1
             self._served_until[key] = self._clock() + SERVED_LIVES
 
-    def _standing_at(self, key: str, number: int) -> StandingPlace | None:
-        line = self._lines.get(key, {}).values()
+    def at_number(self, key: str, number: int) -> StandingPlace | None:
+        """The place with this number, even if it has lapsed."""
+        line = self.by_key.get(key, {}).values()
         return next((each for each in line if each.number == number), None)
 
-    def _leave(self, key: str, owner_token: str) -> None:
+    def leave(self, key: str, owner_token: str) -> None:
         """Remove a place from the lock's line, if it is there."""
-        line = self._lines.get(key, {})
+        line = self.by_key.get(key, {})
         line.pop(owner_token, None)
         if not line:
-            self._lines.pop(key, None)
+            self.by_key.pop(key, None)
 
-    def _move_up(self, key: str, place: StandingPlace) -> None:
+    def move_up(self, key: str, place: StandingPlace) -> None:
         """Take a place's first run out of the line. The next one of its process moves up."""
-        self._leave(key, place.name)
+        self.leave(key, place.name)
         worker, pid = place.claimant.worker, place.claimant.pid
         rest = Parked(key, place.mailbox, worker, pid, place.behind, in_all=place.count - 1)
-        self._stand_parked(rest, place.lapses_at)
+        self._add_parked(rest, place.lapses_at)
 
-    def _first_awake(self, key: str) -> StandingPlace | None:
-        line = self._lines.get(key, {})
-        self._drop_lapsed(line)
-        awake = (each for each in line.values() if each.is_awake)
+    def first_awake(self, key: str) -> StandingPlace | None:
+        """The first place in line whose run can be handed the lock."""
+        awake = (each for each in self.of(key) if each.is_awake)
         return min(awake, key=lambda each: each.number, default=None)
 
-    def _stand_parked(self, parked: Parked, lapses_at: float) -> None:
-        """Give all runs that a process holds back one place in line, ranked by the first run."""
+    def park(self, parked: Parked) -> None:
+        """Replace a process's runs in a lock's line."""
+        self.leave(parked.key, parked.mailbox)
+        self._add_parked(parked, self._clock() + PLACE_LIVES)
+
+    def _add_parked(self, parked: Parked, lapses_at: float) -> None:
+        """Give all runs that a process has parked one place in line, ranked by the first run."""
         if not parked.runs:
             return
         first, *behind = parked.runs
         claimant = Claimant(first.task_id, parked.worker, parked.pid, first.call)
-        self._lines.setdefault(parked.key, {})[parked.mailbox] = StandingPlace(
+        self.by_key.setdefault(parked.key, {})[parked.mailbox] = StandingPlace(
             first.number,
             first.owner_token,
             claimant,
@@ -210,7 +220,7 @@ class MemoryLines:
             count=max(parked.in_all, len(parked.runs)),
         )
 
-    def _stand(self, request: LockRequest, answer: Acquisition) -> Acquisition:
+    def join(self, request: LockRequest, answer: Acquisition) -> Acquisition:
         """Have a refused run join the line, and add its place to the answer.
 
         It does not join if it asks for no place, or if the holder has its own task id.
@@ -219,7 +229,7 @@ class MemoryLines:
         if place is None or is_with_itself(claimant, answer):
             return answer
         now = self._clock()
-        line = self._lines.setdefault(key, {})
+        line = self.by_key.setdefault(key, {})
         number = place.number or _next_free(int(now * 1_000_000), line.values())
         is_awake = place.due_in is None
         if not is_awake and key in self._served:
@@ -232,7 +242,7 @@ class MemoryLines:
             earlier = (each for each in line.values() if each.number < number)
             answer = answer._replace(is_first=all(each.lapses_at <= now for each in earlier))
         if place.due_in == 0:  # on its way to where it will wait: it only gets its number
-            self._leave(key, owner_token)
+            self.leave(key, owner_token)
             return answer
         lapses_at = due_at + (PLACE_LIVES if is_awake else DUE_FOR)
         line[owner_token] = StandingPlace(
@@ -240,10 +250,12 @@ class MemoryLines:
         )
         return answer
 
-    def _drop_lapsed(self, line: dict[str, StandingPlace]) -> None:
-        now = self._clock()
-        for owner_token in [owner for owner, each in line.items() if each.lapses_at <= now]:
-            del line[owner_token]
+    def sweep(self, now: float) -> int:
+        """Delete all lapsed places and counts. Returns how many lines and counts remain."""
+        self.by_key = {key: line for key, line in self.by_key.items() if self.of(key)}
+        for key in [key for key, until in self._served_until.items() if until <= now]:
+            del self._served[key], self._served_until[key]
+        return len(self.by_key) + len(self._served)
 
 
 def _next_free(number: int, places: Iterable[StandingPlace]) -> int:

@@ -1,13 +1,16 @@
-"""What the store in memory keeps of a lock that is not free."""
+"""Who has each lock: its entry, and the entries of its seats."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import math
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 
-from ...errors import Holder
-from .base import (
+from ....errors import Holder
+from ..base import (
+    ANNOUNCED_WITHIN,
     CONTINUED,
+    NO_HOLDER,
     Acquisition,
     Attempt,
     Claimant,
@@ -50,7 +53,7 @@ class Entry:
     #: The owner token that the lock was handed to, until that owner takes it.
     heir: str = ""
     #: Whether a copy of the holder's message has asked for the lock.
-    is_met: bool = False
+    has_seen_copy: bool = False
     #: The owner token that has taken the entry or was handed it. It stays after a release.
     made_for: str = ""
     #: Of a guard: the seats, the oldest first.
@@ -144,6 +147,96 @@ class Entry:
         if not generation.may_expire:
             self.next[name] = Follower(claimant, generation, newest.since if newest else now)
         return True
+
+
+class Entries:
+    """All locks that are not free, and their seats."""
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock = clock
+        #: Lock key → the lock's own entry. It may have expired, so read it with :meth:`lock`.
+        self.by_key: dict[str, Entry] = {}
+
+    def lock(self, key: str) -> Entry | None:
+        """The lock's own entry; ``None`` if the lock is free. Expired entries are deleted."""
+        held, now = self.by_key.get(key), self._clock()
+        if held is None:
+            return None
+        if held.seats:
+            held.seats = [each for each in held.seats if each.expires_at > now]
+        if held.expires_at <= now or (held.owner_token == GUARD and not held.seats):
+            del self.by_key[key]
+            return None
+        return held
+
+    def of(self, key: str) -> Sequence[Entry]:
+        """The entry of each holder of the lock, the oldest first."""
+        lock = self.lock(key)
+        return (lock.seats or (lock,)) if lock else ()
+
+    def of_owner(self, key: str, owner_token: str) -> Entry | None:
+        """The lock or the seat that this owner holds, or was handed."""
+        for each in self.of(key):
+            if owner_token in (each.owner_token, each.heir):
+                return each
+        return None
+
+    def held_by(self, key: str, owner_token: str) -> Entry | None:
+        """The lock or the seat that this owner has taken."""
+        held = self.of_owner(key, owner_token)
+        return None if held is None or held.heir else held
+
+    def kept_for(self, key: str, task_id: str) -> Entry | None:
+        """The newest entry that is kept for this task id."""
+        kept = (each for each in reversed(self.of(key)) if each.is_kept)
+        return next((each for each in kept if each.holder.task_id == task_id), None)
+
+    def seat_of(self, key: str, task_id: str) -> Entry | None:
+        """The seat that was last taken under this task id, and is still held or kept."""
+        taken = (each for each in self.of(key) if each.limit > 1 and not each.heir)
+        own = (each for each in taken if each.holder.task_id == task_id != "")
+        return max(own, key=lambda each: each.holder.fencing_token, default=None)
+
+    def ending_soon(self, key: str) -> Entry | None:
+        """The kept entry that expires first, if it does so within :data:`ANNOUNCED_WITHIN`."""
+        soon = self._clock() + ANNOUNCED_WITHIN
+        kept = (each for each in self.of(key) if each.is_kept and each.expires_at <= soon)
+        return min(kept, key=lambda each: each.expires_at, default=None)
+
+    def add(self, key: str, entry: Entry, followers: dict[str, Follower] | None = None) -> Entry:
+        """Store an entry as the lock, or as one of its seats, and return it."""
+        if entry.limit == 1:
+            lock = self.by_key[key] = entry
+        else:
+            lock = self.by_key.setdefault(key, Entry(GUARD, math.inf, NO_HOLDER))
+            lock.seats = sorted((*lock.seats, entry), key=lambda each: each.holder.since)
+        if followers:
+            lock.next = followers
+        return entry
+
+    def remove(self, key: str, entry: Entry) -> dict[str, Follower]:
+        """Delete an entry, and with the last seat its guard. Returns the lock's followers."""
+        lock = self.by_key.pop(key, entry)
+        if lock is not entry:
+            lock.seats = [each for each in lock.seats if each is not entry]
+        if lock.seats:
+            self.by_key[key] = lock
+        return lock.next
+
+    def forget_follower(self, key: str, task_id: str) -> bool:
+        """Under "rerun", forget that this task id gets the lock next. False if it was not noted."""
+        held = self.lock(key)
+        waiting = held.next if held else {}
+        names = [name for name, each in waiting.items() if each.claimant.task_id == task_id]
+        for name in names:
+            del waiting[name]
+        return bool(names)
+
+    def sweep(self) -> int:
+        """Delete all expired entries. Returns how many locks remain."""
+        for key in list(self.by_key):
+            self.lock(key)
+        return len(self.by_key)
 
 
 def is_with_itself(claimant: Claimant, answer: Acquisition) -> bool:

@@ -1,0 +1,298 @@
+"""Locks in this process's memory, for tests and eager mode. Also the specification in Python.
+
+These locks exclude threads and greenlets of one process from each other, but not other processes.
+
+:class:`MemoryStore` has the only mutex, and calls the other modules under it. The data is in
+``entries``, ``lines``, ``admission``, ``history`` and ``wakeups``. The rules that concern several
+of them are in ``acquire``, ``reserve`` and ``hand_over``.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Collection, Iterator, Sequence
+from typing import Any
+
+from ....errors import Holder
+from ....mutexes import new_mutex
+from ...keys import lock_told_by
+from ..base import (
+    Acquisition,
+    Claim,
+    Claimant,
+    LockRequest,
+    LockStatus,
+    Mark,
+    Parked,
+    Place,
+    Reservation,
+    Seat,
+    Waiter,
+    limit_in,
+)
+from ..operations import Operation, Record, RunsOperations
+from .acquire import Acquirer
+from .admission import Admission
+from .entries import Entries, Entry, has_room, left_of
+from .hand_over import HandOver
+from .history import History
+from .lines import Lines
+from .reserve import Reserver
+from .wakeups import Wakeups
+
+#: Minimum seconds between two sweeps. The more entries there are, the longer the gap, so that
+#: sweeps visit at most so many entries per second. That takes a small part of one CPU.
+SWEEP_EVERY = 1.0
+SWEPT_PER_SECOND = 100_000
+
+
+class MemoryStore(RunsOperations):
+    """A store for one process.
+
+    Args:
+        clock: Returns seconds since the epoch, instead of a server's clock: for expiry, ``since``
+            and fencing tokens.
+    """
+
+    is_shared_between_processes = False
+    knows_limits = True
+    knows_wildcards = True
+
+    def __init__(self, clock: Callable[[], float] = time.time) -> None:
+        self._clock = clock
+        self._mutex = new_mutex()
+        self._wakeups = Wakeups()
+        self._sweep_at = 0.0
+        self._start_empty(epoch="1")
+
+    def _start_empty(self, epoch: str) -> None:
+        clock, self._epoch = self._clock, epoch
+        self._entries, self._lines = Entries(clock), Lines(clock)
+        self._admission, self._history = Admission(clock), History()
+        #: Key of an operation → the data of its feature.
+        self._records: dict[str, Record] = {}
+        data = self._entries, self._lines, self._admission
+        self._hand_over = HandOver(clock, *data, self._wakeups)
+        self._acquirer = Acquirer(clock, *data, self._history, self._hand_over, epoch)
+        self._reserver = Reserver(clock, *data, self._hand_over)
+
+    # --- lease ---
+
+    def acquire(self, request: LockRequest) -> Acquisition:
+        with self._mutex:
+            self._sweep()
+            return self._acquirer.acquire(request)
+
+    def renew_many(self, claims: Sequence[Claim]) -> list[bool]:
+        return [self._renew(claim) for claim in claims]
+
+    def _renew(self, claim: Claim) -> bool:
+        with self._mutex:
+            held = self._entries.held_by(claim.key, claim.owner_token)
+            if held is not None:
+                held.expires_at = self._clock() + claim.ttl
+                self._hand_over.settle_seats(claim.key)
+            return held is not None
+
+    def release(
+        self,
+        key: str,
+        owner_token: str,
+        at_least_for: float = 0.0,
+        may_wait: bool = False,
+        mark: Mark | None = None,
+    ) -> bool:
+        with self._mutex:
+            self._lines.leave(key, owner_token)
+            held, now = self._entries.of_owner(key, owner_token), self._clock()
+            has_seen_copy = (
+                held is not None and held.has_seen_copy and held.owner_token == owner_token
+            )
+            if mark and (mark.is_needed or has_seen_copy or limit_in(owner_token) > 1):
+                self._history.marks[mark.key] = now + mark.seconds
+            if held is None:
+                # The caller may have kept later runs from free seats.
+                self._hand_over.settle_seats(key)
+                return False
+            keep = held.hold
+            if at_least_for:
+                keep = max(keep, left_of(at_least_for, held.holder.since, now))
+            if keep > 0 and not held.heir:
+                self._hand_over.keep(key, held, until=now + keep)
+            else:
+                self._hand_over.free(key, held)
+            return True
+
+    def hold(self, key: str, owner_token: str, seconds: float) -> bool:
+        with self._mutex:
+            held = self._entries.held_by(key, owner_token)
+            if held is not None:
+                # release() then keeps the lock for so long, for the run's next attempt.
+                held.hold = seconds
+            return held is not None
+
+    def restore(
+        self, key: str, owner_token: str, ttl: float, holder: Holder, epoch: str, server: str = ""
+    ) -> str | None:
+        with self._mutex:
+            entries, limit = self._entries, limit_in(owner_token)
+            held = entries.of_owner(key, owner_token)
+            fits = has_room(entries.of(key), limit) and not entries.seat_of(key, holder.task_id)
+            if held is None and epoch != self._epoch and fits:
+                held = entries.add(key, Entry(owner_token, math.inf, holder, made_for=owner_token))
+                last = max(self._history.last_fencing_token, holder.fencing_token)
+                self._history.last_fencing_token = last
+            if held is None or held.owner_token != owner_token:
+                return None
+            held.expires_at = self._clock() + ttl
+            return self._epoch
+
+    # --- line ---
+
+    def await_turn(self, key: str, owner_token: str, seconds: float) -> None:
+        """Sleep until this owner is woken, or is out of the line as after a hand-over."""
+
+        def is_woken() -> bool:
+            place = self._lines.by_key.get(key, {}).get(owner_token)
+            return place is None or place.is_woken
+
+        self._wakeups.wait_until(is_woken, seconds)
+
+    def park(self, parked: Sequence[Parked]) -> Collection[str]:
+        with self._mutex:
+            for each in parked:
+                self._park(each)
+        return {each.key for each in parked if each.runs and self._admission.pause_of(each.key)}
+
+    def _park(self, parked: Parked) -> None:
+        """Replace a process's runs in a lock's line, and hand the lock over if it is free.
+
+        A free lock stays free if another run of that process is about to take it.
+        """
+        self._lines.park(parked)
+        if not parked.runs:  # the runs that have left may have kept later ones from free seats
+            self._hand_over.settle_seats(parked.key)
+        elif not parked.is_one_on_its_way:
+            self._hand_over.serve_line(parked.key)
+        self._hand_over.announce_expiry(parked.key)
+
+    def await_call(self, box: str, seconds: float) -> tuple[str, str] | None:
+        self._wakeups.wait_until(lambda: bool(self._wakeups.unread.get(box)), seconds)
+        with self._mutex:
+            return self._wakeups.read(box)
+
+    def decline(self, key: str, owner_token: str) -> bool:
+        with self._mutex:
+            held = self._entries.of_owner(key, owner_token)
+            if held is None or held.heir != owner_token:
+                return False
+            self._hand_over.free(key, held)
+            return True
+
+    # --- reservation ---
+
+    def reserve(self, key: str, claimant: Claimant, seconds: float) -> Reservation:
+        with self._mutex:
+            self._sweep()
+            return self._reserver.reserve(key, claimant, seconds)
+
+    def cancel(
+        self, key: str, task_id: str, at_least_for: float = 0.0, place: Place | None = None
+    ) -> bool:
+        with self._mutex:
+            return self._reserver.cancel(key, task_id, at_least_for, place)
+
+    # --- operator ---
+
+    def status(self, key: str) -> LockStatus:
+        with self._mutex:
+            entries = self._entries.of(key)
+            holder = entries[0].shown_at(self._clock()) if entries else None
+            waiting = sum(each.count for each in self._lines.of(key))
+            return LockStatus(key, holder, waiting, self._admission.pause_of(key))
+
+    def seats(self, keys: Sequence[str]) -> list[list[Seat]]:
+        with self._mutex:
+            now, entries = self._clock(), tuple(map(self._entries.of, keys))
+        return [[Seat(each.shown_at(now), each.limit) for each in found] for found in entries]
+
+    def statuses(self, prefix: str) -> Iterator[LockStatus]:
+        with self._mutex:
+            keys = {*self._entries.by_key, *self._lines.by_key, *self._admission.pauses}
+            statuses = tuple(self.status(key) for key in keys if lock_told_by(key, prefix))
+        return iter([each for each in statuses if each.holder or each.waiting or each.pause])
+
+    def lines(self, keys: Sequence[str]) -> list[list[Waiter]]:
+        with self._mutex:
+            lines = map(self._lines.of, keys)
+            found = [[each for place in line for each in place.waiters] for line in lines]
+        return [sorted(line, key=lambda each: each.since) for line in found]
+
+    def force_release(self, key: str, holder: Holder) -> bool:
+        with self._mutex:
+            held = next((each for each in self._entries.of(key) if each.holder == holder), None)
+            if held is None:
+                return False
+            self._hand_over.free(key, held)
+            return True
+
+    def pause(self, key: str, worker: str, pid: int, seconds: float) -> None:
+        with self._mutex:
+            self._admission.pause(key, worker, pid, seconds)
+
+    def resume(self, key: str) -> bool:
+        with self._mutex:
+            was_paused = self._admission.resume(key)
+            if was_paused:
+                self._hand_over.serve_line(key)
+            return was_paused
+
+    # --- server ---
+
+    @classmethod
+    def from_url(cls, url: str) -> MemoryStore:
+        """A new, empty store: ``memory://`` has no options."""
+        if url != "memory://":
+            raise ValueError("memory:// takes no host, path or options")
+        return cls()
+
+    def close(self) -> None:
+        """Do nothing: there are no connections."""
+
+    def __str__(self) -> str:
+        return "memory://"
+
+    def run_operation(self, operation: Operation, key: str, **args: str | int) -> Any:
+        with self._mutex:
+            self._sweep()
+            now_ms, record = round(self._clock() * 1000), self._records.get(key)
+            if record is None or record.expires_at_ms <= now_ms:
+                record = self._records[key] = Record()
+            return operation.in_memory(record, now_ms, **args)
+
+    def grow_older(self, seconds: float) -> None:
+        """For tests: pretend that time has passed, in which holders have renewed their locks."""
+        with self._mutex:
+            for entry in self._entries.by_key.values():
+                entry.grow_older(seconds)
+            self._admission.grow_older(seconds)
+            self._history.grow_older(seconds)
+
+    def lose_data(self) -> None:
+        """For tests: forget everything, like a server that restarts empty."""
+        with self._mutex:
+            self._wakeups.unread.clear()  # threads that sleep now stay asleep
+            self._start_empty(epoch=str(int(self._epoch) + 1))
+
+    def _sweep(self) -> None:
+        """Forget lapsed data if a sweep is due. The more remains, the later the next one."""
+        now = self._clock()
+        if now < self._sweep_at:
+            return
+        self._admission.sweep(now)
+        self._records = {
+            key: each for key, each in self._records.items() if each.expires_at_ms > now * 1000
+        }
+        left = self._entries.sweep() + self._lines.sweep(now) + self._history.sweep(now)
+        self._sweep_at = now + max(SWEEP_EVERY, (left + len(self._records)) / SWEPT_PER_SECOND)

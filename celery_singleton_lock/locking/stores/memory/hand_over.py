@@ -1,0 +1,116 @@
+"""How a lock or a seat that becomes free goes to the next run, as in release.lua."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from ..base import FOLLOW_UP_FOR, HANDED_OVER_FOR, Place, limit_in
+from .admission import Admission
+from .entries import NOBODY, Entries, Entry, as_holder
+from .lines import Lines, StandingPlace
+from .wakeups import Wakeups
+
+
+@dataclass
+class HandOver:
+    """Moves runs from a lock's line into its entries, and wakes them. It has no data of its own."""
+
+    _clock: Callable[[], float]
+    _entries: Entries
+    _lines: Lines
+    _admission: Admission
+    _wakeups: Wakeups
+
+    def free(self, key: str, entry: Entry) -> None:
+        """Release the lock or a seat, and pass it on to the run that has waited for longest.
+
+        That is a follower, the newest refused run of a task under "rerun", or the first run in
+        line. If the latter is still in its queue, or the lock is paused, the lock is left free.
+        """
+        followers, now = self._entries.remove(key, entry), self._clock()
+        if not followers and key not in self._lines.by_key:
+            return
+        if key in self._entries.by_key:  # other seats are left
+            self.settle_seats(key)
+            return
+        ahead, is_anybody_queued = self._lines.next_in_line(key)
+        follower = min(followers.values(), key=lambda each: each.since, default=None)
+        if follower and not (ahead and ahead.number / 1_000_000 < follower.since):
+            # The number of a place is the time at which its run came, in µs.
+            del followers[follower.generation.task_name]
+            self._entries.by_key[key] = Entry(
+                NOBODY,
+                now + FOLLOW_UP_FOR,
+                as_holder(follower.claimant, now, 0),
+                hold=FOLLOW_UP_FOR,
+                call=follower.claimant.call,
+                next=followers,
+                follows=follower.generation,
+            )
+        elif ahead and ahead.is_awake and not self._admission.refusal(key):
+            self.hand_to(key, ahead, is_anybody_queued)
+            self._entries.by_key[key].next = followers
+            self.settle_seats(key)
+
+    def keep(self, key: str, entry: Entry, until: float) -> None:
+        """Keep an entry without its run. If that ends soon, announce it to the next run in line."""
+        entry.owner_token, entry.expires_at = NOBODY, until
+        self.settle_seats(key)
+        self.announce_expiry(key)
+
+    def serve_line(self, key: str, asker: Place | None = None, limit: int = 1) -> bool:
+        """Hand a free lock, or free seats, to the first runs in line, as long as they are awake.
+
+        That ends before the asking run, which has this place and this limit. Returns whether no run
+        is left before it.
+        """
+        while (lock := self._entries.lock(key)) is None or lock.seats:
+            seats = lock.seats if lock else ()
+            ahead, is_anybody_queued = self._lines.next_in_line(key, asker, limit, seats)
+            if ahead is None:
+                return True
+            fits = lock is None or lock.admits(limit_in(ahead.owner_token), ahead.number)
+            if own := next((each for each in seats if each.made_for == ahead.owner_token), None):
+                # Its process has reported it before learning that it was handed this seat.
+                self._lines.move_up(key, ahead)
+                if own.heir and own.expires_at - self._clock() < HANDED_OVER_FOR / 2:
+                    own.expires_at = self._clock() + HANDED_OVER_FOR
+                    self._wakeups.send(ahead.mailbox, key, own.heir)
+            elif fits and ahead.is_awake and not self._admission.refusal(key):
+                self.hand_to(key, ahead, is_anybody_queued)
+            else:
+                break
+        return False
+
+    def settle_seats(self, key: str) -> None:
+        """If the lock has seats, hand the free ones over, and announce the next to be free."""
+        lock = self._entries.lock(key)
+        if lock and lock.seats and not self.serve_line(key):
+            self.announce_expiry(key)
+
+    def announce_expiry(self, key: str) -> None:
+        """If a kept entry expires soon, have the first run in line ask again at that time."""
+        entry = self._entries.ending_soon(key)
+        first = self._lines.first_awake(key) if entry else None
+        if entry and first and entry.announced_to != first.name:
+            entry.announced_to, first.is_woken = first.name, True
+            left_ms = max(0, math.ceil((entry.expires_at - self._clock()) * 1000))
+            self._wakeups.send(first.mailbox, key, f"+{left_ms}")
+
+    def hand_to(self, key: str, ahead: StandingPlace, is_anybody_queued: bool) -> Entry:
+        """Hand a free lock or seat to the waiting run ``ahead``, wake it, and return its entry.
+
+        The run has :data:`HANDED_OVER_FOR` seconds to take the lock. If it is parked, its
+        worker is notified, and that worker's other runs stay in line.
+        """
+        now = self._clock()
+        holder, call = as_holder(ahead.claimant, now, 0), ahead.claimant.call
+        heir, expires_at = ahead.owner_token, now + HANDED_OVER_FOR
+        held = Entry(NOBODY, expires_at, holder, call=call, heir=heir, made_for=heir)
+        self._entries.add(key, held)
+        self._lines.move_up(key, ahead)
+        self._lines.count_served(key, is_anybody_queued)
+        self._wakeups.send(ahead.mailbox, key, heir)
+        return held
