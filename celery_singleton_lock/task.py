@@ -52,7 +52,7 @@ from .worker.monitoring import Monitoring
 from .worker.remote_command import add_remote_command
 from .worker.request import combined_request
 from .worker.revokes import install_revoke_hooks
-from .worker.waiting.parking import ParkingStep, asked_before_the_pool
+from .worker.waiting.step import ParkingStep, asked_before_the_pool
 from .worker.worker_check import StoreCheck
 
 logger = logger_of(__name__)

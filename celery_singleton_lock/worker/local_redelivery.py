@@ -22,7 +22,8 @@ from ..app.locks import AppLocks
 from ..escaping import logger_of
 from ..messages.requeueing import RequeueError, log_lost_run, send
 from ..options.lock_options import is_enabled
-from .waiting.parking import MOST_PARKED, ParkingStep
+from .waiting.parking import MOST_PARKED
+from .waiting.step import ParkingStep
 
 logger = logger_of(__name__)
 

@@ -1,1 +1,10 @@
-"""Runs that wait for their lock in the main process, without a slot."""
+"""Runs that wait for their lock in the main process, without a slot.
+
+Start with ``parking``, which has the mutex and connects the other modules:
+
+- ``step``: how Celery's consumer gets a ``Parking``, and asks it about each run.
+- ``parked_runs``, ``in_pool``, ``contention``: what this process knows about its runs and locks.
+- ``report``, ``reporter``, ``dozes``: what it reports to the store, how, and when.
+- ``wakeups``, ``hand_over``: what happens when the store hands a lock to one of its runs.
+- ``timers``, ``stalls``: what happens when the lock does not come.
+"""

@@ -1,6 +1,6 @@
-"""Which runs :mod:`.parking` has let go to the pool, and how far they are with their lock.
+"""Which runs :mod:`.parking` has sent to the pool, and how far they are with their lock.
 
-The main process does not hear when a run gets its lock. It only knows when the run went to the
+The main process does not learn when a run gets its lock. It only knows when the run went to the
 pool, and when it started there. A wrong guess costs time or order, but never lets a run in.
 """
 
@@ -10,6 +10,7 @@ import time
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary
 
+from celery.concurrency import solo
 from celery.worker import state
 
 from ...internals import has_gone_to_pool
@@ -33,15 +34,23 @@ class InPool:
         consumer: Celery's consumer.
 
     Attributes:
+        is_solo: Whether bodies run in the main loop, which then cannot handle wake-ups.
         with_limit: Lock key → owner token → run, for the runs with a ``lock_limit`` above 1.
-        polling: Runs that are not held back although earlier runs wait here for their lock. They
+        polling: Runs that are not parked although earlier runs wait here for their lock. They
             only ask for it and are requeued, so their slot is free again in a moment.
+        without_slot: Lock key → a run that was woken when there was no slot, and waits for one.
+            With the solo pool, also a run that has the only slot while others may get the lock.
+        turns: Owner token → lock key and run, for runs that keep their turn while they wait for a
+            slot, because they have missed one before.
     """
 
     def __init__(self, consumer: Any) -> None:
         self._consumer = consumer
+        self.is_solo = isinstance(consumer.pool, solo.TaskPool)
         self.with_limit: dict[str, WeakValueDictionary[str, Any]] = {}
         self.polling: WeakSet[Any] = WeakSet()
+        self.without_slot: dict[str, Any] = {}
+        self.turns: dict[str, tuple[str, Any]] = {}
         #: Lock key → the last run that needs the whole lock.
         self._last: WeakValueDictionary[str, Any] = WeakValueDictionary()
         #: Runs with a limit that have to ask for a seat → whether a slot was free for them.
@@ -85,7 +94,7 @@ class InPool:
         run = self._alone(key)
         if run is None:
             return False
-        # After its minimum hold, a run may have had the lock already, and go on without it.
+        # After its minimum hold, a run may have had the lock already, and continue without it.
         hold = run.lock_options.lock_min_hold_from_start
         return self._is_early(run, min(hold or ON_ITS_WAY, ON_ITS_WAY))
 
@@ -95,6 +104,11 @@ class InPool:
         asking = (run for run in runs if run in self._asking)
         in_slots = (run for run in asking if self._asking[run] or run.time_start is not None)
         return [run for run in in_slots if self._is_early(run, ON_ITS_WAY_TO_A_SEAT)]
+
+    def with_turn(self, key: str) -> list[Any]:
+        """The runs that keep their turn for this lock, and still wait for a slot."""
+        runs = (run for its_key, run in self.turns.values() if its_key == key)
+        return [run for run in runs if run.time_start is None]
 
     def is_stuck(self, request: Any) -> bool:
         """Whether a run in the pool has not started for long: it waits behind another in its child.

@@ -242,7 +242,7 @@ class Worker:
     @property
     def held_back(self) -> Sequence[Run]:
         """Who waits here without a slot."""
-        return [waiter.request for _, waiter in self.parking._by_token.values()]
+        return [waiter.request for waiter in self.parking._parked.by_token.values()]
 
     def loses_its_broker(self) -> None:
         """What is in no body comes again, as it was first sent."""

@@ -12,8 +12,9 @@ from hypothesis.stateful import run_state_machine_as_test
 
 from celery_singleton_lock.locking.stores.memory import MemoryStore
 from celery_singleton_lock.messages.headers import FIRST_GRACE, Waiting
+from celery_singleton_lock.worker.waiting.hand_over import SLOT_COMES_WITHIN
 from celery_singleton_lock.worker.waiting.in_pool import ON_ITS_WAY_TO_A_SEAT
-from celery_singleton_lock.worker.waiting.parking import REPORTED, SLOT_COMES_WITHIN
+from celery_singleton_lock.worker.waiting.report import REPORTED
 from fake_clock import FakeClock
 from parked_fleet import KEY, Fleet, Run, without_threads
 from parking_machine import ParkingMachine
@@ -461,7 +462,7 @@ def test_no_seat_is_idle_while_a_run_waits_beside_a_free_slot(new_fleet):
                 fleet.settles(SLOT_COMES_WITHIN)
                 hold_back_all(fleet, chance.choice(fleet.workers))
             fleet.settles(ON_ITS_WAY_TO_A_SEAT)
-            keeping_turn = sum(len(each.parking._with_turn(KEY)) for each in fleet.workers)
+            keeping_turn = sum(len(each.parking._in_pool.with_turn(KEY)) for each in fleet.workers)
             if fleet.done and len(fleet.bodies()) + keeping_turn < limit:
                 waiting = (each for each in fleet.workers if each.held_back)
                 assert all(len(each.in_pool) >= each.pool.limit for each in waiting), seed

@@ -1,0 +1,89 @@
+"""The runs that are parked in one process, in a line for each lock."""
+
+from __future__ import annotations
+
+from bisect import bisect_left, insort
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from ...escaping import known_as
+
+
+class Waiter(NamedTuple):
+    """A parked run. The run with the lowest number goes first."""
+
+    number: int
+    owner_token: str
+    key: str
+    request: Any
+    #: Celery's timer entry. When it is due, the run goes to the pool, and asks for its lock there.
+    entry: Any
+    #: Seconds for which the lock had been out of reach when the run was parked; see
+    #: :meth:`WaitReporter.out_of_reach_for`.
+    out_of_reach_before: float
+    #: When the run has to leave even without its lock, by the monotonic clock.
+    until: float
+
+
+@dataclass
+class Line:
+    """The runs that are parked here for one lock, in order."""
+
+    waiters: list[Waiter] = field(default_factory=list)
+    #: How many runs the store has handed the lock to since the last report.
+    hand_overs: int = 0
+    #: Whether the store may have left the lock free, because the last report had a run on its way.
+    is_left_free: bool = False
+
+
+class ParkedRuns:
+    """All parked runs of one process. Callers have the mutex of :class:`Parking`.
+
+    Attributes:
+        lines: Lock key → its line, which is never empty.
+        by_token: Owner token → run.
+        paused_holders: Owner tokens of runs that found a pause while their lock may be kept for
+            them.
+    """
+
+    def __init__(self) -> None:
+        self.lines: dict[str, Line] = {}
+        self.by_token: dict[str, Waiter] = {}
+        self.paused_holders: set[str] = set()
+
+    def __len__(self) -> int:
+        return len(self.by_token)
+
+    def waiting_for(self, key: str) -> list[Waiter]:
+        """The runs that wait here for this lock, in order."""
+        return self.lines[key].waiters if key in self.lines else []
+
+    def add(self, waiter: Waiter) -> None:
+        """Put a run at its place in line."""
+        insort(self.lines.setdefault(waiter.key, Line()).waiters, waiter)
+        self.by_token[waiter.owner_token] = waiter
+
+    def set_entry(self, waiter: Waiter, entry: Any) -> None:
+        """Give a run a new timer entry."""
+        waiters, changed = self.waiting_for(waiter.key), waiter._replace(entry=entry)
+        waiters[bisect_left(waiters, waiter)] = self.by_token[waiter.owner_token] = changed
+
+    def remove(self, waiter: Waiter) -> None:
+        """Take a run out of its line. The line ends with its last run."""
+        del self.by_token[waiter.owner_token]
+        self.paused_holders.discard(waiter.owner_token)
+        waiters = self.waiting_for(waiter.key)
+        waiters.remove(waiter)
+        if not waiters:
+            del self.lines[waiter.key]
+
+    def clear(self) -> None:
+        """Forget all runs."""
+        self.by_token.clear()
+        self.lines.clear()
+        self.paused_holders.clear()
+
+    def find(self, task_id: str) -> Waiter | None:
+        """The parked run with this task id; ``None`` if there is none."""
+        waiters = self.by_token.values()
+        return next((each for each in waiters if known_as(each.request.id) == task_id), None)
