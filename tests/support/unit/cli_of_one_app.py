@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from importlib import import_module
 from types import SimpleNamespace
 from typing import Any
 
@@ -16,6 +15,7 @@ from absent_store import AbsentStore
 from celery_singleton_lock import SingletonTask
 from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.cli import singleton
+from celery_singleton_lock.cli.why import search
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest
 from celery_singleton_lock.locking.stores.memory import hand_over, lines
 from celery_singleton_lock.worker.diagnostics import setup_of
@@ -60,8 +60,7 @@ def app(monkeypatch: pytest.MonkeyPatch) -> Celery:
     monkeypatch.setattr(hand_over, "HANDED_OVER_FOR", 600.0)  # a test looks several times
     for name in ("PLACE_LIVES", "DUE_FOR"):  # for runs that are parked, awake, or in their queue
         monkeypatch.setattr(lines, name, 600.0)
-    why = import_module("celery_singleton_lock.cli.why")  # in its package, the command hides it
-    monkeypatch.setattr(why, "LOOK_AGAIN_AFTER", 0.0)  # nothing would happen meanwhile
+    monkeypatch.setattr(search, "LOOK_AGAIN_AFTER", 0.0)  # nothing would happen meanwhile
     app = Celery("shop", broker="memory://", backend="cache+memory://", set_as_current=False)
     app.conf.singleton_store_url = "memory://"
     app.conf.task_time_limit = 60

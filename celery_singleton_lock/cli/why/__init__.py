@@ -1,0 +1,97 @@
+"""``why``: where a run is, and what it waits for.
+
+This module is the command. ``search`` looks for the run that ``wanted`` describes, ``in_line``
+finds its position if it waits, and ``answers`` puts what they found into sentences.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+import click
+
+from ...app.task_pauses import TaskPause
+from ...escaping import bare
+from ...inspection import Locks
+from ...locking.keys import name_and_digest
+from ..common import NO, Verb, as_json, timeout
+from ..lookup import lock_name_in, named_in, names_meant, said_of_several
+from ..obstacles import print_locks
+from ..output import say, say_guess, say_json
+from ..parsing import task_ids
+from ..views import SeenLock, statuses_and_pauses, with_seats
+from .answers import Answer
+from .search import Search
+from .wanted import WantedRun
+
+
+@click.command(cls=Verb)
+@click.argument("task_id")
+@as_json
+@timeout
+@click.pass_context
+def why(ctx: click.Context, /, task_id: str, is_json: bool, timeout: float, **_: Any) -> None:
+    """Tell where the run TASK_ID is: it holds a lock, waits for one, was skipped, has ended.
+
+    The first characters of an id are enough, and so is a line of a log that has it. With the name
+    of a task, tell of all its runs that have a lock or wait for one.
+
+    Exit code 1 if nobody knows it.
+    """
+    app, typed = ctx.obj.app, bare(task_id, has_end=True)
+    if not typed:
+        raise click.UsageError("Give the id of a run, or the name of a task")
+    locks, paused, meant = _locks_named(app, task_id)
+    if locks or paused:
+        print_locks(ctx, locks, paused, is_json, timeout)
+        return
+    run = WantedRun(app, task_ids(task_id), timeout)
+    search = Search(app, run)
+    answer = search.answer() or search.answer_to_prefix()
+    is_known = answer is not None
+    if not (is_known or meant) and names_meant(app, typed, (), any_part=True):
+        # Only now, because the beginning of a task id may be part of a name too.
+        locks, paused, meant = _locks_named(app, task_id, any_part=True)
+        if locks or paused:
+            say_guess(ctx, typed, ", ".join(meant))
+            print_locks(ctx, locks, paused, is_json, timeout)
+            return
+    if not is_known and meant:
+        text = f"No run of {', '.join(meant)} has a lock or waits for one. Ask for a run by its id"
+        is_ambiguous = len(set(meant.values())) > 1
+        answer = Answer("unknown", said_of_several(typed, meant) if is_ambiguous else text, {})
+    answer = answer or search.nowhere()
+    if is_json:
+        say_json(ctx, {"task_id": run.task_id, "state": answer.state, **answer.more})
+    else:
+        if is_known:
+            say_guess(ctx, task_id, run.task_id)
+        say(ctx, answer.text)
+    if not is_known:
+        ctx.exit(NO)
+
+
+def _locks_named(
+    app: Any, text: str, any_part: bool = False
+) -> tuple[list[SeenLock], TaskPause | None, dict[str, str]]:
+    """The locks to report on, if the user asks about a task or a lock and not about a run.
+
+    Also returns the pause of their whole task, and the names that the text may mean.
+    """
+    typed = bare(text, has_end=True)
+    is_run = re.search(r"\[|\btask |[0-9a-f]{8}-", text)  # "name[id]", "task id", or a UUID
+    if is_run and not names_meant(app, typed, ()):
+        return [], None, {}
+    locks = Locks(app)
+    found, pauses = statuses_and_pauses(locks)
+    in_use = {name_and_digest(each.key)[0] for each in found} | {each.lock_name for each in pauses}
+    meant = names_meant(app, typed, in_use, any_part)
+    names = set(meant.values())
+    name = names.pop() if len(names) == 1 else lock_name_in(app, text) if pauses else None
+    paused = next((each for each in pauses if each.lock_name == name), None)
+    if name:
+        named = [each for each in found if name_and_digest(each.key)[0] == name]
+    else:
+        named = named_in(text, found, locks.key_prefix)
+    return with_seats(locks, named), paused, meant

@@ -1,0 +1,165 @@
+"""What ``why`` says about a run. Nothing here asks the store, the broker or a worker."""
+
+from __future__ import annotations
+
+import re
+from typing import Any, NamedTuple
+
+from celery import states
+
+from ...errors import Holder, LockHeldError
+from ...locking.stores.base import Waiter
+from ..liveness import GONE, SILENT, UNKNOWN, said_of
+from ..output import age, counted, seats_taken, short, span, whom
+from ..queues import Message
+from ..views import SeenLock
+
+#: What the error of a debounced call says, in body/contender.
+_DEBOUNCED = " is left to the newer "
+#: What is said of a worker that does not confirm that it has parked a run.
+DOUBTS = {
+    SILENT: "That worker does not answer. If it is dead, the broker delivers the message again",
+    GONE: "That worker answers, and holds it back no longer. Ask again in a few seconds",
+    UNKNOWN: "That worker cannot be asked, because the broker is away or refuses",
+}
+
+
+class Answer(NamedTuple):
+    """What became of a run.
+
+    Attributes:
+        state: In one word, for programs.
+        text: In a sentence, for people.
+        more: Further facts, for programs.
+    """
+
+    state: str
+    text: str
+    more: dict[str, Any]
+
+
+class Fetched(NamedTuple):
+    """A message that a worker has fetched, as Celery's remote commands show it."""
+
+    worker: str
+    state: str
+    about: dict[str, Any]
+    eta: str = ""
+
+    @property
+    def text(self) -> str:
+        """A sentence that says which worker has the message, and whether its run has started."""
+        due = f", {self.eta[:19]}" if self.eta else ""
+        return self.worker + {
+            "active": " runs it",
+            "reserved": " has fetched it, and it waits for a slot",
+            "scheduled": f" has fetched it, and it waits for its time{due}",
+        }.get(self.state, " has fetched it")
+
+    @property
+    def more(self) -> dict[str, Any]:
+        """The fields about this message in the JSON output."""
+        return {"worker": self.worker, "how": self.state, "task": self.about.get("name")}
+
+
+def has_lock(status: SeenLock, who: Holder, seconds: float, run_state: str) -> str:
+    """About a run whose lock has been held, handed over, reserved or kept for ``seconds``."""
+    lock, since, left = short(status.key), span(seconds), span(who.ttl_left or 0.0)
+    if who.state == "held":
+        text = f"It has held {lock} for {since} on {who.worker} (pid {who.pid}). "
+        for remark in filter(None, (said_of(run_state, status), seats_taken(status))):
+            text += f"{remark}. "
+        text += f"{counted(status.waiting)} behind it"
+    elif who.state == "handed_over":
+        text = f"It is about to start on {who.worker}: {lock} was just handed to it"
+    elif who.state == "reserved":
+        text = f"It was published {since} ago. {lock} is reserved for it for another {left}"
+    else:
+        text = "A seat of " if status.limit > 1 else ""
+        text += f"{lock} is kept after its run for another {left}: for its retry, or as long "
+        text += "as lock_min_hold_from_start says"
+    if status.pause:
+        text += f". The lock is paused by {status.pause.worker}"
+    return text
+
+
+def message_is_lost(status: SeenLock) -> str:
+    """About a run for which a lock is reserved, and whose message is nowhere."""
+    return (
+        "But no queue and no worker has its message, so it is lost. Call it again after "
+        f"'singleton release {short(status.key)}'"
+    )
+
+
+def place_in_line(status: SeenLock, waiter: Waiter, number: int) -> str:
+    """About a run that waits: for which lock, at which position, and where."""
+    how = {
+        "parked": f"held back by {waiter.worker}, where it fills no slot",
+        "awake": f"in a slot of {waiter.worker}",
+        "queued": f"in its queue, from where it asks again; last seen by {waiter.worker}",
+    }[waiter.state]
+    return (
+        f"It waits for {short(status.key)}, number {number} of {max(number, status.waiting)} "
+        f"in line, for {span(age(waiter.since))}: {how}. "
+    )
+
+
+def ended(state: str, value: Any) -> Answer:
+    """The answer for a run whose result has this final state and this value."""
+    if isinstance(value, LockHeldError):
+        outcome = "It was skipped" if state == states.REVOKED else "It has failed"
+        why = f", because {whom(value.holder)} had its lock" if value.holder else ""
+        if value.holder and _DEBOUNCED in value.message:
+            why = f", because it was debounced: it gave way to task {value.holder.task_id}"
+        reason = re.search(r" \(([^()]*)\)$", value.message)  # "... (the policy's reason)"
+        why += f": {reason[1]}" if reason else ""
+        more = {"holder": value.holder and vars(value.holder)}
+        return Answer("skipped" if state == states.REVOKED else "failed", outcome + why, more)
+    raised = f" with {type(value).__name__}" if state == states.FAILURE else ""
+    return Answer("ended", f"It has ended: {state}{raised}", {"result": state})
+
+
+def queued(message: Message, readers: dict[str, list[str]]) -> Answer:
+    """The answer for a run whose message is in the broker. ``readers``: queue → its workers."""
+    more = {**message._asdict(), "read_by": readers.get(message.queue, [])}
+    if message.due_in is not None:
+        return Answer(
+            "unacknowledged",
+            "A worker has fetched its message, and none that answers knows it. If that one is "
+            f"dead, the broker delivers the message again in {span(message.due_in)}",
+            more,
+        )
+    ahead = message.ahead or "no"
+    text = f"It waits in the queue {message.queue}, behind {ahead} other messages"
+    if readers.get(message.queue):
+        text += f". {', '.join(readers[message.queue])} will fetch it"
+    else:
+        text += f". No worker consumes that queue. Start one with --queues {message.queue}"
+    return Answer("queued", text, more)
+
+
+def not_found(is_whole_id: bool) -> Answer:
+    """The answer for a run that is nowhere, not even in a queue."""
+    text = (
+        "No lock, line, result, queue or worker knows it. Either it has ended and left no "
+        "result, or it was lost with its worker, or nobody has published it under this id "
+        "to this broker"
+    )
+    if not is_whole_id:
+        text += ". Of a run that has ended, the whole id is needed"
+    return Answer("unknown", text, {})
+
+
+def maybe_queued(unread: dict[str, Any]) -> Answer:
+    """The answer for a run that was not found, if the broker does not show its messages.
+
+    ``unread`` has the number of messages in each queue that no worker consumes.
+    """
+    waiting = ", ".join(f"{name} ({count})" for name, count in unread.items() if count)
+    text = "No lock, line, result or worker knows it. "
+    text += (
+        f"It may wait in a queue that no worker consumes: {waiting}"
+        if waiting
+        else "It may wait in its queue, have ended without a result, or was never published"
+    )
+    return Answer("unknown", text, {"unread": unread})

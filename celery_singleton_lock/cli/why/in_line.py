@@ -1,0 +1,136 @@
+"""Finds a run among those that wait for a lock, and counts how many are ahead of it.
+
+The store lists only the first runs that each worker has parked, so the workers are asked too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from celery.exceptions import CeleryCommandException
+
+from ...inspection import Locks
+from ...locking.stores.base import Waiter
+from ..liveness import GONE, SILENT, UNKNOWN, RunStates
+from ..obstacles import in_a_circle, who_has, why_no_seat
+from ..output import as_data
+from ..views import SeenLock, look_at
+from .answers import DOUBTS, Answer, place_in_line
+from .wanted import WantedRun
+
+#: Locks whose lines are read at once.
+_LINES = 500
+
+
+class LineSearch:
+    """Looks for one run in the lines of locks.
+
+    Args:
+        app: The app.
+        run: The run to look for.
+        in_results: Looks for a stored result of that run.
+    """
+
+    def __init__(self, app: Any, run: WantedRun, in_results: Callable[[], Answer | None]) -> None:
+        self._app, self._locks, self._run, self._in_results = app, Locks(app), run, in_results
+
+    def answer(self, found: Sequence[SeenLock]) -> Answer | None:
+        """Look for the run among those that wait for these locks; ``None`` if it is not there."""
+        waited_for = {each.key: each for each in found if each.waiting}
+        if not waited_for:
+            return None
+        parking_workers: set[str] = set()
+        for key, line in self._lines(list(waited_for)):
+            self._run.ids_in_store += [waiter.task_id for waiter in line]
+            if places := [waiter for waiter in line if self._run.is_meant(waiter.task_id)]:
+                return self._as_listed(waited_for[key], line, places)
+            parking_workers.update(waiter.worker for waiter in line if waiter.behind)
+        for task_id in self._run.ids:  # the store does not list it: ask the workers that have more
+            replies = self._run.ask(list(parking_workers), task_id=task_id)
+            for key, waiter in _parked(task_id, replies).items():
+                self._run.task_id = task_id
+                return self._as_waiter(look_at(self._locks, key), self._locks.line(key), waiter)
+        return None
+
+    def _as_listed(self, status: SeenLock, line: list[Waiter], places: list[Waiter]) -> Answer:
+        """The answer for a run that has these places in line, checked with the workers.
+
+        The place of a dozing worker outlives it by many seconds. Meanwhile, the broker may deliver
+        the run again, which then has a second place. So the workers' answers count first.
+        """
+        parked = [each for each in places if each.state == "parked"]
+        if not parked:
+            return self._as_waiter(status, line, places[0])
+        task_id = self._run.task_id
+        ask = partial(self._run.ask, task_id=task_id)
+        listed = [each.worker for each in parked]
+        with_more = [each.worker for each in line if each.behind and each.worker not in listed]
+        try:
+            replies = ask(listed)
+            found = _parked(task_id, replies) or _parked(task_id, ask(with_more))
+        except CeleryCommandException:  # without the broker, the store still shows the line
+            return self._as_waiter(status, line, places[-1], DOUBTS[UNKNOWN])
+        elsewhere = next((each for each in places if each not in parked), None)
+        if waiter := found.get(status.key, elsewhere):
+            return self._as_waiter(status, line, waiter)
+        doubt = DOUBTS[GONE if parked[-1].worker in replies else SILENT]
+        with suppress(CeleryCommandException):  # the result backend is down
+            if ended := self._in_results():  # no proof: an earlier call may have had the same id
+                doubt += f". But its id has a result. {ended.text}"
+        return self._as_waiter(status, line, parked[-1], doubt)
+
+    def _lines(self, keys: list[str]) -> Iterator[tuple[str, list[Waiter]]]:
+        """Yield each lock key with the runs that wait for it, read from the store in batches."""
+        for first in range(0, len(keys), _LINES):
+            batch = keys[first : first + _LINES]
+            yield from zip(batch, self._locks.lines(batch), strict=True)
+
+    def _as_waiter(
+        self, status: SeenLock, line: Sequence[Waiter], waiter: Waiter, doubt: str = ""
+    ) -> Answer:
+        """The answer for a run that waits in line: its position, and who has the lock.
+
+        ``doubt`` says why the run may have that place no longer.
+        """
+        number = 1 + self._ahead(status.key, line, waiter)
+        text = place_in_line(status, waiter, number)
+        text += f"{doubt}. " if doubt else ""
+        run_states = RunStates.of_all_holders(self._app, [status], self._run.seconds)
+        text += who_has(status, run_states) or "The lock is free, and goes to the next in line"
+        first = line[0] if line else waiter
+        if reason := why_no_seat(self._app, status, first, self._run.task_id, self._run.seconds):
+            text += f". {reason}"
+        is_led_by_holder = not doubt and self._run.is_led_by(status.holders, waiter.worker)
+        text += f". {in_a_circle(status)}" if is_led_by_holder else ""
+        more = {"number": number, "at": waiter.worker, "how": waiter.state, "since": waiter.since}
+        more.update(is_led_by_holder=is_led_by_holder, is_in_doubt=bool(doubt))
+        return Answer("waiting", text, {**more, "lock": as_data(status)})
+
+    def _ahead(self, key: str, line: Sequence[Waiter], waiter: Waiter) -> int:
+        """How many runs stand before this one in line. The workers count their parked runs."""
+        before = [each for each in line if each.since < waiter.since]
+        asked = {each.worker for each in before if each.behind}
+        number = round(waiter.since * 1_000_000)  # a number in line is the arrival in µs
+        replies = self._run.ask(list(asked), key=key, number=number)
+        ahead_by_worker: dict[str, int] = {
+            worker: each["ahead"] for worker, each in replies.items() if "ahead" in each
+        }
+        others = [
+            each for each in before if each.state != "parked" or each.worker not in ahead_by_worker
+        ]
+        # A run that was delivered again may still have its old place.
+        others = [each for each in others if each.task_id != waiter.task_id]
+        return len(others) + sum(ahead_by_worker.values())
+
+
+def _parked(task_id: str, replies: dict[str, Any]) -> dict[str, Waiter]:
+    """Lock key → the run's place, if one of the workers has answered that it has parked the run."""
+    # The number in line is the time of arrival in µs. The reply has no pid, so 0.
+    return {
+        reply["key"]: Waiter(task_id, worker, 0, reply["number"] / 1_000_000, "parked")
+        for worker, reply in replies.items()
+        if reply.get("key")
+    }

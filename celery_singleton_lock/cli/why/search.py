@@ -1,0 +1,250 @@
+"""Looks for a run wherever it can be: in the lock store, the results, the workers, the queues."""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from typing import Any
+
+from celery import states
+from celery.backends.base import DisabledBackend
+from celery.exceptions import CeleryCommandException
+
+from ...errors import Holder, KeyDerivationError
+from ...inspection import Locks
+from ...worker.startup_warnings import tasks_that_lock
+from ..common import UNAVAILABLE, end_with_no
+from ..liveness import DEAD, SILENT, RunStates, is_alive
+from ..lookup import MOST_NAMED
+from ..obstacles import in_a_circle, who_has
+from ..output import age, as_data, short
+from ..queues import Queues
+from ..views import SeenLock, look_at, look_at_all
+from .answers import (
+    Answer,
+    Fetched,
+    ended,
+    has_lock,
+    maybe_queued,
+    message_is_lost,
+    not_found,
+    queued,
+)
+from .in_line import LineSearch
+from .wanted import WantedRun
+
+#: Seconds until a second look at the store. During the first, the run may have been on its way from
+#: one of these to another, and so in neither.
+LOOK_AGAIN_AFTER = 0.2
+#: Characters of an id that are enough to look for it.
+SHORTEST, LENGTH_OF_UUID = 3, 36
+
+
+class Search:
+    """Looks for one run."""
+
+    def __init__(self, app: Any, run: WantedRun) -> None:
+        self._app, self._locks, self._run = app, Locks(app), run
+
+    def answer(self) -> Answer | None:
+        """What became of the run; ``None`` if it is nowhere to be found."""
+        answer = self.in_store() or self.in_results() or self.at_workers() or self.in_queue()
+        if answer is None:
+            time.sleep(LOOK_AGAIN_AFTER)
+            answer = self.in_store() or self.in_results()
+        return answer
+
+    def answer_to_prefix(self) -> Answer | None:
+        """What became of the run whose id begins with the typed text; ``None`` if there is none.
+
+        Call it after :meth:`answer` has found nothing, and so has read all holders and lines. From
+        then on, this search looks for that run's whole id.
+
+        Raises:
+            CeleryCommandException: There are several such runs.
+        """
+        prefix = self._run.ids[-1]
+        is_prefix = SHORTEST <= len(prefix) < LENGTH_OF_UUID
+        matches = self._ids_like(prefix) if is_prefix else []
+        if len(matches) > 1:
+            listed = ", ".join(matches[:MOST_NAMED])
+            raise end_with_no(f"{prefix} is the beginning of {len(matches)} task ids: {listed}")
+        if not matches:
+            return None
+        self._run.ids = matches
+        return self.answer()
+
+    def _ids_like(self, begin: str) -> list[str]:
+        """The task ids that begin with ``begin``, or match it if it is cut like ``0d5f…8a21``.
+
+        Looks at holders, waiting runs and workers, and at the queues only if that finds none.
+        """
+        seen_ids = [*self._run.ids_in_store]
+        for command in ("active", "reserved", "scheduled"):
+            for requests in self._run.ask_all(command).values():
+                seen_ids += [each.get("request", each)["id"] for each in requests]
+        first, _, last = begin.replace("...", "\u2026").partition("\u2026")  # cut in the middle
+
+        def is_like(task_id: Any) -> bool:
+            return str(task_id).startswith(first) and str(task_id).endswith(last)
+
+        matches = list(dict.fromkeys(filter(is_like, seen_ids)))
+        if not matches:
+            _, names = self._queues()
+            messages = Queues(self._app).find(is_like, names)
+            matches = list(dict.fromkeys(each.task_id for each in messages or ()))
+        return sorted(matches)
+
+    def nowhere(self) -> Answer:
+        """The answer if the run was not found: where it is not, and what may have become of it."""
+        readers, names = self._queues()
+        if self._can_read_queues():
+            return not_found(is_whole_id=len(self._run.ids[-1]) >= LENGTH_OF_UUID)
+        queues = Queues(self._app)
+        return maybe_queued({each: queues.count(each) for each in names if each not in readers})
+
+    # --- in the lock store ---
+
+    def in_store(self) -> Answer | None:
+        """Look for the run in the lock store: it may hold a lock, or wait in line."""
+        found = look_at_all(self._locks)
+        self._run.ids_in_store = [holder.task_id for each in found for holder in each.holders]
+        by_state = {
+            holder.state: (each.about(holder), holder)
+            for each in found
+            for holder in each.holders
+            if self._run.is_meant(holder.task_id)
+        }
+        # A run that holds a lock or waits for one may also have a reservation, for its retry. The
+        # answer is about the held lock first, then the place in line, then the reservation.
+        if "held" in by_state:
+            return self._as_holder(*by_state["held"])
+        waiting = LineSearch(self._app, self._run, self.in_results).answer(found)
+        return waiting or next((self._as_holder(*each) for each in by_state.values()), None)
+
+    def _as_holder(self, status: SeenLock, who: Holder) -> Answer:
+        """The answer for a run that has a lock: held, handed over, reserved or kept for it."""
+        seconds = age(who.since)  # before the workers take their time to answer
+        run_state = RunStates(self._app, [status], self._run.seconds).of(status)
+        text = has_lock(status, who, seconds, run_state)
+        fetched = self._fetched() if who.state in ("reserved", "kept") else None
+        if fetched:
+            text += f". {fetched.text}"
+        elif who.state in ("reserved", "kept") or run_state in (DEAD, SILENT):
+            text += self._on_message(status)
+        more = {
+            "lock": as_data(status),
+            "message": fetched.more if fetched else None,
+            "is_alive": is_alive(run_state),
+        }
+        return Answer(who.state or "", text, more)
+
+    def _on_message(self, status: SeenLock) -> str:
+        """What to add about the run's message: where it is, or that it is lost; else empty."""
+        message = self.in_queue()
+        if message:
+            return f". {message.text}"
+        is_awaited = status.holder is not None and status.holder.state == "reserved"
+        return f". {message_is_lost(status)}" if is_awaited and self._can_read_queues() else ""
+
+    # --- in the result backend ---
+
+    def in_results(self) -> Answer | None:
+        """Look for a stored result of the run."""
+        if isinstance(self._app.backend, DisabledBackend):
+            return None
+        for task_id in self._run.ids:
+            answer = self._in_result(task_id)
+            if answer:
+                self._run.task_id = task_id
+                return answer
+        return None
+
+    def _in_result(self, task_id: str) -> Answer | None:
+        """How the run has ended, by the result backend; ``None`` if that has no final state."""
+        result = self._app.AsyncResult(task_id)
+        try:
+            state, value = result.state, result.result
+        except Exception as error:
+            message = f"The result backend did not answer: {error}"
+            raise CeleryCommandException(message, exit_code=UNAVAILABLE) from error
+        return ended(state, value) if state in states.READY_STATES else None
+
+    # --- at the workers ---
+
+    def at_workers(self) -> Answer | None:
+        """Look for the run among the messages that workers have fetched."""
+        message = self._fetched()
+        if message is None:
+            return None
+        status = None if message.state == "active" else self._lock_needed_by(message.about)
+        text, task = message.text, self._app.tasks.get(message.about.get("name"))
+        if message.state == "scheduled" and getattr(task, "on_conflict", None) == "debounce":
+            text += ". It is debounced, so it may give way to a newer call"
+        # in_store() has not found the run, so it has no lock in the store that we ask.
+        if message.state == "active" and message.about.get("name") in _task_names(self._app):
+            text += ", and has no lock here. 'singleton doctor' tells where its worker keeps locks"
+        if status and (status.holder or status.pause):
+            text += f". It needs {short(status.key)}. {who_has(status)}"
+            if self._run.is_led_by(status.holders, message.worker):
+                text += f". {in_a_circle(status)}"
+        return Answer("at worker", text, {**message.more, "lock": status and as_data(status)})
+
+    def _fetched(self) -> Fetched | None:
+        """Ask the workers for the run's message; ``None`` if none that answers has it."""
+        answers = self._run.ask_all("query_task", ids=list(self._run.ids))
+        found = [
+            Fetched(worker, *by_id[task_id])
+            for worker, by_id in answers.items()
+            for task_id in filter(self._run.is_meant, by_id)
+        ]
+        if found and found[0].state != "scheduled":
+            return found[0]
+        # Celery may not find a run by its id while its message waits for its eta. Before 5.7 it
+        # never does. Later releases do not if the run was requeued before: they forget
+        # the id when the earlier delivery ends.
+        answers = self._run.ask_all("scheduled")
+        for worker, messages in answers.items():
+            for each in messages:
+                if self._run.is_meant(each["request"]["id"]):
+                    return Fetched(worker, "scheduled", each["request"], each.get("eta") or "")
+        return found[0] if found else None
+
+    def _lock_needed_by(self, about: dict[str, Any]) -> SeenLock | None:
+        """The status of the lock that a message needs.
+
+        ``None`` if the task takes no lock, or if the arguments make no lock key: Celery does not
+        show all of them here as they were.
+        """
+        task = self._app.tasks.get(about["name"])
+        if getattr(task, "_singleton_own_options", None) is None:
+            return None
+        try:
+            key = task.lock(*about["args"], **about["kwargs"]).key
+        except (TypeError, KeyDerivationError):
+            return None
+        return look_at(self._locks, key)
+
+    # --- in the queues ---
+
+    def in_queue(self) -> Answer | None:
+        """Look for the run's message in the queues, and among those that dead workers had."""
+        readers, names = self._queues()
+        message = next(iter(Queues(self._app).find(self._run.is_meant, names) or ()), None)
+        return None if message is None else queued(message, readers)
+
+    def _queues(self) -> tuple[dict[str, list[str]], list[str]]:
+        """Queue → the workers that consume it; and all queues that are known."""
+        readers = defaultdict(list)
+        for worker, queues in self._run.ask_all("active_queues").items():
+            for each in queues or ():
+                readers[each["name"]].append(worker)
+        return readers, list(dict.fromkeys([*Queues(self._app).names(), *readers]))
+
+    def _can_read_queues(self) -> bool:
+        """Whether the broker shows its messages. If not, nobody knows whether one is lost."""
+        return Queues(self._app).find(lambda _: False, ()) is not None
+
+
+def _task_names(app: Any) -> list[str]:
+    return [each.name for each in tasks_that_lock(app)]
