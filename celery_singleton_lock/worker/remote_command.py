@@ -1,6 +1,6 @@
 """What a worker answers when ``celery singleton`` asks it.
 
-The store knows only the first of the runs that a worker holds back for a lock. And only the worker
+The store knows only the first of the runs that a worker has parked for a lock. And only the worker
 knows what its settings really are.
 """
 

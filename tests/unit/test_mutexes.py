@@ -125,8 +125,8 @@ def storing():
     return prepare
 
 
-def locking_by_hand():
-    app, numbers = Celery("by-hand", set_as_current=False, broker="memory://"), count()
+def locking_manually():
+    app, numbers = Celery("manual", set_as_current=False, broker="memory://"), count()
     app.conf.task_always_eager = True
     AppLocks.of(app).prepare_to_hold()
     AppLocks.of(app).store._sweep_at = inf  # else some rounds would have more places than others
@@ -144,7 +144,7 @@ def locking_by_hand():
     return prepare
 
 
-def running_errands():
+def running_in_background():
     background = BackgroundJobs()
     background.run(int)
 
@@ -163,12 +163,12 @@ def aborting():
     return prepare
 
 
-def telling():
+def reporting():
     locks = SimpleNamespace(store=MemoryStore(), background=SimpleNamespace(run=lambda job: None))
 
     def prepare():
-        calls = WaitReporter(locks, "here", lambda _: ((), False, 0), print)
-        return lambda: (calls.report(KEY), calls.heartbeat()), calls
+        reporter = WaitReporter(locks, "here", lambda _: ((), False, 0), print)
+        return lambda: (reporter.report(KEY), reporter.heartbeat()), reporter
 
     return prepare
 
@@ -217,7 +217,7 @@ def counting():
     return lambda: (operation, prometheus)
 
 
-def keeping_from_forks():
+def blocking_forks():
     def operation():
         with forks.without_forks():
             pass
@@ -227,16 +227,16 @@ def keeping_from_forks():
 
 #: Where a mutex is, and what takes it.
 OPERATIONS = {
-    ("app/background.py", "_starting"): running_errands,
-    ("worker/forks.py", "_mutex"): keeping_from_forks,
-    ("manual_lock.py", "_leaving"): locking_by_hand,
+    ("app/background.py", "_starting"): running_in_background,
+    ("worker/forks.py", "_mutex"): blocking_forks,
+    ("manual_lock.py", "_leaving"): locking_manually,
     ("locking/renewal.py", "_mutex"): renewing,
     ("locking/store_lease.py", "_release_mutex"): leasing,
     ("locking/stores/memory/__init__.py", "_mutex"): storing,
     ("prometheus.py", "_counting"): counting,
     ("body/abort.py", "_mutex"): aborting,
     ("worker/waiting/dozes.py", "_mutex"): dozing,
-    ("worker/waiting/reporter.py", "_mutex"): telling,
+    ("worker/waiting/reporter.py", "_mutex"): reporting,
     ("worker/waiting/parking.py", "_mutex"): parking,
 }
 
@@ -306,7 +306,7 @@ def with_conditions(node, is_in_loop=False):
         yield from with_conditions(each, is_in_loop or is_loop)
 
 
-def test_a_bell_keeps_one_ring_for_the_next_wait():
+def test_a_bell_remembers_one_ring_for_the_next_wait():
     bell = Bell()
     assert not bell.wait(-1.0)
 

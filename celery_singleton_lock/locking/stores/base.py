@@ -76,7 +76,7 @@ class LockStore(ABC):
 
     @abstractmethod
     def renew_many(self, claims: Sequence[Claim]) -> list[bool]:
-        """Set the remaining life of each lock back to its ttl where the claimant still owns it.
+        """Reset the remaining life of each lock to its ttl where the claimant still owns it.
 
         Returns:
             One answer per claim, in order: False when the lock has expired or another run holds
@@ -84,7 +84,7 @@ class LockStore(ABC):
         """
 
     def renew(self, key: str, owner_token: str, ttl: float) -> bool:
-        """Set a lock's remaining life back to ``ttl``. False if it is not this owner's any more."""
+        """Reset a lock's remaining life to ``ttl``. False if it is not this owner's any more."""
         return self.renew_many([Claim(key, owner_token, ttl)])[0]
 
     @abstractmethod
@@ -392,7 +392,7 @@ class LockStore(ABC):
     def outlived(self, key: str, since: float) -> float | None:
         """How long ago the lock's server restarted, if it has done so after ``since``.
 
-        A lock that was kept before the restart may have come back with an old snapshot, although
+        A lock that was kept before the restart may have been loaded from an old snapshot, although
         the run that it was kept for has ended.
 
         Args:

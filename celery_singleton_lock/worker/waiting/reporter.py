@@ -1,8 +1,8 @@
-"""What a worker's main process and the store tell each other about runs that are held back.
+"""The threads that send reports about parked runs to the store, and receive its wake-ups.
 
-The main process tells the store which runs it holds back. When the store hands a lock to one of
-them, it calls that run. Both happen in threads, so that the main loop never waits for the store:
-reports are background, and a thread of its own listens for calls while runs wait.
+The main process reports which runs it has parked. When the store hands a lock to one of them, it
+sends a wake-up. Both happen in threads, so that the main loop never waits for the store: reports
+are background jobs, and a thread of its own listens for wake-ups while runs wait.
 
 Celery's timer repeats the reports. While the process dozes, the listener does so instead, between
 two of its waits. So a process that only waits needs one connection.
@@ -32,22 +32,22 @@ logger = logger_of(__name__)
 #: Seconds that a thread sleeps to leave the interpreter to the main loop, which may have a run to
 #: send to the pool.
 ASIDE = 0.002
-#: Seconds that a listener waits for a call while the process is alert.
+#: Seconds that a listener waits for a wake-up while the process is alert.
 LISTEN_FOR = 1.0
 #: Seconds for which a listener leaves its connection to a report, at most.
 DEAF_FOR = 0.25
-#: Seconds. A report that takes longer to fail has met a silent server, and not a refusal.
+#: Seconds. A report that takes longer to fail has found a silent server, and not a refusal.
 REFUSED_WITHIN = 0.1
 #: Seconds without a refusal by the store, after which the next one is logged as a warning again.
 WARNS_AGAIN_AFTER = 60.0
 
 
 class WaitReporter:
-    """Reports to the store which runs one process holds back, and hears when it calls one of them.
+    """Reports to the store which runs one process has parked, and listens for their wake-ups.
 
     Args:
         locks: The app's locks.
-        mailbox: Names this process to the store, which sends its calls there.
+        process_name: Names this process to the store, which sends its wake-ups there.
         waiting: Given a lock key, returns the first runs that wait for the lock here; whether
             another run of this process has just gone to take it; and how many wait here in all.
         on_handover: Called in a thread when the store has handed a lock to a run that waits here.
@@ -73,7 +73,7 @@ class WaitReporter:
         self._waiting = waiting
         self._on_handover = on_handover
         self._worker = worker
-        #: Lock key for which runs wait here → the box in which the store calls them.
+        #: Lock key for which runs wait here → the box in which the store wakes them.
         self._boxes: dict[str, str] = {}
         #: Lock keys that the next report to the store has to cover.
         self._unreported: set[str] = set()
@@ -113,7 +113,7 @@ class WaitReporter:
         self.report(*self.dozes.due(self._keys()))
 
     def out_of_reach_for(self, key: str) -> float:
-        """Seconds in all for which the lock was paused, or its server away, while runs waited."""
+        """Seconds in all for which the lock was paused, or its server down, while runs waited."""
         seconds, since = self._out_of_reach.get(key, (0.0, None))
         return seconds if since is None else seconds + time.monotonic() - since
 
@@ -122,21 +122,21 @@ class WaitReporter:
         self._out_of_reach.pop(key, None)
 
     def is_out_of_reach(self, key: str) -> bool:
-        """Whether the lock was paused, or its server away, at the last report."""
+        """Whether the lock was paused, or its server down, at the last report."""
         return self._out_of_reach.get(key, (0.0, None))[1] is not None
 
     def decline(self, key: str, owner_token: str) -> None:
         """Have the store pass on a lock that it handed to a run here which cannot take it.
 
-        The store hears this after all earlier reports, so it knows which runs wait here now. It
-        hears it before all later reports, which put the run back in line if it still waits.
+        The store gets this after all earlier reports, so it knows which runs wait here now. It
+        gets it before all later reports, which put the run in line again if it still waits.
         """
         with self._mutex:
             self._unreported = set()  # a pending report comes too early to cover later ones
         self._background.run(partial(self._store.decline, key, owner_token))
 
     def close(self) -> None:
-        """Tell the store that no run waits here any more, and end the listeners."""
+        """Report to the store that no run waits here any more, and end the listeners."""
         # From now on, each lock's report is: no first runs, none on its way, 0 in all.
         self._is_over, self._waiting = True, lambda _: ((), False, 0)
         self.report(*self._keys())
@@ -156,7 +156,7 @@ class WaitReporter:
         with self._mutex:
             if keys is self._unreported:
                 self._unreported = set()
-        reports = defaultdict(list)  # one server of a cluster may be away, and the others not
+        reports = defaultdict(list)  # one server of a cluster may be down, and the others not
         for key in keys:
             may_doze = self.dozes.ask(key)  # first, so that a later change of the runs ends it
             parked = Parked(key, self._process_name, self._worker, os.getpid(), *self._waiting(key))
@@ -174,7 +174,7 @@ class WaitReporter:
         """Report waiting runs to one server of the store, and time how long locks are out of reach.
 
         A lock is out of reach while an operator has paused it, or its server does not answer. If
-        the process has dozed, a silent server may have been away since the last report.
+        the process has dozed, a silent server may have been down since the last report.
         """
         asked_at = time.monotonic()
         dozed_at = {each.key: self._dozed_at.pop(each.key, asked_at) for each in parked}
@@ -237,7 +237,7 @@ class WaitReporter:
     def _watch(self) -> None:
         """A thread's loop: while a body blocks the main loop, give up the places of all dozes.
 
-        Else the store would hand locks to runs that cannot start. Their next report puts them back.
+        Else the store would hand locks to runs that cannot start. The next report adds them again.
         """
         while not self._is_over:
             left = self._heartbeat_at + PLACE_LIVES - time.monotonic()
@@ -254,22 +254,22 @@ class WaitReporter:
             self._store.park([Parked(key, self._process_name, self._worker, 0, ()) for key in keys])
 
     def _listen(self, box: str) -> None:
-        """A thread's loop: follow each word of the store that arrives in ``box``.
+        """A thread's loop: handle each wake-up that arrives in ``box``.
 
-        It ends when no run waits here for a lock of this box any more, or the mailbox is closed.
+        It ends when no run waits here for a lock of this box any more, or after :meth:`close`.
         """
         while not self._is_over:
             try:
                 seconds = self._doze_on(box)
-                while not self._is_over and (call := self._store.await_call(box, seconds)):
-                    self._handle_wakeup(*call)
+                while not self._is_over and (wakeup := self._store.await_call(box, seconds)):
+                    self._handle_wakeup(*wakeup)
                     seconds = LISTEN_FOR
             except Exception as error:
                 if isinstance(error, StoreError):
                     self._log(error)
                 else:
                     logger.exception("A run was not called; its lock goes to the next in line")
-                for key in self._keys(box):  # a word may be lost, or the store has restarted
+                for key in self._keys(box):  # a wake-up may be lost, or the store has restarted
                     self.dozes.end(key)
                 time.sleep(HEARTBEAT_INTERVAL)
                 self._report_between_waits(self.dozes.due(self._keys(box)))
@@ -308,7 +308,7 @@ class WaitReporter:
         """In a thread: have the store repeat dozes, and report the runs where it does not."""
         asked_at, unreported = time.monotonic(), set(keys)
         dozes = {key: doze for key in keys if (doze := self.dozes.of(key))}
-        with suppress(StoreError):  # the report meets the same error
+        with suppress(StoreError):  # the report gets the same error
             for key, seconds in self._store.doze_on(self._process_name, dozes).items():
                 self.dozes.repeat(key, asked_at, seconds)
                 self._dozed_at[key] = asked_at

@@ -1,4 +1,4 @@
-"""Looks at runs that have been held back for long, because their lock may never come.
+"""Looks at runs that have been parked for long, because their lock may never come.
 
 There are two cases:
 
@@ -73,7 +73,7 @@ class StallCheck:
         self._seen = {key: self._seen.get(key, 0.0) for key in waiting}
         self._doubted = {key: each for key, each in self._doubted.items() if key in waiting}
         if self._is_looking:
-            return  # the last look still waits for a server, and another would hold up more jobs
+            return  # the last look still waits for a server, and another would delay more jobs
         keys = sorted(waiting, key=self._seen.__getitem__)[:MOST]
         self._seen.update(dict.fromkeys(keys, now))
         if keys:
@@ -123,7 +123,7 @@ class StallCheck:
     def _seems_over(self, key: str, holder: Holder, request: Any) -> bool:
         """Whether the lock may be kept for a run that has ended.
 
-        That depends on whether the run stores its outcome, which ``holder`` does not show, so this
+        That depends on whether the run stores its outcome, which ``holder`` does not say, so this
         tries both. The waiting run learns it when it asks for the lock in a slot, and then decides.
         """
         with without_forks():
@@ -143,5 +143,5 @@ def _has_led_to(holder: Holder, request: Any) -> bool:
     ancestors = [each for each in (*parents_of(request), request.root_id) if each != request.id]
     if holder.task_id:
         return holder.task_id in map(known_as, ancestors)
-    # The lock was taken by hand, so only the process shows whether an ancestor's body did it.
+    # The lock is a manual lock, so only the process shows whether an ancestor's body did it.
     return holder.worker == socket.gethostname() and holder.pid in bodies_of(ancestors)

@@ -1,4 +1,4 @@
-"""Workers with real parking and a real store, but no processes: all happens when it is told to."""
+"""Workers with real parking and a real store, but no processes: a test triggers every step."""
 
 from __future__ import annotations
 
@@ -62,18 +62,18 @@ class WaitReporter:
     """As the package's, but without threads."""
 
     def __init__(
-        self, locks: Any, mailbox: str, waiting: Any, on_handover: Any, worker: str, *_: Any
+        self, locks: Any, name: str, waiting: Any, on_handover: Any, worker: str, *_: Any
     ) -> None:
-        self.store, self.mailbox, self._worker = locks.store, mailbox, worker
+        self.store, self._name, self._worker = locks.store, name, worker
         self._waiting, self._on_handover = waiting, on_handover
         self.dozes = Dozes()
         self._late: list[tuple[str, str]] = []
 
-    seconds_away, is_paused = 0.0, False
+    seconds_out_of_reach, is_paused = 0.0, False
 
     def out_of_reach_for(self, key: str) -> float:
         """As long as a test says."""
-        return self.seconds_away
+        return self.seconds_out_of_reach
 
     def forget(self, key: str) -> None:
         """It is as a test says all the time."""
@@ -83,27 +83,27 @@ class WaitReporter:
         return self.is_paused
 
     def report(self, key: str) -> None:
-        """Tell the store at once."""
-        who = self.mailbox, self._worker, 7
+        """Report to the store at once."""
+        who = self._name, self._worker, 7
         self.is_paused = bool(self.store.park([Parked(key, *who, *self._waiting(key))]))
 
     def decline(self, key: str, owner_token: str) -> None:
         """Decline at once."""
         self.store.decline(key, owner_token)
 
-    def hear(self, is_lost: bool = False, is_late: bool = False) -> None:
-        """What the store has said since; what is late is followed the next time."""
+    def read_wakeups(self, is_lost: bool = False, is_late: bool = False) -> None:
+        """Handle the new wake-ups. Late ones are handled the next time."""
         late, self._late = self._late, []
         for each in late:
             self._on_handover(*each)
-        while call := self.store.await_call(self.store.box_of(self.mailbox, KEY), 0.0):
+        while wakeup := self.store.await_call(self.store.box_of(self._name, KEY), 0.0):
             if is_late:
-                self._late.append(call)
+                self._late.append(wakeup)
             elif not is_lost:
-                self._on_handover(*call)
+                self._on_handover(*wakeup)
 
     def heartbeat(self) -> None:
-        """Only a clock that goes on by itself makes that necessary."""
+        """Only a real clock makes that necessary."""
 
     def close(self) -> None:
         """Nobody waits here any more."""
@@ -138,7 +138,7 @@ class Run:
         )
 
     def prepare_for_pool(self, was_woken_without_slot: bool) -> None:
-        """It goes to the pool after it was held back."""
+        """It goes to the pool after it was parked."""
         self.delivery = self.delivery._replace(was_woken_without_slot=was_woken_without_slot)
 
     def __repr__(self) -> str:
@@ -164,7 +164,7 @@ class Worker:
         self.timer = Timer(fleet.clock)
         self.task_buckets: defaultdict[str, None] = defaultdict(lambda: None)
         self.in_pool: list[Run] = []
-        #: The runs of the pool that have the lock, and those that go on after their release.
+        #: The runs of the pool that have the lock, and those that continue after their release.
         self.bodies: list[Run] = []
         self.released: list[Run] = []
         self.connect()
@@ -180,7 +180,7 @@ class Worker:
             self.in_pool.append(run)
 
     def apply_eta_task(self, run: Run) -> None:
-        """Celery's, for one that was held back."""
+        """Celery's, for one that was parked."""
         state.reserved_requests.add(run)
         self.in_pool.append(run)
 
@@ -240,14 +240,14 @@ class Worker:
         self.parking.note_end(run, KEY)
 
     @property
-    def held_back(self) -> Sequence[Run]:
+    def parked(self) -> Sequence[Run]:
         """Who waits here without a slot."""
         return [waiter.request for waiter in self.parking._parked.by_token.values()]
 
     def loses_its_broker(self) -> None:
         """What is in no body comes again, as it was first sent."""
         started = self.bodies + self.released
-        again = [*self.held_back, *(run for run in self.in_pool if run not in started)]
+        again = [*self.parked, *(run for run in self.in_pool if run not in started)]
         self.parking.close()
         for run in again:
             state.reserved_requests.discard(run)
@@ -262,8 +262,8 @@ class Worker:
         self.loses_its_broker()
 
     def dies(self) -> None:
-        """Killed, and started anew: its messages come again, and nobody gives a lock back."""
-        for run in [*self.held_back, *self.in_pool]:
+        """Killed, and started anew: its messages come again, and nobody releases a lock."""
+        for run in [*self.parked, *self.in_pool]:
             state.reserved_requests.discard(run)
             self._fleet.redeliver(run)
         self.in_pool, self.bodies, self.released = [], [], []
@@ -313,7 +313,7 @@ class Fleet:
         return [run for worker in self.workers for run in worker.bodies]
 
     def lets_time_pass(self, seconds: float) -> None:
-        """Processes show that they live, and renew what they hold."""
+        """Processes send their heartbeats, and renew what they hold."""
         while seconds > 0:
             self.clock.advance(min(seconds, 1.0))
             seconds -= 1.0
@@ -323,22 +323,22 @@ class Fleet:
                 for run in worker.bodies + worker.released:
                     run.time_start = 0.0  # long ago
                 worker.timer.fire()
-                if worker.held_back:
+                if worker.parked:
                     worker.parking._reporter.report(KEY)
 
     def settles(self, seconds: float = 0.0) -> None:
-        """Timers fire, and called runs start. No report is repeated, so a stall lasts for ever."""
+        """Timers fire, and woken runs start. No report is repeated, so a stall lasts for ever."""
         self.clock.advance(seconds)
         for worker in self.workers * 3:
             worker.timer.fire()
-            worker.parking._reporter.hear()
+            worker.parking._reporter.read_wakeups()
             worker.works()
 
-    def goes_on(self) -> None:
+    def runs_a_round(self) -> None:
         """One round without any mishap."""
         for worker in self.workers:
             self.delivers_to(worker)
-            worker.parking._reporter.hear()
+            worker.parking._reporter.read_wakeups()
             worker.works()
             worker.finishes()
 
@@ -351,6 +351,6 @@ def _slots_of(worker: Worker) -> int:
 
 @pytest.fixture
 def without_threads(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Have all of it happen when it is told to."""
+    """Have nothing happen unless the test triggers it."""
     monkeypatch.setattr(parking, "WaitReporter", WaitReporter)
     monkeypatch.setattr(in_pool, "slots_of", _slots_of)

@@ -23,7 +23,7 @@ class AskedTwice:
         ask = getattr(self._store, name)
 
         def ask_again(*args: Any) -> Any:
-            if self.is_next_answer_lost and name != "await_call":  # a call that is lost stays so
+            if self.is_next_answer_lost and name != "await_call":  # a lost wake-up stays lost
                 self.is_next_answer_lost = False
                 ask(*args)
             return ask(*args)
@@ -80,8 +80,8 @@ class ParkingMachine(RuleBasedStateMachine):
         self.store.is_next_answer_lost = True
 
     @rule(number=workers, how=st.sampled_from([{}, {"is_lost": True}, {"is_late": True}]))
-    def hear(self, number, how):
-        self.fleet.workers[number].parking._reporter.hear(**how)
+    def read_wakeups(self, number, how):
+        self.fleet.workers[number].parking._reporter.read_wakeups(**how)
 
     @rule(seconds=st.sampled_from([0.5, HANDED_OVER_FOR, 2 * TTL]))
     def let_time_pass(self, seconds):
@@ -102,8 +102,8 @@ class ParkingMachine(RuleBasedStateMachine):
     @rule(number=workers, which=st.integers(0, 9))
     def revoke_or_expire(self, number, which):
         worker = self.fleet.workers[number]
-        if held_back := worker.held_back:
-            run = held_back[which % len(held_back)]
+        if parked := worker.parked:
+            run = parked[which % len(parked)]
             run.is_revoked = True
             worker.parking.send_without_lock(run)
             self.fleet.done.append(run.id)  # it has come to its end
@@ -114,7 +114,7 @@ class ParkingMachine(RuleBasedStateMachine):
         fleet, rounds = self.fleet, 0
         # A run that was revoked may have come again, and be the last one.
         while fleet.bodies() or set(fleet.done) != set(range(self.published)):
-            fleet.goes_on()
+            fleet.runs_a_round()
             fleet.lets_time_pass(1.0)
             rounds += 1
             assert rounds < 3 * TTL + 5 * self.published, "somebody waits beside a free lock"

@@ -22,7 +22,7 @@ def test_a_doze_counts_from_its_report_and_is_renewed_with_those_that_are_half_o
     assert dozes.left("d") is None
 
 
-def test_a_word_that_overtakes_the_answer_to_a_report_ends_the_doze_all_the_same():
+def test_a_wakeup_that_overtakes_the_answer_to_a_report_ends_the_doze_all_the_same():
     dozes = Dozes(FakeClock())
 
     dozes.ask("a")

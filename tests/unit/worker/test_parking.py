@@ -42,39 +42,39 @@ def send(fleet, worker, *run_ids):
     """Deliver these runs one after the other, until each runs, or waits in that worker."""
     for run_id in run_ids:
         fleet.queue.append((run_id, Waiting()))
-        hold_back_all(fleet, worker)
+        park_all(fleet, worker)
 
 
 def publish(fleet, count):
     fleet.queue += [(number, Waiting()) for number in range(count)]
 
 
-def hold_back_all(fleet, worker):
+def park_all(fleet, worker):
     for _ in range(2 * len(fleet.queue)):
         fleet.delivers_to(worker)
-        worker.works()  # who does not know yet that the lock is held goes back, and comes again
+        worker.works()  # a run that finds the lock held is requeued, and comes again
 
 
-def hold_back_behind_one_that_runs(fleet, count):
+def park_behind_one_that_runs(fleet, count):
     """Have so many wait for the lock of another run; their worker."""
     (worker,) = fleet.workers
     publish(fleet, 1 + count)
     fleet.delivers_to(worker)
     worker.works()
-    hold_back_all(fleet, worker)
+    park_all(fleet, worker)
     return worker
 
 
-def call_without_a_slot(fleet, count):
-    """Have the first of so many that wait be called while its worker has no slot; the worker."""
+def wake_without_a_slot(fleet, count):
+    """Have the first of so many that wait be woken while its worker has no slot; the worker."""
     free, full = fleet.workers
     publish(fleet, 1 + count)
     fleet.delivers_to(free)
     free.works()
-    hold_back_all(fleet, full)
+    park_all(fleet, full)
     full.pool.limit = 0
     free.finishes()
-    full.parking._reporter.hear()
+    full.parking._reporter.read_wakeups()
     return full
 
 
@@ -92,21 +92,21 @@ def test_all_run_in_the_order_in_which_they_came_and_wait_in_no_slot(new_fleet):
     first.works()
     for _ in range(14):
         fleet.delivers_to(first)
-    hold_back_all(fleet, second)
-    assert (len(first.held_back), len(second.held_back)) == (14, 15)
+    park_all(fleet, second)
+    assert (len(first.parked), len(second.parked)) == (14, 15)
 
     for _ in range(30):
         assert sum(len(worker.in_pool) for worker in fleet.workers) <= 1
-        fleet.goes_on()
+        fleet.runs_a_round()
 
     assert fleet.done == sorted(fleet.done)
     assert fleet.store.holder(KEY) is None
 
 
-def test_who_is_called_without_a_slot_gives_the_lock_back_and_has_it_in_its_slot(new_fleet):
+def test_a_run_that_is_woken_without_a_slot_declines_the_lock_and_takes_it_in_its_slot(new_fleet):
     fleet = new_fleet(1, 1)
 
-    full = call_without_a_slot(fleet, 3)
+    full = wake_without_a_slot(fleet, 3)
 
     assert fleet.store.holder(KEY) is None
     assert [(run.id, run.delivery.was_woken_without_slot) for run in full.in_pool] == [(1, True)]
@@ -114,13 +114,13 @@ def test_who_is_called_without_a_slot_gives_the_lock_back_and_has_it_in_its_slot
     full.works()
     assert ids(full.bodies) == [1]
     for _ in range(4):
-        fleet.goes_on()
+        fleet.runs_a_round()
     assert fleet.done == [0, 1, 2, 3]
 
 
 @pytest.fixture(params=[(1, 1), (1, 3), (3, 3)], ids=["alone", "writer", "seats"])
 def after_a_missed_turn(request, new_fleet):
-    """Run 1 has missed a turn, and is called again on its full worker. Others wait elsewhere."""
+    """Run 1 has missed a turn, and is woken again on its full worker. Others wait elsewhere."""
     own_limit, limit = request.param
     fleet = new_fleet(9, 1, limits=[1, own_limit, *[limit] * 9])
     free, full = fleet.workers
@@ -165,7 +165,7 @@ def test_the_wait_for_a_slot_doubles_with_each_missed_turn():
 
 
 def arrives(worker, run):
-    """Receive a run as a request does, which first asks whether it can be held back."""
+    """Receive a run as a request does, which first asks whether it can be parked."""
     _, can_be_parked = worker.parking.on_arrival(run, KEY)
     run.delivery = run.delivery._replace(can_be_parked=can_be_parked)
     worker.receives(run)
@@ -173,45 +173,45 @@ def arrives(worker, run):
 
 @pytest.fixture
 def at_the_cap(new_fleet):
-    """A worker with two slots that holds back as many runs as it may: 1, 2 and 3."""
-    worker = hold_back_behind_one_that_runs(new_fleet(2), 3)
+    """A worker with two slots that has parked as many runs as it may: 1, 2 and 3."""
+    worker = park_behind_one_that_runs(new_fleet(2), 3)
     worker.parking._most, worker.parking._locks.clock_ahead = 3, 0.0
     return worker
 
 
-def test_runs_beyond_the_cap_do_not_make_a_called_run_give_way(at_the_cap):
+def test_runs_beyond_the_cap_do_not_make_a_woken_run_give_way(at_the_cap):
     for run_id in range(4, 9):
         arrives(at_the_cap, Run(run_id, Waiting(place=2**52 + run_id), 0))
 
     at_the_cap.finishes()
-    at_the_cap.parking._reporter.hear()
+    at_the_cap.parking._reporter.read_wakeups()
 
     assert at_the_cap._fleet.store.holder(KEY).task_id == "1"
 
 
-def test_at_the_cap_an_earlier_run_is_held_back_in_place_of_the_last(at_the_cap):
+def test_at_the_cap_an_earlier_run_is_parked_instead_of_the_last(at_the_cap):
     arrives(at_the_cap, Run(9, Waiting(place=1), 0))
 
-    assert ids(at_the_cap.held_back) == [1, 2, 9]
+    assert ids(at_the_cap.parked) == [1, 2, 9]
     assert ids(at_the_cap.in_pool) == [0, 3]
 
 
 def test_a_run_that_is_revoked_while_it_waits_leaves_the_line(new_fleet):
     fleet = new_fleet(1)
-    worker = hold_back_behind_one_that_runs(fleet, 2)
-    revoked = worker.held_back[0]
+    worker = park_behind_one_that_runs(fleet, 2)
+    revoked = worker.parked[0]
     revoked.is_revoked = True
 
     worker.parking.send_without_lock(revoked)
     for _ in range(4):
-        fleet.goes_on()
+        fleet.runs_a_round()
 
     assert fleet.done == [0, 2]
 
 
-@pytest.mark.parametrize(("seconds", "was_woken_without_slot"), [(-60, False), (2, True)])
-def test_who_runs_on_after_an_early_release_keeps_nobody_waiting(
-    new_fleet, seconds, was_woken_without_slot
+@pytest.mark.parametrize(("seconds", "is_woken"), [(-60, False), (2, True)])
+def test_a_run_that_runs_on_after_an_early_release_keeps_nobody_waiting(
+    new_fleet, seconds, is_woken
 ):
     fleet = new_fleet(2)
     (worker,) = fleet.workers
@@ -220,14 +220,14 @@ def test_who_runs_on_after_an_early_release_keeps_nobody_waiting(
     worker.in_pool[0].time_start = time.time() - seconds  # as Celery notes it
 
     fleet.delivers_to(worker)
-    worker.parking._reporter.hear()
+    worker.parking._reporter.read_wakeups()
 
-    assert (len(worker.in_pool) == 2) is was_woken_without_slot
+    assert (len(worker.in_pool) == 2) is is_woken
 
 
-@pytest.mark.parametrize(("seconds", "was_woken_without_slot"), [(1, False), (60, True)])
-def test_who_stands_behind_another_run_in_the_pool_keeps_nobody_waiting(
-    new_fleet, seconds, was_woken_without_slot
+@pytest.mark.parametrize(("seconds", "is_woken"), [(1, False), (60, True)])
+def test_a_run_that_stands_behind_another_run_in_the_pool_keeps_nobody_waiting(
+    new_fleet, seconds, is_woken
 ):
     fleet = new_fleet(2)
     (worker,) = fleet.workers
@@ -237,38 +237,38 @@ def test_who_stands_behind_another_run_in_the_pool_keeps_nobody_waiting(
 
     put_behind_another(worker, worker.in_pool[0], seconds)
     worker.parking._reporter.report(KEY)
-    worker.parking._reporter.hear()
+    worker.parking._reporter.read_wakeups()
 
-    assert (len(worker.in_pool) == 2) is was_woken_without_slot
+    assert (len(worker.in_pool) == 2) is is_woken
 
 
-@pytest.mark.parametrize(("seconds", "was_woken_without_slot"), [(1, False), (60, True)])
-def test_who_was_called_without_a_slot_keeps_nobody_waiting_behind_another_run(
-    new_fleet, seconds, was_woken_without_slot
+@pytest.mark.parametrize(("seconds", "is_woken"), [(1, False), (60, True)])
+def test_a_run_that_was_woken_without_a_slot_keeps_nobody_waiting_behind_another_run(
+    new_fleet, seconds, is_woken
 ):
-    full = call_without_a_slot(new_fleet(1, 1), 2)
-    (called,) = full.in_pool
+    full = wake_without_a_slot(new_fleet(1, 1), 2)
+    (woken,) = full.in_pool
 
-    put_behind_another(full, called, seconds)
+    put_behind_another(full, woken, seconds)
     full.parking._on_heartbeat()
-    full.parking._reporter.hear()
+    full.parking._reporter.read_wakeups()
 
-    assert (len(full.in_pool) == 2) is was_woken_without_slot
+    assert (len(full.in_pool) == 2) is is_woken
 
 
-def test_the_time_in_which_the_store_is_away_does_not_count(new_fleet):
-    worker = hold_back_behind_one_that_runs(new_fleet(1), 1)
-    (run,) = worker.held_back
+def test_the_time_in_which_the_store_is_down_does_not_count(new_fleet):
+    worker = park_behind_one_that_runs(new_fleet(1), 1)
+    (run,) = worker.parked
     run.waiting = run.waiting.without(-60.0)
     before = run.waiting.seconds()
 
-    worker.parking._reporter.seconds_away += 50.0
+    worker.parking._reporter.seconds_out_of_reach += 50.0
     worker.parking.send_without_lock(run)
 
     assert run.waiting.seconds() == pytest.approx(before - 50.0, abs=5.0)
 
 
-def test_who_may_have_its_lock_already_is_not_held_back_for_it(new_fleet):
+def test_a_run_that_may_have_its_lock_already_is_not_parked_for_it(new_fleet):
     fleet = new_fleet(2)
     (worker,) = fleet.workers
     publish(fleet, 3)
@@ -279,33 +279,33 @@ def test_who_may_have_its_lock_already_is_not_held_back_for_it(new_fleet):
 
     worker.receives(retry)
 
-    assert [run.id for run in worker.held_back] == [1]
+    assert [run.id for run in worker.parked] == [1]
     assert retry in worker.in_pool
 
 
 def test_a_run_whose_lock_may_be_kept_for_it_asks_again_after_a_pause(new_fleet):
     fleet = new_fleet(3)
-    worker = hold_back_behind_one_that_runs(fleet, 0)
+    worker = park_behind_one_that_runs(fleet, 0)
     fleet.store.pause(KEY, "ann", 7, 60.0)
     other, retry = (Run(n, Waiting(requeues=1, place=n), number=n) for n in (1, 2))
     retry.may_have_its_lock = True
     worker.receives(other)
     worker.receives(retry)
     worker.parking._on_heartbeat()
-    assert ids(worker.held_back) == [1, 2]
+    assert ids(worker.parked) == [1, 2]
 
     fleet.store.resume(KEY)
     fleet.lets_time_pass(0.5)
     for _ in range(2):
         worker.parking._on_heartbeat()
 
-    assert ids(worker.held_back) == [1]
+    assert ids(worker.parked) == [1]
 
 
 # --- with a limit ---
 
 
-def test_runs_on_their_way_get_their_seats_before_runs_that_are_held_back(new_fleet):
+def test_runs_on_their_way_get_their_seats_before_runs_that_are_parked(new_fleet):
     fleet = new_fleet(5, limits=[3])
     (worker,) = fleet.workers
     publish(fleet, 5)
@@ -314,7 +314,7 @@ def test_runs_on_their_way_get_their_seats_before_runs_that_are_held_back(new_fl
         fleet.delivers_to(worker)
     fleet.settles()
 
-    assert (ids(worker.bodies), ids(worker.held_back), fleet.queue) == ([0, 1, 2], [3, 4], [])
+    assert (ids(worker.bodies), ids(worker.parked), fleet.queue) == ([0, 1, 2], [3, 4], [])
 
 
 def test_a_seat_passes_on_if_a_run_on_its_way_does_not_take_it(new_fleet):
@@ -355,9 +355,9 @@ def test_a_run_keeps_its_seat_only_if_a_slot_comes_soon(new_fleet, seconds, heir
     assert ids(fleet.bodies()) == [1, heir]
 
 
-def test_runs_behind_one_without_a_slot_are_called_when_it_starts(new_fleet):
+def test_runs_behind_one_without_a_slot_are_woken_when_it_starts(new_fleet):
     fleet = new_fleet(1, 3, limits=[1, 3, 3, 3])
-    full = call_without_a_slot(fleet, 3)
+    full = wake_without_a_slot(fleet, 3)
     fleet.settles(SLOT_COMES_WITHIN)
     assert (seated(fleet), ids(full.in_pool)) == ([], [1])
 
@@ -367,7 +367,7 @@ def test_runs_behind_one_without_a_slot_are_called_when_it_starts(new_fleet):
     assert ids(full.bodies) == [1, 2, 3]
 
 
-def test_after_a_refusal_new_runs_are_held_back_at_once(new_fleet):
+def test_after_a_refusal_new_runs_are_parked_at_once(new_fleet):
     fleet = new_fleet(2, 2, limits=[2])
     first, second = fleet.workers
     send(fleet, first, 0, 1)
@@ -376,7 +376,7 @@ def test_after_a_refusal_new_runs_are_held_back_at_once(new_fleet):
 
     second.receives(Run(3, Waiting(), number=3, limit=2))
 
-    assert ids(second.held_back) == [3]
+    assert ids(second.parked) == [3]
 
 
 def test_a_new_run_waits_behind_the_line_while_a_seat_changes_hands(new_fleet):
@@ -396,7 +396,7 @@ def test_new_runs_go_to_the_pool_again_once_the_line_is_gone(new_fleet):
     (worker,) = fleet.workers
     send(fleet, worker, 0, 1, 2)
     for _ in range(2):
-        fleet.goes_on()
+        fleet.runs_a_round()
 
     send(fleet, worker, 3)
 
@@ -404,9 +404,9 @@ def test_new_runs_go_to_the_pool_again_once_the_line_is_gone(new_fleet):
 
 
 @pytest.mark.parametrize(("limit", "at_once"), [(3 * REPORTED, 3 * REPORTED), (120, 100)])
-def test_one_release_calls_as_many_runs_as_fit(new_fleet, limit, at_once):
+def test_one_release_wakes_as_many_runs_as_fit(new_fleet, limit, at_once):
     fleet = new_fleet(150, limits=[1, *[limit] * 130])
-    worker = hold_back_behind_one_that_runs(fleet, 130)
+    worker = park_behind_one_that_runs(fleet, 130)
 
     worker.releases()
     assert len(seated(fleet)) == at_once
@@ -420,9 +420,9 @@ def test_a_revoked_run_that_needs_the_whole_lock_keeps_no_run_from_a_seat(new_fl
     (worker,) = fleet.workers
     send(fleet, worker, 0, 1, 2)
     fleet.lets_time_pass(0.5)
-    worker.held_back[0].is_revoked = True
+    worker.parked[0].is_revoked = True
 
-    worker.parking.send_without_lock(worker.held_back[0])
+    worker.parking.send_without_lock(worker.parked[0])
     fleet.settles()
 
     assert ids(worker.bodies) == [0, 2]
@@ -460,11 +460,11 @@ def test_no_seat_is_idle_while_a_run_waits_beside_a_free_slot(new_fleet):
                 worker.finishes(which=chance.randrange(limit))
             for _ in range(3):
                 fleet.settles(SLOT_COMES_WITHIN)
-                hold_back_all(fleet, chance.choice(fleet.workers))
+                park_all(fleet, chance.choice(fleet.workers))
             fleet.settles(ON_ITS_WAY_TO_A_SEAT)
             keeping_turn = sum(len(each.parking._in_pool.with_turn(KEY)) for each in fleet.workers)
             if fleet.done and len(fleet.bodies()) + keeping_turn < limit:
-                waiting = (each for each in fleet.workers if each.held_back)
+                waiting = (each for each in fleet.workers if each.parked)
                 assert all(len(each.in_pool) >= each.pool.limit for each in waiting), seed
             fleet.lets_time_pass(0.001)
 
@@ -473,7 +473,7 @@ def test_no_seat_is_idle_while_a_run_waits_beside_a_free_slot(new_fleet):
 
 
 @pytest.mark.parametrize("limit", [1, 3])
-def test_the_end_of_a_minimum_hold_calls_the_next_runs_without_a_beat(new_fleet, limit):
+def test_the_end_of_a_minimum_hold_wakes_the_next_runs_without_a_heartbeat(new_fleet, limit):
     fleet = new_fleet(9, limits=[limit], hold=0.2)
     (worker,) = fleet.workers
     send(fleet, worker, *range(3 * limit))
@@ -489,9 +489,9 @@ def test_the_end_of_a_minimum_hold_calls_the_next_runs_without_a_beat(new_fleet,
         assert ids(worker.bodies) == list(range(first, first + limit))
 
 
-def test_a_run_that_comes_after_the_hold_does_not_wait_for_a_body_that_goes_on(new_fleet):
+def test_a_run_that_comes_after_the_hold_does_not_wait_for_a_body_that_continues(new_fleet):
     fleet = new_fleet(2, hold=0.1)
-    worker = hold_back_behind_one_that_runs(fleet, 0)
+    worker = park_behind_one_that_runs(fleet, 0)
     worker.releases()
     fleet.settles(0.2)
     worker.released[0].time_start = time.time() - 0.2
@@ -502,7 +502,7 @@ def test_a_run_that_comes_after_the_hold_does_not_wait_for_a_body_that_goes_on(n
     assert ids(worker.bodies) == [1]
 
 
-def test_a_body_that_goes_on_after_its_release_is_not_taken_for_a_free_slot(new_fleet):
+def test_a_body_that_continues_after_its_release_is_not_taken_for_a_free_slot(new_fleet):
     fleet = new_fleet(1, 1, hold=0.1)
     full, free = fleet.workers
     send(fleet, full, 0, 1)
@@ -518,7 +518,7 @@ def test_a_body_that_goes_on_after_its_release_is_not_taken_for_a_free_slot(new_
 
 def test_a_run_that_had_no_slot_keeps_no_run_waiting_after_its_release(new_fleet):
     fleet = new_fleet(1, 2, hold=0.1)
-    full = call_without_a_slot(fleet, 2)
+    full = wake_without_a_slot(fleet, 2)
     for seconds in (0.11, SLOT_COMES_WITHIN):
         fleet.settles(seconds)
     full.pool.limit = 2

@@ -1,4 +1,4 @@
-"""The threads that tell the store who waits, and hear who is called."""
+"""The threads that report parked runs to the store, and receive their wake-ups."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from celery_singleton_lock.app.background import BackgroundJobs
 from celery_singleton_lock.errors import StoreError
 from celery_singleton_lock.locking.stores.base import Doze, ParkedRun
 from celery_singleton_lock.locking.stores.memory import MemoryStore
-from celery_singleton_lock.worker.waiting import reporter as mailbox
+from celery_singleton_lock.worker.waiting import reporter as reporter_module
 from fake_clock import FakeClock
 from waiting import wait_until
 
@@ -21,7 +21,7 @@ KEY = "singleton:{7}:1:report:42"
 @pytest.mark.parametrize("verb", ["park", "await_call"])
 def test_an_error_that_nobody_expects_ends_no_thread(monkeypatch, verb):
     # Given a store that fails once in a way of its own
-    store, heard = MemoryStore(), []
+    store, received = MemoryStore(), []
     works = getattr(store, verb)
 
     def fail_once(*args):
@@ -29,104 +29,112 @@ def test_an_error_that_nobody_expects_ends_no_thread(monkeypatch, verb):
         raise KeyError(verb)
 
     setattr(store, verb, fail_once)
-    monkeypatch.setattr(mailbox, "HEARTBEAT_INTERVAL", 0.01)
+    monkeypatch.setattr(reporter_module, "HEARTBEAT_INTERVAL", 0.01)
     locks = SimpleNamespace(store=store, background=BackgroundJobs())
 
     # When a run waits for a free lock
-    calls = mailbox.WaitReporter(
+    reporter = reporter_module.WaitReporter(
         locks,
         "here",
         lambda _: ([ParkedRun(1, "a", "task")], False, 1),
-        lambda *call: heard.append(call),
+        lambda *wakeup: received.append(wakeup),
     )
-    calls.report(KEY)
+    reporter.report(KEY)
 
-    # Then it is called all the same
-    def was_woken_without_slot():
-        calls.report(KEY)
-        return (KEY, "a") in heard
+    # Then it is woken all the same
+    def is_woken():
+        reporter.report(KEY)
+        return (KEY, "a") in received
 
-    wait_until(was_woken_without_slot, "it is called")
-    calls.close()
+    wait_until(is_woken, "it is woken")
+    reporter.close()
 
 
 def test_a_report_that_is_asked_for_after_a_decline_comes_after_it(monkeypatch):
     # The store ignores a run in a report while it has a seat, and forgets it with that seat.
-    store, background, heard = MemoryStore(), [], []
-    store.park = lambda parked: heard.extend("report" for _ in parked)
-    store.decline = lambda *_: heard.append("decline")
+    store, background, received = MemoryStore(), [], []
+    store.park = lambda parked: received.extend("report" for _ in parked)
+    store.decline = lambda *_: received.append("decline")
     monkeypatch.setattr(
-        mailbox, "time", SimpleNamespace(monotonic=FakeClock(), sleep=lambda _: None)
+        reporter_module, "time", SimpleNamespace(monotonic=FakeClock(), sleep=lambda _: None)
     )
     locks = SimpleNamespace(store=store, background=SimpleNamespace(run=background.append))
-    calls = mailbox.WaitReporter(locks, "here", lambda _: ([], False, 0), lambda *_: None)
+    reporter = reporter_module.WaitReporter(
+        locks, "here", lambda _: ([], False, 0), lambda *_: None
+    )
 
-    calls.report(KEY)
-    calls.decline(KEY, "3.a")
-    calls.report(KEY)
-    calls.report(KEY)
+    reporter.report(KEY)
+    reporter.decline(KEY, "3.a")
+    reporter.report(KEY)
+    reporter.report(KEY)
     for job in background:
         job()
 
-    assert heard == ["report", "decline", "report"]
+    assert received == ["report", "decline", "report"]
 
 
-@pytest.mark.parametrize("how", ["the store is away", "the lock is paused"])
+@pytest.mark.parametrize("how", ["the store is down", "the lock is paused"])
 def test_it_is_known_how_long_nobody_could_have_the_lock_while_somebody_waited(monkeypatch, how):
-    # Given a store that answers, is away or has the lock paused for a minute, and answers again
+    # Given a store that answers, is down or has the lock paused for a minute, and answers again
     clock, store = FakeClock(), MemoryStore()
-    monkeypatch.setattr(mailbox, "time", SimpleNamespace(monotonic=clock, sleep=lambda _: None))
+    monkeypatch.setattr(
+        reporter_module, "time", SimpleNamespace(monotonic=clock, sleep=lambda _: None)
+    )
     background = SimpleNamespace(run=lambda job: job())
-    locks, told = SimpleNamespace(store=store, background=background), []
+    locks, seen = SimpleNamespace(store=store, background=background), []
     waiting = [ParkedRun(1, "a", "task")], True, 1
-    calls = mailbox.WaitReporter(locks, "here", lambda _: waiting, lambda *_: None)
-    monkeypatch.setattr(calls, "_listen_for", lambda *_, **__: None)
+    reporter = reporter_module.WaitReporter(locks, "here", lambda _: waiting, lambda *_: None)
+    monkeypatch.setattr(reporter, "_listen_for", lambda *_, **__: None)
 
-    def tell(seconds):
+    def report_after(seconds):
         clock.advance(seconds)
-        calls.report(KEY)
-        told.append((calls.out_of_reach_for(KEY), calls.is_out_of_reach(KEY)))
+        reporter.report(KEY)
+        seen.append((reporter.out_of_reach_for(KEY), reporter.is_out_of_reach(KEY)))
 
-    def be_away(_):
-        raise StoreError("away")
+    def be_down(_):
+        raise StoreError("down")
 
-    tell(30)
+    report_after(30)
     works = store.park
-    if how == "the store is away":
-        store.park = be_away
+    if how == "the store is down":
+        store.park = be_down
     else:
         store.pause(KEY, "ann", 7, 600.0)
-    tell(0)
-    tell(20)
-    tell(40)
+    report_after(0)
+    report_after(20)
+    report_after(40)
     store.resume(KEY)
     store.park = works
-    tell(5)
-    tell(30)
+    report_after(5)
+    report_after(30)
 
-    assert told == [(0, False), (0, True), (20, True), (60, True), (65, False), (65, False)]
+    assert seen == [(0, False), (0, True), (20, True), (60, True), (65, False), (65, False)]
 
 
-@pytest.mark.parametrize(("fails_after", "away_for"), [(0.0, 0.0), (2.0, 9.0)])
-def test_only_a_silent_store_may_have_been_away_for_a_whole_doze(
-    monkeypatch, fails_after, away_for
+@pytest.mark.parametrize(("fails_after", "down_for"), [(0.0, 0.0), (2.0, 9.0)])
+def test_only_a_silent_store_may_have_been_down_for_a_whole_doze(
+    monkeypatch, fails_after, down_for
 ):
     clock, store = FakeClock(), MemoryStore()
-    monkeypatch.setattr(mailbox, "time", SimpleNamespace(monotonic=clock, sleep=lambda _: None))
+    monkeypatch.setattr(
+        reporter_module, "time", SimpleNamespace(monotonic=clock, sleep=lambda _: None)
+    )
     locks = SimpleNamespace(store=store, background=SimpleNamespace(run=lambda job: job()))
-    calls = mailbox.WaitReporter(locks, "here", lambda _: ([], False, 0), lambda *_: None)
+    reporter = reporter_module.WaitReporter(
+        locks, "here", lambda _: ([], False, 0), lambda *_: None
+    )
 
     def fail(_):
         clock.advance(fails_after)
-        raise StoreError("away")
+        raise StoreError("down")
 
     store.park_and_doze = lambda _: {KEY: Doze(8.0)}
-    calls.report(KEY)
+    reporter.report(KEY)
     clock.advance(7.0)
     store.park_and_doze = fail
-    calls.report(KEY)
+    reporter.report(KEY)
 
-    assert calls.out_of_reach_for(KEY) == away_for
+    assert reporter.out_of_reach_for(KEY) == down_for
 
 
 @pytest.mark.parametrize(("is_refused", "warnings"), [(True, 2), (False, 0)])
@@ -135,12 +143,14 @@ def test_each_spell_of_refusals_is_one_warning_and_an_outage_is_none(
 ):
     store, clock = MemoryStore(), FakeClock()
     store.park = store.park_and_doze = Mock(side_effect=StoreError("No", is_refused=is_refused))
-    monkeypatch.setattr(mailbox, "time", SimpleNamespace(monotonic=clock, sleep=lambda _: None))
+    monkeypatch.setattr(
+        reporter_module, "time", SimpleNamespace(monotonic=clock, sleep=lambda _: None)
+    )
     locks = SimpleNamespace(store=store, background=SimpleNamespace(run=lambda job: job()))
-    calls = mailbox.WaitReporter(locks, "here", lambda _: ((), False, 0), print)
+    reporter = reporter_module.WaitReporter(locks, "here", lambda _: ((), False, 0), print)
 
     for part in (0.9, 0.9, 0.9, 1.1, 0.9):
-        clock.advance(part * mailbox.WARNS_AGAIN_AFTER)
-        calls.report(KEY)
+        clock.advance(part * reporter_module.WARNS_AGAIN_AFTER)
+        reporter.report(KEY)
 
     assert [each.levelname for each in caplog.records].count("WARNING") == warnings

@@ -1,4 +1,4 @@
-"""Runs that wait for long: what is looked at, and what is said."""
+"""Runs that wait for long: what is looked at, and what is logged."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from celery_singleton_lock.errors import Holder, StoreError
 from celery_singleton_lock.locking.stores.base import Claimant, Doze, LockRequest
 from celery_singleton_lock.locking.stores.memory import MemoryStore
 from celery_singleton_lock.worker.received import note_received, parents_of
-from celery_singleton_lock.worker.waiting import stalls as long_waits
+from celery_singleton_lock.worker.waiting import stalls
 from celery_singleton_lock.worker.waiting.dozes import Dozes
 from celery_singleton_lock.worker.waiting.stalls import StallCheck
 
@@ -45,7 +45,7 @@ def family():
 
 def test_a_run_knows_who_has_led_to_it(family):
     assert parents_of(family[2]) == ["b", "a"]
-    assert [long_waits._has_led_to(holder(each), family[2]) for each in "abcx"] == [
+    assert [stalls._has_led_to(holder(each), family[2]) for each in "abcx"] == [
         True,
         True,
         False,  # another copy of its own message
@@ -53,11 +53,11 @@ def test_a_run_knows_who_has_led_to_it(family):
     ]
 
 
-def test_a_lock_by_hand_may_be_of_a_body_that_has_led_to_it(family):
-    by_hand = holder("", socket.gethostname(), os.getpid())
+def test_a_manual_lock_may_be_of_a_body_that_has_led_to_it(family):
+    manual = holder("", socket.gethostname(), os.getpid())
 
-    assert long_waits._has_led_to(by_hand, family[2])
-    assert not long_waits._has_led_to(by_hand, family[0])  # nobody has published that one
+    assert stalls._has_led_to(manual, family[2])
+    assert not stalls._has_led_to(manual, family[0])  # nobody has published that one
 
 
 def test_while_a_server_hangs_nobody_asks_it_again_and_again(monkeypatch, family, caplog):
@@ -67,7 +67,7 @@ def test_while_a_server_hangs_nobody_asks_it_again_and_again(monkeypatch, family
     waits, status = StallCheck(locks, asked.append, Dozes()), store.status
 
     def hang(key):
-        raise StoreError("away")
+        raise StoreError("down")
 
     store.status = hang
     for _ in range(3):

@@ -77,7 +77,7 @@ class HandOver:
                 self._lines.move_up(key, ahead)
                 if own.heir and own.expires_at - self._clock() < HANDED_OVER_FOR / 2:
                     own.expires_at = self._clock() + HANDED_OVER_FOR
-                    self._wakeups.send(ahead.mailbox, key, own.heir)
+                    self._wakeups.send(ahead.process_name, key, own.heir)
             elif fits and ahead.is_awake and not self._admission.refusal(key):
                 self.hand_to(key, ahead, is_anybody_queued)
             else:
@@ -97,7 +97,7 @@ class HandOver:
         if entry and first and entry.announced_to != first.name:
             entry.announced_to, first.is_woken = first.name, True
             left_ms = max(0, math.ceil((entry.expires_at - self._clock()) * 1000))
-            self._wakeups.send(first.mailbox, key, f"+{left_ms}")
+            self._wakeups.send(first.process_name, key, f"+{left_ms}")
 
     def hand_to(self, key: str, ahead: StandingPlace, is_anybody_queued: bool) -> Entry:
         """Hand a free lock or seat to the waiting run ``ahead``, wake it, and return its entry.
@@ -112,5 +112,5 @@ class HandOver:
         self._entries.add(key, held)
         self._lines.move_up(key, ahead)
         self._lines.count_served(key, is_anybody_queued)
-        self._wakeups.send(ahead.mailbox, key, heir)
+        self._wakeups.send(ahead.process_name, key, heir)
         return held

@@ -37,7 +37,7 @@ class StandingPlace:
     lapses_at: float
     served: int  # the line's count of served runs when this run joined
     #: The process that has parked the run, if one has, and the runs that wait there behind it.
-    mailbox: str = ""
+    process_name: str = ""
     behind: Sequence[ParkedRun] = ()
     #: How many runs wait at this place, including those that only their process knows.
     count: int = 1
@@ -47,7 +47,7 @@ class StandingPlace:
     @property
     def name(self) -> str:
         """What the line knows this place by: its process if it has one, else its owner token."""
-        return self.mailbox or self.owner_token
+        return self.process_name or self.owner_token
 
     @property
     def holder(self) -> Holder:
@@ -62,7 +62,7 @@ class StandingPlace:
         """
         task_id, worker, pid, _ = self.claimant
         since = self.number / 1_000_000
-        if not self.mailbox:
+        if not self.process_name:
             state = "awake" if self.is_awake else "queued"
             return [Waiter(task_id, worker, pid, since, state)]
         first = Waiter(task_id, worker, pid, since, "parked")
@@ -188,7 +188,7 @@ class Lines:
         """Take a place's first run out of the line. The next one of its process moves up."""
         self.leave(key, place.name)
         worker, pid = place.claimant.worker, place.claimant.pid
-        rest = Parked(key, place.mailbox, worker, pid, place.behind, in_all=place.count - 1)
+        rest = Parked(key, place.process_name, worker, pid, place.behind, in_all=place.count - 1)
         self._add_parked(rest, place.lapses_at)
 
     def first_awake(self, key: str) -> StandingPlace | None:
@@ -215,7 +215,7 @@ class Lines:
             due_at=0.0,
             lapses_at=lapses_at,
             served=0,
-            mailbox=parked.mailbox,
+            process_name=parked.mailbox,
             behind=behind,
             count=max(parked.in_all, len(parked.runs)),
         )
