@@ -22,7 +22,7 @@ from ..app.locks import AppLocks
 from ..body.conflict import ConflictHandler
 from ..body.run import Run
 from ..body.store_access import ask
-from ..errors import Holder, StoreError
+from ..errors import Holder, LockHeldError, StoreError
 from ..escaping import known_as
 from ..locking.keys import beside
 from ..locking.stores.base import NEWEST_LIVES, Acquisition, Claimant, DelayedCall
@@ -49,6 +49,7 @@ class Debounce(Rerun, ReceiveHooks):
     """Notes each delayed call in the store, and skips it if a newer one is due soon."""
 
     name = "debounce"
+    remark_on_delay = "It is debounced, so it may give way to a newer call"
 
     def on_publish(self, call: Call, headers: dict[str, Any]) -> None:
         super().on_publish(call, headers)
@@ -65,6 +66,11 @@ class Debounce(Rerun, ReceiveHooks):
         call = _delayed_call(run.task, run.key, run.claimant(), run.delivery.headers)
         if call and (newer := ask(run, partial(run.locks.store.newer_delayed, call))):
             ConflictHandler(run).end(Acquisition(False, newer, is_superseded=True), Debounced())
+
+    def explain_ending(self, error: LockHeldError) -> str:
+        if error.holder and " is left to the newer " in error.message:  # see Debounced
+            return f"it was debounced: it gave way to task {error.holder.task_id}"
+        return ""
 
 
 def _note_in_background(request: Any, is_revoked: bool) -> None:

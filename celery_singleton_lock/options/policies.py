@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, Union
 
-from ..errors import ConfigurationError, Holder
+from ..errors import ConfigurationError, Holder, LockHeldError
 
 #: Seconds before a run that was requeued tries again: at first, and at most. With Redis
 #: as the broker, its message is unacknowledged in a worker meanwhile. So the longest delay has to
@@ -175,6 +175,8 @@ class Policy:
     awaits_outcomes = False
     #: Why it takes no ``lock_limit`` above 1, for the error message; empty if it does.
     why_one_holder = ""
+    #: A sentence for ``celery singleton why``, about a call whose countdown is not over.
+    remark_on_delay = ""
 
     def why_unusable(self, task_class: Any, app: Any) -> str:
         """What the task or its app lacks for this policy, for an error message; else empty."""
@@ -184,6 +186,10 @@ class Policy:
         """What becomes of the run, unless the rules of :func:`decide` overrule it."""
         left = conflict.left()
         return Requeue(min(conflict.delay, left)) if left > 0 else _waited_too_long(conflict)
+
+    def explain_ending(self, error: LockHeldError) -> str:
+        """For ``celery singleton why``: a reason of its own for this stored error; else empty."""
+        return ""
 
     def delay_during_hold(self, delay: float, left: float, min_hold: float) -> float:
         """When a polling run asks again, if the holder's minimum hold ends in ``left`` seconds.

@@ -58,3 +58,17 @@ def test_only_internals_uses_what_is_private_of_other_packages():
     }
 
     assert found == set()
+
+
+def test_the_core_does_not_ask_for_a_feature_by_its_name():
+    features = {path.stem for path in MODULES if path.parent.name == "features"} - {"__init__"}
+    found = {
+        (path.name, node.value)
+        for path, tree in MODULES.items()
+        for node in ast.walk(tree)
+        if isinstance(node, ast.Constant) and node.value in features
+        if not {"features", "store_suite"} & {*path.relative_to(ROOT).parts}
+    }
+
+    assert len(features) > 1
+    assert found == set()

@@ -9,13 +9,12 @@ from celery import states
 
 from ...errors import Holder, LockHeldError
 from ...locking.stores.base import Waiter
+from ...options.policies import POLICIES
 from ..liveness import GONE, SILENT, UNKNOWN, said_of
 from ..output import age, counted, seats_taken, short, span, whom
 from ..queues import Message
 from ..views import SeenLock
 
-#: What the error of a debounced call says, in body/contender.
-_DEBOUNCED = " is left to the newer "
 #: What is said of a worker that does not confirm that it has parked a run.
 DOUBTS = {
     SILENT: "That worker does not answer. If it is dead, the broker delivers the message again",
@@ -109,8 +108,9 @@ def ended(state: str, value: Any) -> Answer:
     if isinstance(value, LockHeldError):
         outcome = "It was skipped" if state == states.REVOKED else "It has failed"
         why = f", because {whom(value.holder)} had its lock" if value.holder else ""
-        if value.holder and _DEBOUNCED in value.message:
-            why = f", because it was debounced: it gave way to task {value.holder.task_id}"
+        for policy in POLICIES.values():
+            if because := policy.explain_ending(value):
+                why = f", because {because}"
         reason = re.search(r" \(([^()]*)\)$", value.message)  # "... (the policy's reason)"
         why += f": {reason[1]}" if reason else ""
         more = {"holder": value.holder and vars(value.holder)}

@@ -12,6 +12,7 @@ from celery.exceptions import CeleryCommandException
 
 from ...errors import Holder, KeyDerivationError
 from ...inspection import Locks
+from ...options.policies import POLICIES
 from ...worker.startup_warnings import tasks_that_lock
 from ..common import UNAVAILABLE, end_with_no
 from ..liveness import DEAD, SILENT, RunStates, is_alive
@@ -179,8 +180,9 @@ class Search:
             return None
         status = None if message.state == "active" else self._lock_needed_by(message.about)
         text, task = message.text, self._app.tasks.get(message.about.get("name"))
-        if message.state == "scheduled" and getattr(task, "on_conflict", None) == "debounce":
-            text += ". It is debounced, so it may give way to a newer call"
+        policy = POLICIES.get(str(getattr(task, "on_conflict", None)))
+        if message.state == "scheduled" and policy and policy.remark_on_delay:
+            text += f". {policy.remark_on_delay}"
         # in_store() has not found the run, so it has no lock in the store that we ask.
         if message.state == "active" and message.about.get("name") in _task_names(self._app):
             text += ", and has no lock here. 'singleton doctor' tells where its worker keeps locks"
