@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 
 from celery_singleton_lock import lock, locks
 from celery_singleton_lock.app.locks import AppLocks
-from celery_singleton_lock.locking.stores.redis import FIRST_DOZE, LONGEST_DOZE
+from celery_singleton_lock.locking.stores.scripts.constants import FIRST_DOZE, LONGEST_DOZE
 from redis_server import RedisServer
 
 from . import simulated

@@ -101,7 +101,7 @@ def _bound(channel: Any) -> Iterator[str]:
 
     That is every queue to which a task was sent, also by a call with ``queue=``.
     """
-    from ..locking.stores.redis import LISTED, as_pattern
+    from ..locking.stores.redis_listing import LISTED, as_pattern
 
     client, prefix = redis_client(channel), channel.global_keyprefix
     tables = prefix + channel.keyprefix_queue % "*"

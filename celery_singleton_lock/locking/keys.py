@@ -159,6 +159,28 @@ def beside(key: str, what: str) -> str:
     return f"{prefix_and_tag}}}:{what}{rest}"
 
 
+def line_key(key: str) -> str:
+    """The key of a lock's line. The keys of its places, seats and pause begin with it."""
+    return beside(key, "line")
+
+
+def wake_key(key: str, owner_token: str) -> str:
+    """The key of the list that wakes a run which waits in a lock's line."""
+    return f"{line_key(key)}:{owner_token}:wake"
+
+
+def wakeups_key(key: str, process: str, is_per_bucket: bool) -> str:
+    """The key of the list that wakes a process: for all locks, or for the bucket of this one."""
+    if is_per_bucket:
+        return f"{key.partition('}')[0]}}}:calls:{process}"
+    return f"{key.partition('{')[0]}calls:{process}"
+
+
+def fencing_key(key: str) -> str:
+    """The key at which a lock's bucket counts its fencing tokens."""
+    return key.partition("}")[0] + "}:fencing"
+
+
 def message_key(key: str, what: str, digest: str) -> str:
     """The key for data of one message, in the bucket of a lock.
 

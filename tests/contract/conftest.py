@@ -16,10 +16,9 @@ import redis
 import trustme
 
 from celery_singleton_lock.locking.keys import probe_key
-from celery_singleton_lock.locking.stores import redis as redis_store
 from celery_singleton_lock.locking.stores import store_from_url
 from celery_singleton_lock.locking.stores.base import LockStore
-from celery_singleton_lock.locking.stores.client import connections
+from celery_singleton_lock.locking.stores.client import connections, endpoint
 from celery_singleton_lock.locking.stores.memory import MemoryStore
 from fake_clock import FakeClock
 from fault_proxy import FaultProxy
@@ -35,7 +34,7 @@ ABOUT_LATE_SERVERS = ("test_failovers", "test_topologies")
 def patience(request, monkeypatch):
     """A server or a replica that is late on a busy machine is not taken for dead."""
     if request.path.stem not in ABOUT_LATE_SERVERS:
-        monkeypatch.setattr(redis_store, "COMMAND_TIMEOUT", 20.0)
+        monkeypatch.setattr(endpoint, "COMMAND_TIMEOUT", 20.0)
         monkeypatch.setattr(connections, "CONFIRMED_WITHIN", 10.0)
 
 

@@ -20,7 +20,7 @@ from celery_singleton_lock.locking.stores.base import (
     Generation,
     Place,
 )
-from celery_singleton_lock.locking.stores.redis import (
+from celery_singleton_lock.locking.stores.scripts.constants import (
     FIRST_DOZE,
     LONGEST_DOZE,
     MOST_WATCHERS,

@@ -23,6 +23,7 @@ from celery_singleton_lock.testing.store_suite.limits import KEY, Room
 from celery_singleton_lock.worker.waiting import reporter as mailbox
 from fake_clock import FakeClock
 from fault_proxy import FaultProxy
+from patience import change_script_calls
 from waiting import DEADLINE, wait_until
 from wiretap import wiretap
 
@@ -35,14 +36,13 @@ RUNS = [ParkedRun(1, "b", "b")]
 @pytest.fixture(autouse=True)
 def doze(monkeypatch):
     """Its ``ms`` is how long a doze lasts."""
-    doze, call = SimpleNamespace(ms=round(HOUR * 1000)), RedisStore._call
+    doze = SimpleNamespace(ms=round(HOUR * 1000))
 
-    def call_with_doze(*args):
-        asked = call(*args)
+    def with_doze(asked):
         script = asked.script.with_constant("DOZE_MS", doze.ms)
         return asked._replace(script=script.with_constant("LONGEST_DOZE_MS", doze.ms))
 
-    monkeypatch.setattr(RedisStore, "_call", call_with_doze)
+    change_script_calls(with_doze, monkeypatch.setattr)
     return doze
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import threading
 import time
@@ -14,8 +15,9 @@ import redis
 from celery_singleton_lock.errors import ConfigurationError, Holder, StoreError
 from celery_singleton_lock.locking import stores
 from celery_singleton_lock.locking.stores import redis as redis_store
-from celery_singleton_lock.locking.stores import store_from_url
+from celery_singleton_lock.locking.stores import redis_listing, store_from_url
 from celery_singleton_lock.locking.stores.base import (
+    Attempt,
     Claim,
     Claimant,
     Doze,
@@ -30,6 +32,8 @@ from celery_singleton_lock.locking.stores.base import (
 from celery_singleton_lock.locking.stores.client import resp as wire
 from celery_singleton_lock.locking.stores.client.cluster import ClusterRoute
 from celery_singleton_lock.locking.stores.client.connections import NotConnectedError
+from celery_singleton_lock.locking.stores.scripts import script_of
+from celery_singleton_lock.locking.stores.scripts.constants import LINE_LIVES, LONGEST_DOZE
 from servers import LEAST_PRIVILEGES, redis_or_skip
 from waiting import wait_until
 
@@ -238,35 +242,35 @@ def test_a_lock_that_somebody_wrote_over_is_lost_and_takes_no_other_with_it(stor
     client.delete(KEY, other)
 
 
-PLACE, MARK = Place(7, 1, 2.0), Mark("singleton:{7}:done:abc", 60.0)
-UPDATE, RESERVED = Generation("shop.buy", 8), Reserved("singleton:{7}:queued:1:report:42", 9.0)
+PLACE, MARK = Place(7, 1, 2.0), Mark("singleton:{7}:done:abc", 60.0, True)
+UPDATE, RESERVED = (
+    Generation("shop.buy", 8, True),
+    Reserved("singleton:{7}:queued:1:report:42", 9.0),
+)
 HOLDER = Holder("a", "b", 1, 2.0, 3)
 #: Script → a question for which the store has to give it all that its header names.
 ASKED = {
     redis_store.ACQUIRE: lambda store: store.acquire(
-        LockRequest(KEY, "a", 60.0, ME, PLACE, RESERVED, UPDATE, MARK)
+        LockRequest(KEY, "a", 60.0, Attempt.of(ME, "m", 1.0), PLACE, RESERVED, UPDATE, MARK)
     ),
     redis_store.RENEW: lambda store: store.renew(KEY, "a", 60.0),
     redis_store.RENEW_SEAT: lambda store: store.renew(KEY, "2.a", 60.0),
-    redis_store.HOLDERS: lambda store: store.seats([KEY]),
+    redis_listing.HOLDERS: lambda store: store.seats([KEY]),
     redis_store.RELEASE: lambda store: store.release(KEY, "a", 1.0, True, MARK),
     redis_store.DECLINE: lambda store: store.decline(KEY, "a"),
     redis_store.HOLD: lambda store: store.hold(KEY, "a", 60.0),
     redis_store.RESERVE: lambda store: store.reserve(KEY, ME, 60.0),
     redis_store.AGREE: lambda store: store.agree([KEY]),
-    redis_store.PARK: lambda store: store.park(
-        [Parked(KEY, "m", "w", 7, [ParkedRun(1, "a", "task")])]
-    ),
-    redis_store.PARK_AND_DOZE: lambda store: store.park_and_doze(
+    redis_store.PARK: lambda store: store.park_and_doze(
         [Parked(KEY, "m", "w", 7, [ParkedRun(1, "a", "task")])]
     ),
     redis_store.DOZE: lambda store: store.doze(KEY, "a", 60.0),
-    redis_store.DOZE_ON: lambda store: store.doze_on("m", {KEY: Doze(redis_store.LONGEST_DOZE)}),
+    redis_store.DOZE_ON: lambda store: store.doze_on("m", {KEY: Doze(LONGEST_DOZE)}),
     redis_store.ROUSE: lambda store: store.rouse(KEY),
     redis_store.CANCEL: lambda store: store.cancel(KEY, "a", 1.0, PLACE),
     redis_store.RESTORE: lambda store: store.restore(KEY, "a", 60.0, HOLDER, "4"),
-    redis_store.STATUS: lambda store: store.status(KEY),
-    redis_store.PLACES: lambda store: store.lines([KEY]),
+    redis_listing.STATUS: lambda store: store.status(KEY),
+    redis_listing.PLACES: lambda store: store.lines([KEY]),
     redis_store.FORCE_RELEASE: lambda store: store.force_release(KEY, HOLDER),
     redis_store.PAUSE: lambda store: store.pause(KEY, "w", 7, 60.0),
     redis_store.RESUME: lambda store: store.resume(KEY),
@@ -298,7 +302,9 @@ def call_for(monkeypatch):
 @pytest.mark.parametrize("script", ASKED, ids=lambda script: script.source.splitlines()[-1])
 def test_a_script_is_given_all_that_its_header_names_and_uses_all_of_it(script, call_for):
     call = call_for(ASKED[script])
-    code = re.split(r"unpack\((?:KEYS|ARGV)\)", re.sub("--.*", "", script.source))[-1]
+    code = re.split(
+        r"unpack\((?:KEYS|ARGV)\)(?:\nif .* = nil end)*", re.sub("--.*", "", script.source)
+    )[-1]
 
     assert call.script is script
     assert call.key_count == len(script.keys)
@@ -318,18 +324,41 @@ def test_a_plain_run_sends_no_more_than_it_has_to(call_for):
     assert (release.key_count, len(release.values)) == (2, 3)
 
 
-@pytest.mark.parametrize("names", [["own_tokn"], ["own_token", "may_wait"], ["mark_ms"]])
+@pytest.mark.parametrize("names", [["own_tokn"], ["own_token", "may_wat"], ["mark_ms"]])
 def test_a_name_that_is_misspelt_or_missing_is_an_error(names):
     with pytest.raises(TypeError, match=names[-1]):
         redis_store.RELEASE.order_of(*names)
 
 
-def test_every_script_says_what_it_answers():
-    scripts = {each.name: each for each in files(stores.scripts).iterdir()}
-    main = [n for n in scripts if n.endswith(".lua") and "-- KEYS" in scripts[n].read_text("utf-8")]
+@pytest.mark.parametrize(
+    "named", [{}, {"last": "3"}, {"other": f"{KEY}:other"}, {"last": "3", "first": "1"}]
+)
+def test_an_optional_value_that_is_left_out_is_nil_in_the_script(store, named):
+    script = script_of(
+        "-- KEYS  lock\n-- KEYS  [gap]\n-- KEYS  [other]\n-- ARGV  [first]\n-- ARGV  [last]\n"
+        "return cjson.encode({gap = gap, other = other, first = first, last = last})"
+    )
 
-    assert len(main) == len(ASKED) - 1  # park.lua ends two scripts
-    assert all("-- Returns " in scripts[name].read_text("utf-8") for name in main)
+    assert json.loads(store._client.run(script, KEY, **named)) == named
+
+
+def test_a_refusal_has_any_text_and_large_numbers_unchanged(store, client):
+    text, ahead = 'a "b" \\ / {\x00\x7f\r\n} µ \u2028 🔒', 9_000_000_000_000_001
+    client.hset("singleton:{7}:fencing", "fencing_token", ahead)
+    holder = store.acquire(LockRequest(KEY, "a", 60.0, Claimant(text, text, 1, text))).holder
+    store.pause(KEY, text, 2, 60.0)
+
+    refused = store.acquire(LockRequest(KEY, "b", 60.0, ME, Place(ahead)))
+
+    assert refused.holder == holder == Holder(text, text, 1, holder.since, ahead + 1)
+    assert (refused.place.number, refused.pause.worker) == (ahead, text)
+
+
+def test_every_script_says_what_it_answers():
+    commands = [*(files(stores.scripts) / "commands").iterdir()]
+
+    assert len(commands) == len(ASKED)
+    assert all("-- Returns " in each.read_text("utf-8") for each in commands)
 
 
 @pytest.mark.parametrize("interrupted", ["send_packed_command", "short_answer"])
@@ -514,7 +543,7 @@ def test_what_a_line_leaves_behind_expires(store, client):
     assert {key for key in keys if client.ttl(key) == -1} == {"singleton:{7}:fencing"}
     assert all(key.startswith("singleton:{7}:") for key in keys)
     count = {"singleton:{7}:line:1:report:42:served"}
-    assert max(client.ttl(key) for key in keys - count) <= redis_store.LINE_LIVES
+    assert max(client.ttl(key) for key in keys - count) <= LINE_LIVES
     assert expires_in(client, *count, 600, began)  # it outlives what makes a run late: a busy slot
     client.expire(*count, 5)
     store.acquire(LockRequest(KEY, "e", 60.0, ME._replace(task_id="e"), Place(due_in=1.0)))

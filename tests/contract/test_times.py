@@ -7,9 +7,9 @@ import time
 import pytest
 
 from celery_singleton_lock.locking.stores import memory
-from celery_singleton_lock.locking.stores import redis as redis_store
 from celery_singleton_lock.locking.stores.base import Claimant, DelayedCall, Place, announced_in
 from celery_singleton_lock.testing.store_suite.limits import KEY, Room
+from patience import change_script_calls
 
 #: Seconds within which an expiry is announced here, so that a busy machine misses none.
 SOON = 40.0
@@ -18,13 +18,11 @@ SOON = 40.0
 @pytest.fixture
 def room(store, monkeypatch):
     monkeypatch.setattr(memory, "ANNOUNCED_WITHIN", SOON)
-    call = redis_store.RedisStore._call
 
-    def call_with_soon(*args):
-        asked = call(*args)
+    def with_soon(asked):
         return asked._replace(script=asked.script.with_constant("ANNOUNCED_MS", int(SOON * 1000)))
 
-    monkeypatch.setattr(redis_store.RedisStore, "_call", call_with_soon)
+    change_script_calls(with_soon, monkeypatch.setattr)
     return Room(store)
 
 

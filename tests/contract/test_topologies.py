@@ -14,10 +14,9 @@ import pytest
 from celery_singleton_lock.errors import StoreError
 from celery_singleton_lock.locking.renewal import LeaseRenewer
 from celery_singleton_lock.locking.store_lease import StoreLease
-from celery_singleton_lock.locking.stores import redis as redis_store
 from celery_singleton_lock.locking.stores import store_from_url
 from celery_singleton_lock.locking.stores.base import Claim, Claimant, LockRequest, Place
-from celery_singleton_lock.locking.stores.client import connections
+from celery_singleton_lock.locking.stores.client import connections, endpoint
 from fleets import ClusterFleet, SentinelFleet
 from redis_server import RedisServer
 from servers import LEAST_PRIVILEGES
@@ -207,7 +206,7 @@ def test_without_confirmation_nobody_needs_a_replica(sentinel, new_store):
 
 def test_with_all_every_connected_replica_has_to_confirm(sentinel, new_store, monkeypatch):
     # Given replicas that may be late, as long as they are not stopped
-    monkeypatch.setattr(redis_store, "COMMAND_TIMEOUT", 20.0)
+    monkeypatch.setattr(endpoint, "COMMAND_TIMEOUT", 20.0)
     monkeypatch.setattr(connections, "CONFIRMED_WITHIN", 3.0)
     store = new_store(f"{sentinel.url()}?confirm=all")
     assert take(store).is_acquired

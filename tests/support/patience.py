@@ -14,6 +14,20 @@ from celery_singleton_lock.locking.stores.scripts import Script
 LONG = 60.0
 
 
+def change_script_calls(
+    change: Callable[[ScriptCall], ScriptCall],
+    set_attribute: Callable[[Any, str, Any], None],
+    module: Any = redis_store,
+) -> None:
+    """Have the ``RedisStore`` of this module, perhaps of another release, send other scripts."""
+    has_client = hasattr(module, "ScriptClient")
+    owner, name = (
+        (module.ScriptClient, "script_call") if has_client else (module.RedisStore, "_call")
+    )
+    make = getattr(owner, name)
+    set_attribute(owner, name, lambda *args, **kwargs: change(make(*args, **kwargs)))
+
+
 def have_the_line_live_long(
     set_attribute: Callable[[Any, str, Any], None] = setattr, module: Any = redis_store
 ) -> None:
@@ -21,13 +35,9 @@ def have_the_line_live_long(
 
     ``module`` has their class; that of another release is another one.
     """
-    call = module.RedisStore._call
-
-    def call_for_long(*args: Any, **kwargs: Any) -> ScriptCall:
-        asked = call(*args, **kwargs)
-        return asked._replace(script=_for_long(asked.script))
-
-    set_attribute(module.RedisStore, "_call", call_for_long)
+    change_script_calls(
+        lambda call: call._replace(script=_for_long(call.script)), set_attribute, module
+    )
     set_attribute(module, "PLACE_LIVES", LONG)
     set_attribute(module, "DUE_FOR", LONG)
 
@@ -40,5 +50,5 @@ def _for_long(script: Script) -> Script:
 
 
 def patient(url: str) -> str:
-    """The address of a Redis that answers late on a busy machine, and is not away then."""
+    """The address of a Redis that does not count as down if it answers late on a busy machine."""
     return f"{url}{'&' if '?' in url else '?'}socket_timeout=30"

@@ -11,7 +11,7 @@ from click.testing import CliRunner
 
 from celery_singleton_lock import lock, locks
 from celery_singleton_lock.cli import singleton
-from celery_singleton_lock.locking.stores.redis import LONGEST_DOZE
+from celery_singleton_lock.locking.stores.scripts.constants import LONGEST_DOZE
 from fault_proxy import FaultProxy
 from patience import patient
 from waiting import DEADLINE, wait_until

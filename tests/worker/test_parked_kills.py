@@ -12,7 +12,7 @@ from uuid import uuid4
 import psutil
 import pytest
 
-from celery_singleton_lock.locking.stores.redis import LINE_LIVES
+from celery_singleton_lock.locking.stores.scripts.constants import LINE_LIVES
 from crowds import Crowd, RabbitmqQueue, RedisQueue, fail_over, figures, plan
 from fleets import SentinelFleet
 from random_kills import Killer, Load

@@ -7,6 +7,7 @@ from functools import cache
 from hashlib import sha1
 
 from fake_clock import FakeClock
+from patience import change_script_calls
 
 #: Comes before each script. The time is its last argument, and "expiries" says when keys expire.
 #: Their real ttl is a day: it only shows whether a key still has an expiry.
@@ -47,17 +48,16 @@ class StoppedTime(FakeClock):
 
     def govern(self, module, monkeypatch):
         """Have the ``RedisStore`` of this module go by this clock, and never block."""
-        call, pop = module.RedisStore._call, module.RedisStore.await_call
+        pop = module.RedisStore.await_call
 
-        def call_with_time(*args, **kwargs):
-            asked = call(*args, **kwargs)
+        def with_time(asked):
             values = (*asked.values, int(self.now * 1_000_000))
             return asked._replace(script=_with_prelude(asked.script), values=values)
 
         def pop_at_once(store, box, _):
             return pop(store, box, 1.0) if self.client.exists(box) else None
 
-        monkeypatch.setattr(module.RedisStore, "_call", call_with_time)
+        change_script_calls(with_time, monkeypatch.setattr, module)
         monkeypatch.setattr(module.RedisStore, "await_call", pop_at_once)
 
     def start_again(self):

@@ -12,8 +12,9 @@ from celery_singleton_lock.app.address import find_store
 from celery_singleton_lock.errors import ConfigurationError
 from celery_singleton_lock.locking.stores import store_from_url
 from celery_singleton_lock.locking.stores.base import ALL_REPLICAS
+from celery_singleton_lock.locking.stores.client.endpoint import COMMAND_TIMEOUT
 from celery_singleton_lock.locking.stores.memory import MemoryStore
-from celery_singleton_lock.locking.stores.redis import COMMAND_TIMEOUT, RedisStore
+from celery_singleton_lock.locking.stores.redis import RedisStore
 
 SECRET = "s3cr3t-pw"
 
@@ -211,7 +212,7 @@ def test_a_sentinel_without_the_name_of_a_primary_says_what_to_set(setting):
     ],
 )
 def test_how_many_replicas_have_to_confirm_a_lock(settings, confirmed_by):
-    assert find_store(an_app(**settings)).new_store()._confirmed_by == confirmed_by
+    assert find_store(an_app(**settings)).new_store()._endpoint.confirmed_by == confirmed_by
 
 
 @pytest.mark.parametrize("value", [-1, True, "1", 1.5])

@@ -1,7 +1,7 @@
 """How a script reaches its server: through redis-py's connections, without its client.
 
 redis-py opens the connections, with TLS, passwords, time limits and health checks. This module
-chooses a connection, and :mod:`.wire` talks over it. redis-py's client would need more CPU for that
+chooses a connection, and :mod:`.resp` talks over it. redis-py's client would need more CPU for that
 than a run needs for everything else about its lock.
 
 A connection is closed after any error, and after a signal in the middle of a command. Otherwise the
@@ -61,7 +61,7 @@ class ScriptCall(NamedTuple):
         key_count: How many of the values are keys. All keys lie in one cluster slot.
         values: Its keys and arguments, in the order of its header.
         is_confirmed: Whether replicas have to confirm what it writes. The script has to write
-            something in any case, because otherwise WAIT confirms nothing: see trace.lua.
+            something in any case, because otherwise WAIT confirms nothing: see replication.lua.
     """
 
     script: Script
@@ -170,7 +170,7 @@ class Connections(Route):
         #: Idle connections, each with when it was last used, by the monotonic clock.
         self._free: deque[tuple[Any, float]] = deque()
         #: Grows with each close(). A connection of an earlier era is closed after its use, and does
-        #: not go back into the free list.
+        #: not return to the free list.
         self._era = 0
         self._pid = os.getpid()
         self._server = ""

@@ -1,27 +1,30 @@
-"""The Lua scripts of the Redis store, one operation each.
+"""Builds the Lua scripts of the Redis store from ``commands/`` and ``includes/``.
 
-The header of a script names its keys and arguments, in order. In the script, they are local
-variables with these names. The store gives most values by name: see :meth:`Script.order_of`.
+README.md in this folder explains the header lines, and lists the keys that the scripts write.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import cache
 from hashlib import sha1
 from importlib.resources import files
 from operator import itemgetter
 from typing import Any, NamedTuple
 
-#: A line of a header: ``-- KEYS  lock  the lock key``.
-_NAMED = re.compile(r"^-- (KEYS|ARGV) +(\w+) ", re.MULTILINE)
-_FUNCTION = re.compile(r"^local function (\w+)", re.MULTILINE)
-#: Keys that need not be given, because the store derives them from the lock key.
-_USUAL_KEYS = ("lock", "bucket", "line")
+from ...keys import fencing_key, line_key
+from .constants import CONSTANTS
 
-#: How many keys a call has, and a function that picks its keys and arguments from a mapping.
-Order = tuple[int, Callable[[Any], tuple[Any, ...]]]
+#: ``-- KEYS  lock  the lock key``, or ``-- ARGV  [may_wait]  …`` for an optional value.
+_PARAMETER = re.compile(r"^-- (KEYS|ARGV) +(\[?)(\w+)", re.MULTILINE)
+_USES = re.compile(r"^-- USES +(.*)\n", re.MULTILINE)
+_CONST = re.compile(r"^-- CONST +(.*)", re.MULTILINE)
+_LAZY = re.compile(r"^-- LAZY$", re.MULTILINE)
+_FUNCTION = re.compile(r"^local function (\w+)", re.MULTILINE)
+
+#: Gets the lock key and the values by name, and returns a script's keys, then its arguments.
+Arrange = Callable[[str, Mapping[str, Any]], tuple[Any, ...]]
 
 
 class Script(NamedTuple):
@@ -32,86 +35,106 @@ class Script(NamedTuple):
         sha: Digest of the source, by which EVALSHA calls the script.
         keys: The names of its keys.
         args: The names of its arguments.
+        optional: The names of those keys and arguments that may be left out.
     """
 
     source: str
     sha: str
     keys: tuple[str, ...]
     args: tuple[str, ...]
+    optional: frozenset[str]
 
     def with_constant(self, name: str, value: int) -> Script:
-        """The same script with another value for one of its constants."""
+        """The same script with another value for a constant, if it uses that one."""
         source = re.sub(f"^local {name} = .*$", f"local {name} = {value}", self.source, flags=re.M)
-        return _script(source, self.keys, self.args)
+        return self._replace(source=source, sha=_sha(source))
 
-    def order_of(self, *names: str) -> Order:
-        """How to put named values into the order of the script's KEYS and ARGV.
+    def order_of(self, *names: str) -> tuple[int, Arrange]:
+        """How to put values with these names, given in this order, into KEYS and ARGV.
 
-        ``lock``, ``bucket`` and ``line`` need not be named. Redis passes values by position, so
-        only trailing keys and trailing arguments can be left out.
+        ``lock``, ``bucket`` and ``line`` follow from the lock key, and need not be named. Optional
+        values at the end are not sent. In a gap, the lock key stands for a key that is left out,
+        because all keys must lie in one cluster slot, and ``""`` stands for an argument.
 
         Returns:
-            The number of keys, and a function that picks keys, then arguments, from a mapping.
+            The number of keys, and the function that arranges the values.
 
         Raises:
-            TypeError: A name is not in the header, or one that comes before it is left out.
+            TypeError: A name is not in the header, or one that is not optional is left out.
         """
-        given = {*names, *_USUAL_KEYS}
-        keys = tuple(name for name in self.keys if name in given)
-        args = tuple(name for name in self.args if name in given)
-        in_order = keys + args
-        if in_order != self.keys[: len(keys)] + self.args[: len(args)] or {*names} - {*in_order}:
+        lock, nothing = 0, 3  # positions in the tuple that arrange() picks from
+        given = {"lock": lock, "bucket": 1, "line": 2} | {n: i for i, n in enumerate(names, 4)}
+        taken = {*self.keys, *self.args}
+        if {*names} - taken or taken - self.optional - {*given}:
             raise TypeError(f"A script takes {self.keys + self.args}, but was given {names}")
-        return len(keys), itemgetter(*in_order)
+
+        def positions(wanted: tuple[str, ...], gap: int) -> list[int]:
+            count = max((i for i, name in enumerate(wanted, 1) if name in given), default=0)
+            return [given.get(name, gap) for name in wanted[:count]]
+
+        keys, args = positions(self.keys, lock), positions(self.args, nothing)
+        first, *more = keys + args
+        pick: Callable[[Any], tuple[Any, ...]]
+        pick = itemgetter(first, *more) if more else itemgetter(slice(first, first + 1))
+
+        def arrange(key: str, named: Mapping[str, Any]) -> tuple[Any, ...]:
+            return pick((key, fencing_key(key), line_key(key), "", *named.values()))
+
+        return len(keys), arrange
 
 
-def _script(source: str, keys: tuple[str, ...], args: tuple[str, ...]) -> Script:
-    return Script(source, sha1(source.encode(), usedforsecurity=False).hexdigest(), keys, args)
-
-
-def _text_of(name: str | tuple[str, ...]) -> str:
-    """The text of a file. For several files, that of ``seats()``, which defines their functions.
-
-    Redis defines a script's functions anew at each call, and that costs about as much as the
-    script's commands do.
-    """
-    if isinstance(name, str):
-        return files(__package__).joinpath(f"{name}.lua").read_text("utf-8")
-    text = "".join(map(_text_of, name))
-    table = ", ".join(f"{each} = {each}" for each in _FUNCTION.findall(text))
-    return (
-        f"function seats()\n{text}local defined = {{{table}}}\n"
-        "function seats() return defined end\nreturn defined\nend\n"
-    )
-
-
-def load_script(*names: str | tuple[str, ...], **constants: int) -> Script:
-    """Join .lua files of this package into one script. The last file has the header.
-
-    Args:
-        names: The files, without their ending. They may lie in a zip file. The functions of the
-            files in a tuple are defined only if the script calls ``seats()``. A file that is
-            named twice stands at its first position.
-        constants: Values for the constants that the files use.
-    """
-    return _joined([_text_of(name) for name in dict.fromkeys(names)], constants)
+def load_script(command: str) -> Script:
+    """The script ``commands/<command>.lua``, with all that it uses."""
+    return script_of(_read("commands", command))
 
 
 @cache
 def script_of(text: str) -> Script:
-    """The script of a feature's operation. Its header may name files with ``-- USES``."""
-    used = " ".join(re.findall(r"^-- USES +(.*)", text, re.MULTILINE)).split()
-    return _joined([*map(_text_of, used), text], {})
+    """The script with this text, which has the header of a command, with all that it uses."""
+    body = _with_includes(text, set())
+    constants = dict.fromkeys(" ".join(_CONST.findall(body)).split())
+    lines = [f"local {name} = {CONSTANTS[name]}" for name in constants]
+    parameters = _PARAMETER.findall(text)
+    keys = tuple(name for table, _, name in parameters if table == "KEYS")
+    args = tuple(name for table, _, name in parameters if table == "ARGV")
+    optional = frozenset(name for _, bracket, name in parameters if bracket)
+    for names, table, gap in ((keys, "KEYS", "lock"), (args, "ARGV", '""')):
+        lines += [f"local {', '.join(names)} = unpack({table})"] if names else []
+        lines += [f"if {name} == {gap} then {name} = nil end" for name in names if name in optional]
+    source = "\n".join([*lines, body])
+    return Script(source, _sha(source), keys, args, optional)
 
 
-def _joined(texts: list[str], constants: dict[str, int]) -> Script:
-    named = _NAMED.findall(texts[-1])
-    keys = tuple(name for kind, name in named if kind == "KEYS")
-    args = tuple(name for kind, name in named if kind == "ARGV")
-    parts = [f"local {name} = {value}\n" for name, value in constants.items()]
-    parts += [
-        f"local {', '.join(names)} = unpack({table})\n"
-        for names, table in ((keys, "KEYS"), (args, "ARGV"))
-        if names
-    ]
-    return _script("".join(parts + texts), keys, args)
+def _with_includes(text: str, included: set[str]) -> str:
+    """Replace each USES line by the includes that it names, unless they are ``included`` before."""
+    return _USES.sub(lambda uses: _includes(uses[1].split(), included), text)
+
+
+def _includes(names: list[str], included: set[str]) -> str:
+    """The code of these includes, each after those that it uses. Adds them to ``included``."""
+    code = ""
+    for name in names:
+        if name not in included:
+            included.add(name)
+            text = _read("includes", name)
+            code += _includes(" ".join(_USES.findall(text)).split(), included)
+            code += _lazy(name, text) if _LAZY.search(text) else text
+    return code
+
+
+def _lazy(name: str, text: str) -> str:
+    """A function ``name()`` that runs an include at its first call, and returns its functions."""
+    table = ", ".join(f"{each} = {each}" for each in _FUNCTION.findall(text))
+    return (
+        f"local function {name}()\n{text}local defined = {{{table}}}\n"
+        f"function {name}() return defined end\nreturn defined\nend\n"
+    )
+
+
+@cache
+def _read(folder: str, name: str) -> str:
+    return (files(__package__) / folder / f"{name}.lua").read_text("utf-8")  # may be in a zip file
+
+
+def _sha(source: str) -> str:
+    return sha1(source.encode(), usedforsecurity=False).hexdigest()

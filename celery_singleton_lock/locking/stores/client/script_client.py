@@ -1,0 +1,138 @@
+"""Calls scripts with values by name, and turns the errors of Redis into ``StoreError``."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, TypeVar
+
+from redis.exceptions import AuthenticationError, RedisError, ResponseError
+
+from ....errors import StoreError
+from ..base import ANNOUNCED_WITHIN
+from ..scripts import Arrange, Script
+from .cluster import refusal_of_cluster
+from .connections import UNFIT, NotConfirmedError, NotConnectedError, ScriptCall, UnfitServerError
+from .endpoint import Endpoint
+from .resp import Value
+
+#: :meth:`ScriptClient.run_each` sends so many script calls at once. Between two such steps, Redis
+#: can serve other clients.
+ASKED_AT_ONCE = 50
+
+T = TypeVar("T")
+
+
+class ScriptClient:
+    """Sends scripts and commands to one endpoint.
+
+    Its methods raise ``StoreError`` if Redis refuses or does not answer, and ``ValueError`` if a
+    value cannot be sent.
+    """
+
+    def __init__(self, endpoint: Endpoint) -> None:
+        self.endpoint, self._route = endpoint, endpoint.route
+        #: A script's digest and the names of the values → what :meth:`_prepare` returns for them.
+        self._prepared: dict[tuple[str, ...], tuple[Script, int, Arrange, bool]] = {}
+
+    def script_call(self, script: Script, key: str, named: Mapping[str, Value]) -> ScriptCall:
+        """A call of a script for the lock ``key``. Nothing is sent yet.
+
+        ``named`` has the script's other keys and its arguments, by their names in its header.
+        """
+        shape = (script.sha, *named)
+        prepared = self._prepared.get(shape)
+        if prepared is None:
+            prepared = self._prepared[shape] = self._prepare(script, *named)
+        script, key_count, arrange, is_confirmed = prepared
+        return ScriptCall(script, key_count, arrange(key, named), is_confirmed)
+
+    def _prepare(self, script: Script, *names: str) -> tuple[Script, int, Arrange, bool]:
+        """The variant of a script to send, the order of its values, and whether to send WAIT."""
+        sent = script.with_constant("IS_CONFIRMED", 1) if self.endpoint.confirmed_by else script
+        return sent, *script.order_of(*names), sent != script
+
+    def run(self, script: Script, key: str, /, **named: Value) -> Any:
+        """Run a script for the lock ``key``, and return its answer."""
+        return self.ask(self._route.run, self.script_call(script, key, named))[0]
+
+    def run_many(self, calls: Sequence[ScriptCall]) -> list[Any]:
+        """The answers to these script calls, in any order. One round trip to each server."""
+        by_server, found = defaultdict(list), []
+        for call in calls:
+            by_server[self._route.server_of(str(call.values[0]))].append(call)
+        errors: list[StoreError] = []
+        for together in by_server.values():  # ask all servers, even if one does not answer
+            try:
+                found += self.ask(self._route.run_many, together)
+            except StoreError as error:
+                errors.append(error)
+        refused = [each for each in found if isinstance(each, RedisError)]
+        errors += [self._error(each, is_unsent=False) for each in refused]
+        if errors:
+            raise errors[0]
+        return found
+
+    def run_each(
+        self, script: Script, keys: Sequence[str], **named: Value
+    ) -> Iterator[tuple[str, Any]]:
+        """Run a script for many locks, a few at a time, and yield each key with its answer.
+
+        A lock is skipped if another program has written data of another type to one of its keys.
+        """
+        by_server = defaultdict(list)
+        for key in keys:
+            by_server[self._route.server_of(key)].append(key)
+        for together in by_server.values():
+            for first in range(0, len(together), ASKED_AT_ONCE):
+                some = together[first : first + ASKED_AT_ONCE]
+                calls = [self.script_call(script, key, named) for key in some]
+                answers = self.ask(self._route.run_many, calls)
+                for key, answer in zip(some, answers, strict=True):
+                    if isinstance(answer, RedisError) and not is_wrong_type(answer):
+                        raise self._error(answer, is_unsent=False)
+                    if not isinstance(answer, RedisError):
+                        yield key, answer
+
+    def pop(self, name: str, seconds: float) -> Any:
+        """BLPOP a list for ``seconds`` at most. Returns its name and the item, or ``None``."""
+        if seconds > min(self.endpoint.longest_command, ANNOUNCED_WITHIN):
+            return self.ask(self._route.await_item, name, seconds)
+        timeout = max(0.002, seconds)  # 0 means for ever, and Redis 6.2 rounds 0.001 down to 0
+        return self.ask(self._route.command, "BLPOP", name, f"{timeout:.3f}")
+
+    def ask(self, command: Callable[..., T], *args: Any) -> T:
+        """Return ``command(*args)``. Errors of Redis and of the network become ``StoreError``."""
+        try:
+            return command(*args)
+        except ValueError as error:
+            # Nothing was sent, and trying again would not help.
+            message = f"The lock store {self.endpoint} cannot be sent a value: {error}"
+            raise ValueError(message) from error
+        except NotConnectedError as error:
+            raise self._error(error.__cause__, is_unsent=True) from error.__cause__
+        except (RedisError, OSError) as error:
+            raise self._error(error, is_unsent=False) from error
+
+    def _error(self, error: BaseException | None, is_unsent: bool) -> StoreError:
+        """The ``StoreError`` for an error of Redis or the network, with advice if there is any.
+
+        ``is_unsent`` means that the command certainly has not reached Redis.
+        """
+        reason = str(error).rstrip(".")
+        kind = refusal_of_cluster(error)
+        is_refused = isinstance(error, (ResponseError, AuthenticationError))
+        if kind in ("MOVED", "ASK") and not self.endpoint.is_cluster:
+            # The check at connecting has missed this: our user may not be allowed to send HELLO.
+            reason = UNFIT["cluster"]
+        elif not isinstance(error, (UnfitServerError, NotConfirmedError)):  # their text is complete
+            if kind and kind not in reason:  # redis-py has cut the word out of the text
+                reason = f"{kind} {reason}"
+            reason += self.endpoint.advice_on(reason)
+            reason = f"{'refused' if is_refused else 'did not answer'}: {reason}"
+        return StoreError(f"The lock store {self.endpoint} {reason}", is_unsent, is_refused)
+
+
+def is_wrong_type(answer: Any) -> bool:
+    """Whether another program has written data of another type to a lock's key."""
+    return isinstance(answer, ResponseError) and "WRONGTYPE" in str(answer)

@@ -1,0 +1,256 @@
+-- Take the lock if it is free and it is the asking run's turn. Else answer who has it, and join the
+-- line.
+--
+-- An owner token that has the lock already asks again because its first reply was lost. It gets the
+-- same fencing token, and the full ttl. If it asks from another process, it is a new execution and
+-- gets a new fencing token: Celery's pool can start a run again if its process was killed at once.
+--
+-- If the lock has seats, the script chooses one: the run's own, a free one, or one that is in the
+-- way. It then treats that seat as it treats a lock.
+--
+-- KEYS  lock                lock key
+-- KEYS  bucket              the lock's bucket
+-- KEYS  line                the lock's line
+-- KEYS  [mark]              exists if a copy of the run's message has succeeded
+-- KEYS  [reserved]          the run's reservation beside its lock
+-- KEYS  [newest]            hash: task name -> JSON: the newest of its runs that has had the lock
+-- ARGV  own_token           owner token
+-- ARGV  ttl_ms              ttl in ms
+-- ARGV  own_task_id         task id of the asking run
+-- ARGV  own_worker          worker of the asking run
+-- ARGV  own_pid             pid of the asking run
+-- ARGV  own_call            digest of the asking run's call, or ""
+-- ARGV  [asked_place]       to wait in line: the number of the run's place, or 0 for a new one. If
+--                           the owner token has a place already, that one counts
+-- ARGV  [asked_served]      the line's count of served runs when this run first joined
+-- ARGV  [due_in_ms]         ms until the run asks again, from its queue; 0 if it is awake
+-- ARGV  [place_ms]          ms that the place lives; 0: the run only gets or retains its number
+-- ARGV  [own_message]       identifies the run's message; "*": it continues a run
+-- ARGV  [period_ms]         the run's minimum hold
+-- ARGV  [keep_ms]           ms that the reservation lives on if the lock is refused
+-- ARGV  [update_of]         task name under "rerun"
+-- ARGV  [asked_generation]  the run's generation, a time in µs, or 0 for now
+-- ARGV  [newest_ms]         ms that the run's generation is remembered once it has the lock
+-- ARGV  [may_expire]        1 if the run's message may expire, so the lock is never kept for it
+-- Returns  if acquired: since in µs, fencing token, the bucket's epoch and the run's generation, in
+--          one string with spaces, which is what a client reads fastest
+--          if refused: JSON. A field that does not apply is left out. Times in µs and fencing
+--          tokens are strings, because cjson would round them
+--            is_done        a copy of the run's message has succeeded; there is no other field
+--            holder         task_id, worker, pid, since_us, fencing_token: of the run that is in
+--                           the way. Without it, only admission keeps the run from the lock
+--            free_in_ms     ms until the lock may be free
+--            kept_for       what the lock is kept for: see state.lua
+--            kept_since_us  since when it is kept for a run in its queue
+--            holder_call    if it is kept: the digest of the holder's call
+--            is_same_call   the holder is the same call
+--            pause          what paused_by() returns
+--            number         number of the asking run's place
+--            served         the line's count of served runs when the asking run first joined
+--            seen           how many runs were served since
+--            is_first       the run has seen MOST_PASSES runs served, and is first in line
+--            generation     the asking run's generation
+--            is_newest      no newer run of the task waits for the lock
+--            is_superseded  a newer run of the task has had the lock; it is given as the holder
+
+-- The fast path: the lock is free and no other run wants it, or it was handed to the asking run.
+-- USES  admission take
+
+local function take_at_once(...)
+  local fencing_token, epoch, now = next_fencing_token()
+  return take(lock, now, fencing_token, ...) or now .. " " .. fencing_token .. " " .. epoch .. " 0"
+end
+
+if not update_of
+  and may_grant_at_once(own_token, lock, line, line .. ":queue", mark or lock, reserved or lock) then
+  return take_at_once()
+end
+
+-- USES  entry
+local entry = read_entry(lock)
+if is_handed_to(entry, own_token) and not (update_of or reserved)
+  and entry.follows == "" and entry.met == "" and may_grant_at_once(own_token, unpack({mark})) then
+  return take_at_once("heir", "", "others", "1")
+end
+
+-- USES  replication same_call kept limit ttl paused_by seats rousing line own_place hand_over
+-- USES  guard pass_on choose_seat rerun
+-- CONST HANDED_OVER_MS MOST_PASSES
+
+-- 1. Find the run's own seat, if it has one.
+local limit = limit_of(own_token)
+local may_have_seats = limit > 1 or entry.state == "guard"
+if may_have_seats then
+  entry = choose_seat().own_entry()
+end
+
+-- 2. Ask whether the run may start. A pause may have begun after the hand-over. The operator may
+-- have seen by now that no run holds the lock, so the heir must not start. It returns to the line.
+local wait_ms = wait_before_grant(own_token)
+if wait_ms and is_handed_to(entry, own_token) then
+  pass_on(entry)
+  entry = may_have_seats and choose_seat().own_entry() or read_entry(lock)
+end
+
+-- 3. Find the run's place in line, and its reservation. An heir has left its place already.
+local own_number, own_served
+if not is_handed_to(entry, own_token) then
+  own_number, own_served = take_own_place()
+end
+local reservation = reserved and read_entry(reserved)
+local has_reserved = reserved and reservation.state == "kept" and reservation.task_id == own_task_id
+
+-- What each refusal does: the run waits in line, and its reservation lives on. holder is the run
+-- that is in the way, or nil. answer has the fields that only the caller knows.
+local function refuse(holder, answer)
+  local has_owner = entry.state == "held" or entry.state == "guard"
+  local is_own_copy = holder and holder.task_id == own_task_id and own_task_id ~= ""
+    and answer.kept_for ~= "time"
+  if asked_place and not is_own_copy then
+    answer.number, answer.served, answer.seen = stand_in_line(own_number, own_served)
+    answer.is_first = answer.seen >= MOST_PASSES and is_first_in_line(answer.number) or nil
+    if has_owner and place_ms ~= "0" and entry.others == "" then
+      redis.call("HSET", lock, "others", 1)
+    end
+  end
+  if has_reserved then
+    redis.call("PEXPIRE", reserved, keep_ms)
+    redis.call("HSET", reserved, "hold_ms", keep_ms)  -- after PEXPIRE: see move_up in line.lua
+  end
+  if is_own_copy and has_owner then  -- the holder's release has to leave the mark for this copy
+    redis.call("HSET", lock, "met", 1, "others", 1)
+  end
+  if update_of then
+    answer.generation = rerun().own_generation()
+    answer.is_newest = not (answer.is_superseded or is_own_copy) and rerun().note_as_follower(entry)
+  end
+  force_replication()
+  if holder then
+    answer.is_same_call = is_same_call(holder.call, own_call) or nil
+    answer.holder = {
+      task_id = holder.task_id, worker = holder.worker, pid = holder.pid,
+      since_us = holder.since_us, fencing_token = holder.fencing_token,
+    }
+  end
+  answer.pause = paused_by()
+  if may_have_seats then
+    guard().settle()
+  end
+  return cjson.encode(answer)
+end
+
+-- 4. Refuse a run whose work is done: by a copy of its message, or by a newer run of its task.
+if entry.owner_token ~= own_token then
+  if mark and redis.call("EXISTS", mark) == 1 then
+    if own_number then
+      leave_line(own_token)
+    end
+    if is_handed_to(entry, own_token) then
+      pass_on(entry)
+    elseif may_have_seats then
+      guard().settle()
+    end
+    force_replication()
+    return cjson.encode({is_done = true})
+  end
+  local newer = update_of and rerun().superseding()
+  if newer then
+    return refuse(newer, {is_superseded = true})
+  end
+end
+
+-- 5. Choose a seat for a run that has none.
+if entry.state == "guard" or (entry.state == "free" and limit > 1) then
+  entry = choose_seat().entry_to_ask_for(entry, own_number, own_served)
+end
+
+-- 6. Refuse if the entry is another run's. This check makes two runs exclusive (R1). On the fast
+-- path, may_grant_at_once() does.
+local is_holder = entry.owner_token == own_token
+local is_for_us = entry.state == "free" or is_holder or is_handed_to(entry, own_token)
+  or (entry.state == "kept" and entry.task_id == own_task_id and own_task_id ~= ""
+    and not is_of_other_call(entry, own_message))
+  or (update_of and rerun().may_follow(entry))
+if not is_for_us then
+  return refuse(entry, {
+    free_in_ms = redis.call("PTTL", entry.key == lock and lock or seats().next_to_expire()),
+    kept_for = entry.kept_for, kept_since_us = kept_since(entry),
+    holder_call = entry.kept_for and (entry.call or ""),
+  })
+end
+
+-- 7. Refuse if the run may not start now.
+if wait_ms and not is_holder then
+  return refuse(nil, {free_in_ms = wait_ms})
+end
+
+-- 8. Refuse if a free lock is another run's turn. Hand it to that run, or leave it free for a run
+-- in its queue. For a seat, step 5 has looked at the line.
+if entry.state == "free" then
+  local place, is_anybody_queued = next_in_line(own_number, own_served, limit)
+  if place and entry.key == lock then
+    local free_in_ms = HANDED_OVER_MS
+    if may_hand_over(place) then
+      may_have_seats = limit_of(hand_over(place, is_anybody_queued)) > 1
+    else
+      free_in_ms = redis.call("PTTL", line .. ":" .. place.owner_token)
+    end
+    place.since_us, place.fencing_token = string.format("%.0f", place.number), "0"
+    return refuse(place, {free_in_ms = free_in_ms})
+  end
+  if is_anybody_queued then
+    count_served()
+  end
+end
+
+-- 9. Take the entry. A holder whose reply was lost only gets the full ttl again.
+local key, since_us, fencing_token, epoch, failure = entry.key, entry.since_us, entry.fencing_token
+if is_holder and entry.pid == own_pid then
+  epoch = redis.call("HGET", bucket, "epoch") or ""
+  failure = set_ttl(key, ttl_ms)
+else
+  if own_number then
+    leave_line(own_token)
+  end
+  local now
+  fencing_token, epoch, now = next_fencing_token()
+  -- A retry retains the time at which its first attempt took the lock, until its minimum hold is
+  -- over. A run whose lock was reserved or handed over starts now.
+  local period_us = (period_ms or 0) * 1000
+  if not was_taken(entry) or (period_us > 0 and since_us + period_us <= tonumber(now)) then
+    since_us = now
+  end
+  local concerns_others = entry.state == "handed_over" or entry.next ~= "" or entry.met ~= ""
+    or redis.call("EXISTS", line, line .. ":queue") > 0
+  if concerns_others and entry.state == "kept" then
+    rouse_watchers()  -- the ttl may be shorter than the time for which the lock was kept
+  end
+  if key ~= lock and entry.state == "kept" then  -- a seat is named after its owner, which is new
+    seats().remove(key)
+    key = seats().seat_key(own_token)
+  end
+  if entry.follows ~= "" or entry.met ~= "" then
+    redis.call("HSET", key, "follows", "", "met", is_holder and entry.met or "")
+  end
+  if update_of then
+    rerun().note_as_newest(since_us, fencing_token)
+  end
+  failure = take(key, since_us, fencing_token,
+    "heir", "", "hold_ms", 0, "others", concerns_others and 1 or "")
+end
+if failure then
+  return failure
+end
+
+-- 10. Bring the seats up to date, and delete the reservation.
+if key ~= lock then
+  seats().index(key)
+end
+if may_have_seats then
+  guard().settle()
+end
+if has_reserved then
+  redis.call("DEL", reserved)
+end
+local generation = update_of and rerun().own_generation() or "0"
+return table.concat({since_us, fencing_token, epoch, generation}, " ")

@@ -1,0 +1,35 @@
+-- Free a lock that is kept, or is to be kept, for a run that will not come.
+--
+-- KEYS  lock            lock key
+-- KEYS  line            the lock's line
+-- ARGV  own_task_id     task id of that run
+-- ARGV  at_least_ms     minimum ms to keep the lock, counted from when the run took it. It does not
+--                       apply if the run has never had the lock
+-- ARGV  [place_number]  number of the place to leave, if that belongs to this task id
+-- Returns  1 freed, 0 the lock is neither kept nor to be kept for that task id
+--
+-- USES  entry seats line followers guard pass_on keep
+
+if place_number then
+  local owner_token, place = owner_at(place_number)
+  if place and not place.runs and place.task_id == own_task_id then
+    leave_line(owner_token)
+  end
+end
+local of_lock = read_entry(lock)
+local seat = of_lock.state == "guard" and seats().seat_of_task(own_task_id)
+local entry = seat and read_entry(seat) or of_lock
+if entry.state ~= "kept" or entry.task_id ~= own_task_id then
+  local was_follower = followers().forget(of_lock.next, own_task_id)
+  if of_lock.state == "guard" then
+    guard().settle()  -- the run may have blocked free seats for the runs behind it
+  end
+  return was_follower and 1 or 0
+end
+local keep_ms = was_taken(entry) and left_of(tonumber(at_least_ms), entry.since_us) or 0
+if keep_ms > 0 then
+  keep(entry, keep_ms, true, "hold_ms", 0)
+else
+  pass_on(entry)
+end
+return 1

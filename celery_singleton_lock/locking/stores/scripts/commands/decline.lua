@@ -1,0 +1,15 @@
+-- Pass on a lock that was handed to a run which will not take it.
+--
+-- KEYS  lock       lock key
+-- KEYS  line       the lock's line
+-- ARGV  own_token  owner token of that run
+-- Returns  1 passed on, 0 the run has taken the lock meanwhile, or it is another run's
+--
+-- USES  limit entry seats pass_on
+
+local entry = read_entry(limit_of(own_token) > 1 and seats().key_of(own_token) or lock)
+if not is_handed_to(entry, own_token) then
+  return 0
+end
+pass_on(entry)
+return 1

@@ -1,0 +1,56 @@
+-- Have the runs that one process has parked for a lock wait in its line, or leave it.
+--
+-- KEYS  lock               lock key
+-- KEYS  line               the lock's line
+-- KEYS  wakeups            list in which the process learns which of its runs has got the lock
+-- ARGV  process            name of the process, the same in each of its reports
+-- ARGV  own_worker         worker of the process
+-- ARGV  own_pid            pid of the process
+-- ARGV  packed_runs        JSON: the first of the runs, in order, each with number, owner_token,
+--                          task_id and call; "" to leave the line
+-- ARGV  is_one_on_its_way  1 if another run of the process is about to take the lock, so it must
+--                          not be handed to these runs now
+-- ARGV  place_ms           ms that the runs retain their place
+-- ARGV  waiting            how many runs wait in the process, including those not in packed_runs
+-- ARGV  [may_doze]         1 if the process would like to doze
+-- Returns  what doze() in dozing.lua returns, if the process dozes. Else the lock key if an
+--          operator has paused the lock, and 1 if not
+
+local place = packed_runs ~= "" and {
+  worker = own_worker, pid = own_pid, due_ms = 0, served = 0, calls = wakeups,
+  runs = cjson.decode(packed_runs), waiting = tonumber(waiting),
+}
+
+-- The fast path: nothing is about to happen to the lock, so the process dozes.
+-- USES  dozing
+local dozed = may_doze and place and doze(process, place.runs[1].number, place)
+if dozed then
+  return dozed
+end
+
+-- USES  state pause line expiry guard serve
+local owner_token, heir, others = unpack(redis.call("HMGET", lock, "owner_token", "heir", "others"))
+local state = state_of({owner_token = owner_token, heir = heir})
+if not place then
+  if redis.call("ZREM", line, process) == 1 then
+    rouse_watchers_if_needed(state)
+  end
+  redis.call("DEL", line .. ":" .. process)
+  if state == "guard" then
+    guard().settle()  -- these runs may have blocked free seats for the runs behind them
+  end
+  return 1
+end
+if enqueue_process(process, place, "PX", place_ms) then  -- it may have left the front
+  rouse_watchers_if_needed(state)
+end
+if state == "kept" then
+  announce_expiry(lock)
+elseif state ~= "held" then
+  if is_one_on_its_way == "0" then
+    serve_line(state, heir)
+  end
+elseif (others or "") == "" then
+  redis.call("HSET", lock, "others", 1)
+end
+return find_pause() and lock or 1

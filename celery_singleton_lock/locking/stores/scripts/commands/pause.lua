@@ -1,0 +1,17 @@
+-- Prevent runs from taking a lock for some time.
+--
+-- KEYS  lock        lock key
+-- KEYS  line        the lock's line
+-- ARGV  own_worker  who pauses the lock, and why, for people
+-- ARGV  own_pid     pid of the process that asks for the pause
+-- ARGV  pause_ms    ms that the pause lasts
+-- Returns  1
+--
+-- USES  clock pause rousing
+-- CONST SWEPT
+
+redis.call("SET", LOCK_PAUSE, cjson.encode({
+  worker = own_worker, pid = own_pid, since_us = string.format("%.0f", now_in_us()),
+}), "PX", pause_ms)
+rouse(front(SWEPT))  -- processes have to know, because a pause is no waiting time
+return 1

@@ -1,0 +1,65 @@
+-- Release the lock if the caller still owns it, and leave the line.
+--
+-- The lock then goes to the next run in line, or is free. It is kept instead if it was promised to
+-- a retry (hold.lua), or if its minimum time is not over. A kept lock has no owner. Only a run of
+-- the same task id can take it before it expires.
+--
+-- KEYS  lock           lock key
+-- KEYS  line           the lock's line
+-- KEYS  [mark]         key of the mark that says that the run has succeeded
+-- ARGV  own_token      owner token
+-- ARGV  [mark_ms]      ms that the mark lives
+-- ARGV  [is_marked]    1 to leave the mark in any case. Otherwise it is left only if a copy of the
+--                      message asked for the lock during the run
+-- ARGV  [at_least_ms]  minimum ms to keep the lock, counted from when it was taken
+-- ARGV  [may_wait]     1 if the caller may be waiting in line, which it leaves then
+-- Returns  1 released, 0 not ours any more (expired, or another run holds it)
+
+-- The fast path: no other run waits for the lock or has asked for it. A script that changes this
+-- for a lock sets the lock's field others.
+if not (at_least_ms or may_wait) then
+  local owner_token, others = unpack(redis.call("HMGET", lock, "owner_token", "others"))
+  if owner_token == own_token and (others or "") == "" then
+    redis.call("DEL", lock)
+    if is_marked then
+      redis.pcall("SET", mark, 1, "PX", mark_ms)  -- after DEL: see the end of this script
+    end
+    return 1
+  end
+end
+
+-- USES  limit entry seats line expiry guard pass_on keep
+
+if may_wait then
+  leave_line(own_token)
+end
+local wants_seat = limit_of(own_token) > 1
+local entry = read_entry(wants_seat and seats().key_of(own_token) or lock)
+local is_holder = entry.owner_token == own_token
+local is_ours = is_holder or is_handed_to(entry, own_token)
+if is_ours then
+  local keep_ms = tonumber(entry.hold_ms or 0)
+  if at_least_ms and is_holder then
+    keep_ms = math.max(keep_ms, left_of(tonumber(at_least_ms), entry.since_us))
+  end
+  if keep_ms > 0 then
+    keep(entry, keep_ms, entry.others ~= "")
+  else
+    pass_on(entry)
+  end
+else
+  if entry.state == "guard" then
+    guard().settle()  -- the caller may have blocked free seats for the runs behind it
+  end
+  if may_wait then
+    rouse_watchers_if_needed(entry.state)
+  end
+end
+
+-- A copy that an older release has refused is not noted in a seat, so assume that there is one.
+if mark and (is_marked or wants_seat or (is_holder and entry.met ~= "")) then
+  -- SET comes after the lock is freed. When memory is short, Redis refuses commands that need more
+  -- of it, but only until the script has written something.
+  redis.pcall("SET", mark, 1, "PX", mark_ms)
+end
+return is_ours and 1 or 0

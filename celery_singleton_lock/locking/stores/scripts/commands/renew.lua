@@ -1,0 +1,15 @@
+-- Set the lock's remaining life back to the ttl if the caller still owns it. Never creates
+-- a lock.
+--
+-- KEYS  lock       lock key
+-- ARGV  own_token  owner token
+-- ARGV  ttl_ms     ttl in ms
+-- Returns  1 renewed, 0 not ours any more (expired, or another run holds it)
+--
+-- USES  replication
+
+if redis.call("HGET", lock, "owner_token") ~= own_token then
+  force_replication()
+  return 0
+end
+return redis.call("PEXPIRE", lock, ttl_ms)

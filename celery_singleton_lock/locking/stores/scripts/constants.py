@@ -1,0 +1,45 @@
+"""The numbers that Lua files name in their ``-- CONST`` lines."""
+
+from __future__ import annotations
+
+from ..base import (
+    ANNOUNCED_WITHIN,
+    FOLLOW_UP_FOR,
+    HANDED_OVER_FOR,
+    MOST_PASSES,
+    MOST_PASSES_IN_ALL,
+    PLACE_LIVES,
+    SERVED_LIVES,
+)
+
+#: Seconds that earlier releases let a line live after each request.
+OLD_LINE_LIVES = 10.0
+#: Seconds that a waiting process dozes: after a report, and if nothing has changed since. A lock
+#: with the default ttl always outlives the longer time. See dozing.lua.
+FIRST_DOZE, LONGEST_DOZE = OLD_LINE_LIVES - PLACE_LIVES, 15.0
+#: Seconds that a line lives after the last request. So much is left after any doze that a script
+#: can see whether an earlier release has set the expiry since.
+LINE_LIVES = LONGEST_DOZE + PLACE_LIVES + OLD_LINE_LIVES
+#: How many places at the front of a line watch for the lock's expiry: as a rule, and at most.
+WATCHERS, MOST_WATCHERS = 3, 50
+
+#: How many places a script looks at in one go. That takes Redis about 1 ms at most.
+SWEPT = 200
+
+CONSTANTS = {
+    "IS_CONFIRMED": 0,  # 1 in a store whose replicas have to confirm a lock
+    "MOST_PASSES": MOST_PASSES,
+    "MOST_PASSES_IN_ALL": MOST_PASSES_IN_ALL,
+    "HANDED_OVER_MS": round(HANDED_OVER_FOR * 1000),
+    "FOLLOW_UP_MS": round(FOLLOW_UP_FOR * 1000),
+    "LINE_LIVES_MS": round(LINE_LIVES * 1000),
+    "SERVED_LIVES_MS": round(SERVED_LIVES * 1000),
+    "SWEPT": SWEPT,
+    "ANNOUNCED_MS": round(ANNOUNCED_WITHIN * 1000),
+    "OLD_LINE_LIVES_MS": round(OLD_LINE_LIVES * 1000),
+    "QUEUE_LIVES_MS": round(OLD_LINE_LIVES * 1000),  # no run dozes in its queue
+    "DOZE_MS": round(FIRST_DOZE * 1000),
+    "LONGEST_DOZE_MS": round(LONGEST_DOZE * 1000),
+    "WATCHERS": WATCHERS,
+    "MOST_WATCHERS": MOST_WATCHERS,
+}

@@ -1,0 +1,42 @@
+-- Reads the hash of a lock, a seat or a reservation. These are its fields:
+--
+-- owner_token    of the run that has it; "" if no run has it
+-- heir           the owner token that it was handed to
+-- task_id, worker, pid, call, since_us
+--                of the run that has it, or that it was handed to or is kept for
+-- fencing_token  "0" until that run has taken it
+-- hold_ms        for how long it is kept, or will be kept, for a run in its queue
+-- others         1 if its release concerns other runs, so it cannot use the fast path
+-- met            1 if a copy of the holder's message has asked for it
+-- message        see kept.lua
+-- next, follows, generation
+--                see followers.lua
+--
+-- Three more have one reader each: rouses (dozing.lua), announced (expiry.lua) and restored
+-- (commands/restore.lua).
+--
+-- USES  state
+
+-- The fields by name, with key, and with state and kept_for from state_of().
+local function read_entry(key)
+  local values = redis.call("HMGET", key, "owner_token", "heir", "task_id", "worker", "pid", "call",
+    "since_us", "fencing_token", "hold_ms", "others", "met", "message", "next", "follows",
+    "generation")
+  local entry = {
+    key = key, owner_token = values[1], heir = values[2], task_id = values[3], worker = values[4],
+    pid = values[5], call = values[6], since_us = values[7], fencing_token = values[8],
+    hold_ms = values[9], others = values[10] or "", met = values[11] or "", message = values[12],
+    next = values[13] or "", follows = values[14] or "", generation = values[15],
+  }
+  entry.state, entry.kept_for = state_of(entry)
+  return entry
+end
+
+local function is_handed_to(entry, owner_token)
+  return entry.state == "handed_over" and entry.heir == owner_token
+end
+
+-- Whether the run in the entry has taken it. It may have released it since.
+local function was_taken(entry)
+  return (tonumber(entry.fencing_token) or 0) > 0
+end

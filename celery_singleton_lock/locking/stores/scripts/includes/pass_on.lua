@@ -1,0 +1,11 @@
+-- USES  limit seats succession guard
+
+-- Release an entry, a seat or the lock key, and let the next runs have it.
+local function pass_on(entry)
+  if entry.key ~= lock then
+    seats().remove(entry.key)
+  end
+  if entry.key ~= lock or limit_of(free(entry.next)) > 1 then
+    guard().settle(true)
+  end
+end

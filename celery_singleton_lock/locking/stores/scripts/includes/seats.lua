@@ -1,0 +1,101 @@
+-- The seats of a lock that several runs may have at once.
+--
+-- An owner token says how many runs may have the lock: "3.<hex>" allows three. A run that allows
+-- only one has the lock key itself. Each other run has a seat: a hash with the fields and the expiry
+-- of a lock. So a seat is held, handed over and kept as a lock is. Scripts call both an "entry".
+--
+-- While there are seats, the lock key is their guard: its owner token is "*", and it lives as long
+-- as the last seat. That keeps out each script that knows nothing of seats, such as those of an
+-- older release. A seat counts only while the guard is there, and <line>:seats names it.
+--
+-- <line>:seat:<owner token>   hash: a seat
+-- <line>:seat-of:<task id>    string: the key of the seat that a run with this task id has taken
+-- <line>:seats                sorted set: the keys of all seats, by the time in ms of their expiry
+-- <line>:seats:since          sorted set: the same, by the time in µs at which they were taken
+-- <line>:seats:limits         sorted set: the same, by the limit of their runs
+--
+-- LAZY
+-- USES  clock limit state admission
+
+local by_expiry, by_age, by_limit = line .. ":seats", line .. ":seats:since", line .. ":seats:limits"
+
+local function seat_key(owner_token)
+  return line .. ":seat:" .. owner_token
+end
+
+local function is_seat(seat)
+  return seat and redis.call("ZSCORE", by_expiry, seat) and redis.call("EXISTS", seat) == 1
+end
+
+local function has_guard()
+  return state_of({owner_token = redis.call("HGET", lock, "owner_token")}) == "guard"
+end
+
+-- The owner's seat if it has one, else the lock key.
+local function key_of(owner_token)
+  local has_seat = limit_of(owner_token) > 1 and is_seat(seat_key(owner_token)) and has_guard()
+  return has_seat and seat_key(owner_token) or lock
+end
+
+-- The seat that is held or kept under this task id, if there is one.
+local function seat_of_task(task_id)
+  local seat = task_id ~= "" and redis.call("GET", line .. ":seat-of:" .. task_id)
+  return is_seat(seat) and seat
+end
+
+local function next_to_expire()
+  return redis.call("ZRANGE", by_expiry, 0, 0)[1]
+end
+
+local function oldest()
+  return redis.call("ZRANGE", by_age, 0, 0)[1]
+end
+
+-- The keys of the seats, the first to expire first. The arguments are those of ZRANGE.
+local function expiring_first(...)
+  return redis.call("ZRANGE", by_expiry, ...)
+end
+
+-- Whether so many more runs with this limit fit in. The smallest limit of all runs counts.
+local function has_room(limit, runs)
+  local smallest = redis.call("ZRANGE", by_limit, 0, 0, "WITHSCORES")[2]
+  return redis.call("ZCARD", by_limit) + runs <= seats_allowed(limit, tonumber(smallest))
+end
+
+-- Enter a seat into the sorted sets. Call this whenever its owner or its expiry has changed.
+local function index(seat)
+  local task_id, since_us, owner_token, heir = unpack(
+    redis.call("HMGET", seat, "task_id", "since_us", "owner_token", "heir"))
+  local left_ms = math.max(1, redis.call("PTTL", seat))
+  redis.call("ZADD", by_expiry, string.format("%.0f", now_in_us() / 1000 + left_ms), seat)
+  redis.call("ZADD", by_age, since_us, seat)
+  redis.call("ZADD", by_limit, limit_of(string.sub(seat, #seat_key("") + 1)), seat)
+  if task_id ~= "" and state_of({owner_token = owner_token, heir = heir}) ~= "handed_over" then
+    redis.call("SET", line .. ":seat-of:" .. task_id, seat, "PX", left_ms)
+  end
+end
+
+local function remove(seat)
+  local task_id = redis.call("HGET", seat, "task_id")
+  if task_id and redis.call("GET", line .. ":seat-of:" .. task_id) == seat then
+    redis.call("DEL", line .. ":seat-of:" .. task_id)
+  end
+  redis.call("DEL", seat)
+  for _, order in ipairs({by_expiry, by_age, by_limit}) do
+    redis.call("ZREM", order, seat)
+  end
+end
+
+-- The keys of the seats, the oldest first. The arguments are those of ZRANGE.
+local function oldest_first(...)
+  return redis.call("ZRANGE", by_age, ...)
+end
+
+local function limit_of_seat(seat)
+  return tonumber(redis.call("ZSCORE", by_limit, seat))
+end
+
+-- The keys of the three sorted sets.
+local function indexes()
+  return by_expiry, by_age, by_limit
+end

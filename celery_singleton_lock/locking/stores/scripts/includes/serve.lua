@@ -1,0 +1,13 @@
+-- USES  limit line hand_over guard
+
+-- Hand what is free of the lock to the first runs in line. state and heir are those of the lock
+-- key. An older release hands over the whole lock, even if its heir allows other runs beside it.
+local function serve_line(state, heir)
+  if state == "free" then
+    local place, is_anybody_queued = next_in_line()
+    heir = may_hand_over(place) and hand_over(place, is_anybody_queued)
+  end
+  if state == "guard" or limit_of(heir) > 1 then
+    guard().settle()
+  end
+end
