@@ -221,7 +221,7 @@ else
     since_us = now
   end
   local concerns_others = entry.state == "handed_over" or entry.next ~= "" or entry.met ~= ""
-    or redis.call("EXISTS", line, line .. ":queue") > 0
+    or redis.call("EXISTS", line, QUEUE) > 0
   if concerns_others and entry.state == "kept" then
     rouse_watchers()  -- the ttl may be shorter than the time for which the lock was kept
   end

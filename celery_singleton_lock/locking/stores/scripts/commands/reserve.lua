@@ -18,9 +18,16 @@
 --            9-10 the lengths in bytes of the holder's task id and worker
 --            11   the holder's task id, worker and call, joined
 
--- The fast path refuses a duplicate.
--- USES  replication same_call entry kept
-local entry = read_entry(lock)
+-- The fast path refuses a duplicate. It reads fewer fields than read_entry(), as each takes time.
+-- USES  replication same_call state kept
+local values = redis.call("HMGET", lock, "owner_token", "heir", "task_id", "worker", "pid", "call",
+  "since_us", "fencing_token", "hold_ms")
+local entry = {
+  key = lock, owner_token = values[1], heir = values[2], task_id = values[3], worker = values[4],
+  pid = values[5], call = values[6], since_us = values[7], fencing_token = values[8],
+  hold_ms = values[9],
+}
+entry.state, entry.kept_for = state_of(entry)
 
 local function refuse(holder, since_us, fencing_token)
   force_replication()

@@ -12,9 +12,9 @@
 local answer = shown(lock)
 if answer[1] == "guard" then
   answer[1] = "free"
-  local rank = 0
+  local rank, seat = 0, nil
   repeat
-    local seat = seats().oldest_first(rank, rank)[1]
+    seat = seats().oldest_first(rank, rank)[1]
     answer, rank = seat and shown(seat) or answer, rank + 1
   until not seat or answer[1] ~= "free"
 end

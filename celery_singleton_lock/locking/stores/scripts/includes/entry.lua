@@ -26,9 +26,13 @@ local function read_entry(key)
     key = key, owner_token = values[1], heir = values[2], task_id = values[3], worker = values[4],
     pid = values[5], call = values[6], since_us = values[7], fencing_token = values[8],
     hold_ms = values[9], others = values[10] or "", met = values[11] or "", message = values[12],
-    next = values[13] or "", follows = values[14] or "", generation = values[15],
+    next = values[13] or "", follows = values[14] or "",
   }
-  entry.state, entry.kept_for = state_of(entry)
+  local state, kept_for = state_of(entry)
+  entry.state = state
+  if kept_for then  -- only then: with a 17th field, Lua builds the table anew
+    entry.kept_for, entry.generation = kept_for, values[15]
+  end
   return entry
 end
 

@@ -117,7 +117,7 @@ end
 local function update_guard()
   local task_id, worker, pid, since_us, fencing_token = unpack(
     redis.call("HMGET", oldest_seat(), "task_id", "worker", "pid", "since_us", "fencing_token"))
-  local last_ms = seats().expiring_first(-1, -1, "WITHSCORES")[2]
+  local last_ms = seats().expiring_first("-1", "-1", "WITHSCORES")[2]
   local left_ms = math.max(0, math.ceil(last_ms - now_in_us() / 1000)) + 2  -- 2: times are rounded
   for _, key in ipairs({lock, seats().indexes()}) do
     redis.call("PEXPIRE", key, left_ms)

@@ -26,8 +26,10 @@
 -- USES  clock limit seats
 -- CONST HANDED_OVER_MS LINE_LIVES_MS SERVED_LIVES_MS MOST_PASSES MOST_PASSES_IN_ALL SWEPT
 
+local QUEUE, SERVED = line .. ":queue", line .. ":served"
+
 local function served_so_far()
-  return tonumber(redis.call("GET", line .. ":served") or 0)
+  return tonumber(redis.call("GET", SERVED) or 0)
 end
 
 local function place_of(owner_token)
@@ -97,7 +99,7 @@ local function next_in_line(own_number, own_served, own_limit)
     place, first, served_then = nil, own_number, own_served
   end
   first = first or math.huge
-  local absent = first_alive(line .. ":queue")
+  local absent = first_alive(QUEUE)
   if not absent then
     return place, false
   end
@@ -119,14 +121,14 @@ local function next_in_line(own_number, own_served, own_limit)
 end
 
 local function count_served()
-  redis.call("INCR", line .. ":served")
-  redis.call("PEXPIRE", line .. ":served", SERVED_LIVES_MS)
+  redis.call("INCR", SERVED)
+  redis.call("PEXPIRE", SERVED, SERVED_LIVES_MS)
 end
 
 -- The owner token and the place at that number. An earlier delivery of the same run has the same
 -- number, but another owner token.
 local function owner_at(number)
-  for _, members in ipairs({line, line .. ":queue"}) do
+  for _, members in ipairs({line, QUEUE}) do
     for _, owner_token in ipairs(redis.call("ZRANGE", members, number, number, "BYSCORE")) do
       local place = place_of(owner_token)
       if place then
@@ -139,7 +141,7 @@ end
 
 local function leave_line(owner_token)
   redis.call("ZREM", line, owner_token)
-  redis.call("ZREM", line .. ":queue", owner_token)
+  redis.call("ZREM", QUEUE, owner_token)
   redis.call("DEL", line .. ":" .. owner_token)
 end
 

@@ -11,7 +11,7 @@
 local function take_own_place()
   local served = tonumber(asked_served or 0)
   local number = tonumber(redis.call("ZSCORE", line, own_token)
-    or redis.call("ZSCORE", line .. ":queue", own_token))
+    or redis.call("ZSCORE", QUEUE, own_token))
   if number then
     local place = place_of(own_token)
     served = place and place.served or served
@@ -38,8 +38,8 @@ end
 local function stand_in_line(own_number, own_served)
   local now_us, due_ms, members = now_in_us(), tonumber(due_in_ms), line
   if due_ms > 0 then
-    due_ms, members = math.ceil(now_us / 1000) + due_ms, line .. ":queue"
-    redis.call("PEXPIRE", line .. ":served", SERVED_LIVES_MS)
+    due_ms, members = math.ceil(now_us / 1000) + due_ms, QUEUE
+    redis.call("PEXPIRE", SERVED, SERVED_LIVES_MS)
   end
   local served = served_so_far()
   local place = {
@@ -69,7 +69,7 @@ local function stand_in_line(own_number, own_served)
 end
 
 local function is_first_in_line(number)
-  for _, members in ipairs({line, line .. ":queue"}) do
+  for _, members in ipairs({line, QUEUE}) do
     local first = first_alive(members)
     if first and first.number < tonumber(number) then
       return false

@@ -18,9 +18,10 @@
 -- USES  clock limit state admission
 
 local by_expiry, by_age, by_limit = line .. ":seats", line .. ":seats:since", line .. ":seats:limits"
+local SEAT, SEAT_OF = line .. ":seat:", line .. ":seat-of:"
 
 local function seat_key(owner_token)
-  return line .. ":seat:" .. owner_token
+  return SEAT .. owner_token
 end
 
 local function is_seat(seat)
@@ -33,22 +34,22 @@ end
 
 -- The owner's seat if it has one, else the lock key.
 local function key_of(owner_token)
-  local has_seat = limit_of(owner_token) > 1 and is_seat(seat_key(owner_token)) and has_guard()
-  return has_seat and seat_key(owner_token) or lock
+  local seat = limit_of(owner_token) > 1 and seat_key(owner_token)
+  return is_seat(seat) and has_guard() and seat or lock
 end
 
 -- The seat that is held or kept under this task id, if there is one.
 local function seat_of_task(task_id)
-  local seat = task_id ~= "" and redis.call("GET", line .. ":seat-of:" .. task_id)
+  local seat = task_id ~= "" and redis.call("GET", SEAT_OF .. task_id)
   return is_seat(seat) and seat
 end
 
 local function next_to_expire()
-  return redis.call("ZRANGE", by_expiry, 0, 0)[1]
+  return redis.call("ZRANGE", by_expiry, "0", "0")[1]
 end
 
 local function oldest()
-  return redis.call("ZRANGE", by_age, 0, 0)[1]
+  return redis.call("ZRANGE", by_age, "0", "0")[1]
 end
 
 -- The keys of the seats, the first to expire first. The arguments are those of ZRANGE.
@@ -58,7 +59,7 @@ end
 
 -- Whether so many more runs with this limit fit in. The smallest limit of all runs counts.
 local function has_room(limit, runs)
-  local smallest = redis.call("ZRANGE", by_limit, 0, 0, "WITHSCORES")[2]
+  local smallest = redis.call("ZRANGE", by_limit, "0", "0", "WITHSCORES")[2]
   return redis.call("ZCARD", by_limit) + runs <= seats_allowed(limit, tonumber(smallest))
 end
 
@@ -69,16 +70,16 @@ local function index(seat)
   local left_ms = math.max(1, redis.call("PTTL", seat))
   redis.call("ZADD", by_expiry, string.format("%.0f", now_in_us() / 1000 + left_ms), seat)
   redis.call("ZADD", by_age, since_us, seat)
-  redis.call("ZADD", by_limit, limit_of(string.sub(seat, #seat_key("") + 1)), seat)
+  redis.call("ZADD", by_limit, limit_of(string.sub(seat, #SEAT + 1)), seat)
   if task_id ~= "" and state_of({owner_token = owner_token, heir = heir}) ~= "handed_over" then
-    redis.call("SET", line .. ":seat-of:" .. task_id, seat, "PX", left_ms)
+    redis.call("SET", SEAT_OF .. task_id, seat, "PX", left_ms)
   end
 end
 
 local function remove(seat)
   local task_id = redis.call("HGET", seat, "task_id")
-  if task_id and redis.call("GET", line .. ":seat-of:" .. task_id) == seat then
-    redis.call("DEL", line .. ":seat-of:" .. task_id)
+  if task_id and redis.call("GET", SEAT_OF .. task_id) == seat then
+    redis.call("DEL", SEAT_OF .. task_id)
   end
   redis.call("DEL", seat)
   for _, order in ipairs({by_expiry, by_age, by_limit}) do

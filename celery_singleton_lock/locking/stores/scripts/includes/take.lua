@@ -13,7 +13,7 @@
 -- epoch; see commands/restore.lua.
 local function next_fencing_token()
   local time = redis.call("TIME")
-  local now = time[1] .. string.sub("00000" .. time[2], -6)
+  local now = time[1] .. (#time[2] == 6 and time[2] or string.format("%06d", time[2]))
   local fencing_token = now
   local last, epoch = unpack(redis.call("HMGET", bucket, "fencing_token", "epoch"))
   if last and tonumber(last) >= tonumber(now) then
