@@ -153,20 +153,25 @@ def is_key_of(key: str, lock_name: str) -> bool:
 def beside(key: str, what: str) -> str:
     """The key for other data of a lock, in the same bucket. It is never a lock key itself.
 
-    With ``"line"``, ``singleton:{23}:1:shop.buy:…`` becomes ``singleton:{23}:line:1:shop.buy:…``.
+    With ``"first"``, ``singleton:{23}:1:shop.buy:…`` becomes ``singleton:{23}:first:1:shop.buy:…``.
     """
     prefix_and_tag, _, rest = key.partition("}")
     return f"{prefix_and_tag}}}:{what}{rest}"
 
 
-def line_key(key: str) -> str:
-    """The key of a lock's line. The keys of its places, seats and pause begin with it."""
-    return beside(key, "line")
+def bucket_and_line(key: str) -> tuple[str, str]:
+    """The key at which a lock's bucket counts fencing tokens, and the key of the lock's line.
+
+    The keys of the lock's places, seats and pause begin with that of its line.
+    """
+    prefix_and_tag, _, rest = key.partition("}")
+    return f"{prefix_and_tag}}}:fencing", f"{prefix_and_tag}}}:line{rest}"
 
 
 def wake_key(key: str, owner_token: str) -> str:
     """The key of the list that wakes a run which waits in a lock's line."""
-    return f"{line_key(key)}:{owner_token}:wake"
+    _, line = bucket_and_line(key)
+    return f"{line}:{owner_token}:wake"
 
 
 def wakeups_key(key: str, process: str, is_per_bucket: bool) -> str:
@@ -174,11 +179,6 @@ def wakeups_key(key: str, process: str, is_per_bucket: bool) -> str:
     if is_per_bucket:
         return f"{key.partition('}')[0]}}}:calls:{process}"
     return f"{key.partition('{')[0]}calls:{process}"
-
-
-def fencing_key(key: str) -> str:
-    """The key at which a lock's bucket counts its fencing tokens."""
-    return key.partition("}")[0] + "}:fencing"
 
 
 def message_key(key: str, what: str, digest: str) -> str:

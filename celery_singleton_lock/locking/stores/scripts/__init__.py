@@ -13,7 +13,7 @@ from importlib.resources import files
 from operator import itemgetter
 from typing import Any, NamedTuple
 
-from ...keys import fencing_key, line_key
+from ...keys import bucket_and_line
 from .constants import CONSTANTS
 
 #: ``-- KEYS  lock  the lock key``, or ``-- ARGV  [may_wait]  …`` for an optional value.
@@ -78,7 +78,8 @@ class Script(NamedTuple):
         pick = itemgetter(first, *more) if more else itemgetter(slice(first, first + 1))
 
         def arrange(key: str, named: Mapping[str, Any]) -> tuple[Any, ...]:
-            return pick((key, fencing_key(key), line_key(key), "", *named.values()))
+            bucket, line = bucket_and_line(key)
+            return pick((key, bucket, line, "", *named.values()))
 
         return len(keys), arrange
 

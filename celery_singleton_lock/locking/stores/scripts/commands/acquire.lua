@@ -53,24 +53,28 @@
 --            is_newest      no newer run of the task waits for the lock
 --            is_superseded  a newer run of the task has had the lock; it is given as the holder
 
--- The fast path: the lock is free and no other run wants it, or it was handed to the asking run.
--- USES  admission take
-
-local function take_at_once(...)
-  local fencing_token, epoch, now = next_fencing_token()
-  return take(lock, now, fencing_token, ...) or now .. " " .. fencing_token .. " " .. epoch .. " 0"
-end
-
+-- The fast path: the lock is free and no other run wants it.
+-- USES  admission fencing
 if not update_of
   and may_grant_at_once(own_token, lock, line, line .. ":queue", mark or lock, reserved or lock) then
-  return take_at_once()
+  local fencing_token, epoch, now = next_fencing_token(bucket)
+  if own_message then
+    redis.call("HSET", lock, "message", fencing_token .. " " .. own_message)
+  end
+  return grant(lock, "owner_token", own_token, ttl_ms,
+    "task_id", own_task_id, "worker", own_worker, "pid", own_pid, "call", own_call,
+    "since_us", now, "fencing_token", fencing_token, "rouses", fencing_token)
+    or now .. " " .. fencing_token .. " " .. epoch .. " 0"
 end
 
--- USES  entry
+-- The second fast path: the lock was handed to the asking run.
+-- USES  entry take
 local entry = read_entry(lock)
 if is_handed_to(entry, own_token) and not (update_of or reserved)
   and entry.follows == "" and entry.met == "" and may_grant_at_once(own_token, unpack({mark})) then
-  return take_at_once("heir", "", "others", "1")
+  local fencing_token, epoch, now = next_fencing_token(bucket)
+  return take(lock, now, fencing_token, "heir", "", "others", "1")
+    or now .. " " .. fencing_token .. " " .. epoch .. " 0"
 end
 
 -- USES  replication same_call kept limit ttl paused_by seats rousing line own_place hand_over
@@ -213,7 +217,7 @@ else
     leave_line(own_token)
   end
   local now
-  fencing_token, epoch, now = next_fencing_token()
+  fencing_token, epoch, now = next_fencing_token(bucket)
   -- A retry retains the time at which its first attempt took the lock, until its minimum hold is
   -- over. A run whose lock was reserved or handed over starts now.
   local period_us = (period_ms or 0) * 1000

@@ -28,7 +28,7 @@ if dozed then
   return dozed
 end
 
--- USES  state pause line expiry guard serve
+-- USES  state pause line expiry
 local owner_token, heir, others = unpack(redis.call("HMGET", lock, "owner_token", "heir", "others"))
 local state = state_of({owner_token = owner_token, heir = heir})
 if not place then
@@ -36,21 +36,26 @@ if not place then
     rouse_watchers_if_needed(state)
   end
   redis.call("DEL", line .. ":" .. process)
+elseif enqueue_process(process, place, "PX", place_ms) then  -- it may have left the front
+  rouse_watchers_if_needed(state)
+end
+if place and (state == "held" or state == "kept") then
+  if state == "kept" then
+    announce_expiry(lock)
+  elseif (others or "") == "" then
+    redis.call("HSET", lock, "others", 1)
+  end
+  return find_pause() and lock or 1
+end
+
+-- The lock, or a seat, may be free for a run in line.
+-- USES  guard serve
+if not place then
   if state == "guard" then
     guard().settle()  -- these runs may have blocked free seats for the runs behind them
   end
   return 1
-end
-if enqueue_process(process, place, "PX", place_ms) then  -- it may have left the front
-  rouse_watchers_if_needed(state)
-end
-if state == "kept" then
-  announce_expiry(lock)
-elseif state ~= "held" then
-  if is_one_on_its_way == "0" then
-    serve_line(state, heir)
-  end
-elseif (others or "") == "" then
-  redis.call("HSET", lock, "others", 1)
+elseif is_one_on_its_way == "0" then
+  serve_line(state, heir)
 end
 return find_pause() and lock or 1

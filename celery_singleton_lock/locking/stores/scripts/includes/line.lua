@@ -26,10 +26,10 @@
 -- USES  clock limit seats
 -- CONST HANDED_OVER_MS LINE_LIVES_MS SERVED_LIVES_MS MOST_PASSES MOST_PASSES_IN_ALL SWEPT
 
-local QUEUE, SERVED = line .. ":queue", line .. ":served"
+local QUEUE = line .. ":queue"
 
 local function served_so_far()
-  return tonumber(redis.call("GET", SERVED) or 0)
+  return tonumber(redis.call("GET", line .. ":served") or 0)
 end
 
 local function place_of(owner_token)
@@ -121,8 +121,8 @@ local function next_in_line(own_number, own_served, own_limit)
 end
 
 local function count_served()
-  redis.call("INCR", SERVED)
-  redis.call("PEXPIRE", SERVED, SERVED_LIVES_MS)
+  redis.call("INCR", line .. ":served")
+  redis.call("PEXPIRE", line .. ":served", SERVED_LIVES_MS)
 end
 
 -- The owner token and the place at that number. An earlier delivery of the same run has the same

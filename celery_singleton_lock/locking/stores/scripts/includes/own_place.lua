@@ -39,7 +39,7 @@ local function stand_in_line(own_number, own_served)
   local now_us, due_ms, members = now_in_us(), tonumber(due_in_ms), line
   if due_ms > 0 then
     due_ms, members = math.ceil(now_us / 1000) + due_ms, QUEUE
-    redis.call("PEXPIRE", SERVED, SERVED_LIVES_MS)
+    redis.call("PEXPIRE", line .. ":served", SERVED_LIVES_MS)
   end
   local served = served_so_far()
   local place = {
