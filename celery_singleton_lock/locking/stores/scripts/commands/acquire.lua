@@ -56,7 +56,8 @@
 -- The fast path: the lock is free and no other run wants it.
 -- USES  admission fencing
 if not update_of
-  and may_grant_at_once(own_token, lock, line, line .. ":queue", mark or lock, reserved or lock) then
+  and may_grant_at_once(own_token, lock, line, line .. ":queue", mark or lock, reserved or lock)
+then
   local fencing_token, epoch, now = next_fencing_token(bucket)
   if own_message then
     redis.call("HSET", lock, "message", fencing_token .. " " .. own_message)

@@ -20,15 +20,18 @@ local call = redis.call
 if call("PTTL", line) <= OLD_LINE_LIVES_MS then
   return 0
 end
-local pause = find_pause()
 local own_number = tonumber(call("ZSCORE", line, name))
-if not own_number or was_paused ~= (pause and "1" or "0") then
+if not own_number then
   return 0
 end
--- A rouse or a hand-over may have ended the doze while this request was on its way. Both shorten the
--- life of the place to find out whether the process is dead, and a new doze would undo that.
+-- A rouse or a hand-over may have ended the doze while this request was on its way. Both shorten
+-- the life of the place to find out whether the process is dead, and a new doze would undo that.
 local place = line .. ":" .. name
 if not string.find(call("GET", place) or "", '"dozes":', 1, true) then
+  return 0
+end
+local pause = find_pause()
+if was_paused ~= (pause and "1" or "0") then
   return 0
 end
 local since_us, owner_token, fencing_token, rouses = unpack(

@@ -35,7 +35,7 @@ local function keep_for(packed, name)
   local by_task = decoded(packed)
   local run = by_task[name]
   by_task[name] = nil
-  redis.call("PEXPIRE", lock, FOLLOW_UP_MS)  -- first, as it needs no memory: see move_up in line.lua
+  redis.call("PEXPIRE", lock, FOLLOW_UP_MS)  -- first: see move_up in line.lua
   redis.call("HSET", lock,
     "owner_token", "", "heir", "", "task_id", run.task_id, "worker", run.worker, "pid", run.pid,
     "call", run.call, "since_us", string.format("%.0f", now_in_us()), "fencing_token", "0",

@@ -66,7 +66,7 @@ local function fill_seats(...)
   while place do
     local seat = seats().seat_key(place.owner_token)
     if seats().is_seat(seat) then
-      -- Its process has reported the run before it learnt of the seat, or a snapshot has it in line.
+      -- Its process reported the run before it learnt of the seat, or a snapshot has it in line.
       move_up(place)
       if redis.call("HGET", seat, "heir") == place.owner_token
         and redis.call("PTTL", seat) < HANDED_OVER_MS / 2 then

@@ -10,8 +10,8 @@
 --                             queue. It outlives the line, because a run in a busy queue asks late
 -- <line>:<owner token>        string: a place, in JSON. task_id, worker, pid, call: of the run.
 --                             due_ms: when the run asks again, 0 if it is awake. served: what
---                             <line>:served was when the run came. dozes: 1 while its process dozes;
---                             see dozing.lua. Expires when the place lapses
+--                             <line>:served was when the run came. dozes: 1 while its process
+--                             dozes; see dozing.lua. Expires when the place lapses
 -- <line>:<owner token>:wake   list: gets the owner token and the lock key when the lock is handed
 --                             to the run; see also expiry.lua and rousing.lua
 -- <line>:roll-call            string: exists during a roll call; see rousing.lua
@@ -38,8 +38,8 @@ local function place_of(owner_token)
 end
 
 -- Remove the lapsed places among <count> places from <rank> on, and return whether there were any.
--- A place just expires, and a fleet that dies leaves many behind. So each script removes only some of
--- them, and none has to walk a long line.
+-- A place just expires, and a fleet that dies leaves many behind. So each script removes only some
+-- of them, and none has to walk a long line.
 local function sweep(members, rank, count)
   local owners, places, lapsed = redis.call("ZRANGE", members, rank, rank + count - 1), {}, {}
   for i, owner_token in ipairs(owners) do

@@ -1,11 +1,11 @@
 -- The seats of a lock that several runs may have at once.
 --
 -- An owner token says how many runs may have the lock: "3.<hex>" allows three. A run that allows
--- only one has the lock key itself. Each other run has a seat: a hash with the fields and the expiry
--- of a lock. So a seat is held, handed over and kept as a lock is. Scripts call both an "entry".
+-- only one has the lock key itself. Each other run has a seat: a hash with the fields and the
+-- expiry of a lock. So a seat is held, handed over and kept as a lock is. Both are an "entry".
 --
 -- While there are seats, the lock key is their guard: its owner token is "*", and it lives as long
--- as the last seat. That keeps out each script that knows nothing of seats, such as those of an
+-- as the last seat. That shuts out each script that knows nothing of seats, such as those of an
 -- older release. A seat counts only while the guard is there, and <line>:seats names it.
 --
 -- <line>:seat:<owner token>   hash: a seat
@@ -17,7 +17,8 @@
 -- LAZY
 -- USES  clock limit state admission
 
-local by_expiry, by_age, by_limit = line .. ":seats", line .. ":seats:since", line .. ":seats:limits"
+local by_expiry = line .. ":seats"
+local by_age, by_limit = line .. ":seats:since", line .. ":seats:limits"
 local SEAT, SEAT_OF = line .. ":seat:", line .. ":seat-of:"
 
 local function seat_key(owner_token)

@@ -10,5 +10,6 @@ local function shown(key)
     owner_token = owner_token, heir = heir, fencing_token = fencing_token, follows = follows,
   })
   return {kept_for == "reservation" and "reserved" or state, task_id or "", worker or "",
-    pid or "0", since_us or "0", fencing_token or "0", redis.call("PTTL", key)}, heir, others, rouses
+    pid or "0", since_us or "0", fencing_token or "0", redis.call("PTTL", key)},
+    heir, others, rouses
 end
