@@ -32,7 +32,7 @@ from . import (
     waiting,
 )
 from .contenders import BROKER, LOCKS
-from .effort import QUICK, Effort, tell
+from .effort import QUICK, Effort, log
 from .report import Section, markdown, write_into
 
 PACKAGES = (
@@ -58,7 +58,7 @@ def main() -> None:
     (RESULTS / "benchmarks.md").write_text(text, "utf-8")
     tables = [table for section in sections for table in section.tables]
     for path in plots.draw(tables, RESULTS):
-        tell(f"wrote {path}")
+        log(f"wrote {path}")
     if arguments.page:
         write_into(arguments.page, markdown(sections, heading, with_limits=False))
 

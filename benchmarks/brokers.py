@@ -17,7 +17,7 @@ from rabbitmq_server import RabbitmqServer, RabbitmqServerNotFound
 from redis_server import RedisServer
 
 from .contenders import waiters
-from .effort import Effort, tell
+from .effort import Effort, log
 from .report import Figure, Section, Spread, Table, spread
 
 #: Seconds that each run holds the lock.
@@ -46,7 +46,7 @@ def _measure(locks: redis.Redis, effort: Effort) -> Section:
     rows: dict[str, list[Spread | float | None]] = {}
     absent: dict[str, str] = {}
     for name, broker in _brokers(locks, absent):
-        tell(f"brokers: {effort.waiters} and {effort.waiters // 4} runs wait on {name}")
+        log(f"brokers: {effort.waiters} and {effort.waiters // 4} runs wait on {name}")
         alone = _passing(broker)
         with broker.app.tasks["hold"].lock(0.0):
             _send(broker, effort.waiters, 0.0)

@@ -50,10 +50,10 @@ def command_stats(client: redis.Redis) -> dict[str, dict[str, Any]]:
     return {name.removeprefix("cmdstat_"): row for name, row in stats.items()}
 
 
-def commands_of(client: redis.Redis, monitor: Any, play: Callable[[], object]) -> list[str]:
-    """The commands that ``play`` sends, in lower case; not those that scripts call."""
+def commands_of(client: redis.Redis, monitor: Any, action: Callable[[], object]) -> list[str]:
+    """The commands that ``action`` sends, in lower case; not those that scripts call."""
     client.echo("now")
-    play()
+    action()
     client.echo("over")
     heard: list[str] = []
     while monitor.next_command()["command"] != "ECHO now":

@@ -1,4 +1,4 @@
-"""How much a run of the benchmarks does, and how it tells where it is."""
+"""How much a run of the benchmarks does, and how it logs its progress."""
 
 from __future__ import annotations
 
@@ -53,11 +53,11 @@ def in_turn(what: str, contenders: Sequence[T], rounds: int) -> Iterator[T]:
     One round more comes first, to warm up: leave its figures out.
     """
     for number in range(rounds + 1):
-        tell(f"{what}: " + (f"round {number} of {rounds}" if number else "warming up"))
+        log(f"{what}: " + (f"round {number} of {rounds}" if number else "warming up"))
         first = number % len(contenders)
         yield from (*contenders[first:], *contenders[:first])
 
 
-def tell(progress: str) -> None:
+def log(progress: str) -> None:
     """Say on stderr where the run is."""
     print(progress, file=sys.stderr, flush=True)

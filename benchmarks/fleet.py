@@ -24,7 +24,7 @@ from redis_server import RedisServer
 
 from . import simulated
 from .clocks import NO_CPU_CLOCK, cpu_seconds
-from .effort import Effort, tell
+from .effort import Effort, log
 from .ours import app_of
 from .report import Figure, Section, Spread, Table, spread
 from .simulated import LOCK_NAME, TTL, Plan
@@ -76,7 +76,7 @@ def plans(size: int) -> dict[str, Plan]:
         f"{size:,} processes, {size // 5:,} locks": Plan(size, locks=size // 5),
         f"{size:,} processes, one lock with lock_limit=10": Plan(size, limit=10),
         f"{size:,} processes, one lock, 10 runs each": Plan(size, runs=10),
-        f"{size:,} processes, one lock by hand": Plan(size, is_by_hand=True),
+        f"{size:,} processes, one manual lock": Plan(size, is_manual=True),
         f"{size:,} processes, one lock, bodies of 50 ms": Plan(size, body=0.05),
         f"{size // 5:,} processes, one lock": Plan(size // 5),
         f"{size // 2:,} processes, one lock": Plan(size // 2),
@@ -93,7 +93,7 @@ def measure(effort: Effort) -> Section:
     absent: dict[str, str] = {}
     idle: dict[int, list[float]] = {}
     for name, plan in planned:
-        tell(f"fleet: {name}")
+        log(f"fleet: {name}")
         try:
             with ExitStack() as stack:
                 fleet = Fleet(stack, plan)
@@ -101,7 +101,7 @@ def measure(effort: Effort) -> Section:
                 if plan == planned[0][1]:
                     idle = fleet.idle_after_kills(math.ceil(effort.rounds / 3))
         except NotMeasuredError as error:
-            tell(str(error))
+            log(str(error))
             absent[f"kills among {name}" if name in rows else name] = str(error)
     tables = [Table(TITLE, COLUMNS, rows, absent=absent)]
     figures = [
@@ -236,7 +236,7 @@ class Fleet:
         _, owner_token = self._next_taking()
         idle: dict[int, list[float]] = {count: [] for count in IDLE_AT_MOST}
         for turn in range(rounds):
-            tell(f"fleet: kills, round {turn + 1} of {rounds}")
+            log(f"fleet: kills, round {turn + 1} of {rounds}")
             for count, seconds in idle.items():
                 with self._hosts(Plan(count, is_first=True), 1.0):
                     time.sleep(LIVES - 1.0 + turn / rounds)  # at another moment in each round

@@ -11,7 +11,7 @@ import redis
 from redis_server import RedisServer
 
 from .clocks import reads
-from .effort import Effort, tell
+from .effort import Effort, log
 from .ours import app_of, take
 from .report import OURS, Figure, Section, Spread, Table, spread
 
@@ -25,7 +25,7 @@ PAUSE = TTL / 3 / 4
 
 def measure(server: RedisServer, effort: Effort) -> Section:
     """Take the leases, and look at the server for a while."""
-    tell(f"{effort.leases} leases: {TTL / 3 * (THIRDS + 1):g} s")
+    log(f"{effort.leases} leases: {TTL / 3 * (THIRDS + 1):g} s")
     others = set(threading.enumerate())
     app = app_of(server.url(), TTL)
     with server.client() as client, server.client() as heard:

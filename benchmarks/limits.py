@@ -14,7 +14,7 @@ import redis
 from fleet import Fleet
 
 from . import contenders
-from .effort import Effort, in_turn, tell
+from .effort import Effort, in_turn, log
 from .report import OURS, Figure, Section, Table, spread
 
 RUNS, SECONDS = 12, 0.5
@@ -64,7 +64,7 @@ def _at_once(tasks: Any, broker: redis.Redis, effort: Effort) -> Section:
     ways = {
         OURS: tasks.with_limit,
         "three locks, chosen at random": tasks.in_shards,
-        "three locks by hand, retries after about 1 s": tasks.by_hand,
+        "three manual locks, retries after about 1 s": tasks.manual,
     }
     ideal, times, most = RUNS * SECONDS / tasks.AT_ONCE, defaultdict(list), defaultdict(float)
     for name in in_turn("limits", list(ways), effort.rounds):
@@ -85,7 +85,7 @@ def _periods(tasks: Any, broker: redis.Redis, effort: Effort) -> Section:
     """By how much two starts are further apart than the minimum hold."""
     late = {}
     for hold, task in tasks.spaced.items():
-        tell(f"limits: a minimum hold of {hold:g} s")
+        log(f"limits: a minimum hold of {hold:g} s")
         for number in range(effort.rounds + 1):
             task.delay(number, 0.0)
         starts = [_next_body(tasks, broker).began for _ in range(effort.rounds + 1)]
@@ -96,7 +96,7 @@ def _periods(tasks: Any, broker: redis.Redis, effort: Effort) -> Section:
 
 def _debounce(tasks: Any, broker: redis.Redis) -> Section:
     """One steady stream. It ends when the body of its last call has run."""
-    tell("limits: debounce")
+    log("limits: debounce")
     began = time.monotonic()
     for number in range(CALLS):
         time.sleep(max(0.0, began + number * STREAM / (CALLS - 1) - time.monotonic()))

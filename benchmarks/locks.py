@@ -127,8 +127,8 @@ def _each_time_anew(make: Callable[[], Any]) -> Verbs:
 
 
 BARE = "SET NX PX + compare-and-delete"
-BY_HAND = f"{OURS}: lock by hand"
-NEW_NAMES = f"{BY_HAND}, new names"
+MANUAL = f"{OURS}: manual lock"
+NEW_NAMES = f"{MANUAL}, new names"
 REDIS_PY = "redis-py Lock"
 REDIS_PY_NEW_NAMES = f"{REDIS_PY}, new names"
 STORE = f"{OURS}: store"
@@ -144,7 +144,7 @@ PAIRS: Mapping[str, MakeVerbs] = {
     "python-redis-lock": python_redis_lock,
     "tutorials' spin lock": spin,
     STORE: ours.store,
-    BY_HAND: ours.by_hand,
+    MANUAL: ours.manual,
     NEW_NAMES: ours.with_new_names,
 }
 
@@ -154,5 +154,5 @@ LINES: Mapping[str, MakeVerbs] = {
     REDIS_PY: redis_py,
     "python-redis-lock": python_redis_lock,
     "tutorials' spin lock": spin,
-    OURS: ours.by_hand,
+    OURS: ours.manual,
 }

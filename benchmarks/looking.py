@@ -19,7 +19,7 @@ from celery_singleton_lock.locking.stores.base import Claimant, LockRequest, Par
 from redis_server import RedisServer
 
 from .clocks import cpu_seconds, reads
-from .effort import Effort, tell
+from .effort import Effort, log
 from .ours import app_of
 from .report import Spread, Table, spread
 
@@ -34,7 +34,7 @@ def table(effort: Effort) -> Table:
     rows: dict[str, list[Spread | float]] = {}
     columns: list[str] = []
     for shape, count in (("one lock", 1), ("one lock each", effort.fleet)):
-        tell(f"looking: {shape}")
+        log(f"looking: {shape}")
         columns += [f"{shape}: ms of Redis", "round trips", "longest command, ms"]
         slowlog = "--slowlog-log-slower-than", "20", "--slowlog-max-len", "100000"
         with RedisServer(*slowlog) as server, server.client() as client:
@@ -84,7 +84,7 @@ def _looks(app: Any) -> dict[str, Callable[[], object]]:
     try:
         from celery_singleton_lock import prometheus
     except ImportError:
-        tell("looking: no scrape, because prometheus_client is not installed")
+        log("looking: no scrape, because prometheus_client is not installed")
         return looks
     watch = prometheus.watch_locks(app)
     return {**looks, "a scrape of watch_locks": lambda: list(watch.collect())}

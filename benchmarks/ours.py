@@ -47,7 +47,7 @@ def store(url: str) -> Iterator[Verbs]:
 
 
 @contextmanager
-def by_hand(url: str) -> Iterator[Verbs]:
+def manual(url: str) -> Iterator[Verbs]:
     """``lock(app, "inventory", sku)``, made anew each time; the process waits in line."""
     app, held = app_of(url), []
     lock(app, "inventory", "anvil").holder()  # connects

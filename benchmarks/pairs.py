@@ -14,7 +14,7 @@ from redis_server import RedisServer
 
 from .clocks import NO_CPU_CLOCK, command_stats, commands_of, cpu_seconds, seconds
 from .effort import Effort
-from .locks import BARE, BY_HAND, NEW_NAMES, PAIRS, REDIS_PY, REDIS_PY_NEW_NAMES, STORE
+from .locks import BARE, MANUAL, NEW_NAMES, PAIRS, REDIS_PY, REDIS_PY_NEW_NAMES, STORE
 from .report import Figure, Section, Spread, Table, ratios, spread
 from .turns import in_short_turns
 
@@ -35,10 +35,10 @@ class Turn(NamedTuple):
     server: float
 
 
-class ConflictHandler(NamedTuple):
+class Contender(NamedTuple):
     """One way to take and release a lock, and the commands that it sends."""
 
-    play: Callable[[], object]
+    action: Callable[[], object]
     sends: Counter[str]
 
 
@@ -47,20 +47,20 @@ def measure(server: RedisServer, effort: Effort) -> Section:
     with server.client() as client, ExitStack() as stack:
         found, absent = _contenders(stack, client, server.url())
 
-        def play(name: str, times: int) -> Turn:
+        def action(name: str, times: int) -> Turn:
             return _turn(found[name], server, client, times)
 
-        played = in_short_turns("pairs", found, effort.rounds, effort.pairs, play)
+        measured = in_short_turns("pairs", found, effort.rounds, effort.pairs, action)
     return Section(
-        [_wall_table(played, found, absent), _server_table(played, absent)], _figures(played)
+        [_wall_table(measured, found, absent), _server_table(measured, absent)], _figures(measured)
     )
 
 
 def _contenders(
     stack: ExitStack, client: redis.Redis, url: str
-) -> tuple[dict[str, ConflictHandler], dict[str, str]]:
+) -> tuple[dict[str, Contender], dict[str, str]]:
     pinged = stack.enter_context(redis.Redis.from_url(url))
-    plays: dict[str, Callable[[], object]] = {PINGS: partial(both, pinged.ping, pinged.ping)}
+    actions: dict[str, Callable[[], object]] = {PINGS: partial(both, pinged.ping, pinged.ping)}
     absent = {}
     for name, make in PAIRS.items():
         try:
@@ -68,12 +68,12 @@ def _contenders(
         except Exception as error:  # noqa: BLE001  # an old peer may fail in any way
             absent[name] = f"{type(error).__name__}: {error}"
         else:
-            plays[name] = partial(both, acquire, release)
+            actions[name] = partial(both, acquire, release)
     found = {}
-    for name, play in plays.items():
-        play()  # connects, and loads its scripts
+    for name, action in actions.items():
+        action()  # connects, and loads its scripts
         with client.monitor() as monitor:
-            found[name] = ConflictHandler(play, Counter(commands_of(client, monitor, play)))
+            found[name] = Contender(action, Counter(commands_of(client, monitor, action)))
     return found, absent
 
 
@@ -83,11 +83,11 @@ def both(acquire: Callable[[], object], release: Callable[[], object]) -> None:
     release()
 
 
-def _turn(contender: ConflictHandler, server: RedisServer, client: redis.Redis, times: int) -> Turn:
+def _turn(contender: Contender, server: RedisServer, client: redis.Redis, times: int) -> Turn:
     client.config_resetstat()
     pids = [] if NO_CPU_CLOCK else [server.process.pid]
     began = cpu_seconds(pids)
-    wall = seconds(contender.play, times)
+    wall = seconds(contender.action, times)
     cpu = cpu_seconds(pids) - began
     stats = command_stats(client)
     # What a script calls counts under the same names: the mean of a command stands for both.
@@ -98,23 +98,23 @@ def _turn(contender: ConflictHandler, server: RedisServer, client: redis.Redis, 
 
 
 def _wall_table(
-    played: Mapping[str, list[Turn]],
-    found: Mapping[str, ConflictHandler],
+    measured: Mapping[str, list[Turn]],
+    found: Mapping[str, Contender],
     absent: Mapping[str, str],
 ) -> Table:
-    pings = [turn.wall for turn in played[PINGS]]
+    pings = [turn.wall for turn in measured[PINGS]]
     rows: dict[str, list[Spread | float | None]] = {}
-    for name, turns in played.items():
+    for name, turns in measured.items():
         wall = [turn.wall for turn in turns]
         rows[name] = [ratios(wall, pings), spread(wall), float(found[name].sends.total())]
     columns = ("x two PINGs", "µs", "round trips")
     return Table("A lock taken and released in one process", columns, rows, absent=absent)
 
 
-def _server_table(played: Mapping[str, list[Turn]], absent: Mapping[str, str]) -> Table:
-    bare = [turn.commands for turn in played[BARE]]
+def _server_table(measured: Mapping[str, list[Turn]], absent: Mapping[str, str]) -> Table:
+    bare = [turn.commands for turn in measured[BARE]]
     rows: dict[str, list[Spread | float | None]] = {}
-    for name, turns in played.items():
+    for name, turns in measured.items():
         commands = [turn.commands for turn in turns]
         process = None if NO_CPU_CLOCK else spread(turn.server for turn in turns)
         rows[name] = [ratios(commands, bare), spread(commands), process]
@@ -126,17 +126,17 @@ def _server_table(played: Mapping[str, list[Turn]], absent: Mapping[str, str]) -
     return Table("The server's part of a lock taken and released", columns, rows, absent=absent)
 
 
-def _figures(played: Mapping[str, list[Turn]]) -> list[Figure]:
+def _figures(measured: Mapping[str, list[Turn]]) -> list[Figure]:
     def of(name: str, what: str) -> list[float]:
-        return [float(getattr(turn, what)) for turn in played[name]]
+        return [float(getattr(turn, what)) for turn in measured[name]]
 
     pings, bare, ours = of(PINGS, "wall"), of(BARE, "commands"), of(STORE, "commands")
-    by_hand = ratios(of(BY_HAND, "wall"), of(REDIS_PY, "wall"))
+    manual = ratios(of(MANUAL, "wall"), of(REDIS_PY, "wall"))
     new_names = ratios(of(NEW_NAMES, "wall"), of(REDIS_PY_NEW_NAMES, "wall"))
     return [
         Figure("store pair x two PINGs", ratios(of(STORE, "wall"), pings), 1.1),
-        Figure("lock by hand, pair x redis-py's Lock", by_hand, 1.0),
-        Figure("lock by hand with a new name each time, pair x redis-py's Lock", new_names, 1.1),
+        Figure("manual lock, pair x redis-py's Lock", manual, 1.0),
+        Figure("manual lock with a new name each time, pair x redis-py's Lock", new_names, 1.1),
         Figure(
             "server, commands of a pair, x SET NX PX + compare-and-delete", ratios(ours, bare), 4
         ),

@@ -34,25 +34,25 @@ def measure(servers: Servers, effort: Effort) -> Section:
     for contender in found.values():
         _publish(contender)
 
-    def play(name: str, times: int) -> Turn:
+    def action(name: str, times: int) -> Turn:
         return _turn(found[name], servers.locks, times)
 
-    played = in_short_turns("publishing", found, effort.rounds, effort.duplicates, play)
+    measured = in_short_turns("publishing", found, effort.rounds, effort.duplicates, action)
     if (length := servers.broker.llen(NOWHERE)) != len(found):
         raise RuntimeError(f"a duplicate was published; {length} messages are in the queue")
-    ours = [turn.wall for turn in played["ours"]]
-    rivals = [turn.wall for turn in played.get("celery_singleton", played["ours"])]
+    ours = [turn.wall for turn in measured["ours"]]
+    rivals = [turn.wall for turn in measured.get("celery_singleton", measured["ours"])]
     rows = {
         contenders.NAMES[name]: [
             ratios([turn.wall for turn in turns], rivals),
             spread(turn.wall for turn in turns),
             spread(turn.round_trips for turn in turns),
         ]
-        for name, turns in played.items()
+        for name, turns in measured.items()
     }
     columns = ("x celery-singleton", "µs", "round trips")
     figures = []
-    if "celery_singleton" in played:
+    if "celery_singleton" in measured:
         figures = [Figure("duplicate at publish x celery-singleton's", ratios(ours, rivals), 0.8)]
     return Section(
         [Table("A duplicate that is dropped when it is published", columns, rows, absent=absent)],

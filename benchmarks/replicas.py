@@ -26,18 +26,18 @@ def measure(effort: Effort) -> Section:
         client = stack.enter_context(primary.client())
         stack.enter_context(RedisServer("--replicaof", "127.0.0.1", str(primary.port)))
         assert client.wait(1, 10_000) == 1, "the replica is not there"
-        plays = {PINGS: partial(both, client.ping, client.ping)}
+        actions = {PINGS: partial(both, client.ping, client.ping)}
         for name, options in WAYS.items():
             verbs = stack.enter_context(ours.store(primary.url() + options))
-            plays[name] = partial(both, *verbs)
-        times = _times(plays, effort)
+            actions[name] = partial(both, *verbs)
+        times = _times(actions, effort)
     rows = {name: [ratios(each, times[PINGS]), spread(each)] for name, each in times.items()}
     title = "A lock taken and released, with a replica"
     return Section([Table(title, ("x two PINGs", "µs"), rows)], [])
 
 
-def _times(plays: Mapping[str, Callable[[], object]], effort: Effort) -> dict[str, list[float]]:
+def _times(actions: Mapping[str, Callable[[], object]], effort: Effort) -> dict[str, list[float]]:
     times = defaultdict(list)
-    for name in in_turn("replicas", list(plays), effort.rounds):
-        times[name].append(seconds(plays[name], effort.pairs) / effort.pairs * 1e6)
-    return {name: times[name][1:] for name in plays}
+    for name in in_turn("replicas", list(actions), effort.rounds):
+        times[name].append(seconds(actions[name], effort.pairs) / effort.pairs * 1e6)
+    return {name: times[name][1:] for name in actions}

@@ -17,7 +17,7 @@ from fleet import Fleet, FleetError
 from . import contenders
 from .clocks import NO_CPU_CLOCK, cpu_seconds, reads
 from .contenders import DONE
-from .effort import Effort, tell
+from .effort import Effort, log
 from .report import Figure, Section, Spread, Table, ratios, spread
 from .turns import in_short_turns
 
@@ -69,19 +69,21 @@ def measure(servers: Servers, effort: Effort) -> Section:
     found, absent = contenders.load_all(contenders.NAMES)
     with running(found, absent, servers.broker) as workers:
 
-        def play(name: str, times: int) -> Turn:
+        def action(name: str, times: int) -> Turn:
             return _turn(workers[name].contender, workers[name].pids, servers, times)
 
-        played = in_short_turns("runs", workers, effort.rounds, effort.runs, play)
-        publish = {name: _publish_trips(workers[name].contender, servers.locks) for name in played}
+        measured = in_short_turns("runs", workers, effort.rounds, effort.runs, action)
+        publish = {
+            name: _publish_trips(workers[name].contender, servers.locks) for name in measured
+        }
         skip = _skip_trips(workers["ours"].contender, servers)
-    tables = [_trips_table(played, publish, absent)]
-    figures = _trip_figures(played, publish, skip)
+    tables = [_trips_table(measured, publish, absent)]
+    figures = _trip_figures(measured, publish, skip)
     if NO_CPU_CLOCK:
-        tell(NO_CPU_CLOCK)
+        log(NO_CPU_CLOCK)
     else:
-        tables.insert(0, _cpu_table(played, absent))
-        figures = _cpu_figures(played) + figures
+        tables.insert(0, _cpu_table(measured, absent))
+        figures = _cpu_figures(measured) + figures
     return Section(tables, figures)
 
 
@@ -93,7 +95,7 @@ def running(
     workers = {}
     with ExitStack() as stack:
         for name, contender in found.items():
-            tell(f"starting the worker of {contenders.NAMES[name]}")
+            log(f"starting the worker of {contenders.NAMES[name]}")
             fleet = stack.enter_context(Fleet(contender.app, name))
             fleet.start_worker("worker", 1, contender.app.conf.task_default_queue)
             try:
@@ -109,7 +111,7 @@ def running(
 
 def _check_run(contender: Any, broker: redis.Redis) -> None:
     """A task that fails is fast, and must not look so."""
-    follow = contender.app.tasks["tell"].si()  # only after a success
+    follow = contender.app.tasks["report"].si()  # only after a success
     contender.noop.apply_async((0, SKU), link=follow)
     if not broker.blpop([DONE], timeout=SUCCEEDED_WITHIN):
         raise NoSuccessError(f"Its task has not succeeded within {SUCCEEDED_WITHIN:g} s.")
@@ -135,7 +137,7 @@ def _turn(contender: Any, pids: Sequence[int], servers: Servers, runs: int) -> T
 
 
 def _wait_until_done(contender: Any, broker: redis.Redis) -> None:
-    contender.app.tasks["tell"].delay()
+    contender.app.tasks["report"].delay()
     if not broker.blpop([DONE], timeout=LONGEST):
         raise RuntimeError(f"{contender.app.main}: not done in {LONGEST:g} s")
     time.sleep(SETTLED)
@@ -163,10 +165,10 @@ def _cpu(turns: Sequence[Turn]) -> list[float]:
     return [turn.cpu * 1e6 for turn in turns]
 
 
-def _cpu_table(played: Mapping[str, Sequence[Turn]], absent: Mapping[str, str]) -> Table:
-    plain, hooks = _cpu(played["plain"]), _cpu(played["hooks"])
+def _cpu_table(measured: Mapping[str, Sequence[Turn]], absent: Mapping[str, str]) -> Table:
+    plain, hooks = _cpu(measured["plain"]), _cpu(measured["hooks"])
     rows: dict[str, list[Spread | float | None]] = {}
-    for name, turns in played.items():
+    for name, turns in measured.items():
         cpu = _cpu(turns)
         above = spread(each - least for each, least in zip(cpu, plain, strict=True))
         caller = spread(turn.publish_cpu * 1e6 for turn in turns)
@@ -183,11 +185,11 @@ def _cpu_table(played: Mapping[str, Sequence[Turn]], absent: Mapping[str, str]) 
 
 
 def _trips_table(
-    played: Mapping[str, Sequence[Turn]], publish: Mapping[str, float], absent: Mapping[str, str]
+    measured: Mapping[str, Sequence[Turn]], publish: Mapping[str, float], absent: Mapping[str, str]
 ) -> Table:
     rows: dict[str, list[Spread | float | None]] = {
         contenders.NAMES[name]: [_run_trips(turns, publish[name]), publish[name]]
-        for name, turns in played.items()
+        for name, turns in measured.items()
     }
     return Table("Round trips to the lock server", ("a run", "a publish"), rows, absent=absent)
 
@@ -196,11 +198,11 @@ def _run_trips(turns: Sequence[Turn], publish: float) -> Spread:
     return spread(turn.round_trips - publish for turn in turns)
 
 
-def _cpu_figures(played: Mapping[str, Sequence[Turn]]) -> list[Figure]:
+def _cpu_figures(measured: Mapping[str, Sequence[Turn]]) -> list[Figure]:
     return [
         Figure(
             f"CPU of a prefork worker per no-op run, x {contenders.NAMES[name]}",
-            ratios(_cpu(played["ours"]), _cpu(played[name])),
+            ratios(_cpu(measured["ours"]), _cpu(measured[name])),
             must,
         )
         for name, must in (("hooks", 1.08), ("redis_py_lock", 1.1))
@@ -208,10 +210,10 @@ def _cpu_figures(played: Mapping[str, Sequence[Turn]]) -> list[Figure]:
 
 
 def _trip_figures(
-    played: Mapping[str, Sequence[Turn]], publish: Mapping[str, float], skip: float
+    measured: Mapping[str, Sequence[Turn]], publish: Mapping[str, float], skip: float
 ) -> list[Figure]:
     return [
-        Figure("round trips of a run", _run_trips(played["ours"], publish["ours"]), 2),
+        Figure("round trips of a run", _run_trips(measured["ours"], publish["ours"]), 2),
         Figure("round trips of a publish", publish["ours"], 0),
         Figure("round trips of a skipped duplicate", skip, 1),
     ]

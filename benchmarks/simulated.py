@@ -46,9 +46,9 @@ class Plan(NamedTuple):
     Attributes:
         processes: How many wait.
         locks: Over how many locks they are spread. Each process waits for one.
-        runs: How many runs each process holds back.
+        runs: How many runs each process has parked.
         limit: The ``lock_limit``.
-        is_by_hand: Whether they wait in ``lock(...).acquire()``, and are no workers.
+        is_manual: Whether they wait in ``lock(...).acquire()``, and are no workers.
         body: Seconds for which a run holds the lock. With ``None``, the benchmark releases it.
         is_first: Whether their runs came before all others.
     """
@@ -57,7 +57,7 @@ class Plan(NamedTuple):
     locks: int = 1
     runs: int = 1
     limit: int = 1
-    is_by_hand: bool = False
+    is_manual: bool = False
     body: float | None = None
     is_first: bool = False
 
@@ -158,8 +158,8 @@ class _Worker:
         threading.Thread(target=self._execute, args=(run,), daemon=True).start()
 
     def _receive(self) -> None:
-        is_held_back = self._parking.try_park(_Run(self._key, self._host.plan))
-        assert is_held_back
+        is_parked = self._parking.try_park(_Run(self._key, self._host.plan))
+        assert is_parked
 
     def _execute(self, run: _Run) -> None:
         plan, takings, store = self._host.plan, self._host.takings, AppLocks.of(self.app).store
@@ -176,9 +176,9 @@ class _Worker:
 
 def _connected(host: _Host, url: str, number: int) -> Callable[[], object]:
     """Connect one simulated process. Returns the function that has it join its line."""
-    app = app_of(url, TTL) if host.plan.is_by_hand else host.app
+    app = app_of(url, TTL) if host.plan.is_manual else host.app
     wanted = lock(app, LOCK_NAME, number % host.plan.locks, lock_limit=host.plan.limit)
-    if host.plan.is_by_hand:
+    if host.plan.is_manual:
         wanted.holder()
         return threading.Thread(target=partial(wanted.acquire, 3600), daemon=True).start
     shared = AppLocks.of(app)

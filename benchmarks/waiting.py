@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 from redis_server import RedisServer
 
-from .effort import Effort, in_turn, tell
+from .effort import Effort, in_turn, log
 from .locks import LINES
 from .report import OURS, Figure, Section, Spread, Table, spread
 
@@ -165,7 +165,7 @@ def measure(effort: Effort) -> Section:
     """All contenders side by side."""
     absent = _absent()
     names = [name for name in LINES if name not in absent]
-    tell(f"starting {effort.processes} processes")
+    log(f"starting {effort.processes} processes")
     handoff = Handoff(effort.processes, HOLD)
     rounds = defaultdict(list)
     try:
@@ -173,10 +173,10 @@ def measure(effort: Effort) -> Section:
             rounds[name].append(handoff.round(name))
     finally:
         handoff.close()
-    played = {name: rounds[name][1:] for name in names}
+    measured = {name: rounds[name][1:] for name in names}
     what = f"{effort.processes} processes wait, {HOLD * 1000:g} ms each"
     columns = ("x ideal", "overtakes, at most", "round trips a hand-over", "commands a hand-over")
-    rows = {name: _row(each) for name, each in played.items()}
+    rows = {name: _row(each) for name, each in measured.items()}
     times_ideal, overtaken, round_trips, _ = rows[OURS]
     figures = [
         Figure(f"{what}: x ideal", times_ideal, 1.15),

@@ -11,9 +11,9 @@ from collections.abc import Iterable
 from importlib import import_module
 from typing import Any
 
-#: The environment variables that tell where the servers are.
+#: The environment variables that say where the servers are.
 BROKER, LOCKS = "BENCHMARKS_BROKER_URL", "BENCHMARKS_LOCKS_URL"
-#: A list on the broker: what the task ``tell`` pushes to.
+#: A list on the broker: what the task ``report`` pushes to.
 DONE = "done"
 #: Frees a key that is still ours.
 COMPARE_AND_DELETE = """

@@ -20,15 +20,15 @@ def new_app(module: str) -> Celery:
     app.conf.task_default_queue = module
     app.conf.task_ignore_result = True
     app.conf.singleton_store_url = LOCKS_URL
-    app.task(base=Task, shared=False, name="tell")(_tell())
+    app.task(base=Task, shared=False, name="report")(_report())
     return app
 
 
-def _tell() -> Any:
+def _report() -> Any:
     client = redis.Redis.from_url(BROKER_URL)  # to connect each time would count as CPU of the runs
 
-    def tell() -> None:
+    def report() -> None:
         """Say that all that was published before is over: a worker here has one slot."""
         client.lpush(DONE, 1)
 
-    return tell
+    return report

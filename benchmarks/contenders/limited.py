@@ -40,10 +40,10 @@ debounced = locked(
 
 
 @app.task(bind=True, shared=False, max_retries=None)
-def by_hand(self: Any, number: int, seconds: float, shard: int) -> None:
+def manual(self: Any, number: int, seconds: float, shard: int) -> None:
     """Take any of three locks, or try again in about a second."""
     for each in range(AT_ONCE):
-        if lease := lock(app, "by_hand", each).acquire():
+        if lease := lock(app, "manual", each).acquire():
             work(number, seconds, shard)
             lease.release()
             return

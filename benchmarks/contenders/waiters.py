@@ -15,7 +15,7 @@ from celery_singleton_lock import SingletonTask
 
 from . import LOCKS
 
-#: The environment variable that tells a worker which broker it has, and which arguments its queue.
+#: The environment variable that says a worker which broker it has, and which arguments its queue.
 QUEUE = "BENCHMARKS_QUEUE"
 #: A list beside the locks: when each body began and ended, by ``time.monotonic()``.
 HELD = "held"
@@ -39,15 +39,15 @@ def hold(seconds: float) -> None:
     """Hold the lock for a moment."""
     began = time.monotonic()
     time.sleep(seconds)
-    _tell(HELD, [began, time.monotonic()])
+    _report(HELD, [began, time.monotonic()])
 
 
 def pass_by() -> None:
     """Need no lock."""
-    _tell(PASSED, time.monotonic())
+    _report(PASSED, time.monotonic())
 
 
-def _tell(where: str, what: Any) -> None:
+def _report(where: str, what: Any) -> None:
     with redis.Redis.from_url(os.environ[LOCKS]) as client:
         client.rpush(where, json.dumps(what))
 

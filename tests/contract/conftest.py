@@ -86,7 +86,7 @@ def limited_servers(tmp_path_factory) -> Iterator[Servers]:
 
 @pytest.fixture(scope="session")
 def tls_servers(redis_server, tmp_path_factory) -> Iterator[Servers]:
-    """The same behind TLS, with a certificate that nobody knows but who is told."""
+    """The same behind TLS, with a certificate that only the given CA file vouches for."""
     authority, tls = trustme.CA(), ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     authority.issue_cert("127.0.0.1").configure_cert(tls)
     known = tmp_path_factory.mktemp("tls") / "ca.pem"

@@ -94,21 +94,21 @@ def test_what_is_kept_for_one_from_before_the_clock_stepped_back_is_a_later_ones
 def test_a_clock_that_steps_back_does_not_lengthen_what_a_lock_is_kept_for_in_memory():
     clock = FakeClock()
     store = MemoryStore(clock=clock)
-    for name, give_back in _ways_to_keep(store):
+    for name, release in _ways_to_keep(store):
         store.acquire(LockRequest(KEY + name, "a", LONG, ME))
         clock.advance(-3600)
-        give_back(KEY + name)
+        release(KEY + name)
         clock.advance(5.1)
         assert store.holder(KEY + name) is None, name
 
 
 def test_a_clock_that_steps_back_does_not_lengthen_it_in_redis(redis_server):
     client, store = redis_server.client(), store_from_url(redis_server.url(), "the test")
-    for name, give_back in _ways_to_keep(store):
+    for name, release in _ways_to_keep(store):
         store.acquire(LockRequest(KEY + name, "a", LONG, ME))
         in_an_hour = round((time.time() + 3600) * 1_000_000)
         client.hset(KEY + name, "since_us", in_an_hour)  # a server's clock is not to be moved
-        give_back(KEY + name)
+        release(KEY + name)
         assert 0 < client.pttl(KEY + name) <= 5000, name
         client.delete(KEY + name)
     store.close()

@@ -99,11 +99,11 @@ def test_a_release_whose_answer_was_lost_is_no_loss(store, proxy, monkeypatch):
     proxy.lose_replies(once=True)
 
     assert store.release(KEY, "a"), "the first question was carried out"
-    assert not store.release(KEY, "a"), "asked once, it tells the truth"
+    assert not store.release(KEY, "a"), "asked once, it answers truly"
 
 
 def break_once(monkeypatch, error):
-    """The next answer is read, and the connection tells this error in its place."""
+    """The next answer is read, and the connection raises this error in its place."""
 
     def broken(connection, questions):
         monkeypatch.setattr(connections, "exchange", wire.exchange)

@@ -182,7 +182,7 @@ def the_watchers_give_up(line, doze):
     return SOON - BEAT
 
 
-def the_watchers_by_hand_give_up(line, doze):
+def the_manual_watchers_give_up(line, doze):
     line.store.renew(KEY, line.token("a"), 1.5)
     tokens = [line.token(f"h{n}") for n in range(WATCHERS)]
     line.wait(" ".join(tokens))
@@ -242,7 +242,7 @@ WAYS = [
     released_by_an_operator,
     its_holder_dies,
     the_watchers_give_up,
-    the_watchers_by_hand_give_up,
+    the_manual_watchers_give_up,
     a_minimum_hold_ends,
     a_retry_is_revoked,
     a_retry_takes_it_and_dies,
@@ -478,7 +478,7 @@ def test_a_process_returns_to_a_line_that_the_earlier_release_has_let_expire(sto
     assert line.seconds_until_served() <= LONGEST_DOZE - OLD_LINE_LIVES
 
 
-def test_a_lock_by_hand_dozes_although_memory_is_full(store, private_server, long_lines):
+def test_a_manual_lock_dozes_although_memory_is_full(store, private_server, long_lines):
     Room(store).enter("a")
     Room(store).wait("b")
     private_server.client().config_set("maxmemory", 1)

@@ -60,7 +60,7 @@ def own_store(private_server):
 
 @pytest.fixture
 def dozing(monkeypatch):
-    """Makes a mailbox that dozes behind the run "a". No timer calls it, but it thinks one does."""
+    """Makes a reporter that dozes behind the run "a". No timer calls it, but it thinks one does."""
     monkeypatch.setattr(mailbox, "PLACE_LIVES", math.inf)
     monkeypatch.setattr(mailbox, "DEAF_FOR", DEADLINE)
     made = []
@@ -220,7 +220,7 @@ def test_a_redis_without_room_for_a_connection_is_named(own_store, client):
         own_store.holder(KEY)
 
 
-# --- a lock by hand ---
+# --- a manual lock ---
 
 
 @pytest.fixture
@@ -235,7 +235,7 @@ def is_dozing(client):
 
 
 @pytest.mark.parametrize("is_cut_off", [False, True], ids=["connected", "cut off once"])
-def test_a_lock_by_hand_dozes_and_is_woken_by_the_release(app, client, is_cut_off):
+def test_a_manual_lock_dozes_and_is_woken_by_the_release(app, client, is_cut_off):
     with ThreadPoolExecutor() as pool:
         with lock(app, "stock"):
             waiting = pool.submit(lock(app, "stock").acquire, 2 * DEADLINE)
@@ -247,7 +247,7 @@ def test_a_lock_by_hand_dozes_and_is_woken_by_the_release(app, client, is_cut_of
         assert waiting.result(DEADLINE).release()
 
 
-def test_a_lock_by_hand_dozes_no_longer_than_it_may_wait(app, private_server):
+def test_a_manual_lock_dozes_no_longer_than_it_may_wait(app, private_server):
     with lock(app, "stock"), ThreadPoolExecutor() as pool, wiretap(private_server) as tap:
         assert pool.submit(lock(app, "stock").acquire, 2.5).result(DEADLINE) is None
         assert tap.client.keys("*:line:*") == []

@@ -40,7 +40,7 @@ LONGEST = 15.0
 
 
 class Users:
-    """Processes that take and give back locks at full speed while a ``with`` block runs.
+    """Processes that take and release locks at full speed while a ``with`` block runs.
 
     ``confirmed_within``: the seconds that a replica has for that.
     """
@@ -118,7 +118,7 @@ def pause(uses, harm, keys=lock_users.KEYS):
 
 
 def report(name, uses, errors, pauses):
-    """For the long forms: what docs/operations/choose-a-redis.md tells."""
+    """For the long forms: what docs/operations/choose-a-redis.md says."""
     handed_over = sum(each.was_handed_over for each in uses)
     print(
         f"{name}: {len(pauses)} failovers, {len(uses)} leases, {handed_over} of them waited for, "

@@ -52,7 +52,7 @@ SHOW = commands(
 )
 
 
-class Played(NamedTuple):
+class Observed(NamedTuple):
     """What fifty processes did, and what the server heard of them."""
 
     turns: list[queuer.Turn]
@@ -71,7 +71,7 @@ def times(called, count):
 
 
 @pytest.fixture(scope="module")
-def played():
+def observed():
     """Fifty processes that came while the lock was held, and then had it for 10 ms each."""
     with redis_or_skip() as server, closing(store_from_url(server.url(), "the test")) as store:
         store.check("singleton:{7}:1:check:1")  # brings the scripts there
@@ -91,35 +91,35 @@ def played():
             turns = queuer.turns(processes)
             called = calls(tap.client) - before
     round_trips = Counter(command.words[0].lower() for command in tap.commands)
-    return Played(turns, round_trips, called)
+    return Observed(turns, round_trips, called)
 
 
-def test_nobody_is_overtaken(played):
-    numbers = [turn.number for turn in played.turns]
+def test_nobody_is_overtaken(observed):
+    numbers = [turn.number for turn in observed.turns]
 
     assert len(set(numbers)) == PROCESSES
     assert numbers == sorted(numbers)
 
 
-def test_one_at_a_time_has_the_lock_and_fencing_tokens_grow_in_the_order_of_the_line(played):
-    assert [pair for pair in pairwise(played.turns) if pair[1].began < pair[0].ended] == []
-    tokens = [turn.fencing_token for turn in played.turns]
+def test_one_at_a_time_has_the_lock_and_fencing_tokens_grow_in_the_order_of_the_line(observed):
+    assert [pair for pair in pairwise(observed.turns) if pair[1].began < pair[0].ended] == []
+    tokens = [turn.fencing_token for turn in observed.turns]
     assert tokens == sorted(set(tokens))
 
 
-def test_a_hand_off_costs_four_round_trips(played):
+def test_a_hand_off_costs_four_round_trips(observed):
     # Given how often somebody had to wait for longer than a place lives without a sign
-    shows = sum(turn.waits - 1 for turn in played.turns)
+    shows = sum(turn.waits - 1 for turn in observed.turns)
 
     # To join the line, to sleep, to take the lock and to give it back; and the first holder's
     asked = {"evalsha": 3 * PROCESSES + shows + 1, "blpop": PROCESSES + shows}
-    assert played.round_trips == asked
+    assert observed.round_trips == asked
 
 
-def test_a_hand_off_costs_forty_commands_inside_the_server(played):
-    shows = sum(turn.waits - 1 for turn in played.turns)
+def test_a_hand_off_costs_forty_commands_inside_the_server(observed):
+    shows = sum(turn.waits - 1 for turn in observed.turns)
     hand_off = JOIN + SLEEP + TAKE + RELEASE + ROUSE
 
     expected = times(hand_off, PROCESSES) + NOTE + RELEASE_FOR_GOOD + times(SLEEP + SHOW, shows)
-    assert played.commands == expected - NONE_TO_ROUSE
+    assert observed.commands == expected - NONE_TO_ROUSE
     assert hand_off.total() == 40

@@ -41,13 +41,13 @@ def run(shop, *words):
     )
 
 
-def test_the_suite_plays_on_it_as_its_docs_say(shop):
-    played = run(
+def test_the_suite_runs_on_it_as_its_docs_say(shop):
+    observed = run(
         shop, "-m", "pytest", "-q", "-p", "no:cacheprovider", "-k", "free_lock or data or bounded"
     )
 
-    assert played.returncode == 0, played.stdout
-    assert " passed" in played.stdout
+    assert observed.returncode == 0, observed.stdout
+    assert " passed" in observed.stdout
 
 
 def test_a_store_that_breaks_a_promise_fails_the_suite(shop):
@@ -56,10 +56,10 @@ def test_a_store_that_breaks_a_promise_fails_the_suite(shop):
         module.read_text() + "    def release(self, key, *_, **__):\n        return True\n"
     )
 
-    played = run(shop, "-m", "pytest", "-q", "-p", "no:cacheprovider", "-k", "released_lock")
+    observed = run(shop, "-m", "pytest", "-q", "-p", "no:cacheprovider", "-k", "released_lock")
 
-    assert played.returncode == 1
-    assert "assert store.holder(KEY) is None" in played.stdout
+    assert observed.returncode == 1
+    assert "assert store.holder(KEY) is None" in observed.stdout
 
 
 def test_the_settings_name_it(shop):

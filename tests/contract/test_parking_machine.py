@@ -37,7 +37,7 @@ end
 
 
 class ServersClock:
-    """Callable as a clock; the time of a Redis server passes when it is told to."""
+    """Callable as a clock; the time of a Redis server passes only in the test."""
 
     def __init__(self, client):
         self._pass_time = client.register_script(PASS_TIME)

@@ -43,7 +43,7 @@ def restore(room, owner, taken):
 
 
 @pytest.mark.parametrize(("newcomer", "holders"), [("", "b"), ("2.c", "ac")])
-def test_a_whole_lock_is_put_back_over_seats_unless_one_was_taken_since(
+def test_a_whole_lock_is_restored_over_seats_unless_one_was_taken_since(
     room, client, private_server, newcomer, holders
 ):
     room.enter("2.a")
@@ -73,7 +73,7 @@ def test_a_run_keeps_its_seat_although_a_snapshot_has_it_in_line(room, client, p
     assert room.store.renew(KEY, "3.d", LONG)
 
 
-def test_seats_that_were_put_back_and_have_ended_are_in_no_later_runs_way(
+def test_seats_that_were_restored_and_have_ended_are_in_no_later_runs_way(
     room, client, private_server
 ):
     earlier = {owner: room.ask(owner) for owner in ("2.a", "2.b")}
@@ -206,7 +206,7 @@ def test_a_limit_of_one_costs_about_as_many_commands_as_in_the_earlier_release(
 ):
     before, now = commands_by_step(old_room, client), commands_by_step(room, client)
 
-    # One command for each question tells whether the lock is paused. The others look for dozing
+    # One command for each request checks whether the lock is paused. The others look for dozing
     # watchers.
     assert {name: now[name] - before[name] for name in STEPS if now[name] > before[name]} == {
         "refusal": 1,

@@ -98,7 +98,7 @@ def test_fencing_tokens_grow_over_the_loss_of_all_data(store, client):
     assert store.acquire(LockRequest(KEY, "b", 60.0, ME)).holder.fencing_token > before
 
 
-def test_a_lock_is_put_back_into_a_server_that_came_back_with_an_old_snapshot(store, client):
+def test_a_lock_is_restored_into_a_server_that_came_back_with_an_old_snapshot(store, client):
     store.check(KEY)
     snapshot = client.hgetall("singleton:{7}:fencing")
     _, holder, epoch, *_ = store.acquire(LockRequest(KEY, "a", 60.0, ME))
@@ -110,7 +110,7 @@ def test_a_lock_is_put_back_into_a_server_that_came_back_with_an_old_snapshot(st
 
 
 @pytest.mark.usefixtures("long_lines")
-def test_a_lock_that_was_put_back_goes_to_those_whom_the_snapshot_has_in_line(store, client):
+def test_a_lock_that_was_restored_goes_to_those_whom_the_snapshot_has_in_line(store, client):
     store.check(KEY)
     snapshot = client.hgetall("singleton:{7}:fencing")
     _, holder, epoch, *_ = store.acquire(LockRequest(KEY, "a", 60.0, ME))
@@ -124,7 +124,7 @@ def test_a_lock_that_was_put_back_goes_to_those_whom_the_snapshot_has_in_line(st
     assert store.holder(KEY).task_id == "b"
 
 
-def test_a_lock_that_somebody_wrote_over_is_not_put_back(store, client):
+def test_a_lock_that_somebody_wrote_over_is_not_restored(store, client):
     _, holder, epoch, *_ = store.acquire(LockRequest(KEY, "a", 60.0, ME))
     client.flushdb()
     client.set(KEY, "somebody else's data")
@@ -133,7 +133,7 @@ def test_a_lock_that_somebody_wrote_over_is_not_put_back(store, client):
     assert client.get(KEY) == "somebody else's data"
 
 
-def test_a_lock_that_an_operator_deleted_is_not_put_back(store, client):
+def test_a_lock_that_an_operator_deleted_is_not_restored(store, client):
     _, holder, epoch, *_ = store.acquire(LockRequest(KEY, "a", 60.0, ME))
     client.delete(KEY)
 
@@ -279,7 +279,7 @@ ASKED = {
 
 @pytest.fixture
 def call_for(monkeypatch):
-    """Tells which call a question makes of a store. Nothing is sent."""
+    """Returns the script call that a store makes for a request. Nothing is sent."""
     calls = []
 
     def note(route, call):
@@ -481,7 +481,7 @@ def test_a_cluster_node_is_refused_by_name(has_all_slots, protocol):
         store.close()
 
 
-def test_a_publisher_that_meets_a_cluster_node_is_told_what_it_is():
+def test_a_publisher_that_finds_a_cluster_node_learns_what_it_is():
     # It checks nothing first. Without slots, every key belongs to somebody else.
     with redis_or_skip("--cluster-enabled", "yes") as node:
         store = store_from_url(node.url(), "the test")
@@ -510,14 +510,14 @@ def test_a_value_that_the_client_cannot_send_is_no_outage(store):
 
 def test_an_error_says_whether_the_store_was_asked(redis_server, store, nowhere):
     absent = store_from_url(f"redis://{nowhere}/0", "the test")
-    with pytest.raises(StoreError, match=r"refused$") as told:
+    with pytest.raises(StoreError, match=r"refused$") as caught:
         absent.holder(KEY)
-    assert told.value.is_unsent
+    assert caught.value.is_unsent
 
     redis_server.client().set("text", "x")
-    with pytest.raises(StoreError) as told:
+    with pytest.raises(StoreError) as caught:
         store.holder("text")
-    assert not told.value.is_unsent
+    assert not caught.value.is_unsent
 
 
 def test_a_waiting_run_is_not_cut_off_by_the_time_limit_of_its_commands(redis_server):

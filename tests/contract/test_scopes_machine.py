@@ -115,7 +115,7 @@ class ScopeMachine(RuleBasedStateMachine):
 
     @rule()
     def publish_what_somebody_waits_for(self):
-        """A call that is published whatever is reserved, and meets the lock when it starts."""
+        """A call that is published whatever is reserved, and finds the lock when it starts."""
         task_id = uuid()
         assert not self.fleet.publish(task_id=task_id).is_duplicate
         [delivery] = self.fleet.published()
@@ -180,8 +180,8 @@ class ScopeMachine(RuleBasedStateMachine):
             self._cancel(delivery, is_known=False)
         else:
             request = self.fleet.request(delivery)
-            is_given_back = self.fleet.tell_of_death(request, is_lost=how == "lost")
-            self._come_again(delivery, is_given_back)
+            is_released = self.fleet.report_death(request, is_lost=how == "lost")
+            self._come_again(delivery, is_released)
         if how == "terminated":
             self._cancel(delivery)
 
@@ -227,8 +227,8 @@ class ScopeMachine(RuleBasedStateMachine):
             self.unacknowledged.append(run.delivery)
             return
         has_succeeded = self.fleet.has_succeeded(run)
-        is_given_back = self.fleet.tell_of_death(run.request, is_lost=how == "lost")
-        self._come_again(run.delivery, is_given_back)
+        is_released = self.fleet.report_death(run.request, is_lost=how == "lost")
+        self._come_again(run.delivery, is_released)
         if self._has_lock(run):
             if how == "lost" and self.is_lifetime and not has_succeeded:
                 self.lock.kept_for = RESERVATION_TTL
@@ -448,7 +448,7 @@ def test_nobody_waits_for_a_copy_of_a_run_that_died_with_its_success_stored(flee
     assert run.begins()
     run.does(dies_once_it_is_stored)
 
-    fleet.tell_of_death(run.request, is_lost=is_lost)
+    fleet.report_death(run.request, is_lost=is_lost)
 
     assert not fleet.publish().is_duplicate
 

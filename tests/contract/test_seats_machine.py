@@ -22,13 +22,13 @@ pytestmark = pytest.mark.long
 
 
 @pytest.fixture
-def play(pytestconfig):
-    def play(new_machine, examples):
+def run_machine(pytestconfig):
+    def run_machine(new_machine, examples):
         examples *= 30 if pytestconfig.getoption("long") else 1
         chosen = settings(max_examples=examples, suppress_health_check=list(HealthCheck))
         run_state_machine_as_test(new_machine, settings=chosen)
 
-    return play
+    return run_machine
 
 
 @pytest.fixture
@@ -103,17 +103,17 @@ def shown_by(store):
     return seats, store.lines([KEY])
 
 
-def test_seats_in_memory_keep_their_promises(play):
+def test_seats_in_memory_keep_their_promises(run_machine):
     def new_machine():
         clock = FakeClock()
         store = MemoryStore(clock)
         return SeatsMachine(store, clock, store.lose_data)
 
-    play(new_machine, 50)
+    run_machine(new_machine, 50)
 
 
 def test_seats_in_redis_keep_their_promises_beside_an_earlier_release(
-    play, store, clock, release, private_server, monkeypatch
+    run_machine, store, clock, release, private_server, monkeypatch
 ):
     def new_machine():
         clock.start_again()
@@ -121,16 +121,16 @@ def test_seats_in_redis_keep_their_promises_beside_an_earlier_release(
 
     clock.govern(released.module(release, "locking.stores.redis"), monkeypatch)
     with closing(ReleasedStore(release, patient(private_server.url()))) as old:
-        play(new_machine, 60)
+        run_machine(new_machine, 60)
 
 
-def test_both_stores_give_the_same_seats_to_the_same_runs(play, store, clock):
+def test_both_stores_give_the_same_seats_to_the_same_runs(run_machine, store, clock):
     def new_machine():
         clock.start_again()
         twins = Twins(store, clock)
         return SeatsMachine(twins, clock, twins.lose_data)
 
-    play(new_machine, 25)
+    run_machine(new_machine, 25)
 
 
 def test_a_seat_that_stays_set_aside_for_a_run_calls_it_again(store, clock):

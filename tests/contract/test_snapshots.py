@@ -67,7 +67,7 @@ EARLIER = {each.__name__: each for each in (held, reserved, kept_for_a_retry, ha
 
 @pytest.mark.parametrize("is_busy", [False, True], ids=["", "others have taken locks since"])
 @pytest.mark.parametrize("earlier", ["nothing", *EARLIER])
-def test_a_lock_whose_run_goes_on_is_put_back(private_server, store, new_store, earlier, is_busy):
+def test_a_lock_whose_run_goes_on_is_restored(private_server, store, new_store, earlier, is_busy):
     # Given a snapshot of what was before, and a run that has its lock
     store.check("singleton:{7}:check:1")  # the bucket is older, too
     if earlier != "nothing":
@@ -117,7 +117,7 @@ def test_a_lock_that_somebody_has_reserved_since_stays_theirs(private_server, st
 
 
 def test_who_may_not_ask_for_info_locks_as_before(private_server, new_store):
-    """It cannot tell a restart, so what is left to it is a bucket that lies behind."""
+    """It cannot detect a restart, so what is left to it is a bucket that lies behind."""
 
     def add_user():
         rules = "reset", "on", ">pw", *LEAST_PRIVILEGES.split(" ")
@@ -137,12 +137,12 @@ def test_who_may_not_ask_for_info_locks_as_before(private_server, new_store):
     assert store.outlived(KEY, 1.0) is None
 
 
-def test_a_store_tells_what_has_outlived_a_restart(private_server, store):
+def test_a_store_reports_what_has_outlived_a_restart(private_server, store):
     reserved(store)
     since = store.holder(KEY).since
     with private_server.client() as client:
         client.save()
-    assert store.outlived(KEY, since + 2) is None  # servers tell whole seconds
+    assert store.outlived(KEY, since + 2) is None  # servers report whole seconds
 
     private_server.restart()
 
@@ -151,15 +151,15 @@ def test_a_store_tells_what_has_outlived_a_restart(private_server, store):
     assert store.outlived(KEY, since + 3600) is None
 
 
-def test_it_is_told_since_when_a_lock_is_kept_for_a_run_in_its_queue(store):
-    def told(key, keep):
+def test_a_store_reports_since_when_a_lock_is_kept_for_a_run_in_its_queue(store):
+    def reported(key, keep):
         before = store.acquire(LockRequest("singleton:{7}:1:clock", key, TTL, ME)).holder.since
         keep(store)
         refused = store.acquire(LockRequest(KEY, "us", TTL, ME))
         return before, refused.kept_since, store.reserve(KEY, ME, TTL).kept_since
 
     for number, keep in enumerate((reserved, kept_for_a_retry)):
-        before, *since = told(str(number), keep)
+        before, *since = reported(str(number), keep)
         assert before - 0.01 < since[0] == pytest.approx(since[1], abs=0.01)
         assert store.cancel(KEY, "theirs")
 

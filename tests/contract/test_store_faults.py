@@ -1,4 +1,4 @@
-"""How a Redis can fail, as its store tells it: a StoreError, soon, and all is well afterwards."""
+"""How a Redis can fail, as its store reports it: a StoreError, soon, and all is well afterwards."""
 
 from __future__ import annotations
 
@@ -288,7 +288,7 @@ def test_a_server_without_memory_for_a_mark_frees_the_lock_and_leaves_the_mark(
 
 
 @pytest.mark.parametrize("before", ["", "0ld-pw"], ids=["none", "another"])
-def test_a_password_that_changes_is_refused_and_told_by_nobody(server, client, new_store, before):
+def test_a_password_that_changes_is_refused_and_never_shown(server, client, new_store, before):
     # This client's connection stays what it is, whatever password is set.
     client.config_set("requirepass", before)
     store = new_store(server.url().replace("//", f"//:{before}@" if before else "//"))

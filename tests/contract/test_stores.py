@@ -1,4 +1,4 @@
-"""What every store promises, played on all of ours: see conftest.py."""
+"""What every store promises, run on all of ours: see conftest.py."""
 
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest, Place
 from celery_singleton_lock.testing.store_suite import *  # noqa: F403

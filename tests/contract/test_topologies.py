@@ -250,7 +250,7 @@ def test_replicas_of_unequal_priority_are_a_concern_unless_all_confirm(new_store
             assert new_store(f"{fleet.url()}?confirm={enough}").concerns() == []
 
 
-def test_a_lock_that_no_replica_had_heard_of_is_put_back_after_the_failover(sentinel, new_store):
+def test_a_lock_that_no_replica_had_heard_of_is_restored_after_the_failover(sentinel, new_store):
     # Given a lock that is lost with its server, and others of its bucket that were taken since
     store = new_store(f"{sentinel.url()}?confirm=0")
     lease, released = (

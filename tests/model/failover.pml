@@ -17,7 +17,7 @@
 #define SERVERS 3
 Store server[SERVERS];
 byte follows[SERVERS];                       /* whose data a server copies; its own number: nobody's */
-byte primary;                            /* as Sentinel tells it */
+byte primary;                            /* as Sentinel names it */
 bit is_over;                             /* one failover is enough */
 
 /* What becomes of a run. */

@@ -18,7 +18,7 @@ Store s;
 #define OVER 0
 #define ASKS 1                           /* it is about to ask, and again if it gets no answer */
 #define WAITS 2                          /* it was refused, and stands in line */
-#define HAS 3                            /* it was told that the lock is its own */
+#define HAS 3                            /* it has learnt that the lock is its own */
 #define BODY 4
 byte is[T], fencing[T];
 bit done[RUNS];

@@ -18,7 +18,7 @@
 
 /* What becomes of a delivery. OVER: only the store may still know its owner token. */
 #define OVER 0
-#define PARKED 1                         /* held back in the main process */
+#define PARKED 1                         /* parked in the main process */
 #define SENT 2                           /* in the pool, without a slot */
 #define STAYS 3                          /* in its slot, awake in line for a second */
 #define BODY 4
@@ -30,11 +30,11 @@ bit done[RUNS];                          /* it has ended, and left its mark */
 byte clock;
 
 /* parking.py and calling.py, in each main process */
-byte parked[WORKERS];                    /* whom it holds back */
-byte calls[WORKERS];                     /* its mailbox */
-bit tells[WORKERS];                      /* errand: tell who waits */
-byte declines[WORKERS];                  /* errands: decline for these */
-byte telling[WORKERS];                   /* on its way to the store; bit 0: something is */
+byte parked[WORKERS];                    /* whom it has parked */
+byte calls[WORKERS];                     /* its wake-ups */
+bit is_due[WORKERS];                      /* job: report who waits */
+byte declines[WORKERS];                  /* jobs: decline for these */
+byte reporting[WORKERS];                   /* on its way to the store; bit 0: something is */
 bit way[WORKERS];                        /* with it: another run is on its way to the lock */
 byte sent[WORKERS];                      /* the last run that went to the pool */
 byte without_slot[WORKERS];              /* a run that was called without one */
@@ -48,15 +48,15 @@ hidden byte w;
 Store s;
 
 #define IN_POOL(t) (is[t] >= SENT && is[t] <= LEAVES)
-#define IS_REMEMBERED(t) (s.owner == t || s.heir == t || BIT(t) & (s.awake | s.queued | s.party[0] | \
-  s.party[1] | s.party[2] | calls[0] | calls[1] | declines[0] | declines[1] | telling[0] | telling[1]))
+#define IS_REMEMBERED(t) (s.owner == t || s.heir == t || BIT(t) & (s.awake | s.queued | s.listed[0] | \
+  s.listed[1] | s.listed[2] | calls[0] | calls[1] | declines[0] | declines[1] | reporting[0] | reporting[1]))
 #define IS_ONE_ON_ITS_WAY(p) (sent[p] && (is[sent[p]] == SENT || is[sent[p]] == LEAVES))
 #ifdef SHOWS_WITHOUT_A_SLOT
 #define WAITING(p) parked[p]
 #else
 #define WAITING(p) (without_slot[p] -> 0 : parked[p])            /* Parking._parked */
 #endif
-#define HAS_TO_TELL(p) (!telling[p] && (tells[p] || WAITING(p) != s.party[p] || \
+#define HAS_TO_REPORT(p) (!reporting[p] && (is_due[p] || WAITING(p) != s.listed[p] || \
   (WAITING(p) && IS_FREE(s) && !IS_ONE_ON_ITS_WAY(p))))   /* a second is over */
 #define IS_GONE(t) (is[t] == OVER || is[t] == KILLED)
 #define ALL_DONE (done[0] && done[1] && done[RUNS-1])
@@ -72,11 +72,11 @@ inline tidy() {                          /* alike states are one: forget what no
 
 inline note_end(t) {
   if
-  :: without_slot[at[t]] == t -> without_slot[at[t]] = 0; tells[at[t]] = 1
+  :: without_slot[at[t]] == t -> without_slot[at[t]] = 0; is_due[at[t]] = 1
   :: else
   fi;
   if
-  :: sent[at[t]] == t -> sent[at[t]] = 0; tells[at[t]] = 1
+  :: sent[at[t]] == t -> sent[at[t]] = 0; is_due[at[t]] = 1
   :: else
   fi;
   if
@@ -85,7 +85,7 @@ inline note_end(t) {
   fi;
   is[t] = OVER }
 
-inline go_back(t) { message[RUN(t)] = number[t]; note_end(t) }
+inline requeue(t) { message[RUN(t)] = number[t]; note_end(t) }
 
 inline begin(t) {
   is[t] = BODY; slot[at[t]] = t; assert(bodies == 0); bodies++ }
@@ -102,7 +102,7 @@ inline follow(t) {                       /* Parking._follow */
        fi
      }
      if
-     :: w -> without_slot[at[t]] = t; tells[at[t]] = 1; declines[at[t]] = declines[at[t]] | BIT(t)
+     :: w -> without_slot[at[t]] = t; is_due[at[t]] = 1; declines[at[t]] = declines[at[t]] | BIT(t)
      :: else
      fi;
      parked[at[t]] = parked[at[t]] & ~BIT(t); is[t] = SENT; sent[at[t]] = t
@@ -120,16 +120,16 @@ end:
        if :: at[t] = 0 :: clock -> at[t] = 1 fi;
        if
        :: message[RUN(t)] == NEW -> clock++; number[t] = clock;
-          if                                                     /* Parking.holds_back */
+          if                                                     /* Parking.try_park */
           :: is[t] = PARKED
           :: sent[at[t]] == 0 -> is[t] = SENT; sent[at[t]] = t
           fi
        :: else -> number[t] = message[RUN(t)]; is[t] = PARKED
        fi;
-       if :: is[t] == PARKED -> parked[at[t]] = parked[at[t]] | BIT(t); tells[at[t]] = 1 :: else fi;
+       if :: is[t] == PARKED -> parked[at[t]] = parked[at[t]] | BIT(t); is_due[at[t]] = 1 :: else fi;
        message[RUN(t)] = 0 }
   :: d_step { calls[at[t]] & BIT(t) && is[t] != KILLED -> follow(t); tidy() }
-  :: d_step { declines[at[t]] & BIT(t) && !tells[at[t]] && !telling[at[t]] ->
+  :: d_step { declines[at[t]] & BIT(t) && !is_due[at[t]] && !reporting[at[t]] ->
        declines[at[t]] = declines[at[t]] & ~BIT(t); decline(s, t); tidy() }
   :: d_step { is[t] == SENT && slot[at[t]] == 0 && !(s.owner && SAME_RUN(s.owner, t)) ->
        if
@@ -138,7 +138,7 @@ end:
           if
           :: s.owner == t -> begin(t)
           :: s.owner != t && without_slot[at[t]] == t -> is[t] = STAYS; slot[at[t]] = t; s.awake = s.awake | BIT(t)
-          :: else -> go_back(t)
+          :: else -> requeue(t)
           fi
        fi; tidy() }
   :: d_step { is[t] == STAYS && (s.heir == t || IS_FREE(s)) -> acquire(s, t);
@@ -151,7 +151,7 @@ end:
 #ifdef LEAVES_A_PLACE_BEHIND
        s.queued = s.queued | BIT(t);
 #endif
-       go_back(t); tidy() }
+       requeue(t); tidy() }
   :: d_step { mishaps && is[t] == PARKED && !done[RUN(t)] ->     /* revoked */
        mishaps--; done[RUN(t)] = 1; is[t] = OVER; parked[at[t]] = parked[at[t]] & ~BIT(t); tidy() }
   :: d_step { mishaps && is[t] != OVER && is[t] != KILLED && !done[RUN(t)] && !message[RUN(t)] ->
@@ -160,7 +160,7 @@ end:
   :: d_step { is[t] == LEAVES -> note_end(t); tidy() }
   od }
 
-inline kill(p) {                         /* and start anew, with another mailbox */
+inline kill(p) {                         /* and start anew, with another list of wake-ups */
   for (w : 1 .. T-1) {
     if
     :: at[w] == p && is[w] != OVER ->
@@ -170,21 +170,21 @@ inline kill(p) {                         /* and start anew, with another mailbox
     :: else
     fi
   }
-  s.party[WORKERS] = s.party[WORKERS] | s.party[p]; s.party[p] = 0;
-  parked[p] = 0; calls[p] = 0; tells[p] = 0; declines[p] = 0; telling[p] = 0; way[p] = 0;
+  s.listed[WORKERS] = s.listed[WORKERS] | s.listed[p]; s.listed[p] = 0;
+  parked[p] = 0; calls[p] = 0; is_due[p] = 0; declines[p] = 0; reporting[p] = 0; way[p] = 0;
   sent[p] = 0; without_slot[p] = 0; slot[p] = 0 }
 
 proctype Main(byte p) {
 end:
   do
-  :: d_step { HAS_TO_TELL(p) -> tells[p] = 0; park(s, p, WAITING(p), IS_ONE_ON_ITS_WAY(p)); tidy() }
-  :: d_step { mishaps && HAS_TO_TELL(p) -> mishaps--; tells[p] = 0;      /* it arrives later */
-       telling[p] = 1 | WAITING(p); way[p] = IS_ONE_ON_ITS_WAY(p) }
-  :: d_step { telling[p] -> park(s, p, telling[p] & ~1, way[p]); telling[p] = 0; way[p] = 0; tidy() }
+  :: d_step { HAS_TO_REPORT(p) -> is_due[p] = 0; park(s, p, WAITING(p), IS_ONE_ON_ITS_WAY(p)); tidy() }
+  :: d_step { mishaps && HAS_TO_REPORT(p) -> mishaps--; is_due[p] = 0;      /* it arrives later */
+       reporting[p] = 1 | WAITING(p); way[p] = IS_ONE_ON_ITS_WAY(p) }
+  :: d_step { reporting[p] -> park(s, p, reporting[p] & ~1, way[p]); reporting[p] = 0; way[p] = 0; tidy() }
   :: d_step { slot[p] == BUSY_ELSEWHERE -> slot[p] = 0; tidy() }
   :: d_step { mishaps && slot[p] == 0 && sent[p] == 0 -> mishaps--; slot[p] = BUSY_ELSEWHERE; tidy() }
   :: d_step { mishaps && calls[p] -> mishaps--; is_excused = 1; calls[p] = 0; tidy() }
-  :: d_step { mishaps && telling[p] -> mishaps--; is_excused = 1; telling[p] = 0; declines[p] = 0; tidy() }
+  :: d_step { mishaps && reporting[p] -> mishaps--; is_excused = 1; reporting[p] = 0; declines[p] = 0; tidy() }
   :: d_step { mishaps && (parked[p] || sent[p]) -> mishaps--; is_excused = 1; kill(p); tidy() }
   od }
 
@@ -195,7 +195,7 @@ end:
   :: d_step { s.heir && !((calls[0] | calls[1] | declines[0] | declines[1]) & BIT(s.heir)) &&
        is[s.heir] != STAYS && !(is[s.heir] == SENT && slot[at[s.heir]] != BUSY_ELSEWHERE) ->
        assert(is_excused); s.heir = 0; tidy() }
-  :: d_step { s.party[WORKERS] -> s.party[WORKERS] = 0; tidy() }
+  :: d_step { s.listed[WORKERS] -> s.listed[WORKERS] = 0; tidy() }
   :: d_step { s.queued -> s.queued = 0; tidy() }
   :: timeout -> assert(ALL_DONE); break
   od }

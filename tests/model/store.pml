@@ -2,9 +2,9 @@
  *
  * An owner token is a number from 1 to T-1, and 0 is nobody. Sets of tokens are bits.
  * Who includes this file defines
- *   T, WORKERS     how many tokens there are, less one, and how many processes hold back runs
+ *   T, WORKERS     how many tokens there are, less one, and how many processes park runs
  *   SAME_RUN(a, b) whether both are deliveries of one run
- *   CALL(t)        what becomes of the wake-up of a run that is held back
+ *   CALL(t)        what becomes of the wake-up of a run that is parked
  *   LEFT(t)        what has to be true of a run for which a free lock is left              */
 #ifndef MOST_PASSES
 #define MOST_PASSES 0                    /* 3 in stores/base.py; 0: reached long ago */
@@ -21,31 +21,31 @@ typedef Store {
   byte heir;                             /* to whom it was handed, until that one takes it */
   byte awake;                            /* who stands in line, awake in a slot */
   byte queued;                           /* who is in its queue */
-  byte party[WORKERS+1];                 /* whom each main process holds back; the last: a dead one */
+  byte listed[WORKERS+1];                 /* whom each main process has parked; the last: a dead one */
   byte seen[T]                           /* how many went first since, as far as it matters */
 };
 #define IS_FREE(s) (s.owner == 0 && s.heir == 0)
 
 /* Of one script. Nothing remembers them. */
-hidden byte next, absent, first, each, at_hand, has_seen_enough, is_left, is_party;
+hidden byte next, absent, first, each, at_hand, has_seen_enough, is_left, is_parked;
 
 /* line.lua. next: for whom a free lock is, or 0: for the asker, or nobody.
  * is_left: it is left for the first of those who are in their queue. */
 inline next_in_line(s, own_number, own_seen) {
-  next = 0; absent = 0; is_left = 0; is_party = 0;
+  next = 0; absent = 0; is_left = 0; is_parked = 0;
   first = (own_number -> own_number : LAST);
   has_seen_enough = (own_number && own_seen >= MOST_PASSES);
   for (each : 1 .. T-1) {
     for (at_hand : 0 .. WORKERS) {
       if
-      :: s.party[at_hand] & BIT(each) && number[each] < first ->
-         next = each; first = number[each]; has_seen_enough = 1; is_party = 1
+      :: s.listed[at_hand] & BIT(each) && number[each] < first ->
+         next = each; first = number[each]; has_seen_enough = 1; is_parked = 1
       :: else
       fi
     }
     if
     :: s.awake & BIT(each) && number[each] < first ->
-       next = each; first = number[each]; is_party = 0;
+       next = each; first = number[each]; is_parked = 0;
        has_seen_enough = (s.seen[each] >= MOST_PASSES)
     :: else
     fi;
@@ -90,8 +90,8 @@ inline leave_former(s, t) {
 inline hand_over(s) {                    /* to next */
   s.owner = 0; s.heir = next;
   if
-  :: is_party ->
-     for (at_hand : 0 .. WORKERS) { s.party[at_hand] = s.party[at_hand] & ~BIT(next) }
+  :: is_parked ->
+     for (at_hand : 0 .. WORKERS) { s.listed[at_hand] = s.listed[at_hand] & ~BIT(next) }
      CALL(next)
   :: else -> leave_line(s, next)
   fi;
@@ -149,7 +149,7 @@ inline decline(s, t) {
 }
 
 inline park(s, p, runs, is_one_on_its_way) {
-  s.party[p] = runs;
+  s.listed[p] = runs;
   if
 #ifndef PARK_HANDS_NOTHING_OVER
   :: runs && IS_FREE(s) && !is_one_on_its_way ->

@@ -14,14 +14,14 @@ FOR_EVER = 3600.0
 
 
 class Process:
-    """Holds back runs, and reports them as a worker's mailbox does."""
+    """Parks runs, and reports them as a worker's reporter does."""
 
     def __init__(self, line, name, runs, worker):
         self.line, self.name, self.runs, self.worker = line, name, runs, worker or name
         self.dozes, self.reports, self.repeats = Dozes(line.clock), 0, 0
 
     def report(self):
-        """Tell the store which runs wait here, unless it repeats the last doze."""
+        """Report to the store which runs wait here, unless it repeats the last doze."""
         store, parked = self.line.store, [Parked(KEY, self.name, self.worker, 7, self.runs)]
         doze = self.dozes.of(KEY)
         if doze and (further := store.doze_on(self.name, {KEY: doze})):
@@ -81,8 +81,8 @@ class DozingLine(Room):
     def join(self, processes, runs=1, worker=""):
         """Have processes wait, each with so many runs. With a ``worker``, they are its threads."""
         for _ in range(processes):
-            held_back = [self.new_run() for _ in range(runs)]
-            self.living.append(Process(self, f"p{held_back[0].number}", held_back, worker))
+            parked = [self.new_run() for _ in range(runs)]
+            self.living.append(Process(self, f"p{parked[0].number}", parked, worker))
             self.living[-1].report()
             self.listen()
 

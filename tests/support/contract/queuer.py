@@ -48,7 +48,7 @@ class Turn(NamedTuple):
 
 @contextmanager
 def queuers(url: str, key: str, count: int, hold: float) -> Iterator[subprocess.Popen[str]]:
-    """So many processes, connected, that wait to be told to come."""
+    """So many processes, connected, that wait for the signal to come."""
     process = subprocess.Popen(
         [sys.executable, __file__, url, key, str(count), str(hold)],
         env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)},

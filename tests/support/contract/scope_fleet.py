@@ -1,7 +1,7 @@
-"""A fleet for tests of the publish-time scopes, whose time passes when it is told to.
+"""A fleet for tests of the publish-time scopes, whose time passes only in the test.
 
 Messages, requests, runs and Redis keys are real. A run is a thread in which Celery's own request
-executes; its body does what it is told.
+executes; its body follows the test's orders.
 """
 
 from __future__ import annotations
@@ -113,7 +113,7 @@ class Delivery:
 
     @property
     def is_known_as_redelivered(self) -> bool:
-        """Whether that is so, or was before it was put back."""
+        """Whether that is so, or was before it was restored."""
         waiting = self.message.headers.get(WAITING)
         return self.is_redelivered or bool(waiting and waiting[2])
 
@@ -130,7 +130,7 @@ class Delivery:
 
 
 class Run(threading.Thread):
-    """One delivery in a worker: its body goes on when it is told what to do."""
+    """One delivery in a worker: its body goes on at the test's next order."""
 
     def __init__(self, delivery: Delivery, request: Any) -> None:
         super().__init__(daemon=True)
@@ -282,8 +282,8 @@ class Fleet:
         message.delivery_info["redelivered"] = delivery.is_redelivered
         return SingletonRequest(message, headers=headers, app=self.app, task=self.task)
 
-    def tell_of_death(self, request: Any, *, is_lost: bool) -> bool:
-        """The main process sees that the child is gone: by itself, or because it was told to.
+    def report_death(self, request: Any, *, is_lost: bool) -> bool:
+        """The main process sees that the child is gone: by itself, or on a signal.
 
         Returns:
             Whether it has given the message back to the broker.
@@ -299,8 +299,8 @@ class Fleet:
 
     def throw_away(self, delivery: Delivery) -> None:
         """A worker of another release does not know the task."""
-        told = {"exc": KeyError(self.task.name), "name": self.task.name, "id": delivery.task_id}
-        task_unknown.send(_Consumer(self.app), message=delivery.message, **told)
+        kwargs = {"exc": KeyError(self.task.name), "name": self.task.name, "id": delivery.task_id}
+        task_unknown.send(_Consumer(self.app), message=delivery.message, **kwargs)
 
     def is_anybody_in_line(self) -> bool:
         """Whether the lock's line has places."""

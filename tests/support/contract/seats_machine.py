@@ -1,6 +1,6 @@
 """Runs with different limits want one lock, while all that can go wrong does.
 
-The machine knows what each run was told. It checks that against the limits, and against the store.
+The machine knows what answer each run got. It checks that against the limits and the store.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class Run:
     way: str
     ttl: float
     place: Place
-    mailbox: str = ""
+    process: str = ""
     taken: Acquisition | None = None
     until: float = 0.0
     #: False from a loss of data until the run's next renewal.
@@ -97,7 +97,7 @@ class SeatsMachine(RuleBasedStateMachine):
         store, token = self.store if limit else self.old, f"{limit}.{name}" if limit > 1 else name
         run = Run(store, token, task_id or name, limit or 1, way, ttl, Place())
         if way in ("here", "there"):
-            run.mailbox = way if limit else "old"
+            run.process = way if limit else "old"
         self.runs.append(run)
         self.waiting.append(run)
         self.ask(run, is_answer_lost)
@@ -298,33 +298,35 @@ class SeatsMachine(RuleBasedStateMachine):
 
     def report(self, run):
         """Have the process of a parked run report all its runs. Returns them by owner token."""
-        party = [each for each in self.waiting if each.mailbox == run.mailbox and each.place.number]
-        if run.mailbox:
-            runs = sorted(ParkedRun(each.place.number, each.token, each.task_id) for each in party)
-            run.store.park([Parked(KEY, run.mailbox, "w", 7, runs)])
-        return {each.token: each for each in party}
+        parked = [
+            each for each in self.waiting if each.process == run.process and each.place.number
+        ]
+        if run.process:
+            runs = sorted(ParkedRun(each.place.number, each.token, each.task_id) for each in parked)
+            run.store.park([Parked(KEY, run.process, "w", 7, runs)])
+        return {each.token: each for each in parked}
 
     def look(self, run, is_answer_lost=False):
         """A parked run asks only when its process is called. The process reports before that."""
-        if not (run.mailbox and run.place.number):
+        if not (run.process and run.place.number):
             self.ask(run, is_answer_lost)
             return
-        party, box = self.report(run), run.store.box_of(run.mailbox, KEY)
+        parked, box = self.report(run), run.store.box_of(run.process, KEY)
         if run.store is self.store:
             self.check_the_first_in_line()
         words = {call[1] for call in iter(lambda: run.store.await_call(box, 0), None)}
         for heir in (each.task_id for each, _ in self.seats() if each.state == "handed_over"):
             copies = {each.token for each in self.runs if each.task_id == heir}
-            assert copies & words or copies - set(party), "a run was not called"
+            assert copies & words or copies - set(parked), "a run was not called"
         for word in sorted(words):
-            if word in party:
-                self.ask(party[word], is_answer_lost)
+            if word in parked:
+                self.ask(parked[word], is_answer_lost)
             elif run.store is not self.store or announced_in(word) is None:
                 run.store.decline(KEY, word)
         self.report(run)
 
     def all_look(self):
-        for run in {each.mailbox or each: each for each in reversed(self.waiting)}.values():
+        for run in {each.process or each: each for each in reversed(self.waiting)}.values():
             self.look(run)
 
     def renew(self, run):
@@ -354,7 +356,7 @@ class SeatsMachine(RuleBasedStateMachine):
                 self.come(newcomer, task_id=runs[0].task_id if is_copy else "")
             for index in range(len(runs)):
                 self.renew(one_of(runs, first - index))
-            assert self.running == runs or intruders or not is_sure, "a seat was not put back"
+            assert self.running == runs or intruders or not is_sure, "a seat was not restored"
 
     def confirmed(self):
         return [each for each in self.running if each.is_confirmed]
