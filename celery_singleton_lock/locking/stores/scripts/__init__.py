@@ -74,12 +74,12 @@ class Script(NamedTuple):
 
         keys, args = positions(self.keys, lock), positions(self.args, nothing)
         first, *more = keys + args
-        pick: Callable[[Any], tuple[Any, ...]]
         pick = itemgetter(first, *more) if more else itemgetter(slice(first, first + 1))
 
         def arrange(key: str, named: Mapping[str, Any]) -> tuple[Any, ...]:
             bucket, line = bucket_and_line(key)
-            return pick((key, bucket, line, "", *named.values()))
+            values: tuple[Any, ...] = pick((key, bucket, line, "", *named.values()))
+            return values
 
         return len(keys), arrange
 
