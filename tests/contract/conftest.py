@@ -16,10 +16,9 @@ import redis
 import trustme
 
 from celery_singleton_lock.locking.keys import probe_key
-from celery_singleton_lock.locking.stores import redis as redis_store
 from celery_singleton_lock.locking.stores import store_from_url
 from celery_singleton_lock.locking.stores.base import LockStore
-from celery_singleton_lock.locking.stores.client import connections
+from celery_singleton_lock.locking.stores.client import connections, endpoint
 from celery_singleton_lock.locking.stores.memory import MemoryStore
 from fake_clock import FakeClock
 from fault_proxy import FaultProxy
@@ -35,7 +34,7 @@ ABOUT_LATE_SERVERS = ("test_failovers", "test_topologies")
 def patience(request, monkeypatch):
     """A server or a replica that is late on a busy machine is not taken for dead."""
     if request.path.stem not in ABOUT_LATE_SERVERS:
-        monkeypatch.setattr(redis_store, "COMMAND_TIMEOUT", 20.0)
+        monkeypatch.setattr(endpoint, "COMMAND_TIMEOUT", 20.0)
         monkeypatch.setattr(connections, "CONFIRMED_WITHIN", 10.0)
 
 
@@ -87,7 +86,7 @@ def limited_servers(tmp_path_factory) -> Iterator[Servers]:
 
 @pytest.fixture(scope="session")
 def tls_servers(redis_server, tmp_path_factory) -> Iterator[Servers]:
-    """The same behind TLS, with a certificate that nobody knows but who is told."""
+    """The same behind TLS, with a certificate that only the given CA file vouches for."""
     authority, tls = trustme.CA(), ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     authority.issue_cert("127.0.0.1").configure_cert(tls)
     known = tmp_path_factory.mktemp("tls") / "ca.pem"

@@ -1,0 +1,15 @@
+-- How the asking run becomes the holder. The first fast path of acquire writes the same fields
+-- itself, because each run would pay for the definition of this function.
+--
+-- USES  admission
+-- NEEDS own_token ttl_ms own_task_id own_worker own_pid own_call own_message
+
+-- Write the run into an entry. Further arguments are fields to set. Returns what grant() returns.
+local function take(key, since_us, fencing_token, ...)
+  if own_message then
+    redis.call("HSET", key, "message", fencing_token .. " " .. own_message)
+  end
+  return grant(key, "owner_token", own_token, ttl_ms,
+    "task_id", own_task_id, "worker", own_worker, "pid", own_pid, "call", own_call,
+    "since_us", since_us, "fencing_token", fencing_token, "rouses", fencing_token, ...)
+end
