@@ -69,7 +69,7 @@ class _Timer:
         self._entries: list[tuple[float, int, SimpleNamespace]] = []
         self._order = count()
         self._changed = threading.Condition()
-        threading.Thread(target=self._go_on, daemon=True).start()
+        threading.Thread(target=self._run, daemon=True).start()
 
     def call_after(self, seconds: float, call: Callable[..., object], args: Any = ()) -> Any:
         entry = SimpleNamespace(call=call, args=args)
@@ -81,7 +81,7 @@ class _Timer:
     def cancel(self, entry: Any) -> None:
         entry.call = None
 
-    def _go_on(self) -> None:
+    def _run(self) -> None:
         entries = self._entries
         while True:
             with self._changed:
@@ -112,7 +112,7 @@ class _Run:
             new_owner_token(plan.limit), key, number=number, can_requeue=True, can_be_parked=True
         )
 
-    def prepare_for_pool(self, was_woken_without_slot: bool) -> None:
+    def prepare_for_pool(self, was_woken: bool) -> None:
         """There is no child that would have to know."""
 
 

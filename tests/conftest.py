@@ -14,7 +14,7 @@ from present import has_feature
 from redis_server import RedisServer
 from servers import redis_or_skip
 
-pytest_plugins = ["what_was_played"]
+pytest_plugins = ["run_summary"]
 
 #: Of the tables in a file `tox run` plays every eleventh row, beginning with the first.
 SAMPLED = 11

@@ -132,7 +132,7 @@ class ConflictHandler:
             return answer
         if not isinstance(outcome, Requeue):
             self._end(conflict, outcome)
-        if self._run.delivery.was_woken_without_slot:
+        if self._run.delivery.was_woken:
             # The run is first in line, and the lock changes hands, so a short wait in the slot is
             # likely to get it. No other run may wait here: a backlog would fill all slots.
             answer = self._stay(answer, self._is_pointless)
@@ -362,7 +362,7 @@ class ConflictHandler:
         due_in, late_by = countdown, self._late_by() if answer.is_first else 0.0
         if late_by > DUE_FOR and not is_parked:
             due_in += min(late_by, run.waiting.grace)  # or its place lapses before it has a slot
-        if (run.delivery.was_woken_without_slot or late_by > DUE_FOR) and not answer.is_paused:
+        if (run.delivery.was_woken or late_by > DUE_FOR) and not answer.is_paused:
             run.waiting = replace(run.waiting, missed_turns=run.waiting.missed_turns + 1)
         is_place_recorded = answer.place is not None and answer.place.due_in == due_in
         waiting = run.waiting

@@ -18,7 +18,7 @@ from ..escaping import logger_of
 from ..messages.headers import PINNED_KEY, Waiting
 from ..messages.requeueing import (
     UNTRIED_FOR,
-    BrokerAwayError,
+    BrokerDownError,
     RequeueError,
     log_lost_run,
     next_message_headers,
@@ -65,7 +65,7 @@ def try_requeue(run: Run, delay: float, waiting: Waiting, reason: SingletonError
             line = "Task %s[%s] cannot go back: %s"
             logger.debug(line, run.task.name, run.id, error, extra=run.fields)
             # The main process does nothing while the broker is down, so it cannot redeliver either.
-            may_redeliver_locally &= not isinstance(error, BrokerAwayError)
+            may_redeliver_locally &= not isinstance(error, BrokerDownError)
         else:
             raise Requeued(str(reason))
     if may_redeliver_locally:

@@ -53,7 +53,7 @@ class Delivery(NamedTuple):
         can_be_parked: Whether the main process may park the run to wait for its lock, now or when
             it comes again.
         can_redeliver_locally: Whether the main process takes the run if it cannot be requeued.
-        was_woken_without_slot: Whether the lock was handed to the run. It may have passed on since,
+        was_woken: Whether the lock was handed to the run. It may have passed on since,
             because no slot was free in time.
         limit: How often the message may return to its queue before that drops it; ``None`` for no
             limit.
@@ -80,7 +80,7 @@ class Delivery(NamedTuple):
     number: int = 0
     can_be_parked: bool = False
     can_redeliver_locally: bool = False
-    was_woken_without_slot: bool = False
+    was_woken: bool = False
     limit: int | None = None
     counted_for: float = 0.0
     has_died: bool = False
@@ -116,14 +116,14 @@ class Delivery(NamedTuple):
         name, can_requeue, is_alone, lets_park, limit = source_of(consumer, queue, is_amqp)
         message_id = _message_id(properties) if name else ""
         can_be_parked = can_be_parked and lets_park
-        was_woken_without_slot, counted_for, has_died = False, 0.0, False
+        was_woken, counted_for, has_died = False, 0.0, False
         # By position, because Python is slow to match so many keywords.
         origin = name, is_amqp, can_requeue, is_alone, message_id, received_at
         waiting = (
             number,
             can_be_parked,
             can_redeliver_locally,
-            was_woken_without_slot,
+            was_woken,
             limit,
             counted_for,
             has_died,

@@ -83,7 +83,7 @@ class RequeueError(Exception):
     """The run's queue rejects it, or the worker does not know which queue that is."""
 
 
-class BrokerAwayError(RequeueError):
+class BrokerDownError(RequeueError):
     """This process cannot connect to the broker."""
 
 
@@ -132,7 +132,7 @@ def send(app: Any, delivery: Delivery, new_headers: dict[str, Any], is_last: boo
     except SoftTimeLimitExceeded:
         raise
     except Exception as error:  # each transport has its own errors, and none may fail the run
-        error_class = RequeueError if _is_broker_up(app) else BrokerAwayError
+        error_class = RequeueError if _is_broker_up(app) else BrokerDownError
         untried[delivery.queue] = time.monotonic() + UNTRIED_FOR, error_class
         logger.warning("The queue %s takes no run back: %r", delivery.queue, error)
         raise error_class(str(error)) from error

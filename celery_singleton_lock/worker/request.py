@@ -172,12 +172,12 @@ class SingletonRequest(Request):
         except Exception:  # arguments from the wire can be anything, and must not end the worker
             return ""
 
-    def prepare_for_pool(self, was_woken_without_slot: bool) -> None:
+    def prepare_for_pool(self, was_woken: bool) -> None:
         """Prepare the run to go to the pool after it was parked.
 
-        ``was_woken_without_slot`` says that the lock was handed to it, so that it is first in line.
+        ``was_woken`` says that the lock was handed to it, so that it is first in line.
         """
-        self._delivery = self._delivery._replace(was_woken_without_slot=was_woken_without_slot)
+        self._delivery = self._delivery._replace(was_woken=was_woken)
         self.request_dict[HEADER] = self.waiting.next_header()
         self._pass_to_child()
 

@@ -20,7 +20,7 @@ from celery_singleton_lock.locking.stores.base import ROUSED, Parked, ParkedRun
 from celery_singleton_lock.locking.stores.client import connections
 from celery_singleton_lock.locking.stores.redis import RedisStore
 from celery_singleton_lock.testing.store_suite.limits import KEY, Room
-from celery_singleton_lock.worker.waiting import reporter as mailbox
+from celery_singleton_lock.worker.waiting import reporter
 from fake_clock import FakeClock
 from fault_proxy import FaultProxy
 from patience import change_script_calls
@@ -61,14 +61,14 @@ def own_store(private_server):
 @pytest.fixture
 def dozing(monkeypatch):
     """Makes a reporter that dozes behind the run "a". No timer calls it, but it thinks one does."""
-    monkeypatch.setattr(mailbox, "PLACE_LIVES", math.inf)
-    monkeypatch.setattr(mailbox, "DEAF_FOR", DEADLINE)
+    monkeypatch.setattr(reporter, "PLACE_LIVES", math.inf)
+    monkeypatch.setattr(reporter, "DEAF_FOR", DEADLINE)
     made = []
 
     def dozing(store, **more):
         Room(store).enter("a", ttl=2 * HOUR)
         its_locks, heard = SimpleNamespace(store=store, background=BackgroundJobs()), []
-        calls = mailbox.WaitReporter(
+        calls = reporter.WaitReporter(
             its_locks,
             "here",
             lambda _: (RUNS, False, 1),
@@ -128,7 +128,7 @@ def test_no_doze_is_renewed_while_the_main_loop_stands_still(
     own_store, dozing, doze, client, monkeypatch
 ):
     doze.ms = 1100
-    monkeypatch.setattr(mailbox, "PLACE_LIVES", 0.0)
+    monkeypatch.setattr(reporter, "PLACE_LIVES", 0.0)
 
     dozing(own_store)
 
@@ -137,9 +137,9 @@ def test_no_doze_is_renewed_while_the_main_loop_stands_still(
 
 
 def test_a_solo_worker_leaves_the_line_while_a_body_blocks_it(own_store, dozing, monkeypatch):
-    monkeypatch.setattr(mailbox, "PLACE_LIVES", 0.05)
+    monkeypatch.setattr(reporter, "PLACE_LIVES", 0.05)
     clock = FakeClock()
-    monkeypatch.setattr(mailbox, "time", SimpleNamespace(monotonic=clock, sleep=time.sleep))
+    monkeypatch.setattr(reporter, "time", SimpleNamespace(monotonic=clock, sleep=time.sleep))
     calls, _ = dozing(own_store, is_solo=True)
     calls.dozes.end(KEY)  # another run has come, and the store does not know yet
 

@@ -181,7 +181,7 @@ def test_a_broker_that_returns_them_soon_or_by_itself_needs_no_such_thing(new_wo
 @pytest.fixture
 def without_thread(monkeypatch):
     """Workers look only when a test says so."""
-    monkeypatch.setattr(EarlyReturn, "_go_on", lambda _: None)
+    monkeypatch.setattr(EarlyReturn, "_run", lambda _: None)
 
 
 @pytest.mark.usefixtures("without_thread")

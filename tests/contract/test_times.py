@@ -1,4 +1,4 @@
-"""What our stores do about time, and others need not: expiries are announced, calls debounced."""
+"""What our stores do about time, and others need not: they announce expiries."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from celery_singleton_lock.locking.stores.base import Claimant, DelayedCall, Place, announced_in
+from celery_singleton_lock.locking.stores.base import Place, announced_in
 from celery_singleton_lock.locking.stores.memory import entries
 from celery_singleton_lock.testing.store_suite.limits import KEY, Room
 from patience import change_script_calls
@@ -65,67 +65,3 @@ def test_a_run_that_is_awake_is_woken_to_learn_when_a_minimum_hold_ends(room, ho
     refusal = room.ask(waiter, place=Place())
     assert refusal.is_kept
     assert 0 < refusal.look_in <= 30.0
-
-
-def call(number, due_in=0.0, countdown=60.0, task_name="index"):
-    claimant = Claimant(f"call {number}", "celery@here", 7)
-    return DelayedCall(KEY, task_name, number, claimant, countdown, due_in)
-
-
-@pytest.mark.parametrize("arrivals", [(1, 2, 3), (3, 2, 1), (1, 3, 2, 3, 1)])
-def test_calls_give_way_to_the_newest_in_whatever_order_they_arrive(store, arrivals):
-    for number in arrivals:
-        store.note_delayed(call(number, due_in=30.0))
-
-    assert [store.newer_delayed(call(each)).task_id for each in (1, 2)] == ["call 3"] * 2
-    assert store.newer_delayed(call(3)) is None
-
-
-@pytest.mark.parametrize(
-    "noted", [[], [call(1)], [call(3, due_in=300.0)], [call(3, task_name="another")]]
-)
-def test_a_call_runs_unless_a_newer_one_of_its_task_is_due_soon(store, noted):
-    for each in noted:
-        store.note_delayed(each)
-
-    assert store.newer_delayed(call(2)) is None
-
-
-def test_no_call_gives_way_to_one_that_was_revoked(store):
-    store.note_delayed(call(4))
-    store.note_delayed(call(3), is_revoked=True)
-    assert store.newer_delayed(call(1))
-
-    store.note_delayed(call(4), is_revoked=True)
-    store.note_delayed(call(4))  # its message is delivered again
-
-    assert store.newer_delayed(call(2)) is None
-
-
-def test_a_copy_of_a_call_that_may_be_running_does_not_give_way(store):
-    store.note_delayed(call(1))
-    assert store.newer_delayed(call(1)) is None
-    store.note_delayed(call(2))
-
-    assert store.newer_delayed(call(1)) is None
-
-
-def test_a_late_call_gives_way_and_does_not_shorten_the_next_burst(store, let_time_pass):
-    store.note_delayed(call(2))
-    assert store.newer_delayed(call(2)) is None
-    assert store.newer_delayed(call(1, countdown=0.01))
-    let_time_pass(0.1)
-
-    store.note_delayed(call(4))
-
-    assert store.newer_delayed(call(3))
-
-
-def test_a_steady_stream_runs_after_ten_countdowns_and_then_counts_anew(store, let_time_pass):
-    store.note_delayed(call(9))
-    assert store.newer_delayed(call(1, countdown=0.02))
-
-    let_time_pass(0.2)
-
-    assert store.newer_delayed(call(2, countdown=0.02)) is None
-    assert store.newer_delayed(call(3, countdown=0.02))

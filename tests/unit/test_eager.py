@@ -218,7 +218,7 @@ def test_an_eager_run_whose_store_is_down_fails(app, locks, store, caplog):
         raise AssertionError("must not run")
 
     locks.store = store
-    store.is_away = True
+    store.is_down = True
 
     with pytest.raises(StoreError, match=r"memory://.*singleton_enabled = False"):
         a_task(app, body).delay("anvil").get()
@@ -232,13 +232,13 @@ def test_a_lock_whose_release_failed_keeps_calls_out_for_its_ttl_and_no_longer(
     app, locks, store, clock, minimum_hold
 ):
     def body(self, sku):
-        store.is_away = True
+        store.is_down = True
         return sku
 
     locks.store = store
     task = a_task(app, body, lock_min_hold_from_start=minimum_hold)
     assert task.delay("anvil").get() == "anvil"
-    store.is_away = False
+    store.is_down = False
 
     clock.advance(task.lock_ttl - 1)
     assert task.delay("anvil").state == states.REVOKED
@@ -251,7 +251,7 @@ def test_with_always_eager_a_store_that_is_down_is_not_asked_each_time(
 ):
     task = a_task(app, sell)
     locks.store = store
-    store.is_away = True
+    store.is_down = True
     monkeypatch.setattr(store_access, "REMEMBERED_FOR", 1e9)
     for _ in range(3):
         with pytest.raises(StoreError, match="away"):
@@ -263,12 +263,12 @@ def test_with_always_eager_a_store_that_is_down_is_not_asked_each_time(
 def test_with_always_eager_a_store_that_is_back_is_found(app, locks, store, monkeypatch):
     task = a_task(app, sell)
     locks.store = store
-    store.is_away = True
+    store.is_down = True
     monkeypatch.setattr(store_access, "REMEMBERED_FOR", 0)
     with pytest.raises(StoreError):
         task.delay("anvil").get()
 
-    store.is_away = False
+    store.is_down = False
 
     assert task.delay("anvil").get() == "anvil"
 
@@ -277,11 +277,11 @@ def test_an_eager_run_of_an_app_with_workers_asks_each_time(app, locks, store, m
     task = a_task(app, sell)
     app.conf.task_always_eager = False
     locks.store = store
-    store.is_away = True
+    store.is_down = True
     monkeypatch.setattr(store_access, "REMEMBERED_FOR", 1e9)
     assert isinstance(task.apply(("anvil",)).result, StoreError)
 
-    store.is_away = False
+    store.is_down = False
 
     assert task.apply(("anvil",)).get() == "anvil"
 
@@ -365,7 +365,7 @@ def test_a_lease_that_was_lost_is_reported_once_at_the_end(app, locks, events):
 
 def test_tasks_of_an_app_whose_locks_are_switched_off_ask_no_store(app, locks, store, events):
     locks.store = store
-    store.is_away = True
+    store.is_down = True
     task = a_task(app, own_token)
     app.conf.singleton_enabled = False
 

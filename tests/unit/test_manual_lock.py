@@ -365,13 +365,13 @@ def test_a_store_that_is_down_is_an_error_at_the_beginning_and_a_warning_at_the_
     app, anvils, store, caplog
 ):
     AppLocks.of(app).store = store
-    store.is_away = True
+    store.is_down = True
     with pytest.raises(StoreError), anvils:
         pytest.fail("nobody knows whether it is free")
 
-    store.is_away = False
+    store.is_down = False
     with anvils:
-        store.is_away = True
+        store.is_down = True
 
     assert "expires by itself" in caplog.text
 

@@ -146,7 +146,7 @@ def test_a_callable_policy_is_reported_by_what_it_returned(app, emitted, held):
 
 def test_a_lock_whose_release_the_store_does_not_answer_has_an_end_too(app, emitted, store):
     def body():
-        store.is_away = True
+        store.is_down = True
 
     app.task(base=SingletonTask, name="leave", shared=False)(body).apply()
 
@@ -254,7 +254,7 @@ def test_no_line_of_an_eager_run_speaks_of_a_worker_or_a_queue(
     held(key)
     monkeypatch.setattr(store, "await_turn", lambda *_: store.release(key, "theirs"))
     waiting.delay()
-    store.is_away = True
+    store.is_down = True
     waiting.delay()
     unanswered = Mock(**{"lease.ttl": 9.0, "lease.expires_at": 9.0})
     AppLocks.of(app)._renewer._put_off([unanswered], StoreError("no answer"), 0.0)

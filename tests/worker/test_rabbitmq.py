@@ -22,7 +22,7 @@ from rerun_tasks import effect_of, update
 from scope_tasks import hold_once
 from timeline import overlaps
 from waiting import DEADLINE, SHORT_TTL, wait_until
-from worker_app import count, die_once, hold, open_gate, run, run_later, tell_message
+from worker_app import count, die_once, hold, open_gate, return_message, run, run_later
 
 pytestmark = pytest.mark.table
 
@@ -170,7 +170,9 @@ def test_a_requeued_message_says_what_it_said_before(
     history.wait_for_starts(label)
     expires = datetime.now(timezone.utc) + timedelta(minutes=5)
 
-    reporting = send(worker, tell_message, label, headers={"mine": 1}, priority=3, expires=expires)
+    reporting = send(
+        worker, return_message, label, headers={"mine": 1}, priority=3, expires=expires
+    )
     wait_until(lambda: f"[{reporting.id}] waits in line" in worker.logs(), "it waits")
     open_gate(label)
 

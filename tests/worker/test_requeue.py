@@ -74,8 +74,8 @@ def test_a_message_is_as_it_was_when_it_comes_again(new_hands, kind, countdown):
     options = {name: value for name, value in OPTIONS.items() if name != "countdown"}
     first = publish(hands, stamp="a stamp", **options)
 
-    hands.put_back(first, countdown)
-    hands.put_back(hands.receive(), countdown)
+    hands.requeue(first, countdown)
+    hands.requeue(hands.receive(), countdown)
 
     third = hands.receive()
     assert parts(third) == parts(first)
@@ -99,7 +99,7 @@ def test_requeueing_to_a_queue_that_is_gone_raises_an_error(new_hands, kind):
         channel.queue_delete(hands.task_consumer.queues[0].name)
 
     with pytest.raises(RequeueError):
-        hands.put_back(message)
+        hands.requeue(message)
 
 
 def test_a_run_that_was_refused_during_an_alarm_does_not_come_after_it(new_hands, troubled):
@@ -109,9 +109,9 @@ def test_a_run_that_was_refused_during_an_alarm_does_not_come_after_it(new_hands
     with troubled("memory is short"):
         for _ in range(2):
             with pytest.raises(RequeueError):
-                hands.put_back(message, is_last=True)
+                hands.requeue(message, is_last=True)
 
-    hands.put_back(message, is_last=True)
+    hands.requeue(message, is_last=True)
     assert hands.receive() is not None
     assert hands.receive(1) is None
 

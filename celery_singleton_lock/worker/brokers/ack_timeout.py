@@ -20,7 +20,7 @@ _ABOUT_IT = re.compile("acknowledgement.* timed out|timed out waiting for .*ackn
 _MILLISECONDS = re.compile(r"used: (\d+) ms")
 
 
-def go_on_after_timeouts(consumer: Any) -> None:
+def reconnect_after_timeouts(consumer: Any) -> None:
     """Have Celery's consumer connect again after an acknowledgement has timed out."""
     if not hasattr(consumer.loop, "singleton_own"):  # not wrapped yet
         consumer.loop = _connecting_again(consumer, consumer.loop)

@@ -111,7 +111,7 @@ class EarlyReturn:
         # Not Celery's timer: in the solo pool that stands still while a body runs, and the other
         # workers would take this one for dead.
         self._thread = threading.Thread(
-            target=self._go_on, name="singleton-early-return", daemon=True
+            target=self._run, name="singleton-early-return", daemon=True
         )
         self._thread.start()
 
@@ -156,7 +156,7 @@ class EarlyReturn:
             else:
                 self._gone.add(tag)
 
-    def _go_on(self) -> None:
+    def _run(self) -> None:
         """The thread's loop: keep this worker's entries in the broker up to date, until closed."""
         looks, is_last = 0, False
         while not is_last:

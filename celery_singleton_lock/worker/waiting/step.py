@@ -10,7 +10,7 @@ from celery import bootsteps
 
 from ...app.locks import AppLocks
 from ...options.lock_options import is_enabled
-from ..brokers.ack_timeout import go_on_after_timeouts
+from ..brokers.ack_timeout import reconnect_after_timeouts
 from ..brokers.redis_restore import EarlyReturnStep
 from .parking import Parking, parking_of
 
@@ -31,7 +31,7 @@ class ParkingStep(bootsteps.StartStopStep):
         # their eta.
         consumer.app.conf.worker_enable_prefetch_count_reduction = False
         consumer.singleton_parking = Parking(consumer, AppLocks.of(consumer.app))
-        go_on_after_timeouts(consumer)
+        reconnect_after_timeouts(consumer)
 
     def stop(self, consumer: Any) -> None:
         """Forget the parked runs, because the connection is gone or the worker stops."""

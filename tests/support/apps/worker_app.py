@@ -422,7 +422,7 @@ def count(self, label):
 
 
 @by_label(on_conflict="wait")
-def tell_message(self, label):
+def return_message(self, label):
     """Returns what its message says: a header of the test's, priority, expiry, put back or not."""
     with _recorded(self, label):
         request = self.request

@@ -17,14 +17,14 @@ from celery_singleton_lock.locking.stores.memory import MemoryStore
 
 
 class AbsentStore(MemoryStore):
-    """A memory store that raises StoreError while ``is_away``, and keeps count of what it is asked.
+    """A memory store that raises StoreError while ``is_down``, and keeps count of what it is asked.
 
-    With ``is_away_for`` it does so for one verb only, with ``loses_replies`` it does what it is
+    With ``is_down_for`` it does so for one verb only, with ``loses_replies`` it does what it is
     asked, and raises all the same.
     """
 
-    is_away = False
-    is_away_for = ""
+    is_down = False
+    is_down_for = ""
     loses_replies = False
     asked = 0
 
@@ -62,7 +62,7 @@ class AbsentStore(MemoryStore):
 
     def _answer(self, verb, *args, **options):
         self.asked += 1
-        if self.is_away or verb.__name__ == self.is_away_for:
+        if self.is_down or verb.__name__ == self.is_down_for:
             raise StoreError("away")
         answer = verb(*args, **options)
         if self.loses_replies:

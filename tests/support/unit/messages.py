@@ -96,7 +96,7 @@ class Hands:
             message, app=self.app, task=task, body=body, headers=headers, decoded=is_decoded
         )
 
-    def put_back(self, message: Any, countdown: float = 0.0, is_last: bool = False) -> None:
+    def requeue(self, message: Any, countdown: float = 0.0, is_last: bool = False) -> None:
         """Have the run of a message be requeued, as the run itself does."""
         request = self.request(message)
         task = request.task

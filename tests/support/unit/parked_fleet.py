@@ -137,9 +137,9 @@ class Run:
             can_be_parked=True,
         )
 
-    def prepare_for_pool(self, was_woken_without_slot: bool) -> None:
+    def prepare_for_pool(self, was_woken: bool) -> None:
         """It goes to the pool after it was parked."""
-        self.delivery = self.delivery._replace(was_woken_without_slot=was_woken_without_slot)
+        self.delivery = self.delivery._replace(was_woken=was_woken)
 
     def __repr__(self) -> str:
         return f"run {self.id}"
@@ -202,7 +202,7 @@ class Worker:
                 continue
             if run.lock_limit > 1:
                 self.parking.note_refusal(KEY)
-            if run.delivery.was_woken_without_slot:
+            if run.delivery.was_woken:
                 run.waiting = replace(run.waiting, missed_turns=run.waiting.missed_turns + 1)
             self._ends(run)
             self._fleet.queue.append((run.id, run.waiting))

@@ -239,7 +239,7 @@ def often_passed(new_booking, store, has_time):
     return booking, Waiting(since=1.0, requeues=1, place=place.number)
 
 
-CALLED = {"was_woken_without_slot": True}
+CALLED = {"was_woken": True}
 
 
 def test_a_run_that_was_woken_waits_in_its_slot_for_a_moment(often_passed, store, monkeypatch):
@@ -330,7 +330,7 @@ def test_who_was_woken_in_vain_and_is_parked_again_leaves_no_place_in_its_queue(
     monkeypatch.setattr(conflict_module, "LONGEST_STAY", 0.001)
     booking = new_booking(on_conflict="wait")
 
-    fate = booking.deliver(how={"number": 7, "can_be_parked": True, "was_woken_without_slot": True})
+    fate = booking.deliver(how={"number": 7, "can_be_parked": True, "was_woken": True})
     clock.advance(PLACE_LIVES)
     store.release(booking.key, "other")
 

@@ -17,7 +17,7 @@ from celery_singleton_lock.callers.results import RedeliverLocally
 from celery_singleton_lock.errors import StoreError
 from celery_singleton_lock.locking.store_lease import StoreLease
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest
-from celery_singleton_lock.messages.requeueing import BrokerAwayError, RequeueError
+from celery_singleton_lock.messages.requeueing import BrokerDownError, RequeueError
 from delivered import delivered
 
 OTHER = Claimant("other", "celery@there", 12)
@@ -132,7 +132,7 @@ def test_with_the_broker_down_a_run_waits_in_its_slot_for_the_holder(
         return wait(lease, seconds)
 
     monkeypatch.setattr(StoreLease, "wait", free_and_wait)
-    goes_back = Mock(side_effect=BrokerAwayError)
+    goes_back = Mock(side_effect=BrokerDownError)
     monkeypatch.setattr(requeue, "send", goes_back)
 
     assert deliver({}) == (states.SUCCESS, None)

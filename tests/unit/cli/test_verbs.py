@@ -281,7 +281,7 @@ def test_a_lock_that_is_not_named_clearly_is_not_touched(singleton_says, take):
 
 @pytest.mark.parametrize("words", [("list",), ("why", "a"), ("release", "buy:1")])
 def test_a_store_that_is_down_is_one_line_and_exit_code_69(singleton_says, store, words):
-    store.is_away = True
+    store.is_down = True
 
     assert singleton_says(*words) == (69, "Error: away\n")
 

@@ -225,7 +225,7 @@ def test_a_retry_and_a_redelivered_copy_join_too(scene):
 
 def test_who_has_joined_does_so_again_after_the_store_was_down(scene, store):
     scene.hold()
-    store.is_away = True
+    store.is_down = True
 
     fate = scene.deliver(JOINED)
 
@@ -410,7 +410,7 @@ def test_a_store_that_goes_down_with_the_lock_in_hand_costs_no_run(scene, store,
     acquire = store.acquire
 
     def acquire_and_go(key, *args):
-        store.is_away = "instead" in key
+        store.is_down = "instead" in key
         return acquire(key, *args)
 
     monkeypatch.setattr(store, "acquire", acquire_and_go)

@@ -147,12 +147,12 @@ def test_renewal_outlives_a_store_that_is_down_for_half_a_ttl(
     lease.acquire()
     renewer.add(lease, lost.append)
 
-    store.is_away = True
+    store.is_down = True
     with caplog.at_level(logging.INFO, "celery_singleton_lock"):
         for _ in range(15):
             clock.advance(1)
             renewer.renew_due()
-        store.is_away = False
+        store.is_down = False
         for _ in range(60):
             clock.advance(1)
             renewer.renew_due()
@@ -170,13 +170,13 @@ def test_a_store_that_stays_down_loses_the_lease_by_the_leases_own_clock(
     lease.acquire()
     renewer.add(lease, lost.append)
 
-    store.is_away = True
+    store.is_down = True
     for _ in range(40):
         clock.advance(1)
         renewer.renew_due()
 
     assert lost == [lease]
-    store.is_away = False
+    store.is_down = False
     assert store.holder("report") is None, "renewal must not have brought it back"
 
 
@@ -246,13 +246,13 @@ def test_restoring_a_lock_is_tried_until_the_lease_ends(renewer, new_lease, cloc
     lease.acquire()
     renewer.add(lease, lost.append)
     store.lose_data()
-    store.is_away_for = "restore"
+    store.is_down_for = "restore"
 
     for _ in range(25):
         clock.advance(1)
         renewer.renew_due()
     assert lost == []
-    store.is_away_for = ""
+    store.is_down_for = ""
     clock.advance(3)
     renewer.renew_due()
 
@@ -345,7 +345,7 @@ def test_an_outage_that_hits_only_the_restore_is_reported_once(
     lease.acquire()
     renewer.add(lease, lost.append)
     store.lose_data()
-    store.is_away_for = "restore"
+    store.is_down_for = "restore"
 
     with caplog.at_level(logging.INFO, "celery_singleton_lock"):
         for _ in range(25):
@@ -362,13 +362,13 @@ def test_each_outage_is_reported_although_no_lease_outlives_it(
         lease = new_lease(str(number), ttl=30)
         lease.acquire()
         renewer.add(lease, lost.append)
-        store.is_away = True
+        store.is_down = True
         clock.advance(10)
         renewer.renew_due()
         renewer.forget(lease)
         renewer.renew_due()
         assert len(reported) == 2 * number + 1
-        store.is_away = False
+        store.is_down = False
         renewer.renew_due()
 
     assert [error and str(error) for error in reported] == ["away", None] * 2
@@ -406,7 +406,7 @@ def test_two_stores_take_a_trip_each(renewer, new_lease, clock, store, lost):
         lease.acquire()
         renewer.add(lease, lost.append)
 
-    other_store.is_away = True
+    other_store.is_down = True
     clock.advance(10)
     renewer.renew_due()
     clock.advance(25)

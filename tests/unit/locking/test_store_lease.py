@@ -109,11 +109,11 @@ def test_a_lease_that_is_over_by_its_own_clock_alone_asks_once_and_lives_on(
 def test_a_lease_in_doubt_whose_store_is_down_is_lost_for_now_only(new_lease, store, clock):
     lease = renewed_elsewhere(new_lease, store, clock)
 
-    store.is_away = True
+    store.is_down = True
     assert lease.is_lost
     with pytest.raises(LeaseLostError):
         lease.check()
-    store.is_away = False
+    store.is_down = False
 
     lease.check()
 
@@ -341,13 +341,13 @@ def test_a_lock_that_was_restored_and_then_deleted_stays_deleted(new_lease, stor
 def test_a_lease_that_was_released_stays_so_whatever_the_store_loses(new_lease, store, is_answered):
     lease = new_lease()
     lease.acquire()
-    store.is_away = not is_answered
+    store.is_down = not is_answered
     if is_answered:
         lease.release()
     else:
         with pytest.raises(StoreError):
             lease.release()
-    store.is_away = False
+    store.is_down = False
     store.lose_data()
 
     assert not lease.restore()

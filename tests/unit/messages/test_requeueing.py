@@ -21,7 +21,7 @@ from kombu.serialization import register, unregister
 from celery_singleton_lock import SingletonTask
 from celery_singleton_lock.messages import requeueing
 from celery_singleton_lock.messages.headers import HEADER, Waiting
-from celery_singleton_lock.messages.requeueing import BrokerAwayError, RequeueError
+from celery_singleton_lock.messages.requeueing import BrokerDownError, RequeueError
 from messages import OPTIONS, Hands, parts
 
 #: What is said to the publisher, and not sent.
@@ -98,7 +98,7 @@ def test_a_header_that_is_named_headers_is_requeued_as_it_came(task, hands, thei
     task.apply_async((1,), headers={"headers": theirs, "mine": 2})
     first = hands.receive()
 
-    hands.put_back(first)
+    hands.requeue(first)
 
     assert parts(hands.receive()) == parts(first)
 
@@ -130,8 +130,8 @@ def test_what_a_call_says_is_said_again(app, task, hands, option):
     task.apply_async((1, "secret"), {"sku": ["anvil"]}, stamp="a stamp", **options)
     first = hands.receive()
 
-    hands.put_back(first)
-    hands.put_back(hands.receive())
+    hands.requeue(first)
+    hands.requeue(hands.receive())
 
     third = hands.receive()
     assert parts(third) == parts(first)
@@ -146,7 +146,7 @@ def test_a_body_is_sent_as_it_came(app, task, hands, serializer, compression):
     app.send_task("book", ("ä" * 500,), serializer=serializer, compression=compression)
     first = hands.receive()
 
-    hands.put_back(first)
+    hands.requeue(first)
 
     second = hands.receive()
     assert parts(second)["body"] == first.body
@@ -160,7 +160,7 @@ def test_a_property_of_one_publish_to_sqs_is_not_repeated(task, hands, name):
     first = hands.receive()
     assert name in first.properties
 
-    hands.put_back(first)
+    hands.requeue(first)
 
     properties = hands.receive().properties
     assert name not in properties
@@ -173,7 +173,7 @@ def test_a_message_of_the_older_protocol_is_requeued_too(app, task, hands):
     first = hands.receive()
     assert "task" not in first.headers
 
-    hands.put_back(first)
+    hands.requeue(first)
 
     request = hands.request(hands.receive())
     fields = request.request_dict
@@ -185,7 +185,7 @@ def test_a_delay_is_an_eta_where_the_worker_can_hold_messages(app, task, hands):
     before = datetime.now(timezone.utc)
     task.delay()
 
-    hands.put_back(hands.receive(), countdown=3.0)
+    hands.requeue(hands.receive(), countdown=3.0)
 
     eta = datetime.fromisoformat(hands.receive().headers["eta"])
     assert timedelta(seconds=3) <= eta - before < timedelta(seconds=60)
@@ -200,7 +200,7 @@ def test_a_message_goes_to_the_one_queue_that_it_came_from(app, task):
         other(connection.default_channel).declare()
         task.apply_async(exchange=exchange, routing_key="orders.new")
 
-        hands.put_back(hands.receive())
+        hands.requeue(hands.receive())
 
         # Then it is there, and not in the other one
         assert hands.receive().headers["id"]
@@ -222,7 +222,7 @@ def test_a_message_whose_queue_is_not_certain_is_not_requeued(app, task, kind):
         vars(app).pop("_singleton_consumer")
 
     with pytest.raises(RequeueError):
-        hands.put_back(message)
+        hands.requeue(message)
 
     if kind != "a broadcast":
         assert hands.receive(), "that of the other queue"
@@ -234,7 +234,7 @@ def test_a_message_whose_queue_is_not_certain_is_not_requeued(app, task, kind):
 def test_forged_notes_of_a_broker_do_not_prevent_a_requeue(task, hands, deaths):
     task.apply_async(headers={"x-death": deaths, "x-first-death-queue": deaths})
 
-    hands.put_back(hands.receive())
+    hands.requeue(hands.receive())
 
     assert hands.receive().headers["x-death"] == deaths
 
@@ -244,7 +244,7 @@ def test_a_message_from_a_delay_queue_of_release_0_1_keeps_its_expiration(task, 
     theirs = {"queue": "theirs", "original-expiration": "5"}
     task.apply_async(headers={"x-death": [theirs, ours]})
 
-    hands.put_back(hands.receive())
+    hands.requeue(hands.receive())
 
     assert hands.receive().properties["expiration"] == "60000"
 
@@ -259,7 +259,7 @@ def test_whatever_a_client_library_raises_means_that_the_run_cannot_be_requeued(
     monkeypatch.setattr(requeueing, "_publish", Mock(side_effect=error))
 
     with pytest.raises(RequeueError):
-        hands.put_back(hands.receive())
+        hands.requeue(hands.receive())
 
 
 @pytest.mark.parametrize(
@@ -272,9 +272,9 @@ def test_a_broker_that_refuses_a_login_is_not_down(task, hands, monkeypatch, err
     monkeypatch.setattr(Connection, "ensure_connection", Mock(side_effect=error))
 
     with pytest.raises(RequeueError) as raised:
-        hands.put_back(hands.receive())
+        hands.requeue(hands.receive())
 
-    assert isinstance(raised.value, BrokerAwayError) is is_down
+    assert isinstance(raised.value, BrokerDownError) is is_down
 
 
 def test_a_queue_that_has_refused_a_message_is_left_alone_for_a_while(
@@ -289,7 +289,7 @@ def test_a_queue_that_has_refused_a_message_is_left_alone_for_a_while(
     def tries(**how):
         before = publish.call_count
         with pytest.raises(RequeueError):
-            hands.put_back(message, **how)
+            hands.requeue(message, **how)
         return publish.call_count - before
 
     assert [tries(), tries(), tries(is_last=True)] == [1, 0, 1]
@@ -302,4 +302,4 @@ def test_a_time_limit_that_comes_up_meanwhile_is_no_fault_of_the_brokers(task, h
     monkeypatch.setattr(requeueing, "_publish", Mock(side_effect=SoftTimeLimitExceeded))
 
     with pytest.raises(SoftTimeLimitExceeded):
-        hands.put_back(hands.receive())
+        hands.requeue(hands.receive())

@@ -587,7 +587,7 @@ def test_what_was_interrupted_while_it_was_reserved_is_released(app, store, monk
 
 def test_while_the_store_is_down_every_call_is_published(app, store, sent, caplog):
     task = new_task(app, lock_scope=LIFETIME)
-    store.is_away = True
+    store.is_down = True
 
     results = [task.delay("anvil"), task.delay("anvil")]
 

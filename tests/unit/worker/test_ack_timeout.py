@@ -9,7 +9,7 @@ import pytest
 from celery_singleton_lock.worker.brokers.ack_timeout import (
     DEFAULT,
     ack_timeout_of,
-    go_on_after_timeouts,
+    reconnect_after_timeouts,
 )
 
 
@@ -22,7 +22,7 @@ def consumer_whose_loop_raises(error):
         raise error
 
     consumer = SimpleNamespace(channel_errors=(ChannelError,), loop=loop)
-    go_on_after_timeouts(consumer)
+    reconnect_after_timeouts(consumer)
     return consumer
 
 
@@ -66,6 +66,6 @@ def test_a_new_connection_changes_nothing_more():
     consumer = consumer_whose_loop_raises(ChannelError())
     loop = consumer.loop
 
-    go_on_after_timeouts(consumer)
+    reconnect_after_timeouts(consumer)
 
     assert consumer.loop is loop

@@ -109,7 +109,7 @@ def test_a_run_that_is_woken_without_a_slot_declines_the_lock_and_takes_it_in_it
     full = wake_without_a_slot(fleet, 3)
 
     assert fleet.store.holder(KEY) is None
-    assert [(run.id, run.delivery.was_woken_without_slot) for run in full.in_pool] == [(1, True)]
+    assert [(run.id, run.delivery.was_woken) for run in full.in_pool] == [(1, True)]
     full.pool.limit = 1
     full.works()
     assert ids(full.bodies) == [1]
