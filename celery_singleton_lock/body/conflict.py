@@ -48,17 +48,24 @@ _IN_VAIN = "_singleton_waited_in_vain"
 
 
 class ConflictHooks:
-    """How a feature's policy acts on what it has decided, in the process of the body."""
+    """How a feature's policy acts on what it has decided, in the process of the body.
+
+    A hook that raises fails the run. It has to call ``fail_downstream`` first, or callers who wait
+    for the next steps of a chain would hang (R6).
+    """
 
     def before_wait(self, run: Run, conflict: Conflict) -> None:
         """The run is about to wait in its slot, because it is eager or cannot be requeued."""
 
     def carry_out(self, run: Run, conflict: Conflict, outcome: Outcome) -> bool:
-        """The run is about to be skipped, failed or requeued.
+        """The run is about to be skipped, failed or requeued, as ``outcome`` says.
+
+        That may differ from what the policy has answered: a retry, for one, is never skipped. A
+        duplicate that is not even published has no run, so it does not get here.
 
         Returns:
-            False to have the core do that. True if the feature has taken over, and the run is still
-            here: then its policy is asked again.
+            False, as a rule: the core goes on to do that. True if the hook has tried to requeue the
+            run in its own way, and no queue took it. Then the policy is asked again.
         """
         return False
 
@@ -113,7 +120,7 @@ class ConflictHandler:
         if not self._policy.drops_duplicates:  # the task has another policy by now
             self._policy = POLICIES["skip"]
         outcome = self._policy.decide(conflict)
-        self._is_carried_out(conflict, outcome)
+        self._is_carried_out(conflict, outcome)  # never True for an outcome that ends the run
         self._end(conflict, outcome)
 
     def _apply_policy(self, answer: Acquisition) -> Acquisition:

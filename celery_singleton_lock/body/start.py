@@ -30,9 +30,9 @@ logger = logger_of(__name__)
 class RunHooks:
     """How a feature takes part in a run, in the process of the body.
 
-    ``before_acquire`` and ``after_acquire`` may end or requeue the run with an exception. If they
-    set ``run.shared``, the run returns that value, and neither later hooks nor its body are called.
-    No hook is called for a run whose caller has the lock already.
+    ``before_acquire`` and ``after_acquire`` may requeue the run, or fail it with an exception after
+    ``fail_downstream`` (R6). If they set ``run.shared``, the run returns that value, and neither
+    later hooks nor its body are called. No hook is called for a run whose caller has the lock.
     """
 
     def before_acquire(self, run: Run) -> None:

@@ -228,6 +228,6 @@ def _run_for(store: RunsOperations, call: DelayedCall, event: str) -> Any:
         own_pid=call.claimant.pid,
         due_in_ms=round(call.due_in * 1000),
         soon_ms=round(call.soon * 1000),
-        longest_ms=round(call.longest * 1000),
+        longest_ms=max(1, round(call.longest * 1000)),
         lives_ms=round(NEWEST_LIVES * 1000),
     )

@@ -149,7 +149,7 @@ class LeaseRenewer:
             self._look_for_the_store(self._unanswered)
         for renewal in self._take_due():
             if renewal.is_abandoned():
-                self._release_logged(renewal)
+                self._release_abandoned(renewal)
                 continue
             store = renewal.lease.store
             by_server.setdefault((store, store.server_of(renewal.lease.claim.key)), []).append(
@@ -287,7 +287,7 @@ class LeaseRenewer:
                 # the loss is reported.
                 self._push(renewal, RETRY_AFTER)
 
-    def _release_logged(self, renewal: _Renewal) -> None:
+    def _release_abandoned(self, renewal: _Renewal) -> None:
         """Release an abandoned lease. A failure is only logged."""
         logger.warning("Whoever held %s ended without releasing it", renewal.lease.key)
         try:

@@ -179,7 +179,11 @@ class Policy:
     remark_on_delay = ""
 
     def why_unusable(self, task_class: Any, app: Any) -> str:
-        """What the task or its app lacks for this policy, for an error message; else empty."""
+        """What the app lacks for this policy, such as a result backend; else empty.
+
+        That error is raised only when the task is used, because Celery binds a shared task to
+        every app. A mistake in the task's own options belongs in ``Feature.for_task``.
+        """
         return ""
 
     def decide(self, conflict: Conflict) -> Outcome:

@@ -26,9 +26,9 @@ class Feature:
     def for_task(self, task_class: Any, options: LockOptions) -> Feature | None:
         """The feature for a task that Celery binds; ``None`` if that task does not use it.
 
-        By default, a policy is for the tasks that may choose it, and any other feature is for all
-        tasks. A feature with options of its own reads them from ``task_class``, and returns a new
-        instance that has them.
+        By default, a policy is for the tasks that name it, and for those whose ``on_conflict``
+        callable may return it. Any other feature is for all tasks. A feature with options of its
+        own reads them from ``task_class``, and returns a new instance that has them.
 
         Raises:
             ConfigurationError: An option makes no sense.

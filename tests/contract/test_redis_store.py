@@ -14,6 +14,7 @@ import redis
 
 from celery_singleton_lock.errors import ConfigurationError, Holder, StoreError
 from celery_singleton_lock.locking import stores
+from celery_singleton_lock.locking.keys import beside
 from celery_singleton_lock.locking.stores import redis as redis_store
 from celery_singleton_lock.locking.stores import redis_listing, store_from_url
 from celery_singleton_lock.locking.stores.base import (
@@ -616,3 +617,11 @@ def test_what_a_publish_leaves_behind_expires(store, client):
 
     assert set(client.keys()) == {KEY, queued}
     assert all(expires_in(client, key, 60, began) for key in (KEY, queued))
+
+
+def test_a_field_that_a_later_release_adds_to_a_pause_is_ignored(store, client):
+    pause = {"worker": "an operator", "pid": "7", "since_us": "1000000", "reason": "a deploy"}
+    client.set(f"{beside(KEY, 'line')}:paused", json.dumps(pause), ex=60)
+
+    assert store.acquire(LockRequest(KEY, "a", 60.0, ME)).is_paused
+    assert store.status(KEY).pause.worker == "an operator"

@@ -107,8 +107,8 @@ def _holder(task_id: str, worker: str, pid: Any, since_us: Any, fencing_token: A
     return Holder(task_id, worker, int(pid), int(since_us) / 1_000_000, int(fencing_token))
 
 
-def _pause(worker: str, pid: str, since_us: str, left_ms: int) -> Holder:
-    """A pause from what paused_by.lua returns."""
+def _pause(worker: str, pid: str, since_us: str, left_ms: int, **_: Any) -> Holder:
+    """A pause as a holder. A later release may have stored further fields."""
     return replace(_holder("", worker, pid, since_us, 0), state="paused", ttl_left=left_ms / 1000)
 
 
