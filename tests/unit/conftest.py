@@ -3,6 +3,7 @@ from __future__ import annotations
 import os
 import socket
 import subprocess
+import threading
 from collections.abc import Callable, Iterator
 from typing import NoReturn
 from weakref import WeakSet
@@ -34,13 +35,16 @@ def no_io(request: pytest.FixtureRequest) -> Iterator[None]:
     # Not the fixture monkeypatch, which would then be undone after all other fixtures.
     with pytest.MonkeyPatch.context() as monkeypatch:
         if request.node.originalname != EXCEPTED:
+            earlier = {*threading.enumerate()} - {threading.current_thread()}
             for owner, name, what in IO:
-                monkeypatch.setattr(owner, name, _refuse(what), raising=False)
+                monkeypatch.setattr(owner, name, _refuse(what, earlier), raising=False)
         yield
 
 
-def _refuse(what: str) -> Callable[..., NoReturn]:
+def _refuse(what: str, earlier: set[threading.Thread]) -> Callable[..., NoReturn]:
     def refuse(*args: object, **_: object) -> NoReturn:
+        if threading.current_thread() in earlier:  # it still tries the server of an earlier test
+            raise OSError
         if args[1:2] and list(args[1])[:1] == ["git"]:  # Hypothesis, before it reports a failure
             raise OSError
         pytest.fail(

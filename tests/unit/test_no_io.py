@@ -6,6 +6,7 @@ import os
 import socket
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -28,3 +29,19 @@ def fork():
 def test_a_unit_test_that_does_io_fails_and_says_where_it_belongs(do):
     with pytest.raises(pytest.fail.Exception, match="belongs in tests/contract"):
         do()
+
+
+@pytest.fixture(scope="module")
+def earlier_thread():
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(int).result()
+        yield thread
+
+
+def test_a_thread_that_an_earlier_test_has_left_fails_no_other_test(earlier_thread, nowhere):
+    host, port = nowhere.split(":")
+
+    with socket.socket() as sock:
+        error = earlier_thread.submit(sock.connect, (host, int(port))).exception()
+
+    assert isinstance(error, OSError)
