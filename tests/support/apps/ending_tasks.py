@@ -17,6 +17,7 @@ from typing import Any
 
 from celery.exceptions import Ignore, Reject, SoftTimeLimitExceeded
 
+import green_signals  # noqa: F401 - acts in each worker that has these tasks
 from celery_singleton_lock import SingletonTask
 from history import KEPT_FOR
 from waiting import SHORT_TTL

@@ -49,7 +49,7 @@ class Release(NamedTuple):
         return SUPPORT.parent / "releases" / self.commit
 
 
-#: Oldest first. To add one, see "Earlier releases" in CONTRIBUTING.md.
+#: Oldest first. To add one, see "Earlier releases" in tests/README.md.
 RELEASES = (
     Release(
         "64d00bf",

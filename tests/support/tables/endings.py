@@ -13,7 +13,6 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple, Union
 
 import celery
-import pytest
 from packaging.version import Version
 
 POOLS = ("prefork", "threads", "solo", "gevent", "eventlet")
@@ -58,7 +57,6 @@ AGAIN = Message("runs again")
 BACK = Message("back in the queue", (1,))
 LOST = Message("lost")
 UNACKNOWLEDGED = Message("unacknowledged until the worker stops", (1,))
-DONE_OR_LOST = Message("done, or lost")
 DONE_OR_BACK = Message("done, or back in the queue", (0, 1))
 
 #: A result's state; by the Celery version from which on it is so, where that differs.
@@ -199,15 +197,8 @@ def shut_down_warm(stage: Any) -> None:
     stage.worker.container.wait_for_exit()
 
 
-def _leave_out_if_celery_hangs(stage: Any) -> None:
-    if stage.pool in ("gevent", "eventlet") and Version("5.5") <= CELERY < Version("5.7"):
-        # They end the bodies in the signal's handler: if that runs in a body, it ends itself there.
-        pytest.skip("Celery 5.5 and 5.6 go on for ever if SIGQUIT comes while a body is running")
-
-
 def shut_down_cold(stage: Any) -> None:
     """SIGQUIT; a body that it cannot end has all the time that it wants."""
-    _leave_out_if_celery_hangs(stage)
     stage.start()
     stage.signal_worker("SIGQUIT")
     if stage.pool == "threads" or (stage.pool == "solo" and Version("5.5") > CELERY):
@@ -228,7 +219,6 @@ def shut_down_cold(stage: Any) -> None:
 
 def shut_down_softly(stage: Any) -> None:
     """SIGQUIT, with a time in which the body may end."""
-    _leave_out_if_celery_hangs(stage)
     stage.start()
     stage.signal_worker("SIGQUIT")
     stage.worker.wait_for_log("Initiating Soft Shutdown")
@@ -346,6 +336,8 @@ SAME = object()
 NO_LIMITS = "this pool ignores time limits"
 NO_SOFT_LIMIT = "this pool ignores soft time limits"
 NO_CHILDREN = "this pool has no child processes"
+IGNORES_THE_TIMEOUT = "Celery cannot sleep in the event loop, and lets the body finish"
+NO_EVENT_LOOP = "this pool has no greenlets"
 ONE_THREAD = "this pool hears nothing while a body runs"
 
 #: A rejection is stored since Celery 5.7; before, nobody ever learns of it.
@@ -689,11 +681,11 @@ COLD_EARLY_GREENLETS = {
     "5.4": Outcome("PENDING", BY_TTL, LOST, task="end_with_ttl"),
     "5.5": Outcome("PENDING or RETRY", AT_ONCE, LOST),
 }
-#: The signal is handled in whatever greenlet runs then: in the body's own, which is over only when
-#: the time for it is over too, or in another one.
-SOFT_GREENLETS = {
-    "5.4": Outcome("SUCCESS or PENDING or RETRY", message=DONE_OR_LOST),
-    "5.6": Outcome("SUCCESS or PENDING", message=DONE_OR_LOST),
+#: The worker exits, and nothing ends the body. To release its lock first would need the event loop,
+#: which would let the body go on without the lock.
+ABANDONED = {
+    "5.4": "the worker ignores the signal, and goes on",
+    "5.7": Outcome("PENDING", BY_TTL, BACK, task="end_late_with_ttl"),
 }
 #: The worker does not wait for its threads: the acknowledgement finds a connection that may be
 #: closed by then.
@@ -739,6 +731,8 @@ SHUTDOWNS: Sequence[Ending] = [
         "body: wait",
         COLD_LATE,
         "as a cold shutdown",
+        gevent=IGNORES_THE_TIMEOUT,
+        eventlet=IGNORES_THE_TIMEOUT,
         trigger=shut_down_cold,
         settings={"worker_soft_shutdown_timeout": 1.0},
         since="5.5",
@@ -748,13 +742,21 @@ SHUTDOWNS: Sequence[Ending] = [
         "soft shutdown, the body is ready in time",
         "body: wait",
         SUCCESS,
-        gevent=SOFT_GREENLETS,
-        eventlet=SOFT_GREENLETS,
         solo=COLD_SOLO,
         trigger=shut_down_softly,
         settings={"worker_soft_shutdown_timeout": 6.0},
         since="5.5",
         **LATE,
+    ),
+    _ending(
+        "soft shutdown, the signal comes while the event loop is busy",
+        "body: wait",
+        NO_EVENT_LOOP,
+        gevent=ABANDONED,
+        eventlet=ABANDONED,
+        trigger=shut_down_cold,
+        settings={"worker_soft_shutdown_timeout": 1.0, "quits_in_callback": True},
+        since="5.5",
     ),
     _ending(
         "warm shutdown, killed before the body is over, early acknowledgement",
