@@ -48,8 +48,12 @@ class LineSearch:
             if places := [waiter for waiter in line if self._run.is_meant(waiter.task_id)]:
                 return self._as_listed(waited_for[key], line, places)
             parking_workers.update(waiter.worker for waiter in line if waiter.behind)
-        for task_id in self._run.ids:  # the store does not list it: ask the workers that have more
-            replies = self._run.ask(list(parking_workers), task_id=task_id)
+        return self.at(list(parking_workers))  # the store does not list all that these have
+
+    def at(self, workers: list[str]) -> Answer | None:
+        """Ask these workers whether they have parked the run; ``None`` if they have not."""
+        for task_id in self._run.ids:
+            replies = self._run.ask(workers, task_id=task_id)
             for key, waiter in _parked(task_id, replies).items():
                 self._run.task_id = task_id
                 return self._as_waiter(look_at(self._locks, key), self._locks.line(key), waiter)

@@ -46,6 +46,7 @@ class Search:
 
     def __init__(self, app: Any, run: WantedRun) -> None:
         self._app, self._locks, self._run = app, Locks(app), run
+        self._in_line = LineSearch(app, run, self.in_results)
 
     def answer(self) -> Answer | None:
         """What became of the run; ``None`` if it is nowhere to be found."""
@@ -120,7 +121,7 @@ class Search:
         # answer is about the held lock first, then the place in line, then the reservation.
         if "held" in by_state:
             return self._as_holder(*by_state["held"])
-        waiting = LineSearch(self._app, self._run, self.in_results).answer(found)
+        waiting = self._in_line.answer(found)
         return waiting or next((self._as_holder(*each) for each in by_state.values()), None)
 
     def _as_holder(self, status: SeenLock, who: Holder) -> Answer:
@@ -130,6 +131,8 @@ class Search:
         text = has_lock(status, who, seconds, run_state)
         fetched = self._fetched() if who.state in ("reserved", "kept") else None
         if fetched:
+            if parked := self._if_parked(fetched):
+                return parked
             text += f". {fetched.text}"
         elif who.state in ("reserved", "kept") or run_state in (DEAD, SILENT):
             text += self._on_message(status)
@@ -178,6 +181,8 @@ class Search:
         message = self._fetched()
         if message is None:
             return None
+        if parked := self._if_parked(message):
+            return parked
         status = None if message.state == "active" else self._lock_needed_by(message.about)
         text, task = message.text, self._app.tasks.get(message.about.get("name"))
         policy = POLICIES.get(str(getattr(task, "on_conflict", None)))
@@ -191,6 +196,13 @@ class Search:
             if self._run.is_led_by(status.holders, message.worker):
                 text += f". {in_a_circle(status)}"
         return Answer("at worker", text, {**message.more, "lock": status and as_data(status)})
+
+    def _if_parked(self, message: Fetched) -> Answer | None:
+        """The answer if the run is parked, although the store has not shown it in line.
+
+        Its worker may have reported it only since. To Celery, it looks like a run with an eta.
+        """
+        return self._in_line.at([message.worker]) if message.state == "scheduled" else None
 
     def _fetched(self) -> Fetched | None:
         """Ask the workers for the run's message; ``None`` if none that answers has it."""

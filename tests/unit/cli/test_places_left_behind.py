@@ -1,4 +1,4 @@
-"""``why`` in the seconds for which a place in line outlives its worker."""
+"""``why`` in the seconds in which the store's line and the workers disagree."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 from celery import states
 
-from celery_singleton_lock.locking.stores.base import Parked, ParkedRun, Place
+from celery_singleton_lock.locking.stores.base import Claimant, Parked, ParkedRun, Place
 from cli_of_one_app import HERE, THERE
 
 SILENT = "That worker does not answer. If it is dead, the broker delivers the message again"
@@ -76,6 +76,24 @@ def test_a_run_that_is_no_longer_parked_is_found_where_it_waits(take, key, why, 
     remarks, found = why()
 
     assert (remarks, found["at"], found["how"]) == ([], HERE, how)
+
+
+@pytest.mark.parametrize("is_reserved", [False, True], ids=["plain", "with a reservation"])
+@pytest.mark.parametrize("by_id", [True, False], ids=["Celery 5.7", "older"])
+def test_a_run_that_is_parked_but_not_reported_yet_waits_for_its_lock(
+    app, store, take, why, by_id, is_reserved
+):
+    """Celery shows it as it shows a run with an eta."""
+    key, message = take("holder"), {"id": "run", "name": "buy", "args": ["anvil"], "kwargs": {}}
+    if is_reserved:
+        store.reserve(key[:-4] + "0000", Claimant("run", HERE, 1), 60.0)
+    app.control.say["query_task"] = {THERE: {"run": ("scheduled", message)} if by_id else {}}
+    app.control.say["scheduled"] = {THERE: [{"request": message}]}
+    app.control.say["singleton_parked"] = {THERE: {"key": key, "number": 1}}
+
+    remarks, found = why()
+
+    assert (remarks, found["at"], found["how"], found["number"]) == ([], THERE, "parked", 1)
 
 
 def test_a_run_that_has_ended_elsewhere_is_said_to_have_a_result(app, key, singleton_says, request):
