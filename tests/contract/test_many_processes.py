@@ -16,6 +16,8 @@ PROCESSES = 4
 
 @pytest.mark.long
 def test_processes_that_take_one_lock_thousands_of_times_each_never_overlap(redis_server, given):
+    with redis_server.client() as client:
+        client.flushdb()  # an earlier test may have left this lock held or paused for ten minutes
     rounds = given.times_each_takes_one_lock
     context = multiprocessing.get_context("spawn")
     start = context.Barrier(PROCESSES)
