@@ -54,7 +54,7 @@
 --            is_superseded  a newer run of the task has had the lock; it is given as the holder
 
 -- The fast path: the lock is free and no other run wants it.
--- USES  admission fencing
+-- USES  admission_fast fencing
 if not update_of
   and may_grant_at_once(own_token, lock, line, line .. ":queue", mark or lock, reserved or lock)
 then
@@ -79,7 +79,7 @@ if is_handed_to(entry, own_token) and not (update_of or reserved)
 end
 
 -- USES  replication same_call kept limit ttl paused_by seats rousing line own_place hand_over
--- USES  guard pass_on choose_seat rerun
+-- USES  admission guard pass_on choose_seat rerun
 -- CONST HANDED_OVER_MS MOST_PASSES
 
 -- 1. Find the run's own seat, if it has one.

@@ -7,7 +7,7 @@
 -- ARGV  pause_ms    ms that the pause lasts
 -- Returns  1
 --
--- USES  clock pause rousing
+-- USES  clock pause_keys rousing
 -- CONST SWEPT
 
 redis.call("SET", LOCK_PAUSE, cjson.encode({

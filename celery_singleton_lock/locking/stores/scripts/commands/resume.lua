@@ -4,7 +4,7 @@
 -- KEYS  line  the lock's line
 -- Returns  1 ended, 0 the lock was not paused
 --
--- USES  entry pause rousing serve
+-- USES  entry pause_keys rousing serve
 -- CONST SWEPT
 
 if redis.call("DEL", LOCK_PAUSE) == 0 then

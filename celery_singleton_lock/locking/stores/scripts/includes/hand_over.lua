@@ -1,6 +1,6 @@
 -- How a lock or a seat goes to a run that waits in line. The run is then the entry's heir.
 --
--- USES  clock admission rousing line
+-- USES  clock admission admission_fast rousing line
 -- CONST HANDED_OVER_MS
 
 -- Whether a free entry can be handed to that place now: its run is awake, and may start.

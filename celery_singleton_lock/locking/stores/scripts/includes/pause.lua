@@ -1,11 +1,7 @@
 -- Whether an operator has paused the lock.
 --
--- <line>:paused  string: who has paused the lock, in JSON: worker, pid, since_us
---
--- A pause of the digest "*" holds for all locks of that name in the bucket. Its key is derived here
--- as wildcard_of() in locking/keys.py does, because each run would pay for sending it.
+-- USES  pause_keys
 
-local LOCK_PAUSE, NAME_PAUSE = line .. ":paused", string.match(line, "^.*:") .. "*:paused"
 local found_pause  -- nil until it is looked up, which a script does only once
 
 -- The pause, with key and left_ms, or false. Of two pauses, the one that ends later counts.

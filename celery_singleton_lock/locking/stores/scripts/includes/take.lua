@@ -1,7 +1,7 @@
 -- How the asking run becomes the holder. The first fast path of acquire writes the same fields
 -- itself, because each run would pay for the definition of this function.
 --
--- USES  admission
+-- USES  admission_fast
 -- NEEDS own_token ttl_ms own_task_id own_worker own_pid own_call own_message
 
 -- Write the run into an entry. Further arguments are fields to set. Returns what grant() returns.
