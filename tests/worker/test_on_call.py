@@ -144,12 +144,10 @@ def test_why_a_run_does_not_run_is_known_in_each_case(start, say, send, private_
     with not_expiring(private_server.url(2), lost):
         wait_until(lambda: "Its process is dead" in say("why", lost)[1], "its worker is dead")
         assert re.search(r"fleet_app.bill:\w+ +dead ", say("list")[1])
-    # By now, the message may be anywhere on its way to the other worker.
+    # By now, the dead worker's place may have lapsed or not.
     assert re.search(
         r"held back by dead@\w+, where it fills no slot\. That worker does not answer"
-        r"|the broker delivers the message again in |It waits in the queue old"
-        r"|alive@\w+ (has fetched it, and it waits for a slot|runs it)"
-        r"|(held back by|in a slot of|last seen by|about to start on) alive|has held",
+        r"|the broker delivers the message again in \d+s|held back by alive|has held",
         say("why", waiters[2])[1],
     )
     wait_until(
