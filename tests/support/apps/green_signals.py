@@ -14,7 +14,11 @@ from typing import Any
 from celery.signals import worker_ready
 
 #: The function in which the event loop of each library waits.
-_WAITS_IN = {("eventlet.hubs.epolls", "do_poll"), ("gevent.hub", "run")}
+_WAITS_IN = {
+    ("eventlet.hubs.epolls", "do_poll"),
+    ("eventlet.hubs.kqueue", "_control"),  # macOS and BSD
+    ("gevent.hub", "run"),
+}
 
 
 @worker_ready.connect
