@@ -20,8 +20,10 @@ PRIVATE: dict[str, tuple[str, ...]] = {
     "celery.backends.redis:SentinelBackend": ("_get_pool",),
     "celery.worker.request:Request": ("_announce_revoked", "_apply_result", "_context"),
     "celery.worker.strategy": ("_eta_timer_entry",),
-    "kombu.messaging:Consumer": ("_active_tags", "_basic_consume", "_queues"),
+    "kombu.messaging:Consumer": ("_active_tags", "_basic_consume", "_queues", "_receive_callback"),
     "kombu.transport.redis:Channel": ("_brpop_read", "_connparams", "_in_poll", "_q_for_pri"),
+    "kombu.transport.virtual.base:Channel": ("_get_message_priority",),
+    "kombu.transport.virtual.base:Message": ("_raw",),
     "redis.connection:AbstractConnection": ("_sock",),
 }
 #: Name that older releases lack → the first release of Celery that has it.
@@ -108,6 +110,22 @@ def redis_options_of(channel: Any) -> dict[str, Any]:
 def lists_of(channel: Any, queue_name: str) -> list[str]:
     """The Redis lists of a queue, one for each priority: nothing public names them."""
     return [channel._q_for_pri(queue_name, step) for step in channel.priority_steps]
+
+
+def list_for(channel: Any, queue_name: str, payload: dict[str, Any]) -> str:
+    """The Redis list of a queue in which this message belongs, by its priority."""
+    return str(channel._q_for_pri(queue_name, channel._get_message_priority(payload)))
+
+
+def payload_of(message: Any) -> dict[str, Any]:
+    """A message as it is stored in Redis. ``serializable()`` would drop its compression."""
+    return message._raw  # type: ignore[no-any-return]
+
+
+def deliver(consumer: Any, message: Any) -> None:
+    """Have a consumer receive a message of its Redis channel, which only BRPOP does otherwise."""
+    consumer.channel.qos.append(message, message.delivery_tag)
+    consumer._receive_callback(message)
 
 
 def finish_fetch(channel: Any) -> None:

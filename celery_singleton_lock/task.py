@@ -53,7 +53,7 @@ from .worker.monitoring import Monitoring
 from .worker.remote_command import add_remote_command
 from .worker.request import combined_request
 from .worker.revokes import install_revoke_hooks
-from .worker.waiting.step import ParkingStep, asked_before_the_pool
+from .worker.waiting.step import ParkingStep, parking_strategy
 from .worker.worker_check import StoreCheck
 
 logger = logger_of(__name__)
@@ -355,8 +355,7 @@ class SingletonTask(Task):
         note_consumer(app, consumer)
         install_revoke_hooks()
         add_remote_command()
-        with asked_before_the_pool(consumer):  # so that runs can be parked
-            return super().start_strategy(app, consumer, **kwargs)
+        return parking_strategy(consumer, partial(super().start_strategy, app, consumer, **kwargs))
 
     def before_start(self, task_id: str, args: Any, kwargs: Any) -> None:
         """Celery's hook: take the lock, or end the run."""

@@ -114,7 +114,7 @@ class Delivery(NamedTuple):
         queue, received_at = first
         is_amqp = info.get("consumer_tag") is not None
         name, can_requeue, is_alone, lets_park, limit = source_of(consumer, queue, is_amqp)
-        message_id = _message_id(properties) if name else ""
+        message_id = message_id_in(properties) if name else ""
         can_be_parked = can_be_parked and lets_park
         was_woken, counted_for, has_died = False, 0.0, False
         # By position, because Python is slow to match so many keywords.
@@ -145,12 +145,8 @@ class Delivery(NamedTuple):
 
     @property
     def published_at(self) -> float:
-        """When the message was published, in seconds since the epoch; 0.0 if that is unknown.
-
-        The message ids that this package makes begin with that time, by the publisher's clock.
-        """
-        match = _OWN_ID.fullmatch(self.message_id)
-        return int(match[1], 16) / 1_000_000 if match else 0.0
+        """When the message was published: see :func:`published_in`."""
+        return published_in(self.message_id)
 
     def message_digest(self, task_id: str) -> str:
         """A name that all copies of this message have in common, and no other message has.
@@ -182,6 +178,20 @@ def new_message_id() -> str:
     return f"{time.time_ns() // 1000:014x}{os.urandom(9).hex()}"
 
 
+def published_in(message_id: str) -> float:
+    """When a message was published, in seconds since the epoch; 0.0 if its id does not say.
+
+    The message ids that this package makes begin with that time, by the publisher's clock.
+    """
+    match = _OWN_ID.fullmatch(message_id)
+    return int(match[1], 16) / 1_000_000 if match else 0.0
+
+
+def note_queue(message: Any, queue: Any) -> None:
+    """Have a message count as one from ``queue``, although it was received from elsewhere."""
+    setattr(message, _FIRST, (queue, time.monotonic()))
+
+
 def note_consumer(app: Any, consumer: Any) -> None:
     """Remember the worker's consumer, which knows its queues, without keeping it alive."""
     vars(app)[_CONSUMER] = weakref.ref(consumer)
@@ -193,7 +203,7 @@ def consumer_of(app: Any) -> Any:
     return found() if found else None
 
 
-def _message_id(properties: Mapping[str, Any]) -> str:
+def message_id_in(properties: Mapping[str, Any]) -> str:
     """The id that all copies of a message share; empty if it has none."""
     # Without AMQP, kombu gives each published message a tag, and all its copies have the same one.
     for name in ("message_id", "delivery_tag"):

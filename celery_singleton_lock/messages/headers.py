@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping
-from dataclasses import astuple, dataclass, fields, replace
+from dataclasses import dataclass, fields, replace
 from typing import Any
 
 from ..escaping import logger_of
@@ -182,9 +182,13 @@ class Waiting:
         """
         return self if self.logged.startswith(outcome) else replace(self, logged=outcome)
 
+    def as_header(self) -> list[Any]:
+        """The header value: all fields, in their order."""
+        return list(vars(self).values())
+
     def next_header(self) -> list[Any]:
-        """The header value for the run's next message: all fields, with one more requeue."""
-        return list(astuple(replace(self, requeues=self.requeues + 1)))
+        """The header value for the run's next message, which counts one more requeue."""
+        return replace(self, requeues=self.requeues + 1).as_header()
 
     def seconds(self) -> float:
         """Seconds since the first conflict. If the clocks of two workers differ, at least 0."""

@@ -15,7 +15,7 @@ again.
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from datetime import datetime, timedelta, timezone
 from typing import Any, NoReturn
@@ -138,6 +138,23 @@ def send(app: Any, delivery: Delivery, new_headers: dict[str, Any], is_last: boo
         raise error_class(str(error)) from error
 
 
+def publish_together(channel: Any, messages: Iterable[tuple[Delivery, dict[str, Any]]]) -> None:
+    """Publish messages again, each with its new headers, on an AMQP channel with transactions.
+
+    Raises:
+        Exception: RabbitMQ has refused, and may have taken some. Close the channel's connection.
+    """
+    producer = Producer(channel)  # type: ignore[no-untyped-call]
+    with _noting_returns(producer) as returned:
+        _send_nothing(producer, {})
+        channel.tx_commit()
+        for delivery, new_headers in messages:
+            _publish_once(producer, delivery, {**_headers(delivery), **new_headers}, {})
+        channel.tx_commit()
+    if returned:
+        raise RequeueError("it is gone")
+
+
 def _is_broker_up(app: Any) -> bool:
     """Whether this process can connect to the broker."""
     with app.connection_for_write() as connection:
@@ -191,7 +208,7 @@ def _producer(app: Any, is_amqp: bool) -> Iterator[Producer]:
         return
     # The app's own connections may not wait for that, so these are others. kombu keeps a pool of
     # them, and renews it in a forked child.
-    options = {"confirm_publish": True, "on_blocked": _raise_blocked}
+    options = {"confirm_publish": True, "on_blocked": raise_blocked}
     connection = app.connection(transport_options=options)
     with pools.producers[connection].acquire(block=True) as producer:
         try:
@@ -203,22 +220,13 @@ def _producer(app: Any, is_amqp: bool) -> Iterator[Producer]:
             raise
 
 
-def _raise_blocked(reason: str) -> NoReturn:
+def raise_blocked(reason: str) -> NoReturn:
     """Fail the publish, because RabbitMQ confirms nothing while it is short of memory or disk."""
     raise RequeueError(reason)
 
 
 def _publish(app: Any, producer: Producer, delivery: Delivery, headers: dict[str, Any]) -> None:
     """Publish a received message again, straight to its queue. Raises if the broker refuses it."""
-    properties = {n: v for n, v in delivery.properties.items() if n not in _NOT_REPEATED}
-    # Keep the message id, by which copies of a message are known. If the queue gets this message
-    # although it seemed to refuse it, there are two copies.
-    properties["message_id"] = delivery.message_id or delivery.owner_token
-    content_type, codec = delivery.content_type, {}
-    if isinstance(delivery.body, tuple):  # protocol 1: the body is decoded, so encode it again
-        codec["serializer"] = registry.type_to_name.get(content_type, "json")
-    else:
-        codec["content_type"], codec["content_encoding"] = content_type, delivery.content_encoding
     # Retry once, because a pooled connection may have been lost since its last use.
     retry_options = {
         "retry": True,
@@ -228,21 +236,36 @@ def _publish(app: Any, producer: Producer, delivery: Delivery, headers: dict[str
         _send_nothing(producer, retry_options)  # a probe, which raises during a RabbitMQ alarm
         retry_options = {}
     with _noting_returns(producer) as returned:
-        producer.publish(  # type: ignore[no-untyped-call]
-            delivery.body,
-            exchange="",
-            routing_key=delivery.queue,
-            headers=headers,
-            compression=delivery.headers.get("compression"),
-            expiration=_expiration(delivery),
-            mandatory=True,
-            timeout=LONGEST_PUBLISH,
-            **retry_options,
-            **codec,
-            **properties,
-        )
+        _publish_once(producer, delivery, headers, {"timeout": LONGEST_PUBLISH, **retry_options})
     if returned:  # no queue of that name exists
         raise RequeueError("it is gone")
+
+
+def _publish_once(
+    producer: Producer, delivery: Delivery, headers: dict[str, Any], options: dict[str, Any]
+) -> None:
+    """Pass a received message to kombu as it came, with these headers and kombu's ``options``."""
+    properties = {n: v for n, v in delivery.properties.items() if n not in _NOT_REPEATED}
+    # Keep the message id, by which copies of a message are known. If the queue gets this message
+    # although it seemed to refuse it, there are two copies.
+    properties["message_id"] = delivery.message_id or delivery.owner_token
+    content_type, codec = delivery.content_type, {}
+    if isinstance(delivery.body, tuple):  # protocol 1: the body is decoded, so encode it again
+        codec["serializer"] = registry.type_to_name.get(content_type, "json")
+    else:
+        codec["content_type"], codec["content_encoding"] = content_type, delivery.content_encoding
+    producer.publish(  # type: ignore[no-untyped-call]
+        delivery.body,
+        exchange="",
+        routing_key=delivery.queue,
+        headers=headers,
+        compression=delivery.headers.get("compression"),
+        expiration=_expiration(delivery),
+        mandatory=True,
+        **options,
+        **codec,
+        **properties,
+    )
 
 
 def _send_nothing(producer: Producer, retry_options: dict[str, Any]) -> None:

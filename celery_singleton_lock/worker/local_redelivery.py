@@ -50,7 +50,7 @@ class LocalRedelivery:
             new_headers: The headers that would have changed in the run's next message.
         """
         message = request.message
-        if not request.acknowledged and message.channel is not channel_of(self._consumer):
+        if not request.acknowledged and not is_connected(message, self._consumer):
             return  # it came over a lost connection, so the broker delivers it again
         headers = _headers_of(message)
         headers.update(new_headers)
@@ -166,10 +166,13 @@ class LocalRedeliveryStep(bootsteps.StartStopStep):
             redelivery.close()
 
 
-def channel_of(consumer: Any) -> Any:
-    """The channel on which this consumer gets messages now; ``None`` if it is not connected."""
+def is_connected(message: Any, consumer: Any) -> bool:
+    """Whether a message came over the connection that this consumer has now."""
     connection = getattr(consumer, "connection", None)
-    return consumer.task_consumer.channel if connection and connection.connected else None
+    if not (connection and connection.connected):
+        return False
+    channel = consumer.task_consumer.channel  # on RabbitMQ, backlogs have another one
+    return message.channel is channel or message.channel.connection is channel.connection
 
 
 def redelivery_of(consumer: Any) -> LocalRedelivery | None:

@@ -28,11 +28,12 @@ from ..messages.broker import RETURNS
 from ..messages.delivery import DELIVERY, Delivery, consumer_of
 from ..messages.headers import HEADER, PINNED_KEY, Waiting, pinned_key_in, reserved_in
 from ..options.lock_options import LockOptions, ignores_result
+from .backlog.broker import fetched_from
 from .brokers.ack_timeout import ack_timeout_of
 from .brokers.redis_restore import early_return_of
 from .dead_child import comes_again_after, is_process_gone, release_lock, release_lock_when_gone
 from .forks import without_forks
-from .local_redelivery import channel_of, redelivery_of
+from .local_redelivery import is_connected, redelivery_of
 from .received import note_received
 from .waiting.parking import parking_of
 
@@ -132,7 +133,7 @@ class SingletonRequest(Request):
         self._pass_to_child()
         self._early_return = None if self.acknowledged else early_return_of(consumer)
         if self._early_return:
-            self._early_return.note_received(self)
+            self._early_return.note_received(self, is_listed=bool(fetched_from(message)))
         for feature in self._hooks:
             feature.on_receive(self)
 
@@ -188,7 +189,7 @@ class SingletonRequest(Request):
         the body holds the GIL.
         """
         super().on_accepted(pid, time_accepted)
-        self._stop_waiting()
+        self.stop_waiting()
         if self.may_overlap and (parking := parking_of(self._its_consumer)):
             parking.note_start(self, self._delivery.key or "")
         locks = self._locks
@@ -271,7 +272,7 @@ class SingletonRequest(Request):
     def _announce_revoked(self, reason: Any, terminated: bool, signum: Any, expired: bool) -> None:
         """Celery's hook for a revoked, terminated or expired run."""
         super()._announce_revoked(reason, terminated, signum, expired)
-        self._stop_waiting()
+        self.stop_waiting()
         if terminated:  # the child may survive, and the pool may notice its death seconds later
             release_lock_when_gone(self, comes_again=False, may_survive=True)
         else:
@@ -292,8 +293,8 @@ class SingletonRequest(Request):
         result = pool_result_of(self)
         return result is None or result.ready()
 
-    def _stop_waiting(self) -> None:
-        """The run starts or is revoked, so it needs no redelivery or early return any more."""
+    def stop_waiting(self) -> None:
+        """The run starts, is revoked or is moved, so it needs no redelivery or early return."""
         if self._redelivery:
             self._redelivery.forget(self)
         if self._early_return:
@@ -310,10 +311,8 @@ class SingletonRequest(Request):
     def _leave_pool(self, is_refused: bool = False) -> None:
         """Notify the parking that the run has left its slot. A second call does no harm."""
         parking = parking_of(self._its_consumer)
-        if parking and parking.is_in_use and self._delivery.key:
-            if is_refused and self.lock_limit > 1:
-                parking.note_refusal(self._delivery.key)
-            parking.note_end(self, self._delivery.key)
+        if parking and (is_refused or parking.is_in_use) and self._delivery.key:
+            parking.note_end(self, self._delivery.key, is_refused)
 
     def _renew_no_more(self) -> None:
         lease, self._child_lease = self._child_lease, None
@@ -405,7 +404,7 @@ def _noting_the_end(on_success: Callable[..., Any]) -> Callable[..., Any]:
         _, _, seconds = outcome
         comes_again = False
         if seconds is None:  # a greenlet that was killed, which gevent's pool takes for a success
-            comes_again = self.message.channel is not channel_of(self._its_consumer)
+            comes_again = not is_connected(self.message, self._its_consumer)
         try:
             return on_success(self, outcome, *args, **kwargs)
         finally:

@@ -17,6 +17,9 @@ DEFAULT = 1800.0
 #: The texts of RabbitMQ's error, one for each way in which it counts. A long name in the text may
 #: cut off its end, and the number with it.
 _ABOUT_IT = re.compile("acknowledgement.* timed out|timed out waiting for .*acknowledgement")
+#: Is in the name of each queue that is a backlog. If somebody deletes one just as this worker
+#: begins to consume it, RabbitMQ closes that channel too.
+BACKLOG = ".singleton-backlog"
 _MILLISECONDS = re.compile(r"used: (\d+) ms")
 
 
@@ -43,10 +46,11 @@ def _connecting_again(consumer: Any, loop: Callable[..., Any]) -> Callable[..., 
         try:
             return loop(*args)
         except consumer.channel_errors as error:
-            if not _ABOUT_IT.search(str(error)):
+            if _ABOUT_IT.search(str(error)):
+                match, assumed = _MILLISECONDS.search(str(error)), ack_timeout_of(consumer)
+                consumer.singleton_ack_timeout = int(match[1]) / 1000 if match else assumed / 2
+            elif BACKLOG not in str(error):
                 raise
-            match, assumed = _MILLISECONDS.search(str(error)), ack_timeout_of(consumer)
-            consumer.singleton_ack_timeout = int(match[1]) / 1000 if match else assumed / 2
             raise ConnectionResetError(str(error)) from error  # Celery connects again after these
 
     loop_and_connect_again.singleton_own = loop  # type: ignore[attr-defined]

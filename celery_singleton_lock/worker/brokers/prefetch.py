@@ -9,6 +9,7 @@ messages stay in the worker.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 from celery import signals
@@ -45,10 +46,11 @@ class PrefetchRotation:
 
     Args:
         consumer: Celery's consumer, which is connected, and does not consume yet.
+        is_busy: Returns whether the worker has enough runs that will need its free slots.
     """
 
-    def __init__(self, consumer: Any) -> None:
-        self._consumer = consumer
+    def __init__(self, consumer: Any, is_busy: Callable[[], bool] = bool) -> None:
+        self._consumer, self._is_busy = consumer, is_busy
         #: Consumer tag → its messages that are here, by delivery tag. Some may be acknowledged.
         self._messages: dict[str, dict[Any, Any]] = {}
         #: Consumer tag → its quota.
@@ -146,7 +148,7 @@ class PrefetchRotation:
         # With --autoscale, the pool grows only when more messages come.
         slots = consumer.controller.max_concurrency or slots_of(consumer)
         free = slots - len(state.reserved_requests)
-        if free <= 0:
+        if free <= 0 or self._is_busy():
             return False
         buckets = filter(None, consumer.task_buckets.values())  # runs with a rate limit wait there
         return free > sum(len(each.contents) for each in buckets)

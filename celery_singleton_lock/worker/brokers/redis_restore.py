@@ -137,13 +137,13 @@ class EarlyReturn:
         with self._mutex:
             self._channel, self._waiting, self._new = None, {}, set()
 
-    def note_received(self, request: Any) -> None:
-        """Have the next look enter a message that has just come."""
+    def note_received(self, request: Any, is_listed: bool = False) -> None:
+        """Have the next look enter a message that has just come. It may have an entry already."""
         tag = request.message.delivery_tag
         with self._mutex:
             self._waiting[tag] = request
             self._new.add(tag)
-            if request.delivery_info.get("redelivered"):  # it may have an entry already
+            if is_listed or request.delivery_info.get("redelivered"):
                 self._gone.add(tag)
 
     def forget(self, request: Any) -> None:

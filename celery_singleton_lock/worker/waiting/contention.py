@@ -6,22 +6,43 @@ import time
 
 #: Seconds for which a lock counts as contended after a run had to wait for it.
 CONTENDED_FOR = 5.0
-#: How many contended locks are remembered before the process looks which of them still are.
-REMEMBERED = 1000
+#: After so many runs in a row have found their locks held, all locks count as contended. A run that
+#: is refused in a slot costs many times as much as one that is parked although its lock is free.
+REFUSED_IN_A_ROW = 8
+#: Stands for all locks.
+_ALL = ""
 
 
 class ContendedLocks:
-    """A set of lock keys that expire. Callers have the mutex of :class:`Parking`."""
+    """A set of lock keys that expire. Callers have the mutex of :class:`Parking`.
+
+    Attributes:
+        refusals: How many runs were requeued from their slots since one has got its lock.
+    """
 
     def __init__(self) -> None:
         self._until: dict[str, float] = {}
+        self._tidy_at = 0.0
+        self.refusals = 0
 
     def __contains__(self, key: str) -> bool:
-        return self._until.get(key, 0.0) > time.monotonic()
+        return max(self._until.get(key, 0.0), self._until.get(_ALL, 0.0)) > time.monotonic()
 
     def add(self, key: str) -> None:
         """Count a lock as contended for the next :data:`CONTENDED_FOR` seconds."""
         now = time.monotonic()
-        if len(self._until) > REMEMBERED:
+        if now > self._tidy_at:
             self._until = {each: until for each, until in self._until.items() if until > now}
+            self._tidy_at = now + CONTENDED_FOR
         self._until[key] = now + CONTENDED_FOR
+
+    def note_refusal(self) -> None:
+        """Note that a run has found its lock held."""
+        self.refusals += 1
+        if self.refusals >= REFUSED_IN_A_ROW:
+            self.add(_ALL)
+
+    def note_free_lock(self) -> None:
+        """Note that a run has got its lock, so not all locks are held."""
+        self.refusals = 0
+        self._until.pop(_ALL, None)

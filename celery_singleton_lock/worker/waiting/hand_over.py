@@ -4,15 +4,18 @@ The store gives the run two seconds to take the lock. What the process does depe
 
 - With a free slot, the run goes to the pool, and takes the lock.
 - Without one, it goes to the pool too, but declines the lock, so that other workers can have it.
+- If enough runs of other locks wait in the pool like that, it stays parked, and declines too.
 - If it has missed a turn that way before, it keeps this turn for a while: see ``Waiting.grace``.
 - If it may overlap with others, it first waits :data:`SLOT_COMES_WITHIN` for the end of one.
 """
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import Any
 
 from ...locking.stores.base import announced_in
@@ -75,11 +78,15 @@ class HandOver:
         with self._mutex:
             waiter = self._parked.by_token.get(owner_token)
             has_slot = waiter is not None and in_pool.has_slot(key, waiter.request)
-            if waiter is None or (not has_slot and key in in_pool.without_slot):
+            if waiter is None or (not has_slot and in_pool.lacks_slot(key)):
                 # The run has left meanwhile, or an earlier one is first for the next slot.
                 self._reporter.decline(key, owner_token)
                 return
             request, grace = waiter.request, waiter.request.waiting.grace
+            if not (has_slot or grace or in_pool.room_without_slot > 0):
+                in_pool.behind[key] = None
+                self._decline(key, request)
+                return
             self._parked.lines[waiter.key].hand_overs += 1
             if grace:
                 in_pool.turns[owner_token] = key, request
@@ -103,8 +110,18 @@ class HandOver:
     def _give_way(self, key: str, request: Any) -> None:
         """Let other workers have the lock until this run has a slot. It keeps its place in line."""
         self._in_pool.without_slot.setdefault(key, request)
+        self._decline(key, request)
+
+    def _decline(self, key: str, request: Any) -> None:
+        self._in_pool.lacked_slot_at = time.monotonic()
         self._reporter.report(key)
         self._reporter.decline(key, request.delivery.owner_token)
+
+    def call_up(self, count: int) -> None:
+        """Put up to so many locks in line again that were left to others. Needs the mutex."""
+        for key in list(islice(self._in_pool.behind, max(0, count))):
+            del self._in_pool.behind[key]
+            self._reporter.report(key)
 
     def _is_report_running_out(self, key: str) -> bool:
         """Whether the store has woken more than half of the runs that a report can name."""
@@ -134,5 +151,6 @@ class HandOver:
             is_due = line and (had_no_slot or line.is_left_free or self._is_report_running_out(key))
             if had_turn or is_due:
                 self._reporter.report(key)
+            self.call_up(min(2, self._in_pool.room_without_slot))  # one may be held elsewhere
             seated = next(iter(self._seated), "")
             return (self._seated.pop(seated), seated) if seated else None

@@ -6,6 +6,7 @@ pool, and when it started there. A wrong guess costs time or order, but never le
 
 from __future__ import annotations
 
+import math
 import time
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary
@@ -40,6 +41,9 @@ class InPool:
             only ask for it and are requeued, so their slot is free again in a moment.
         without_slot: Lock key → a run that was woken when there was no slot, and waits for one.
             With the solo pool, also a run that has the only slot while others may get the lock.
+        behind: Lock keys whose runs stay parked although the lock has room, because enough runs of
+            other locks wait for a slot. In the order in which they get their turn.
+        lacked_slot_at: When a lock last had room for a run without a slot, by the monotonic clock.
         turns: Owner token → lock key and run, for runs that keep their turn while they wait for a
             slot, because they have missed one before.
     """
@@ -50,6 +54,8 @@ class InPool:
         self.with_limit: dict[str, WeakValueDictionary[str, Any]] = {}
         self.polling: WeakSet[Any] = WeakSet()
         self.without_slot: dict[str, Any] = {}
+        self.behind: dict[str, None] = {}
+        self.lacked_slot_at = -math.inf
         self.turns: dict[str, tuple[str, Any]] = {}
         #: Lock key → the last run that needs the whole lock.
         self._last: WeakValueDictionary[str, Any] = WeakValueDictionary()
@@ -62,6 +68,20 @@ class InPool:
         reserved = state.reserved_requests
         brief = sum(run in reserved and self._is_early(run, ON_ITS_WAY) for run in self.polling)
         return slots_of(self._consumer) - len(reserved) + brief
+
+    @property
+    def room_without_slot(self) -> int:
+        """How many more runs may go to the pool without a slot. No other worker can take those."""
+        return 2 * slots_of(self._consumer) - len(self.without_slot)
+
+    def lacks_slot(self, key: str) -> bool:
+        """Whether this worker leaves a lock to others, because it has no slot for its next run."""
+        return key in self.without_slot or key in self.behind
+
+    def waiting_for_slots(self) -> list[str]:
+        """The locks whose next run waits for a slot here, and not for the lock."""
+        keys = (key for key, run in self.without_slot.items() if run.time_start is None)
+        return [*keys, *self.behind]
 
     def add(self, key: str, request: Any, is_heir: bool = False) -> None:
         """Note that a run goes to the pool. ``is_heir``: the store has handed it the lock."""

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from ...escaping import known_as
+from ..backlog.broker import fetched_from
 
 
 class Waiter(NamedTuple):
@@ -30,6 +31,8 @@ class Line:
     """The runs that are parked here for one lock, in order."""
 
     waiters: list[Waiter] = field(default_factory=list)
+    #: How many of them came from a queue, and not from a backlog.
+    from_queues: int = 0
     #: How many runs the store has handed the lock to since the last report.
     hand_overs: int = 0
     #: Whether the store may have left the lock free, because the last report had a run on its way.
@@ -41,6 +44,7 @@ class ParkedRuns:
 
     Attributes:
         lines: Lock key → its line, which is never empty.
+        long_lines: The lock keys whose line has more than one run.
         by_token: Owner token → run.
         paused_holders: Owner tokens of runs that found a pause while their lock may be kept for
             them.
@@ -48,6 +52,7 @@ class ParkedRuns:
 
     def __init__(self) -> None:
         self.lines: dict[str, Line] = {}
+        self.long_lines: set[str] = set()
         self.by_token: dict[str, Waiter] = {}
         self.paused_holders: set[str] = set()
 
@@ -60,27 +65,35 @@ class ParkedRuns:
 
     def add(self, waiter: Waiter) -> None:
         """Put a run at its place in line."""
-        insort(self.lines.setdefault(waiter.key, Line()).waiters, waiter)
+        line = self.lines.setdefault(waiter.key, Line())
+        insort(line.waiters, waiter)
+        line.from_queues += not fetched_from(waiter.request.message)
+        if len(line.waiters) > 1:
+            self.long_lines.add(waiter.key)
         self.by_token[waiter.owner_token] = waiter
 
-    def set_entry(self, waiter: Waiter, entry: Any) -> None:
-        """Give a run a new timer entry."""
-        waiters, changed = self.waiting_for(waiter.key), waiter._replace(entry=entry)
-        waiters[bisect_left(waiters, waiter)] = self.by_token[waiter.owner_token] = changed
+    def update(self, waiter: Waiter) -> None:
+        """Replace a run with a changed copy that has the same place."""
+        waiters = self.waiting_for(waiter.key)
+        waiters[bisect_left(waiters, waiter[:2])] = self.by_token[waiter.owner_token] = waiter
 
     def remove(self, waiter: Waiter) -> None:
         """Take a run out of its line. The line ends with its last run."""
         del self.by_token[waiter.owner_token]
         self.paused_holders.discard(waiter.owner_token)
-        waiters = self.waiting_for(waiter.key)
-        waiters.remove(waiter)
-        if not waiters:
+        line = self.lines[waiter.key]
+        del line.waiters[bisect_left(line.waiters, waiter[:2])]
+        line.from_queues -= not fetched_from(waiter.request.message)
+        if len(line.waiters) < 2:
+            self.long_lines.discard(waiter.key)
+        if not line.waiters:
             del self.lines[waiter.key]
 
     def clear(self) -> None:
         """Forget all runs."""
         self.by_token.clear()
         self.lines.clear()
+        self.long_lines.clear()
         self.paused_holders.clear()
 
     def find(self, task_id: str) -> Waiter | None:

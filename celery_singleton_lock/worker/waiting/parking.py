@@ -2,8 +2,8 @@
 
 The main process treats a parked run as Celery treats one whose eta is still to come: it does not
 acknowledge the message. Other messages still arrive, because the prefetch count is raised by one
-for each parked run. Where that does not help, :mod:`..brokers.prefetch` does. When the lock is
-released, the store wakes the run, and the run goes to the pool.
+for each parked run: see :mod:`.intake`. When the lock is released, the store wakes the run, and the
+run goes to the pool. Only the front of a long line is parked: see :mod:`.overflow`.
 
 Two kinds of runs are parked:
 
@@ -30,13 +30,18 @@ from ...app.locks import AppLocks
 from ...escaping import known_as, logger_of
 from ...locking.store_lease import HEARTBEAT_INTERVAL
 from ...locking.stores.base import ParkedRun, Place, limit_in
+from ...messages.delivery import message_id_in, published_in
 from ...mutexes import new_mutex
 from ...signals import lock_refused
+from ..backlog.broker import fetched_from
+from ..backlog.mover import Mover
 from ..brokers.prefetch import PrefetchRotation, counts_per_consumer
 from ..brokers.tls_buffer import TlsBuffer
 from .contention import ContendedLocks
 from .hand_over import HandOver
 from .in_pool import InPool
+from .intake import BUSY_FOR, Intake
+from .overflow import Overflow, has_waiting_tasks
 from .parked_runs import ParkedRuns, Waiter
 from .report import REPORTED, make_report, to_report
 from .reporter import WaitReporter
@@ -46,8 +51,13 @@ from .wakeups import WakeupPipe
 
 logger = logger_of(__name__)
 
-#: How many runs one process parks at most. They take about 100 MB. Others wait in their queue.
+#: How many runs one process parks at most. They take about 100 MB.
 MOST_PARKED = 10_000
+#: Seconds for which a redelivered run is taken to have waited, if its lock has a backlog and its
+#: message does not say when it was published. It has to be ahead of that backlog.
+AHEAD_OF_A_BACKLOG = 86400
+#: The tasks for which :func:`warn_of_priority` has warned.
+_with_priority: set[str] = set()
 
 
 class Parking:
@@ -65,7 +75,7 @@ class Parking:
         self._mutex = new_mutex()
         self._parked, self._in_pool = ParkedRuns(), InPool(consumer)
         self._contended = ContendedLocks()
-        self._wakeups = WakeupPipe(self._mutex, lambda *wakeup: self._hand_over.on_wakeup(*wakeup))
+        self._wakeups = WakeupPipe(self._mutex, self._on_wakeup)
         # The process has a new name with each connection, because the broker delivers again what
         # was parked during the last one.
         name, is_solo = secrets.token_hex(8), self._in_pool.is_solo
@@ -79,24 +89,51 @@ class Parking:
         self._has_heartbeat = False
         look_again = partial(consumer.call_soon, self.send_without_lock)
         self._stall_check = StallCheck(locks, look_again, self._reporter.dozes)
-        self._rotation = PrefetchRotation(consumer) if counts_per_consumer(consumer) else None
+        intake = self._intake = Intake(consumer, self._mutex, self._in_pool)
+        self._rotation = None
+        if counts_per_consumer(consumer):
+            self._rotation = PrefetchRotation(consumer, is_busy=lambda: bool(intake.counted))
         is_amqp = consumer.connection.transport.driver_type == "amqp"
         self._tls_buffer = TlsBuffer(consumer) if is_amqp else None
         self._most = MOST_PARKED
         if eta_limit := consumer.app.conf.get("worker_eta_task_limit"):
             self._most = min(self._most, eta_limit - consumer.initial_prefetch_count)
+        self._mover = Mover(consumer, self._wakeups.call, has_waiting_tasks(consumer.app))
+        self.overflow = Overflow(
+            consumer,
+            locks,
+            self._mutex,
+            self._parked,
+            intake,
+            self._mover,
+            self._most,
+            self._remove,
+        )
 
     def attach_to_loop(self, hub: Any) -> None:
         """Start the runs that get their lock in Celery's event loop from now on."""
         self._wakeups.attach_to_loop(hub)
 
+    def leave_queue(self, queue: str) -> None:
+        """Hand back the runs from a queue that the worker does not consume any more."""
+        self._mover.leave_queue(queue, self.overflow.take_all(queue))
+
+    def stop(self) -> None:
+        """Hand back all runs now, in order, because the worker stops. Its bodies may take long."""
+        try:
+            self._mover.stop(self.overflow.take_all)
+        except Exception as error:  # the broker delivers them again all the same
+            logger.debug("Could not hand back the parked runs: %r", error)
+
     def close(self) -> None:
         """Forget all parked runs. The broker delivers them again."""
+        self._mover.close()
         with self._mutex:
             for waiter in self._parked.by_token.values():
                 self._timers.cancel(waiter)
             self._parked.clear()
             self._in_pool.turns.clear()
+            self._intake.counted.clear()
         if self._rotation:
             self._rotation.close()
         if self._tls_buffer:
@@ -112,21 +149,32 @@ class Parking:
         ``number`` is the run's place in line: its arrival, in µs by the store's clock.
         ``can_be_parked`` is whether this process may park it until its lock is free.
         """
-        number = int((time.time() + self._locks.clock_ahead) * 1_000_000)
+        came_at = time.time()
+        if request.delivery_info.get("redelivered") and not request.eta:
+            came_at = self._first_arrival(request, key, came_at)
+        number = int((came_at + self._locks.clock_ahead) * 1_000_000)
+        has_room = len(self._parked) < self._most or self.overflow.can_make_room(request, key)
         # Celery sends runs with a rate limit to the pool in another way, without a question to us.
         can_be_parked = self._consumer.task_buckets.get(request.task.name) is None
         if self._in_pool.is_solo and request.waiting.missed_turns:
             can_be_parked = False  # while a body blocks this process, it could not keep the turn
         if key not in self._parked.lines:
-            return number, can_be_parked and len(self._parked) < self._most
+            return number, can_be_parked and has_room
         with self._mutex:
             line, place = self._parked.waiting_for(key), request.waiting.place or number
             is_earlier = line and place < line[-1].number  # then the last run has to make room
-            can_be_parked &= bool(len(self._parked) < self._most or is_earlier)
+            can_be_parked &= bool(has_room or is_earlier)
             goes_to_pool = not can_be_parked or (request.eta and request.waiting.place)
             if line and place > line[0].number and goes_to_pool:
                 self._in_pool.polling.add(request)
         return number, can_be_parked
+
+    def _first_arrival(self, request: Any, key: str | None, now: float) -> float:
+        """About when a redelivered run has joined its line. By this arrival, it would be last."""
+        if published_at := published_in(message_id_in(request.message.properties)):
+            return min(now, published_at)
+        has_backlog = any(backlog.key == key for backlog in self._mover.backlogs)
+        return now - AHEAD_OF_A_BACKLOG if has_backlog else now
 
     def try_park(self, request: Any) -> bool:
         """Park a run that Celery would send to the pool, if it has to wait. False if it has not."""
@@ -134,8 +182,9 @@ class Parking:
         key, waits = delivery.key, options is not None and options.on_conflict == "wait"
         if not (key and delivery.can_be_parked and (waits or request.waiting.place)):
             return False
-        # The message was redelivered so often that its queue may soon drop it.
-        if delivery.is_to_be_sent_anew and request.delivery_info["redelivered"]:
+        # The message was redelivered so often that its queue may soon drop it. A backlog does not.
+        is_fetched = fetched_from(request.message) is not None
+        if delivery.is_to_be_sent_anew and request.delivery_info["redelivered"] and not is_fetched:
             return False  # if its lock is held, the run itself sends its message anew
         with self._mutex:
             is_new, limit = not request.waiting.place, limit_in(delivery.owner_token)
@@ -145,12 +194,11 @@ class Parking:
             if limit == 1 or not is_new:  # or a stream of runs would wait beside free seats
                 self._contended.add(key)
             self._park(request, key)
-            # Park the earliest runs. If one of them had to poll, the lock would wait for it.
-            is_full = len(self._parked) > self._most
-            last = self._parked.waiting_for(key)[-1].request if is_full else None
-            if last:
+        # Keep the earliest runs. If one of them had to poll, the lock would wait for it.
+        is_new = is_new and not request.delivery_info["redelivered"]
+        if not is_fetched and (last := self.overflow.trim(key, is_new)):
+            with self._mutex:
                 self._in_pool.polling.add(last)
-        if last:
             self.send_without_lock(last)
         return True
 
@@ -166,12 +214,15 @@ class Parking:
         found_pause = bool(request.waiting.requeues) and request.waiting.since is None
         place = Place(request.waiting.place or request.delivery.number, request.waiting.served)
         request.waiting = request.waiting.at_conflict(place).with_logged("wait")
+        if fetched_from(request.message) and request.lock_options.lock_wait_timeout is not None:
+            # Nobody has timed a pause or an outage for it in its backlog.
+            request.waiting = request.waiting.without(self._reporter.out_of_reach_for(key))
         # Treat it as Celery treats a run with an eta: it takes no slot, and one more may come.
         state.reserved_requests.discard(request)
         state.requests.pop(request.id, None)
         if hasattr(state, "task_scheduled"):  # new in Celery 5.7
             state.task_scheduled(request)
-        self._consumer.qos.increment_eventually()
+        self._intake.add(request)
         waiter = self._timers.start(request, key, place.number, found_pause)
         self._parked.add(waiter)
         if found_pause and request.may_have_its_lock:
@@ -184,6 +235,11 @@ class Parking:
             self._consumer.timer.call_after(HEARTBEAT_INTERVAL, self._on_heartbeat)
 
     # --- it waits ---
+
+    def _on_wakeup(self, key: str, word: str) -> None:
+        with self._mutex:
+            self._contended.note_free_lock()
+        self._hand_over.on_wakeup(key, word)
 
     def _is_in_report(self, waiter: Waiter) -> bool:
         return waiter in to_report(self._parked.waiting_for(waiter.key), self._in_pool)
@@ -203,6 +259,8 @@ class Parking:
             for key in stuck:  # let the runs that still wait here have the lock meanwhile
                 del in_pool.without_slot[key]
                 self._reporter.report(key)
+            self._hand_over.call_up(len(in_pool.behind) if in_pool.free_slots > 0 else 0)
+            without_slots = in_pool.waiting_for_slots()
             # Report these again: the run may be on its way no more, or need a new hand-over.
             left_free = (key for key, line in parked.lines.items() if line.is_left_free)
             for key in (*left_free, *(key for key, _ in in_pool.turns.values())):
@@ -212,6 +270,8 @@ class Parking:
             # No release would wake a run whose lock is kept for it. After the pause, it has to ask.
             if not self._reporter.is_out_of_reach(waiter.key):
                 self.send_without_lock(waiter.request)
+        if without_slots:
+            self.overflow.share(without_slots)
         self._reporter.heartbeat()  # also once after the last run has left, to end the listeners
         if self._stall_check.is_due:
             self._stall_check.look(self._long_waits())
@@ -243,52 +303,77 @@ class Parking:
     # --- it leaves: with its lock (see HandOver), or without ---
 
     def _send_when_due(self, request: Any) -> None:
-        """Celery's timer: if the run has waited long enough, it asks for its lock in a slot."""
+        """Celery's timer: a run's patience may be at an end, or the broker's timeout be near."""
+        self._wakeups.call(lambda: None)  # after ten timers in a row, the loop would sleep a second
         with self._mutex:
             waiter = self._parked.by_token.get(request.delivery.owner_token)
             if waiter is None:
                 return
-            if (left := self._timers.seconds_left(waiter)) > 0:
-                self._parked.set_entry(waiter, self._timers.schedule(request, waiter.key, left))
+            waiter = waiter._replace(entry=None)  # with gevent, it is the greenlet that runs this
+            self._parked.update(waiter)
+            is_patient = self._timers.patience_left(waiter) > 0
+        if is_patient and waiter.until <= time.monotonic():
+            if self._mover.renew(request.message):
+                waiter = self._timers.renewed(waiter)
+            elif self.overflow.send_anew(waiter):
                 return
-        self.send_without_lock(request, is_due=True)
+        with self._mutex:
+            if waiter.owner_token not in self._parked.by_token:
+                return
+            if (left := self._timers.seconds_left(waiter)) > 0:
+                entry = self._timers.schedule(request, waiter.key, left)
+                self._parked.update(waiter._replace(entry=entry))
+                return
+        self.send_without_lock(request)
 
-    def send_without_lock(self, request: Any, is_due: bool = False) -> None:
+    def send_without_lock(self, request: Any) -> None:
         """Send a parked run to the pool, although its lock was not handed to it.
 
         There, it asks for the lock again, and its policy decides. If it was revoked or has expired,
-        Celery drops it on the way. ``is_due`` means that the run's own timer is the caller.
+        Celery drops it on the way.
         """
         with self._mutex:
             waiter = self._parked.by_token.get(request.delivery.owner_token)
             if waiter is None:
                 return
             was_reported = self._is_in_report(waiter)
-            self._unpark(waiter, is_due=is_due)
+            self._unpark(waiter)
             if was_reported:  # in the store's line, it would keep later runs from free seats
                 self._reporter.report(waiter.key)
         self._to_pool(request)
 
-    def _unpark(
-        self, waiter: Waiter, is_due: bool = False, was_woken: bool = False, is_heir: bool = False
-    ) -> None:
+    def _remove(self, waiter: Waiter) -> None:
+        """Remove a run that goes back to the broker. The caller has the mutex."""
+        was_reported = self._is_in_report(waiter)
+        self._leave_line(waiter, goes_to_pool=False)
+        if was_reported:
+            self._reporter.report(waiter.key)
+
+    def _unpark(self, waiter: Waiter, was_woken: bool = False, is_heir: bool = False) -> None:
         """Remove a run from its line here, and prepare it for the pool. The caller has the mutex.
 
         ``was_woken`` means that the lock was handed to it, and ``is_heir`` that it has not declined
         it.
         """
+        request = waiter.request
+        self._leave_line(waiter, goes_to_pool=True)
+        if request not in self._in_pool.polling:
+            self._in_pool.add(waiter.key, request, is_heir)
+        request.prepare_for_pool(was_woken)
+
+    def _leave_line(self, waiter: Waiter, goes_to_pool: bool) -> None:
         key, request = waiter.key, waiter.request
-        if not is_due:  # with gevent, a due entry is the greenlet that runs this very code
-            self._timers.cancel(waiter)
+        self._timers.cancel(waiter)
         self._parked.remove(waiter)
+        self._intake.remove(waiter, goes_to_pool)
         # While the line moves, the store would only have to rouse this process again.
         self._reporter.dozes.end(key, alert_for=HEARTBEAT_INTERVAL)
         request.waiting = request.waiting.without(self._timers.uncounted(waiter))
         if key not in self._parked.lines:
             self._reporter.forget(key)
-        if request not in self._in_pool.polling:
-            self._in_pool.add(key, request, is_heir)
-        request.prepare_for_pool(was_woken)
+            self._in_pool.behind.pop(key, None)
+        if backlog := fetched_from(request.message):
+            self._mover.fetch_soon(backlog)
 
     def _to_pool(self, request: Any) -> None:
         """Send a run to the pool. The caller must not have the mutex.
@@ -298,6 +383,11 @@ class Parking:
         if not self._wakeups.has_loop:  # do not block the thread that listens to the store
             self._consumer.timer.call_after(0, self._consumer.apply_eta_task, (request,))
             return
+        if self._in_pool.is_solo:  # its body is about to block all that could notice this
+            keys = [*self._wakeups.late(BUSY_FOR), *self._in_pool.waiting_for_slots()]
+            if keys:
+                self._in_pool.lacked_slot_at = time.monotonic()
+                self.overflow.share(set(keys))
         try:
             self._consumer.apply_eta_task(request)
         except Exception:
@@ -311,20 +401,26 @@ class Parking:
     @property
     def is_in_use(self) -> bool:
         """Whether :meth:`note_end` has to be called for runs that end."""
-        runs = self._in_pool
-        return bool(self._parked.lines or runs.without_slot or runs.turns or runs.with_limit)
+        runs, is_parking = self._in_pool, self._parked.lines or self._contended.refusals
+        return bool(is_parking or runs.without_slot or runs.turns or runs.with_limit)
 
     def note_start(self, request: Any, key: str) -> None:
         """Note that a run which may overlap has got a slot."""
         self._hand_over.note_start(request, key)
 
-    def note_refusal(self, key: str) -> None:
-        """Note that a run with a limit was requeued, so that new runs wait here."""
-        with self._mutex:
-            self._contended.add(key)
+    def note_end(self, request: Any, key: str, is_refused: bool = False) -> None:
+        """Note that a run has left the pool. A run that has a seat gets its slot.
 
-    def note_end(self, request: Any, key: str) -> None:
-        """Note that a run has left the pool. A run that has a seat gets its slot."""
+        ``is_refused`` means that the run was requeued without its lock.
+        """
+        with self._mutex:
+            if not is_refused:
+                self._contended.note_free_lock()
+            elif request.lock_options.on_conflict == "wait":
+                self._contended.note_refusal()
+            if is_refused and request.lock_limit > 1:  # so that new runs wait here
+                self._contended.add(key)
+            self._intake.review()
         if wakeup := self._hand_over.note_end(request, key):
             self._wakeups.put(*wakeup)
 
@@ -332,6 +428,18 @@ class Parking:
 def parking_of(consumer: Any) -> Parking | None:
     """The :class:`Parking` of this consumer; ``None`` if it has none."""
     return getattr(consumer, "singleton_parking", None)
+
+
+def warn_of_priority(task_name: str, message: Any) -> None:
+    """Warn once for each task that a message with a priority has to wait."""
+    if message.properties.get("priority") and task_name not in _with_priority:
+        _with_priority.add(task_name)
+        logger.warning(
+            "A call of task %s has a priority, but has to wait for its lock. Priorities do not "
+            "count there: calls get the lock in the order in which they came. To let urgent calls "
+            "go first, give them a lock of their own",
+            task_name,
+        )
 
 
 def _log_conflict(request: Any, key: str) -> None:
@@ -342,6 +450,7 @@ def _log_conflict(request: Any, key: str) -> None:
     log_args = task.name, task_id, key
     logger.log(level, "Task %s[%s] waits in line for %s", *log_args, extra=about(*log_args))
     if is_first_time:
+        warn_of_priority(request.task.name, request.message)
         how_long = {"waited": waiting.seconds(), "requeues": waiting.requeues}
         options = request.lock_options
         emit(lock_refused, task, options, task_id, key, outcome="wait", **how_long)

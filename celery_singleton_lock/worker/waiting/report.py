@@ -23,7 +23,7 @@ def make_report(key: str, parked: ParkedRuns, in_pool: InPool) -> tuple[list[Par
         and how many runs wait for it here in all.
     """
     # While a run that was handed this lock waits for a slot, leave it to other workers.
-    waiters = [] if key in in_pool.without_slot else parked.waiting_for(key)
+    waiters = [] if in_pool.lacks_slot(key) else parked.waiting_for(key)
     runs = [_as_parked(each.request) for each in to_report(waiters, in_pool)]
     # Earlier runs that are about to ask for a seat come first. Otherwise, the store would give
     # their seats to the runs that wait here.

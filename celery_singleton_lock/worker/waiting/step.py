@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from celery import bootsteps
 
 from ...app.locks import AppLocks
 from ...options.lock_options import is_enabled
+from ..backlog.rabbitmq import was_rejected_in_backlog
 from ..brokers.ack_timeout import reconnect_after_timeouts
 from ..brokers.redis_restore import EarlyReturnStep
-from .parking import Parking, parking_of
+from .parking import Parking, parking_of, warn_of_priority
 
 
 class ParkingStep(bootsteps.StartStopStep):
@@ -32,9 +33,12 @@ class ParkingStep(bootsteps.StartStopStep):
         consumer.app.conf.worker_enable_prefetch_count_reduction = False
         consumer.singleton_parking = Parking(consumer, AppLocks.of(consumer.app))
         reconnect_after_timeouts(consumer)
+        consumer.cancel_task_queue = partial(_cancel_task_queue, consumer)
 
     def stop(self, consumer: Any) -> None:
-        """Forget the parked runs, because the connection is gone or the worker stops."""
+        """Give up the parked runs, because the connection is gone or the worker stops."""
+        if (parking := parking_of(consumer)) and consumer.blueprint.state != bootsteps.RUN:
+            parking.stop()
         parking, consumer.singleton_parking = parking_of(consumer), None
         if parking:
             parking.close()
@@ -44,22 +48,43 @@ class ParkingStep(bootsteps.StartStopStep):
         consumer.singleton_parking.attach_to_loop(hub)
 
 
-@contextmanager
-def asked_before_the_pool(consumer: Any) -> Iterator[None]:
-    """Have strategies that Celery makes in this block ask :class:`Parking` about each run.
+def _cancel_task_queue(consumer: Any, queue: str) -> None:
+    """Celery's ``cancel_consumer``, which also hands back the runs that are parked."""
+    type(consumer).cancel_task_queue(consumer, queue)
+    if parking := parking_of(consumer):
+        parking.leave_queue(consumer.app.amqp.queues.aliases.get(queue, queue))
+
+
+def parking_strategy(consumer: Any, make_strategy: Callable[[], Any]) -> Callable[..., Any]:
+    """Make a strategy that asks :class:`Parking` about each message and each run.
 
     A strategy receives the messages of one task, and sends their runs to the pool. It uses the
-    handler that the consumer has when the strategy is made.
+    handlers that the consumer has when the strategy is made.
     """
-    to_pool = consumer.on_task_request
+    to_pool, to_pool_when_due = consumer.on_task_request, consumer.apply_eta_task
 
     def handle(request: Any) -> None:
         parking = parking_of(consumer)
         if not (parking and parking.try_park(request)):
             consumer.on_task_request(request)
 
-    consumer.on_task_request = handle
+    def apply_eta_task(request: Any) -> None:
+        parking = parking_of(consumer)
+        if not (parking and parking.overflow.sends_back_due_run(request)):
+            consumer.apply_eta_task(request)
+
+    consumer.on_task_request, consumer.apply_eta_task = handle, apply_eta_task
     try:
-        yield
+        strategy = make_strategy()
     finally:
-        consumer.on_task_request = to_pool
+        consumer.on_task_request, consumer.apply_eta_task = to_pool, to_pool_when_due
+
+    def receive(message: Any, *args: Any, **kwargs: Any) -> Any:
+        parking = parking_of(consumer)
+        if was_rejected_in_backlog(message):
+            return message.reject()
+        if parking and parking.overflow.divert(message):
+            return warn_of_priority(message.headers["task"], message)
+        return strategy(message, *args, **kwargs)
+
+    return receive

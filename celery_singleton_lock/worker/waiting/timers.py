@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -57,6 +58,8 @@ class WaitTimers:
 
     def cancel(self, waiter: Waiter) -> None:
         """Cancel a run's timer."""
+        if waiter.entry is None:  # it is due just now
+            return
         self._consumer.timer.cancel(waiter.entry)
         with suppress(AttributeError):  # with gevent, the entry is a greenlet, and gone by now
             waiter.entry.args = ()  # frees the request: kombu has the entry until it would be due
@@ -66,10 +69,18 @@ class WaitTimers:
 
         If no run could get the lock for a part of its wait, it stays for longer.
         """
+        return min(self.patience_left(waiter), waiter.until - time.monotonic())
+
+    def patience_left(self, waiter: Waiter) -> float:
+        """Like :meth:`seconds_left`, but as if the broker had no timeout."""
         left = self._patience(waiter.request, self.uncounted(waiter))
         if self._reporter.is_out_of_reach(waiter.key):
             left = max(left, LONGEST_DELAY)
-        return min(left, waiter.until - time.monotonic())
+        return min(left, _expires_in(waiter.request))
+
+    def renewed(self, waiter: Waiter) -> Waiter:
+        """The run, now that the broker's timeout for its message has begun anew."""
+        return waiter._replace(until=time.monotonic() + self._longest_stay(waiter.request))
 
     def uncounted(self, waiter: Waiter) -> float:
         """Seconds that the run has waited here while the lock was paused, or Redis was down."""
@@ -80,10 +91,8 @@ class WaitTimers:
         limit = visibility_timeout_in(self._consumer.connection.transport_options)
         if self._is_amqp:
             limit = ack_timeout_of(self._consumer)
-        longest = limit / 3  # at the limit, the broker would deliver the message again
-        if request.expires:
-            longest = min(longest, request.expires.timestamp() - time.time())
-        return max(0.0, longest)
+        # At the limit, the broker would deliver the message again.
+        return max(0.0, min(limit / 3, _expires_in(request)))
 
     def _patience(self, request: Any, uncounted: float = 0.0) -> float:
         """Seconds that the run may still wait. ``uncounted`` seconds of its wait do not count."""
@@ -92,3 +101,7 @@ class WaitTimers:
         if timeout is not None:
             longest = min(longest, timeout)
         return max(0.0, longest - request.waiting.seconds() + uncounted)
+
+
+def _expires_in(request: Any) -> float:
+    return request.expires.timestamp() - time.time() if request.expires else math.inf

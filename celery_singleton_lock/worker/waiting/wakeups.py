@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import os
+import time
+from collections import deque
 from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
-from queue import SimpleQueue
 from typing import Any
 
 
@@ -21,7 +22,9 @@ class WakeupPipe:
         self, mutex: AbstractContextManager[Any], handle: Callable[[str, str], None]
     ) -> None:
         self._mutex, self._handle = mutex, handle
-        self._wakeups: SimpleQueue[tuple[str, str]] = SimpleQueue()
+        #: Each with the time at which it came.
+        self._wakeups: deque[tuple[str, str, float]] = deque()
+        self._calls: deque[Callable[[], None]] = deque()
         self._pipe: tuple[int, int] | None = None
 
     @property
@@ -39,21 +42,36 @@ class WakeupPipe:
 
     def put(self, key: str, word: str) -> None:
         """Have a wake-up handled. Any thread may call this, but not while it has the mutex."""
+        if not self._pass_to_loop(self._wakeups, (key, word, time.monotonic())):
+            self._handle(key, word)
+
+    def call(self, function: Callable[[], None]) -> None:
+        """Like :meth:`put`, for any function. Before 5.7, Celery's own way may take a second."""
+        if not self._pass_to_loop(self._calls, function):
+            function()
+
+    def _pass_to_loop(self, items: deque[Any], item: Any) -> bool:
         with self._mutex:
             if self._pipe:
-                self._wakeups.put((key, word))
+                items.append(item)
                 with suppress(OSError):  # the pipe is full, so the loop will look anyway
                     os.write(self._pipe[1], b".")
-                return
-        self._handle(key, word)
+            return self._pipe is not None
+
+    def late(self, seconds: float) -> list[str]:
+        """The locks whose wake-ups have waited for so long, because a body blocks the loop."""
+        return [key for key, _, at in list(self._wakeups) if at < time.monotonic() - seconds]
 
     def _drain(self) -> None:
-        """In the event loop: empty the pipe, and handle all wake-ups."""
+        """In the event loop: empty the pipe, and handle all that has come."""
         if self._pipe:
             with suppress(BlockingIOError):
                 os.read(self._pipe[0], 1 << 16)
-        while not self._wakeups.empty():
-            self._handle(*self._wakeups.get())
+        while self._calls or self._wakeups:
+            if self._calls:
+                self._calls.popleft()()
+            else:
+                self._handle(*self._wakeups.popleft()[:2])
 
     def close(self, hub: Any) -> None:
         """Leave the event loop, if there is one, and close the pipe."""

@@ -22,6 +22,7 @@ from celery_singleton_lock.locking.stores.base import (
 )
 from celery_singleton_lock.messages.delivery import Delivery
 from celery_singleton_lock.messages.headers import Waiting
+from celery_singleton_lock.worker.backlog.broker import Broker
 from celery_singleton_lock.worker.brokers.prefetch import slots_of
 from celery_singleton_lock.worker.waiting import in_pool, parking
 from celery_singleton_lock.worker.waiting.dozes import Dozes
@@ -111,6 +112,18 @@ class WaitReporter:
         self.report(KEY)
 
 
+class Mover:
+    """As the package's, with a broker that takes nothing back."""
+
+    can_send_back, backlogs, broker = False, (), Broker
+
+    def __init__(self, *_: Any) -> None:
+        self.takes = self.renew = lambda _: False
+
+    def close(self) -> None:
+        """Nothing was under way."""
+
+
 class Run:
     """One delivery of a message: what Celery's request is to the parking."""
 
@@ -123,7 +136,9 @@ class Run:
         self, run_id: int, waiting: Waiting, number: int, limit: int = 1, hold: float = 0.0
     ) -> None:
         self.id, self.waiting = run_id, waiting
-        self.is_revoked = False
+        self.is_revoked = self.acknowledged = False
+        self.delivery_info = {"redelivered": False}
+        self.message = SimpleNamespace(properties={}, delivery_info=self.delivery_info)
         self.lock_limit, self.may_overlap = limit, limit > 1 or hold > 0
         self.lock_options = SimpleNamespace(
             on_conflict="wait", lock_wait_timeout=None, lock_min_hold_from_start=hold
@@ -156,10 +171,10 @@ class Worker:
 
     def __init__(self, fleet: Fleet, slots: int) -> None:
         self._fleet = fleet
-        self.app = SimpleNamespace(conf={})
+        self.app = SimpleNamespace(conf={}, tasks={})
         self.hostname = "celery@here"
         self.pool = SimpleNamespace(limit=slots, uses_semaphore=False)
-        self.qos = SimpleNamespace(increment_eventually=lambda: None)
+        self.qos = SimpleNamespace(increment_eventually=int, decrement_eventually=int)
         self.call_soon = lambda call, *args: call(*args)
         self.timer = Timer(fleet.clock)
         self.task_buckets: defaultdict[str, None] = defaultdict(lambda: None)
@@ -200,11 +215,9 @@ class Worker:
                 limits = [each.lock_limit for each in self._fleet.bodies()]
                 assert len(limits) <= min(limits), "too many bodies at once"
                 continue
-            if run.lock_limit > 1:
-                self.parking.note_refusal(KEY)
             if run.delivery.was_woken:
                 run.waiting = replace(run.waiting, missed_turns=run.waiting.missed_turns + 1)
-            self._ends(run)
+            self._ends(run, is_refused=True)
             self._fleet.queue.append((run.id, run.waiting))
 
     def _asks(self, run: Run) -> bool:
@@ -234,10 +247,10 @@ class Worker:
                 self._fleet.done.append(run.id)
             self._ends(run)
 
-    def _ends(self, run: Run) -> None:
+    def _ends(self, run: Run, is_refused: bool = False) -> None:
         self.in_pool.remove(run)
         state.reserved_requests.discard(run)
-        self.parking.note_end(run, KEY)
+        self.parking.note_end(run, KEY, is_refused)
 
     @property
     def parked(self) -> Sequence[Run]:
@@ -353,4 +366,5 @@ def _slots_of(worker: Worker) -> int:
 def without_threads(monkeypatch: pytest.MonkeyPatch) -> None:
     """Have nothing happen unless the test triggers it."""
     monkeypatch.setattr(parking, "WaitReporter", WaitReporter)
+    monkeypatch.setattr(parking, "Mover", Mover)
     monkeypatch.setattr(in_pool, "slots_of", _slots_of)

@@ -1,0 +1,25 @@
+"""Backlogs: the far end of a long line waits in the broker, and not in a worker's memory.
+
+There is one backlog for each queue and lock. A worker parks the first runs of a line, and moves the
+others to the backlog, each with its place in line. Every worker of the queue then fetches a few at
+a time. The broker also has the list of backlogs, so neither a worker nor the lock store has to
+survive. If no worker looks after a backlog, as after a rollback, its calls return to their queue.
+
+- ``broker``: what all brokers can do. One that has no module here has no backlogs.
+- ``redis``, ``rabbitmq``: how these two store a backlog.
+- ``mover``: how a worker's main process uses them. ``waiting.overflow`` decides which runs leave.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from .broker import Broker
+from .rabbitmq import RabbitMQ
+from .redis import Redis
+
+
+def broker_of(app: Any, connection: Any) -> Broker:
+    """The backlogs in the broker of this kombu connection, which has to be open."""
+    kind = next((each for each in (Redis, RabbitMQ) if each.fits(connection)), Broker)
+    return kind(app, connection)

@@ -1,0 +1,196 @@
+"""What a worker or a command can do with waiting calls in a broker."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
+from hashlib import blake2b
+from typing import Any, NamedTuple
+
+from ...messages.delivery import Delivery, message_id_in, new_message_id
+from ...messages.headers import HEADER, NEVER, Waiting
+from ...messages.requeueing import send
+
+#: The attribute of a message that names the backlog from which it was fetched.
+FETCHED_FROM = "singleton_backlog"
+#: How many calls are moved in one step. With Redis, that blocks the main loop for about 10 ms.
+MOVED_AT_ONCE = 200
+
+
+class Backlog(NamedTuple):
+    """The calls from one queue that wait in the broker for one lock."""
+
+    queue: str
+    key: str
+
+    @property
+    def digest(self) -> str:
+        """Stands for both in the broker, where names have to be short."""
+        text = "\0".join(self).encode("utf-8", "surrogatepass")
+        return blake2b(text, digest_size=10).hexdigest()
+
+
+class Call(NamedTuple):
+    """A message of protocol 2 that this process has received, and not acknowledged.
+
+    Attributes:
+        message: kombu's message.
+        backlog: Its queue and its lock, whether or not they have a backlog.
+        waiting: Its place in line, and how long it has waited. That goes into its next message.
+    """
+
+    message: Any
+    backlog: Backlog
+    waiting: Waiting
+
+    @property
+    def new_headers(self) -> dict[str, Any]:
+        """The headers that change when the call is moved. If it had an eta, that has passed."""
+        return {} if self.waiting is NEVER else {"eta": None, HEADER: self.waiting.as_header()}
+
+    def delivery(self, queue: str) -> Delivery:
+        """The call in the form in which it can be published again, to ``queue``."""
+        message = self.message
+        return Delivery(
+            owner_token="",
+            queue=queue,
+            is_amqp="consumer_tag" in message.delivery_info,
+            can_requeue=True,
+            message_id=message_id_in(message.properties) or new_message_id(),
+            body=message.body,
+            content_type=message.content_type,
+            content_encoding=message.content_encoding,
+            headers=message.headers,
+            properties=message.properties,
+        )
+
+
+def fetched_from(message: Any) -> Backlog | None:
+    """The backlog from which a message came; ``None`` if it came from its queue."""
+    return getattr(message, FETCHED_FROM, None)
+
+
+class Broker:
+    """A broker without backlogs, and the base class of those with them.
+
+    Moving a call takes two steps: :meth:`add` or :meth:`send_back`, and then :meth:`settle`. Errors
+    are those of the broker's client.
+
+    Args:
+        app: The app.
+        connection: kombu's connection. In a worker, that of Celery's consumer.
+    """
+
+    #: How many backlogs a queue may have.
+    most_backlogs = 0
+    #: Whether a backlog is in the order of its calls' places, and not in that of their arrival.
+    is_sorted = False
+    #: How many calls :meth:`send_back` takes. It has to move all of them, or none.
+    sent_at_once = 1
+    #: Whether a worker has to call the methods of the first section in a thread, one at a time.
+    needs_thread = True
+
+    def __init__(self, app: Any, connection: Any) -> None:
+        self._app, self._connection = app, connection
+
+    # --- in any process ---
+
+    def counts(self, queues: Collection[str]) -> dict[Backlog, int]:
+        """The backlogs of these queues, and how many calls each has. Some may be empty."""
+        return {}
+
+    def length(self, queue: str) -> int:
+        """How many messages in a queue wait for a worker."""
+        with self._connection.clone() as connection:
+            connection.ensure_connection(max_retries=0)
+            with suppress(*connection.channel_errors):  # some transports have no empty queues
+                return int(connection.default_channel.queue_declare(queue, passive=True)[1])
+        return 0
+
+    def add(self, calls: Sequence[Call]) -> None:
+        """Put calls into their backlogs, all or none."""
+        raise NotImplementedError
+
+    def take(self, backlog: Backlog, count: int = MOVED_AT_ONCE) -> list[Call]:
+        """Receive the first calls of a backlog, for :meth:`drop` or :meth:`send_back`.
+
+        If this process dies before either, the broker delivers them again.
+        """
+        return []
+
+    def drop(self, calls: Sequence[Call]) -> None:
+        """Delete the calls that :meth:`take` has returned."""
+
+    def send_back(self, calls: Sequence[Call]) -> None:
+        """Put calls at the end of their queues."""
+        for call in calls:
+            send(self._app, call.delivery(call.backlog.queue), call.new_headers)
+
+    def requeue(self, backlog: Backlog, count: int = MOVED_AT_ONCE) -> int:
+        """Move the first calls of a backlog to the end of its queue. Returns how many."""
+        calls = self.take(backlog, count)
+        if calls:
+            self.send_back(calls)
+            self.drop(calls)
+        return len(calls)
+
+    def look_after(self, queues: Collection[str], seconds: float) -> dict[Backlog, int]:
+        """Like :meth:`counts`, and keep their calls from returning to their queues.
+
+        That may take ``seconds``. The next call continues it.
+        """
+        return self.counts(queues)
+
+    def is_attended(self, backlog: Backlog) -> bool:
+        """Whether another worker is known to fetch from a backlog."""
+        return False
+
+    def close(self) -> None:
+        """Close what this object has opened. It connects again if it is used again."""
+
+    # --- in a worker's main loop ---
+
+    def start(self, consumer: Any, will_fetch: bool) -> None:
+        """Work for Celery's consumer, which does not consume yet."""
+        self._consumer = consumer
+
+    def allows_backlogs(self, queue: str) -> bool:
+        """Whether a backlog of this queue would be as durable as the queue."""
+        return False
+
+    def sweep(self, last: Call, as_call: Callable[[Any], Call | None]) -> None:
+        """Move the next calls straight from the queue of ``last`` to their backlogs, if possible.
+
+        Given a message, ``as_call`` returns its call if that belongs in a backlog.
+        """
+
+    def settle(self, calls: Sequence[Call]) -> None:
+        """Let go of the messages of calls that were moved."""
+        for call in calls:
+            call.message.ack()
+
+    def fetch(self, backlog: Backlog, window: int) -> bool:
+        """Have Celery receive calls from a backlog, until ``window`` of them are unacknowledged.
+
+        Returns whether it has received some now.
+        """
+        return False
+
+    def stop_fetching(self, backlog: Backlog) -> None:
+        """Receive no more calls from a backlog."""
+
+    def renew(self, message: Any) -> bool:
+        """Start the broker's timeout for a parked message anew, if that needs no other message."""
+        return False
+
+    def hand_back(self, calls: Sequence[Call]) -> None:
+        """Return calls to the front of where they came from, because the worker gives them up.
+
+        Where that is not done, the broker delivers them again once the connection is closed.
+        """
+        for call in calls:
+            call.message.requeue()
+
+    def stop_consuming(self) -> None:
+        """Cancel Celery's consumer, so that this worker does not get what it hands back."""
+        self._consumer.task_consumer.cancel()

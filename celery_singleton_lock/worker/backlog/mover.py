@@ -1,0 +1,355 @@
+"""How a worker's main process moves waiting calls to the broker, and fetches them from backlogs.
+
+A call that leaves stays unacknowledged until the broker has its next message. If the broker refuses
+that, Celery receives the call once more, and the worker does without such moves for a while.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import Counter, deque
+from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, Literal
+
+from ...app.background import BackgroundJobs
+from ...escaping import logger_of
+from ...messages.requeueing import UNTRIED_FOR
+from ..brokers.prefetch import slots_of
+from ..forks import without_forks
+from . import broker_of
+from .broker import MOVED_AT_ONCE, Backlog, Call, fetched_from
+
+logger = logger_of(__name__)
+
+#: Where a call goes: to its backlog, to the end of its queue, or there slowly.
+Way = Literal["backlog", "queue", "round"]
+
+#: Seconds between two looks at the broker's backlogs, and how many backlogs add one more second.
+LOOK_EVERY, LOOKED_AT_PER_SECOND = 2.0, 200
+#: Seconds between two looks at most, if the broker refuses them.
+LONGEST_BACKOFF = 300.0
+#: Seconds for which one look may block the main loop to renew backlogs.
+RENEWS_FOR = 0.2
+#: Seconds before the first fetch. Calls that the last worker has left in the queue come first.
+FIRST_FETCH_AFTER = 0.25
+#: Seconds from the start of a run to the fetch of another, which must not delay that start.
+NEXT_FETCH_AFTER = 0.005
+#: How many calls a worker fetches from one backlog for each of its slots. All wait equally long, so
+#: each worker's share of the runs is its share of the slots.
+FETCHED_PER_SLOT = 4
+#: How many it fetches from all backlogs together, if it then gets at least two from each.
+MOST_FETCHED = 2000
+#: How many calls go round their queue per second, and in one step. That takes 5 % of a core.
+ROUND_PER_SECOND, ROUND_AT_ONCE = 100, 20
+#: A worker that stops puts backlogs of up to so many calls in all back into their queue.
+RETURNED_AT_STOP = 1000
+#: Seconds that a worker which stops waits for the broker.
+STOPS_WITHIN = 3.0
+
+
+class Mover:
+    """The moves of one worker during one connection to the broker. Only its main loop may call it.
+
+    Args:
+        consumer: Celery's consumer, which is connected, and does not consume yet.
+        in_loop: Has a function called in the main loop. Any thread may use it.
+        uses_backlogs: Whether the app has a task that waits in line.
+
+    Attributes:
+        backlogs: The backlogs of this worker's queues that have calls, as far as it knows.
+    """
+
+    def __init__(
+        self, consumer: Any, in_loop: Callable[[Callable[[], None]], None], uses_backlogs: bool
+    ) -> None:
+        self._consumer, self._in_loop = consumer, in_loop
+        self.broker = broker_of(consumer.app, consumer.connection)
+        self.backlogs: set[Backlog] = set()
+        #: Queue → how many backlogs the broker lists for it, empty ones included.
+        self._listed: Counter[str] = Counter()
+        self._leaving: dict[Way, list[Call]] = {"backlog": [], "queue": [], "round": []}
+        #: Way → before when no call may take it, and why the broker has last refused it.
+        self._not_before: dict[Way, float] = dict.fromkeys(self._leaving, 0.0)
+        self._refusal = ""
+        #: The thread outlasts the connection, and so does what the worker has warned of.
+        self._thread = vars(consumer).setdefault("singleton_broker_jobs", BackgroundJobs())
+        self._warned: set[str] = vars(consumer).setdefault("singleton_without_backlog", set())
+        #: What the main loop has to do because a job in the thread has ended.
+        self._results: deque[Callable[[], None]] = deque()
+        self._to_fetch: set[Backlog] = set()
+        self._is_moving = self._is_over = False
+        self._stop_by: float | None = None
+        self._look_every = LOOK_EVERY
+        self._has_backlogs = uses_backlogs and self.broker.most_backlogs > 0
+        self.broker.start(consumer, self._has_backlogs)
+        if self._has_backlogs:
+            # At once, so that no new call passes a backlog. And without a time limit, or kombu
+            # would restore what no worker has renewed for long, one message after the other.
+            try:
+                self._note_counts(self.broker.look_after(self._queues(), float("inf")))
+            except Exception as error:
+                self._note_refusal("backlog", error)
+            self._later(FIRST_FETCH_AFTER, self._look)
+
+    def _later(self, seconds: float, call: Callable[[], None]) -> None:
+        self._consumer.timer.call_after(seconds, lambda: None if self._is_over else call())
+
+    def _queues(self) -> list[str]:
+        names = (queue.name for queue in self._consumer.task_consumer.queues)
+        return list(filter(self.broker.allows_backlogs, names))
+
+    def _run(
+        self, job: Callable[[], Any], then: Callable[[Any], None], else_: Callable[[Any], None]
+    ) -> None:
+        """Call the broker. Pass its answer to ``then``, or an error to ``else_``, in the loop."""
+
+        def run() -> None:
+            try:
+                self._results.append(partial(then, job()))
+            except Exception as error:  # whatever the broker's client raises
+                self._results.append(partial(else_, error))
+                self.broker.close()
+
+        def run_in_thread() -> None:
+            with without_forks():
+                run()
+            if self._stop_by is None:
+                self._in_loop(self._finish)
+
+        if not self.broker.needs_thread:
+            run()
+        elif self._stop_by is not None:  # the main loop has ended
+            self._thread.run(run_in_thread).wait(max(0.0, self._stop_by - time.monotonic()))
+        else:
+            self._thread.run(run_in_thread)
+            return
+        self._finish()
+
+    def _finish(self) -> None:
+        while self._results and not self._is_over:
+            self._results.popleft()()
+
+    # --- calls leave ---
+
+    def takes(self, backlog: Backlog) -> bool:
+        """Whether a call can go to this backlog now."""
+        if not self._has_backlogs:
+            return False
+        if time.monotonic() < self._not_before["backlog"]:
+            self._warn_once(backlog.queue)
+            return False
+        if backlog in self.backlogs:
+            return True
+        is_consumed = self._consumer.task_consumer.consuming_from(backlog.queue)
+        has_room = self._listed[backlog.queue] < self.broker.most_backlogs
+        return bool(is_consumed and has_room and self.broker.allows_backlogs(backlog.queue))
+
+    @property
+    def can_send_back(self) -> bool:
+        """Whether a call can go to its queue now."""
+        return time.monotonic() >= self._not_before["queue"]
+
+    def move(self, calls: Sequence[Call], way: Way) -> None:
+        """Move calls to the broker, now or in a moment."""
+        for backlog in {call.backlog for call in calls}:
+            if way == "round":
+                self._warn_once(backlog.queue)
+            elif way == "backlog" and backlog not in self.backlogs:
+                self.backlogs.add(backlog)
+                self._listed[backlog.queue] += 1
+        self._leaving[way] += calls
+        self._move_next()
+
+    def _move_next(self) -> None:
+        """Begin the next move. Calls that come meanwhile go together after it."""
+        if self._is_moving:
+            return
+        way = next((way for way, calls in self._leaving.items() if calls), None)
+        if way is None:
+            return
+        self._is_moving = True
+        count = MOVED_AT_ONCE if way == "backlog" else self.broker.sent_at_once
+        if way == "round":
+            # They stay unacknowledged meanwhile, so the broker delivers others only as fast.
+            if (left := self._not_before[way] - time.monotonic()) > 0:
+                self._later(max(left, 0.05), partial(self._after_move, way, []))
+                return
+            count = min(count, ROUND_AT_ONCE, len(self._leaving[way]))
+            self._not_before[way] = time.monotonic() + count / ROUND_PER_SECOND
+        calls, self._leaving[way] = self._leaving[way][:count], self._leaving[way][count:]
+        move = self.broker.add if way == "backlog" else self.broker.send_back
+        then, else_ = partial(self._after_move, way, calls), partial(self._take_back, way, calls)
+        self._run(partial(move, calls), then, else_)
+
+    def _after_move(self, way: Way, calls: Sequence[Call], _: object = None) -> None:
+        self._is_moving = False
+        self.broker.settle(calls)
+        if way == "backlog":
+            for backlog in {call.backlog for call in calls}:
+                self.backlogs.add(backlog)
+                self.fetch_soon(backlog)
+        self._move_next()
+
+    def _take_back(self, way: Way, calls: Sequence[Call], error: Exception) -> None:
+        """Have Celery receive the calls again that the broker has refused, or would refuse."""
+        self._note_refusal("backlog" if way == "backlog" else "queue", error)
+        calls, self._leaving[way] = [*calls, *self._leaving[way]], []
+        self._is_moving = False
+        self._later(0, partial(self._receive_again, calls))
+        self._move_next()
+
+    def _receive_again(self, calls: Sequence[Call]) -> None:
+        for call in calls:
+            call.message.headers.update(call.new_headers)
+            self._consumer.task_consumer.on_message(call.message)
+
+    def _note_refusal(self, way: Way, error: Exception) -> None:
+        logger.debug("Could not use the broker for waiting calls: %r", error)
+        self._not_before[way] = max(self._not_before[way], time.monotonic() + UNTRIED_FOR)
+        if way == "backlog":
+            self._refusal = str(error) or repr(error)
+
+    def _warn_once(self, queue: str) -> None:
+        if queue in self._warned:
+            return
+        self._warned.add(queue)
+        reason = "this broker, or this kind of queue, cannot have one"
+        if self._refusal:
+            reason = f"the broker has refused ({self._refusal})"
+        elif self._listed[queue] >= self.broker.most_backlogs > 0:
+            reason = f"{self.broker.most_backlogs} other locks have one already"
+        logger.warning(
+            "Calls that wait for a lock get no backlog in queue %s, because %s. What this worker "
+            "cannot park goes round the queue slowly, and delays other tasks. Give the task a "
+            "queue of its own",
+            queue,
+            reason,
+        )
+
+    def sweep(self, last: Call, as_call: Callable[[Any], Call | None]) -> None:
+        """See :meth:`Broker.sweep`. What fails here stays in its queue."""
+        with suppress(Exception):
+            self.broker.sweep(last, as_call)
+
+    def renew(self, message: Any) -> bool:
+        """See :meth:`Broker.renew`."""
+        try:
+            return self.broker.renew(message)
+        except Exception as error:
+            self._note_refusal("queue", error)
+            return False
+
+    def if_empty(self, queues: Collection[str], then: Callable[[list[str]], None]) -> None:
+        """Call ``then`` with those of the queues in which no message waits."""
+
+        def find() -> list[str]:
+            return [queue for queue in queues if not self.broker.length(queue)]
+
+        self._run(find, then, partial(self._note_refusal, "queue"))
+
+    # --- calls come ---
+
+    def _look(self) -> None:
+        """Celery's timer: learn which backlogs there are, and keep their calls there."""
+
+        def then(counts: dict[Backlog, int]) -> None:
+            if self._look_every > LOOK_EVERY:  # the last look has failed
+                self._look_every, self._not_before["backlog"] = LOOK_EVERY, 0.0
+            self._note_counts(counts)
+            for backlog in self.backlogs:
+                self.fetch_soon(backlog)
+            self._later(LOOK_EVERY + len(counts) / LOOKED_AT_PER_SECOND, self._look)
+
+        def else_(error: Exception) -> None:
+            self._note_refusal("backlog", error)
+            # Known backlogs are renewed only by a look. Otherwise, spare the broker's log.
+            longest = UNTRIED_FOR / 3 if self.backlogs else LONGEST_BACKOFF
+            self._look_every = min(2 * self._look_every, longest)
+            self._later(self._look_every, self._look)
+
+        self._run(partial(self.broker.look_after, self._queues(), RENEWS_FOR), then, else_)
+
+    def _note_counts(self, counts: dict[Backlog, int]) -> None:
+        before, self.backlogs = self.backlogs, {each for each in counts if counts[each]}
+        self.backlogs.update(call.backlog for call in self._leaving["backlog"])
+        self._listed = Counter(backlog.queue for backlog in self.backlogs.union(counts))
+        for backlog in before - self.backlogs:
+            self.broker.stop_fetching(backlog)
+
+    def fetch_soon(self, backlog: Backlog) -> None:
+        """Fetch from a backlog in a moment, if this worker has only few of its calls."""
+        if not self._to_fetch:
+            self._later(NEXT_FETCH_AFTER, self._fetch)
+        self._to_fetch.add(backlog)
+
+    def _fetch(self) -> None:
+        share = max(2, MOST_FETCHED // max(1, len(self.backlogs)))
+        window = min(FETCHED_PER_SLOT * slots_of(self._consumer), share)
+        backlogs, self._to_fetch = list(self._to_fetch & self.backlogs), set()
+        is_consumed = self._consumer.task_consumer.consuming_from
+        give_up_at = time.monotonic() + RENEWS_FOR
+        for backlog in backlogs:
+            if self._stop_by is not None or not is_consumed(backlog.queue):
+                continue
+            try:
+                # Again after a fetch, because Celery may have dropped all of them as revoked.
+                if time.monotonic() > give_up_at or self.broker.fetch(backlog, window):
+                    self.fetch_soon(backlog)
+            except Exception as error:  # the next look tries again
+                logger.debug("Could not fetch from a backlog: %r", error)
+
+    # --- the worker gives up a queue, or stops ---
+
+    def leave_queue(self, queue: str, calls: Sequence[Call]) -> None:
+        """Hand back the parked calls of a queue that the worker does not consume any more."""
+        for backlog in [each for each in self.backlogs if each.queue == queue]:
+            self.backlogs.remove(backlog)
+            self.broker.stop_fetching(backlog)
+        self.broker.hand_back(calls)
+
+    def stop(self, parked: Callable[[], list[Call]]) -> None:
+        """Hand back all waiting calls, because the worker stops. Its main loop has ended.
+
+        Args:
+            parked: Takes the parked calls out of their lines, and returns them in order.
+        """
+        self._stop_by = time.monotonic() + STOPS_WITHIN
+        self.broker.stop_consuming()
+        self._leaving["queue"] += self._leaving["round"]
+        self._leaving["round"], self._is_moving = [], False
+        self._move_next()
+        empty: list[str] = []
+        if self._has_backlogs:
+            self.if_empty(self._queues(), empty.extend)  # which also waits for the last move
+        calls, sent, handed_back = parked(), list[Call](), list[Call]()
+        for call in calls:
+            # RabbitMQ would return these to their backlog, where no autoscaler sees them.
+            is_hidden = fetched_from(call.message) and not self.broker.is_sorted
+            (sent if is_hidden and call.backlog.queue in empty else handed_back).append(call)
+        self.broker.hand_back(handed_back)
+        self.move(sent, "queue")
+        if empty:
+            fill = partial(self._fill, empty, {call.backlog.queue for call in calls})
+            self._run(fill, lambda _: None, partial(self._note_refusal, "queue"))
+
+    def _fill(self, queues: Collection[str], not_empty: set[str]) -> None:
+        """Put small backlogs back into their empty queues, and one call of a large one.
+
+        So an autoscaler that has stopped the last worker sees that there is work left.
+        """
+        counts = {each: count for each, count in self.broker.counts(queues).items() if count}
+        is_small = sum(counts.values()) <= RETURNED_AT_STOP
+        for backlog in counts:
+            if is_small and not self.broker.is_attended(backlog):
+                while self.broker.requeue(backlog):
+                    not_empty.add(backlog.queue)
+            elif backlog.queue not in not_empty and self.broker.requeue(backlog, 1):
+                not_empty.add(backlog.queue)
+
+    def close(self) -> None:
+        """Do nothing more. The broker delivers again what was about to leave."""
+        self._is_over = True
+        if self.broker.needs_thread:
+            self._thread.run(self.broker.close)

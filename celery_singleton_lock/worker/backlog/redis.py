@@ -1,0 +1,340 @@
+"""Backlogs with Redis as the broker.
+
+A call in a backlog is one of kombu's unacknowledged messages, under a tag of ours that begins with
+its backlog and its place in line. So if no worker of this release renews it, any worker puts it
+back into its queue after the ``visibility_timeout``. A plain list would be stranded by a rollback.
+
+Two more keys exist while there are backlogs. They do not expire, because a Redis that is short of
+memory may evict such keys:
+
+- ``unacked_index:backlog-order``: a sorted set of all those tags, in alphabetical order.
+- ``unacked_index:backlogs``: a hash. ``<prefix of the tags>`` has the queue and the lock key,
+  ``<prefix>since`` the time of the last renewal, and ``<prefix>next`` how far one has got.
+
+Each move is one script, so a worker that is killed neither loses nor copies a call. The scripts
+run in the main loop, like kombu's own commands.
+"""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Callable, Collection, Iterable, Sequence
+from typing import Any
+
+from kombu.transport import virtual
+from kombu.utils import json as kombu_json
+
+from ...internals import deliver, finish_fetch, list_for, lists_of, payload_of, queue_named
+from ...messages.broker import redis_client
+from ...messages.delivery import note_queue
+from ...messages.headers import NEVER, Waiting
+from ...messages.routing import queue_of
+from ..brokers.redis_restore import early_return_of, list_of
+from .broker import FETCHED_FROM, MOVED_AT_ONCE, Backlog, Broker, Call, fetched_from
+
+dumps: Callable[[Any], str] = kombu_json.dumps
+loads: Callable[[bytes], Any] = kombu_json.loads
+
+#: How all our tags begin.
+TAG = "backlog:"
+#: A large backlog is renewed for longer than the visibility timeout: one more second for so many
+#: calls. So Redis renews no more than about this many per second, however short the timeout is.
+RENEWED_PER_SECOND = 2000
+
+_KEYS = "local unacked, index, held_back, order, backlogs = unpack(KEYS)\n"
+#: The calls are unacknowledged here, or still in the list KEYS[6]. If one is not, another worker
+#: has it by now.
+_ADD = """
+local queue, now = KEYS[6], tonumber(ARGV[1])
+local function remove(source)
+  if queue then
+    return redis.call("LREM", queue, -1, source) == 1
+  end
+  redis.call("ZREM", index, source)
+  redis.call("ZREM", held_back, source)
+  return redis.call("HDEL", unacked, source) == 1
+end
+local since = {}
+for i = 2, #ARGV, 5 do
+  local prefix, name, tag, source, entry = unpack(ARGV, i, i + 4)
+  if remove(source) then
+    redis.call("HSET", unacked, tag, entry)
+    if not since[prefix] then
+      redis.call("HSETNX", backlogs, prefix, name)
+      redis.call("HSETNX", backlogs, prefix .. "since", ARGV[1])
+      since[prefix] = math.max(now, redis.call("HGET", backlogs, prefix .. "since"))
+    end
+    redis.call("ZADD", index, since[prefix], tag)
+    redis.call("ZADD", order, 0, tag)
+  end
+end
+"""
+#: Gives the first calls their own tags again. Returns them, and whether the backlog has more.
+_TAKE = """
+local prefix, count, now, is_held_back = ARGV[1], tonumber(ARGV[2]), ARGV[3], ARGV[4] == "1"
+local function first(how_many)
+  return redis.call("ZRANGEBYLEX", order, "[" .. prefix, "(" .. prefix .. "~", "LIMIT", 0, how_many)
+end
+local found, stale = {}, 0
+while #found < count and stale < 1000 do
+  local tag = first(1)[1]
+  if not tag then
+    break
+  end
+  redis.call("ZREM", order, tag)
+  local entry, own_tag = redis.call("HGET", unacked, tag), string.match(tag, ":%d+:(.*)", #prefix)
+  if entry then
+    redis.call("HSET", unacked, own_tag, entry)
+    redis.call("ZADD", index, now, own_tag)
+    redis.call("HDEL", unacked, tag)
+    redis.call("ZREM", index, tag)
+    if is_held_back then
+      redis.call("ZADD", held_back, redis.call("TIME")[1], own_tag)
+    end
+    found[#found + 1] = entry
+  else  -- kombu has put it back into its queue
+    stale = stale + 1
+  end
+end
+if #first(1) == 0 then
+  redis.call("HDEL", backlogs, prefix, prefix .. "since", prefix .. "next")
+  return {found, 0}
+end
+return {found, 1}
+"""
+#: Renews the next 1,000 calls, if a renewal is due or under way. Returns 1 if more are to come.
+#: Equal times make kombu restore the calls in the order of their tags.
+_RENEW = """
+local prefix, due_before, new_since = ARGV[1], tonumber(ARGV[2]), ARGV[3]
+local since, from = unpack(redis.call("HMGET", backlogs, prefix .. "since", prefix .. "next"))
+if not since or not (from or tonumber(since) < due_before) then
+  return 0
+end
+local tags = redis.call(
+  "ZRANGEBYLEX", order, "(" .. (from or prefix), "(" .. prefix .. "~", "LIMIT", 0, 1000)
+redis.call("HDEL", backlogs, prefix .. "next")  -- first: when memory is short, Redis allows this
+since = from and since or new_since
+redis.call("HSET", backlogs, prefix .. "since", since)
+for _, tag in ipairs(tags) do
+  redis.call("ZADD", index, "XX", since, tag)
+end
+if #tags < 1000 then
+  return 0
+end
+redis.call("HSET", backlogs, prefix .. "next", tags[#tags])
+return 1
+"""
+#: Pushes unacknowledged messages to the lists KEYS[4], KEYS[5] and so on.
+_SEND_BACK = """
+for i = 4, #KEYS do
+  local tag, text = ARGV[2 * i - 6], ARGV[2 * i - 5]
+  redis.call("ZREM", index, tag)
+  redis.call("ZREM", held_back, tag)
+  if redis.call("HDEL", unacked, tag) == 1 then
+    redis.call(ARGV[1], KEYS[i], text)
+  end
+end
+"""
+
+
+class Redis(Broker):
+    """The backlogs in a Redis that is the broker."""
+
+    most_backlogs = 5000
+    is_sorted = True
+    sent_at_once = MOVED_AT_ONCE
+    needs_thread = False
+
+    def __init__(self, app: Any, connection: Any) -> None:
+        super().__init__(app, connection)
+        channel = self._channel = connection.default_channel
+        self._client, prefix = redis_client(channel), channel.global_keyprefix
+        self._unacked, self._index = (
+            prefix + channel.unacked_key,
+            prefix + channel.unacked_index_key,
+        )
+        self._order, self._backlogs = f"{self._index}:backlog-order", f"{self._index}:backlogs"
+        #: The messages that were fetched from each backlog. Some may be acknowledged by now.
+        self._fetched: dict[Backlog, list[Any]] = {}
+
+    @staticmethod
+    def fits(connection: Any) -> bool:
+        """Whether the broker is Redis, and kombu records unacknowledged messages there."""
+        is_redis = connection.transport.driver_type == "redis"
+        return bool(is_redis and connection.default_channel.ack_emulation)
+
+    def _run(self, script: str, args: Sequence[Any], *lists: str) -> Any:
+        keys = [self._unacked, self._index, list_of(self._channel)]
+        keys += () if script is _SEND_BACK else (self._order, self._backlogs)
+        return self._client.register_script(_KEYS + script)([*keys, *lists], args)
+
+    def _list_for(self, call: Call) -> str:
+        name = list_for(self._channel, call.backlog.queue, payload_of(call.message))
+        return f"{self._channel.global_keyprefix}{name}"
+
+    def _as_call(self, entry: bytes, backlog: Backlog) -> Call:
+        message = self._channel.Message(loads(entry)[0], channel=self._channel)
+        return Call(message, backlog, Waiting.from_headers(message.headers))
+
+    # --- in any process ---
+
+    def counts(self, queues: Collection[str]) -> dict[Backlog, int]:
+        return self._count(self._fields(), queues)
+
+    def _fields(self) -> dict[str, bytes]:
+        fields: Any = self._client.hgetall(self._backlogs)
+        return {name.decode(): value for name, value in fields.items()}
+
+    def _count(self, fields: dict[str, bytes], queues: Collection[str]) -> dict[Backlog, int]:
+        listed = (Backlog(*json.loads(fields[name])) for name in fields if name.endswith(":"))
+        backlogs = [each for each in listed if each.queue in queues]
+        with self._client.pipeline(transaction=False) as pipe:
+            for prefix in map(prefix_of, backlogs):
+                pipe.zlexcount(self._order, f"[{prefix}", f"({prefix}~")
+            return dict(zip(backlogs, pipe.execute(), strict=True))
+
+    def length(self, queue: str) -> int:
+        with self._client.pipeline(transaction=False) as pipe:
+            for name in lists_of(self._channel, queue):
+                pipe.llen(self._channel.global_keyprefix + name)
+            return sum(pipe.execute())
+
+    def add(self, calls: Sequence[Call]) -> None:
+        self._add((call, call.message.delivery_tag) for call in calls)
+
+    def _add(self, calls: Iterable[tuple[Call, str | bytes]], *lists: str) -> None:
+        args: list[Any] = [time.time()]
+        names: dict[Backlog, tuple[str, str]] = {}
+        for call, source in calls:
+            if call.backlog not in names:
+                names[call.backlog] = prefix_of(call.backlog), json.dumps(call.backlog)
+            prefix, name = names[call.backlog]
+            tag = f"{prefix}{call.waiting.place:016d}:{call.message.delivery_tag}"
+            # Without an exchange, kombu restores the message to this queue alone.
+            args += prefix, name, tag, source, dumps([_next_payload(call), "", call.backlog.queue])
+        if names:
+            self._run(_ADD, args, *lists)
+
+    def take(self, backlog: Backlog, count: int = MOVED_AT_ONCE) -> list[Call]:
+        entries, has_more = list[bytes](), True
+        while has_more and not entries:
+            entries, has_more = self._run(_TAKE, (prefix_of(backlog), count, time.time(), 0))
+        return [self._as_call(entry, backlog) for entry in entries]
+
+    def drop(self, calls: Sequence[Call]) -> None:
+        if tags := [call.message.delivery_tag for call in calls]:
+            with self._client.pipeline() as pipe:
+                pipe.hdel(self._unacked, *tags)
+                pipe.zrem(self._index, *tags)
+                pipe.execute()
+
+    def send_back(self, calls: Sequence[Call]) -> None:
+        self._push("LPUSH", calls)
+
+    def _push(self, command: str, calls: Sequence[Call]) -> None:
+        args = [command]
+        for call in calls:
+            args += call.message.delivery_tag, dumps(_next_payload(call))
+        self._run(_SEND_BACK, args, *map(self._list_for, calls))
+
+    def requeue(self, backlog: Backlog, count: int = MOVED_AT_ONCE) -> int:
+        # No drop(): by then, the same tags may be those of the worker that has received the calls.
+        calls = self.take(backlog, count)
+        self.send_back(calls)
+        return len(calls)
+
+    def look_after(self, queues: Collection[str], seconds: float) -> dict[Backlog, int]:
+        fields, give_up_at = self._fields(), time.monotonic() + seconds
+        counts = self._count(fields, queues)
+        due_before = time.time() - self._channel.visibility_timeout / 3
+        for backlog, count in counts.items():
+            prefix = prefix_of(backlog)
+            is_due = f"{prefix}next" in fields or float(fields[f"{prefix}since"]) < due_before
+            args = prefix, due_before, time.time() + count / RENEWED_PER_SECOND
+            while is_due and time.monotonic() < give_up_at:
+                is_due = self._run(_RENEW, args)
+        return counts
+
+    # --- in a worker's main loop ---
+
+    def allows_backlogs(self, queue: str) -> bool:
+        return True
+
+    def sweep(self, last: Call, as_call: Callable[[Any], Call | None]) -> None:
+        # Several times as fast as to receive each message, which takes three round trips.
+        name, channel = self._list_for(last), self._channel
+        texts: Any = self._client.lrange(name, -MOVED_AT_ONCE, -1)
+        found = []
+        for text in reversed(texts):
+            try:
+                message = channel.Message(loads(text), channel=channel, accept=last.message.accept)
+            except Exception:  # not a message: it is for kombu to report that
+                break
+            if call := as_call(message):
+                found.append((call, text))
+        self._add(found, name)
+
+    def settle(self, calls: Sequence[Call]) -> None:
+        for message in (call.message for call in calls):
+            # Only in this process. The script has done the rest, and the tag may be in use again.
+            virtual.QoS.ack(self._channel.qos, message.delivery_tag)  # type: ignore[no-untyped-call]
+            fetched = self._fetched.get(fetched_from(message))  # type: ignore[arg-type]
+            if fetched and message in fetched:
+                fetched.remove(message)
+
+    def fetch(self, backlog: Backlog, window: int) -> bool:
+        fetched = [each for each in self._fetched.get(backlog, ()) if not each.acknowledged]
+        self._fetched[backlog] = fetched
+        if len(fetched) > 0.75 * window:  # save round trips
+            return False
+        # If this worker dies, the calls come again as soon as those that it has received itself.
+        is_held_back = early_return_of(self._consumer) is not None
+        count = min(window - len(fetched), MOVED_AT_ONCE)
+        args = prefix_of(backlog), count, time.time(), int(is_held_back)
+        entries, has_more = self._run(_TAKE, args)
+        task_consumer = self._consumer.task_consumer
+        for entry in entries:
+            message = self._as_call(entry, backlog).message
+            setattr(message, FETCHED_FROM, backlog)
+            fetched.append(message)
+            note_queue(message, queue_named(task_consumer, backlog.queue))
+            deliver(task_consumer, message)
+        return bool(entries or has_more)
+
+    def stop_fetching(self, backlog: Backlog) -> None:
+        self._fetched.pop(backlog, None)
+
+    def renew(self, message: Any) -> bool:
+        self._client.zadd(self._index, {message.delivery_tag: time.time()}, xx=True)
+        return True
+
+    def hand_back(self, calls: Sequence[Call]) -> None:
+        for end in range(len(calls), 0, -MOVED_AT_ONCE):  # the last ones first, each to the front
+            part = calls[max(0, end - MOVED_AT_ONCE) : end][::-1]
+            self._push("RPUSH", part)
+            self.settle(part)
+
+    def stop_consuming(self) -> None:
+        # A message may be on its way. kombu would put it at the end of its queue.
+        task_consumer, late = self._consumer.task_consumer, list[Any]()
+        receive, task_consumer.on_message = task_consumer.on_message, late.append
+        try:
+            finish_fetch(self._channel)
+        finally:
+            task_consumer.on_message = receive
+        for message in late:
+            queue = queue_of(self._consumer, message.delivery_info)
+            if queue:
+                self.hand_back([Call(message, Backlog(queue.name, ""), NEVER)])
+        super().stop_consuming()
+
+
+def prefix_of(backlog: Backlog) -> str:
+    """How the tags of a backlog's calls begin. The place in line and the call's own tag follow."""
+    return f"{TAG}{backlog.digest}:"
+
+
+def _next_payload(call: Call) -> dict[str, Any]:
+    payload = payload_of(call.message)
+    return {**payload, "headers": {**call.message.headers, **call.new_headers}}

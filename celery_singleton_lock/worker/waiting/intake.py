@@ -1,0 +1,106 @@
+"""Whether a worker takes one more message from the broker for a run that it parks.
+
+As a rule it does, by raising its prefetch count, or parked runs would keep other tasks from coming.
+But while runs wait for a slot here, the worker needs no more. If it read on, it would take all that
+an added worker could run. So runs that are parked then count against the prefetch count, like any
+prefetched message, until the worker has a slot to spare.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from contextlib import AbstractContextManager
+from typing import Any
+
+from ..backlog.broker import fetched_from
+from .in_pool import InPool
+from .parked_runs import Waiter
+
+#: Seconds for which a worker counts as busy after a lock had room for a run without a slot. That
+#: bridges the time until the store wakes the next one.
+BUSY_FOR = 0.25
+#: Seconds between two looks at whether the worker is still busy.
+LOOK_EVERY = 0.05
+
+
+class Intake:
+    """Keeps one worker's prefetch count. Callers have the mutex of :class:`Parking`.
+
+    Args:
+        consumer: Celery's consumer.
+        mutex: That mutex, for Celery's timer.
+        in_pool: The runs that have gone to the pool.
+
+    Attributes:
+        counted: Owner tokens of the parked runs for which the prefetch count is not raised yet.
+    """
+
+    def __init__(self, consumer: Any, mutex: AbstractContextManager[Any], in_pool: InPool) -> None:
+        self._consumer, self._mutex, self._in_pool = consumer, mutex, in_pool
+        self._is_amqp = consumer.connection.transport.driver_type == "amqp"
+        self.counted: set[str] = set()
+        #: Owner tokens of the parked runs for which it is raised.
+        self._raised: set[str] = set()
+        self._is_looking = False
+
+    def add(self, request: Any) -> None:
+        """Note that a run is parked."""
+        token, is_fetched = request.delivery.owner_token, fetched_from(request.message)
+        if is_fetched and self._is_amqp:
+            return  # it came over another channel, which has a prefetch count of its own
+        self.review()
+        if is_fetched or not self._is_busy():
+            self._raise(token)
+            return
+        self.counted.add(token)
+        if not self._is_looking:
+            self._is_looking = True
+            self._consumer.timer.call_after(LOOK_EVERY, self._look)
+
+    def remove(self, waiter: Waiter, goes_to_pool: bool) -> None:
+        """Note that a run leaves its line. If it goes to the pool, Celery lowers the count."""
+        was_raised = waiter.owner_token in self._raised
+        self._raised.discard(waiter.owner_token)
+        self.counted.discard(waiter.owner_token)
+        if goes_to_pool and not was_raised:
+            self._consumer.qos.increment_eventually()
+        elif was_raised and not goes_to_pool:
+            self._consumer.qos.decrement_eventually()
+
+    def review(self) -> None:
+        """Raise the prefetch count for all parked runs, unless the worker is busy."""
+        if self.counted and not self._is_busy():
+            while self.counted:
+                self._raise(self.counted.pop())
+
+    def _raise(self, owner_token: str) -> None:
+        self._raised.add(owner_token)
+        self._consumer.qos.increment_eventually()
+
+    def _is_busy(self) -> bool:
+        in_pool = self._in_pool
+        if in_pool.free_slots < 0:
+            if any(run.time_start is None for run in in_pool.without_slot.values()):
+                in_pool.lacked_slot_at = time.monotonic()
+            return True
+        return time.monotonic() - in_pool.lacked_slot_at < BUSY_FOR
+
+    def _look(self) -> None:
+        """Celery's timer: other tasks free their slots without a word to this package."""
+        with self._mutex:
+            self.review()
+            self._is_looking = bool(self.counted)
+        if self._is_looking:
+            self._consumer.timer.call_after(LOOK_EVERY, self._look)
+
+    @property
+    def is_full(self) -> bool:
+        """Whether as many runs wait for a slot as the worker would prefetch."""
+        return bool(0 < self._consumer.initial_prefetch_count <= -self._in_pool.free_slots)
+
+    def has_surplus(self, waiters: Sequence[Waiter]) -> bool:
+        """Whether the worker has more than it would prefetch, if these runs wait for a slot."""
+        count = len(waiters) + max(0, -self._in_pool.free_slots)
+        is_prefetched = all(waiter.owner_token in self.counted for waiter in waiters)
+        return 0 < self._consumer.initial_prefetch_count < count and not is_prefetched

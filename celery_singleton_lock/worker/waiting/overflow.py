@@ -1,0 +1,265 @@
+"""Which waiting runs a worker does not keep, and where they go. :mod:`..backlog` moves them.
+
+- The end of a long line goes to its backlog. So does each new run whose lock has a backlog.
+- If the worker is full and there is no backlog, the last run of a line goes round its queue.
+- Runs that wait only because this worker has no slot go back to their queue, for other workers.
+- A run that has been here for a third of the broker's timeout is renewed, or sent anew.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Collection, Iterable
+from contextlib import AbstractContextManager
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any
+
+from celery.worker import state
+
+from ...app.locks import AppLocks
+from ...errors import SingletonError
+from ...locking.stores.base import Place
+from ...messages.delivery import Delivery
+from ...messages.headers import RESERVED, Waiting, pinned_key_in
+from ..backlog.broker import Backlog, Call, fetched_from
+from ..backlog.mover import Mover, Way
+from .intake import Intake
+from .parked_runs import ParkedRuns, Waiter
+
+#: How many runs of one lock a worker takes from a queue before the others go to a backlog. No other
+#: worker can start these, so they are few.
+LONGEST_LINE = 50
+#: The same for runs that have waited before, if they would lose their turn at the end of a backlog.
+LONGEST_LINE_TO_KEEP_ORDER = 1000
+
+
+@dataclass
+class Overflow:
+    """Sends runs from one worker's lines to the broker. Callers must not have the mutex."""
+
+    _consumer: Any
+    _locks: AppLocks
+    _mutex: AbstractContextManager[Any]
+    _parked: ParkedRuns
+    _intake: Intake
+    _mover: Mover
+    #: How many runs the worker parks at most.
+    _most: int
+    #: Takes a run out of its line, not for the pool. The caller has the mutex.
+    _remove: Callable[[Waiter], None]
+    _asked_at: float = 0.0
+
+    # --- a line is too long ---
+
+    def divert(self, message: Any) -> Call | None:
+        """Move a message that Celery has not read yet, if its run would only be moved later."""
+        if not (self._mover.backlogs or len(self._parked) >= min(LONGEST_LINE, self._most)):
+            return None
+        call, way = self._as_overflow(message)
+        if call is None:
+            return None
+        self._mover.move([call], way)
+        if way == "backlog" and call.backlog in self._mover.backlogs:
+            self._mover.sweep(call, self._for_known_backlog)
+        return call
+
+    def _for_known_backlog(self, message: Any) -> Call | None:
+        call, way = self._as_overflow(message)
+        return call if call and way == "backlog" and call.backlog in self._mover.backlogs else None
+
+    def _as_overflow(self, message: Any) -> tuple[Call | None, Way]:
+        """The call of a message and its way, if it is behind all that this worker keeps."""
+        backlog = self._backlog_of(message)
+        if backlog is None:
+            return None, "queue"
+        waiting = Waiting.from_headers(message.headers)
+        is_new, is_redelivered = not waiting.place, message.delivery_info.get("redelivered")
+        # The lock may be kept for a retry. And only Parking finds the place of a redelivered run.
+        if (message.headers.get("retries") and waiting.since is None) or (
+            is_new and is_redelivered
+        ):
+            return None, "queue"
+        place = waiting.place or int((time.time() + self._locks.clock_ahead) * 1_000_000)
+        way: Way | None = "backlog"
+        if not (is_new and backlog in self._mover.backlogs and self._mover.takes(backlog)):
+            with self._mutex:
+                line = self._parked.waiting_for(backlog.key)
+                is_last = line and line[-1].number < place
+                way = self._way_out(backlog, is_new, added=1) if is_last else None
+        if way is None:
+            return None, "queue"
+        waiting = waiting.at_conflict(Place(place, waiting.served))
+        return Call(message, backlog, _noting_redelivery(waiting, message)), way
+
+    def _backlog_of(self, message: Any) -> Backlog | None:
+        """The queue and lock of a message, if its run would wait in line as soon as it came."""
+        headers, consumer = message.headers, self._consumer
+        try:
+            name = headers["task"]
+            is_plain = not (headers.get("eta") or RESERVED in headers or fetched_from(message))
+            if message.acknowledged or not is_plain or headers["id"] in state.revoked:
+                return None
+            options = consumer.app.tasks[name]._singleton_options
+            if options.on_conflict != "wait" or consumer.task_buckets.get(name) is not None:
+                return None
+            prefix, (args, kwargs, _) = self._locks.address.key_prefix, message.decode()
+            if pinned := pinned_key_in(headers, options.lock_name):
+                key = prefix + pinned
+            elif callable(options.lock_args):
+                return None
+            else:
+                key = options.key(prefix, args, kwargs)
+        except Exception:  # another task, or an error that Celery or the run is about to report
+            return None
+        delivery = Delivery.seen_by(consumer, message, "", key, can_be_parked=True)
+        return Backlog(delivery.queue, key) if delivery.can_be_parked else None
+
+    def _way_out(self, backlog: Backlog, is_new: bool, added: int = 0) -> Way | None:
+        """Where the last run of a line has to go, with ``added`` more runs; ``None`` to stay."""
+        mover, is_full = self._mover, len(self._parked) + added > self._most
+        is_late = not (is_new or mover.broker.is_sorted) and backlog in mover.backlogs
+        longest = LONGEST_LINE_TO_KEEP_ORDER if is_late else LONGEST_LINE
+        is_long = self._parked.lines[backlog.key].from_queues + added > longest
+        if (is_long or is_full) and mover.takes(backlog):
+            return "backlog"
+        return "round" if is_full and mover.can_send_back else None
+
+    def can_make_room(self, request: Any, key: str | None) -> bool:
+        """Whether a run can be parked in a full worker, because another one can leave for it."""
+        is_one_last = key in self._parked.lines or bool(self._parked.long_lines)
+        is_fetched = fetched_from(request.message) is not None
+        return is_fetched or (is_one_last and self._mover.can_send_back)
+
+    def trim(self, key: str, is_new: bool) -> Any:
+        """Shorten a line, now that one more run is parked for this lock.
+
+        Returns:
+            A run that has to leave but cannot be moved, so it has to poll; else ``None``.
+        """
+        with self._mutex:
+            is_full = len(self._parked) > self._most
+            if is_full and key not in self._parked.long_lines:
+                key = next(iter(self._parked.long_lines), key)  # a line keeps its first run
+            last = self._parked.waiting_for(key)[-1]
+            if fetched_from(last.request.message):
+                return None  # all others are ahead of the backlog
+            backlog = Backlog(last.request.delivery.queue, key)
+            is_kept = last.owner_token in self._parked.paused_holders
+            way = None if is_kept or not can_move(last.request) else self._way_out(backlog, is_new)
+            if way is None:
+                return last.request if is_full else None
+            calls = self._take([last])
+        self._mover.move(calls, way)
+        return None
+
+    def _take(self, waiters: Iterable[Waiter]) -> list[Call]:
+        """Take runs out of their lines, and return their calls in order. Needs the mutex."""
+        waiters = sorted(waiters)
+        for waiter in reversed(waiters):
+            self._remove(waiter)
+        return [_let_go(waiter.request) for waiter in waiters]
+
+    # --- the worker has no slot ---
+
+    def share(self, keys: Collection[str]) -> None:
+        """Return runs to their queue whose locks have room, if the worker has far too many.
+
+        Only to an empty queue. Otherwise they would lose their turn, and an idle worker has
+        something to take anyway.
+        """
+        if time.monotonic() < self._asked_at + 0.5 or not self._mover.can_send_back:
+            return
+        with self._mutex:
+            waiters = self._sharable(keys)
+            if not self._intake.has_surplus(waiters):
+                return
+        self._asked_at = time.monotonic()
+        queues = {waiter.request.delivery.queue for waiter in waiters}
+        self._mover.if_empty(queues, partial(self._send_back, keys))
+
+    def _sharable(self, keys: Collection[str]) -> list[Waiter]:
+        """The runs of these locks, without those of which others can fetch more from a backlog."""
+        runs = (waiter for key in keys for waiter in self._parked.waiting_for(key))
+        backlogs = self._mover.backlogs
+        return [w for w in runs if can_move(w.request) and _source(w) not in backlogs]
+
+    def _send_back(self, keys: Collection[str], queues: Collection[str]) -> None:
+        with self._mutex:
+            calls = self._take(
+                w for w in self._sharable(keys) if w.request.delivery.queue in queues
+            )
+        self._mover.move(calls, "queue")
+
+    def sends_back_due_run(self, request: Any) -> bool:
+        """Return a run to its queue whose eta has come after an outage, if others wait for a slot.
+
+        In an outage of the store, all runs are requeued with an eta, and so end up in this worker.
+        """
+        is_after_outage = request.waiting.away_since is not None and request.delivery.can_requeue
+        if not (is_after_outage and can_move(request) and self._mover.can_send_back):
+            return False
+        with self._mutex:
+            if not self._intake.is_full:
+                return False
+        self._consumer.qos.decrement_eventually()
+        self._mover.move([_let_go(request)], "queue")
+        return True
+
+    # --- the broker's timeout is near ---
+
+    def send_anew(self, waiter: Waiter) -> bool:
+        """Have a run come again with its place, before the broker delivers it again by itself."""
+        is_fetched = _source(waiter) is not None
+        if not (can_move(waiter.request) and (is_fetched or self._mover.can_send_back)):
+            return False
+        with self._mutex:
+            calls = self._take([waiter] if waiter.owner_token in self._parked.by_token else [])
+        if is_fetched:
+            self._mover.broker.hand_back(calls)  # to the front of its backlog
+        else:
+            self._mover.move(calls, "queue")
+        return True
+
+    # --- the worker gives up ---
+
+    def take_all(self, queue: str | None = None) -> list[Call]:
+        """Take the runs of one queue or of all out of their lines, and return their calls."""
+        with self._mutex:
+            waiters = [w for w in self._parked.by_token.values() if can_move(w.request)]
+            return self._take(w for w in waiters if queue in (None, w.request.delivery.queue))
+
+
+def has_waiting_tasks(app: Any) -> bool:
+    """Whether the runs of any task of the app may form a long line."""
+    for task in app.tasks.values():
+        try:
+            options = getattr(task, "_singleton_options", None)
+        except SingletonError:  # worker_check reports what is wrong
+            continue
+        if options and (options.on_conflict == "wait" or callable(options.on_conflict)):
+            return True
+    return False
+
+
+def can_move(request: Any) -> bool:
+    """Whether a run's message is still the broker's, and of protocol 2, which has our headers."""
+    return not (request.acknowledged or isinstance(request.delivery.body, tuple))
+
+
+def _source(waiter: Waiter) -> Backlog | None:
+    return fetched_from(waiter.request.message)
+
+
+def _let_go(request: Any) -> Call:
+    """Have Celery forget a run that has not gone to the pool, and return its call."""
+    state.task_ready(request)
+    request.stop_waiting()
+    backlog = Backlog(request.delivery.queue, request.delivery.key or "")
+    return Call(request.message, backlog, _noting_redelivery(request.waiting, request.message))
+
+
+def _noting_redelivery(waiting: Waiting, message: Any) -> Waiting:
+    """The broker forgets that it has redelivered a message when that is published again."""
+    is_redelivered = message.delivery_info.get("redelivered")
+    return replace(waiting, is_redelivered=True) if is_redelivered else waiting
