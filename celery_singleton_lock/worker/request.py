@@ -87,6 +87,8 @@ class SingletonRequest(Request):
     may_overlap = False
     #: Whether the run was given to the pool, which may not have a slot for it yet.
     is_in_pool = False
+    #: Whether the run was requeued from its slot without its lock.
+    was_refused = False
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         """Wrap two methods of a class that Celery derives from this one.
@@ -312,7 +314,10 @@ class SingletonRequest(Request):
         """Notify the parking that the run has left its slot. A second call does no harm."""
         parking = parking_of(self._its_consumer)
         if parking and (is_refused or parking.is_in_use) and self._delivery.key:
-            parking.note_end(self, self._delivery.key, is_refused)
+            if is_refused:
+                self.was_refused = True
+                parking.note_refusal(self, self._delivery.key)
+            parking.note_end(self, self._delivery.key)
 
     def _renew_no_more(self) -> None:
         lease, self._child_lease = self._child_lease, None

@@ -345,6 +345,9 @@ class Parking:
     def _remove(self, waiter: Waiter) -> None:
         """Remove a run that goes back to the broker. The caller has the mutex."""
         was_reported = self._is_in_report(waiter)
+        is_holder = waiter.owner_token in self._parked.paused_holders
+        if is_holder or self._reporter.is_out_of_reach(waiter.key):
+            waiter.request.waiting = waiter.request.waiting.uncounted()  # as it has found a pause
         self._leave_line(waiter, goes_to_pool=False)
         if was_reported:
             self._reporter.report(waiter.key)
@@ -408,18 +411,20 @@ class Parking:
         """Note that a run which may overlap has got a slot."""
         self._hand_over.note_start(request, key)
 
-    def note_end(self, request: Any, key: str, is_refused: bool = False) -> None:
-        """Note that a run has left the pool. A run that has a seat gets its slot.
-
-        ``is_refused`` means that the run was requeued without its lock.
-        """
+    def note_refusal(self, request: Any, key: str) -> None:
+        """Note that a run was requeued without its lock, so that new runs wait here."""
         with self._mutex:
-            if not is_refused:
-                self._contended.note_free_lock()
-            elif request.lock_options.on_conflict == "wait":
+            waits = request.lock_options.on_conflict == "wait"
+            if waits:
                 self._contended.note_refusal()
-            if is_refused and request.lock_limit > 1:  # so that new runs wait here
+            if waits or request.lock_limit > 1:
                 self._contended.add(key)
+
+    def note_end(self, request: Any, key: str) -> None:
+        """Note that a run has left the pool. A run that has a seat gets its slot."""
+        with self._mutex:
+            if not request.was_refused:
+                self._contended.note_free_lock()
             self._intake.review()
         if wakeup := self._hand_over.note_end(request, key):
             self._wakeups.put(*wakeup)

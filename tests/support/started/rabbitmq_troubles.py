@@ -41,6 +41,17 @@ DEAD_LETTERS = "dead letters"
 
 TROUBLES = {
     **REFUSALS,
+    "its user may not make a backlog": (
+        ["set_permissions", "guest", "^(?!.*singleton-backlog).*$", ".*", ".*"],
+        ["set_permissions", "guest", ".*", ".*", ".*"],
+    ),
+    "backlogs are full": (
+        [
+            *("set_policy", "--apply-to", "queues", "full", r"singleton-backlog\."),
+            json.dumps({"max-length": 5, "overflow": "reject-publish"}),
+        ],
+        ["clear_policy", "full"],
+    ),
     "it takes a message back 3 times": (
         [
             *("set_policy", "--apply-to", "queues", "deliveries", "^[0-9a-f]{32}$"),

@@ -136,7 +136,7 @@ class Run:
         self, run_id: int, waiting: Waiting, number: int, limit: int = 1, hold: float = 0.0
     ) -> None:
         self.id, self.waiting = run_id, waiting
-        self.is_revoked = self.acknowledged = False
+        self.is_revoked = self.was_refused = self.acknowledged = False
         self.delivery_info = {"redelivered": False}
         self.message = SimpleNamespace(properties={}, delivery_info=self.delivery_info)
         self.lock_limit, self.may_overlap = limit, limit > 1 or hold > 0
@@ -217,7 +217,9 @@ class Worker:
                 continue
             if run.delivery.was_woken:
                 run.waiting = replace(run.waiting, missed_turns=run.waiting.missed_turns + 1)
-            self._ends(run, is_refused=True)
+            run.was_refused = True
+            self.parking.note_refusal(run, KEY)
+            self._ends(run)
             self._fleet.queue.append((run.id, run.waiting))
 
     def _asks(self, run: Run) -> bool:
@@ -247,10 +249,10 @@ class Worker:
                 self._fleet.done.append(run.id)
             self._ends(run)
 
-    def _ends(self, run: Run, is_refused: bool = False) -> None:
+    def _ends(self, run: Run) -> None:
         self.in_pool.remove(run)
         state.reserved_requests.discard(run)
-        self.parking.note_end(run, KEY, is_refused)
+        self.parking.note_end(run, KEY)
 
     @property
     def parked(self) -> Sequence[Run]:

@@ -1,0 +1,79 @@
+"""Tasks for long lines; see worker_app. Workers have this module as their app.
+
+Beside the settings of :mod:`broker_tasks`, there are ``most_parked``, ``ack_timeout`` for
+RabbitMQ, and ``is_slow``, with which a worker's bodies wait at the gate of their label.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+
+from celery.exceptions import Reject
+from celery.worker.control import inspect_command
+
+from broker_tasks import queues_of
+from celery_singleton_lock import SingletonTask
+from celery_singleton_lock.worker.brokers import ack_timeout
+from celery_singleton_lock.worker.waiting import parking
+from worker_app import _recorded, _wait_at_gate, add, app
+
+if "broker_kind" in app.conf:
+    app.conf.task_queues = queues_of(app.conf.broker_kind, app.conf.broker_name)
+parking.MOST_PARKED = app.conf.get("most_parked", parking.MOST_PARKED)
+ack_timeout.DEFAULT = app.conf.get("ack_timeout", ack_timeout.DEFAULT)
+
+#: Seconds in which even a busy machine runs a hundred empty bodies.
+PATIENCE = 15
+
+in_line = partial(
+    app.task,
+    base=SingletonTask,
+    bind=True,
+    shared=False,
+    on_conflict="wait",
+    lock_name="worker_app.line",
+    lock_args=("label", "tenant"),
+)
+
+
+def _run(self, label, tenant=0):
+    with _recorded(self, label):
+        if app.conf.get("is_slow"):
+            _wait_at_gate(label)
+    return label
+
+
+one = in_line(name="line_tasks.one")(_run)
+six = in_line(name="line_tasks.six", lock_limit=6)(_run)
+late = in_line(name="line_tasks.late", acks_late=True)(_run)
+impatient = in_line(name="line_tasks.impatient", lock_wait_timeout=2)(_run)
+patient = in_line(name="line_tasks.patient", lock_wait_timeout=PATIENCE)(_run)
+by_callable = in_line(
+    name="line_tasks.by_callable", lock_args=lambda label, tenant: (label, tenant)
+)(_run)
+
+
+@in_line()
+def retry(self, label, tenant=0):
+    _run(self, label)
+    if not self.request.retries:
+        raise self.retry(countdown=0)
+    return label
+
+
+@in_line()
+def replace(self, label, tenant=0):
+    _run(self, label)
+    return self.replace(add.s(label, "").set(queue=app.conf.task_default_queue))
+
+
+@in_line(acks_late=True)
+def reject(self, label, tenant=0):
+    _run(self, label)
+    raise Reject("not this one", requeue=False)
+
+
+@inspect_command()
+def parked(state):
+    """How many runs this worker has parked."""
+    return {"count": len(parking.parking_of(state.consumer)._parked)}

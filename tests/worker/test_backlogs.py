@@ -1,0 +1,376 @@
+"""A long line behaves like a queue: it waits in the broker, in order, and workers share it."""
+
+from __future__ import annotations
+
+import time
+from contextlib import contextmanager
+
+import pytest
+from kombu import Queue
+
+import line_tasks
+from celery_singleton_lock import locks
+from celery_singleton_lock.worker.backlog.mover import FETCHED_PER_SLOT, RETURNED_AT_STOP
+from celery_singleton_lock.worker.waiting.overflow import LONGEST_LINE
+from line_tasks import one, six
+from long_lines import BROKERS, RABBITMQ, Line, most_passed
+from servers import redis_or_skip
+from waiting import DEADLINE, wait_until
+from worker_app import open_gate
+
+on_each_broker = pytest.mark.parametrize("line", BROKERS, indirect=True)
+on_rabbitmq = pytest.mark.parametrize("line", RABBITMQ, indirect=True)
+#: How many runs of one lock a worker with two slots has at most: from the queue, from the backlog,
+#: and those that it had prefetched before it knew that the lock was held.
+MOST_HELD = LONGEST_LINE + 2 * FETCHED_PER_SLOT + 8
+
+
+@pytest.fixture
+def line(request, new_app, launch_worker, history):
+    kind = getattr(request, "param", "redis")
+    if kind == "redis":
+        url = request.getfixturevalue("broker_server").url()
+    else:
+        url = request.getfixturevalue("rabbitmq").url
+    return Line(kind, url, new_app, launch_worker, history)
+
+
+@contextmanager
+def held(label, tenant=0):
+    with one.lock(label, tenant):
+        yield
+
+
+# --- the rest of a long line waits in the broker ---
+
+
+@pytest.mark.parametrize(
+    ("line", "pool"),
+    [
+        *(("redis", pool) for pool in ("prefork", "threads", "solo", "gevent", "eventlet")),
+        *(
+            pytest.param("direct", p, marks=pytest.mark.matrix)
+            for p in ("prefork", "solo", "gevent")
+        ),
+        pytest.param("quorum", "prefork", marks=RABBITMQ[1].marks),
+    ],
+    indirect=["line"],
+)
+def test_a_long_line_waits_in_the_broker_and_runs_in_order(line, pool, label):
+    with held(label):
+        sent = line.send(one, label, count=250)
+        worker = line.start(pool=pool)
+        line.runs_other_tasks()
+        line.wait_until_all_wait(250, worker)
+        sent += line.send(one, label, count=10)
+        line.wait_until_all_wait(260, worker)
+
+        assert line.parked_on(worker) <= MOST_HELD
+
+    assert line.starts(label, 260) == sent
+    assert line.in_backlogs() == 0
+    assert "WARNING" not in worker.logs().partition(" ready.")[2]
+
+
+@on_each_broker
+def test_two_workers_that_read_one_long_line_keep_its_order(line, label):
+    workers = line.start(), line.start()
+    with held(label):
+        sent = line.send(one, label, count=300)
+        line.wait_until_all_wait(300, *workers)
+
+    started = line.starts(label, 300)
+
+    assert sorted(started) == sorted(sent)
+    assert most_passed(sent, started) <= 50
+
+
+@on_each_broker
+def test_another_worker_finds_a_backlog_and_takes_its_share(line, label, history):
+    """Here the lock is the limit: the first worker has a slot for each run."""
+    first = line.start()
+    with held(label):
+        line.send(one, label, count=400)
+        line.wait_until_all_wait(400, first)
+        second = line.start(slots=4, pool="threads")
+        wait_until(lambda: line.parked_on(second) == 4 * FETCHED_PER_SLOT, "it has fetched")
+
+    line.starts(label, 400)
+
+    pids = [run.pid for run in history.runs(label)[LONGEST_LINE:]]
+    assert pids.count(second.container.process.pid) / len(pids) >= 0.8 * 4 / 6
+
+
+@on_each_broker
+def test_celerys_own_tools_work_on_a_call_in_a_backlog(line, label):
+    worker = line.start()
+    with held(label):
+        line.send(one, label, count=MOST_HELD + 10)
+        (revoked,) = line.send(one, label)
+        (expired,) = line.send(one, label, expires=3)
+        retried, replaced, rejected = (
+            line.send(task, label)[0]
+            for task in (line_tasks.retry, line_tasks.replace, line_tasks.reject)
+        )
+        (packed,) = line.send(one, label, compression="zlib")
+        (by_callable,) = line.send(line_tasks.by_callable, label)
+        (last,) = line.send(line_tasks.late, label)
+        line.runs_other_tasks()
+        assert line.app.control.revoke(revoked, reply=True, limit=1, timeout=DEADLINE)
+        time.sleep(3)
+
+    succeeding = retried, replaced, packed, by_callable, last
+    assert [line.state_of(each) for each in succeeding] == ["SUCCESS"] * 5
+    assert [line.state_of(each) for each in (revoked, expired)] == ["REVOKED"] * 2
+    line.runs_other_tasks()
+    line.wait_until_all_wait(0, worker)
+    started = line.starts(label, MOST_HELD + 17)
+    counts = [started.count(each) for each in (revoked, expired, retried, rejected)]
+    assert counts == [0, 0, 2, 1]
+
+
+def test_calls_in_a_backlog_give_up_after_their_lock_wait_timeout(line, label):
+    line.start()
+    with held(label):
+        sent = line.send(line_tasks.impatient, label, count=150)
+
+        assert {line.state_of(each) for each in sent} == {"FAILURE"}
+
+
+@pytest.mark.matrix
+def test_a_pause_does_not_count_against_the_timeout_of_calls_in_a_backlog(line, label, app):
+    worker, key = line.start(), one.lock(label).key
+    locks(app).pause(key, DEADLINE)
+    sent = line.send(line_tasks.patient, label, count=MOST_HELD + 40)
+    line.wait_until_all_wait(len(sent), worker)
+    time.sleep(line_tasks.PATIENCE + 1)
+
+    locks(app).resume(key)
+
+    assert {line.state_of(each) for each in sent} == {"SUCCESS"}
+
+
+@on_each_broker
+def test_a_full_worker_moves_short_lines_to_backlogs_too(line, label, app):
+    worker = line.start(most_parked=20)
+    keys = [one.lock(label, tenant).key for tenant in range(8)]
+    for key in keys:
+        locks(app).pause(key, DEADLINE)
+    sent = [line.send(one, label, tenant)[0] for _ in range(20) for tenant in range(8)]
+    line.runs_other_tasks()
+    line.wait_until_all_wait(160, worker)
+
+    assert line.parked_on(worker) <= 20 + 8 * (2 * FETCHED_PER_SLOT + 1)
+    for key in keys:
+        locks(app).resume(key)
+    assert sorted(line.starts(label, 160)) == sorted(sent)
+
+
+# --- where there is no backlog ---
+
+
+def goes_round_slowly(line, worker, label):
+    with held(label):
+        sent = line.send(one, label, count=80)
+        line.runs_other_tasks()
+        line.runs_other_tasks()
+
+        assert line.parked_on(worker) == 20
+        assert worker.logs().count("goes back to the queue") <= 20  # not through a slot
+
+    started = line.starts(label, 80)
+    assert started[:20] == sent[:20]
+    assert sorted(started) == sorted(sent)
+    assert worker.logs().count("get no backlog in queue") == 1
+
+
+def test_on_a_broker_without_backlogs_the_surplus_goes_round_the_queue(line, label):
+    options = {"ack_emulation": False}
+    worker = line.start(most_parked=20, broker_transport_options=options)
+
+    goes_round_slowly(line, worker, label)
+
+
+@on_rabbitmq
+def test_without_the_permission_for_a_backlog_the_surplus_goes_round_the_queue(
+    line, label, troubled
+):
+    with troubled("its user may not make a backlog"):
+        worker = line.start(most_parked=20)
+
+        goes_round_slowly(line, worker, label)
+    assert "ACCESS_REFUSED" in worker.logs()
+
+
+@on_rabbitmq
+def test_calls_that_a_backlog_refuses_stay_in_the_worker(line, label, troubled):
+    worker = line.start()
+    with held(label), troubled("backlogs are full"):
+        sent = line.send(one, label, count=100)
+        worker.wait_for_log("get no backlog in queue")
+        line.runs_other_tasks()
+
+    assert {line.state_of(each) for each in sent} == {"SUCCESS"}
+    line.wait_until_all_wait(0, worker)  # the backlog has taken some that it seemed to refuse
+    assert sorted(line.starts(label, 100)) == sorted(sent)
+    assert worker.logs().count("get no backlog in queue") == 1
+
+
+@on_rabbitmq
+def test_a_backlog_is_as_durable_as_its_queue(line, label, rabbitmq, troubled):
+    worker = line.start()
+    with held(label):
+        line.send(one, label, count=MOST_HELD + 10)
+        line.wait_until_all_wait(MOST_HELD + 10, worker)
+        listed = rabbitmq.control("list_queues", "name", "type", "durable").splitlines()
+
+    kinds = dict(each.split("\t", 1) for each in listed if each.startswith(line.name))
+    (backlog,) = (name for name in kinds if ".singleton-backlog." in name)
+    assert kinds[backlog] == kinds[line.name]
+    line.starts(label, MOST_HELD + 10)
+
+
+@on_rabbitmq
+def test_a_worker_survives_the_deletion_of_a_backlog(line, label):
+    worker = line.start()
+    with held(label):
+        line.send(one, label, count=MOST_HELD + 10)
+        line.wait_until_all_wait(MOST_HELD + 10, worker)
+        with line.broker() as broker, line.app.connection() as connection:
+            (backlog,) = broker.counts([line.name])
+            Queue(f"{line.name}.singleton-backlog.{backlog.digest}")(connection).delete()
+        sent = line.send(one, label, count=20)
+        line.runs_other_tasks()
+
+    assert {line.state_of(each) for each in sent} == {"SUCCESS"}
+
+
+# --- an added worker gets its share ---
+
+#: What is called, and for which tenants: how the work can be spread over six slots.
+WORK = {
+    "one lock for six": (six, [0] * 45),
+    "a lock for each tenant": (one, [n // 3 for n in range(60)]),
+    "a lock for each call": (one, range(60)),
+}
+
+
+@pytest.mark.table
+@pytest.mark.parametrize("line", ["redis", "direct"], indirect=True)
+@pytest.mark.parametrize("work", WORK)
+@pytest.mark.parametrize("after", ["a pause", "an outage", "a deploy", "nothing"])
+def test_an_added_worker_gets_the_runs_that_only_wait_for_a_slot(
+    line, work, after, label, history, new_app
+):
+    # Given a worker that has read all calls while none could run, and whose two slots are taken
+    task, tenants = WORK[work]
+    with redis_or_skip() as store:
+        settings = {"singleton_store_url": store.url(), "worker_prefetch_multiplier": 2}
+        all_locks = locks(new_app(**settings))
+        first = line.start(is_slow=True, **settings)
+        if after in ("a pause", "a deploy"):
+            all_locks.pause(one, DEADLINE)
+        if after == "an outage":
+            store.process.kill()
+        sent = [line.send(task, label, tenant)[0] for tenant in tenants]
+        if after != "nothing":
+            wait_until(lambda: all(each in first.logs() for each in sent), "it has read all")
+        if after == "a deploy":
+            line.stop(first)
+            all_locks.resume(one)
+            line.start(is_slow=True, **settings)
+        elif after == "a pause":
+            all_locks.resume(one)
+        elif after == "an outage":
+            store.restart()
+        history.wait_for_starts(label, count=2)
+
+        # When a worker is added, then it runs all but what the first one may prefetch
+        line.start(slots=4, **settings)
+        line.starts(label, len(sent) - 16)
+
+        open_gate(label)
+        assert sorted(line.starts(label, len(sent))) == sorted(sent)
+
+
+# --- the order survives ---
+
+
+@on_each_broker
+@pytest.mark.parametrize(
+    "count", [40, 150, pytest.param(RETURNED_AT_STOP + 100, marks=pytest.mark.matrix)]
+)
+def test_the_order_survives_a_warm_stop_and_the_queue_is_not_left_empty(line, count, label):
+    worker = line.start()
+    with held(label):
+        sent = line.send(one, label, count=count)
+        line.wait_until_all_wait(count, worker)
+
+        line.stop(worker)
+
+        if count <= RETURNED_AT_STOP:  # so that a rollback needs no further step
+            wait_until(lambda: line.queued() == count, "all are in the queue")
+        else:
+            assert 0 < line.queued() <= MOST_HELD
+        line.wait_until_all_wait(count, line.start())
+    assert line.starts(label, count) == sent
+
+
+@on_each_broker
+def test_the_order_survives_a_wait_beyond_the_brokers_timeout(line, label):
+    options = {
+        "visibility_timeout": 6,
+        "unacked_restore_interval": 1,
+        "unacked_restore_throttle": 1,
+    }
+    settings = {"broker_transport_options": options} if line.kind == "redis" else {}
+    worker = line.start(ack_timeout=6, **settings)
+    with held(label):
+        sent = line.send(one, label, count=120)
+        line.wait_until_all_wait(120, worker)
+        in_slots = worker.logs().count("goes back to the queue")
+
+        time.sleep(8)
+
+        line.wait_until_all_wait(120, worker)
+        assert worker.logs().count("goes back to the queue") == in_slots
+    started = line.starts(label, 120)
+    assert sorted(started) == sorted(sent)
+    assert most_passed(sent, started) <= (0 if line.kind == "redis" else LONGEST_LINE)
+
+
+# --- brakes and priorities ---
+
+
+@on_each_broker
+def test_cancel_consumer_returns_what_was_parked(line, label, history):
+    worker, control = line.start(), line.app.control
+    where = {"destination": [worker.hostname()], "reply": True, "timeout": DEADLINE}
+    with held(label):
+        sent = line.send(one, label, count=100)
+        line.wait_until_all_wait(100, worker)
+
+        assert control.cancel_consumer(line.name, **where)
+
+        wait_until(lambda: line.queued() + line.in_backlogs() == 100, "the broker has all")
+        assert line.parked_on(worker) == 0
+    time.sleep(1)
+    assert not history.runs(label)
+    with held(label):
+        assert control.add_consumer(line.name, **where)
+        line.wait_until_all_wait(100, worker)
+    assert line.starts(label, 100) == sent
+
+
+def test_the_log_says_once_that_priorities_do_not_count_in_a_line(line, label):
+    worker = line.start()
+    with held(label):
+        sent = line.send(one, label, count=3)
+        line.wait_until_all_wait(3, worker)
+        assert "priority" not in worker.logs()
+
+        sent += line.send(one, label, count=3, priority=6)
+        line.wait_until_all_wait(6, worker)
+
+    assert line.starts(label, 6) == sent
+    assert worker.logs().count("has a priority, but has to wait") == 1
