@@ -8,8 +8,8 @@ AMQP cannot list queues, so ``<queue>.singleton-backlogs`` has a message with th
 backlog. It lasts as long as the calls that were added with it can.
 
 A move publishes the call, and then acknowledges its old message. A worker that is killed in between
-leaves two copies. If they have a message id, only one runs: see :mod:`...messages.copies`. Moves use
-a connection of their own, because a refusal or an alarm must not stop Celery's.
+leaves two copies. If they have a message id, only one runs: see :mod:`...messages.copies`. Moves
+use a connection of their own, because a refusal or an alarm must not stop Celery's.
 """
 
 from __future__ import annotations

@@ -6,5 +6,6 @@ Start with ``parking``, which has the mutex and connects the other modules:
 - ``parked_runs``, ``in_pool``, ``contention``: what this process knows about its runs and locks.
 - ``report``, ``reporter``, ``dozes``: what it reports to the store, how, and when.
 - ``wakeups``, ``hand_over``: what happens when the store hands a lock to one of its runs.
+- ``intake``, ``overflow``: how many messages it takes from the broker, and which it sends back.
 - ``timers``, ``stalls``: what happens when the lock does not come.
 """
