@@ -10,7 +10,7 @@ from kombu import Queue
 
 import line_tasks
 from celery_singleton_lock import locks
-from celery_singleton_lock.worker.backlog.mover import FETCHED_PER_SLOT, RETURNED_AT_STOP
+from celery_singleton_lock.worker.backlog.mover import FETCHED_PER_SLOT
 from celery_singleton_lock.worker.waiting.overflow import LONGEST_LINE
 from line_tasks import one, six
 from long_lines import BROKERS, RABBITMQ, Line, most_passed
@@ -21,8 +21,8 @@ from worker_app import open_gate
 on_each_broker = pytest.mark.parametrize("line", BROKERS, indirect=True)
 on_rabbitmq = pytest.mark.parametrize("line", RABBITMQ, indirect=True)
 #: How many runs of one lock a worker with two slots has at most: from the queue, from the backlog,
-#: and those that it had prefetched before it knew that the lock was held.
-MOST_HELD = LONGEST_LINE + 2 * FETCHED_PER_SLOT + 8
+#: and some that it had sent to the pool before it knew that the lock was held.
+MOST_HELD = LONGEST_LINE + 2 * FETCHED_PER_SLOT + 32
 
 
 @pytest.fixture
@@ -202,7 +202,8 @@ def test_without_the_permission_for_a_backlog_the_surplus_goes_round_the_queue(
     assert "ACCESS_REFUSED" in worker.logs()
 
 
-@on_rabbitmq
+@pytest.mark.matrix
+@pytest.mark.parametrize("line", ["direct"], indirect=True)  # a quorum queue refuses only later
 def test_calls_that_a_backlog_refuses_stay_in_the_worker(line, label, troubled):
     worker = line.start()
     with held(label), troubled("backlogs are full"):
@@ -297,18 +298,16 @@ def test_an_added_worker_gets_the_runs_that_only_wait_for_a_slot(
 
 
 @on_each_broker
-@pytest.mark.parametrize(
-    "count", [40, 150, pytest.param(RETURNED_AT_STOP + 100, marks=pytest.mark.matrix)]
-)
+@pytest.mark.parametrize("count", [pytest.param(120, marks=pytest.mark.matrix), 200])
 def test_the_order_survives_a_warm_stop_and_the_queue_is_not_left_empty(line, count, label):
-    worker = line.start()
+    worker = line.start(returned_at_stop=100)
     with held(label):
         sent = line.send(one, label, count=count)
         line.wait_until_all_wait(count, worker)
 
         line.stop(worker)
 
-        if count <= RETURNED_AT_STOP:  # so that a rollback needs no further step
+        if count == 120:  # its backlog is small, so that a rollback needs no further step
             wait_until(lambda: line.queued() == count, "all are in the queue")
         else:
             assert 0 < line.queued() <= MOST_HELD

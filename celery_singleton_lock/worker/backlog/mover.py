@@ -55,14 +55,14 @@ class Mover:
     Args:
         consumer: Celery's consumer, which is connected, and does not consume yet.
         in_loop: Has a function called in the main loop. Any thread may use it.
-        uses_backlogs: Whether the app has a task that waits in line.
+        most_fetched: How many calls to fetch from all backlogs together; 0 to use no backlogs.
 
     Attributes:
         backlogs: The backlogs of this worker's queues that have calls, as far as it knows.
     """
 
     def __init__(
-        self, consumer: Any, in_loop: Callable[[Callable[[], None]], None], uses_backlogs: bool
+        self, consumer: Any, in_loop: Callable[[Callable[[], None]], None], most_fetched: int
     ) -> None:
         self._consumer, self._in_loop = consumer, in_loop
         self.broker = broker_of(consumer.app, consumer.connection)
@@ -82,7 +82,8 @@ class Mover:
         self._is_moving = self._is_over = False
         self._stop_by: float | None = None
         self._look_every = LOOK_EVERY
-        self._has_backlogs = uses_backlogs and self.broker.most_backlogs > 0
+        self._most_fetched = most_fetched
+        self._has_backlogs = most_fetched > 0 and self.broker.most_backlogs > 0
         self.broker.start(consumer, self._has_backlogs)
         if self._has_backlogs:
             # At once, so that no new call passes a backlog. And without a time limit, or kombu
@@ -285,7 +286,7 @@ class Mover:
         self._to_fetch.add(backlog)
 
     def _fetch(self) -> None:
-        share = max(2, MOST_FETCHED // max(1, len(self.backlogs)))
+        share = max(2, self._most_fetched // max(1, len(self.backlogs)))
         window = min(FETCHED_PER_SLOT * slots_of(self._consumer), share)
         backlogs, self._to_fetch = list(self._to_fetch & self.backlogs), set()
         is_consumed = self._consumer.task_consumer.consuming_from
@@ -325,9 +326,11 @@ class Mover:
             self.if_empty(self._queues(), empty.extend)  # which also waits for the last move
         calls, sent, handed_back = parked(), list[Call](), list[Call]()
         for call in calls:
-            # RabbitMQ would return these to their backlog, where no autoscaler sees them.
-            is_hidden = fetched_from(call.message) and not self.broker.is_sorted
-            (sent if is_hidden and call.backlog.queue in empty else handed_back).append(call)
+            # RabbitMQ hands back a message as it came: without its place, or to its backlog, where
+            # no autoscaler sees it. A new message takes longer, and goes to the end of the queue.
+            is_worth_it = len(calls) <= RETURNED_AT_STOP or fetched_from(call.message)
+            is_sent = is_worth_it and call.backlog.queue in empty and not self.broker.is_sorted
+            (sent if is_sent else handed_back).append(call)
         self.broker.hand_back(handed_back)
         self.move(sent, "queue")
         if empty:

@@ -116,6 +116,19 @@ class PrefetchRotation:
                 self._is_looking = True
                 self._consumer.call_soon(self._look)
 
+    def make_room(self, message: Any) -> None:
+        """Replace the consumer tag of a message that leaves again, if others fill its quota.
+
+        A flood passes through what is left of the quota, which may be a single message.
+        """
+        tag = message.delivery_info["consumer_tag"]
+        if (
+            tag in self._messages
+            and self._count(tag) > self._quotas[tag] / 4
+            and self._wants_more()
+        ):
+            self._renew(tag)
+
     def _count(self, tag: str) -> int:
         """Forget the acknowledged messages of a consumer tag, and return how many are left."""
         messages = {n: each for n, each in self._messages[tag].items() if not each.acknowledged}

@@ -13,6 +13,7 @@ from collections.abc import Callable, Collection, Iterable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import islice
 from typing import Any
 
 from celery.worker import state
@@ -52,17 +53,17 @@ class Overflow:
 
     # --- a line is too long ---
 
-    def divert(self, message: Any) -> Call | None:
+    def divert(self, message: Any) -> bool:
         """Move a message that Celery has not read yet, if its run would only be moved later."""
         if not (self._mover.backlogs or len(self._parked) >= min(LONGEST_LINE, self._most)):
-            return None
+            return False
         call, way = self._as_overflow(message)
         if call is None:
-            return None
+            return False
         self._mover.move([call], way)
         if way == "backlog" and call.backlog in self._mover.backlogs:
             self._mover.sweep(call, self._for_known_backlog)
-        return call
+        return True
 
     def _for_known_backlog(self, message: Any) -> Call | None:
         call, way = self._as_overflow(message)
@@ -139,12 +140,15 @@ class Overflow:
         """
         with self._mutex:
             is_full = len(self._parked) > self._most
-            if is_full and key not in self._parked.long_lines:
-                key = next(iter(self._parked.long_lines), key)  # a line keeps its first run
-            last = self._parked.waiting_for(key)[-1]
-            if fetched_from(last.request.message):
-                return None  # all others are ahead of the backlog
-            backlog = Backlog(last.request.delivery.queue, key)
+            keys = [key]
+            if is_full and key not in self._parked.long_lines:  # a line keeps its first run
+                keys[:0] = islice(self._parked.long_lines, 10)
+            # If the last run is from the backlog, all others are ahead of that, and have to stay.
+            lasts = (line[-1] for line in map(self._parked.waiting_for, keys) if line)
+            last = next((waiter for waiter in lasts if not _source(waiter)), None)
+            if last is None:
+                return None
+            backlog = Backlog(last.request.delivery.queue, last.key)
             is_kept = last.owner_token in self._parked.paused_holders
             way = None if is_kept or not can_move(last.request) else self._way_out(backlog, is_new)
             if way is None:
@@ -180,7 +184,7 @@ class Overflow:
 
     def _sharable(self, keys: Collection[str]) -> list[Waiter]:
         """The runs of these locks, without those of which others can fetch more from a backlog."""
-        runs = (waiter for key in keys for waiter in self._parked.waiting_for(key))
+        runs = (waiter for key in set(keys) for waiter in self._parked.waiting_for(key))
         backlogs = self._mover.backlogs
         return [w for w in runs if can_move(w.request) and _source(w) not in backlogs]
 

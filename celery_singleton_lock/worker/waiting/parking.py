@@ -34,7 +34,7 @@ from ...messages.delivery import message_id_in, published_in
 from ...mutexes import new_mutex
 from ...signals import lock_refused
 from ..backlog.broker import fetched_from
-from ..backlog.mover import Mover
+from ..backlog.mover import MOST_FETCHED, Mover
 from ..brokers.prefetch import PrefetchRotation, counts_per_consumer
 from ..brokers.tls_buffer import TlsBuffer
 from .contention import ContendedLocks
@@ -56,7 +56,7 @@ MOST_PARKED = 10_000
 #: Seconds for which a redelivered run is taken to have waited, if its lock has a backlog and its
 #: message does not say when it was published. It has to be ahead of that backlog.
 AHEAD_OF_A_BACKLOG = 86400
-#: The tasks for which :func:`warn_of_priority` has warned.
+#: The tasks for which :func:`_warn_of_priority` has warned.
 _with_priority: set[str] = set()
 
 
@@ -95,10 +95,12 @@ class Parking:
             self._rotation = PrefetchRotation(consumer, is_busy=lambda: bool(intake.counted))
         is_amqp = consumer.connection.transport.driver_type == "amqp"
         self._tls_buffer = TlsBuffer(consumer) if is_amqp else None
-        self._most = MOST_PARKED
-        if eta_limit := consumer.app.conf.get("worker_eta_task_limit"):
-            self._most = min(self._most, eta_limit - consumer.initial_prefetch_count)
-        self._mover = Mover(consumer, self._wakeups.call, has_waiting_tasks(consumer.app))
+        self._most, fetched = MOST_PARKED, MOST_FETCHED if has_waiting_tasks(consumer.app) else 0
+        if eta_limit := consumer.app.conf.get("worker_eta_task_limit"):  # both count against it
+            room = eta_limit - consumer.initial_prefetch_count
+            fetched = min(fetched, max(1, room // 4))
+            self._most = min(self._most, room - fetched)
+        self._mover = Mover(consumer, self._wakeups.call, fetched)
         self.overflow = Overflow(
             consumer,
             locks,
@@ -142,6 +144,15 @@ class Parking:
         self._wakeups.close(self._consumer.hub)
 
     # --- a run enters ---
+
+    def diverts(self, message: Any) -> bool:
+        """Whether a message goes back to the broker before Celery reads it: see ``Overflow``."""
+        if not self.overflow.divert(message):
+            return False
+        _warn_of_priority(message.headers["task"], message)
+        if self._rotation:
+            self._rotation.make_room(message)
+        return True
 
     def on_arrival(self, request: Any, key: str | None) -> tuple[int, bool]:
         """Two fields for the :class:`Delivery` of a message that has just come.
@@ -390,7 +401,7 @@ class Parking:
             keys = [*self._wakeups.late(BUSY_FOR), *self._in_pool.waiting_for_slots()]
             if keys:
                 self._in_pool.lacked_slot_at = time.monotonic()
-                self.overflow.share(set(keys))
+                self.overflow.share(keys)
         try:
             self._consumer.apply_eta_task(request)
         except Exception:
@@ -435,7 +446,7 @@ def parking_of(consumer: Any) -> Parking | None:
     return getattr(consumer, "singleton_parking", None)
 
 
-def warn_of_priority(task_name: str, message: Any) -> None:
+def _warn_of_priority(task_name: str, message: Any) -> None:
     """Warn once for each task that a message with a priority has to wait."""
     if message.properties.get("priority") and task_name not in _with_priority:
         _with_priority.add(task_name)
@@ -455,7 +466,7 @@ def _log_conflict(request: Any, key: str) -> None:
     log_args = task.name, task_id, key
     logger.log(level, "Task %s[%s] waits in line for %s", *log_args, extra=about(*log_args))
     if is_first_time:
-        warn_of_priority(request.task.name, request.message)
+        _warn_of_priority(request.task.name, request.message)
         how_long = {"waited": waiting.seconds(), "requeues": waiting.requeues}
         options = request.lock_options
         emit(lock_refused, task, options, task_id, key, outcome="wait", **how_long)

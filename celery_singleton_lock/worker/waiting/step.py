@@ -13,7 +13,7 @@ from ...options.lock_options import is_enabled
 from ..backlog.rabbitmq import was_rejected_in_backlog
 from ..brokers.ack_timeout import reconnect_after_timeouts
 from ..brokers.redis_restore import EarlyReturnStep
-from .parking import Parking, parking_of, warn_of_priority
+from .parking import Parking, parking_of
 
 
 class ParkingStep(bootsteps.StartStopStep):
@@ -83,8 +83,6 @@ def parking_strategy(consumer: Any, make_strategy: Callable[[], Any]) -> Callabl
         parking = parking_of(consumer)
         if was_rejected_in_backlog(message):
             return message.reject()
-        if parking and parking.overflow.divert(message):
-            return warn_of_priority(message.headers["task"], message)
-        return strategy(message, *args, **kwargs)
+        return None if parking and parking.diverts(message) else strategy(message, *args, **kwargs)
 
     return receive

@@ -20,6 +20,9 @@ from .reporter import WaitReporter
 #: Seconds before the end of a run's wait in which its process does not doze. If the store has
 #: fallen silent, a report finds that out in this time, and the outage does not count as waiting.
 ALERT_AT_THE_END = 3.0
+#: Seconds for which a run's first timer is set at most. Celery keeps a cancelled timer in memory
+#: until it is due, and a backlog can pass through a worker at hundreds of runs per second.
+FIRST_TIMER = 30.0
 
 
 class WaitTimers:
@@ -42,7 +45,7 @@ class WaitTimers:
         longest, patience = self._longest_stay(request), self._patience(request)
         if found_pause:  # by then, the store has answered whether the lock is still paused
             patience = max(patience, 2 * HEARTBEAT_INTERVAL)
-        entry = self.schedule(request, key, min(longest, patience))
+        entry = self.schedule(request, key, min(longest, patience, FIRST_TIMER))
         token, before = request.delivery.owner_token, self._reporter.out_of_reach_for(key)
         return Waiter(number, token, key, request, entry, before, time.monotonic() + longest)
 

@@ -1,7 +1,7 @@
 """Tasks for long lines; see worker_app. Workers have this module as their app.
 
-Beside the settings of :mod:`broker_tasks`, there are ``most_parked``, ``ack_timeout`` for
-RabbitMQ, and ``is_slow``, with which a worker's bodies wait at the gate of their label.
+Beside the settings of :mod:`broker_tasks`, there are ``most_parked``, ``returned_at_stop``,
+``ack_timeout`` for RabbitMQ, and ``is_slow``, with which a worker's bodies wait at their gate.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from celery.worker.control import inspect_command
 
 from broker_tasks import queues_of
 from celery_singleton_lock import SingletonTask
+from celery_singleton_lock.worker.backlog import mover
 from celery_singleton_lock.worker.brokers import ack_timeout
 from celery_singleton_lock.worker.waiting import parking
 from worker_app import _recorded, _wait_at_gate, add, app
@@ -20,6 +21,7 @@ from worker_app import _recorded, _wait_at_gate, add, app
 if "broker_kind" in app.conf:
     app.conf.task_queues = queues_of(app.conf.broker_kind, app.conf.broker_name)
 parking.MOST_PARKED = app.conf.get("most_parked", parking.MOST_PARKED)
+mover.RETURNED_AT_STOP = app.conf.get("returned_at_stop", mover.RETURNED_AT_STOP)
 ack_timeout.DEFAULT = app.conf.get("ack_timeout", ack_timeout.DEFAULT)
 
 #: Seconds in which even a busy machine runs a hundred empty bodies.

@@ -1,0 +1,126 @@
+"""A backlog in a real Redis broker: its order, its renewal, and what kombu alone does with it."""
+
+from __future__ import annotations
+
+import json
+import time
+from types import SimpleNamespace
+
+import pytest
+from celery import Celery
+from kombu import Connection, Producer, Queue
+
+from celery_singleton_lock.messages.headers import Waiting
+from celery_singleton_lock.worker.backlog import broker_of
+from celery_singleton_lock.worker.backlog.broker import Backlog, Call
+
+ANN, BOB = Backlog("celery", "singleton:{1}:1:ann"), Backlog("celery", "singleton:{2}:1:bob")
+
+
+@pytest.fixture(params=["", "shop:"])
+def redis(request, private_server):
+    """A broker, with or without a ``global_keyprefix``."""
+    options = {"global_keyprefix": request.param, "visibility_timeout": 3600}
+    with Connection(private_server.url(), transport_options=options) as connection:
+        channel = connection.default_channel
+        queue = Queue("celery")(channel)
+
+        def receive(backlog, places):
+            for place in places:
+                Producer(channel).publish([place], routing_key="celery", headers={"task": "a"})
+            return [Call(queue.get(), backlog, Waiting(place=place)) for place in places]
+
+        def add(backlog, places):
+            calls = receive(backlog, places)
+            broker.add(calls)
+            broker.settle(calls)
+
+        def let_time_pass(seconds):
+            index, backlogs = (f"{request.param}unacked_index{each}" for each in ("", ":backlogs"))
+            for tag, since in client.zrange(index, 0, -1, withscores=True):
+                client.zadd(index, {tag: since - seconds})
+            for name, since in client.hscan_iter(backlogs, "*since"):
+                client.hset(backlogs, name, float(since) - seconds)
+
+        def restored():
+            """The places of the calls that a worker without this package would get, in order."""
+            channel.qos.restore_visible(num=None, interval=1)
+            return [each.decode()[0] for each in iter(lambda: queue.get(no_ack=True), None)]
+
+        broker, client = (
+            broker_of(Celery(set_as_current=False), connection),
+            private_server.client(),
+        )
+        with client:
+            yield SimpleNamespace(**locals())
+
+
+def places(calls):
+    return [call.waiting.place for call in calls]
+
+
+def test_calls_come_by_their_places_and_each_lock_has_its_own(redis):
+    redis.add(ANN, [30, 4, 100])
+    redis.add(BOB, [1])
+    redis.add(ANN, [5])
+
+    assert redis.broker.counts(["celery"]) == {ANN: 4, BOB: 1}
+    assert redis.broker.counts(["other"]) == {}
+    assert places(redis.broker.take(ANN, 3)) == [4, 5, 30]
+    assert redis.broker.counts(["celery"]) == {ANN: 1, BOB: 1}
+
+
+def test_an_empty_backlog_leaves_nothing(redis):
+    redis.add(ANN, [1, 2])
+
+    redis.broker.drop(redis.broker.take(ANN))
+
+    assert [key for key in redis.client.keys() if "_kombu" not in key] == []
+
+
+def test_a_call_that_another_worker_has_by_now_is_not_moved(redis):
+    (call,) = redis.receive(ANN, [1])
+    redis.channel.qos.restore_by_tag(call.message.delivery_tag)
+
+    redis.broker.add([call])
+    redis.broker.send_back([call])
+
+    assert redis.broker.counts(["celery"]) == {}
+    assert redis.broker.length("celery") == 1
+
+
+def test_kombu_alone_puts_a_backlog_back_that_nobody_has_renewed(redis):
+    redis.add(ANN, range(1, 30))
+    redis.let_time_pass(3601)
+
+    assert sorted(redis.restored()) == list(range(1, 30))
+    assert redis.broker.take(ANN) == []
+    assert redis.broker.counts(["celery"]) == {}
+
+
+def test_a_worker_of_its_queue_renews_all_of_a_backlog_and_no_other(redis):
+    other = Backlog("other", ANN.key)
+    redis.add(ANN, range(1, 1101))  # more than one script renews
+    redis.add(other, [1])
+    redis.let_time_pass(3601)
+
+    redis.broker.look_after(["celery"], seconds=60)
+
+    assert redis.restored() == []
+    assert redis.broker.length("other") == 1
+    assert redis.broker.counts(["celery"]) == {ANN: 1100}
+
+
+def test_a_sweep_takes_only_what_it_is_told_and_leaves_the_rest_in_order(redis):
+    (last,) = redis.receive(ANN, [100])
+    for number in range(1, 11):
+        Producer(redis.channel).publish([number], routing_key="celery", headers={"task": "a"})
+
+    def if_even(message):
+        (number,) = json.loads(message.body)
+        return None if number % 2 else Call(message, ANN, Waiting(time.time(), place=number))
+
+    redis.broker.sweep(last, if_even)
+
+    assert redis.restored() == [1, 3, 5, 7, 9]
+    assert places(redis.broker.take(ANN)) == [2, 4, 6, 8, 10]
