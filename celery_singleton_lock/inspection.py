@@ -7,6 +7,7 @@ import os
 import re
 import socket
 from collections.abc import Iterator
+from contextlib import closing
 from datetime import timedelta
 from typing import Any
 
@@ -14,10 +15,14 @@ from celery import Task
 
 from .app.locks import AppLocks
 from .app.task_pauses import MARKER, TaskPauses, is_lock, task_pauses_in
+from .discarding import Discard, refuse_if_shared
 from .errors import ConfigurationError, Holder
-from .escaping import bare, plain
-from .locking.keys import is_wildcard
+from .escaping import bare, logger_of, plain
+from .locking.keys import is_wildcard, wildcard_keys
 from .locking.stores.base import LockStatus, Seat, Waiter
+from .worker.backlog.survey import has_broker, impatient_connection, waiting_in_backlogs
+
+logger = logger_of(__name__)
 
 
 class Locks:
@@ -30,14 +35,14 @@ class Locks:
 
     There is no list of them: each iteration looks through the store, in steps that do not keep
     others from their locks. Raises :class:`~celery_singleton_lock.errors.StoreError` when the store
-    does not answer.
+    does not answer. Calls in backlogs count as waiting, unless the broker does not answer.
 
     Args:
         app: The Celery app.
     """
 
     def __init__(self, app: Any) -> None:
-        self._locks = AppLocks.of(app)
+        self._app, self._locks = app, AppLocks.of(app)
         self._task_pauses = TaskPauses(app)
 
     @property
@@ -55,16 +60,21 @@ class Locks:
         return filter(is_lock, self._statuses())
 
     def _statuses(self) -> Iterator[LockStatus]:
-        """All that the store finds: locks, and the keys that make up the pauses of whole tasks."""
-        return self._locks.store.statuses(self.key_prefix)
+        """All locks, and the keys that make up the pauses of whole tasks."""
+        store, in_backlogs = self._locks.store, waiting_in_backlogs(self._app)
+        for each in store.statuses(self.key_prefix):
+            yield _with_more(each, in_backlogs.pop(each.key, 0))
+        for key, count in in_backlogs.items():  # the store learns of these only from a worker
+            yield _with_more(store.status(key), count)
 
     def paused_tasks(self) -> dict[str, Holder]:
         """The lock names that are paused as a whole, each with who did it and the seconds left."""
-        return {each.lock_name: each.pause for each in task_pauses_in(self._statuses())}
+        statuses = self._locks.store.statuses(self.key_prefix)
+        return {each.lock_name: each.pause for each in task_pauses_in(statuses)}
 
     def status(self, key: str) -> LockStatus:
         """Who has the lock, and how many wait for it."""
-        return self._locks.store.status(key)
+        return _with_more(self._locks.store.status(key), waiting_in_backlogs(self._app)[key])
 
     def holders(self, key: str) -> list[Holder]:
         """All who have the lock, the first one first. With ``lock_limit``, there can be several."""
@@ -75,7 +85,7 @@ class Locks:
         return self._locks.store.seats(keys)
 
     def line(self, key: str) -> list[Waiter]:
-        """Who waits for the lock, first come first."""
+        """Who waits for the lock, first come first. Calls in backlogs are not listed."""
         return self._locks.store.lines([key])[0]
 
     def lines(self, keys: list[str]) -> list[list[Waiter]]:
@@ -124,10 +134,13 @@ class Locks:
         elif name := self._task_pauses.lock_name_of(key):
             self._task_pauses.pause(name, f"{operator}{MARKER}{name}{why}", seconds)
         else:
-            raise ConfigurationError(
-                f"Nothing was paused: {key!r} is no lock key, no imported task that locks, and no "
-                f"lock name in use{plain(self._task_pauses.hint(str(key)))}"
-            )
+            raise self._unknown(key, "paused")
+
+    def _unknown(self, key: str | Task, done: str) -> ConfigurationError:
+        return ConfigurationError(
+            f"Nothing was {done}: {key!r} is no lock key, no imported task that locks, and no "
+            f"lock name in use{plain(self._task_pauses.hint(str(key)))}"
+        )
 
     def resume(self, key: str | Task) -> bool:
         """End a pause at once; the next in line gets the lock.
@@ -148,6 +161,39 @@ class Locks:
             return False
         return self._locks.store.resume(key)
 
+    def discard(self, key: str | Task, timeout: float = 1.0) -> int:
+        """Revoke all calls that wait, in workers or in a backlog, and return how many there were.
+
+        Running tasks are not stopped, and calls that are still in their queue stay there. If this
+        raises an error, the calls that it has not revoked yet still wait.
+
+        Args:
+            key: As for :meth:`pause`. If tasks share a lock name, give that name and not one of
+                the tasks, because the calls of all of them end.
+            timeout: Seconds to wait for workers. One that does not answer keeps its calls.
+
+        Raises:
+            ConfigurationError: The name is unknown or shared, or this app cannot read a call.
+            StoreError: The lock store or the result backend does not answer.
+            kombu.exceptions.OperationalError: The broker is down.
+        """
+        if not _is_one_lock(key):
+            name = self._task_pauses.lock_name_of(key)
+            if name is None:
+                raise self._unknown(key, "discarded")
+            if key not in (name, f"{name}:*"):
+                refuse_if_shared(self._app, name)
+            key = wildcard_keys(self.key_prefix, name)[0]
+        if not has_broker(self._app):
+            return 0
+        with impatient_connection(self._app) as connection:
+            connection.ensure_connection(max_retries=0)
+            with closing(Discard(self._app, connection, key, timeout)) as waiting:
+                count, left = sum(waiting.run()), waiting.find()
+        if workers := ", ".join(left.silent_workers + left.earlier_workers):
+            logger.warning("Could not discard the calls that wait on %s", workers)
+        return count
+
 
 def locks(app: Any) -> Locks:
     """All locks of the app, across its fleet: to look at, and for operators to act on.
@@ -156,6 +202,10 @@ def locks(app: Any) -> Locks:
         ConfigurationError: The app has no store.
     """
     return Locks(app)
+
+
+def _with_more(status: LockStatus, waiting: int) -> LockStatus:
+    return status._replace(waiting=status.waiting + waiting)
 
 
 def _is_one_lock(key: str | Task) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import time
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -19,9 +19,11 @@ from prometheus_client.multiprocess import MultiProcessCollector
 from prometheus_client.registry import Collector
 
 from .app.locks import AppLocks
+from .app.task_pauses import TaskPauses
 from .escaping import logger_of, plain
 from .inspection import Locks
 from .locking.keys import name_and_digest
+from .locking.stores.base import LockStatus, Seat
 from .mutexes import new_mutex
 from .options.lock_options import is_enabled
 from .signals import lease_lost, lock_acquired, lock_refused, lock_released, outage_began
@@ -149,8 +151,8 @@ def _serve(sender: Any, port: int, **_: Any) -> None:
 def watch_locks(app: Any) -> Collector:
     """Count the locks of an app that are held now, and the waiting runs, whenever Prometheus asks.
 
-    Call it in one process of your choice, not in each worker: it looks through the lock store, and
-    finds the same everywhere.
+    Call it in one process of your choice, not in each worker: it looks through the lock store and
+    the broker's backlogs, and finds the same everywhere.
 
     Returns:
         The collector, which is now in prometheus_client's default registry.
@@ -178,6 +180,9 @@ class _Watch(Collector):
         holders = GaugeMetricFamily(
             "celery_singleton_holders", "Runs that hold a lock now", labels=["task"]
         )
+        runnable = GaugeMetricFamily(
+            "celery_singleton_runnable", "Runs that run, or could start now", labels=["task"]
+        )
         by_name, locks = defaultdict(list), Locks(self._app)
         found = list(locks)
         taken = [each.key for each in found if each.holder]
@@ -185,11 +190,22 @@ class _Watch(Collector):
         for lock in found:
             seats = seats_of.get(lock.key, ())
             starts = [seat.holder.since for seat in seats if seat.holder.state == "held"]
-            by_name[plain(name_and_digest(lock.key)[0])].append((lock, starts))
-        for name, its_locks in by_name.items():
+            by_name[name_and_digest(lock.key)[0]].append((lock, starts))
+        for lock_name, its_locks in by_name.items():
+            name, tasks = plain(lock_name), TaskPauses(self._app).tasks_of(lock_name)
+            limit = max((each.lock_limit for each in tasks), default=1)
+            counts = (_runnable(lock, seats_of.get(lock.key, ()), limit) for lock, _ in its_locks)
+            runnable.add_metric([name], sum(counts))
             since = [each for _, starts in its_locks for each in starts]
             held.add_metric([name], sum(bool(starts) for _, starts in its_locks))
             holders.add_metric([name], len(since))
             waiting.add_metric([name], sum(lock.waiting for lock, _ in its_locks))
             oldest.add_metric([name], max(0.0, time.time() - min(since)) if since else 0.0)
-        return iter((held, waiting, oldest, holders))
+        return iter((held, waiting, oldest, holders, runnable))
+
+
+def _runnable(lock: LockStatus, seats: Sequence[Seat], limit: int) -> int:
+    """How many slots a lock can keep busy. ``limit`` counts if there is no holder to give one."""
+    states = [seat.holder.state for seat in seats if seat.holder.task_id]
+    waiting = 0 if lock.pause else lock.waiting + states.count("handed_over")
+    return min(min((seat.limit for seat in seats), default=limit), states.count("held") + waiting)

@@ -8,7 +8,7 @@ from uuid import uuid4
 
 from celery import current_task, states
 from celery.app.task import Context
-from celery.exceptions import ChordError
+from celery.exceptions import ChordError, TaskRevokedError
 from celery.utils.functional import maybe_list
 
 from ..escaping import logger_of
@@ -20,6 +20,8 @@ logger = logger_of(__name__)
 #: Seconds for which Redis remembers that a part was reported to its chord. Later, the stored result
 #: of the part is enough.
 CHORD_CLAIM_TTL = 60
+#: The text of the ``TaskRevokedError`` that the callers of a discarded call get.
+DISCARDED = "discarded"
 
 
 def store_skipped(task: Any, error: DuplicateTaskError, is_ignored: bool) -> None:
@@ -37,6 +39,15 @@ def store_skipped(task: Any, error: DuplicateTaskError, is_ignored: bool) -> Non
         call_errbacks=False,
         state=states.REVOKED,
     )
+
+
+def fail_after_discarded(task: Any, request: Context) -> None:
+    """Store REVOKED for all tasks downstream of a call that is not the current run."""
+    task.request_stack.push(request)
+    try:
+        fail_downstream(task, TaskRevokedError(DISCARDED), states.REVOKED)
+    finally:
+        task.request_stack.pop()
 
 
 def fail_downstream(task: Any, error: Exception, state: str = states.FAILURE) -> None:

@@ -10,6 +10,7 @@ from typing import Any
 
 import click
 
+from .discarding import discard, requeue
 from .doctor import doctor
 from .holder import holder
 from .listing import list_
@@ -28,5 +29,5 @@ def singleton(**_: Any) -> None:
     # For `_`: before 5.7, Celery passes the options that the app has added to all its commands.
 
 
-for verb in (list_, why, holder, release, pause, resume, doctor):
+for verb in (list_, why, holder, release, pause, resume, discard, requeue, doctor):
     singleton.add_command(verb)

@@ -36,6 +36,24 @@ timeout = click.option(
 )
 
 
+def _add_queues(ctx: click.Context, _: Any, names: str) -> None:
+    queues = ctx.obj.app.amqp.queues
+    for name in filter(None, map(str.strip, names.split(","))):
+        if name not in queues:
+            queues.add(name)
+
+
+more_queues = click.option(
+    "-Q",
+    "--queues",
+    cls=CeleryOption,
+    default="",
+    callback=_add_queues,
+    expose_value=False,
+    help="On RabbitMQ, also look for backlogs of these queues, which the app's settings lack.",
+)
+
+
 class Verb(CeleryCommand):
     """A subcommand of ``celery singleton``, which reports expected errors without a traceback."""
 

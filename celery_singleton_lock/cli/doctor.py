@@ -12,6 +12,7 @@ from ..app.locks import AppLocks
 from ..app.task_pauses import TaskPauses
 from ..escaping import plain
 from ..options.names import in_own_words
+from ..worker.backlog.survey import queue_of
 from ..worker.diagnostics import PACKAGES
 from ..worker.pools import Pool
 from ..worker.startup_warnings import on_missing_time_limits, on_setup, tasks_that_lock
@@ -26,7 +27,7 @@ from .fleet import (
     unread_queues,
 )
 from .output import said_of_task, say, say_json, task_pause_as_data
-from .queues import Queues, queue_of
+from .queues import Queues
 from .tables import Column, say_table
 
 _COLUMNS = (

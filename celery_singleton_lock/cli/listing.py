@@ -12,7 +12,7 @@ from ..app.task_pauses import is_of_task
 from ..escaping import plain
 from ..inspection import Locks
 from ..locking.keys import is_wildcard, name_and_digest, wildcard_keys
-from .common import Verb, arguments_of, as_json, timeout
+from .common import Verb, arguments_of, as_json, more_queues, timeout
 from .fleet import why_locks_may_be_elsewhere
 from .liveness import DEAD, GONE, SILENT, RunStates, is_alive
 from .lookup import names_meant
@@ -58,6 +58,7 @@ class _State(click.Choice):  # type: ignore[type-arg]
 )
 @click.option("--limit", cls=CeleryOption, type=click.IntRange(1), default=1000, show_default=True)
 @click.option("--args", "with_args", cls=CeleryOption, is_flag=True, help="Ask workers for them.")
+@more_queues
 @as_json
 @timeout
 @click.pass_context

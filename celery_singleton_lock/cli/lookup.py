@@ -13,7 +13,14 @@ from ..app.task_pauses import TaskPauses
 from ..errors import Holder
 from ..escaping import bare, plain
 from ..inspection import Locks
-from ..locking.keys import is_wildcard, lock_told_by, name_and_digest, named_lock_key, queued_key
+from ..locking.keys import (
+    is_wildcard,
+    lock_told_by,
+    name_and_digest,
+    named_lock_key,
+    queued_key,
+    wildcard_keys,
+)
 from ..locking.stores.base import LockStatus
 from ..worker.startup_warnings import tasks_that_lock
 from .common import end_with_no
@@ -170,6 +177,30 @@ def lock_name_in(app: Any, typed: str) -> str | None:
     is_cut, name = in_row.groups()
     meant = [each for each in pauses.lock_names() if each.endswith(name)] if is_cut else [name]
     return pauses.lock_name_of(f"{meant[0]}:*") if len(meant) == 1 else None
+
+
+def key_or_wildcard(app: Any, typed: str) -> str:
+    """The key of the lock that a text names. For a whole task, a key with the digest ``*``."""
+    locks = Locks(app)
+    if name := lock_name_in(app, typed):
+        return wildcard_keys(locks.key_prefix, name)[0]
+    try:
+        return key_of(locks, typed)
+    except click.ClickException as error:
+        meant = names_meant(app, typed, TaskPauses(app).lock_names())
+        if name := only_lock_name(typed, meant):
+            return wildcard_keys(locks.key_prefix, name)[0]
+        if not isinstance(error, click.UsageError):
+            raise
+        hint = plain(TaskPauses(app).hint(typed))
+        raise click.UsageError(f"{error.message}. Nor is it a task that locks{hint}") from error
+
+
+def sharing(app: Any, name: str) -> Iterator[str]:
+    """A line with the tasks that have this lock name, unless it is only the task of that name."""
+    tasks = [each.task_name for each in TaskPauses(app).tasks_of(name)]
+    if tasks and tasks != [name]:
+        yield f"This applies to each task with that lock_name: {', '.join(tasks)}"
 
 
 def holder_of(status: SeenLock, typed: str | None) -> Holder:

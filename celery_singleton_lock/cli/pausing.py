@@ -14,12 +14,11 @@ from celery.exceptions import CeleryCommandException
 
 from ..app.task_pauses import TaskPauses
 from ..errors import ConfigurationError, Holder
-from ..escaping import plain
 from ..inspection import Locks
-from ..locking.keys import is_wildcard, name_and_digest, wildcard_keys
+from ..locking.keys import is_wildcard, name_and_digest
 from .common import Verb, end_with_no, timeout
 from .fleet import Setup, ask_setups, workers_with
-from .lookup import key_of, lock_name_in, names_meant, only_lock_name
+from .lookup import key_or_wildcard, sharing
 from .output import confirm, is_in_queue, paused_by, short, span, whose
 from .parsing import duration
 from .views import with_seats
@@ -51,7 +50,7 @@ def pause(
     now go on until their end.
     """
     app = ctx.obj.app
-    locks, key = Locks(app), _key_or_wildcard(app, lock)
+    locks, key = Locks(app), key_or_wildcard(app, lock)
     if is_in_queue(key):
         raise click.UsageError(f"{short(key)} is a place in the queue. Pause its lock instead")
     try:
@@ -61,7 +60,7 @@ def pause(
     if is_wildcard(key):
         name = name_and_digest(key)[0]
         confirm(ctx, f"Paused all of {name} for {span(seconds)}")
-        confirm(ctx, *_sharing(app, name))
+        confirm(ctx, *sharing(app, name))
         if not ctx.obj.quiet:
             confirm(ctx, *_not_stopped(app, name, timeout))
         return
@@ -83,12 +82,12 @@ def pause(
 def resume(ctx: click.Context, /, lock: str, **_: Any) -> None:
     """End the pause of LOCK, or of a whole task; the next in line gets the lock."""
     app = ctx.obj.app
-    locks, key = Locks(app), _key_or_wildcard(app, lock)
+    locks, key = Locks(app), key_or_wildcard(app, lock)
     name, is_resumed = name_and_digest(key)[0], locks.resume(key)
     if is_wildcard(key):
         if not is_resumed:
             raise end_with_no(f"{name} is not paused as a whole", *_still_paused(locks, name))
-        confirm(ctx, f"Resumed all of {name}", *_sharing(app, name), *_still_paused(locks, name))
+        confirm(ctx, f"Resumed all of {name}", *sharing(app, name), *_still_paused(locks, name))
     elif is_resumed:
         confirm(ctx, f"Resumed {short(key)}")
     elif whole := TaskPauses(app).over(key):
@@ -98,30 +97,6 @@ def resume(ctx: click.Context, /, lock: str, **_: Any) -> None:
         )
     else:
         raise end_with_no(f"{short(key)} is not paused")
-
-
-def _key_or_wildcard(app: Any, typed: str) -> str:
-    """The key of the lock that a text names. For a whole task, a key with the digest ``*``."""
-    locks = Locks(app)
-    if name := lock_name_in(app, typed):
-        return wildcard_keys(locks.key_prefix, name)[0]
-    try:
-        return key_of(locks, typed)
-    except click.ClickException as error:
-        meant = names_meant(app, typed, TaskPauses(app).lock_names())
-        if name := only_lock_name(typed, meant):
-            return wildcard_keys(locks.key_prefix, name)[0]
-        if not isinstance(error, click.UsageError):
-            raise
-        hint = plain(TaskPauses(app).hint(typed))
-        raise click.UsageError(f"{error.message}. Nor is it a task that locks{hint}") from error
-
-
-def _sharing(app: Any, name: str) -> Iterator[str]:
-    """A line with the tasks that have this lock name, unless it is only the task of that name."""
-    tasks = [each.task_name for each in TaskPauses(app).tasks_of(name)]
-    if tasks and tasks != [name]:
-        yield f"This applies to each task with that lock_name: {', '.join(tasks)}"
 
 
 def _not_stopped(app: Any, name: str, seconds: float) -> Iterator[str]:

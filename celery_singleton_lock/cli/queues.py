@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
@@ -15,8 +15,9 @@ from kombu.utils.encoding import bytes_to_str
 
 from ..internals import lists_of
 from ..messages.broker import redis_client
+from ..worker.backlog.redis import Redis
+from ..worker.backlog.survey import known_queues
 from ..worker.brokers.redis_restore import RETURNS_AFTER, list_of
-from ..worker.startup_warnings import tasks_that_lock
 from .common import connected
 
 #: How many messages one command reads from Redis, so that other clients have their turn in between.
@@ -33,6 +34,7 @@ class Message(NamedTuple):
         ahead: How many stand before it there; ``None`` if a worker has fetched it.
         due_in: Seconds until the broker delivers it again, if a worker has fetched it and not
             acknowledged it.
+        backlog_of: The lock key, if it waits in a backlog. ``ahead`` then counts in that backlog.
     """
 
     task_id: str
@@ -40,6 +42,7 @@ class Message(NamedTuple):
     queue: str
     ahead: int | None = None
     due_in: float | None = None
+    backlog_of: str | None = None
 
 
 class Queues:
@@ -54,10 +57,9 @@ class Queues:
 
     def names(self) -> list[str]:
         """The queues that the app knows, those of its singleton tasks, and all that a Redis has."""
-        routed = [queue_of(self._app, task.name) for task in tasks_that_lock(self._app)]
         with self._channel() as channel:
             bound = _bound(channel) if _is_redis(channel) else ()
-            return list(dict.fromkeys(filter(None, (*self._app.amqp.queues, *routed, *bound))))
+            return list(dict.fromkeys(filter(None, (*known_queues(self._app), *bound))))
 
     def count(self, name: str) -> int:
         """How many messages wait in a queue; 0 if the queue does not exist."""
@@ -67,29 +69,32 @@ class Queues:
             except channel.connection.client.channel_errors:
                 return 0
 
-    def find(self, is_meant: Callable[[str], bool], names: Iterable[str]) -> list[Message] | None:
-        """The messages whose task id passes ``is_meant``: in the queues ``names``, or unacked.
-
-        ``None`` if the broker is not Redis, the only one whose messages can be listed.
-        """
+    def can_be_read(self) -> bool:
+        """Whether the broker is Redis, the only one whose messages can be listed."""
         with self._channel() as channel:
+            return _is_redis(channel)
+
+    def find(
+        self, is_meant: Callable[[str], bool], starts: Sequence[str], names: Iterable[str]
+    ) -> list[Message]:
+        """The messages whose task id passes ``is_meant``: in queues, in backlogs, or unacked.
+
+        Args:
+            is_meant: Given a task id.
+            starts: Each id that is meant begins with one of these.
+            names: The queues to read.
+        """
+        with connected(self._app) as connection:
+            channel = connection.default_channel
             if not _is_redis(channel):
-                return None
-            return [each for each in _all(channel, names) if is_meant(each.task_id)]
+                return []
+            queued = [each for each in _queued(channel, names) if is_meant(each.task_id)]
+            return [*queued, *_unacked(Redis(self._app, connection), channel, is_meant, starts)]
 
     @contextmanager
     def _channel(self) -> Iterator[Any]:
         with connected(self._app) as connection:
             yield connection.default_channel
-
-
-def queue_of(app: Any, task_name: str) -> str:
-    """The queue to which calls of a task go by default; empty if that is no single queue."""
-    route = app.amqp.router.route({}, task_name)
-    queue = route.get("queue")
-    if queue is not None:
-        return str(getattr(queue, "name", queue))
-    return "" if route.get("exchange") else str(app.conf.task_default_queue)
 
 
 def _is_redis(channel: Any) -> bool:
@@ -113,8 +118,8 @@ def _bound(channel: Any) -> Iterator[str]:
                 yield name
 
 
-def _all(channel: Any, names: Iterable[str]) -> Iterator[Message]:
-    """Yield the messages in these Redis queues in fetch order, then all unacknowledged ones."""
+def _queued(channel: Any, names: Iterable[str]) -> Iterator[Message]:
+    """Yield the messages in these Redis queues in the order in which workers fetch them."""
     client, prefix = redis_client(channel), channel.global_keyprefix
     for name in names:
         ahead = 0
@@ -125,16 +130,27 @@ def _all(channel: Any, names: Iterable[str]) -> Iterator[Message]:
                 for text in reversed(batch):
                     yield _read(json.loads(text))._replace(queue=name, ahead=ahead)
                     ahead += 1
-    unacked: Any = client.zrange(prefix + channel.unacked_index_key, 0, -1, withscores=True)
-    parked: Any = client.zrange(list_of(channel), 0, -1, withscores=True)
-    # Delivery tag → when the message is delivered again. A singleton's message that waited in a
-    # dead worker does not wait for the visibility timeout: see worker/brokers/redis_restore.py.
-    due = {tag: since + channel.visibility_timeout for tag, since in unacked}
-    due |= {tag: since + RETURNS_AFTER for tag, since in parked if tag in due}
-    for tag, text in client.hscan_iter(prefix + channel.unacked_key, count=READ_AT_ONCE):
-        message, exchange, routing_key = json.loads(text)
-        due_in = max(0.0, due.get(tag, time.time()) - time.time())
-        yield _read(message)._replace(queue=routing_key or exchange, due_in=due_in)
+
+
+def _unacked(
+    broker: Redis, channel: Any, is_meant: Callable[[str], bool], starts: Sequence[str]
+) -> Iterator[Message]:
+    """Yield the messages that are meant among those in backlogs, and those that workers have."""
+    client, index = redis_client(channel), channel.global_keyprefix + channel.unacked_index_key
+    for tag, entry in broker.search([json.dumps(each)[:-1] for each in starts]):
+        payload, exchange, routing_key = json.loads(entry)
+        message = _read(payload)._replace(queue=routing_key or exchange)
+        if not is_meant(message.task_id):
+            continue
+        if place := broker.place_of(tag):
+            yield message._replace(backlog_of=place[0], ahead=place[1])
+            continue
+        # A singleton's message that waited in a dead worker does not wait for the visibility
+        # timeout: see worker/brokers/redis_restore.py.
+        parked: Any = client.zscore(list_of(channel), tag)
+        since: Any = client.zscore(index, tag) or 0.0
+        due = parked + RETURNS_AFTER if parked else since + channel.visibility_timeout
+        yield message._replace(due_in=max(0.0, due - time.time()))
 
 
 def _read(message: dict[str, Any]) -> Message:

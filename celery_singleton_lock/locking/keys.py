@@ -243,6 +243,12 @@ def named_lock_key(prefix: str, name: str, digest: str) -> str:
     return f"{prefix}{{{_bucket(digest)}}}:{FORMAT_VERSION}:{name}:{digest}"
 
 
+def covers(meant: str, key: str) -> bool:
+    """Whether ``meant`` is this lock key, or stands for all locks with its name."""
+    is_for_all = is_wildcard(meant) and name_and_digest(meant)[0] == name_and_digest(key)[0]
+    return is_for_all or meant == key
+
+
 def wildcard_of(key: str) -> str:
     """The key that stands for all locks with the name and the bucket of this one, in a pause."""
     return f"{key.rpartition(':')[0]}:*"

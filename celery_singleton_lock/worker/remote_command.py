@@ -7,8 +7,12 @@ knows what its settings really are.
 from __future__ import annotations
 
 import socket
+import time
 from typing import Any
 
+from ..callers.canvas import DISCARDED, fail_after_discarded
+from ..internals import context_of
+from ..locking.keys import covers
 from .diagnostics import setup_of
 from .received import bodies_of, parents_of, request_of
 from .waiting.parking import parking_of
@@ -16,6 +20,8 @@ from .waiting.parking import parking_of
 #: The remote command for all questions. All earlier releases have it too. If they do not know a
 #: question, they answer without an error.
 COMMAND = "singleton_parked"
+#: Seconds for which one command may block the main loop to discard runs.
+DISCARDS_FOR = 0.2
 
 
 def add_remote_command() -> None:
@@ -27,14 +33,25 @@ def add_remote_command() -> None:
 
 
 def _answer(
-    state: Any, task_id: str = "", key: str = "", number: int = 0, probe: str = "", **_: Any
+    state: Any,
+    task_id: str = "",
+    key: str = "",
+    number: int = 0,
+    probe: str = "",
+    waiting_for: str = "",
+    discard_up_to: int = 0,
+    **_: Any,
 ) -> dict[str, Any]:
     """Answer one question of ``celery singleton``. The arguments that are given select it.
 
     - ``probe``, the key of a lock that the asking process holds: what are this worker's settings?
     - ``task_id``: where does this run wait here, what is its limit, and which runs have led to it?
     - ``key`` and ``number``: how many runs wait here for this lock before that place?
+    - ``waiting_for``, a lock key or a wildcard: how many runs are parked here for that? With
+      ``discard_up_to``, first end as many of those up to that place as there is time for.
     """
+    if waiting_for:
+        return _discard(state.consumer, waiting_for, discard_up_to)
     if probe:
         return {"setup": setup_of(state.app, state.consumer.controller, probe)}
     parking, request = parking_of(state.consumer), request_of(task_id)
@@ -46,3 +63,30 @@ def _answer(
         answer.update(parents=parents, root=request.root_id, bodies=list(bodies_of(parents)))
         answer["lock_limit"] = getattr(request, "lock_limit", None)  # a plain task has none
     return {**answer, "host": socket.gethostname()}
+
+
+def _discard(consumer: Any, key: str, up_to: int) -> dict[str, Any]:
+    """End parked runs as revoked. Not by Celery's set of revoked ids, which forgets old ones."""
+    parking, give_up_at = parking_of(consumer), time.monotonic() + DISCARDS_FOR
+    if parking is None:
+        return {"parked": 0, "discarded": 0}
+    waiters, ended = [each for each in parking.waiters() if covers(key, each.key)], 0
+    for waiter in waiters:
+        if ended and time.monotonic() > give_up_at:
+            break
+        if waiter.number <= up_to and parking.take_out(waiter.owner_token):
+            request = waiter.request
+            try:
+                fail_after_discarded(request.task, context_of(request))
+                request._announce_revoked(DISCARDED, False, None, False)
+            except Exception:  # the result backend is down, so the run waits on
+                if not parking.try_park(request):
+                    consumer.on_task_request(request)
+                raise
+            ended += 1
+    return {
+        "parked": len(waiters) - ended,
+        "discarded": ended,
+        "last": max((each.number for each in waiters), default=0),
+        "queues": [queue.name for queue in consumer.task_consumer.queues],
+    }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
 from typing import Any, NamedTuple
 
 from celery import states
@@ -11,7 +12,8 @@ from ...errors import Holder, LockHeldError
 from ...locking.stores.base import Waiter
 from ...options.policies import POLICIES
 from ..liveness import GONE, SILENT, UNKNOWN, said_of
-from ..output import age, counted, seats_taken, short, span, whom
+from ..lookup import MOST_NAMED
+from ..output import age, as_data, counted, seats_taken, short, span, whom
 from ..queues import Message
 from ..views import SeenLock
 
@@ -138,6 +140,22 @@ def queued(message: Message, readers: dict[str, list[str]]) -> Answer:
     return Answer("queued", text, more)
 
 
+def in_backlog(
+    message: Message, status: SeenLock, who_has: str, readers: dict[str, list[str]]
+) -> Answer:
+    """The answer for a run in a backlog. ``who_has`` says who holds its lock, or has paused it."""
+    queue, ahead, read_by = message.queue, message.ahead or 0, readers.get(message.queue, [])
+    text = (
+        f"It waits for {short(status.key)} in a backlog of the queue {queue}, behind "
+        f"{ahead or 'no'} other calls there. {counted(status.waiting)} in all"
+    )
+    text += f". {who_has}" if who_has else ""
+    if not read_by:
+        text += f". No worker consumes that queue. Start one with --queues {queue}"
+    more = {"queue": queue, "ahead": ahead, "read_by": read_by, "lock": as_data(status)}
+    return Answer("backlog", text, more)
+
+
 def not_found(is_whole_id: bool) -> Answer:
     """The answer for a run that is nowhere, not even in a queue."""
     text = (
@@ -150,10 +168,11 @@ def not_found(is_whole_id: bool) -> Answer:
     return Answer("unknown", text, {})
 
 
-def maybe_queued(unread: dict[str, Any]) -> Answer:
+def maybe_queued(unread: dict[str, Any], backlogs: Counter[str]) -> Answer:
     """The answer for a run that was not found, if the broker does not show its messages.
 
-    ``unread`` has the number of messages in each queue that no worker consumes.
+    ``unread`` has the number of messages in each queue that no worker consumes, and ``backlogs``
+    the number of calls in the backlogs of each lock.
     """
     waiting = ", ".join(f"{name} ({count})" for name, count in unread.items() if count)
     text = "No lock, line, result or worker knows it. "
@@ -162,4 +181,7 @@ def maybe_queued(unread: dict[str, Any]) -> Answer:
         if waiting
         else "It may wait in its queue, have ended without a result, or was never published"
     )
-    return Answer("unknown", text, {"unread": unread})
+    if backlogs:
+        longest = (f"{short(key)} ({count})" for key, count in backlogs.most_common(MOST_NAMED))
+        text += f". It may also wait in a backlog: {', '.join(longest)}"
+    return Answer("unknown", text, {"unread": unread, "backlogs": backlogs})

@@ -13,6 +13,7 @@ from celery.exceptions import CeleryCommandException
 from ...errors import Holder, KeyDerivationError
 from ...inspection import Locks
 from ...options.policies import POLICIES
+from ...worker.backlog.survey import waiting_in_backlogs
 from ...worker.startup_warnings import tasks_that_lock
 from ..common import UNAVAILABLE, end_with_no
 from ..liveness import DEAD, SILENT, RunStates, is_alive
@@ -26,6 +27,7 @@ from .answers import (
     Fetched,
     ended,
     has_lock,
+    in_backlog,
     maybe_queued,
     message_is_lost,
     not_found,
@@ -93,8 +95,8 @@ class Search:
         matches = list(dict.fromkeys(filter(is_like, seen_ids)))
         if not matches:
             _, names = self._queues()
-            messages = Queues(self._app).find(is_like, names)
-            matches = list(dict.fromkeys(each.task_id for each in messages or ()))
+            messages = Queues(self._app).find(is_like, [first], names)
+            matches = list(dict.fromkeys(each.task_id for each in messages))
         return sorted(matches)
 
     def nowhere(self) -> Answer:
@@ -103,7 +105,8 @@ class Search:
         if self._can_read_queues():
             return not_found(is_whole_id=len(self._run.ids[-1]) >= LENGTH_OF_UUID)
         queues = Queues(self._app)
-        return maybe_queued({each: queues.count(each) for each in names if each not in readers})
+        unread = {each: queues.count(each) for each in names if each not in readers}
+        return maybe_queued(unread, waiting_in_backlogs(self._app, names))
 
     # --- in the lock store ---
 
@@ -242,9 +245,12 @@ class Search:
     # --- in the queues ---
 
     def in_queue(self) -> Answer | None:
-        """Look for the run's message in the queues, and among those that dead workers had."""
+        """Look for the run's message in queues and backlogs, and among those of dead workers."""
         readers, names = self._queues()
-        message = next(iter(Queues(self._app).find(self._run.is_meant, names) or ()), None)
+        message = next(iter(Queues(self._app).find(self._run.is_meant, self._run.ids, names)), None)
+        if message and message.backlog_of:
+            status = look_at(self._locks, message.backlog_of)
+            return in_backlog(message, status, who_has(status), readers)
         return None if message is None else queued(message, readers)
 
     def _queues(self) -> tuple[dict[str, list[str]], list[str]]:
@@ -257,7 +263,7 @@ class Search:
 
     def _can_read_queues(self) -> bool:
         """Whether the broker shows its messages. If not, nobody knows whether one is lost."""
-        return Queues(self._app).find(lambda _: False, ()) is not None
+        return Queues(self._app).can_be_read()
 
 
 def _task_names(app: Any) -> list[str]:

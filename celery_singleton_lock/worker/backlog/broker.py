@@ -99,6 +99,10 @@ class Broker:
         """The backlogs of these queues, and how many calls each has. Some may be empty."""
         return {}
 
+    def all_counts(self, known_queues: Collection[str]) -> dict[Backlog, int]:
+        """Like :meth:`counts`, but for all queues if the broker can list their backlogs."""
+        return self.counts(known_queues)
+
     def length(self, queue: str) -> int:
         """How many messages in a queue wait for a worker."""
         with self._connection.clone() as connection:
@@ -120,6 +124,10 @@ class Broker:
 
     def drop(self, calls: Sequence[Call]) -> None:
         """Delete the calls that :meth:`take` has returned."""
+
+    def put_back(self, calls: Sequence[Call]) -> None:
+        """Return all calls that were taken and not dropped to the front of their backlog."""
+        self.close()
 
     def send_back(self, calls: Sequence[Call]) -> None:
         """Put calls at the end of their queues."""

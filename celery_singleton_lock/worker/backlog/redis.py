@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import Any
 
 from kombu.transport import virtual
@@ -136,6 +136,20 @@ for i = 4, #KEYS do
   end
 end
 """
+#: One step of a scan for entries with one of the texts. A million are too many to send to a client.
+_SEARCH = """
+local cursor, fields = unpack(redis.call("HSCAN", unacked, ARGV[1], "COUNT", 500))
+local found = {}
+for i = 2, #fields, 2 do
+  for text = 2, #ARGV do
+    if string.find(fields[i], ARGV[text], 1, true) then
+      found[#found + 1] = {fields[i - 1], fields[i]}
+      break
+    end
+  end
+end
+return {cursor, found}
+"""
 
 
 class Redis(Broker):
@@ -182,17 +196,38 @@ class Redis(Broker):
     def counts(self, queues: Collection[str]) -> dict[Backlog, int]:
         return self._count(self._fields(), queues)
 
+    def all_counts(self, known_queues: Collection[str]) -> dict[Backlog, int]:
+        return self._count(self._fields(), None)
+
     def _fields(self) -> dict[str, bytes]:
         fields: Any = self._client.hgetall(self._backlogs)
         return {name.decode(): value for name, value in fields.items()}
 
-    def _count(self, fields: dict[str, bytes], queues: Collection[str]) -> dict[Backlog, int]:
+    def _count(
+        self, fields: dict[str, bytes], queues: Collection[str] | None
+    ) -> dict[Backlog, int]:
         listed = (Backlog(*json.loads(fields[name])) for name in fields if name.endswith(":"))
-        backlogs = [each for each in listed if each.queue in queues]
+        backlogs = [each for each in listed if queues is None or each.queue in queues]
         with self._client.pipeline(transaction=False) as pipe:
             for prefix in map(prefix_of, backlogs):
                 pipe.zlexcount(self._order, f"[{prefix}", f"({prefix}~")
             return dict(zip(backlogs, pipe.execute(), strict=True))
+
+    def search(self, texts: Sequence[str]) -> Iterator[tuple[str, bytes]]:
+        """The tags and entries of the unacknowledged messages that contain one of these texts."""
+        cursor = b""
+        while cursor != b"0":
+            cursor, found = self._run(_SEARCH, (cursor or 0, *texts))
+            yield from ((tag.decode(), entry) for tag, entry in found)
+
+    def place_of(self, tag: str) -> tuple[str, int] | None:
+        """The lock key of the backlog that has this tag, and how many calls are ahead there."""
+        prefix = tag[: tag.find(":", len(TAG)) + 1]
+        name: Any = tag.startswith(TAG) and self._client.hget(self._backlogs, prefix)
+        if not name:
+            return None
+        ahead: Any = self._client.zlexcount(self._order, f"[{prefix}", f"({tag}")
+        return Backlog(*json.loads(name)).key, ahead
 
     def length(self, queue: str) -> int:
         with self._client.pipeline(transaction=False) as pipe:
@@ -228,6 +263,9 @@ class Redis(Broker):
                 pipe.hdel(self._unacked, *tags)
                 pipe.zrem(self._index, *tags)
                 pipe.execute()
+
+    def put_back(self, calls: Sequence[Call]) -> None:
+        self.add(calls)
 
     def send_back(self, calls: Sequence[Call]) -> None:
         self._push("LPUSH", calls)

@@ -300,6 +300,11 @@ class Parking:
         with self._mutex:
             return sum(waiter.number < number for waiter in self._parked.waiting_for(key))
 
+    def waiters(self) -> list[Waiter]:
+        """All runs that are parked here."""
+        with self._mutex:
+            return list(self._parked.by_token.values())
+
     # --- it leaves: with its lock (see HandOver), or without ---
 
     def _send_when_due(self, request: Any) -> None:
@@ -341,6 +346,13 @@ class Parking:
             if was_reported:  # in the store's line, it would keep later runs from free seats
                 self._reporter.report(waiter.key)
         self._to_pool(request)
+
+    def take_out(self, owner_token: str) -> bool:
+        """Remove a run that the caller is going to end. False if it is not parked any more."""
+        with self._mutex:
+            if waiter := self._parked.by_token.get(owner_token):
+                self._remove(waiter)
+        return waiter is not None
 
     def _remove(self, waiter: Waiter) -> None:
         """Remove a run that goes back to the broker. The caller has the mutex."""

@@ -64,7 +64,7 @@ HAS = "It has held buy:a5cfe8b4"
     ],
 )
 def test_a_run(singleton_says, take, typed, said, monkeypatch):
-    monkeypatch.setattr(Queues, "find", lambda *_: [])  # as a Redis without such a message
+    monkeypatch.setattr(Queues, "can_be_read", lambda _: True)  # as a Redis without such a message
     take(ID)
 
     assert said in singleton_says("why", typed)[1]

@@ -1,0 +1,138 @@
+"""``discard`` and ``requeue``: end the calls that wait, or move backlogs back to their queues."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Iterator
+from contextlib import closing
+from typing import Any
+
+import click
+from celery.bin.base import CeleryOption
+
+from ..discarding import Discard, Found, refuse_if_shared
+from ..errors import ConfigurationError
+from ..escaping import plain
+from ..locking.keys import is_wildcard, name_and_digest
+from ..worker.backlog import broker_of
+from ..worker.backlog.broker import MOVED_AT_ONCE, Backlog, Broker
+from ..worker.backlog.survey import backlogs_in
+from ..worker.remote_command import COMMAND
+from .common import NO, Verb, as_json, ask_workers, connected, end_with_no, more_queues, timeout
+from .lookup import key_or_wildcard, names_meant, sharing
+from .output import confirm, is_in_queue, say, say_json, short
+
+#: Seconds between two lines of progress.
+PROGRESS_EVERY = 2.0
+
+
+@click.command(cls=Verb)
+@click.argument("lock", metavar="TASK_OR_LOCK")
+@click.option("-y", "--yes", cls=CeleryOption, is_flag=True, help="Do not ask.")
+@more_queues
+@as_json
+@timeout
+@click.pass_context
+def discard(
+    ctx: click.Context, /, lock: str, yes: bool, is_json: bool, timeout: float, **_: Any
+) -> None:
+    """Revoke all calls that wait for a lock, or for any lock of a task.
+
+    Their callers get REVOKED. Running tasks are not stopped, and calls that are still in their
+    queue stay there. Exits with 1 if calls still wait afterwards.
+    """
+    app = ctx.obj.app
+    key = _key(app, lock)
+    name = name_and_digest(key)[0]
+    what = f"any lock of {name}" if is_wildcard(key) else short(key)
+    with connected(app) as connection, closing(Discard(app, connection, key, timeout)) as waiting:
+        found, ended = waiting.find(), 0
+        places = [f"{count} on {worker}" for worker, count in sorted(found.parked.items())]
+        places += [f"{found.in_backlogs} in backlogs"] if found.in_backlogs else []
+        lines = [f"Calls that wait for {what}: {found.total}"]
+        lines[0] += f" ({', '.join(places)})" if places else ""
+        if not (yes and (is_json or ctx.obj.quiet)):
+            for line in (*lines, *sharing(app, name), *_out_of_reach(found)):
+                click.echo(plain(line), err=is_json)
+        if found.total:
+            if not yes:
+                click.confirm("Discard them? They will never run", abort=True, err=is_json)
+            ended = _with_progress(ctx, "Discarded", waiting.run(), found.total)
+            found = waiting.find()
+    if is_json:
+        say_json(ctx, {"key": key, "discarded": ended, "left": found._asdict()})
+    else:
+        confirm(ctx, f"Discarded {ended}")
+        if found.total:
+            say(ctx, f"{found.total} more have begun to wait meanwhile. Run this again to end them")
+    if found.total or found.polling or found.silent_workers or found.earlier_workers:
+        ctx.exit(NO)
+
+
+def _key(app: Any, typed: str) -> str:
+    """What ``pause`` takes the text for, unless that has the calls of other tasks than it names."""
+    key = key_or_wildcard(app, typed)
+    name = name_and_digest(key)[0]
+    if is_in_queue(key):
+        raise click.UsageError(f"{short(key)} is a place in the queue. Give its lock instead")
+    if is_wildcard(key) and ":*" not in typed and name not in names_meant(app, typed, [name]):
+        try:
+            refuse_if_shared(app, name)
+        except ConfigurationError as error:
+            raise end_with_no(str(error)) from error
+    return key
+
+
+def _out_of_reach(found: Found) -> Iterator[str]:
+    """A line for each place where calls may wait that cannot be discarded."""
+    for queue, count in found.in_queues.items():
+        yield f"Out of reach: any calls among the {count} messages still in the queue {queue}"
+    if found.polling:
+        yield f"Out of reach: {found.polling} that poll for the lock. Revoke those by their ids"
+    for worker in found.silent_workers:
+        yield f"Out of reach: the calls on {worker}, which does not answer. Try a longer --timeout"
+    for worker in found.earlier_workers:
+        yield f"Out of reach: the calls on {worker}, which runs an earlier release. Upgrade it"
+
+
+@click.command(cls=Verb)
+@more_queues
+@timeout
+@click.pass_context
+def requeue(ctx: click.Context, /, timeout: float, **_: Any) -> None:
+    """Move all backlogs back to their queues, for a rollback to a release without backlogs.
+
+    Stop the workers of this release first, because they would move the calls back.
+    """
+    app = ctx.obj.app
+    answers = ask_workers(app, COMMAND, timeout, waiting_for="-")  # any key will do
+    workers = sorted(worker for worker in answers if "queues" in answers[worker])
+    queues = [name for worker in workers for name in answers[worker]["queues"]]
+    with connected(app) as connection, closing(broker_of(app, connection)) as broker:
+        counts = backlogs_in(app, broker, queues)
+        moved = _with_progress(ctx, "Requeued", _moves(broker, counts), sum(counts.values()))
+        confirm(ctx, f"Requeued {moved}")
+        if workers or backlogs_in(app, broker):
+            raise end_with_no(
+                f"Workers of this release move waiting calls back to backlogs: "
+                f"{', '.join(workers) or 'one that does not answer'}. Stop them, and run this again"
+            )
+
+
+def _moves(broker: Broker, counts: dict[Backlog, int]) -> Iterator[int]:
+    """Requeue only as many calls as were counted, so that this ends even if they come back."""
+    for backlog, left in counts.items():
+        while left > 0 and (count := broker.requeue(backlog, min(left, MOVED_AT_ONCE))):
+            left -= count
+            yield count
+
+
+def _with_progress(ctx: click.Context, done: str, steps: Iterable[int], total: int) -> int:
+    """Add up the steps, and print to stderr now and then how far they have got."""
+    count, said_at = 0, time.monotonic()
+    for step in steps:
+        count += step
+        if time.monotonic() - said_at >= PROGRESS_EVERY and not ctx.obj.quiet:
+            said_at = time.monotonic()
+            click.echo(f"{done} {count} of {max(count, total)}", err=True)
+    return count

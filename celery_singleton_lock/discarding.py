@@ -1,0 +1,213 @@
+"""Ends the calls that wait for a lock, wherever they are, so that they never run.
+
+This process ends those in backlogs, so no worker has to be running. Each worker ends those that it
+has parked. A call gets its result before its message is deleted, so if this process is interrupted,
+no caller is left waiting.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+from celery.worker.request import Request
+from kombu.serialization import prepare_accept_content
+
+from .app.locks import AppLocks
+from .app.task_pauses import TaskPauses
+from .callers.canvas import DISCARDED, fail_after_discarded
+from .errors import ConfigurationError, StoreError
+from .escaping import plain
+from .internals import answers_to, context_of
+from .locking.keys import covers, name_and_digest
+from .locking.stores.base import Place
+from .messages.headers import reserved_in
+from .worker.backlog import broker_of
+from .worker.backlog.broker import MOVED_AT_ONCE, Backlog, Call
+from .worker.backlog.survey import backlogs_in, queues_of
+from .worker.remote_command import COMMAND
+
+#: How often backlogs and workers are emptied at most. A call that is on its way from one to the
+#: other is found the next time, but a steady stream of new calls must not keep this from ending.
+ROUNDS = 3
+#: Seconds that a worker has to end some of its runs, once it has answered a first question.
+ENDS_WITHIN = 10.0
+
+
+class Found(NamedTuple):
+    """What waits, and what of that is out of reach.
+
+    Attributes:
+        in_backlogs: How many calls are in backlogs.
+        parked: Worker → how many it has parked.
+        in_queues: Queue → how many messages of any task no worker has read yet.
+        polling: How many runs ask for the lock themselves, from a slot or from their queue.
+        silent_workers: Workers that have parked runs, and do not answer.
+        earlier_workers: Workers that have parked runs, and run a release that cannot end them.
+    """
+
+    in_backlogs: int
+    parked: dict[str, int]
+    in_queues: dict[str, int]
+    polling: int
+    silent_workers: list[str]
+    earlier_workers: list[str]
+
+    @property
+    def total(self) -> int:
+        """How many calls can be discarded."""
+        return self.in_backlogs + sum(self.parked.values())
+
+
+class Discard:
+    """The waiting calls of one lock, or of all locks with one name. Close it after use.
+
+    Args:
+        app: The app.
+        connection: An open connection to its broker.
+        key: A lock key. Its digest is ``*`` for all locks of its name.
+        seconds: How long workers have to answer.
+    """
+
+    def __init__(self, app: Any, connection: Any, key: str, seconds: float) -> None:
+        self._app, self._connection, self._key, self._seconds = app, connection, key, seconds
+        self._locks, self._broker = AppLocks.of(app), broker_of(app, connection)
+        self._accept = prepare_accept_content(app.conf.accept_content)  # type: ignore[no-untyped-call]
+        answers = self._ask(None, seconds)
+        self._workers = {worker for worker in answers if "parked" in answers[worker]}
+        self._earlier = answers.keys() - self._workers
+        #: Only the workers know of a queue that nothing but a call's ``queue=`` names.
+        self._queues = {name for each in answers.values() for name in each.get("queues", ())}
+
+    def close(self) -> None:
+        """Close what this object has opened."""
+        self._broker.close()
+
+    def _ask(self, workers: set[str] | None, seconds: float, up_to: int = 0) -> dict[str, Any]:
+        """Ask these workers, or all, what they have parked, after they have ended ``up_to``."""
+        if workers is not None and not workers:
+            return {}
+        inspect = self._app.control.inspect(
+            workers and sorted(workers),
+            timeout=seconds,
+            connection=self._connection,
+            limit=workers and len(workers),
+        )
+        return answers_to(inspect, COMMAND, waiting_for=self._key, discard_up_to=up_to)
+
+    def _backlogs(self) -> dict[Backlog, int]:
+        found = backlogs_in(self._app, self._broker, self._queues)
+        return {each: count for each, count in found.items() if covers(self._key, each.key)}
+
+    def find(self) -> Found:
+        """Count what waits now."""
+        backlogs, answers = self._backlogs(), self._ask(self._workers, self._seconds)
+        parked = {worker: each["parked"] for worker, each in answers.items() if each.get("parked")}
+        tasks = TaskPauses(self._app).tasks_of(name_and_digest(self._key)[0])
+        queues = {*queues_of(self._app, (each.task_name for each in tasks))}
+        queues.update(backlog.queue for backlog in backlogs)
+        lengths = {queue: self._broker.length(queue) for queue in sorted(queues)}
+        store = self._locks.store
+        statuses = store.statuses(self._locks.address.key_prefix)
+        keys = [each.key for each in statuses if each.waiting and covers(self._key, each.key)]
+        waiters = [each for line in store.lines(keys) for each in line if each.task_id]
+        others = {each.worker for each in waiters if each.state == "parked"} - answers.keys()
+        return Found(
+            in_backlogs=sum(backlogs.values()),
+            parked=parked,
+            in_queues={queue: length for queue, length in lengths.items() if length},
+            polling=sum(each.state != "parked" for each in waiters),
+            silent_workers=sorted(others - self._earlier),
+            earlier_workers=sorted(others & self._earlier),
+        )
+
+    def run(self) -> Iterator[int]:
+        """End the calls, and yield how many each step has ended.
+
+        Raises:
+            ConfigurationError: This app cannot read one of the calls, which stays.
+            StoreError: The result of a call could not be stored, so that call stays.
+        """
+        for _ in range(ROUNDS):
+            ended = 0
+            for count in self._round():
+                ended += count
+                yield count
+            if not ended:
+                return
+
+    def _round(self) -> Iterator[int]:
+        # Backlogs first, or the workers would fetch from them as fast as they end what they have.
+        for backlog, left in self._backlogs().items():
+            while left > 0 and (calls := self._broker.take(backlog, min(left, MOVED_AT_ONCE))):
+                left -= len(calls)
+                self._end_all(calls)
+                yield len(calls)
+        answers = self._ask(self._workers, self._seconds)
+        # Only up to this place in line. A busy worker may read the command much later, and must not
+        # end the calls that have come by then.
+        last = max((each.get("last", 0) for each in answers.values()), default=0)
+        workers = {worker for worker in answers if answers[worker].get("parked")}
+        while workers:
+            answers = self._ask(workers, max(self._seconds, ENDS_WITHIN), last)
+            yield sum(each.get("discarded", 0) for each in answers.values())
+            for worker, each in answers.items():
+                if "error" in each:
+                    raise StoreError(plain(f"{worker} could not discard a call: {each['error']}"))
+            workers = {worker for worker in answers if answers[worker]["discarded"]}
+
+    def _end_all(self, calls: list[Call]) -> None:
+        """End calls that were taken from a backlog. If that stops half way, the rest returns."""
+        ended = 0
+        try:
+            for call in calls:
+                self._end(call)
+                # Each by itself: if this process is killed, one revoked call at most can still run.
+                self._broker.drop([call])
+                ended += 1
+        except BaseException:
+            with suppress(Exception):  # then the broker delivers them again by itself
+                self._broker.put_back(calls[ended:])
+            raise
+
+    def _end(self, call: Call) -> None:
+        """Do for a call what a worker does for a revoked one, and end its canvas."""
+        message = call.message
+        message.accept = self._accept
+        try:
+            request = Request(message, app=self._app)
+            task, context = request.task, context_of(request)
+        except Exception as error:
+            raise ConfigurationError(
+                plain(
+                    f"Could not read a waiting call of {message.headers.get('task')} "
+                    f"({type(error).__name__}, content type {message.content_type}). Import that "
+                    "task, and use the accept_content of the workers"
+                )
+            ) from error
+        try:
+            fail_after_discarded(task, context)
+            task.backend.mark_as_revoked(request.id, DISCARDED, context, request.store_errors)
+        except Exception as error:  # whatever the result backend's client raises
+            raise StoreError(plain(f"Could not store the result of a call: {error}")) from error
+        options = getattr(task, "_singleton_options", None)
+        at_least_for = options.lock_min_hold_from_start if options else 0.0
+        if reserved := reserved_in(message.headers):
+            self._locks.cancel(reserved, request.id, at_least_for)
+        self._locks.cancel(call.backlog.key, request.id, at_least_for, Place(call.waiting.place))
+
+
+def refuse_if_shared(app: Any, lock_name: str) -> None:
+    """Raise ``ConfigurationError`` if several tasks have this lock name.
+
+    For a user who has named one of them, and may not expect to lose the calls of the others.
+    """
+    tasks = [each.task_name for each in TaskPauses(app).tasks_of(lock_name)]
+    if len(tasks) > 1:
+        raise ConfigurationError(
+            plain(
+                f"Nothing was discarded, because the calls of {', '.join(tasks)} wait in the same "
+                f"lines. To discard all of them, give their lock name: {lock_name}"
+            )
+        )
