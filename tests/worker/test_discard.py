@@ -109,7 +109,7 @@ def fleet(request, new_app, start_worker):
         settings["broker_transport_options"] = {"global_keyprefix": f"{name}:"}
     else:
         settings["broker_url"] = request.getfixturevalue("rabbitmq").url
-        settings |= {"broker_kind": request.param, "control_queue_exclusive": True}
+        settings |= {"broker_kind": request.param, "broker_name": name}
     return Fleet(settings, new_app, start_worker)
 
 

@@ -16,7 +16,7 @@ from worker_app import ENVIRONMENT_VARIABLE
 def add_tasks(app: Celery) -> Celery:
     """Give an app its queue and its tasks, which run until the gate of their label is opened."""
     if "broker_kind" in app.conf:
-        app.conf.task_queues = queues_of(app.conf.broker_kind, app.conf.task_default_queue)
+        app.conf.task_queues = queues_of(app.conf.broker_kind, app.conf.broker_name)
 
     def add(name: str, **options: Any) -> None:
         common = {"base": SingletonTask, "bind": True, "shared": False, "on_conflict": "wait"}
