@@ -116,7 +116,7 @@ def fleet(request, new_app, start_worker):
 @pytest.mark.parametrize("pool", ["prefork", "gevent"])
 def test_discard_ends_what_waits_for_a_lock_and_nothing_else(fleet, history, new_label, pool):
     # Given two locks with running bodies, of which one has a long line
-    worker, label, other = fleet.start(pool=pool, concurrency=4), new_label(), new_label()
+    worker, label, other = fleet.start(pool=pool, concurrency=5), new_label(), new_label()
     key = fleet.export.lock(label).key
     kept = [fleet.export.delay(each) for each in (label, label, other, other)]
     history.wait_for_starts(label, other, count=4)

@@ -123,7 +123,7 @@ class Broker:
         return []
 
     def drop(self, calls: Sequence[Call]) -> None:
-        """Delete the calls that :meth:`take` has returned."""
+        """Delete the calls that :meth:`take` has returned, or the first ones of them."""
 
     def put_back(self, calls: Sequence[Call]) -> None:
         """Return all calls that were taken and not dropped to the front of their backlog."""

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import json
 import time
+from collections import Counter
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from functools import partial
@@ -70,6 +71,8 @@ class RabbitMQ(Broker):
         self._listed_at: dict[Backlog, float] = {}
         #: Queue → the arguments that its backlogs inherit.
         self._inherited: dict[str, dict[str, Any]] = {}
+        #: How many acknowledgements :meth:`drop` has sent to each backlog.
+        self._acks: Counter[Backlog] = Counter()
         #: The backlogs that this worker consumes.
         self._consumed: set[Backlog] = set()
 
@@ -93,6 +96,12 @@ class RabbitMQ(Broker):
         return self._channels[purpose]
 
     def close(self) -> None:
+        # While a quorum queue is 32 acknowledgements behind, RabbitMQ keeps the next ones in the
+        # channel, and loses them if that closes. The answer to a "get" waits for the queue.
+        acks, self._acks = self._acks, Counter()
+        with suppress(Exception):
+            for backlog in (each for each in acks if acks[each] > 16):
+                self._channels["take"].basic_get(name_of(backlog))
         own, self._own, self._channels, self._listed_at = self._own, None, {}, {}
         if own is not None:
             with suppress(Exception):  # it may be lost, or blocked by an alarm
@@ -207,7 +216,9 @@ class RabbitMQ(Broker):
         return [Call(each, backlog, Waiting.from_headers(each.headers)) for each in messages]
 
     def drop(self, calls: Sequence[Call]) -> None:
-        self.settle(calls)
+        if calls:
+            calls[-1].message.ack(multiple=True)
+            self._acks[calls[-1].backlog] += 1
 
     # --- in a worker's main loop ---
 
