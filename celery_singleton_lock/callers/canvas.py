@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
+from copy import copy
 from typing import Any, NamedTuple
 from uuid import uuid4
 
@@ -43,7 +44,7 @@ def store_skipped(task: Any, error: DuplicateTaskError, is_ignored: bool) -> Non
 
 def fail_after_discarded(task: Any, request: Context) -> None:
     """Store REVOKED for all tasks downstream of a call that is not the current run."""
-    task.request_stack.push(request)
+    task.request_stack.push(copy(request))  # if the call has to wait on, it still needs its chain
     try:
         fail_downstream(task, TaskRevokedError(DISCARDED), states.REVOKED)
     finally:

@@ -6,6 +6,7 @@ import os
 import re
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 from celery import Celery
@@ -22,7 +23,7 @@ from celery_singleton_lock import (
     prometheus,
 )
 from celery_singleton_lock.app.locks import AppLocks
-from celery_singleton_lock.locking.stores.base import Claimant, LockRequest
+from celery_singleton_lock.locking.stores.base import Claimant, LockRequest, Place
 
 PAGE = (Path(__file__).parents[2] / "docs" / "operations" / "metrics.md").read_text("utf-8")
 
@@ -153,3 +154,22 @@ def test_each_holder_counts_also_if_the_oldest_seat_is_only_kept(watched):
 
     assert REGISTRY.get_sample_value("celery_singleton_held", {"task": "sync"}) == 1
     assert REGISTRY.get_sample_value("celery_singleton_holders", {"task": "sync"}) == 2
+
+
+@pytest.mark.parametrize(("limit", "runnable"), [(1, 1), (2, 2), (5, 3)])
+def test_an_autoscaler_learns_of_no_more_runs_than_a_lock_allows(watched, limit, runnable):
+    key, store = lock(watched, "sync").key, AppLocks.of(watched).store
+    for run in "abc":
+        claimant = Claimant(run, "celery@here", 7)
+        store.acquire(LockRequest(key, f"{limit}.{run}", 600.0, claimant, Place()))
+
+    assert REGISTRY.get_sample_value("celery_singleton_runnable", {"task": "sync"}) == runnable
+
+
+def test_with_the_memory_store_no_broker_is_asked_for_backlogs(watched):
+    watched.conf.broker_url = "redis://broker.invalid"
+    watched.connection_for_write = Mock()
+
+    with lock(watched, "sync"):
+        assert REGISTRY.get_sample_value("celery_singleton_waiting", {"task": "sync"}) == 0
+    watched.connection_for_write.assert_not_called()

@@ -1,0 +1,37 @@
+"""What ``discard`` says is out of its reach. Real workers are in tests/worker."""
+
+from __future__ import annotations
+
+import json
+
+from celery_singleton_lock import locks
+from celery_singleton_lock.locking.stores.base import Place
+
+
+def test_a_run_that_polls_is_out_of_reach(take, singleton_says):
+    take("holds")
+    take("polls", place=Place())
+
+    code, said = singleton_says("discard", "buy")
+
+    assert code == 1
+    assert "Out of reach: 1 that poll for the lock" in said
+
+
+def test_nothing_to_discard_is_no_error_and_needs_no_question(singleton_says):
+    code, said = singleton_says("discard", "buy", "--json", "--yes")
+
+    assert (code, json.loads(said)["discarded"]) == (0, 0)
+    assert singleton_says("discard", "buy")[0] == 0
+
+
+def test_an_unknown_name_is_a_wrong_usage(singleton_says):
+    code, said = singleton_says("discard", "bye", "--yes")
+
+    assert (code, "Did you mean buy?" in said) == (2, True)
+
+
+def test_an_eager_app_has_nothing_to_discard_and_does_not_connect(app):
+    app.conf.task_always_eager, app.connection_for_write = True, None
+
+    assert locks(app).discard("buy") == 0
