@@ -37,10 +37,9 @@ timeout = click.option(
 
 
 def _add_queues(ctx: click.Context, _: Any, names: str) -> None:
-    queues = ctx.obj.app.amqp.queues
     for name in filter(None, map(str.strip, names.split(","))):
-        if name not in queues:
-            queues.add(name)
+        if name not in ctx.obj.app.amqp.queues:
+            ctx.obj.app.amqp.queues.add(name)
 
 
 more_queues = click.option(
