@@ -36,10 +36,11 @@ timeout = click.option(
 )
 
 
-def _add_queues(ctx: click.Context, _: Any, names: str) -> None:
+def _add_queues(ctx: click.Context, _: Any, names: str) -> str:
     for name in filter(None, map(str.strip, names.split(","))):
         if name not in ctx.obj.app.amqp.queues:
             ctx.obj.app.amqp.queues.add(name)
+    return names
 
 
 more_queues = click.option(
@@ -48,7 +49,6 @@ more_queues = click.option(
     cls=CeleryOption,
     default="",
     callback=_add_queues,
-    expose_value=False,
     help="On RabbitMQ, also look for backlogs of these queues, which the app's settings lack.",
 )
 

@@ -77,6 +77,7 @@ def list_(
     --worker.
     """
     app = ctx.obj.app
+    del filters["queues"]  # no filter: the app knows these queues by now
     every = _all_to_list(ctx)
     rows = list(_filtered(ctx, [one for each in every for one in each.per_holder()], **filters))
     found = _by_lock(rows)

@@ -283,6 +283,15 @@ def test_requeue_moves_a_backlog_to_its_queue_in_order(fleet, label):
     assert fleet.queued() == 0
 
 
+def test_the_backlog_of_a_queue_that_the_settings_lack_is_found_by_its_name(fleet, new_app, label):
+    results = fleet.only_backlog(label)
+    fleet.app = new_app(**{**fleet.settings, "task_default_queue": "other"})
+
+    said = fleet.run("list", "--json", "--queues", fleet.queue)[1]
+
+    assert [each["waiting"] for each in json.loads(said)] == [len(results)]
+
+
 def test_requeue_ends_and_names_a_worker_that_moves_the_calls_back(fleet, label):
     worker, key = fleet.start(), fleet.export.lock(label).key
     fleet.locks.pause(key, 600)
