@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
+from copy import copy
 from typing import Any, NamedTuple
 from uuid import uuid4
 
 from celery import current_task, states
 from celery.app.task import Context
-from celery.exceptions import ChordError
+from celery.exceptions import ChordError, TaskRevokedError
 from celery.utils.functional import maybe_list
 
 from ..escaping import logger_of
@@ -20,6 +21,8 @@ logger = logger_of(__name__)
 #: Seconds for which Redis remembers that a part was reported to its chord. Later, the stored result
 #: of the part is enough.
 CHORD_CLAIM_TTL = 60
+#: The text of the ``TaskRevokedError`` that the callers of a discarded call get.
+DISCARDED = "discarded"
 
 
 def store_skipped(task: Any, error: DuplicateTaskError, is_ignored: bool) -> None:
@@ -37,6 +40,15 @@ def store_skipped(task: Any, error: DuplicateTaskError, is_ignored: bool) -> Non
         call_errbacks=False,
         state=states.REVOKED,
     )
+
+
+def fail_after_discarded(task: Any, request: Context) -> None:
+    """Store REVOKED for all tasks downstream of a call that is not the current run."""
+    task.request_stack.push(copy(request))  # if the call has to wait on, it still needs its chain
+    try:
+        fail_downstream(task, TaskRevokedError(DISCARDED), states.REVOKED)
+    finally:
+        task.request_stack.pop()
 
 
 def fail_downstream(task: Any, error: Exception, state: str = states.FAILURE) -> None:

@@ -36,6 +36,23 @@ timeout = click.option(
 )
 
 
+def _add_queues(ctx: click.Context, _: Any, names: str) -> str:
+    for name in filter(None, map(str.strip, names.split(","))):
+        if name not in ctx.obj.app.amqp.queues:
+            ctx.obj.app.amqp.queues.add(name)
+    return names
+
+
+more_queues = click.option(
+    "-Q",
+    "--queues",
+    cls=CeleryOption,
+    default="",
+    callback=_add_queues,
+    help="On RabbitMQ, also look for backlogs of these queues, which the app's settings lack.",
+)
+
+
 class Verb(CeleryCommand):
     """A subcommand of ``celery singleton``, which reports expected errors without a traceback."""
 
