@@ -10,6 +10,8 @@ if TYPE_CHECKING:
 
 #: Seconds until kombu's Redis transport delivers an unacknowledged message anew, by default.
 VISIBILITY_TIMEOUT = 3600.0
+#: Seconds after which a call that nobody has fetched leaves its backlog in RabbitMQ.
+LONGEST_IN_BACKLOG = 86400
 #: Headers in which a quorum queue notes how often a message has come back to it.
 RETURNS = ("x-delivery-count", "x-acquired-count")
 #: The default delivery limit of a quorum queue, since RabbitMQ 4.0. The queue drops a message that

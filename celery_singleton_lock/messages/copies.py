@@ -15,7 +15,7 @@ from ..callers.result_backend import has_succeeded
 from ..locking.keys import message_key
 from ..locking.stores.base import Mark
 from ..options.lock_options import LONGEST, setting
-from .broker import visibility_timeout_in
+from .broker import LONGEST_IN_BACKLOG, visibility_timeout_in
 from .delivery import Delivery
 from .headers import Waiting
 
@@ -42,6 +42,8 @@ def mark_for(
     is_needed = bool(task.acks_late or has_moved or is_old)
     # The broker may deliver a copy for so long. Much longer times break the arithmetic of servers.
     seconds = min(visibility_timeout_in(setting(task.app, "broker_transport_options")), LONGEST)
+    if delivery.is_amqp and waiting.is_redelivered and waiting.place:
+        seconds = max(seconds, LONGEST_IN_BACKLOG)  # a killed worker may have left a copy there
     return Mark(
         message_key(key, "done", delivery.message_digest(task_id)), seconds + MARGIN, is_needed
     )

@@ -171,8 +171,8 @@ def is_connected(message: Any, consumer: Any) -> bool:
     connection = getattr(consumer, "connection", None)
     if not (connection and connection.connected):
         return False
-    channel = consumer.task_consumer.channel  # on RabbitMQ, backlogs have another one
-    return message.channel is channel or message.channel.connection is channel.connection
+    # Not by the channel: on RabbitMQ, backlogs have another one.
+    return message.channel.connection is consumer.task_consumer.channel.connection
 
 
 def redelivery_of(consumer: Any) -> LocalRedelivery | None:

@@ -75,7 +75,7 @@ def test_an_empty_backlog_leaves_nothing(redis):
 
     redis.broker.drop(redis.broker.take(ANN))
 
-    assert [key for key in redis.client.keys() if "_kombu" not in key] == []
+    assert [key for key in redis.client.scan_iter() if "_kombu" not in key] == []
 
 
 def test_a_call_that_another_worker_has_by_now_is_not_moved(redis):

@@ -115,8 +115,6 @@ def fleet(request, new_app, start_worker):
 
 @pytest.mark.parametrize("pool", ["prefork", "gevent"])
 def test_discard_ends_what_waits_for_a_lock_and_nothing_else(fleet, history, new_label, pool):
-    if pool == "gevent" and not fleet.is_redis:
-        pytest.skip("with gevent, a worker takes half a minute to read so many calls from RabbitMQ")
     # Given two locks with running bodies, of which one has a long line
     worker, label, other = fleet.start(pool=pool, concurrency=5), new_label(), new_label()
     key = fleet.export.lock(label).key

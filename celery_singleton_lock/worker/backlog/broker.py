@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from hashlib import blake2b
 from typing import Any, NamedTuple
 
@@ -47,6 +48,10 @@ class Call(NamedTuple):
     def new_headers(self) -> dict[str, Any]:
         """The headers that change when the call is moved. If it had an eta, that has passed."""
         return {} if self.waiting is NEVER else {"eta": None, HEADER: self.waiting.as_header()}
+
+    def as_redelivered(self) -> Call:
+        """The call with a header that says that there may be a copy of its message."""
+        return self._replace(waiting=replace(self.waiting, is_redelivered=True))
 
     def delivery(self, queue: str) -> Delivery:
         """The call in the form in which it can be published again, to ``queue``."""
@@ -198,6 +203,9 @@ class Broker:
         """
         for call in calls:
             call.message.requeue()
+
+    def finish_receiving(self) -> None:
+        """Wait for a message that is on its way, before the worker cancels a queue."""
 
     def stop_consuming(self) -> None:
         """Cancel Celery's consumer, so that this worker does not get what it hands back."""

@@ -46,7 +46,10 @@ ROUND_PER_SECOND, ROUND_AT_ONCE = 100, 20
 #: A worker that stops puts backlogs of up to so many calls in all back into their queue.
 RETURNED_AT_STOP = 1000
 #: Seconds that a worker which stops waits for the broker.
-STOPS_WITHIN = 3.0
+STOPS_WITHIN = 2.0
+#: Seconds that it then waits if it has acknowledged many calls. While a quorum queue is behind,
+#: RabbitMQ keeps acknowledgements in the channel, and loses them if that closes.
+ACKS_TAKE = 0.3
 
 
 class Mover:
@@ -79,7 +82,8 @@ class Mover:
         #: What the main loop has to do because a job in the thread has ended.
         self._results: deque[Callable[[], None]] = deque()
         self._to_fetch: set[Backlog] = set()
-        self._is_moving = self._is_over = False
+        self._is_moving = self._is_fetching = self._is_over = False
+        self._settled = 0
         self._stop_by: float | None = None
         self._look_every = LOOK_EVERY
         self._most_fetched = most_fetched
@@ -187,6 +191,7 @@ class Mover:
     def _after_move(self, way: Way, calls: Sequence[Call], _: object = None) -> None:
         self._is_moving = False
         self.broker.settle(calls)
+        self._settled += len(calls)
         if way == "backlog":
             for backlog in {call.backlog for call in calls}:
                 self.backlogs.add(backlog)
@@ -202,8 +207,8 @@ class Mover:
         self._move_next()
 
     def _receive_again(self, calls: Sequence[Call]) -> None:
-        for call in calls:
-            call.message.headers.update(call.new_headers)
+        for call in calls:  # the broker may have taken a copy all the same
+            call.message.headers.update(call.as_redelivered().new_headers)
             self._consumer.task_consumer.on_message(call.message)
 
     def _note_refusal(self, way: Way, error: Exception) -> None:
@@ -286,6 +291,11 @@ class Mover:
         self._to_fetch.add(backlog)
 
     def _fetch(self) -> None:
+        """Celery's timer. With gevent, the next one can be due while this one waits for Redis."""
+        if self._is_fetching:
+            self._later(NEXT_FETCH_AFTER, self._fetch)
+            return
+        self._is_fetching = True
         share = max(2, self._most_fetched // max(1, len(self.backlogs)))
         window = min(FETCHED_PER_SLOT * slots_of(self._consumer), share)
         backlogs, self._to_fetch = list(self._to_fetch & self.backlogs), set()
@@ -300,6 +310,7 @@ class Mover:
                     self.fetch_soon(backlog)
             except Exception as error:  # the next look tries again
                 logger.debug("Could not fetch from a backlog: %r", error)
+        self._is_fetching = False
 
     # --- the worker gives up a queue, or stops ---
 
@@ -316,7 +327,7 @@ class Mover:
         Args:
             parked: Takes the parked calls out of their lines, and returns them in order.
         """
-        self._stop_by = time.monotonic() + STOPS_WITHIN
+        self._stop_by, settled_before = time.monotonic() + STOPS_WITHIN, self._settled
         self.broker.stop_consuming()
         self._leaving["queue"] += self._leaving["round"]
         self._leaving["round"], self._is_moving = [], False
@@ -333,6 +344,8 @@ class Mover:
             (sent if is_sent else handed_back).append(call)
         self.broker.hand_back(handed_back)
         self.move(sent, "queue")
+        if self._settled > settled_before + 16 and self.broker.needs_thread:
+            time.sleep(ACKS_TAKE)
         if empty:
             fill = partial(self._fill, empty, {call.backlog.queue for call in calls})
             self._run(fill, lambda _: None, partial(self._note_refusal, "queue"))

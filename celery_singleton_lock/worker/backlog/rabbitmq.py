@@ -27,6 +27,7 @@ from amqp.exceptions import NotFound
 from kombu.messaging import Producer
 
 from ...internals import queue_named
+from ...messages.broker import LONGEST_IN_BACKLOG
 from ...messages.delivery import note_queue
 from ...messages.headers import Waiting
 from ...messages.requeueing import LONGEST_PUBLISH, publish_together, raise_blocked
@@ -34,7 +35,7 @@ from ..brokers.ack_timeout import BACKLOG
 from .broker import FETCHED_FROM, MOVED_AT_ONCE, Backlog, Broker, Call
 
 #: Seconds after which a call that nobody has fetched returns to its queue.
-RETURNS_AFTER = 86400
+RETURNS_AFTER = LONGEST_IN_BACKLOG
 #: Seconds after which a worker that adds calls to a backlog declares and lists it again.
 LISTED_FOR = 60
 #: The arguments of a queue that its backlogs have too.

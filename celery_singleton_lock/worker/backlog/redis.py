@@ -353,12 +353,14 @@ class Redis(Broker):
             self._push("RPUSH", part)
             self.settle(part)
 
+    def finish_receiving(self) -> None:
+        finish_fetch(self._channel)  # afterwards, kombu would put it at the end of its queue
+
     def stop_consuming(self) -> None:
-        # A message may be on its way. kombu would put it at the end of its queue.
         task_consumer, late = self._consumer.task_consumer, list[Any]()
         receive, task_consumer.on_message = task_consumer.on_message, late.append
         try:
-            finish_fetch(self._channel)
+            self.finish_receiving()
         finally:
             task_consumer.on_message = receive
         for message in late:

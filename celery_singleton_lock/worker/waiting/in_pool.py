@@ -72,7 +72,7 @@ class InPool:
     @property
     def room_without_slot(self) -> int:
         """How many more runs may go to the pool without a slot. No other worker can take those."""
-        return 2 * slots_of(self._consumer) - len(self.without_slot)
+        return 2 * max(1, slots_of(self._consumer)) - len(self.without_slot)
 
     def lacks_slot(self, key: str) -> bool:
         """Whether this worker leaves a lock to others, because it has no slot for its next run."""

@@ -11,7 +11,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Collection, Iterable
 from contextlib import AbstractContextManager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from itertools import islice
 from typing import Any
@@ -46,7 +46,7 @@ class Overflow:
     _intake: Intake
     _mover: Mover
     #: How many runs the worker parks at most.
-    _most: int
+    most: int
     #: Takes a run out of its line, not for the pool. The caller has the mutex.
     _remove: Callable[[Waiter], None]
     _asked_at: float = 0.0
@@ -55,7 +55,7 @@ class Overflow:
 
     def divert(self, message: Any) -> bool:
         """Move a message that Celery has not read yet, if its run would only be moved later."""
-        if not (self._mover.backlogs or len(self._parked) >= min(LONGEST_LINE, self._most)):
+        if not (self._mover.backlogs or len(self._parked) >= min(LONGEST_LINE, self.most)):
             return False
         call, way = self._as_overflow(message)
         if call is None:
@@ -91,7 +91,7 @@ class Overflow:
         if way is None:
             return None, "queue"
         waiting = waiting.at_conflict(Place(place, waiting.served))
-        return Call(message, backlog, _noting_redelivery(waiting, message)), way
+        return _call(message, backlog, waiting), way
 
     def _backlog_of(self, message: Any) -> Backlog | None:
         """The queue and lock of a message, if its run would wait in line as soon as it came."""
@@ -118,7 +118,7 @@ class Overflow:
 
     def _way_out(self, backlog: Backlog, is_new: bool, added: int = 0) -> Way | None:
         """Where the last run of a line has to go, with ``added`` more runs; ``None`` to stay."""
-        mover, is_full = self._mover, len(self._parked) + added > self._most
+        mover, is_full = self._mover, len(self._parked) + added > self.most
         is_late = not (is_new or mover.broker.is_sorted) and backlog in mover.backlogs
         longest = LONGEST_LINE_TO_KEEP_ORDER if is_late else LONGEST_LINE
         is_long = self._parked.lines[backlog.key].from_queues + added > longest
@@ -139,7 +139,7 @@ class Overflow:
             A run that has to leave but cannot be moved, so it has to poll; else ``None``.
         """
         with self._mutex:
-            is_full = len(self._parked) > self._most
+            is_full = len(self._parked) > self.most
             keys = [key]
             if is_full and key not in self._parked.long_lines:  # a line keeps its first run
                 keys[:0] = islice(self._parked.long_lines, 10)
@@ -230,7 +230,7 @@ class Overflow:
     def take_all(self, queue: str | None = None) -> list[Call]:
         """Take the runs of one queue or of all out of their lines, and return their calls."""
         with self._mutex:
-            waiters = [w for w in self._parked.by_token.values() if can_move(w.request)]
+            waiters = (w for w in self._parked.by_token.values() if can_move(w.request))
             return self._take(w for w in waiters if queue in (None, w.request.delivery.queue))
 
 
@@ -260,10 +260,10 @@ def _let_go(request: Any) -> Call:
     state.task_ready(request)
     request.stop_waiting()
     backlog = Backlog(request.delivery.queue, request.delivery.key or "")
-    return Call(request.message, backlog, _noting_redelivery(request.waiting, request.message))
+    return _call(request.message, backlog, request.waiting)
 
 
-def _noting_redelivery(waiting: Waiting, message: Any) -> Waiting:
+def _call(message: Any, backlog: Backlog, waiting: Waiting) -> Call:
     """The broker forgets that it has redelivered a message when that is published again."""
-    is_redelivered = message.delivery_info.get("redelivered")
-    return replace(waiting, is_redelivered=True) if is_redelivered else waiting
+    call = Call(message, backlog, waiting)
+    return call.as_redelivered() if message.delivery_info.get("redelivered") else call

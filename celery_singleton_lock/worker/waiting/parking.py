@@ -20,6 +20,7 @@ from __future__ import annotations
 import logging
 import secrets
 import time
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -95,11 +96,11 @@ class Parking:
             self._rotation = PrefetchRotation(consumer, is_busy=lambda: bool(intake.counted))
         is_amqp = consumer.connection.transport.driver_type == "amqp"
         self._tls_buffer = TlsBuffer(consumer) if is_amqp else None
-        self._most, fetched = MOST_PARKED, MOST_FETCHED if has_waiting_tasks(consumer.app) else 0
+        most, fetched = MOST_PARKED, MOST_FETCHED if has_waiting_tasks(consumer.app) else 0
         if eta_limit := consumer.app.conf.get("worker_eta_task_limit"):  # both count against it
             room = eta_limit - consumer.initial_prefetch_count
             fetched = min(fetched, max(1, room // 4))
-            self._most = min(self._most, room - fetched)
+            most = min(most, room - fetched)
         self._mover = Mover(consumer, self._wakeups.call, fetched)
         self.overflow = Overflow(
             consumer,
@@ -108,7 +109,7 @@ class Parking:
             self._parked,
             intake,
             self._mover,
-            self._most,
+            most,
             self._remove,
         )
 
@@ -116,8 +117,10 @@ class Parking:
         """Start the runs that get their lock in Celery's event loop from now on."""
         self._wakeups.attach_to_loop(hub)
 
-    def leave_queue(self, queue: str) -> None:
-        """Hand back the runs from a queue that the worker does not consume any more."""
+    def leave_queue(self, queue: str, cancel: Callable[[], None]) -> None:
+        """Stop consuming a queue by ``cancel``, and hand back the runs that came from there."""
+        self._mover.broker.finish_receiving()
+        cancel()
         self._mover.leave_queue(queue, self.overflow.take_all(queue))
 
     def stop(self) -> None:
@@ -164,7 +167,8 @@ class Parking:
         if request.delivery_info.get("redelivered") and not request.eta:
             came_at = self._first_arrival(request, key, came_at)
         number = int((came_at + self._locks.clock_ahead) * 1_000_000)
-        has_room = len(self._parked) < self._most or self.overflow.can_make_room(request, key)
+        overflow = self.overflow
+        has_room = len(self._parked) < overflow.most or overflow.can_make_room(request, key)
         # Celery sends runs with a rate limit to the pool in another way, without a question to us.
         can_be_parked = self._consumer.task_buckets.get(request.task.name) is None
         if self._in_pool.is_solo and request.waiting.missed_turns:

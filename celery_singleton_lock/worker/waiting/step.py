@@ -50,9 +50,12 @@ class ParkingStep(bootsteps.StartStopStep):
 
 def _cancel_task_queue(consumer: Any, queue: str) -> None:
     """Celery's ``cancel_consumer``, which also hands back the runs that are parked."""
-    type(consumer).cancel_task_queue(consumer, queue)
+    cancel = partial(type(consumer).cancel_task_queue, consumer, queue)
     if parking := parking_of(consumer):
-        parking.leave_queue(consumer.app.amqp.queues.aliases.get(queue, queue))
+        alias_of = consumer.app.amqp.queues.aliases.get(queue, queue)
+        parking.leave_queue(getattr(alias_of, "name", alias_of), cancel)
+    else:
+        cancel()
 
 
 def parking_strategy(consumer: Any, make_strategy: Callable[[], Any]) -> Callable[..., Any]:

@@ -36,10 +36,10 @@ def test_what_the_broker_delivers_again_is_not_redelivered_locally(
     soon = []
     consumer = SimpleNamespace(
         connection=SimpleNamespace(connected=True),
-        task_consumer=SimpleNamespace(channel="new"),
+        task_consumer=SimpleNamespace(channel=SimpleNamespace(connection="new")),
         call_soon=soon.append,
     )
-    channel = "old" if is_old else "new"
+    channel = SimpleNamespace(connection="old" if is_old else "new")
 
     LocalRedelivery(consumer).accept(new_request(channel, is_acknowledged), {"eta": None})
 
