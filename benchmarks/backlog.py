@@ -1,0 +1,356 @@
+"""What a long line costs, and whether it stays in order: ``python -m benchmarks.backlog``.
+
+Each scene has a new queue and new workers. Ratios compare figures of one run and one broker.
+"""
+
+from __future__ import annotations
+
+import argparse
+import statistics
+import tempfile
+import time
+import zipfile
+from bisect import bisect_left, insort
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from functools import partial
+from itertools import pairwise
+from pathlib import Path
+from typing import NamedTuple
+
+from rabbitmq_server import RabbitmqServer, RabbitmqServerNotFound
+
+from . import ours
+from .effort import in_turn, log
+from .report import Section, Spread, Table, markdown, ratios, spread
+from .sites import ROOT, Run, Site, on_rabbitmq, on_redis
+
+#: The last release without backlogs, and how many calls its worker can park with room to spare.
+EARLIER, EARLIER_PARKS = "fd2ca13", 9990
+BROKERS = ("redis", "classic", "quorum")
+#: The lengths of line in the scene "flood", unless others are asked for.
+FLOODS, ONLY_ON_REDIS = (2000, 100_000), 1_000_000
+SLOTS = 4
+#: Seconds of a body: for a worker at rest, for many runs, and for many hand-overs.
+SLOW, BRISK, BRIEF = 0.5, 0.1, 0.005
+#: A run is out of turn if more than so many older calls have not started.
+TOLERATED = 50
+
+Rows = Iterator[tuple[str, Spread | float]]
+
+
+class Counts(NamedTuple):
+    """How much is measured.
+
+    Attributes:
+        flood: Lengths of the line, the shortest first.
+        plain: Empty tasks whose rate is compared with that of reading a backlog.
+        rest: Seconds for which a worker is watched at rest, and again after its warm stop.
+        line: Calls that wait in the scenes "order" and "share".
+        runs: Runs that are watched there in each phase.
+        hand_overs: Runs of one round in the scene "idle".
+        rounds: Rounds of that scene.
+        locks: Held locks with two waiting runs each.
+        rollback: Calls that wait when the fleet is rolled back.
+        after_rollback: How many of them the earlier release has to run.
+    """
+
+    flood: Sequence[int] = ()
+    plain: int = 5000
+    rest: float = 10.0
+    line: int = 5000
+    runs: int = 300
+    hand_overs: int = 500
+    rounds: int = 5
+    locks: int = 5000
+    rollback: int = 100_000
+    after_rollback: int = 200
+
+
+QUICK = Counts((500, 2000), 500, 2.0, 1000, 80, 150, 1, 100, 2000, 50)
+
+
+class Stage(NamedTuple):
+    """What a scene is given.
+
+    Attributes:
+        new_site: Makes an empty queue in the broker that is measured.
+        counts: How much to measure.
+        earlier: A folder with the earlier release.
+    """
+
+    new_site: Callable[[], AbstractContextManager[Site]]
+    counts: Counts
+    earlier: Path
+
+
+# --- scenes ---
+
+
+def flood(stage: Stage) -> Rows:
+    """One lock, three at a time, one worker."""
+    counts = stage.counts
+    with stage.new_site() as site:
+        site.fill("empty", [()] * counts.plain)
+        (worker,) = site.start(SLOTS)
+        plain_rate = counts.plain / site.reading()
+        yield "empty plain tasks a second", plain_rate
+        yield "warm stop of an idle worker, s", (idle_stop := site.stop(worker))
+    least_memory = 0.0
+    for count in counts.flood:
+        with stage.new_site() as site:
+            site.fill("limit_3", _calls(count, SLOW))
+            (worker,) = site.start(SLOTS)
+            rate = count / site.reading()
+            yield f"{count:,}: calls read a second", rate
+            yield f"{count:,}: the same, x empty plain tasks", rate / plain_rate
+            passing = spread(1000 * site.passing() for _ in range(20))
+            yield f"{count:,}: calls in the backlog while another task runs", site.in_backlogs()
+            yield f"{count:,}: ms until that task starts", passing
+
+            began, used = time.monotonic(), worker.cpu_seconds()
+            time.sleep(counts.rest)
+            used, seconds = worker.cpu_seconds() - used, time.monotonic() - began
+            memory = worker.megabytes()
+            least_memory = least_memory or memory
+            yield f"{count:,}: CPU at rest, % of a core", 100 * used / seconds
+            yield f"{count:,}: runs a second at rest, of {3 / SLOW:g}", _rate(site.runs(began))
+            yield f"{count:,}: memory, MB", memory
+            yield f"{count:,}: memory, x with {counts.flood[0]:,}", memory / least_memory
+
+            stop, stopped = site.stop(worker), time.monotonic()
+            yield f"{count:,}: warm stop beyond the running bodies, s", stop
+            yield f"{count:,}: the same, s more than an idle worker", stop - idle_stop
+            yield from _order_of(site, f"{count:,}: at rest", 0.0)
+            site.start(SLOTS)
+            site.wait_for_runs(round(counts.rest * 3 / SLOW))
+            yield from _order_of(site, f"{count:,}: after the warm stop", stopped)
+
+
+def order(stage: Stage) -> Rows:
+    """Order with shorter bodies, across warm stops."""
+    counts = stage.counts
+    for name, slots in ("one worker", [SLOTS]), ("two workers", [SLOTS, SLOTS]):
+        with stage.new_site() as site:
+            site.fill("limit_3", _calls(counts.line, BRISK))
+            workers = site.start(*slots)
+            site.reading()
+            site.wait_for_total(counts.runs)
+            yield from _order_of(site, f"{name}, at rest", 0.0)
+            if len(workers) > 1:
+                since = time.monotonic()
+                site.stop(workers.pop())
+                workers += site.start(SLOTS)
+                site.wait_for_runs(counts.runs)
+                yield from _order_of(site, f"{name}, one is replaced", since)
+            since = time.monotonic()
+            site.stop(*workers)
+            site.start(*slots)
+            site.wait_for_runs(counts.runs)
+            yield from _order_of(site, f"{name}, after a warm stop of all", since)
+
+
+def share(stage: Stage) -> Rows:
+    """A worker with four slots is added, once the first has read all calls."""
+    cases = {
+        "2 slots for a limit of 6": (2, "limit_6", 1),
+        "2 slots for 10 locks": (2, "limit_1", 10),
+        "4 slots for a limit of 3": (4, "limit_3", 1),
+    }
+    for name, (slots, task, locks) in cases.items():
+        with stage.new_site() as site:
+            site.fill(task, _calls(stage.counts.line, BRISK, locks))
+            site.start(slots)
+            # Not reading(): a worker without a free slot need not read on.
+            site.wait_for_runs(stage.counts.runs // 4)
+            (added,) = site.start(SLOTS)
+            ready = time.monotonic()
+            site.wait_for_runs(stage.counts.runs)
+            runs = site.runs(ready)
+            own = [run for run in runs if run.worker == added.name]
+            fair = SLOTS / (SLOTS + slots)
+            yield f"{name}: its share of runs, x its share of slots", len(own) / len(runs) / fair
+            if own:
+                yield f"{name}: s until its first run", own[0].began - ready
+
+
+def idle(stage: Stage) -> Rows:
+    """How long a free lock is idle between two waiting runs."""
+    count = stage.counts.hand_overs
+    with stage.new_site() as new, stage.new_site() as old:
+        new.start(SLOTS)
+        old.start(SLOTS, release=stage.earlier)
+        gaps: dict[Site, list[list[float]]] = {new: [], old: []}
+        for site in in_turn("idle", [new, old], stage.counts.rounds):
+            since = time.monotonic()
+            with _held(site, 1):
+                site.publish("limit_1", _calls(count, BRIEF))
+                site.catch_up()
+            site.wait_for_total(count * (len(gaps[site]) + 1))
+            gaps[site].append([1000 * (b.began - a.ended) for a, b in pairwise(site.runs(since))])
+    # The mean also shows the few hand-overs that have to wait for a fetch.
+    for name, average in ("median", statistics.median), ("mean", statistics.mean):
+        now, before = ([average(each) for each in gaps[site][1:]] for site in (new, old))
+        yield f"{name}, ms", spread(now)
+        yield f"{name} with {EARLIER}, ms", spread(before)
+        yield f"{name}, x {EARLIER}", ratios(now, before)
+
+
+def many_locks(stage: Stage) -> Rows:
+    """Reading the calls of many held locks."""
+
+    def reading(count: int, locks: int, release: Path | None) -> float:
+        with stage.new_site() as site, _held(site, locks):
+            site.fill("limit_1", _calls(count, 0.0, locks))
+            site.start(SLOTS, release=release)
+            seconds = site.reading()
+            site.close()  # or the releases would start runs
+        return seconds
+
+    locks = stage.counts.locks
+    count = min(2 * locks, EARLIER_PARKS)
+    now, before = reading(2 * locks, locks, None), reading(count, 1, stage.earlier)
+    yield f"{locks:,} locks with two calls each, s", now
+    yield f"{count:,} calls of one lock with {EARLIER}, s", before
+    yield f"time for a call, x {EARLIER}", (now / (2 * locks)) / (before / count)
+
+
+def rollback(stage: Stage) -> Rows:
+    """A rollback: stop the worker, requeue the backlog, start the earlier release."""
+    count = stage.counts.rollback
+    with stage.new_site() as site:
+        site.fill("limit_3", _calls(count, BRISK))
+        (worker,) = site.start(SLOTS)
+        site.reading()
+        began = time.monotonic()
+        site.stop(worker)
+        stopped = time.monotonic()
+        yield "calls in the backlog", site.in_backlogs()
+        ours.requeue(site.app, site.queue)
+        requeued = time.monotonic()
+        yield "s to requeue them", requeued - stopped
+        yield "calls left in the backlog", site.in_backlogs()
+        (worker,) = site.start(SLOTS, release=stage.earlier)
+        site.wait_for_runs(min(stage.counts.after_rollback, count - len(site.runs())))
+        yield f"s from SIGTERM to the first run on {EARLIER}", site.runs(requeued)[0].began - began
+        site.stop(worker)
+        # To run them all would take hours, so the others only have to be in the queue.
+        found = [*(run.number for run in site.runs()), *site.drain()]
+        yield "calls that have neither run nor are in the queue", len({*range(count)} - {*found})
+        yield "calls that are there twice", len(found) - len({*found})
+
+
+SCENES: Mapping[str, Callable[[Stage], Rows]] = {
+    scene.__name__: scene for scene in (flood, order, share, idle, many_locks, rollback)
+}
+
+
+def _calls(count: int, seconds: float, locks: int = 1) -> Iterable[tuple[int, int, float]]:
+    return ((number % locks, number, seconds) for number in range(count))
+
+
+@contextmanager
+def _held(site: Site, locks: int) -> Iterator[None]:
+    """This process holds so many locks of the task ``limit_1``."""
+    with ExitStack() as stack:
+        for tenant in range(locks):
+            stack.enter_context(site.app.tasks["limit_1"].lock(tenant, 0, 0.0))
+        yield
+
+
+def _rate(runs: Sequence[Run]) -> float:
+    """Runs a second, with three at a time."""
+    return 3 / statistics.mean(b.began - a.began for a, b in zip(runs, runs[3:], strict=False))
+
+
+def _order_of(site: Site, phase: str, since: float) -> Rows:
+    """How many runs have started since then, and how many of them out of turn."""
+    started, passed = list[int](), list[int]()
+    for run in site.runs():
+        if run.began >= since:
+            passed.append(run.number - bisect_left(started, run.number))
+        insort(started, run.number)
+    yield f"{phase}: runs", len(passed)
+    yield f"{phase}: runs out of turn", sum(each > TOLERATED for each in passed)
+    yield f"{phase}: most calls that one run has passed", max(passed, default=0)
+
+
+# --- the program ---
+
+
+def main() -> None:
+    """Measure, and print one table for each scene, with a column for each broker."""
+    arguments = _arguments()
+    given = {name: vars(arguments)[name] for name in Counts._fields}
+    counts = QUICK if arguments.quick else Counts()
+    counts = counts._replace(**{name: value for name, value in given.items() if value})
+    scenes, absent = arguments.scene or list(SCENES), dict[str, str]()
+    found: dict[str, dict[str, dict[str, Spread | float]]] = {scene: {} for scene in scenes}
+    columns = []
+    with tempfile.TemporaryDirectory(prefix="backlog-") as folder:
+        earlier = Path(folder).resolve()
+        (wheel,) = (ROOT / "tests" / "releases" / EARLIER).glob("*.whl")
+        with zipfile.ZipFile(wheel) as archive:
+            archive.extractall(earlier)
+        for broker, new_site in _brokers(arguments.broker or BROKERS, absent):
+            columns.append(broker)
+            floods = (*FLOODS, ONLY_ON_REDIS) if new_site is on_redis else FLOODS
+            stage = Stage(new_site, counts._replace(flood=sorted(counts.flood or floods)), earlier)
+            for scene in scenes:
+                began = time.monotonic()
+                for row, value in SCENES[scene](stage):
+                    found[scene].setdefault(row, {})[broker] = value
+                    shown = value if isinstance(value, Spread) else round(value, 2)
+                    log(f"{broker}, {scene}: {row}: {shown}")
+                log(f"{broker}, {scene}: took {time.monotonic() - began:.0f} s")
+    tables = []
+    for scene, rows in found.items():
+        cells = {row: [values.get(each) for each in columns] for row, values in rows.items()}
+        tables.append(Table(str(SCENES[scene].__doc__).rstrip("."), columns, cells, absent=absent))
+    print(markdown([Section(tables, [])], "## Backlogs"))
+
+
+def _brokers(
+    wanted: Sequence[str], absent: dict[str, str]
+) -> Iterator[tuple[str, Callable[[], AbstractContextManager[Site]]]]:
+    if "redis" in wanted:
+        yield "Redis", on_redis
+    if not (kinds := [each for each in wanted if each != "redis"]):
+        return
+    try:
+        server = RabbitmqServer()
+    except RabbitmqServerNotFound as error:
+        absent["RabbitMQ"] = str(error)
+        return
+    with server:
+        version = ".".join(map(str, server.version[:2]))
+        for kind in kinds:
+            yield f"RabbitMQ {version}, {kind}", partial(on_rabbitmq, server, kind)
+
+
+def _arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.backlog", description=__doc__)
+    parser.add_argument("--broker", choices=BROKERS, nargs="+", help="default: all")
+    parser.add_argument("--scene", choices=list(SCENES), nargs="+", help="default: all")
+    parser.add_argument("--quick", action="store_true", help="a first look, with small counts")
+    floods = f"lengths of the line ({FLOODS[0]} {FLOODS[1]}, and on Redis {ONLY_ON_REDIS})"
+    parser.add_argument("--flood", type=int, nargs="+", metavar="N", help=floods)
+    helps = {
+        "plain": "flood: empty tasks to compare with",
+        "rest": "flood: seconds at rest",
+        "line": "order, share: calls that wait",
+        "runs": "order, share: runs that are watched in each phase",
+        "hand_overs": "idle: runs in a round",
+        "rounds": "idle: rounds",
+        "locks": "many_locks: held locks",
+        "rollback": "rollback: calls that wait",
+        "after_rollback": f"rollback: how many of them {EARLIER} has to run",
+    }
+    for name, text in helps.items():
+        default, option = Counts._field_defaults[name], f"--{name.replace('_', '-')}"
+        parser.add_argument(option, type=type(default), metavar="N", help=f"{text} ({default:g})")
+    return parser.parse_args()
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,72 @@
+"""Tasks that form long lines. Workers of an earlier release import this module too."""
+
+from __future__ import annotations
+
+import json
+import os
+import time
+from functools import cache, partial
+from typing import Any
+
+import redis
+from celery import Celery
+from celery.signals import worker_ready
+from kombu import Queue
+
+import celery_singleton_lock
+from celery_singleton_lock import SingletonTask
+
+#: The environment variable with the arguments of :func:`new_app`, as JSON.
+SETTINGS = "BENCHMARKS_BACKLOG"
+#: Lists beside the locks: the runs that have ended, when each task without a lock ran, and which
+#: copy of the package each worker has that is ready.
+RAN, PASSED, READY = "ran", "passed", "ready"
+#: There is a task ``limit_<n>`` for each of these.
+LIMITS = (1, 3, 6)
+
+
+def new_app(broker_url: str, queue: str, arguments: dict[str, Any], locks_url: str) -> Celery:
+    """The app of one queue."""
+    app = Celery(__name__, broker=broker_url, set_as_current=False)
+    app.conf.task_default_queue = queue
+    app.conf.task_queues = [Queue(queue, queue_arguments=arguments)]
+    app.conf.task_ignore_result = True
+    app.conf.singleton_store_url = locks_url
+    task = partial(app.task, shared=False)
+    waits = {"base": SingletonTask, "bind": True, "on_conflict": "wait", "lock_args": "tenant"}
+    for limit in LIMITS:
+        task(name=f"limit_{limit}", lock_limit=limit, **waits)(work)
+    task(name="pass_by", bind=True)(pass_by)
+    task(name="empty")(empty)
+    return app
+
+
+def work(self: Any, tenant: int, number: int, seconds: float) -> None:  # noqa: ARG001  # its lock
+    """Take so long, and write that down."""
+    began = time.monotonic()
+    time.sleep(seconds)
+    _report(self.app, RAN, [began, time.monotonic(), number, self.request.hostname])
+
+
+def pass_by(self: Any) -> None:
+    """Need no lock, and say when."""
+    _report(self.app, PASSED, time.monotonic())
+
+
+def empty() -> None:
+    """Do nothing."""
+
+
+@worker_ready.connect
+def _report_ready(sender: Any, **_: Any) -> None:
+    _report(sender.app, READY, celery_singleton_lock.__file__)
+
+
+def _report(app: Celery, where: str, what: Any) -> None:
+    _client(app.conf.singleton_store_url).rpush(where, json.dumps(what))
+
+
+_client = cache(redis.Redis.from_url)
+
+if SETTINGS in os.environ:
+    app = new_app(*json.loads(os.environ[SETTINGS]))
