@@ -18,7 +18,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import count
-from types import SimpleNamespace
+from types import MappingProxyType, SimpleNamespace
 from typing import Any, NamedTuple
 from uuid import uuid4
 
@@ -102,6 +102,8 @@ class _Run:
     )
     expires = time_start = parent_id = None
     call_fingerprint, may_have_its_lock = "", False
+    message, acknowledged = SimpleNamespace(properties={}), False
+    delivery_info = MappingProxyType({"redelivered": False})
 
     def __init__(self, key: str, plan: Plan) -> None:
         number = round((time.time() - 3600 * plan.is_first) * 1_000_000)
@@ -137,9 +139,10 @@ class _Worker:
 
     hub, initial_prefetch_count = None, 16
     pool = SimpleNamespace(limit=4, uses_semaphore=False)
-    qos = SimpleNamespace(increment_eventually=lambda: None)
+    qos = SimpleNamespace(increment_eventually=lambda: None, decrement_eventually=lambda: None)
+    # A broker without backlogs: these lines are too short for one.
     connection = SimpleNamespace(
-        transport=SimpleNamespace(driver_type="redis"), transport_options={}
+        transport=SimpleNamespace(driver_type="memory", driver_name="memory"), transport_options={}
     )
 
     def __init__(self, host: _Host, locks: AppLocks, key: str, number: int) -> None:
