@@ -33,6 +33,7 @@ COUNTS = {
     "counted_kills": (2, 200),
     "deploys": (1, 10),
     "failovers": (1, 50),
+    "in_backlog": (240, 3000),
     "parked_at_once": (1000, 10_000),
     "parked_kills": (1, 20),
     "parked_restarts": (1, 5),

@@ -168,9 +168,10 @@ def test_nobody_in_a_crowd_is_lost_and_no_two_run_at_once_whatever_is_killed(
 def test_who_waits_costs_little_memory_and_keeps_nobody_waiting(
     given, on_rabbitmq, name, start_worker, new_app, label
 ):
-    # Given a worker with a run that holds the lock
+    # Given a worker with a run that holds the lock, and with no backlog, which would hide the cost
     settings = {**on_rabbitmq.settings, "task_default_queue": name, "singleton_lock_ttl": 10.0}
-    worker, sender = start_worker(concurrency=4, **settings), new_app(**settings)
+    worker = start_worker(concurrency=4, app_module="parks_all_app", **settings)
+    sender = new_app(**settings)
     main = psutil.Process(worker.container.process.pid)
 
     def send(task, *args):

@@ -104,8 +104,13 @@ class RabbitmqServer:
 
     def messages(self, queue: str) -> int:
         """How many there are, including those that clients have not acknowledged."""
-        lines = self.control("list_queues", "name", "messages").splitlines()
-        return int(dict(line.split("\t") for line in lines)[queue])
+        return self.all_messages()[queue]
+
+    def all_messages(self) -> dict[str, int]:
+        """The same for each queue, by its name."""
+        lines = self.control("list_queues", "--no-table-headers", "name", "messages").splitlines()
+        rows = (line.split("\t") for line in lines)
+        return {name: int(count) for name, count in rows if count.isdigit()}
 
     def close_connections(self) -> None:
         """Close all that clients have; what they have not acknowledged is delivered again."""

@@ -60,6 +60,13 @@ class RabbitmqQueue:
     def restore_overdue(self) -> None:
         """It goes by connections, and not by time."""
 
+    def restore_delivered(self) -> None:
+        """It does so by itself when a worker dies."""
+
+    def close_connections(self) -> None:
+        """Close those of all its clients."""
+        self._server.close_connections()
+
     def asks_for_more(self, process: psutil.Process) -> bool:
         """Who stops gets nothing more."""
         return False
@@ -77,8 +84,10 @@ class RabbitmqQueue:
         self._server.restart()
 
     def is_empty(self, *consumers: psutil.Process) -> bool:
-        """Whether every message is acknowledged."""
-        return self._server.messages(self._queue) == 0
+        """Whether every message is acknowledged, also in the queue's backlogs."""
+        counts = self._server.all_messages()
+        backlogs = (name for name in counts if name.startswith(f"{self._queue}.singleton-backlog."))
+        return not any(counts[name] for name in (self._queue, *backlogs))
 
 
 class RedisQueue(Broker):
@@ -87,6 +96,12 @@ class RedisQueue(Broker):
     def __init__(self, server: RedisServer, *args: Any) -> None:
         super().__init__(*args)
         self._server = server
+
+    def restore_delivered(self) -> None:
+        """Restore now what workers had, who are all dead, as kombu would after its timeout."""
+        for tag in reversed(self._client.zrange("unacked_index", 0, -1)):  # each to the front
+            if not tag.startswith("backlog:"):
+                self._connection.default_channel.qos.restore_by_tag(tag)
 
     @contextmanager
     def lull(self, *consumers: psutil.Process) -> Iterator[None]:
