@@ -104,9 +104,7 @@ def test_a_worker_may_die_at_each_step_of_a_move(given, new_line):
             line.kill_at(step, line.launch)
             queue.restore_delivered()
         for step in STOPPING:
-            line.start(None)
-            line.wait_for_backlog(given.in_backlog // 2)
-            line.kill_at(step, partial(line.workers[0].container.kill, "SIGTERM"))
+            line.kill_in_a_stop(step, given.in_backlog // 2)
             queue.restore_delivered()
         line.start(None)
 

@@ -27,7 +27,7 @@ import celery_singleton_lock
 from accident_tasks import _stay
 from broker_tasks import queues_of
 from history import KEPT_FOR
-from waiting import SHORT_TTL
+from waiting import DEADLINE, SHORT_TTL
 from worker_app import _client, _gate, _recorded, app, by_label, history
 
 LIMIT = 3
@@ -119,6 +119,7 @@ def _lay_traps(sender, **_):
 
     # By default, a stop would leave no backlog of a few hundred calls behind.
     mover.RETURNED_AT_STOP = app.conf.get("returned_at_stop", 0)
+    mover.STOPS_WITHIN = DEADLINE  # on a busy machine, it would give up before a trap
     if seconds := app.conf.get("backlog_returns_after"):
         rabbitmq.RETURNS_AFTER, rabbitmq.LISTED_FOR = seconds, seconds // 10
     queue = app.conf.task_default_queue

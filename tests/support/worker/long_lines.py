@@ -6,6 +6,7 @@ import subprocess
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -217,6 +218,23 @@ class LongLine:
         worker.container.process.wait(DEADLINE)
         self.workers.remove(worker)
         self._killer.kills.append(Kill(True, tuple(pids), began, time.monotonic()))
+
+    def kill_in_a_stop(self, step: str, count: int) -> None:
+        """Start a worker, and have it die at this step of a stop with so many calls in the backlog.
+
+        It comes to that step only if its queue is empty. If a run that was requeued has just
+        arrived there, it stops in good order, and the next worker has its turn.
+        """
+
+        def has_died() -> bool:
+            self.start(None)
+            self.wait_for_backlog(count)
+            self.workers[-1].container.kill("SIGTERM")
+            if is_orderly := self.workers[-1].container.wait_for_exit() == 0:
+                self.workers.pop()
+            return not is_orderly
+
+        self.kill_at(step, partial(wait_until, has_died, f"a worker dies {step}", LONGEST))
 
     def launch(self) -> None:
         """Start a worker that may die before it is ready."""
