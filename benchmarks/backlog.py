@@ -11,7 +11,7 @@ import tempfile
 import time
 import zipfile
 from bisect import bisect_left, insort
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
 from itertools import pairwise
@@ -67,7 +67,7 @@ class Counts(NamedTuple):
     after_rollback: int = 200
 
 
-QUICK = Counts((500, 2000), 500, 2.0, 1000, 80, 150, 1, 100, 2000, 50)
+QUICK = Counts((500, 2000), 500, 2.0, 2000, 80, 150, 1, 100, 2000, 50)
 
 
 class Stage(NamedTuple):
@@ -151,7 +151,7 @@ def order(stage: Stage) -> Rows:
 
 
 def share(stage: Stage) -> Rows:
-    """A worker with four slots is added, once the first has read all calls."""
+    """A worker with four slots is added to one that has a long line."""
     cases = {
         "2 slots for a limit of 6": (2, "limit_6", 1),
         "2 slots for 10 locks": (2, "limit_1", 10),
@@ -245,8 +245,8 @@ SCENES: Mapping[str, Callable[[Stage], Rows]] = {
 }
 
 
-def _calls(count: int, seconds: float, locks: int = 1) -> Iterable[tuple[int, int, float]]:
-    return ((number % locks, number, seconds) for number in range(count))
+def _calls(count: int, seconds: float, locks: int = 1) -> list[tuple[int, int, float]]:
+    return [(number % locks, number, seconds) for number in range(count)]
 
 
 @contextmanager

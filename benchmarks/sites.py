@@ -89,6 +89,8 @@ class Site:
         self._notes = stack.enter_context(locks.client())
         self._folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="backlog-")))
         self._workers: list[Worker] = []
+        #: How many calls of tasks with a lock were published.
+        self._calls = 0
         #: Task → a message that Celery has published for it.
         self._originals: dict[str, Any] = {}
         for name in ("empty", "pass_by", *(f"limit_{each}" for each in backlogged.LIMITS)):
@@ -177,6 +179,8 @@ class Site:
 
     def wait_for_total(self, count: int) -> None:
         """Wait until so many runs have ended in all."""
+        if count > self._calls:
+            raise RuntimeError(f"The line of {self._calls} calls is too short for {count} runs")
         self.wait(lambda: self._notes.llen(backlogged.RAN) >= count, f"{count} runs have ended")
 
     def passing(self) -> float:
@@ -185,9 +189,8 @@ class Site:
         self.publish("pass_by", [()])
         return float(self._next(backlogged.PASSED)) - called
 
-    def fill(self, task: str, calls: Iterable[Sequence[Any]]) -> None:
+    def fill(self, task: str, calls: Sequence[Sequence[Any]]) -> None:
         """Publish calls for :meth:`reading`. No worker runs yet, so none competes for the CPU."""
-        calls = list(calls)
         self.publish("pass_by", [()])
         self.publish(task, calls)
         self.publish("pass_by", [()])
@@ -210,11 +213,15 @@ class Site:
 
     # --- the broker ---
 
-    def publish(self, task: str, calls: Iterable[Sequence[Any]]) -> None:
+    def publish(self, task: str, calls: Sequence[Sequence[Any]]) -> None:
         """Publish copies of a real message, each with its own arguments and ids.
 
         That is many times as fast as ``apply_async``.
         """
+        self._calls += len(calls) if task.startswith("limit") else 0
+        self._push(task, calls)
+
+    def _push(self, task: str, calls: Iterable[Sequence[Any]]) -> None:
         raise NotImplementedError
 
     def length(self) -> int:
@@ -250,7 +257,7 @@ class _OnRedis(Site):
     def _pop(self) -> Any:
         return json.loads(self._client.rpop(self.queue))
 
-    def publish(self, task: str, calls: Iterable[Sequence[Any]]) -> None:
+    def _push(self, task: str, calls: Iterable[Sequence[Any]]) -> None:
         original = self._originals[task]
         parts = _body_of(original), original["headers"], original["properties"]
 
@@ -280,7 +287,7 @@ class _OnRabbitmq(Site):
     def _pop(self) -> Any:
         return self._connection.default_channel.basic_get(self.queue, no_ack=True)
 
-    def publish(self, task: str, calls: Iterable[Sequence[Any]]) -> None:
+    def _push(self, task: str, calls: Iterable[Sequence[Any]]) -> None:
         original, channel = self._originals[task], self._connection.default_channel
         parts = json.loads(original.body), original.headers, original.properties
         for args in calls:
