@@ -17,10 +17,10 @@ import pytest
 
 import celery_singleton_lock
 import long_line_app
+from backlog_accidents import LongLine, repeats
 from crowds import RabbitmqQueue, RedisQueue
 from history import Run
 from long_line_app import ADDING, FETCHING, STOPPING
-from long_lines import LongLine, repeats
 from one_queue import DEAF, needs_quorum_queues
 from patience import patient
 from rabbitmq_server import GivenRabbitmq
