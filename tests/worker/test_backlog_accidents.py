@@ -1,7 +1,7 @@
 """Whatever befalls a backlog, no call is lost, no limit is broken, and no success runs again.
 
 The short forms have a few hundred calls, those of ``tox run -e long`` a few thousand. A lost call
-shows as a wait that gives up: "no call is left".
+shows as a wait that gives up: "at most 0 calls are left".
 """
 
 from __future__ import annotations

@@ -29,7 +29,7 @@ from random_kills import Kill, Killer, suspended
 from waiting import DEADLINE, LOCK_TTL, wait_until
 from worker_app import open_gate
 
-#: Seconds for thousands of runs, or for what only comes again after a timeout.
+#: Seconds for hundreds of runs, or for what only comes again after a timeout.
 LONGEST = 3 * DEADLINE
 
 
@@ -175,7 +175,11 @@ class LongLine:
     def run_all(self) -> None:
         """Let the bodies hurry, and wait until each call has had its effect."""
         open_gate(self._label)
-        self.wait(lambda: not self.undone(), "no call is left")
+        # In stages, each with its own deadline: a busy machine runs only 30 a second.
+        for left in reversed(range(0, len(self.undone()), 500)):
+            self.wait(
+                lambda left=left: len(self.undone()) <= left, f"at most {left} calls are left"
+            )
         long_line_app._redis().delete(long_line_app._gate(self._label))
 
     # --- workers ---
