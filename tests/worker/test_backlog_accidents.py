@@ -111,7 +111,7 @@ def test_a_worker_may_die_at_each_step_of_a_move(given, new_line):
     assert line.broken_promises() == {}
 
 
-@pytest.mark.matrix
+@pytest.mark.only_long
 @pytest.mark.parametrize("kind", ["classic"])
 @pytest.mark.xfail(reason="its message has no id on RabbitMQ, so the move gives the copy a new one")
 def test_a_call_from_send_task_runs_once_although_a_move_has_left_two_copies(new_line):
@@ -145,7 +145,7 @@ def test_a_backlog_survives_an_empty_lock_store_and_lost_connections(given, kind
 
 @pytest.mark.long
 @stops_workers
-@brokers((), pytest.mark.matrix)
+@brokers(pytest.mark.matrix, pytest.mark.matrix)
 def test_after_requeue_the_earlier_release_runs_all_and_then_both_share_a_line(
     given, new_line, old
 ):
