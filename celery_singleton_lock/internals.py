@@ -123,8 +123,7 @@ def payload_of(message: Any) -> dict[str, Any]:
 
 
 def deliver(consumer: Any, message: Any) -> None:
-    """Have a consumer receive a message of its Redis channel, which only BRPOP does otherwise."""
-    consumer.channel.qos.append(message, message.delivery_tag)
+    """Have a consumer receive a message that its own channel has not fetched."""
     consumer._receive_callback(message)
 
 

@@ -35,7 +35,7 @@ RENEWS_FOR = 0.2
 #: Seconds before the first fetch. Calls that the last worker has left in the queue come first.
 FIRST_FETCH_AFTER = 0.25
 #: Seconds from the start of a run to the fetch of another, which must not delay that start.
-NEXT_FETCH_AFTER = 0.005
+NEXT_FETCH_AFTER = 0.002
 #: How many calls a worker fetches from one backlog for each of its slots. All wait equally long, so
 #: each worker's share of the runs is its share of the slots.
 FETCHED_PER_SLOT = 4

@@ -337,6 +337,8 @@ class Redis(Broker):
             setattr(message, FETCHED_FROM, backlog)
             fetched.append(message)
             note_queue(message, queue_named(task_consumer, backlog.queue))
+            # Only in this process: the script has recorded it as unacknowledged.
+            virtual.QoS.append(self._channel.qos, message, message.delivery_tag)  # type: ignore[no-untyped-call]
             deliver(task_consumer, message)
         return bool(entries or has_more)
 

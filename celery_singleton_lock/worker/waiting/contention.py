@@ -28,6 +28,11 @@ class ContendedLocks:
     def __contains__(self, key: str) -> bool:
         return max(self._until.get(key, 0.0), self._until.get(_ALL, 0.0)) > time.monotonic()
 
+    @property
+    def are_all(self) -> bool:
+        """Whether all locks count as contended."""
+        return _ALL in self
+
     def add(self, key: str) -> None:
         """Count a lock as contended for the next :data:`CONTENDED_FOR` seconds."""
         now = time.monotonic()

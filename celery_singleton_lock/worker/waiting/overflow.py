@@ -49,14 +49,16 @@ class Overflow:
     most: int
     #: Takes a run out of its line, not for the pool. The caller has the mutex.
     _remove: Callable[[Waiter], None]
+    #: Whether the worker was full when it last parked a run.
+    _has_overflown: bool = False
     _asked_at: float = 0.0
 
     # --- a line is too long ---
 
     def divert(self, message: Any) -> bool:
         """Move a message that Celery has not read yet, if its run would only be moved later."""
-        if not (self._mover.backlogs or len(self._parked) >= min(LONGEST_LINE, self.most)):
-            return False
+        if not (self._mover.backlogs or self._has_overflown):
+            return False  # spares most messages a second look at their arguments
         call, way = self._as_overflow(message)
         if call is None:
             return False
@@ -139,7 +141,7 @@ class Overflow:
             A run that has to leave but cannot be moved, so it has to poll; else ``None``.
         """
         with self._mutex:
-            is_full = len(self._parked) > self.most
+            is_full, self._has_overflown = len(self._parked) > self.most, False
             keys = [key]
             if is_full and key not in self._parked.long_lines:  # a line keeps its first run
                 keys[:0] = islice(self._parked.long_lines, 10)
@@ -153,7 +155,7 @@ class Overflow:
             way = None if is_kept or not can_move(last.request) else self._way_out(backlog, is_new)
             if way is None:
                 return last.request if is_full else None
-            calls = self._take([last])
+            calls, self._has_overflown = self._take([last]), is_full
         self._mover.move(calls, way)
         return None
 

@@ -57,6 +57,8 @@ MOST_PARKED = 10_000
 #: Seconds for which a redelivered run is taken to have waited, if its lock has a backlog and its
 #: message does not say when it was published. It has to be ahead of that backlog.
 AHEAD_OF_A_BACKLOG = 86400
+#: Seconds for which reports are collected while all locks seem to be held.
+REPORTED_TOGETHER_AFTER = 0.25
 #: The tasks for which :func:`_warn_of_priority` has warned.
 _with_priority: set[str] = set()
 
@@ -88,6 +90,8 @@ class Parking:
         self._timers = WaitTimers(consumer, self._reporter, self._send_when_due)
         #: Whether the timer that repeats the reports to the store is set.
         self._has_heartbeat = False
+        #: Lock keys that wait for :meth:`_report_together`.
+        self._unreported: list[str] = []
         look_again = partial(consumer.call_soon, self.send_without_lock)
         self._stall_check = StallCheck(locks, look_again, self._reporter.dozes)
         intake = self._intake = Intake(consumer, self._mutex, self._in_pool)
@@ -243,13 +247,31 @@ class Parking:
         if found_pause and request.may_have_its_lock:
             self._parked.paused_holders.add(waiter.owner_token)
         self._reporter.dozes.end(key)  # the next report has to count this run
-        if self._is_in_report(waiter):
+        if self._contended.are_all:  # then reports for single runs would take half of the time
+            if not self._unreported:
+                self._consumer.timer.call_after(REPORTED_TOGETHER_AFTER, self._report_together)
+            self._unreported.append(key)
+        elif self._is_in_report(waiter):
             self._reporter.report(key)
         if not self._has_heartbeat:
             self._has_heartbeat = True
             self._consumer.timer.call_after(HEARTBEAT_INTERVAL, self._on_heartbeat)
 
     # --- it waits ---
+
+    def _report_together(self, left_last_time: int = 0) -> None:
+        """Celery's timer: report the locks of the runs that were parked while all seemed held.
+
+        While a flood still comes, report only the last few. If one of these is free, or after
+        ``CONTENDED_FOR`` seconds, not all locks count as held any more, and the others follow.
+        """
+        with self._mutex:
+            is_flood = len(self._unreported) - left_last_time > 10 * REPORTED
+            first = -REPORTED if is_flood and self._contended.are_all else 0
+            keys, self._unreported = self._unreported[first:], self._unreported[:first]
+            if left := len(self._unreported):
+                self._consumer.timer.call_after(REPORTED_TOGETHER_AFTER, self._report_together, (left,))
+        self._reporter.report(*keys)
 
     def _on_wakeup(self, key: str, word: str) -> None:
         with self._mutex:
