@@ -139,7 +139,7 @@ class _Worker:
 
     hub, initial_prefetch_count = None, 16
     pool = SimpleNamespace(limit=4, uses_semaphore=False)
-    qos = SimpleNamespace(increment_eventually=lambda: None, decrement_eventually=lambda: None)
+    qos = SimpleNamespace(value=0, increment_eventually=int, decrement_eventually=int)
     # A broker without backlogs: these lines are too short for one.
     connection = SimpleNamespace(
         transport=SimpleNamespace(driver_type="memory", driver_name="memory"), transport_options={}

@@ -74,7 +74,8 @@ class Locks:
 
     def status(self, key: str) -> LockStatus:
         """Who has the lock, and how many wait for it."""
-        return _with_more(self._locks.store.status(key), waiting_in_backlogs(self._app)[key])
+        status = self._locks.store.status(key)
+        return _with_more(status, waiting_in_backlogs(self._app, key=key)[key])
 
     def holders(self, key: str) -> list[Holder]:
         """All who have the lock, the first one first. With ``lock_limit``, there can be several."""

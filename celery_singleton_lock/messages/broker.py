@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -40,6 +42,20 @@ def redis_client(channel: Any) -> redis.Redis:
     import redis  # here, because it takes longer than all else that a publisher imports of us
 
     return redis.Redis(connection_pool=channel.pool)
+
+
+@contextmanager
+def written_together(connection: Any) -> Iterator[None]:
+    """Send all that this block writes to a py-amqp connection in one packet. It must not wait."""
+    from amqp.method_framing import frame_writer
+
+    unsent, own = bytearray(), connection.frame_writer
+    connection.frame_writer = frame_writer(connection, SimpleNamespace(write=unsent.extend))
+    try:
+        yield
+    finally:
+        connection.frame_writer = own
+    connection.transport.write(unsent)
 
 
 def has_quorum_queues(app: Any) -> bool:

@@ -29,7 +29,7 @@ from kombu.serialization import registry
 from ..app.events import about
 from ..escaping import known_as, logger_of
 from . import sqs
-from .broker import RETURNS
+from .broker import RETURNS, written_together
 from .delivery import Delivery
 from .headers import HEADER, Waiting, next_headers
 
@@ -138,18 +138,24 @@ def send(app: Any, delivery: Delivery, new_headers: dict[str, Any], is_last: boo
         raise error_class(str(error)) from error
 
 
-def publish_together(channel: Any, messages: Iterable[tuple[Delivery, dict[str, Any]]]) -> None:
+def publish_together(
+    channel: Any, messages: Iterable[tuple[Delivery, dict[str, Any]]], probes: bool
+) -> None:
     """Publish messages again, each with its new headers, on an AMQP channel with transactions.
+
+    With ``probes``, first make sure that RabbitMQ has no alarm: see :func:`_send_nothing`.
 
     Raises:
         Exception: RabbitMQ has refused, and may have taken some. Close the channel's connection.
     """
     producer = Producer(channel)  # type: ignore[no-untyped-call]
     with _noting_returns(producer) as returned:
-        _send_nothing(producer, {})
-        channel.tx_commit()
-        for delivery, new_headers in messages:
-            _publish_once(producer, delivery, {**_headers(delivery), **new_headers}, {})
+        if probes:
+            _send_nothing(producer, {})
+            channel.tx_commit()
+        with written_together(channel.connection):
+            for delivery, new_headers in messages:
+                _publish_once(producer, delivery, {**_headers(delivery), **new_headers}, {})
         channel.tx_commit()
     if returned:
         raise RequeueError("it is gone")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from contextlib import contextmanager
 
+import celery
 import pytest
 from kombu import Queue
 
@@ -50,7 +51,7 @@ def held(label, tenant=0):
         *(("redis", pool) for pool in ("prefork", "threads", "solo", "gevent", "eventlet")),
         *(
             pytest.param("direct", p, marks=pytest.mark.matrix)
-            for p in ("prefork", "solo", "gevent")
+            for p in ("prefork", "solo", "gevent", "eventlet")
         ),
         pytest.param("quorum", "prefork", marks=RABBITMQ[1].marks),
     ],
@@ -59,7 +60,8 @@ def held(label, tenant=0):
 def test_a_long_line_waits_in_the_broker_and_runs_in_order(line, pool, label):
     with held(label):
         sent = line.send(one, label, count=250)
-        worker = line.start(pool=pool)
+        # With heartbeats, Celery 5.7 reads ten messages a second on gevent and eventlet.
+        worker = line.start(pool=pool, broker_heartbeat=0)
         line.runs_other_tasks()
         line.wait_until_all_wait(250, worker)
         sent += line.send(one, label, count=10)
@@ -139,11 +141,14 @@ def test_calls_in_a_backlog_give_up_after_their_lock_wait_timeout(line, label):
 
 @pytest.mark.matrix
 def test_a_pause_does_not_count_against_the_timeout_of_calls_in_a_backlog(line, label, app):
-    worker, key = line.start(), one.lock(label).key
+    worker, key = line.start(returned_at_stop=0), one.lock(label).key
     locks(app).pause(key, DEADLINE)
     sent = line.send(line_tasks.patient, label, count=MOST_HELD + 40)
     line.wait_until_all_wait(len(sent), worker)
-    time.sleep(line_tasks.PATIENCE + 1)
+    time.sleep(line_tasks.PATIENCE)
+    line.stop(worker)  # a deploy, so that no worker has seen all of the pause
+    line.wait_until_all_wait(len(sent), line.start())
+    time.sleep(2)  # it reports its runs, and learns of the pause
 
     locks(app).resume(key)
 
@@ -164,6 +169,37 @@ def test_a_full_worker_moves_short_lines_to_backlogs_too(line, label, app):
     for key in keys:
         locks(app).resume(key)
     assert sorted(line.starts(label, 160)) == sorted(sent)
+
+
+@on_each_broker
+def test_a_worker_that_has_scaled_down_to_no_process_fetches_a_few_calls(line, label):
+    first = line.start()
+    with held(label):
+        sent = line.send(one, label, count=200)
+        line.wait_until_all_wait(200, first)
+
+        second = line.start(autoscale="2,0")
+
+        wait_until(lambda: line.parked_on(second), "it has fetched")
+        line.wait_until_all_wait(200, first, second)
+        assert line.parked_on(second) == 2 * FETCHED_PER_SLOT
+    assert sorted(line.starts(label, 200)) == sorted(sent)
+
+
+@pytest.mark.matrix
+@pytest.mark.skipif(celery.VERSION < (5, 6), reason="worker_eta_task_limit is new in Celery 5.6")
+def test_other_tasks_run_although_more_calls_wait_than_worker_eta_task_limit_allows(
+    line, label, app
+):
+    line.start(worker_eta_task_limit=40)
+    locks(app).pause(one, DEADLINE)
+    try:
+        sent = [line.send(one, label, tenant)[0] for _ in range(6) for tenant in range(20)]
+
+        line.runs_other_tasks()
+    finally:
+        locks(app).resume(one)
+    assert sorted(line.starts(label, 120)) == sorted(sent)
 
 
 # --- where there is no backlog ---

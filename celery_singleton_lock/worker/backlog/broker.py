@@ -108,6 +108,10 @@ class Broker:
         """Like :meth:`counts`, but for all queues if the broker can list their backlogs."""
         return self.counts(known_queues)
 
+    def counts_for(self, key: str, known_queues: Collection[str]) -> dict[Backlog, int]:
+        """Like :meth:`all_counts`, for one lock."""
+        return {b: count for b, count in self.all_counts(known_queues).items() if b.key == key}
+
     def length(self, queue: str) -> int:
         """How many messages in a queue wait for a worker."""
         with self._connection.clone() as connection:

@@ -9,15 +9,16 @@ from __future__ import annotations
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Any, Literal
 
 from ...app.background import BackgroundJobs
 from ...escaping import logger_of
+from ...locking.keys import name_and_digest
 from ...messages.requeueing import UNTRIED_FOR
 from ..brokers.prefetch import slots_of
 from ..forks import without_forks
+from ..startup_warnings import tasks_that_lock
 from . import broker_of
 from .broker import MOVED_AT_ONCE, Backlog, Call, fetched_from
 
@@ -39,8 +40,8 @@ NEXT_FETCH_AFTER = 0.002
 #: How many calls a worker fetches from one backlog for each of its slots. All wait equally long, so
 #: each worker's share of the runs is its share of the slots.
 FETCHED_PER_SLOT = 4
-#: How many it fetches from all backlogs together, if it then gets at least two from each.
-MOST_FETCHED = 2000
+#: How many it fetches from all backlogs together, if it then gets at least one from each.
+MOST_FETCHED = 5000
 #: How many calls go round their queue per second, and in one step. That takes 5 % of a core.
 ROUND_PER_SECOND, ROUND_AT_ONCE = 100, 20
 #: A worker that stops puts backlogs of up to so many calls in all back into their queue.
@@ -82,11 +83,13 @@ class Mover:
         #: What the main loop has to do because a job in the thread has ended.
         self._results: deque[Callable[[], None]] = deque()
         self._to_fetch: set[Backlog] = set()
-        self._is_moving = self._is_fetching = self._is_over = False
+        self._is_moving = self._is_sweeping = self._is_fetching = self._is_over = False
         self._settled = 0
         self._stop_by: float | None = None
         self._look_every = LOOK_EVERY
         self._most_fetched = most_fetched
+        #: Lock name → its limit, for the tasks with ``acks_late``.
+        self._late_limits = _late_limits(consumer.app) if most_fetched > 0 else {}
         self._has_backlogs = most_fetched > 0 and self.broker.most_backlogs > 0
         self.broker.start(consumer, self._has_backlogs)
         if self._has_backlogs:
@@ -138,8 +141,8 @@ class Mover:
 
     # --- calls leave ---
 
-    def takes(self, backlog: Backlog) -> bool:
-        """Whether a call can go to this backlog now."""
+    def takes(self, backlog: Backlog, is_long: bool = True) -> bool:
+        """Whether a call can go to this backlog now. Half of all are left for long lines."""
         if not self._has_backlogs:
             return False
         if time.monotonic() < self._not_before["backlog"]:
@@ -148,7 +151,8 @@ class Mover:
         if backlog in self.backlogs:
             return True
         is_consumed = self._consumer.task_consumer.consuming_from(backlog.queue)
-        has_room = self._listed[backlog.queue] < self.broker.most_backlogs
+        has_room = self._listed[backlog.queue] < self.broker.most_backlogs / (1 if is_long else 2)
+        has_room &= len(self.backlogs) < self._most_fetched
         return bool(is_consumed and has_room and self.broker.allows_backlogs(backlog.queue))
 
     @property
@@ -169,7 +173,7 @@ class Mover:
 
     def _move_next(self) -> None:
         """Begin the next move. Calls that come meanwhile go together after it."""
-        if self._is_moving:
+        if self._is_moving or self._is_sweeping:
             return
         way = next((way for way, calls in self._leaving.items() if calls), None)
         if way is None:
@@ -203,11 +207,11 @@ class Mover:
         self._note_refusal("backlog" if way == "backlog" else "queue", error)
         calls, self._leaving[way] = [*calls, *self._leaving[way]], []
         self._is_moving = False
-        self._later(0, partial(self._receive_again, calls))
+        self._consumer.call_soon(self._receive_again, calls)
         self._move_next()
 
     def _receive_again(self, calls: Sequence[Call]) -> None:
-        for call in calls:  # the broker may have taken a copy all the same
+        for call in () if self._is_over else calls:  # the broker may have taken a copy all the same
             call.message.headers.update(call.as_redelivered().new_headers)
             self._consumer.task_consumer.on_message(call.message)
 
@@ -224,8 +228,8 @@ class Mover:
         reason = "this broker, or this kind of queue, cannot have one"
         if self._refusal:
             reason = f"the broker has refused ({self._refusal})"
-        elif self._listed[queue] >= self.broker.most_backlogs > 0:
-            reason = f"{self.broker.most_backlogs} other locks have one already"
+        elif self._listed[queue]:
+            reason = f"{self._listed[queue]} other locks have one already"
         logger.warning(
             "Calls that wait for a lock get no backlog in queue %s, because %s. What this worker "
             "cannot park goes round the queue slowly, and delays other tasks. Give the task a "
@@ -234,10 +238,18 @@ class Mover:
             reason,
         )
 
-    def sweep(self, last: Call, as_call: Callable[[Any], Call | None]) -> None:
-        """See :meth:`Broker.sweep`. What fails here stays in its queue."""
-        with suppress(Exception):
-            self.broker.sweep(last, as_call)
+    def move_with_next(self, call: Call, as_call: Callable[[Any], Call | None]) -> None:
+        """Move a call that has just come to its backlog, and those behind it: see ``sweep``."""
+        if self._is_sweeping:
+            self.move([call], "backlog")
+            return
+        self._is_sweeping = True
+        try:
+            self.move([call], "backlog")
+            self.broker.sweep(call, as_call)
+        finally:
+            self._is_sweeping = False
+        self._move_next()
 
     def renew(self, message: Any) -> bool:
         """See :meth:`Broker.renew`."""
@@ -269,7 +281,8 @@ class Mover:
             self._later(LOOK_EVERY + len(counts) / LOOKED_AT_PER_SECOND, self._look)
 
         def else_(error: Exception) -> None:
-            self._note_refusal("backlog", error)
+            if not isinstance(error, TimeoutError):  # many workers may want to read the list
+                self._note_refusal("backlog", error)
             # Known backlogs are renewed only by a look. Otherwise, spare the broker's log.
             longest = UNTRIED_FOR / 3 if self.backlogs else LONGEST_BACKOFF
             self._look_every = min(2 * self._look_every, longest)
@@ -296,8 +309,10 @@ class Mover:
             self._later(NEXT_FETCH_AFTER, self._fetch)
             return
         self._is_fetching = True
-        share = max(2, self._most_fetched // max(1, len(self.backlogs)))
-        window = min(FETCHED_PER_SLOT * slots_of(self._consumer), share)
+        # With --autoscale, the pool grows only when runs come.
+        slots = max(1, self._consumer.controller.max_concurrency or slots_of(self._consumer))
+        share = max(1, self._most_fetched // max(1, len(self.backlogs)))
+        window = min(FETCHED_PER_SLOT * slots, share)
         backlogs, self._to_fetch = list(self._to_fetch & self.backlogs), set()
         is_consumed = self._consumer.task_consumer.consuming_from
         give_up_at = time.monotonic() + RENEWS_FOR
@@ -306,11 +321,16 @@ class Mover:
                 continue
             try:
                 # Again after a fetch, because Celery may have dropped all of them as revoked.
-                if time.monotonic() > give_up_at or self.broker.fetch(backlog, window):
+                is_late = time.monotonic() > give_up_at
+                if is_late or self.broker.fetch(backlog, max(window, self._seats(backlog, slots))):
                     self.fetch_soon(backlog)
             except Exception as error:  # the next look tries again
                 logger.debug("Could not fetch from a backlog: %r", error)
         self._is_fetching = False
+
+    def _seats(self, backlog: Backlog, slots: int) -> int:
+        """How many calls can run here at once, and one more. With late acks, they all count."""
+        return min(self._late_limits.get(name_and_digest(backlog.key)[0], 0), slots) + 1
 
     # --- the worker gives up a queue, or stops ---
 
@@ -369,3 +389,8 @@ class Mover:
         self._is_over = True
         if self.broker.needs_thread:
             self._thread.run(self.broker.close)
+
+
+def _late_limits(app: Any) -> dict[str, int]:
+    options = (task._singleton_options for task in tasks_that_lock(app) if task.acks_late)
+    return {each.lock_name: each.lock_limit for each in sorted(options, key=lambda o: o.lock_limit)}

@@ -17,21 +17,21 @@ from __future__ import annotations
 import json
 import time
 from collections import Counter
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from amqp import spec
 from amqp.exceptions import NotFound
 from kombu.messaging import Producer
 
 from ...internals import queue_named
-from ...messages.broker import LONGEST_IN_BACKLOG
+from ...messages.broker import LONGEST_IN_BACKLOG, written_together
 from ...messages.delivery import note_queue
 from ...messages.headers import Waiting
 from ...messages.requeueing import LONGEST_PUBLISH, publish_together, raise_blocked
 from ..brokers.ack_timeout import BACKLOG
+from ..brokers.prefetch import FLOOD_QUOTA, set_quota
 from .broker import FETCHED_FROM, MOVED_AT_ONCE, Backlog, Broker, Call
 
 #: Seconds after which a call that nobody has fetched returns to its queue.
@@ -67,6 +67,7 @@ class RabbitMQ(Broker):
     def __init__(self, app: Any, connection: Any) -> None:
         super().__init__(app, connection)
         self._own: Any = None
+        self._used_at = self._published_at = 0.0
         self._channels: dict[str, Any] = {}
         #: When each backlog was declared and listed by this process.
         self._listed_at: dict[Backlog, float] = {}
@@ -84,11 +85,17 @@ class RabbitMQ(Broker):
 
     def _channel(self, purpose: str) -> Any:
         """A channel of this object's own connection. An error ends all that a channel has begun."""
+        # Only traffic keeps it alive. With heartbeats, a dead host does not block the list for long.
+        if 0 < (self._connection.heartbeat or 0) < time.monotonic() - self._used_at:
+            self.close()
+        self._used_at = time.monotonic()
         if self._own is None:
             timeouts = dict.fromkeys(("read_timeout", "write_timeout"), LONGEST_PUBLISH)
             options = {"confirm_publish": False, "on_blocked": raise_blocked, **timeouts}
             options = {**self._connection.transport_options, **options}
-            self._own = self._connection.clone(transport_options=options, heartbeat=0)
+            self._own = self._connection.clone(
+                transport_options=options, heartbeat=self._connection.heartbeat
+            )
             self._own.ensure_connection(max_retries=0)
         if purpose not in self._channels:
             self._channels[purpose] = self._own.channel()
@@ -153,6 +160,11 @@ class RabbitMQ(Broker):
         backlogs = (Backlog(queue, key) for queue in keys for key in keys[queue])
         return {each: self._status(name_of(each))[0] for each in backlogs}
 
+    def counts_for(self, key: str, known_queues: Collection[str]) -> dict[Backlog, int]:
+        # Without reading the lists, for which workers would have to wait.
+        queues = (queue for queue in known_queues if any(self._status(f"{queue}{BACKLOG}s")))
+        return {each: self._status(name_of(each))[0] for each in (Backlog(q, key) for q in queues)}
+
     def look_after(self, queues: Collection[str], seconds: float) -> dict[Backlog, int]:
         for queue in queues:
             self._declare_list(queue)  # or RabbitMQ would log an error at each look
@@ -194,7 +206,10 @@ class RabbitMQ(Broker):
     def _publish(self, calls: Sequence[Call], queues: Sequence[str]) -> None:
         pairs = zip(calls, queues, strict=True)
         messages = [(call.delivery(queue), call.new_headers) for call, queue in pairs]
-        publish_together(self._channel("publish"), messages)
+        # During a flood, only the first move looks for an alarm: that takes a round trip.
+        is_alarm_likely = time.monotonic() > self._published_at + 0.1
+        publish_together(self._channel("publish"), messages, probes=is_alarm_likely)
+        self._published_at = time.monotonic()
 
     def send_back(self, calls: Sequence[Call]) -> None:
         self._publish(calls, [call.backlog.queue for call in calls])
@@ -237,11 +252,22 @@ class RabbitMQ(Broker):
         kind = arguments.get("x-queue-type", "unknown" if declared.no_declare else "classic")
         return kind in ("classic", "quorum") and not (declared.auto_delete or declared.exclusive)
 
+    def sweep(self, last: Call, as_call: Callable[[Any], Call | None]) -> None:
+        # RabbitMQ shows no message without delivering it. But Celery's loop would do much else
+        # between two messages, with gevent even wait for 0.1 s.
+        with suppress(TimeoutError):
+            for _ in range(FLOOD_QUOTA // 2 - 1):  # the other half comes while these are moved
+                self._connection.drain_events(timeout=0)
+
+    def settle(self, calls: Sequence[Call]) -> None:
+        with written_together(self._connection.connection):
+            super().settle(calls)
+
     def fetch(self, backlog: Backlog, window: int) -> bool:
         if backlog not in self._consumed:
             self._consumed.add(backlog)
             # Neither waits for an answer, because the main loop must not stand still.
-            self._fetching.send_method(spec.Basic.Qos, "lBb", (0, window, False))
+            set_quota(self._fetching, window)
             self._fetching.basic_consume(
                 name_of(backlog),
                 backlog.digest,

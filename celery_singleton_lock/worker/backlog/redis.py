@@ -20,6 +20,7 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import suppress
 from typing import Any
 
 from kombu.transport import virtual
@@ -302,16 +303,12 @@ class Redis(Broker):
     def sweep(self, last: Call, as_call: Callable[[Any], Call | None]) -> None:
         # Several times as fast as to receive each message, which takes three round trips.
         name, channel = self._list_for(last), self._channel
-        texts: Any = self._client.lrange(name, -MOVED_AT_ONCE, -1)
-        found = []
-        for text in reversed(texts):
-            try:
-                message = channel.Message(loads(text), channel=channel, accept=last.message.accept)
-            except Exception:  # not a message: it is for kombu to report that
-                break
-            if call := as_call(message):
-                found.append((call, text))
-        self._add(found, name)
+        accept, found = last.message.accept, []
+        with suppress(Exception):  # what fails here stays in its queue, and comes the usual way
+            for text in reversed(self._client.lrange(name, -MOVED_AT_ONCE, -1)):  # type: ignore[arg-type]
+                if call := as_call(channel.Message(loads(text), channel=channel, accept=accept)):
+                    found.append((call, text))
+            self._add(found, name)
 
     def settle(self, calls: Sequence[Call]) -> None:
         for message in (call.message for call in calls):

@@ -63,17 +63,20 @@ def impatient_connection(app: Any) -> Iterator[Any]:
         yield connection
 
 
-def backlogs_in(app: Any, broker: Broker, queues: Iterable[str] = ()) -> dict[Backlog, int]:
-    """The app's backlogs that have calls, and how many.
+def backlogs_in(
+    app: Any, broker: Broker, queues: Iterable[str] = (), key: str = ""
+) -> dict[Backlog, int]:
+    """The app's backlogs that have calls, and how many. With ``key``, only those of that lock.
 
     RabbitMQ cannot list them, so only those of the app's known queues and of ``queues`` are found.
     """
     prefix = f"{AppLocks.of(app).address.key_prefix}{{"  # other apps may share the broker
-    counts = broker.all_counts({*known_queues(app), *queues})
+    known = {*known_queues(app), *queues}
+    counts = broker.counts_for(key, known) if key else broker.all_counts(known)
     return {each: count for each, count in counts.items() if count and each.key.startswith(prefix)}
 
 
-def waiting_in_backlogs(app: Any, queues: Iterable[str] = ()) -> Counter[str]:
+def waiting_in_backlogs(app: Any, queues: Iterable[str] = (), key: str = "") -> Counter[str]:
     """Lock key → how many calls its backlogs have. Empty if the broker does not answer."""
     found = Counter[str]()
     is_shared = AppLocks.of(app).store.is_shared_between_processes
@@ -85,7 +88,7 @@ def waiting_in_backlogs(app: Any, queues: Iterable[str] = ()) -> Counter[str]:
             if connection.transport.driver_name in _TIMEOUTS:  # other brokers have no backlogs
                 connection.ensure_connection(max_retries=0)
                 with closing(broker_of(app, connection)) as broker:
-                    for backlog, count in backlogs_in(app, broker, queues).items():
+                    for backlog, count in backlogs_in(app, broker, queues, key).items():
                         found[backlog.key] += count
     except Exception as error:  # whatever the broker's client raises
         vars(app)["_singleton_broker_spared_until"] = time.monotonic() + SPARED_FOR

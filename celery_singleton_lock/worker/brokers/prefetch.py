@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from amqp import spec
 from celery import signals
 from celery.worker import state
 
@@ -23,12 +24,20 @@ logger = logger_of(__name__)
 
 #: Seconds between two looks for a free slot, where Celery has no event loop.
 LOOK_EVERY = 1.0
+#: The quota while a flood passes through to a backlog. A larger one would be faster, but each
+#: worker can put so many calls there later than the others.
+FLOOD_QUOTA = 48
 
 
 def slots_of(consumer: Any) -> int:
     """How many runs the worker's pool takes at a time."""
     pool = consumer.pool
     return int(pool.num_processes if pool.uses_semaphore else pool.limit)
+
+
+def set_quota(channel: Any, quota: int) -> None:
+    """Set the prefetch limit for the next consumer tags of a channel, and wait for no answer."""
+    channel.send_method(spec.Basic.Qos, "lBb", (0, quota, False))
 
 
 def counts_per_consumer(consumer: Any) -> bool:
@@ -57,6 +66,9 @@ class PrefetchRotation:
         self._quotas: dict[str, int] = {}
         #: Consumer tags whose quota may be used up.
         self._full: set[str] = set()
+        #: Consumer tags that were made for a flood, and how many messages in a row have passed.
+        self._wide: set[str] = set()
+        self._passed = 0
         #: Queue → its consumer tag before this one.
         self._old_tags: dict[str, str] = {}
         #: Whether the next look is scheduled. Only used without an event loop.
@@ -104,6 +116,10 @@ class PrefetchRotation:
             if tag in tasks.channel.no_ack_consumers or tag not in consumer_tags_of(tasks).values():
                 return  # it has no quota, or is cancelled
             self._messages[tag] = {}
+        self._passed = 0
+        if tag in self._wide:  # the flood is over
+            self._renew(tag)
+            return
         quota, messages = self._quotas.setdefault(tag, self._quota), self._messages[tag]
         # By delivery tag, because a run that is redelivered locally is received twice.
         messages[request.message.delivery_tag] = request.message
@@ -116,18 +132,14 @@ class PrefetchRotation:
                 self._is_looking = True
                 self._consumer.call_soon(self._look)
 
-    def make_room(self, message: Any) -> None:
-        """Replace the consumer tag of a message that leaves again, if others fill its quota.
+    def note_passing(self, message: Any) -> None:
+        """Note a message that only passes through, and widen the quota for a flood of them.
 
-        A flood passes through what is left of the quota, which may be a single message.
+        Otherwise a flood has only what parked runs leave of the quota, which may be one message.
         """
-        tag = message.delivery_info["consumer_tag"]
-        if (
-            tag in self._messages
-            and self._count(tag) > self._quotas[tag] / 4
-            and self._wants_more()
-        ):
-            self._renew(tag)
+        tag, self._passed = message.delivery_info["consumer_tag"], self._passed + 1
+        if self._passed >= FLOOD_QUOTA and tag not in self._wide and self._wants_more():
+            self._renew(tag, max(self._quota, min(FLOOD_QUOTA, 4 * self._quota)))
 
     def _count(self, tag: str) -> int:
         """Forget the acknowledged messages of a consumer tag, and return how many are left."""
@@ -166,12 +178,15 @@ class PrefetchRotation:
         buckets = filter(None, consumer.task_buckets.values())  # runs with a rate limit wait there
         return free > sum(len(each.contents) for each in buckets)
 
-    def _renew(self, tag: str) -> None:
+    def _renew(self, tag: str, flood_quota: int = 0) -> None:
         """Replace a consumer tag whose prefetch quota is used up, so that its queue delivers again.
 
         The new tag has a quota of its own. The messages of the old one stay in the worker.
         """
-        del self._messages[tag], self._quotas[tag]
+        self._messages.pop(tag, None)
+        self._quotas.pop(tag, None)
+        self._full.discard(tag)
+        self._wide.discard(tag)
         task_consumer = self._consumer.task_consumer
         tags = consumer_tags_of(task_consumer)
         name = next((name for name, each in tags.items() if each == tag), None)
@@ -183,7 +198,12 @@ class PrefetchRotation:
         # The new tag comes before the old one goes, because an auto-delete queue is deleted with
         # its last consumer. Neither command waits for an answer: the event loop must not stand
         # still, and during an alarm RabbitMQ does not answer.
+        if flood_quota:
+            set_quota(channel, flood_quota)
         consume_anew(task_consumer, name)
+        if flood_quota:
+            set_quota(channel, self._quota)
+            self._wide.add(tags[name])
         channel.basic_cancel(tag, nowait=True)
         # Keep the callback of the old tag until the next change. If a thread has just acknowledged
         # a message, RabbitMQ may have sent another one to that tag before it was cancelled.

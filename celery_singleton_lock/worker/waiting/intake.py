@@ -75,8 +75,13 @@ class Intake:
                 self._raise(self.counted.pop())
 
     def _raise(self, owner_token: str) -> None:
-        self._raised.add(owner_token)
-        self._consumer.qos.increment_eventually()
+        if self._increment():
+            self._raised.add(owner_token)
+
+    def _increment(self) -> bool:
+        """False if ``worker_eta_task_limit`` allows no more: kombu would lower it all the same."""
+        before = self._consumer.qos.value
+        return bool(self._consumer.qos.increment_eventually() != before)
 
     def _is_busy(self) -> bool:
         in_pool = self._in_pool

@@ -62,9 +62,10 @@ class Overflow:
         call, way = self._as_overflow(message)
         if call is None:
             return False
-        self._mover.move([call], way)
-        if way == "backlog" and call.backlog in self._mover.backlogs:
-            self._mover.sweep(call, self._for_known_backlog)
+        if way == "backlog":
+            self._mover.move_with_next(call, self._for_known_backlog)
+        else:
+            self._mover.move([call], way)
         return True
 
     def _for_known_backlog(self, message: Any) -> Call | None:
@@ -124,7 +125,7 @@ class Overflow:
         is_late = not (is_new or mover.broker.is_sorted) and backlog in mover.backlogs
         longest = LONGEST_LINE_TO_KEEP_ORDER if is_late else LONGEST_LINE
         is_long = self._parked.lines[backlog.key].from_queues + added > longest
-        if (is_long or is_full) and mover.takes(backlog):
+        if (is_long or is_full) and mover.takes(backlog, is_long):
             return "backlog"
         return "round" if is_full and mover.can_send_back else None
 

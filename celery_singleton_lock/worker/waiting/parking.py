@@ -21,6 +21,7 @@ import logging
 import secrets
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -158,7 +159,7 @@ class Parking:
             return False
         _warn_of_priority(message.headers["task"], message)
         if self._rotation:
-            self._rotation.make_room(message)
+            self._rotation.note_passing(message)
         return True
 
     def on_arrival(self, request: Any, key: str | None) -> tuple[int, bool]:
@@ -234,8 +235,9 @@ class Parking:
         place = Place(request.waiting.place or request.delivery.number, request.waiting.served)
         request.waiting = request.waiting.at_conflict(place).with_logged("wait")
         if fetched_from(request.message) and request.lock_options.lock_wait_timeout is not None:
-            # Nobody has timed a pause or an outage for it in its backlog.
-            request.waiting = request.waiting.without(self._reporter.out_of_reach_for(key))
+            # Nobody has timed a pause or an outage for it in its backlog, so its wait begins anew.
+            since = max(request.waiting.since, self._reporter.last_out_of_reach(key))
+            request.waiting = replace(request.waiting, since=since)
         # Treat it as Celery treats a run with an eta: it takes no slot, and one more may come.
         state.reserved_requests.discard(request)
         state.requests.pop(request.id, None)
@@ -270,7 +272,9 @@ class Parking:
             first = -REPORTED if is_flood and self._contended.are_all else 0
             keys, self._unreported = self._unreported[first:], self._unreported[:first]
             if left := len(self._unreported):
-                self._consumer.timer.call_after(REPORTED_TOGETHER_AFTER, self._report_together, (left,))
+                self._consumer.timer.call_after(
+                    REPORTED_TOGETHER_AFTER, self._report_together, (left,)
+                )
         self._reporter.report(*keys)
 
     def _on_wakeup(self, key: str, word: str) -> None:

@@ -40,6 +40,8 @@ DEAF_FOR = 0.25
 REFUSED_WITHIN = 0.1
 #: Seconds without a refusal by the store, after which the next one is logged as a warning again.
 WARNS_AGAIN_AFTER = 60.0
+#: For how many locks a process remembers when their last pause or outage has ended.
+REMEMBERED = 10_000
 
 
 class WaitReporter:
@@ -88,6 +90,8 @@ class WaitReporter:
         #: Lock key → seconds in all, up to now, for which no run could get the lock; and since when
         #: that is so again, or ``None`` if runs can get it now.
         self._out_of_reach: dict[str, tuple[float, float | None]] = {}
+        #: Lock key → when it has last come within reach again, the oldest first.
+        self._back_at: dict[str, float] = {}
         #: Lock key → when the store has last granted a doze, if it has had no report since.
         self._dozed_at: dict[str, float] = {}
         self._needs_watchdog = is_solo
@@ -116,6 +120,10 @@ class WaitReporter:
         """Seconds in all for which the lock was paused, or its server down, while runs waited."""
         seconds, since = self._out_of_reach.get(key, (0.0, None))
         return seconds if since is None else seconds + time.monotonic() - since
+
+    def last_out_of_reach(self, key: str) -> float:
+        """When that was last so, in seconds since the epoch; 0.0 if this process has not seen it."""
+        return time.time() if self.is_out_of_reach(key) else self._back_at.get(key, 0.0)
 
     def forget(self, key: str) -> None:
         """Forget how long the lock was out of reach, because no run waits here for it any more."""
@@ -198,6 +206,10 @@ class WaitReporter:
             if key in out_of_reach:
                 self._out_of_reach[key] = seconds, out_of_reach[key] if since is None else since
             elif since is not None:
+                self._back_at.pop(key, None)
+                self._back_at[key] = time.time()
+                if len(self._back_at) > REMEMBERED:
+                    del self._back_at[next(iter(self._back_at))]
                 self._out_of_reach[key] = self.out_of_reach_for(key), None
 
     def _log(self, error: StoreError) -> None:

@@ -1,7 +1,7 @@
 """Tasks for long lines; see worker_app. Workers have this module as their app.
 
 Beside the settings of :mod:`broker_tasks`, there are ``most_parked``, ``returned_at_stop``,
-``ack_timeout`` for RabbitMQ, and ``is_slow``, with which a worker's bodies wait at their gate.
+``autoscale``, ``ack_timeout`` for RabbitMQ, and ``is_slow``, with which bodies wait at their gate.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 from functools import partial
 
 from celery.exceptions import Reject
+from celery.signals import worker_init
 from celery.worker.control import inspect_command
 
 from broker_tasks import queues_of
@@ -23,6 +24,13 @@ if "broker_kind" in app.conf:
 parking.MOST_PARKED = app.conf.get("most_parked", parking.MOST_PARKED)
 mover.RETURNED_AT_STOP = app.conf.get("returned_at_stop", mover.RETURNED_AT_STOP)
 ack_timeout.DEFAULT = app.conf.get("ack_timeout", ack_timeout.DEFAULT)
+
+
+@worker_init.connect
+def _autoscale(sender, **_):
+    if "autoscale" in app.conf:
+        sender.options["autoscale"] = app.conf.autoscale
+
 
 #: Seconds in which even a busy machine runs a hundred empty bodies.
 PATIENCE = 15

@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 from celery.worker import state
+from kombu.common import QoS
 
 from celery_singleton_lock.locking.stores.base import (
     Claimant,
@@ -118,7 +119,7 @@ class Mover:
     can_send_back, backlogs, broker = False, (), Broker
 
     def __init__(self, *_: Any) -> None:
-        self.takes = self.renew = lambda _: False
+        self.takes = self.renew = lambda *_: False
 
     def close(self) -> None:
         """Nothing was under way."""
@@ -174,7 +175,7 @@ class Worker:
         self.app = SimpleNamespace(conf={}, tasks={})
         self.hostname = "celery@here"
         self.pool = SimpleNamespace(limit=slots, uses_semaphore=False)
-        self.qos = SimpleNamespace(increment_eventually=int, decrement_eventually=int)
+        self.qos = QoS(None, self.initial_prefetch_count)
         self.call_soon = lambda call, *args: call(*args)
         self.timer = Timer(fleet.clock)
         self.task_buckets: defaultdict[str, None] = defaultdict(lambda: None)
