@@ -42,14 +42,21 @@ def queue_of(consumer: Any, info: Mapping[str, Any]) -> Any:
         return None
     tag = info.get("consumer_tag")
     if tag is not None:
-        tags = consumer_tags_of(task_consumer)
-        found = [each for each in task_consumer.queues if tags.get(each.name) == tag]
+        tags, old = consumer_tags_of(task_consumer), old_tags_of(task_consumer)
+        queues = task_consumer.queues
+        found = [each for each in queues if tag in (tags.get(each.name), old.get(each.name))]
     elif info.get("exchange"):
         found = [each for each in task_consumer.queues if _may_bring(each, info)]
     else:  # the message was sent straight to a queue
         name = str(info.get("routing_key"))
         found = [each for each in task_consumer.queues if each.name == name]
     return found[0] if len(found) == 1 else None
+
+
+def old_tags_of(task_consumer: Any) -> dict[str, str]:
+    """Queue name → the consumer tag that it had before. Messages may be on their way to that."""
+    tags: dict[str, str] = vars(task_consumer).setdefault("singleton_old_tags", {})
+    return tags
 
 
 def _may_bring(queue: Any, info: Mapping[str, Any]) -> bool:

@@ -40,8 +40,8 @@ NEXT_FETCH_AFTER = 0.002
 #: How many calls a worker fetches from one backlog for each of its slots. All wait equally long, so
 #: each worker's share of the runs is its share of the slots.
 FETCHED_PER_SLOT = 4
-#: How many it fetches from all backlogs together, if it then gets at least one from each.
-MOST_FETCHED = 5000
+#: About how many it has from all backlogs together at most.
+MOST_FETCHED = 10_000
 #: How many calls go round their queue per second, and in one step. That takes 5 % of a core.
 ROUND_PER_SECOND, ROUND_AT_ONCE = 100, 20
 #: A worker that stops puts backlogs of up to so many calls in all back into their queue.
@@ -152,7 +152,7 @@ class Mover:
             return True
         is_consumed = self._consumer.task_consumer.consuming_from(backlog.queue)
         has_room = self._listed[backlog.queue] < self.broker.most_backlogs / (1 if is_long else 2)
-        has_room &= len(self.backlogs) < self._most_fetched
+        has_room &= len(self.backlogs) < self._most_fetched / 2
         return bool(is_consumed and has_room and self.broker.allows_backlogs(backlog.queue))
 
     @property
@@ -173,7 +173,7 @@ class Mover:
 
     def _move_next(self) -> None:
         """Begin the next move. Calls that come meanwhile go together after it."""
-        if self._is_moving or self._is_sweeping:
+        if self._is_moving or (self._is_sweeping and self.broker.needs_thread):
             return
         way = next((way for way, calls in self._leaving.items() if calls), None)
         if way is None:
@@ -311,7 +311,8 @@ class Mover:
         self._is_fetching = True
         # With --autoscale, the pool grows only when runs come.
         slots = max(1, self._consumer.controller.max_concurrency or slots_of(self._consumer))
-        share = max(1, self._most_fetched // max(1, len(self.backlogs)))
+        # A quarter, because it still has what it has fetched while there were fewer backlogs.
+        share = max(1, self._most_fetched // 4 // max(1, len(self.backlogs)))
         window = min(FETCHED_PER_SLOT * slots, share)
         backlogs, self._to_fetch = list(self._to_fetch & self.backlogs), set()
         is_consumed = self._consumer.task_consumer.consuming_from

@@ -85,7 +85,7 @@ class RabbitMQ(Broker):
 
     def _channel(self, purpose: str) -> Any:
         """A channel of this object's own connection. An error ends all that a channel has begun."""
-        # Only traffic keeps it alive. With heartbeats, a dead host does not block the list for long.
+        # Only traffic keeps it alive. Without heartbeats, a dead host would block the list.
         if 0 < (self._connection.heartbeat or 0) < time.monotonic() - self._used_at:
             self.close()
         self._used_at = time.monotonic()

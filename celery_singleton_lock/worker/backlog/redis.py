@@ -305,7 +305,8 @@ class Redis(Broker):
         name, channel = self._list_for(last), self._channel
         accept, found = last.message.accept, []
         with suppress(Exception):  # what fails here stays in its queue, and comes the usual way
-            for text in reversed(self._client.lrange(name, -MOVED_AT_ONCE, -1)):  # type: ignore[arg-type]
+            texts: Any = self._client.lrange(name, -MOVED_AT_ONCE, -1)
+            for text in reversed(texts):
                 if call := as_call(channel.Message(loads(text), channel=channel, accept=accept)):
                     found.append((call, text))
             self._add(found, name)

@@ -19,6 +19,7 @@ from celery.worker import state
 from ...escaping import logger_of
 from ...internals import consume_anew, consumer_tags_of, queue_named
 from ...messages.broker import has_one_active_consumer, has_quorum_queues, server_major
+from ...messages.routing import old_tags_of
 
 logger = logger_of(__name__)
 
@@ -69,8 +70,7 @@ class PrefetchRotation:
         #: Consumer tags that were made for a flood, and how many messages in a row have passed.
         self._wide: set[str] = set()
         self._passed = 0
-        #: Queue → its consumer tag before this one.
-        self._old_tags: dict[str, str] = {}
+        self._old_tags = old_tags_of(consumer.task_consumer)
         #: Whether the next look is scheduled. Only used without an event loop.
         self._is_looking = False
         #: The quota of the next consumer tag.

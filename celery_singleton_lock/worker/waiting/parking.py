@@ -236,7 +236,7 @@ class Parking:
         request.waiting = request.waiting.at_conflict(place).with_logged("wait")
         if fetched_from(request.message) and request.lock_options.lock_wait_timeout is not None:
             # Nobody has timed a pause or an outage for it in its backlog, so its wait begins anew.
-            since = max(request.waiting.since, self._reporter.last_out_of_reach(key))
+            since = max(request.waiting.since, time.time() - self._reporter.within_reach_for(key))
             request.waiting = replace(request.waiting, since=since)
         # Treat it as Celery treats a run with an eta: it takes no slot, and one more may come.
         state.reserved_requests.discard(request)

@@ -121,9 +121,11 @@ class WaitReporter:
         seconds, since = self._out_of_reach.get(key, (0.0, None))
         return seconds if since is None else seconds + time.monotonic() - since
 
-    def last_out_of_reach(self, key: str) -> float:
-        """When that was last so, in seconds since the epoch; 0.0 if this process has not seen it."""
-        return time.time() if self.is_out_of_reach(key) else self._back_at.get(key, 0.0)
+    def within_reach_for(self, key: str) -> float:
+        """Seconds since that was last so; infinite if this process has not seen it."""
+        if self.is_out_of_reach(key):
+            return 0.0
+        return time.monotonic() - self._back_at.get(key, -math.inf)
 
     def forget(self, key: str) -> None:
         """Forget how long the lock was out of reach, because no run waits here for it any more."""
@@ -207,7 +209,7 @@ class WaitReporter:
                 self._out_of_reach[key] = seconds, out_of_reach[key] if since is None else since
             elif since is not None:
                 self._back_at.pop(key, None)
-                self._back_at[key] = time.time()
+                self._back_at[key] = time.monotonic()
                 if len(self._back_at) > REMEMBERED:
                     del self._back_at[next(iter(self._back_at))]
                 self._out_of_reach[key] = self.out_of_reach_for(key), None
