@@ -42,6 +42,15 @@ def held(label, tenant=0):
         yield
 
 
+def assert_in_order(line, sent, started):
+    """Each call has run once: on Redis in order, and on RabbitMQ nearly.
+
+    There, a redelivered call has a new place, and calls may overtake when a consumer is replaced.
+    """
+    assert sorted(started) == sorted(sent)
+    assert most_passed(sent, started) <= (0 if line.kind == "redis" else 50)
+
+
 # --- the rest of a long line waits in the broker ---
 
 
@@ -69,7 +78,7 @@ def test_a_long_line_waits_in_the_broker_and_runs_in_order(line, pool, label):
 
         assert line.parked_on(worker) <= MOST_HELD
 
-    assert line.starts(label, 260) == sent
+    assert_in_order(line, sent, line.starts(label, 260))
     assert line.in_backlogs() == 0
     assert "WARNING" not in worker.logs().partition(" ready.")[2]
 
@@ -169,6 +178,7 @@ def test_a_full_worker_moves_short_lines_to_backlogs_too(line, label, app):
     for key in keys:
         locks(app).resume(key)
     assert sorted(line.starts(label, 160)) == sorted(sent)
+    assert "Connection to broker lost" not in worker.logs()
 
 
 @on_each_broker
@@ -348,7 +358,7 @@ def test_the_order_survives_a_warm_stop_and_the_queue_is_not_left_empty(line, co
         else:
             assert 0 < line.queued() <= MOST_HELD
         line.wait_until_all_wait(count, line.start())
-    assert line.starts(label, count) == sent
+    assert_in_order(line, sent, line.starts(label, count))
 
 
 @on_each_broker
@@ -369,9 +379,7 @@ def test_the_order_survives_a_wait_beyond_the_brokers_timeout(line, label):
 
         line.wait_until_all_wait(120, worker)
         assert worker.logs().count("goes back to the queue") == in_slots
-    started = line.starts(label, 120)
-    assert sorted(started) == sorted(sent)
-    assert most_passed(sent, started) <= (0 if line.kind == "redis" else LONGEST_LINE)
+    assert_in_order(line, sent, line.starts(label, 120))
 
 
 # --- brakes and priorities ---
@@ -394,7 +402,7 @@ def test_cancel_consumer_returns_what_was_parked(line, label, history):
     with held(label):
         assert control.add_consumer(line.name, **where)
         line.wait_until_all_wait(100, worker)
-    assert line.starts(label, 100) == sent
+    assert_in_order(line, sent, line.starts(label, 100))
 
 
 def test_the_log_says_once_that_priorities_do_not_count_in_a_line(line, label):

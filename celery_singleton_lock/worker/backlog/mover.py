@@ -71,6 +71,8 @@ class Mover:
         self._consumer, self._in_loop = consumer, in_loop
         self.broker = broker_of(consumer.app, consumer.connection)
         self.backlogs: set[Backlog] = set()
+        #: Those that the broker may not have yet. RabbitMQ punishes a fetch from such a one.
+        self._unmade: set[Backlog] = set()
         #: Queue → how many backlogs the broker lists for it, empty ones included.
         self._listed: Counter[str] = Counter()
         self._leaving: dict[Way, list[Call]] = {"backlog": [], "queue": [], "round": []}
@@ -167,6 +169,7 @@ class Mover:
                 self._warn_once(backlog.queue)
             elif way == "backlog" and backlog not in self.backlogs:
                 self.backlogs.add(backlog)
+                self._unmade.add(backlog)
                 self._listed[backlog.queue] += 1
         self._leaving[way] += calls
         self._move_next()
@@ -199,6 +202,7 @@ class Mover:
         if way == "backlog":
             for backlog in {call.backlog for call in calls}:
                 self.backlogs.add(backlog)
+                self._unmade.discard(backlog)
                 self.fetch_soon(backlog)
         self._move_next()
 
@@ -292,7 +296,9 @@ class Mover:
 
     def _note_counts(self, counts: dict[Backlog, int]) -> None:
         before, self.backlogs = self.backlogs, {each for each in counts if counts[each]}
-        self.backlogs.update(call.backlog for call in self._leaving["backlog"])
+        leaving = {call.backlog for call in self._leaving["backlog"]}
+        self._unmade = leaving - self.backlogs
+        self.backlogs |= leaving
         self._listed = Counter(backlog.queue for backlog in self.backlogs.union(counts))
         for backlog in before - self.backlogs:
             self.broker.stop_fetching(backlog)
@@ -314,7 +320,7 @@ class Mover:
         # A quarter, because it still has what it has fetched while there were fewer backlogs.
         share = max(1, self._most_fetched // 4 // max(1, len(self.backlogs)))
         window = min(FETCHED_PER_SLOT * slots, share)
-        backlogs, self._to_fetch = list(self._to_fetch & self.backlogs), set()
+        backlogs, self._to_fetch = list(self._to_fetch & (self.backlogs - self._unmade)), set()
         is_consumed = self._consumer.task_consumer.consuming_from
         give_up_at = time.monotonic() + RENEWS_FOR
         for backlog in backlogs:
