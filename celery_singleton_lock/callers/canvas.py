@@ -43,12 +43,19 @@ def store_skipped(task: Any, error: DuplicateTaskError, is_ignored: bool) -> Non
 
 
 def fail_after_discarded(task: Any, request: Context) -> None:
-    """Store REVOKED for all tasks downstream of a call that is not the current run."""
+    """Store REVOKED for all tasks downstream of a call that is not the current run.
+
+    This also reports the call to its chord, and removes that from ``request``. Left to an older
+    Celery, that raises an error if the chord's body is a chain, and the call could never end.
+    """
+    error = TaskRevokedError(DISCARDED)
     task.request_stack.push(copy(request))  # if the call has to wait on, it still needs its chain
     try:
-        fail_downstream(task, TaskRevokedError(DISCARDED), states.REVOKED)
+        fail_downstream(task, error, states.REVOKED)
     finally:
         task.request_stack.pop()
+    _count_part(task, _Downstream(request, error, states.REVOKED))
+    request.chord = None
 
 
 def fail_downstream(task: Any, error: Exception, state: str = states.FAILURE) -> None:

@@ -234,7 +234,8 @@ def test_a_backlog_is_seen_and_discarded_without_a_worker(fleet, label):
 
     code, said = fleet.run("discard", "export", "--yes", "--json", *QUICK)
 
-    assert (code, json.loads(said)["discarded"]) == (0, count)
+    answer = json.loads(said[said.index("{") :])  # on a slow machine, progress comes before it
+    assert (code, answer["discarded"]) == (0, count)
     assert json.loads(said)["left"]["in_queues"] == {fleet.queue: MANY - count}
     assert fleet.states(results) == {"REVOKED": count}
     assert fleet.in_backlog() == 0

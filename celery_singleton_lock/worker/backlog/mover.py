@@ -42,7 +42,7 @@ NEXT_FETCH_AFTER = 0.002
 FETCHED_PER_SLOT = 4
 #: About how many it has from all backlogs together at most.
 MOST_FETCHED = 10_000
-#: How many calls go round their queue per second, and in one step. That takes 5 % of a core.
+#: How many calls go round their queue per second, and in one step. More would keep a core busy.
 ROUND_PER_SECOND, ROUND_AT_ONCE = 100, 20
 #: A worker that stops puts backlogs of up to so many calls in all back into their queue.
 RETURNED_AT_STOP = 1000
@@ -71,7 +71,7 @@ class Mover:
         self._consumer, self._in_loop = consumer, in_loop
         self.broker = broker_of(consumer.app, consumer.connection)
         self.backlogs: set[Backlog] = set()
-        #: Those that the broker may not have yet. RabbitMQ punishes a fetch from such a one.
+        #: Those that the broker may not have yet. A fetch would make RabbitMQ close the channel.
         self._unmade: set[Backlog] = set()
         #: Queue → how many backlogs the broker lists for it, empty ones included.
         self._listed: Counter[str] = Counter()
@@ -386,8 +386,9 @@ class Mover:
         is_small = sum(counts.values()) <= RETURNED_AT_STOP
         for backlog in counts:
             if is_small and not self.broker.is_attended(backlog):
-                while self.broker.requeue(backlog):
-                    not_empty.add(backlog.queue)
+                # Not until it is empty: other workers may move the calls back meanwhile.
+                for _ in range(0, counts[backlog], MOVED_AT_ONCE):
+                    self.broker.requeue(backlog)
             elif backlog.queue not in not_empty and self.broker.requeue(backlog, 1):
                 not_empty.add(backlog.queue)
 

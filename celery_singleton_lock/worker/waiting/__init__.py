@@ -7,5 +7,6 @@ Start with ``parking``, which has the mutex and connects the other modules:
 - ``report``, ``reporter``, ``dozes``: what it reports to the store, how, and when.
 - ``wakeups``, ``hand_over``: what happens when the store hands a lock to one of its runs.
 - ``intake``, ``overflow``: how many messages it takes from the broker, and which it sends back.
+- ``notices``: what it logs about them.
 - ``timers``, ``stalls``: what happens when the lock does not come.
 """

@@ -17,7 +17,6 @@ be kept. It has to take the lock itself, because no release would ever wake it.
 
 from __future__ import annotations
 
-import logging
 import secrets
 import time
 from collections.abc import Callable
@@ -27,14 +26,13 @@ from typing import Any
 
 from celery.worker import state
 
-from ...app.events import LONG_WAIT, about, emit
+from ...app.events import LONG_WAIT, about
 from ...app.locks import AppLocks
 from ...escaping import known_as, logger_of
 from ...locking.store_lease import HEARTBEAT_INTERVAL
 from ...locking.stores.base import ParkedRun, Place, limit_in
 from ...messages.delivery import message_id_in, published_in
 from ...mutexes import new_mutex
-from ...signals import lock_refused
 from ..backlog.broker import fetched_from
 from ..backlog.mover import MOST_FETCHED, Mover
 from ..brokers.prefetch import PrefetchRotation, counts_per_consumer
@@ -43,6 +41,7 @@ from .contention import ContendedLocks
 from .hand_over import HandOver
 from .in_pool import InPool
 from .intake import BUSY_FOR, Intake
+from .notices import log_wait, warn_of_priority
 from .overflow import Overflow, has_waiting_tasks
 from .parked_runs import ParkedRuns, Waiter
 from .report import REPORTED, make_report, to_report
@@ -60,8 +59,6 @@ MOST_PARKED = 10_000
 AHEAD_OF_A_BACKLOG = 86400
 #: Seconds for which reports are collected while all locks seem to be held.
 REPORTED_TOGETHER_AFTER = 0.25
-#: The tasks for which :func:`_warn_of_priority` has warned.
-_with_priority: set[str] = set()
 
 
 class Parking:
@@ -157,7 +154,7 @@ class Parking:
         """Whether a message goes back to the broker before Celery reads it: see ``Overflow``."""
         if not self.overflow.divert(message):
             return False
-        _warn_of_priority(message.headers["task"], message)
+        warn_of_priority(message.headers["task"], message)
         if self._rotation:
             self._rotation.note_passing(message)
         return True
@@ -229,7 +226,7 @@ class Parking:
 
     def _park(self, request: Any, key: str) -> None:
         """Put a run in this process's line for its lock. The caller has the mutex."""
-        _log_conflict(request, key)
+        log_wait(request, key)
         # A run that has found a paused lock is requeued with its waiting time reset.
         found_pause = bool(request.waiting.requeues) and request.waiting.since is None
         place = Place(request.waiting.place or request.delivery.number, request.waiting.served)
@@ -486,29 +483,3 @@ class Parking:
 def parking_of(consumer: Any) -> Parking | None:
     """The :class:`Parking` of this consumer; ``None`` if it has none."""
     return getattr(consumer, "singleton_parking", None)
-
-
-def _warn_of_priority(task_name: str, message: Any) -> None:
-    """Warn once for each task that a message with a priority has to wait."""
-    if message.properties.get("priority") and task_name not in _with_priority:
-        _with_priority.add(task_name)
-        logger.warning(
-            "A call of task %s has a priority, but has to wait for its lock. Priorities do not "
-            "count there: calls get the lock in the order in which they came. To let urgent calls "
-            "go first, give them a lock of their own",
-            task_name,
-        )
-
-
-def _log_conflict(request: Any, key: str) -> None:
-    """Log that a run waits in line. Only the first time, also send ``lock_refused``."""
-    task, task_id, waiting = request.task, known_as(request.id), request.waiting
-    is_first_time = not waiting.logged.startswith("wait")
-    level = logging.INFO if is_first_time else logging.DEBUG
-    log_args = task.name, task_id, key
-    logger.log(level, "Task %s[%s] waits in line for %s", *log_args, extra=about(*log_args))
-    if is_first_time:
-        _warn_of_priority(request.task.name, request.message)
-        how_long = {"waited": waiting.seconds(), "requeues": waiting.requeues}
-        options = request.lock_options
-        emit(lock_refused, task, options, task_id, key, outcome="wait", **how_long)

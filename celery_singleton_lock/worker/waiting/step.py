@@ -38,6 +38,7 @@ class ParkingStep(bootsteps.StartStopStep):
     def stop(self, consumer: Any) -> None:
         """Give up the parked runs, because the connection is gone or the worker stops."""
         if (parking := parking_of(consumer)) and consumer.blueprint.state != bootsteps.RUN:
+            consumer.perform_pending_operations()  # with gevent, Celery 5.4 would drop its acks
             parking.stop()
         parking, consumer.singleton_parking = parking_of(consumer), None
         if parking:

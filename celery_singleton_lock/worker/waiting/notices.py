@@ -1,0 +1,41 @@
+"""What a worker logs and signals when a run begins to wait."""
+
+from __future__ import annotations
+
+import logging
+from typing import Any
+
+from ...app.events import about, emit
+from ...escaping import known_as, logger_of
+from ...signals import lock_refused
+
+logger = logger_of(__name__)
+
+#: The tasks for which :func:`warn_of_priority` has warned.
+_with_priority: set[str] = set()
+
+
+def warn_of_priority(task_name: str, message: Any) -> None:
+    """Warn once for each task that a message with a priority has to wait."""
+    if message.properties.get("priority") and task_name not in _with_priority:
+        _with_priority.add(task_name)
+        logger.warning(
+            "A call of task %s has a priority, but has to wait for its lock. Priorities do not "
+            "count there: calls get the lock in the order in which they came. To let urgent calls "
+            "go first, give them a lock of their own",
+            task_name,
+        )
+
+
+def log_wait(request: Any, key: str) -> None:
+    """Log that a run waits in line. Only the first time, also send ``lock_refused``."""
+    task, task_id, waiting = request.task, known_as(request.id), request.waiting
+    is_first_time = not waiting.logged.startswith("wait")
+    level = logging.INFO if is_first_time else logging.DEBUG
+    log_args = task.name, task_id, key
+    logger.log(level, "Task %s[%s] waits in line for %s", *log_args, extra=about(*log_args))
+    if is_first_time:
+        warn_of_priority(request.task.name, request.message)
+        how_long = {"waited": waiting.seconds(), "requeues": waiting.requeues}
+        options = request.lock_options
+        emit(lock_refused, task, options, task_id, key, outcome="wait", **how_long)
