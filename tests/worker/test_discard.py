@@ -236,7 +236,7 @@ def test_a_backlog_is_seen_and_discarded_without_a_worker(fleet, label):
 
     answer = json.loads(said[said.index("{") :])  # on a slow machine, progress comes before it
     assert (code, answer["discarded"]) == (0, count)
-    assert json.loads(said)["left"]["in_queues"] == {fleet.queue: MANY - count}
+    assert answer["left"]["in_queues"] == {fleet.queue: MANY - count}
     assert fleet.states(results) == {"REVOKED": count}
     assert fleet.in_backlog() == 0
 

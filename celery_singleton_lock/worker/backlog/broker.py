@@ -193,6 +193,9 @@ class Broker:
         """
         return False
 
+    def forget(self, message: Any) -> None:
+        """Count a fetched message no longer against the window, if the broker allows that."""
+
     def stop_fetching(self, backlog: Backlog) -> None:
         """Receive no more calls from a backlog."""
 

@@ -315,9 +315,12 @@ class Redis(Broker):
         for message in (call.message for call in calls):
             # Only in this process. The script has done the rest, and the tag may be in use again.
             virtual.QoS.ack(self._channel.qos, message.delivery_tag)  # type: ignore[no-untyped-call]
-            fetched = self._fetched.get(fetched_from(message))  # type: ignore[arg-type]
-            if fetched and message in fetched:
-                fetched.remove(message)
+            self.forget(message)
+
+    def forget(self, message: Any) -> None:
+        fetched = self._fetched.get(fetched_from(message))  # type: ignore[arg-type]
+        if fetched and message in fetched:
+            fetched.remove(message)
 
     def fetch(self, backlog: Backlog, window: int) -> bool:
         fetched = [each for each in self._fetched.get(backlog, ()) if not each.acknowledged]

@@ -410,6 +410,8 @@ class Parking:
         """
         request = waiter.request
         self._leave_line(waiter, goes_to_pool=True)
+        if was_woken and fetched_from(request.message):  # its ack may come much later
+            self._mover.broker.forget(request.message)
         if request not in self._in_pool.polling:
             self._in_pool.add(waiter.key, request, is_heir)
         request.prepare_for_pool(was_woken)

@@ -10,6 +10,7 @@ from celery import bootsteps
 
 from ...app.locks import AppLocks
 from ...options.lock_options import is_enabled
+from ..backlog.broker import fetched_from
 from ..backlog.rabbitmq import was_rejected_in_backlog
 from ..brokers.ack_timeout import reconnect_after_timeouts
 from ..brokers.redis_restore import EarlyReturnStep
@@ -83,10 +84,15 @@ def parking_strategy(consumer: Any, make_strategy: Callable[[], Any]) -> Callabl
     finally:
         consumer.on_task_request, consumer.apply_eta_task = to_pool, to_pool_when_due
 
-    def receive(message: Any, *args: Any, **kwargs: Any) -> Any:
+    def receive(message: Any, body: Any, ack: Any, reject: Any, *args: Any, **kwargs: Any) -> Any:
         parking = parking_of(consumer)
         if was_rejected_in_backlog(message):
             return message.reject()
-        return None if parking and parking.diverts(message) else strategy(message, *args, **kwargs)
+        if parking and parking.diverts(message):
+            return None
+        if fetched_from(message) and getattr(consumer.pool, "is_green", False):
+            # Before 5.7, Celery would wait for the next message, which only this ack can bring.
+            ack, reject = message.ack_log_error, message.reject_log_error
+        return strategy(message, body, ack, reject, *args, **kwargs)
 
     return receive
