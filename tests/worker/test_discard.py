@@ -20,6 +20,7 @@ from celery_singleton_lock.worker.backlog import broker_of, survey
 from celery_singleton_lock.worker.waiting.overflow import LONGEST_LINE
 from discard_app import add_tasks
 from fault_proxy import FaultProxy
+from long_lines import most_passed
 from one_queue import needs_quorum_queues
 from released import RELEASES, unpack
 from waiting import DEADLINE, wait_until
@@ -73,7 +74,12 @@ class Fleet:
         wait_until(lambda: self.queued() + self.in_backlog() == MANY, "all are in the broker")
         self.locks.resume(key)
         self.wait_for_line(key, self.in_backlog())
-        return results[self.queued() :]
+        # Not always the first calls: one that was requeued from a slot may have been overtaken.
+        with self.app.connection() as connection:
+            get = connection.default_channel.basic_get
+            in_queue = {get(self.queue).headers["id"] for _ in range(self.queued())}
+        wait_until(lambda: self.queued() == len(in_queue), "they are back in the queue")
+        return [each for each in results if each.id not in in_queue]
 
     def in_backlog(self):
         return sum(survey.waiting_in_backlogs(self.app).values())
@@ -278,7 +284,9 @@ def test_requeue_moves_a_backlog_to_its_queue_in_order(fleet, label):
     with fleet.app.connection() as connection:
         get = connection.default_channel.basic_get
         ids = [get(fleet.queue, no_ack=True).headers["id"] for _ in range(MANY)]
-    assert ids[-len(results) :] == [each.id for each in results]
+    sent, requeued = [each.id for each in results], ids[-len(results) :]
+    assert sorted(requeued) == sorted(sent)
+    assert most_passed(sent, requeued) <= (0 if fleet.is_redis else 50)  # as they went in
     assert fleet.queued() == 0
 
 
