@@ -138,8 +138,7 @@ def test_the_lock_of_a_dead_worker_is_released_without_force(
 
     code, said = operator("release", hold_with_short_ttl.lock(label).key, "-y")
 
-    # On a busy machine, the lock expires before the command, or while that looks for renewals.
-    assert code == 0 or "Nobody has" in said or "has become free meanwhile" in said
+    assert code == 0 or "Nobody has" in said  # on a busy machine, it has expired by then
     assert run_or_fail.apply_async((label,), queue=worker.worker_queue).get(timeout=DEADLINE)
 
 
