@@ -20,7 +20,7 @@ from ..liveness import DEAD, SILENT, RunStates, is_alive
 from ..lookup import MOST_NAMED
 from ..obstacles import in_a_circle, who_has
 from ..output import age, as_data, short
-from ..queues import Queues
+from ..queues import Message, Queues
 from ..views import SeenLock, look_at, look_at_all
 from .answers import (
     Answer,
@@ -36,8 +36,8 @@ from .answers import (
 from .in_line import LineSearch
 from .wanted import WantedRun
 
-#: Seconds until a second look at the store. During the first, the run may have been on its way from
-#: one of these to another, and so in neither.
+#: Seconds until a second look. During the first, the run may have been on its way from one place to
+#: another, and so in neither.
 LOOK_AGAIN_AFTER = 0.2
 #: Characters of an id that are enough to look for it.
 SHORTEST, LENGTH_OF_UUID = 3, 36
@@ -49,14 +49,26 @@ class Search:
     def __init__(self, app: Any, run: WantedRun) -> None:
         self._app, self._locks, self._run = app, Locks(app), run
         self._in_line = LineSearch(app, run, self.in_results)
+        #: The run's messages in the broker; ``None`` until that has been read.
+        self._messages: list[Message] | None = None
 
     def answer(self) -> Answer | None:
         """What became of the run; ``None`` if it is nowhere to be found."""
-        answer = self.in_store() or self.in_results() or self.at_workers() or self.in_queue()
-        if answer is None:
+        self._messages = None
+        answer = self._look()
+        if self._has_left_its_queue():
+            # It may have done so only after the workers and the store were asked. The broker is not
+            # read again, so that all other answers are newer than its answer.
             time.sleep(LOOK_AGAIN_AFTER)
-            answer = self.in_store() or self.in_results()
+            answer = self._look()
         return answer
+
+    def _look(self) -> Answer | None:
+        return self.in_store() or self.in_results() or self.at_workers() or self.in_queue()
+
+    def _has_left_its_queue(self) -> bool:
+        """Whether the broker was read, and has shown the message in no queue and no backlog."""
+        return self._messages is not None and all(m.due_in is not None for m in self._messages)
 
     def answer_to_prefix(self) -> Answer | None:
         """What became of the run whose id begins with the typed text; ``None`` if there is none.
@@ -149,6 +161,10 @@ class Search:
     def _on_message(self, status: SeenLock) -> str:
         """What to add about the run's message: where it is, or that it is lost; else empty."""
         message = self.in_queue()
+        is_held = status.holder is not None and status.holder.state == "held"
+        # The message of a dead holder may have come again, to a worker that was not asked yet.
+        if message and is_held and self._has_left_its_queue() and (fetched := self._fetched()):
+            return f". {(self._if_parked(fetched) or fetched).text}"
         if message:
             return f". {message.text}"
         is_awaited = status.holder is not None and status.holder.state == "reserved"
@@ -247,7 +263,9 @@ class Search:
     def in_queue(self) -> Answer | None:
         """Look for the run's message in queues and backlogs, and among those of dead workers."""
         readers, names = self._queues()
-        message = next(iter(Queues(self._app).find(self._run.is_meant, self._run.ids, names)), None)
+        if self._messages is None:
+            self._messages = Queues(self._app).find(self._run.is_meant, self._run.ids, names)
+        message = next(iter(self._messages), None)
         if message and message.backlog_of:
             status = look_at(self._locks, message.backlog_of)
             return in_backlog(message, status, who_has(status), readers)
