@@ -12,13 +12,14 @@ from click.testing import CliRunner
 
 from celery_singleton_lock.cli import singleton
 from celery_singleton_lock.worker.waiting.reporter import HEARTBEAT_INTERVAL
+from lock_watch import not_expiring
 from paused_tasks import BY_POLICY, one_of_three
 from rerun_tasks import update
 from waiting import DEADLINE, wait_until
 from worker_app import (
     hold,
     hold_in_line,
-    hold_with_short_ttl,
+    hold_under_own_name,
     open_gate,
     run_in_line,
     run_or_fail,
@@ -129,17 +130,19 @@ def test_runs_that_find_a_pause_wait_in_silence(
 
 
 def test_the_lock_of_a_dead_worker_is_released_without_force(
-    operator, worker, start_worker, history, label
+    operator, lock_server, worker, start_worker, history, label
 ):
-    dead = start_worker(concurrency=1)
-    hold_with_short_ttl.apply_async((label,), queue=dead.worker_queue)
+    dead, key = start_worker(concurrency=1), hold_under_own_name.lock(label).key
+    run = hold_under_own_name.apply_async((label,), queue=dead.worker_queue)
     history.wait_for_starts(label)
-    dead.kill()
 
-    code, said = operator("release", hold_with_short_ttl.lock(label).key, "-y")
+    with not_expiring(lock_server.url(), run.id, hold_under_own_name.lock_ttl):
+        dead.kill()
+        code, said = operator("release", key, "-y")
 
-    assert code == 0 or "Nobody has" in said  # on a busy machine, it has expired by then
-    assert run_or_fail.apply_async((label,), queue=worker.worker_queue).get(timeout=DEADLINE)
+    assert (code, "Released" in said) == (0, True), said
+    open_gate(label)
+    assert hold_under_own_name.apply_async((label,), queue=worker.worker_queue).get(DEADLINE)
 
 
 def test_celery_has_the_command_and_it_ends_with_69_if_the_store_is_down(worker, nowhere):

@@ -7,18 +7,15 @@ import os
 import re
 import subprocess
 import sys
-import threading
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from uuid import uuid4
 
 import pytest
-import redis
 
 import fleet_app
 from celery_singleton_lock.worker.brokers.redis_restore import RETURNS_AFTER
+from lock_watch import not_expiring
 from waiting import DEADLINE, wait_until
 
 pytestmark = pytest.mark.matrix
@@ -72,30 +69,6 @@ def send(new_app, own_settings):
     return send
 
 
-@contextmanager
-def not_expiring(url, task_id):
-    """In this block, the lock of a dead run stays between a missed renewal and its expiry.
-
-    That state lasts 22 s, and on a busy machine one command may take 15 s to start.
-    """
-    client, is_over = redis.Redis.from_url(url, decode_responses=True), threading.Event()
-    keys = client.scan_iter("*}:1:*", _type="hash")
-    (key,) = {each for each in keys if client.hget(each, "task_id") == task_id}
-
-    def prolong():
-        while not is_over.wait(0.5):
-            if client.pttl(key) < 19_000:
-                client.pexpire(key, 20_000)
-
-    with client, ThreadPoolExecutor(1) as thread:
-        prolonging = thread.submit(prolong)
-        try:
-            yield
-        finally:
-            is_over.set()
-        prolonging.result()
-
-
 def test_why_a_run_does_not_run_is_known_in_each_case(start, say, send, private_server):
     # Given two workers, one of which is about to die
     dead = start(name="dead", concurrency=1, task_default_queue="old")
@@ -141,7 +114,7 @@ def test_why_a_run_does_not_run_is_known_in_each_case(start, say, send, private_
 
     # And a dead worker is said to be dead, and its message to come again
     dead.kill()
-    with not_expiring(private_server.url(2), lost):
+    with not_expiring(private_server.url(2), lost, ttl=40.0):
         wait_until(lambda: "Its process is dead" in say("why", lost)[1], "its worker is dead")
         assert re.search(r"fleet_app.bill:\w+ +dead ", say("list")[1])
     # By now, the dead worker's place may have lapsed or not.

@@ -161,6 +161,14 @@ def hold_with_short_ttl(self, label):
     return label
 
 
+@locked_task(lock_ttl=12.0, on_conflict="fail")
+def hold_under_own_name(self, label):
+    """As ``hold_with_short_ttl``. Commands go by the shortest ttl of a lock name."""
+    with _recorded(self, label):
+        _wait_at_gate(label)
+    return label
+
+
 def _ignore_the_end(self: Any, label: str) -> None:
     while True:
         try:

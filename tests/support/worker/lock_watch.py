@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from threading import Event, Thread
 from typing import Any, NamedTuple
 
@@ -117,3 +120,27 @@ def executes(pid: int) -> bool:
         return bool(psutil.Process(pid).status() != psutil.STATUS_ZOMBIE)
     except psutil.NoSuchProcess:
         return False
+
+
+@contextmanager
+def not_expiring(url: str, task_id: str, ttl: float) -> Iterator[None]:
+    """In this block, the lock of a dead run stays between a missed renewal and its expiry.
+
+    That state lasts for half of the ttl, and on a busy machine one command may take longer.
+    """
+    client, is_over = redis.Redis.from_url(url, decode_responses=True), Event()
+    keys = client.scan_iter("*}:1:*", _type="hash")
+    (key,) = {each for each in keys if client.hget(each, "task_id") == task_id}
+
+    def prolong() -> None:
+        while not is_over.wait(0.5):
+            if client.pttl(key) < 475 * ttl:
+                client.pexpire(key, round(500 * ttl))
+
+    with client, ThreadPoolExecutor(1) as thread:
+        prolonging = thread.submit(prolong)
+        try:
+            yield
+        finally:
+            is_over.set()
+        prolonging.result()
