@@ -11,7 +11,7 @@ from kombu import Queue
 
 import line_tasks
 from celery_singleton_lock import locks
-from celery_singleton_lock.worker.backlog.mover import FETCHED_PER_SLOT
+from celery_singleton_lock.worker.backlog.fetcher import FETCHED_PER_SLOT
 from celery_singleton_lock.worker.waiting.overflow import LONGEST_LINE
 from line_tasks import one, six
 from long_lines import BROKERS, RABBITMQ, Line, most_passed

@@ -7,7 +7,10 @@ survive. If no worker looks after a backlog, as after a rollback, its calls retu
 
 - ``broker``: what all brokers can do. One that has no module here has no backlogs.
 - ``redis``, ``rabbitmq``: how these two store a backlog.
-- ``mover``: how a worker's main process uses them. ``waiting.overflow`` decides which runs leave.
+- ``mover``, ``fetcher``: how calls leave a worker, and come back. ``waiting.overflow`` decides
+  which runs leave. ``jobs`` keeps their calls to the broker from blocking the main loop.
+- ``stopping``: what becomes of them in a warm shutdown.
+- ``survey``: how commands count them.
 """
 
 from __future__ import annotations

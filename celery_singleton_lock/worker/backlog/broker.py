@@ -90,6 +90,8 @@ class Broker:
     most_backlogs = 0
     #: Whether a backlog is in the order of its calls' places, and not in that of their arrival.
     is_sorted = False
+    #: Whether a call that is handed back loses its place in line, and returns to its backlog.
+    hands_back_as_it_came = True
     #: How many calls :meth:`send_back` takes. It has to move all of them, or none.
     sent_at_once = 1
     #: Whether a worker has to call the methods of the first section in a thread, one at a time.
@@ -210,6 +212,9 @@ class Broker:
         """
         for call in calls:
             call.message.requeue()
+
+    def wait_for_acks(self) -> None:
+        """Give the broker time for the calls that were settled since :meth:`stop_consuming`."""
 
     def finish_receiving(self) -> None:
         """Wait for a message that is on its way, before the worker cancels a queue."""

@@ -38,6 +38,11 @@ from .broker import FETCHED_FROM, MOVED_AT_ONCE, Backlog, Broker, Call
 RETURNS_AFTER = LONGEST_IN_BACKLOG
 #: Seconds after which a worker that adds calls to a backlog declares and lists it again.
 LISTED_FOR = 60
+#: While a quorum queue is 32 acknowledgements behind, RabbitMQ keeps the next ones in the channel,
+#: and loses them if that closes. So a channel is not closed at once after more than so many.
+MANY_ACKS = 16
+#: Seconds that a worker which stops waits then.
+ACKS_TAKE = 0.3
 #: The arguments of a queue that its backlogs have too.
 _INHERITED = ("x-queue-type", "x-quorum-initial-group-size", "x-delivery-limit")
 
@@ -77,6 +82,8 @@ class RabbitMQ(Broker):
         self._acks: Counter[Backlog] = Counter()
         #: The backlogs that this worker consumes.
         self._consumed: set[Backlog] = set()
+        #: How many calls were settled since :meth:`stop_consuming`.
+        self._settled = 0
 
     @staticmethod
     def fits(connection: Any) -> bool:
@@ -104,11 +111,10 @@ class RabbitMQ(Broker):
         return self._channels[purpose]
 
     def close(self) -> None:
-        # While a quorum queue is 32 acknowledgements behind, RabbitMQ keeps the next ones in the
-        # channel, and loses them if that closes. The answer to a "get" waits for the queue.
         acks, self._acks = self._acks, Counter()
         with suppress(Exception):
-            for backlog in (each for each in acks if acks[each] > 16):
+            for backlog in (each for each in acks if acks[each] > MANY_ACKS):
+                # The answer waits until the queue has caught up.
                 self._channels["take"].basic_get(name_of(backlog))
         own, self._own, self._channels, self._listed_at = self._own, None, {}, {}
         if own is not None:
@@ -262,6 +268,11 @@ class RabbitMQ(Broker):
     def settle(self, calls: Sequence[Call]) -> None:
         with written_together(self._connection.connection):
             super().settle(calls)
+        self._settled += len(calls)
+
+    def wait_for_acks(self) -> None:
+        if self._settled > MANY_ACKS:
+            time.sleep(ACKS_TAKE)
 
     def fetch(self, backlog: Backlog, window: int) -> bool:
         if backlog not in self._consumed:
@@ -294,6 +305,7 @@ class RabbitMQ(Broker):
             self._fetching.basic_cancel(backlog.digest, nowait=True)
 
     def stop_consuming(self) -> None:
+        self._settled = 0
         while self._consumed:
             self._fetching.basic_cancel(self._consumed.pop().digest)
         super().stop_consuming()

@@ -158,6 +158,7 @@ class Redis(Broker):
 
     most_backlogs = 5000
     is_sorted = True
+    hands_back_as_it_came = False
     sent_at_once = MOVED_AT_ONCE
     needs_thread = False
 

@@ -26,7 +26,7 @@ from typing import Any
 
 from celery.worker import state
 
-from ...app.events import LONG_WAIT, about
+from ...app.events import about
 from ...app.locks import AppLocks
 from ...escaping import known_as, logger_of
 from ...locking.store_lease import HEARTBEAT_INTERVAL
@@ -34,17 +34,21 @@ from ...locking.stores.base import ParkedRun, Place, limit_in
 from ...messages.delivery import message_id_in, published_in
 from ...mutexes import new_mutex
 from ..backlog.broker import fetched_from
-from ..backlog.mover import MOST_FETCHED, Mover
+from ..backlog.fetcher import MOST_FETCHED
+from ..backlog.mover import Mover
+from ..backlog.stopping import hand_back_all
 from ..brokers.prefetch import PrefetchRotation, counts_per_consumer
 from ..brokers.tls_buffer import TlsBuffer
 from .contention import ContendedLocks
+from .flood import FloodReports
 from .hand_over import HandOver
+from .heartbeat import Heartbeat
 from .in_pool import InPool
 from .intake import BUSY_FOR, Intake
 from .notices import log_wait, warn_of_priority
 from .overflow import Overflow, has_waiting_tasks
 from .parked_runs import ParkedRuns, Waiter
-from .report import REPORTED, make_report, to_report
+from .report import make_report, to_report
 from .reporter import WaitReporter
 from .stalls import StallCheck
 from .timers import WaitTimers
@@ -57,8 +61,6 @@ MOST_PARKED = 10_000
 #: Seconds for which a redelivered run is taken to have waited, if its lock has a backlog and its
 #: message does not say when it was published. It has to be ahead of that backlog.
 AHEAD_OF_A_BACKLOG = 86400
-#: Seconds for which reports are collected while all locks seem to be held.
-REPORTED_TOGETHER_AFTER = 0.25
 
 
 class Parking:
@@ -86,12 +88,7 @@ class Parking:
         shared = self._mutex, consumer.timer, self._parked, self._in_pool, self._reporter
         self._hand_over: HandOver = HandOver(*shared, self._unpark, self._to_pool)
         self._timers = WaitTimers(consumer, self._reporter, self._send_when_due)
-        #: Whether the timer that repeats the reports to the store is set.
-        self._has_heartbeat = False
-        #: Lock keys that wait for :meth:`_report_together`.
-        self._unreported: list[str] = []
-        look_again = partial(consumer.call_soon, self.send_without_lock)
-        self._stall_check = StallCheck(locks, look_again, self._reporter.dozes)
+        self._flood = FloodReports(self._mutex, consumer.timer, self._contended, self._reporter)
         intake = self._intake = Intake(consumer, self._mutex, self._in_pool)
         self._rotation = None
         if counts_per_consumer(consumer):
@@ -114,6 +111,11 @@ class Parking:
             most,
             self._remove,
         )
+        look_again = partial(consumer.call_soon, self.send_without_lock)
+        stall_check = StallCheck(locks, look_again, self._reporter.dozes)
+        self._heartbeat = Heartbeat(
+            *shared, self._hand_over, self.overflow, stall_check, self.send_without_lock
+        )
 
     def attach_to_loop(self, hub: Any) -> None:
         """Start the runs that get their lock in Celery's event loop from now on."""
@@ -128,13 +130,13 @@ class Parking:
     def stop(self) -> None:
         """Hand back all runs now, in order, because the worker stops. Its bodies may take long."""
         try:
-            self._mover.stop(self.overflow.take_all)
+            hand_back_all(self._mover, self.overflow.take_all)
         except Exception as error:  # the broker delivers them again all the same
             logger.debug("Could not hand back the parked runs: %r", error)
 
     def close(self) -> None:
         """Forget all parked runs. The broker delivers them again."""
-        self._mover.close()
+        self._mover.jobs.close()
         with self._mutex:
             for waiter in self._parked.by_token.values():
                 self._timers.cancel(waiter)
@@ -246,33 +248,13 @@ class Parking:
         if found_pause and request.may_have_its_lock:
             self._parked.paused_holders.add(waiter.owner_token)
         self._reporter.dozes.end(key)  # the next report has to count this run
-        if self._contended.are_all:  # then reports for single runs would take half of the time
-            if not self._unreported:
-                self._consumer.timer.call_after(REPORTED_TOGETHER_AFTER, self._report_together)
-            self._unreported.append(key)
+        if self._contended.are_all:
+            self._flood.add(key)
         elif self._is_in_report(waiter):
             self._reporter.report(key)
-        if not self._has_heartbeat:
-            self._has_heartbeat = True
-            self._consumer.timer.call_after(HEARTBEAT_INTERVAL, self._on_heartbeat)
+        self._heartbeat.start()
 
     # --- it waits ---
-
-    def _report_together(self, left_last_time: int = 0) -> None:
-        """Celery's timer: report the locks of the runs that were parked while all seemed held.
-
-        While a flood still comes, report only the last few. If one of these is free, or after
-        ``CONTENDED_FOR`` seconds, not all locks count as held any more, and the others follow.
-        """
-        with self._mutex:
-            is_flood = len(self._unreported) - left_last_time > 10 * REPORTED
-            first = -REPORTED if is_flood and self._contended.are_all else 0
-            keys, self._unreported = self._unreported[first:], self._unreported[:first]
-            if left := len(self._unreported):
-                self._consumer.timer.call_after(
-                    REPORTED_TOGETHER_AFTER, self._report_together, (left,)
-                )
-        self._reporter.report(*keys)
 
     def _on_wakeup(self, key: str, word: str) -> None:
         with self._mutex:
@@ -285,47 +267,6 @@ class Parking:
     def _make_report(self, key: str) -> tuple[list[ParkedRun], bool, int]:
         with self._mutex:
             return make_report(key, self._parked, self._in_pool)
-
-    def _on_heartbeat(self) -> None:
-        """Celery's timer while runs wait: report them again, or the store would drop them.
-
-        It also checks on runs that are stuck in the pool, or have waited for long.
-        """
-        parked, in_pool = self._parked, self._in_pool
-        with self._mutex:
-            stuck = tuple(key for key, run in in_pool.without_slot.items() if in_pool.is_stuck(run))
-            for key in stuck:  # let the runs that still wait here have the lock meanwhile
-                del in_pool.without_slot[key]
-                self._reporter.report(key)
-            self._hand_over.call_up(len(in_pool.behind) if in_pool.free_slots > 0 else 0)
-            without_slots = in_pool.waiting_for_slots()
-            # Report these again: the run may be on its way no more, or need a new hand-over.
-            left_free = (key for key, line in parked.lines.items() if line.is_left_free)
-            for key in (*left_free, *(key for key, _ in in_pool.turns.values())):
-                self._reporter.dozes.end(key)
-            paused_holders = tuple(parked.by_token[each] for each in parked.paused_holders)
-        for waiter in paused_holders:
-            # No release would wake a run whose lock is kept for it. After the pause, it has to ask.
-            if not self._reporter.is_out_of_reach(waiter.key):
-                self.send_without_lock(waiter.request)
-        if without_slots:
-            self.overflow.share(without_slots)
-        self._reporter.heartbeat()  # also once after the last run has left, to end the listeners
-        if self._stall_check.is_due:
-            self._stall_check.look(self._long_waits())
-        with self._mutex:
-            self._has_heartbeat = bool(parked.lines or in_pool.turns)
-        if self._has_heartbeat:
-            self._consumer.timer.call_after(HEARTBEAT_INTERVAL, self._on_heartbeat)
-
-    def _long_waits(self) -> dict[str, list[Any]]:
-        """Lock key → first runs in line here, if the first has waited for over ``LONG_WAIT``."""
-        with self._mutex:
-            first = {
-                key: [each.request for each in line.waiters[:REPORTED]]
-                for key, line in self._parked.lines.items()
-            }
-        return {key: runs for key, runs in first.items() if runs[0].waiting.seconds() > LONG_WAIT}
 
     def place_of(self, task_id: str) -> dict[str, Any]:
         """The lock key and the number with which this run waits here; empty if it does not."""
@@ -428,7 +369,7 @@ class Parking:
             self._reporter.forget(key)
             self._in_pool.behind.pop(key, None)
         if backlog := fetched_from(request.message):
-            self._mover.fetch_soon(backlog)
+            self._mover.fetcher.fetch_soon(backlog)
 
     def _to_pool(self, request: Any) -> None:
         """Send a run to the pool. The caller must not have the mutex.

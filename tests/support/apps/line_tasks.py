@@ -14,7 +14,7 @@ from celery.worker.control import inspect_command
 
 from broker_tasks import queues_of
 from celery_singleton_lock import SingletonTask
-from celery_singleton_lock.worker.backlog import mover
+from celery_singleton_lock.worker.backlog import stopping
 from celery_singleton_lock.worker.brokers import ack_timeout
 from celery_singleton_lock.worker.waiting import parking
 from worker_app import _recorded, _wait_at_gate, add, app
@@ -22,7 +22,7 @@ from worker_app import _recorded, _wait_at_gate, add, app
 if "broker_kind" in app.conf:
     app.conf.task_queues = queues_of(app.conf.broker_kind, app.conf.broker_name)
 parking.MOST_PARKED = app.conf.get("most_parked", parking.MOST_PARKED)
-mover.RETURNED_AT_STOP = app.conf.get("returned_at_stop", mover.RETURNED_AT_STOP)
+stopping.RETURNED_AT_STOP = app.conf.get("returned_at_stop", stopping.RETURNED_AT_STOP)
 ack_timeout.DEFAULT = app.conf.get("ack_timeout", ack_timeout.DEFAULT)
 
 

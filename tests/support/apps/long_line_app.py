@@ -115,11 +115,11 @@ def _lay_traps(sender, **_):
     if not HAS_BACKLOGS:
         return
     from celery_singleton_lock.internals import finish_fetch
-    from celery_singleton_lock.worker.backlog import mover, rabbitmq, redis
+    from celery_singleton_lock.worker.backlog import rabbitmq, redis, stopping
 
     # By default, a stop would leave no backlog of a few hundred calls behind.
-    mover.RETURNED_AT_STOP = app.conf.get("returned_at_stop", 0)
-    mover.STOPS_WITHIN = DEADLINE  # on a busy machine, it would give up before a trap
+    stopping.RETURNED_AT_STOP = app.conf.get("returned_at_stop", 0)
+    stopping.STOPS_WITHIN = DEADLINE  # on a busy machine, it would give up before a trap
     if seconds := app.conf.get("backlog_returns_after"):
         rabbitmq.RETURNS_AFTER, rabbitmq.LISTED_FOR = seconds, seconds // 10
     queue = app.conf.task_default_queue

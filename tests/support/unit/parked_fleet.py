@@ -44,7 +44,7 @@ class Timer:
         """Call at once, or in :meth:`fire`."""
         if seconds == 0:
             call(*args)
-        elif call.__name__ not in ("_on_heartbeat", "_send_when_due"):
+        elif call.__name__ not in ("beat", "_send_when_due"):
             self._entries.append((self._clock() + seconds, call, args))
         return SimpleNamespace(args=())
 
@@ -120,9 +120,7 @@ class Mover:
 
     def __init__(self, *_: Any) -> None:
         self.takes = self.renew = lambda *_: False
-
-    def close(self) -> None:
-        """Nothing was under way."""
+        self.jobs = SimpleNamespace(close=lambda: None)
 
 
 class Run:

@@ -250,7 +250,7 @@ def test_a_run_that_was_woken_without_a_slot_keeps_nobody_waiting_behind_another
     (woken,) = full.in_pool
 
     put_behind_another(full, woken, seconds)
-    full.parking._on_heartbeat()
+    full.parking._heartbeat.beat()
     full.parking._reporter.read_wakeups()
 
     assert (len(full.in_pool) == 2) is is_woken
@@ -291,13 +291,13 @@ def test_a_run_whose_lock_may_be_kept_for_it_asks_again_after_a_pause(new_fleet)
     retry.may_have_its_lock = True
     worker.receives(other)
     worker.receives(retry)
-    worker.parking._on_heartbeat()
+    worker.parking._heartbeat.beat()
     assert ids(worker.parked) == [1, 2]
 
     fleet.store.resume(KEY)
     fleet.lets_time_pass(0.5)
     for _ in range(2):
-        worker.parking._on_heartbeat()
+        worker.parking._heartbeat.beat()
 
     assert ids(worker.parked) == [1]
 

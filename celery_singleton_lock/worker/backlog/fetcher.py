@@ -1,0 +1,89 @@
+"""When a worker fetches calls from backlogs, and how many."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Collection
+from typing import Any
+
+from ...escaping import logger_of
+from ...locking.keys import name_and_digest
+from ..brokers.prefetch import slots_of
+from ..startup_warnings import tasks_that_lock
+from .broker import Backlog
+from .jobs import BLOCKS_FOR, BrokerJobs
+
+logger = logger_of(__name__)
+
+#: Seconds from the start of a run to the fetch of another, which must not delay that start.
+NEXT_FETCH_AFTER = 0.002
+#: How many calls a worker fetches from one backlog for each of its slots. All wait equally long, so
+#: each worker's share of the runs is its share of the slots.
+FETCHED_PER_SLOT = 4
+#: About how many it has from all backlogs together at most.
+MOST_FETCHED = 10_000
+
+
+class Fetcher:
+    """Keeps a few calls of each backlog in one worker. Only its main loop may call it.
+
+    Args:
+        consumer: Celery's consumer.
+        jobs: Has the broker, and the timers.
+        most: How many calls to fetch from all backlogs together.
+        backlogs: Returns the backlogs that have calls.
+    """
+
+    def __init__(
+        self,
+        consumer: Any,
+        jobs: BrokerJobs,
+        most: int,
+        backlogs: Callable[[], Collection[Backlog]],
+    ) -> None:
+        self._consumer, self._jobs, self._most, self._backlogs = consumer, jobs, most, backlogs
+        self._due: set[Backlog] = set()
+        self._is_fetching = False
+        #: Lock name → its limit, for the tasks with ``acks_late``.
+        self._late_limits = _late_limits(consumer.app) if most > 0 else {}
+
+    def fetch_soon(self, backlog: Backlog) -> None:
+        """Fetch from a backlog in a moment, if this worker has only few of its calls."""
+        if not self._due:
+            self._jobs.later(NEXT_FETCH_AFTER, self._fetch)
+        self._due.add(backlog)
+
+    def _fetch(self) -> None:
+        """Celery's timer. With gevent, the next one can be due while this one waits for Redis."""
+        if self._is_fetching:
+            self._jobs.later(NEXT_FETCH_AFTER, self._fetch)
+            return
+        self._is_fetching, backlogs = True, self._backlogs()
+        # With --autoscale, the pool grows only when runs come.
+        slots = max(1, self._consumer.controller.max_concurrency or slots_of(self._consumer))
+        # A quarter, because it still has what it has fetched while there were fewer backlogs.
+        share = max(1, self._most // 4 // max(1, len(backlogs)))
+        window = min(FETCHED_PER_SLOT * slots, share)
+        due, self._due = [each for each in self._due if each in backlogs], set()
+        is_consumed, fetch = self._consumer.task_consumer.consuming_from, self._jobs.broker.fetch
+        give_up_at = time.monotonic() + BLOCKS_FOR
+        for backlog in due:
+            if self._jobs.is_stopping or not is_consumed(backlog.queue):
+                continue
+            try:
+                # Again after a fetch, because Celery may have dropped all of them as revoked.
+                is_late = time.monotonic() > give_up_at
+                if is_late or fetch(backlog, max(window, self._seats(backlog, slots))):
+                    self.fetch_soon(backlog)
+            except Exception as error:  # the next look tries again
+                logger.debug("Could not fetch from a backlog: %r", error)
+        self._is_fetching = False
+
+    def _seats(self, backlog: Backlog, slots: int) -> int:
+        """How many calls can run here at once, and one more. With late acks, they all count."""
+        return min(self._late_limits.get(name_and_digest(backlog.key)[0], 0), slots) + 1
+
+
+def _late_limits(app: Any) -> dict[str, int]:
+    options = (task._singleton_options for task in tasks_that_lock(app) if task.acks_late)
+    return {each.lock_name: each.lock_limit for each in sorted(options, key=lambda o: o.lock_limit)}

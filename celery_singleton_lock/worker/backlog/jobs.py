@@ -1,0 +1,89 @@
+"""How a worker's main loop calls the broker about backlogs, without standing still for long."""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from ...app.background import BackgroundJobs
+from ..forks import without_forks
+from . import broker_of
+
+#: Seconds for which the main loop may work on backlogs in one go.
+BLOCKS_FOR = 0.2
+
+
+class BrokerJobs:
+    """The jobs and timers of one connection to the broker. Only the main loop may call it.
+
+    Args:
+        consumer: Celery's consumer, which is connected.
+        in_loop: Has a function called in the main loop. Any thread may use it.
+
+    Attributes:
+        broker: The backlogs in that broker.
+        is_over: Whether the connection is gone. No timer fires then, and no answer is passed on.
+    """
+
+    def __init__(self, consumer: Any, in_loop: Callable[[Callable[[], None]], None]) -> None:
+        self._consumer, self._in_loop = consumer, in_loop
+        self.broker = broker_of(consumer.app, consumer.connection)
+        self.is_over = False
+        #: The thread outlasts the connection.
+        self._thread = vars(consumer).setdefault("singleton_broker_jobs", BackgroundJobs())
+        #: What the main loop has to do because a job has ended.
+        self._results: deque[Callable[[], None]] = deque()
+        self._stop_by: float | None = None
+
+    def later(self, seconds: float, call: Callable[[], None]) -> None:
+        """Have Celery's timer call a function."""
+        self._consumer.timer.call_after(seconds, lambda: None if self.is_over else call())
+
+    def run(
+        self, job: Callable[[], Any], then: Callable[[Any], None], else_: Callable[[Any], None]
+    ) -> None:
+        """Call the broker. Pass its answer to ``then``, or an error to ``else_``, in the loop."""
+
+        def run() -> None:
+            try:
+                self._results.append(partial(then, job()))
+            except Exception as error:  # whatever the broker's client raises
+                self._results.append(partial(else_, error))
+                self.broker.close()
+
+        def run_in_thread() -> None:
+            with without_forks():
+                run()
+            if self._stop_by is None:
+                self._in_loop(self._finish)
+
+        if not self.broker.needs_thread:
+            run()
+        elif self._stop_by is not None:
+            self._thread.run(run_in_thread).wait(max(0.0, self._stop_by - time.monotonic()))
+        else:
+            self._thread.run(run_in_thread)
+            return
+        self._finish()
+
+    def _finish(self) -> None:
+        while self._results and not self.is_over:
+            self._results.popleft()()
+
+    def stop_within(self, seconds: float) -> None:
+        """Have :meth:`run` wait for its jobs, for so long in all, because the loop has ended."""
+        self._stop_by = time.monotonic() + seconds
+
+    @property
+    def is_stopping(self) -> bool:
+        """Whether :meth:`stop_within` was called."""
+        return self._stop_by is not None
+
+    def close(self) -> None:
+        """Do nothing more. The broker delivers again what was about to leave."""
+        self.is_over = True
+        if self.broker.needs_thread:
+            self._thread.run(self.broker.close)

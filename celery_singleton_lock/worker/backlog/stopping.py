@@ -1,0 +1,58 @@
+"""What becomes of waiting calls in a warm shutdown.
+
+They keep their order, and a queue that has a backlog is not left empty. Otherwise, an autoscaler
+that has stopped the last worker would not see that there is work left.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from functools import partial
+
+from .broker import MOVED_AT_ONCE, Broker, Call, fetched_from
+from .mover import Mover
+
+#: A worker that stops puts backlogs of up to so many calls in all back into their queue.
+RETURNED_AT_STOP = 1000
+#: Seconds that it waits for the broker.
+STOPS_WITHIN = 2.0
+
+
+def hand_back_all(mover: Mover, parked: Callable[[], list[Call]]) -> None:
+    """Return all waiting calls to the broker. The worker's main loop has ended.
+
+    Args:
+        mover: The worker's moves.
+        parked: Takes the parked calls out of their lines, and returns them in order.
+    """
+    broker, empty = mover.broker, list[str]()
+    mover.jobs.stop_within(STOPS_WITHIN)
+    broker.stop_consuming()
+    mover.hurry()
+    if mover.has_backlogs:
+        mover.if_empty(mover.queues(), empty.extend)  # which also waits for the last move
+    calls, sent, handed_back = parked(), list[Call](), list[Call]()
+    for call in calls:
+        # A new message has the call's place, and is in its queue. But it takes longer to send, and
+        # goes to the end of that queue.
+        is_worth_it = len(calls) <= RETURNED_AT_STOP or fetched_from(call.message)
+        is_sent = broker.hands_back_as_it_came and is_worth_it and call.backlog.queue in empty
+        (sent if is_sent else handed_back).append(call)
+    broker.hand_back(handed_back)
+    mover.move(sent, "queue")
+    broker.wait_for_acks()
+    if empty:
+        mover.ask(partial(_fill, broker, empty, {call.backlog.queue for call in calls}))
+
+
+def _fill(broker: Broker, queues: Collection[str], not_empty: set[str]) -> None:
+    """Put small backlogs back into their empty queues, and one call of a large one."""
+    counts = {each: count for each, count in broker.counts(queues).items() if count}
+    is_small = sum(counts.values()) <= RETURNED_AT_STOP
+    for backlog in counts:
+        if is_small and not broker.is_attended(backlog):
+            # Not until it is empty: other workers may move the calls back meanwhile.
+            for _ in range(0, counts[backlog], MOVED_AT_ONCE):
+                broker.requeue(backlog)
+        elif backlog.queue not in not_empty and broker.requeue(backlog, 1):
+            not_empty.add(backlog.queue)

@@ -1,0 +1,45 @@
+"""Reports while all locks seem to be held. One for each run would take half of a worker's time."""
+
+from __future__ import annotations
+
+from contextlib import AbstractContextManager
+from dataclasses import dataclass, field
+from typing import Any
+
+from .contention import ContendedLocks
+from .report import REPORTED
+from .reporter import WaitReporter
+
+#: Seconds for which reports are collected.
+REPORTED_TOGETHER_AFTER = 0.25
+
+
+@dataclass
+class FloodReports:
+    """Collects the locks for which runs were parked, and reports them together."""
+
+    _mutex: AbstractContextManager[Any]
+    _timer: Any
+    _contended: ContendedLocks
+    _reporter: WaitReporter
+    _unreported: list[str] = field(default_factory=list)
+
+    def add(self, key: str) -> None:
+        """Have a lock reported soon. The caller has the mutex."""
+        if not self._unreported:
+            self._timer.call_after(REPORTED_TOGETHER_AFTER, self._report)
+        self._unreported.append(key)
+
+    def _report(self, left_last_time: int = 0) -> None:
+        """Celery's timer. While a flood still comes, it reports only the last few locks.
+
+        If one of these is free, or after ``CONTENDED_FOR`` seconds, not all locks count as held any
+        more, and the others follow.
+        """
+        with self._mutex:
+            is_flood = len(self._unreported) - left_last_time > 10 * REPORTED
+            first = -REPORTED if is_flood and self._contended.are_all else 0
+            keys, self._unreported = self._unreported[first:], self._unreported[:first]
+            if left := len(self._unreported):
+                self._timer.call_after(REPORTED_TOGETHER_AFTER, self._report, (left,))
+        self._reporter.report(*keys)
