@@ -45,7 +45,11 @@ class ContendedLocks:
         """Note that a run has found its lock held."""
         self.refusals += 1
         if self.refusals >= REFUSED_IN_A_ROW:
-            self.add(_ALL)
+            self.add_all()
+
+    def add_all(self) -> None:
+        """Like :meth:`add`, for all locks."""
+        self.add(_ALL)
 
     def note_free_lock(self) -> None:
         """Note that a run has got its lock, so not all locks are held."""

@@ -12,6 +12,8 @@ from .reporter import WaitReporter
 
 #: Seconds for which reports are collected.
 REPORTED_TOGETHER_AFTER = 0.25
+#: For how many runs they are put off at most. A worker reads so many in a few seconds.
+MOST_UNREPORTED = 10_000
 
 
 @dataclass
@@ -33,12 +35,14 @@ class FloodReports:
     def _report(self, left_last_time: int = 0) -> None:
         """Celery's timer. While a flood still comes, it reports only the last few locks.
 
-        If one of these is free, or after ``CONTENDED_FOR`` seconds, not all locks count as held any
-        more, and the others follow.
+        If one of these is free, not all locks count as held any more, and the others follow.
         """
         with self._mutex:
-            is_flood = len(self._unreported) - left_last_time > 10 * REPORTED
-            first = -REPORTED if is_flood and self._contended.are_all else 0
+            count, first = len(self._unreported), 0
+            is_flood = count - left_last_time > 10 * REPORTED and count < MOST_UNREPORTED
+            if is_flood and self._contended.are_all:
+                self._contended.add_all()
+                first = -REPORTED
             keys, self._unreported = self._unreported[first:], self._unreported[:first]
             if left := len(self._unreported):
                 self._timer.call_after(REPORTED_TOGETHER_AFTER, self._report, (left,))

@@ -66,7 +66,8 @@ class InPool:
     def free_slots(self) -> int:
         """How many more runs would start at once. Below 0 if runs wait for a slot."""
         reserved = state.reserved_requests
-        brief = sum(run in reserved and self._is_early(run, ON_ITS_WAY) for run in self.polling)
+        polling = self.polling or ()  # even an empty WeakSet is slow to iterate
+        brief = sum(run in reserved and self._is_early(run, ON_ITS_WAY) for run in polling)
         return slots_of(self._consumer) - len(reserved) + brief
 
     @property
