@@ -78,15 +78,29 @@ def test_an_empty_backlog_leaves_nothing(redis):
     assert [key for key in redis.client.scan_iter() if "_kombu" not in key] == []
 
 
-def test_a_call_that_another_worker_has_by_now_is_not_moved(redis):
+@pytest.mark.parametrize("move", ["add", "send_back", "hand_back"])
+def test_a_call_is_moved_although_its_copy_in_another_queue_was_acknowledged(redis, move):
+    """Both have the same delivery tag, so the first acknowledgement deletes their entry."""
     (call,) = redis.receive(ANN, [1])
-    redis.channel.qos.restore_by_tag(call.message.delivery_tag)
+    redis.broker.drop([call])
 
-    redis.broker.add([call])
-    redis.broker.send_back([call])
+    getattr(redis.broker, move)([call])
 
-    assert redis.broker.counts(["celery"]) == {}
-    assert redis.broker.length("celery") == 1
+    assert redis.broker.counts(["celery"]).get(ANN, 0) + redis.broker.length("celery") == 1
+
+
+@pytest.mark.parametrize("restored", [0, 1, 12, 28, 29])
+def test_calls_that_kombu_has_put_back_into_their_queue_are_not_counted(redis, restored):
+    redis.add(ANN, range(1, 30))
+    redis.add(BOB, [1])
+    order = next(redis.client.scan_iter("*:backlog-order"))
+
+    for tag in [each for each in redis.client.zrange(order, 0, -1) if ANN.digest in each][
+        :restored
+    ]:
+        redis.channel.qos.restore_by_tag(tag)
+
+    assert redis.broker.counts(["celery"]) == {ANN: 29 - restored, BOB: 1}
 
 
 def test_kombu_alone_puts_a_backlog_back_that_nobody_has_renewed(redis):

@@ -113,7 +113,9 @@ def test_a_worker_may_die_at_each_step_of_a_move(given, new_line):
 
 @pytest.mark.only_long
 @pytest.mark.parametrize("kind", ["classic"])
-@pytest.mark.xfail(reason="its message has no id on RabbitMQ, so the move gives the copy a new one")
+@pytest.mark.xfail(
+    reason="its message has no id on RabbitMQ, so the move gives the copy a new one", strict=True
+)
 def test_a_call_from_send_task_runs_once_although_a_move_has_left_two_copies(new_line):
     line, _ = new_line()
     line.task = long_line_app.early

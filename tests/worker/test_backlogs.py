@@ -10,8 +10,11 @@ import pytest
 from kombu import Queue
 
 import line_tasks
+from broker_tasks import queues_of, route_of
 from celery_singleton_lock import locks
+from celery_singleton_lock.worker.backlog.broker import Backlog
 from celery_singleton_lock.worker.backlog.fetcher import FETCHED_PER_SLOT
+from celery_singleton_lock.worker.backlog.rabbitmq import name_of
 from celery_singleton_lock.worker.waiting.overflow import LONGEST_LINE
 from line_tasks import one, six
 from long_lines import BROKERS, RABBITMQ, Line, most_passed
@@ -196,6 +199,64 @@ def test_a_worker_that_has_scaled_down_to_no_process_fetches_a_few_calls(line, l
     assert sorted(line.starts(label, 200)) == sorted(sent)
 
 
+@on_each_broker
+@pytest.mark.parametrize(
+    ("task", "is_mixed", "multiplier"),
+    [
+        pytest.param(one, False, 4, id="one flood after the other"),
+        pytest.param(one, True, 4, id="at the same time", marks=pytest.mark.matrix),
+        pytest.param(line_tasks.late, False, 1, id="late acks", marks=pytest.mark.matrix),
+        pytest.param(six, False, 4, id="limits above the slots", marks=pytest.mark.matrix),
+    ],
+)
+def test_floods_that_want_more_slots_than_there_are_let_a_later_call_pass(
+    line, task, is_mixed, multiplier, label, history
+):
+    tenants = [0, 1, 2] * 400 if is_mixed else sorted([0, 1, 2] * 400)
+    for tenant in tenants:
+        line.send(task, label, tenant)
+    worker = line.start(body_takes=0.2, worker_prefetch_multiplier=multiplier)
+
+    assert line.state_of(line.send(one, f"{label}-other")[0]) == "SUCCESS"
+
+    assert len(history.runs(label)) < len(tenants) / 3
+    line.stop(worker)
+
+
+@on_each_broker
+def test_a_backlog_runs_at_full_speed_after_a_deploy_has_taken_the_lock_off_its_task(line, label):
+    worker = line.start(returned_at_stop=0)
+    with held(label):
+        sent = line.send(one, label, count=MOST_HELD + 1000)
+        sent += line.send(line_tasks.reject, label)
+        line.wait_until_all_wait(len(sent), worker)
+        line.stop(worker)
+
+    # A window of eight calls for each look at the backlogs would take over four minutes.
+    worker = line.start(has_lost_locks=True)
+
+    line.starts(label, len(sent))
+    line.runs_other_tasks()  # by now, a rejected call has come again if it ever does
+    line.stop(worker)
+    assert sorted(line.starts(label, len(sent))) == sorted(sent)
+
+
+@pytest.mark.parametrize("line", ["redis", RABBITMQ[0]], indirect=True)
+def test_each_copy_of_a_call_that_goes_to_two_queues_runs(line, label):
+    """With Redis, both copies have one delivery tag, and so one entry among the unacknowledged."""
+    first, second = queues = queues_of("topic", line.name)
+    for queue in queues:
+        line.start(broker_kind="topic", task_default_queue=queue.name)
+    app = line.new_app(task_queues=queues)
+    with held(label), app.producer_or_acquire() as producer:
+        route = {"producer": producer, **route_of("topic", line.name)}
+        sent = [one.apply_async((label,), ignore_result=True, **route).id for _ in range(200)]
+        with line.broker() as broker:
+            wait_until(lambda: not broker.length(first.name) + broker.length(second.name), "read")
+
+    assert sorted(line.starts(label, 400)) == sorted(2 * sent)
+
+
 @pytest.mark.matrix
 @pytest.mark.skipif(celery.VERSION < (5, 6), reason="worker_eta_task_limit is new in Celery 5.6")
 def test_other_tasks_run_although_more_calls_wait_than_worker_eta_task_limit_allows(
@@ -275,6 +336,18 @@ def test_a_backlog_is_as_durable_as_its_queue(line, label, rabbitmq, troubled):
     (backlog,) = (name for name in kinds if ".singleton-backlog." in name)
     assert kinds[backlog] == kinds[line.name]
     line.starts(label, MOST_HELD + 10)
+
+
+@pytest.mark.parametrize("line", RABBITMQ[1:], indirect=True)
+def test_a_backlog_from_before_its_queue_became_a_quorum_queue_is_named(line, label):
+    name = name_of(Backlog(line.name, one.lock(label).key))
+    with line.app.connection() as connection:
+        Queue(name)(connection).declare()
+    worker = line.start(most_parked=20)
+
+    goes_round_slowly(line, worker, label)
+
+    assert f"Delete the queue {name} once it is empty" in worker.logs()
 
 
 @on_rabbitmq
@@ -403,6 +476,53 @@ def test_cancel_consumer_returns_what_was_parked(line, label, history):
         assert control.add_consumer(line.name, **where)
         line.wait_until_all_wait(100, worker)
     assert_in_order(line, sent, line.starts(label, 100))
+
+
+@on_each_broker
+def test_a_queue_that_its_last_worker_leaves_is_not_left_empty(line, label):
+    worker, control = line.start(returned_at_stop=0), line.app.control
+    where = {"destination": [worker.hostname()], "reply": True, "timeout": DEADLINE}
+    with held(label):
+        line.send(one, label, count=LONGEST_LINE + 200)
+        line.wait_until_all_wait(LONGEST_LINE + 200, worker)
+        line.stop(worker)
+        line.purge()  # so that the next worker has calls only from the backlog
+        where["destination"] = [(worker := line.start(returned_at_stop=0)).hostname()]
+        wait_until(lambda: line.parked_on(worker) == 2 * FETCHED_PER_SLOT, "it has fetched")
+
+        assert control.cancel_consumer(line.name, **where)
+
+        wait_until(line.queued, "an autoscaler sees that there is work")
+        assert line.in_backlogs()
+
+
+@on_each_broker
+def test_new_calls_do_not_pass_the_backlog_of_a_queue_that_a_worker_is_given(line, label):
+    worker = line.start(returned_at_stop=0)
+    with held(label):
+        sent = line.send(one, label, count=200)
+        line.wait_until_all_wait(200, worker)
+        line.stop(worker)
+        sent += line.send(one, label, count=20)
+        worker = line.start(task_default_queue=f"{line.name}-other")
+    where = {"destination": [worker.hostname()], "reply": True, "timeout": DEADLINE}
+
+    assert line.app.control.add_consumer(line.name, **where)
+
+    assert_in_order(line, sent, line.starts(label, 220))
+
+
+@on_each_broker
+def test_priorities_do_not_count_in_a_backlog_and_a_run_still_has_its_own(line, label):
+    worker = line.start()
+    with held(label):
+        sent = line.send(line_tasks.urgent, label, count=200, priority=1)
+        line.wait_until_all_wait(200, worker)
+        sent += line.send(line_tasks.urgent, label, count=20, priority=9)
+        line.wait_until_all_wait(220, worker)
+
+    assert_in_order(line, sent, line.starts(label, 220))
+    assert [line.app.AsyncResult(each).get(DEADLINE) for each in sent[199:201]] == [1, 9]
 
 
 def test_the_log_says_once_that_priorities_do_not_count_in_a_line(line, label):

@@ -9,7 +9,7 @@ survive. If no worker looks after a backlog, as after a rollback, its calls retu
 - ``redis``, ``rabbitmq``: how these two store a backlog.
 - ``mover``, ``fetcher``: how calls leave a worker, and come back. ``waiting.overflow`` decides
   which runs leave. ``jobs`` keeps their calls to the broker from blocking the main loop.
-- ``stopping``: what becomes of them in a warm shutdown.
+- ``stopping``: what becomes of them in a warm shutdown, and when a worker leaves a queue.
 - ``survey``: how commands count them.
 """
 

@@ -153,12 +153,15 @@ class Broker:
             self.drop(calls)
         return len(calls)
 
-    def look_after(self, queues: Collection[str], seconds: float) -> dict[Backlog, int]:
-        """Like :meth:`counts`, and keep their calls from returning to their queues.
+    def look_after(self, queues: Collection[str], seconds: float) -> dict[Backlog, bool]:
+        """Keep the calls in the backlogs of these queues from returning to their queues.
 
         That may take ``seconds``. The next call continues it.
+
+        Returns:
+            Each backlog, and whether it may have calls.
         """
-        return self.counts(queues)
+        return {}
 
     def is_attended(self, backlog: Backlog) -> bool:
         """Whether another worker is known to fetch from a backlog."""
@@ -188,10 +191,14 @@ class Broker:
         for call in calls:
             call.message.ack()
 
-    def fetch(self, backlog: Backlog, window: int) -> bool:
+    def fetch(self, backlog: Backlog, window: int, on_room: Callable[[], None]) -> bool:
         """Have Celery receive calls from a backlog, until ``window`` of them are unacknowledged.
 
-        Returns whether it has received some now.
+        They do not count against the worker's prefetch count. If the broker does not deliver the
+        next one by itself, ``on_room`` is called when one is acknowledged.
+
+        Returns:
+            Whether to call this again at once, because it has done only a part.
         """
         return False
 
@@ -217,7 +224,7 @@ class Broker:
         """Give the broker time for the calls that were settled since :meth:`stop_consuming`."""
 
     def finish_receiving(self) -> None:
-        """Wait for a message that is on its way, before the worker cancels a queue."""
+        """Wait for a message that is on its way, because the worker changes its queues."""
 
     def stop_consuming(self) -> None:
         """Cancel Celery's consumer, so that this worker does not get what it hands back."""

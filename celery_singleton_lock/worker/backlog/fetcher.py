@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Collection
+from functools import partial
 from typing import Any
 
 from ...escaping import logger_of
@@ -17,6 +18,9 @@ logger = logger_of(__name__)
 
 #: Seconds from the start of a run to the fetch of another, which must not delay that start.
 NEXT_FETCH_AFTER = 0.002
+#: Seconds from when a worker begins to consume a queue to its first fetch. The calls that the last
+#: worker has left in that queue come first.
+FIRST_FETCH_AFTER = 0.25
 #: How many calls a worker fetches from one backlog for each of its slots. All wait equally long, so
 #: each worker's share of the runs is its share of the slots.
 FETCHED_PER_SLOT = 4
@@ -43,7 +47,7 @@ class Fetcher:
     ) -> None:
         self._consumer, self._jobs, self._most, self._backlogs = consumer, jobs, most, backlogs
         self._due: set[Backlog] = set()
-        self._is_fetching = False
+        self._is_fetching, self._not_before = False, 0.0
         #: Lock name → its limit, for the tasks with ``acks_late``.
         self._late_limits = _late_limits(consumer.app) if most > 0 else {}
 
@@ -53,10 +57,15 @@ class Fetcher:
             self._jobs.later(NEXT_FETCH_AFTER, self._fetch)
         self._due.add(backlog)
 
+    def let_queues_go_first(self) -> None:
+        """Fetch nothing for a moment, because the worker has begun to consume a queue."""
+        self._not_before = time.monotonic() + FIRST_FETCH_AFTER
+
     def _fetch(self) -> None:
         """Celery's timer. With gevent, the next one can be due while this one waits for Redis."""
-        if self._is_fetching:
-            self._jobs.later(NEXT_FETCH_AFTER, self._fetch)
+        left = self._not_before - time.monotonic()
+        if self._is_fetching or left > 0:
+            self._jobs.later(max(left, NEXT_FETCH_AFTER), self._fetch)
             return
         self._is_fetching, backlogs = True, self._backlogs()
         # With --autoscale, the pool grows only when runs come.
@@ -70,11 +79,13 @@ class Fetcher:
         for backlog in due:
             if self._jobs.is_stopping or not is_consumed(backlog.queue):
                 continue
+            most, again = (
+                max(window, self._seats(backlog, slots)),
+                partial(self.fetch_soon, backlog),
+            )
             try:
-                # Again after a fetch, because Celery may have dropped all of them as revoked.
-                is_late = time.monotonic() > give_up_at
-                if is_late or fetch(backlog, max(window, self._seats(backlog, slots))):
-                    self.fetch_soon(backlog)
+                if time.monotonic() > give_up_at or fetch(backlog, most, again):
+                    again()
             except Exception as error:  # the next look tries again
                 logger.debug("Could not fetch from a backlog: %r", error)
         self._is_fetching = False

@@ -69,6 +69,12 @@ class BrokerJobs:
             return
         self._finish()
 
+    def wait(self, seconds: float) -> None:
+        """Block until all jobs have ended, for so long at most, and pass their answers on."""
+        if self.broker.needs_thread:
+            self._thread.run(lambda: None).wait(seconds)
+            self._finish()
+
     def _finish(self) -> None:
         while self._results and not self.is_over:
             self._results.popleft()()

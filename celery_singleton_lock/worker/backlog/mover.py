@@ -7,7 +7,7 @@ that, Celery receives the call once more, and the worker does without such moves
 from __future__ import annotations
 
 import time
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from typing import Any, Literal
@@ -15,7 +15,7 @@ from typing import Any, Literal
 from ...escaping import logger_of
 from ...messages.requeueing import UNTRIED_FOR
 from .broker import MOVED_AT_ONCE, Backlog, Call
-from .fetcher import Fetcher
+from .fetcher import FIRST_FETCH_AFTER, Fetcher
 from .jobs import BLOCKS_FOR, BrokerJobs
 
 logger = logger_of(__name__)
@@ -27,8 +27,6 @@ Way = Literal["backlog", "queue", "round"]
 LOOK_EVERY, LOOKED_AT_PER_SECOND = 2.0, 200
 #: Seconds between two looks at most, if the broker refuses them.
 LONGEST_BACKOFF = 300.0
-#: Seconds before the first fetch. Calls that the last worker has left in the queue come first.
-FIRST_FETCH_AFTER = 0.25
 #: How many calls go round their queue per second, and in one step. More would keep a core busy.
 ROUND_PER_SECOND, ROUND_AT_ONCE = 100, 20
 
@@ -55,8 +53,8 @@ class Mover:
         self.backlogs: set[Backlog] = set()
         #: Those that the broker may not have yet. A fetch would make RabbitMQ close the channel.
         self._unmade: set[Backlog] = set()
-        #: Queue → how many backlogs the broker lists for it, empty ones included.
-        self._listed: Counter[str] = Counter()
+        #: Queue → the backlogs that the broker lists for it, empty ones included.
+        self._listed: defaultdict[str, set[Backlog]] = defaultdict(set)
         self._leaving: dict[Way, list[Call]] = {"backlog": [], "queue": [], "round": []}
         #: Way → before when no call may take it, and why the broker has last refused it.
         self._not_before: dict[Way, float] = dict.fromkeys(self._leaving, 0.0)
@@ -72,7 +70,7 @@ class Mover:
             # At once, so that no new call passes a backlog. And without a time limit, or kombu
             # would restore what no worker has renewed for long, one message after the other.
             try:
-                self._note_counts(self.broker.look_after(self.queues(), float("inf")))
+                self._note_backlogs(self.broker.look_after(self.queues(), float("inf")))
             except Exception as error:
                 self._note_refusal("backlog", error)
             self.jobs.later(FIRST_FETCH_AFTER, self._look)
@@ -97,7 +95,8 @@ class Mover:
         if backlog in self.backlogs:
             return True
         is_consumed = self._consumer.task_consumer.consuming_from(backlog.queue)
-        has_room = self._listed[backlog.queue] < self.broker.most_backlogs / (1 if is_long else 2)
+        listed, most = self._listed[backlog.queue], self.broker.most_backlogs
+        has_room = backlog in listed or len(listed) < (most if is_long else most / 2)
         has_room &= len(self.backlogs) < self._most_fetched / 2
         return bool(is_consumed and has_room and self.broker.allows_backlogs(backlog.queue))
 
@@ -114,7 +113,7 @@ class Mover:
             elif way == "backlog" and backlog not in self.backlogs:
                 self.backlogs.add(backlog)
                 self._unmade.add(backlog)
-                self._listed[backlog.queue] += 1
+                self._listed[backlog.queue].add(backlog)
         self._leaving[way] += calls
         self._move_next()
 
@@ -178,7 +177,7 @@ class Mover:
         if self._refusal:
             reason = f"the broker has refused ({self._refusal})"
         elif self._listed[queue]:
-            reason = f"{self._listed[queue]} other locks have one already"
+            reason = f"{len(self._listed[queue])} other locks have one already"
         logger.warning(
             "Calls that wait for a lock get no backlog in queue %s, because %s. What this worker "
             "cannot park goes round the queue slowly, and delays other tasks. Give the task a "
@@ -209,16 +208,21 @@ class Mover:
             return False
 
     def if_empty(self, queues: Collection[str], then: Callable[[list[str]], None]) -> None:
-        """Call ``then`` with those of the queues in which no message waits."""
+        """Call ``then`` with those of the queues in which no message waits, if that is known."""
 
         def find() -> list[str]:
             return [queue for queue in queues if not self.broker.length(queue)]
 
-        self.ask(find, then)
+        self.ask(find, lambda empty: then(empty or []))
 
-    def ask(self, job: Callable[[], Any], then: Callable[[Any], None] = lambda _: None) -> None:
-        """Call the broker, and pass its answer to ``then`` unless it refuses."""
-        self.jobs.run(job, then, partial(self._note_refusal, "queue"))
+    def ask(self, job: Callable[[], Any], then: Callable[[Any], None]) -> None:
+        """Call the broker, and pass its answer to ``then``, or ``None`` if it refuses."""
+
+        def else_(error: Exception) -> None:
+            self._note_refusal("queue", error)
+            then(None)
+
+        self.jobs.run(job, then, else_)
 
     def hurry(self) -> None:
         """Move all calls that are about to leave, also those that were to go slowly."""
@@ -231,13 +235,11 @@ class Mover:
     def _look(self) -> None:
         """Celery's timer: learn which backlogs there are, and keep their calls there."""
 
-        def then(counts: dict[Backlog, int]) -> None:
+        def then(found: dict[Backlog, bool]) -> None:
             if self._look_every > LOOK_EVERY:  # the last look has failed
                 self._look_every, self._not_before["backlog"] = LOOK_EVERY, 0.0
-            self._note_counts(counts)
-            for backlog in self.backlogs:
-                self.fetcher.fetch_soon(backlog)
-            self.jobs.later(LOOK_EVERY + len(counts) / LOOKED_AT_PER_SECOND, self._look)
+            self._fetch_from(found)
+            self.jobs.later(LOOK_EVERY + len(found) / LOOKED_AT_PER_SECOND, self._look)
 
         def else_(error: Exception) -> None:
             if not isinstance(error, TimeoutError):  # many workers may want to read the list
@@ -249,18 +251,33 @@ class Mover:
 
         self.jobs.run(partial(self.broker.look_after, self.queues(), BLOCKS_FOR), then, else_)
 
-    def _note_counts(self, counts: dict[Backlog, int]) -> None:
-        before, self.backlogs = self.backlogs, {each for each in counts if counts[each]}
+    def _fetch_from(self, found: dict[Backlog, bool]) -> None:
+        self._note_backlogs(found)
+        for backlog in self.backlogs:
+            self.fetcher.fetch_soon(backlog)
+
+    def _note_backlogs(self, found: dict[Backlog, bool]) -> None:
+        before, self.backlogs = self.backlogs, {each for each in found if found[each]}
         leaving = {call.backlog for call in self._leaving["backlog"]}
         self._unmade = leaving - self.backlogs
         self.backlogs |= leaving
-        self._listed = Counter(backlog.queue for backlog in self.backlogs.union(counts))
+        self._listed.clear()
+        for backlog in self.backlogs.union(found):
+            self._listed[backlog.queue].add(backlog)
         for backlog in before - self.backlogs:
             self.broker.stop_fetching(backlog)
 
-    def leave_queue(self, queue: str, calls: Sequence[Call]) -> None:
-        """Hand back the parked calls of a queue that the worker does not consume any more."""
+    def join_queue(self) -> None:
+        """Find the backlogs of an added queue now, so that none of its messages passes them."""
+        if self.has_backlogs:
+            self.broker.finish_receiving()  # only the next request to Redis names that queue
+            look = partial(self.broker.look_after, self.queues(), BLOCKS_FOR)
+            self.jobs.run(look, self._fetch_from, partial(self._note_refusal, "backlog"))
+            self.jobs.wait(LOOK_EVERY)
+            self.fetcher.let_queues_go_first()
+
+    def leave_queue(self, queue: str) -> None:
+        """Forget the backlogs of a queue that the worker does not consume any more."""
         for backlog in [each for each in self.backlogs if each.queue == queue]:
             self.backlogs.remove(backlog)
             self.broker.stop_fetching(backlog)
-        self.broker.hand_back(calls)

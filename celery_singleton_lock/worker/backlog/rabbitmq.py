@@ -22,14 +22,14 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from amqp.exceptions import NotFound
+from amqp.exceptions import NotFound, PreconditionFailed
 from kombu.messaging import Producer
 
 from ...internals import queue_named
 from ...messages.broker import LONGEST_IN_BACKLOG, written_together
-from ...messages.delivery import note_queue
+from ...messages.delivery import Delivery, note_queue
 from ...messages.headers import Waiting
-from ...messages.requeueing import LONGEST_PUBLISH, publish_together, raise_blocked
+from ...messages.requeueing import LONGEST_PUBLISH, RequeueError, publish_together, raise_blocked
 from ..brokers.ack_timeout import BACKLOG
 from ..brokers.prefetch import FLOOD_QUOTA, set_quota
 from .broker import FETCHED_FROM, MOVED_AT_ONCE, Backlog, Broker, Call
@@ -43,6 +43,8 @@ LISTED_FOR = 60
 MANY_ACKS = 16
 #: Seconds that a worker which stops waits then.
 ACKS_TAKE = 0.3
+#: The header that has a call's priority while it is in a backlog. A quorum queue would sort by it.
+PRIORITY = "singleton_priority"
 #: The arguments of a queue that its backlogs have too.
 _INHERITED = ("x-queue-type", "x-quorum-initial-group-size", "x-delivery-limit")
 
@@ -52,15 +54,38 @@ def name_of(backlog: Backlog) -> str:
     return f"{backlog.queue}{BACKLOG}.{backlog.digest}"
 
 
-def was_rejected_in_backlog(message: Any) -> bool:
+def _in_backlog(call: Call) -> tuple[Delivery, dict[str, Any]]:
+    """The message that stands for a call in its backlog, and its new headers."""
+    delivery, headers = call.delivery(name_of(call.backlog)), call.new_headers
+    if priority := delivery.properties.get("priority"):
+        delivery = delivery._replace(properties={**delivery.properties, "priority": 0})
+        headers[PRIORITY] = priority
+    return delivery, headers
+
+
+def _with_priority(message: Any) -> Any:
+    """Give a message from a backlog its priority again, which a retry keeps."""
+    priority = message.headers.pop(PRIORITY, None)
+    if isinstance(priority, int) and 0 <= priority <= 255:
+        message.properties["priority"] = priority
+    return message
+
+
+def _was_rejected_in_backlog(message: Any) -> bool:
     """Whether a worker has rejected this message when it came from a backlog.
 
     The backlog has then dead-lettered it to its own queue. It must not run again, but go where that
     queue sends rejected messages.
     """
-    deaths = message.headers.get("x-death")
+    deaths = (message.headers or {}).get("x-death")
     last = deaths[0] if isinstance(deaths, list) and deaths and isinstance(deaths[0], dict) else {}
     return last.get("reason") == "rejected" and BACKLOG in str(last.get("queue"))
+
+
+def _task_handler(consumer: Any) -> Callable[[Any], Any]:
+    """Celery's ``create_task_handler``, whose handler does not run a rejected message again."""
+    handle = type(consumer).create_task_handler(consumer)
+    return lambda each: each.reject() if _was_rejected_in_backlog(each) else handle(each)
 
 
 class RabbitMQ(Broker):
@@ -171,10 +196,10 @@ class RabbitMQ(Broker):
         queues = (queue for queue in known_queues if any(self._status(f"{queue}{BACKLOG}s")))
         return {each: self._status(name_of(each))[0] for each in (Backlog(q, key) for q in queues)}
 
-    def look_after(self, queues: Collection[str], seconds: float) -> dict[Backlog, int]:
+    def look_after(self, queues: Collection[str], seconds: float) -> dict[Backlog, bool]:
         for queue in queues:
             self._declare_list(queue)  # or RabbitMQ would log an error at each look
-        return self.counts(queues)
+        return {backlog: count > 0 for backlog, count in self.counts(queues).items()}
 
     # --- moves ---
 
@@ -190,7 +215,7 @@ class RabbitMQ(Broker):
         for backlog in {call.backlog for call in calls}.difference(self._listed_at):
             self._declare(backlog)
             self._listed_at[backlog] = now
-        self._publish(calls, [name_of(call.backlog) for call in calls])
+        self._publish([_in_backlog(call) for call in calls])
 
     def _declare(self, backlog: Backlog) -> None:
         arguments = {
@@ -203,22 +228,24 @@ class RabbitMQ(Broker):
         if arguments.get("x-queue-type") == "quorum":  # these two keep a return from losing calls
             arguments |= {"x-dead-letter-strategy": "at-least-once", "x-overflow": "reject-publish"}
         declare = self._channel("look").queue_declare
-        declare(name_of(backlog), False, True, False, False, arguments=arguments)  # durable
+        try:
+            declare(name_of(backlog), False, True, False, False, arguments=arguments)  # durable
+        except PreconditionFailed as error:
+            remedy = f"Delete the queue {name_of(backlog)} once it is empty"
+            raise RequeueError(f"it has one with other arguments. {remedy}. {error}") from error
         # In the transaction of the calls, so that none is in a backlog that is not listed.
         Producer(self._channel("publish")).publish(  # type: ignore[no-untyped-call]
             json.dumps(backlog.key), self._declare_list(backlog.queue), delivery_mode=2
         )
 
-    def _publish(self, calls: Sequence[Call], queues: Sequence[str]) -> None:
-        pairs = zip(calls, queues, strict=True)
-        messages = [(call.delivery(queue), call.new_headers) for call, queue in pairs]
+    def _publish(self, messages: Sequence[tuple[Delivery, dict[str, Any]]]) -> None:
         # During a flood, only the first move looks for an alarm: that takes a round trip.
         is_alarm_likely = time.monotonic() > self._published_at + 0.1
         publish_together(self._channel("publish"), messages, probes=is_alarm_likely)
         self._published_at = time.monotonic()
 
     def send_back(self, calls: Sequence[Call]) -> None:
-        self._publish(calls, [call.backlog.queue for call in calls])
+        self._publish([(call.delivery(call.backlog.queue), call.new_headers) for call in calls])
 
     def take(self, backlog: Backlog, count: int = MOVED_AT_ONCE) -> list[Call]:
         name, received = name_of(backlog), list[Any]()
@@ -234,7 +261,7 @@ class RabbitMQ(Broker):
                 if not self._status(name)[0]:  # workers were quicker
                     break
         channel.basic_cancel(tag)
-        messages = map(channel.message_to_python, received)
+        messages = (_with_priority(channel.message_to_python(each)) for each in received)
         return [Call(each, backlog, Waiting.from_headers(each.headers)) for each in messages]
 
     def drop(self, calls: Sequence[Call]) -> None:
@@ -249,6 +276,8 @@ class RabbitMQ(Broker):
         # On Celery's connection, so that its loop receives the calls, and they return when that is
         # lost. On another channel, so that they have a prefetch limit of their own.
         self._fetching: Any = self._connection.channel() if will_fetch else None
+        # For all tasks, because a deploy may have taken the lock off one that has a backlog.
+        consumer.create_task_handler = partial(_task_handler, consumer)
 
     def allows_backlogs(self, queue: str) -> bool:
         declared = queue_named(self._consumer.task_consumer, queue)
@@ -274,7 +303,7 @@ class RabbitMQ(Broker):
         if self._settled > MANY_ACKS:
             time.sleep(ACKS_TAKE)
 
-    def fetch(self, backlog: Backlog, window: int) -> bool:
+    def fetch(self, backlog: Backlog, window: int, on_room: Callable[[], None]) -> bool:
         if backlog not in self._consumed:
             self._consumed.add(backlog)
             # Neither waits for an answer, because the main loop must not stand still.
@@ -290,7 +319,8 @@ class RabbitMQ(Broker):
 
     def _receive(self, backlog: Backlog, raw: Any) -> None:
         """Have Celery receive a call as if it came from its own queue, where a retry has to go."""
-        task_consumer, message = self._consumer.task_consumer, self._fetching.message_to_python(raw)
+        task_consumer = self._consumer.task_consumer
+        message = _with_priority(self._fetching.message_to_python(raw))
         if not task_consumer.consuming_from(backlog.queue):
             message.requeue()
             return

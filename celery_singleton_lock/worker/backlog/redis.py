@@ -13,6 +13,10 @@ memory may evict such keys:
 
 Each move is one script, so a worker that is killed neither loses nor copies a call. The scripts
 run in the main loop, like kombu's own commands.
+
+A call is moved even if its entry in ``unacked`` is gone. kombu may have restored it then, and the
+lock store keeps the second copy from running. But it is just as likely that the message went to two
+queues, where both copies have one delivery tag, and that the other one has been acknowledged.
 """
 
 from __future__ import annotations
@@ -21,6 +25,7 @@ import json
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from kombu.transport import virtual
@@ -31,6 +36,7 @@ from ...messages.broker import redis_client
 from ...messages.delivery import note_queue
 from ...messages.headers import NEVER, Waiting
 from ...messages.routing import queue_of
+from ..brokers.prefetch import raise_prefetch_count
 from ..brokers.redis_restore import early_return_of, list_of
 from .broker import FETCHED_FROM, MOVED_AT_ONCE, Backlog, Broker, Call, fetched_from
 
@@ -44,8 +50,8 @@ TAG = "backlog:"
 RENEWED_PER_SECOND = 2000
 
 _KEYS = "local unacked, index, held_back, order, backlogs = unpack(KEYS)\n"
-#: The calls are unacknowledged here, or still in the list KEYS[6]. If one is not, another worker
-#: has it by now.
+#: The calls are unacknowledged here, or in the list KEYS[6], unless another worker has taken them
+#: from there.
 _ADD = """
 local queue, now = KEYS[6], tonumber(ARGV[1])
 local function remove(source)
@@ -54,7 +60,8 @@ local function remove(source)
   end
   redis.call("ZREM", index, source)
   redis.call("ZREM", held_back, source)
-  return redis.call("HDEL", unacked, source) == 1
+  redis.call("HDEL", unacked, source)
+  return true
 end
 local since = {}
 for i = 2, #ARGV, 5 do
@@ -107,7 +114,7 @@ return {found, 1}
 #: Renews the next 1,000 calls, if a renewal is due or under way. Returns 1 if more are to come.
 #: Equal times make kombu restore the calls in the order of their tags.
 _RENEW = """
-local prefix, due_before, new_since = ARGV[1], tonumber(ARGV[2]), ARGV[3]
+local prefix, due_before, now, per_second = ARGV[1], tonumber(ARGV[2]), ARGV[3], ARGV[4]
 local since, from = unpack(redis.call("HMGET", backlogs, prefix .. "since", prefix .. "next"))
 if not since or not (from or tonumber(since) < due_before) then
   return 0
@@ -115,7 +122,10 @@ end
 local tags = redis.call(
   "ZRANGEBYLEX", order, "(" .. (from or prefix), "(" .. prefix .. "~", "LIMIT", 0, 1000)
 redis.call("HDEL", backlogs, prefix .. "next")  -- first: when memory is short, Redis allows this
-since = from and since or new_since
+if not from then
+  local count = redis.call("ZLEXCOUNT", order, "[" .. prefix, "(" .. prefix .. "~")
+  since = string.format("%.6f", now + count / per_second)
+end
 redis.call("HSET", backlogs, prefix .. "since", since)
 for _, tag in ipairs(tags) do
   redis.call("ZADD", index, "XX", since, tag)
@@ -132,10 +142,25 @@ for i = 4, #KEYS do
   local tag, text = ARGV[2 * i - 6], ARGV[2 * i - 5]
   redis.call("ZREM", index, tag)
   redis.call("ZREM", held_back, tag)
-  if redis.call("HDEL", unacked, tag) == 1 then
-    redis.call(ARGV[1], KEYS[i], text)
-  end
+  redis.call("HDEL", unacked, tag)
+  redis.call(ARGV[1], KEYS[i], text)
 end
+"""
+#: Counts a backlog without the calls that kombu has put back into their queue, which are its first.
+_COUNT = """
+local first = redis.call("ZLEXCOUNT", order, "-", "(" .. ARGV[1])
+local count = redis.call("ZLEXCOUNT", order, "[" .. ARGV[1], "(" .. ARGV[1] .. "~")
+local low, high, probe = 0, count, 0
+while low < high do
+  local tag = redis.call("ZRANGE", order, first + probe, first + probe)[1]
+  if redis.call("HEXISTS", unacked, tag) == 1 then
+    high = probe
+  else
+    low = probe + 1
+  end
+  probe = math.floor((low + high) / 2)
+end
+return count - low
 """
 #: One step of a scan for entries with one of the texts. A million are too many to send to a client.
 _SEARCH = """
@@ -151,6 +176,25 @@ for i = 2, #fields, 2 do
 end
 return {cursor, found}
 """
+
+
+class _Fetched(virtual.Message):
+    """A message from a backlog, which says when it is acknowledged or rejected."""
+
+    on_end: Callable[[Any], None] | None = None
+
+    def ack(self, multiple: bool = False) -> None:
+        super().ack(multiple)  # type: ignore[no-untyped-call]
+        self.note_end()
+
+    def reject(self, requeue: bool = False) -> None:
+        super().reject(requeue)  # type: ignore[no-untyped-call]
+        self.note_end()
+
+    def note_end(self) -> None:
+        on_end, self.on_end = self.on_end, None
+        if on_end:
+            on_end(self)
 
 
 class Redis(Broker):
@@ -171,7 +215,8 @@ class Redis(Broker):
             prefix + channel.unacked_index_key,
         )
         self._order, self._backlogs = f"{self._index}:backlog-order", f"{self._index}:backlogs"
-        #: The messages that were fetched from each backlog. Some may be acknowledged by now.
+        self._keys = [self._unacked, self._index, list_of(channel), self._order, self._backlogs]
+        #: The messages that count against the window of each backlog.
         self._fetched: dict[Backlog, list[Any]] = {}
 
     @staticmethod
@@ -181,8 +226,7 @@ class Redis(Broker):
         return bool(is_redis and connection.default_channel.ack_emulation)
 
     def _run(self, script: str, args: Sequence[Any], *lists: str) -> Any:
-        keys = [self._unacked, self._index, list_of(self._channel)]
-        keys += () if script is _SEND_BACK else (self._order, self._backlogs)
+        keys = self._keys[:3] if script is _SEND_BACK else self._keys
         return self._client.register_script(_KEYS + script)([*keys, *lists], args)
 
     def _list_for(self, call: Call) -> str:
@@ -190,29 +234,26 @@ class Redis(Broker):
         return f"{self._channel.global_keyprefix}{name}"
 
     def _as_call(self, entry: bytes, backlog: Backlog) -> Call:
-        message = self._channel.Message(loads(entry)[0], channel=self._channel)
+        message = _Fetched(loads(entry)[0], self._channel)  # type: ignore[no-untyped-call]
         return Call(message, backlog, Waiting.from_headers(message.headers))
 
     # --- in any process ---
 
     def counts(self, queues: Collection[str]) -> dict[Backlog, int]:
-        return self._count(self._fields(), queues)
+        return self._count([each for each in _listed(self._fields()) if each.queue in queues])
 
     def all_counts(self, known_queues: Collection[str]) -> dict[Backlog, int]:
-        return self._count(self._fields(), None)
+        return self._count(_listed(self._fields()))
 
     def _fields(self) -> dict[str, bytes]:
         fields: Any = self._client.hgetall(self._backlogs)
         return {name.decode(): value for name, value in fields.items()}
 
-    def _count(
-        self, fields: dict[str, bytes], queues: Collection[str] | None
-    ) -> dict[Backlog, int]:
-        listed = (Backlog(*json.loads(fields[name])) for name in fields if name.endswith(":"))
-        backlogs = [each for each in listed if queues is None or each.queue in queues]
+    def _count(self, backlogs: Sequence[Backlog]) -> dict[Backlog, int]:
+        count = self._client.register_script(_KEYS + _COUNT)
         with self._client.pipeline(transaction=False) as pipe:
-            for prefix in map(prefix_of, backlogs):
-                pipe.zlexcount(self._order, f"[{prefix}", f"({prefix}~")
+            for backlog in backlogs:
+                count(self._keys, [prefix_of(backlog)], pipe)
             return dict(zip(backlogs, pipe.execute(), strict=True))
 
     def search(self, texts: Sequence[str]) -> Iterator[tuple[str, bytes]]:
@@ -284,17 +325,17 @@ class Redis(Broker):
         self.send_back(calls)
         return len(calls)
 
-    def look_after(self, queues: Collection[str], seconds: float) -> dict[Backlog, int]:
+    def look_after(self, queues: Collection[str], seconds: float) -> dict[Backlog, bool]:
+        # A backlog is listed until a fetch finds it empty, so there is no need to count.
         fields, give_up_at = self._fields(), time.monotonic() + seconds
-        counts = self._count(fields, queues)
+        backlogs = [each for each in _listed(fields) if each.queue in queues]
         due_before = time.time() - self._channel.visibility_timeout / 3
-        for backlog, count in counts.items():
-            prefix = prefix_of(backlog)
+        for prefix in map(prefix_of, backlogs):
             is_due = f"{prefix}next" in fields or float(fields[f"{prefix}since"]) < due_before
-            args = prefix, due_before, time.time() + count / RENEWED_PER_SECOND
+            args = prefix, due_before, time.time(), RENEWED_PER_SECOND
             while is_due and time.monotonic() < give_up_at:
                 is_due = self._run(_RENEW, args)
-        return counts
+        return dict.fromkeys(backlogs, True)
 
     # --- in a worker's main loop ---
 
@@ -316,16 +357,16 @@ class Redis(Broker):
         for message in (call.message for call in calls):
             # Only in this process. The script has done the rest, and the tag may be in use again.
             virtual.QoS.ack(self._channel.qos, message.delivery_tag)  # type: ignore[no-untyped-call]
-            self.forget(message)
+            if isinstance(message, _Fetched):
+                message.note_end()
 
     def forget(self, message: Any) -> None:
         fetched = self._fetched.get(fetched_from(message))  # type: ignore[arg-type]
         if fetched and message in fetched:
             fetched.remove(message)
 
-    def fetch(self, backlog: Backlog, window: int) -> bool:
-        fetched = [each for each in self._fetched.get(backlog, ()) if not each.acknowledged]
-        self._fetched[backlog] = fetched
+    def fetch(self, backlog: Backlog, window: int, on_room: Callable[[], None]) -> bool:
+        fetched = self._fetched.setdefault(backlog, [])
         if len(fetched) > 0.75 * window:  # save round trips
             return False
         # If this worker dies, the calls come again as soon as those that it has received itself.
@@ -333,16 +374,26 @@ class Redis(Broker):
         count = min(window - len(fetched), MOVED_AT_ONCE)
         args = prefix_of(backlog), count, time.time(), int(is_held_back)
         entries, has_more = self._run(_TAKE, args)
-        task_consumer = self._consumer.task_consumer
+        task_consumer, qos = self._consumer.task_consumer, self._consumer.qos
+
+        def on_end(was_raised: bool, message: Any) -> None:
+            if was_raised:
+                qos.decrement_eventually()
+            if message in fetched:
+                fetched.remove(message)
+                on_room()
+
         for entry in entries:
             message = self._as_call(entry, backlog).message
             setattr(message, FETCHED_FROM, backlog)
             fetched.append(message)
+            # Otherwise the calls of backlogs could keep the worker from ever reading its queue.
+            message.on_end = partial(on_end, raise_prefetch_count(qos))
             note_queue(message, queue_named(task_consumer, backlog.queue))
             # Only in this process: the script has recorded it as unacknowledged.
             virtual.QoS.append(self._channel.qos, message, message.delivery_tag)  # type: ignore[no-untyped-call]
             deliver(task_consumer, message)
-        return bool(entries or has_more)
+        return bool(has_more) and len(fetched) < window
 
     def stop_fetching(self, backlog: Backlog) -> None:
         self._fetched.pop(backlog, None)
@@ -377,6 +428,10 @@ class Redis(Broker):
 def prefix_of(backlog: Backlog) -> str:
     """How the tags of a backlog's calls begin. The place in line and the call's own tag follow."""
     return f"{TAG}{backlog.digest}:"
+
+
+def _listed(fields: dict[str, bytes]) -> list[Backlog]:
+    return [Backlog(*json.loads(fields[name])) for name in fields if name.endswith(":")]
 
 
 def _next_payload(call: Call) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""What becomes of waiting calls in a warm shutdown.
+"""What becomes of waiting calls in a warm shutdown, and after ``cancel_consumer``.
 
 They keep their order, and a queue that has a backlog is not left empty. Otherwise, an autoscaler
 that has stopped the last worker would not see that there is work left.
@@ -6,7 +6,7 @@ that has stopped the last worker would not see that there is work left.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
 
 from .broker import MOVED_AT_ONCE, Broker, Call, fetched_from
@@ -31,7 +31,20 @@ def hand_back_all(mover: Mover, parked: Callable[[], list[Call]]) -> None:
     mover.hurry()
     if mover.has_backlogs:
         mover.if_empty(mover.queues(), empty.extend)  # which also waits for the last move
-    calls, sent, handed_back = parked(), list[Call](), list[Call]()
+    _hand_back(mover, parked(), empty)
+
+
+def leave_queue(mover: Mover, queue: str, calls: Sequence[Call]) -> None:
+    """Return the calls of a queue that the worker does not consume any more, in their order."""
+    has_backlogs = any(backlog.queue == queue for backlog in mover.backlogs)
+    mover.leave_queue(queue)
+    if calls or has_backlogs:
+        mover.if_empty([queue] if mover.has_backlogs else [], partial(_hand_back, mover, calls))
+
+
+def _hand_back(mover: Mover, calls: Sequence[Call], empty: Collection[str]) -> None:
+    """Return calls to the broker, and leave work in those of their queues that are ``empty``."""
+    broker, sent, handed_back = mover.broker, list[Call](), list[Call]()
     for call in calls:
         # A new message has the call's place, and is in its queue. But it takes longer to send, and
         # goes to the end of that queue.
@@ -40,9 +53,11 @@ def hand_back_all(mover: Mover, parked: Callable[[], list[Call]]) -> None:
         (sent if is_sent else handed_back).append(call)
     broker.hand_back(handed_back)
     mover.move(sent, "queue")
-    broker.wait_for_acks()
+    if mover.jobs.is_stopping:
+        broker.wait_for_acks()  # until then, a quorum queue still counts this worker as attending
     if empty:
-        mover.ask(partial(_fill, broker, empty, {call.backlog.queue for call in calls}))
+        not_empty = {call.backlog.queue for call in calls}
+        mover.ask(partial(_fill, broker, empty, not_empty), lambda _: None)
 
 
 def _fill(broker: Broker, queues: Collection[str], not_empty: set[str]) -> None:

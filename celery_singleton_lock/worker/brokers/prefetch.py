@@ -36,6 +36,12 @@ def slots_of(consumer: Any) -> int:
     return int(pool.num_processes if pool.uses_semaphore else pool.limit)
 
 
+def raise_prefetch_count(qos: Any) -> bool:
+    """Allow one more message. False if ``worker_eta_task_limit`` does not, or there is no limit."""
+    before = qos.value
+    return bool(qos.increment_eventually() != before)
+
+
 def set_quota(channel: Any, quota: int) -> None:
     """Set the prefetch limit for the next consumer tags of a channel, and wait for no answer."""
     channel.send_method(spec.Basic.Qos, "lBb", (0, quota, False))
@@ -138,7 +144,7 @@ class PrefetchRotation:
         Otherwise a flood has only what parked runs leave of the quota, which may be one message.
         """
         tag, self._passed = message.delivery_info["consumer_tag"], self._passed + 1
-        if self._passed >= FLOOD_QUOTA and tag not in self._wide and self._wants_more():
+        if self._passed >= FLOOD_QUOTA and tag not in self._wide and not self._is_at_eta_limit():
             self._renew(tag, max(self._quota, min(FLOOD_QUOTA, 4 * self._quota)))
 
     def _count(self, tag: str) -> int:
@@ -164,11 +170,14 @@ class PrefetchRotation:
             if self._count(tag) >= self._quotas[tag]:
                 self._renew(tag)
 
+    def _is_at_eta_limit(self) -> bool:
+        most = self._consumer.app.conf.get("worker_eta_task_limit")
+        return bool(most and self._consumer.qos.value >= most)  # 1 more for each message that waits
+
     def _wants_more(self) -> bool:
         """Whether a slot is free, and ``worker_eta_task_limit`` allows another message."""
         consumer = self._consumer
-        most = consumer.app.conf.get("worker_eta_task_limit")
-        if most and consumer.qos.value >= most:  # it grows by 1 for each message that waits
+        if self._is_at_eta_limit():
             return False
         # With --autoscale, the pool grows only when more messages come.
         slots = consumer.controller.max_concurrency or slots_of(consumer)

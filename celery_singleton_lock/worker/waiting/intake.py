@@ -4,16 +4,22 @@ As a rule it does, by raising its prefetch count, or parked runs would keep othe
 But while runs wait for a slot here, the worker needs no more. If it read on, it would take all that
 an added worker could run. So runs that are parked then count against the prefetch count, like any
 prefetched message, until the worker has a slot to spare.
+
+The lines of such a worker stay short, although a million calls of their locks may block the queue.
+So it also notices which locks come again and again. Their calls go to backlogs, where any worker
+can fetch them.
 """
 
 from __future__ import annotations
 
 import time
+from collections import deque
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from typing import Any
 
 from ..backlog.broker import fetched_from
+from ..brokers.prefetch import counts_per_consumer, raise_prefetch_count
 from .in_pool import InPool
 from .parked_runs import Waiter
 
@@ -22,6 +28,9 @@ from .parked_runs import Waiter
 BUSY_FOR = 0.25
 #: Seconds between two looks at whether the worker is still busy.
 LOOK_EVERY = 0.05
+#: A lock has a flood if more than so many of its runs are among the last ones that were parked
+#: while the worker did not read on.
+FLOOD_AFTER, FLOOD_AMONG = 16, 1000
 
 
 class Intake:
@@ -38,19 +47,25 @@ class Intake:
 
     def __init__(self, consumer: Any, mutex: AbstractContextManager[Any], in_pool: InPool) -> None:
         self._consumer, self._mutex, self._in_pool = consumer, mutex, in_pool
-        self._is_amqp = consumer.connection.transport.driver_type == "amqp"
         self.counted: set[str] = set()
         #: Owner tokens of the parked runs for which it is raised.
         self._raised: set[str] = set()
+        #: How often Celery has lowered it after ``worker_eta_task_limit`` had refused to raise it.
+        self._owed = 0
+        #: The lock keys of the last runs that were parked while the worker did not read on.
+        self._blocking: deque[str] = deque(maxlen=FLOOD_AMONG)
+        self._needs_slot_to_read = counts_per_consumer(consumer)  # see PrefetchRotation
         self._is_looking = False
 
     def add(self, request: Any) -> None:
         """Note that a run is parked."""
-        token, is_fetched = request.delivery.owner_token, fetched_from(request.message)
-        if is_fetched and self._is_amqp:
-            return  # it came over another channel, which has a prefetch count of its own
+        if fetched_from(request.message):
+            return  # it does not count: see Broker.fetch()
         self.review()
-        if is_fetched or not self._is_busy():
+        token, is_busy = request.delivery.owner_token, self._is_busy()
+        if is_busy or (self._needs_slot_to_read and self._in_pool.free_slots <= 0):
+            self._blocking.append(request.delivery.key)
+        if not is_busy:
             self._raise(token)
             return
         self.counted.add(token)
@@ -58,30 +73,35 @@ class Intake:
             self._is_looking = True
             self._consumer.timer.call_after(LOOK_EVERY, self._look)
 
+    def takes_for_flood(self, key: str) -> bool:
+        """Whether the lock of the run that was just parked has a flood. Then the count restarts."""
+        blocking = self._blocking
+        if not blocking or blocking[-1] != key or blocking.count(key) <= FLOOD_AFTER:
+            return False
+        self._blocking = deque((each for each in blocking if each != key), FLOOD_AMONG)
+        return True
+
     def remove(self, waiter: Waiter, goes_to_pool: bool) -> None:
         """Note that a run leaves its line. If it goes to the pool, Celery lowers the count."""
         was_raised = waiter.owner_token in self._raised
         self._raised.discard(waiter.owner_token)
         self.counted.discard(waiter.owner_token)
         if goes_to_pool and not was_raised:
-            self._consumer.qos.increment_eventually()
+            self._owed += not raise_prefetch_count(self._consumer.qos)
         elif was_raised and not goes_to_pool:
             self._consumer.qos.decrement_eventually()
 
     def review(self) -> None:
         """Raise the prefetch count for all parked runs, unless the worker is busy."""
+        while self._owed and raise_prefetch_count(self._consumer.qos):
+            self._owed -= 1
         if self.counted and not self._is_busy():
             while self.counted:
                 self._raise(self.counted.pop())
 
     def _raise(self, owner_token: str) -> None:
-        if self._increment():
+        if raise_prefetch_count(self._consumer.qos):
             self._raised.add(owner_token)
-
-    def _increment(self) -> bool:
-        """False if ``worker_eta_task_limit`` allows no more: kombu would lower it all the same."""
-        before = self._consumer.qos.value
-        return bool(self._consumer.qos.increment_eventually() != before)
 
     def _is_busy(self) -> bool:
         in_pool = self._in_pool

@@ -1,6 +1,7 @@
 """Which waiting runs a worker does not keep, and where they go. :mod:`..backlog` moves them.
 
 - The end of a long line goes to its backlog. So does each new run whose lock has a backlog.
+- So does a flood that wants more slots than the worker has, or it would block its queue.
 - If the worker is full and there is no backlog, the last run of a line goes round its queue.
 - Runs that wait only because this worker has no slot go back to their queue, for other workers.
 - A run that has been here for a third of the broker's timeout is renewed, or sent anew.
@@ -125,7 +126,8 @@ class Overflow:
         is_late = not (is_new or mover.broker.is_sorted) and backlog in mover.backlogs
         longest = LONGEST_LINE_TO_KEEP_ORDER if is_late else LONGEST_LINE
         is_long = self._parked.lines[backlog.key].from_queues + added > longest
-        if (is_long or is_full) and mover.takes(backlog, is_long):
+        is_flood = not (added or is_late) and self._intake.takes_for_flood(backlog.key)
+        if (is_long or is_full or is_flood) and mover.takes(backlog, is_long):
             return "backlog"
         return "round" if is_full and mover.can_send_back else None
 

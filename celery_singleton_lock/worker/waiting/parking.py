@@ -36,7 +36,7 @@ from ...mutexes import new_mutex
 from ..backlog.broker import fetched_from
 from ..backlog.fetcher import MOST_FETCHED
 from ..backlog.mover import Mover
-from ..backlog.stopping import hand_back_all
+from ..backlog.stopping import hand_back_all, leave_queue
 from ..brokers.prefetch import PrefetchRotation, counts_per_consumer
 from ..brokers.tls_buffer import TlsBuffer
 from .contention import ContendedLocks
@@ -121,11 +121,15 @@ class Parking:
         """Start the runs that get their lock in Celery's event loop from now on."""
         self._wakeups.attach_to_loop(hub)
 
+    def join_queue(self) -> None:
+        """Note that the worker has begun to consume one more queue."""
+        self._mover.join_queue()
+
     def leave_queue(self, queue: str, cancel: Callable[[], None]) -> None:
         """Stop consuming a queue by ``cancel``, and hand back the runs that came from there."""
         self._mover.broker.finish_receiving()
         cancel()
-        self._mover.leave_queue(queue, self.overflow.take_all(queue))
+        leave_queue(self._mover, queue, self.overflow.take_all(queue))
 
     def stop(self) -> None:
         """Hand back all runs now, in order, because the worker stops. Its bodies may take long."""

@@ -11,7 +11,6 @@ from celery import bootsteps
 from ...app.locks import AppLocks
 from ...options.lock_options import is_enabled
 from ..backlog.broker import fetched_from
-from ..backlog.rabbitmq import was_rejected_in_backlog
 from ..brokers.ack_timeout import reconnect_after_timeouts
 from ..brokers.redis_restore import EarlyReturnStep
 from .parking import Parking, parking_of
@@ -35,6 +34,7 @@ class ParkingStep(bootsteps.StartStopStep):
         consumer.singleton_parking = Parking(consumer, AppLocks.of(consumer.app))
         reconnect_after_timeouts(consumer)
         consumer.cancel_task_queue = partial(_cancel_task_queue, consumer)
+        consumer.add_task_queue = partial(_add_task_queue, consumer)
 
     def stop(self, consumer: Any) -> None:
         """Give up the parked runs, because the connection is gone or the worker stops."""
@@ -48,6 +48,13 @@ class ParkingStep(bootsteps.StartStopStep):
     def register_with_event_loop(self, consumer: Any, hub: Any) -> None:
         """Celery's hook for each connection: have its loop start the runs that get their lock."""
         consumer.singleton_parking.attach_to_loop(hub)
+
+
+def _add_task_queue(consumer: Any, *args: Any, **kwargs: Any) -> None:
+    """Celery's ``add_consumer``, which also looks for backlogs before the first message comes."""
+    type(consumer).add_task_queue(consumer, *args, **kwargs)
+    if parking := parking_of(consumer):
+        parking.join_queue()
 
 
 def _cancel_task_queue(consumer: Any, queue: str) -> None:
@@ -86,8 +93,6 @@ def parking_strategy(consumer: Any, make_strategy: Callable[[], Any]) -> Callabl
 
     def receive(message: Any, body: Any, ack: Any, reject: Any, *args: Any, **kwargs: Any) -> Any:
         parking = parking_of(consumer)
-        if was_rejected_in_backlog(message):
-            return message.reject()
         if parking and parking.diverts(message):
             return None
         if fetched_from(message) and getattr(consumer.pool, "is_green", False):

@@ -1,12 +1,18 @@
 """Tasks for long lines; see worker_app. Workers have this module as their app.
 
 Beside the settings of :mod:`broker_tasks`, there are ``most_parked``, ``returned_at_stop``,
-``autoscale``, ``ack_timeout`` for RabbitMQ, and ``is_slow``, with which bodies wait at their gate.
+``autoscale``, ``ack_timeout`` for RabbitMQ, and these:
+
+- ``is_slow``: bodies wait at their gate.
+- ``body_takes``: bodies take so many seconds.
+- ``has_lost_locks``: ``one`` and ``reject`` are plain tasks, as after a deploy.
 """
 
 from __future__ import annotations
 
+import time
 from functools import partial
+from types import SimpleNamespace
 
 from celery.exceptions import Reject
 from celery.signals import worker_init
@@ -45,15 +51,19 @@ in_line = partial(
     lock_args=("label", "tenant"),
 )
 
+plain = partial(app.task, bind=True, shared=False, lease=SimpleNamespace(fencing_token=0))
+at_first_in_line = plain if "has_lost_locks" in app.conf else in_line
+
 
 def _run(self, label, tenant=0):
     with _recorded(self, label):
+        time.sleep(app.conf.get("body_takes", 0.0))
         if app.conf.get("is_slow"):
             _wait_at_gate(label)
     return label
 
 
-one = in_line(name="line_tasks.one")(_run)
+one = at_first_in_line(name="line_tasks.one")(_run)
 six = in_line(name="line_tasks.six", lock_limit=6)(_run)
 late = in_line(name="line_tasks.late", acks_late=True)(_run)
 impatient = in_line(name="line_tasks.impatient", lock_wait_timeout=2)(_run)
@@ -77,7 +87,13 @@ def replace(self, label, tenant=0):
     return self.replace(add.s(label, "").set(queue=app.conf.task_default_queue))
 
 
-@in_line(acks_late=True)
+@in_line()
+def urgent(self, label, tenant=0):
+    _run(self, label)
+    return self.request.delivery_info["priority"]
+
+
+@at_first_in_line(acks_late=True)
 def reject(self, label, tenant=0):
     _run(self, label)
     raise Reject("not this one", requeue=False)

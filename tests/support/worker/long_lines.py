@@ -51,11 +51,8 @@ class Line:
         self._launch, self._history = launch_worker, history
         self._settings = {"broker_url": url, "task_default_queue": self.name}
         self._kind_of_queue = "direct" if kind == "redis" else kind
-        self.app = new_app(
-            **self._settings,
-            task_queues=queues_of(self._kind_of_queue, self.name),
-            broker_transport_options=CONFIRMING,
-        )
+        self.new_app = partial(new_app, **self._settings, broker_transport_options=CONFIRMING)
+        self.app = self.new_app(task_queues=queues_of(self._kind_of_queue, self.name))
 
     def start(self, slots: int = 2, pool: str = "prefork", **settings: Any) -> Any:
         """A worker, which is ready."""
@@ -64,9 +61,8 @@ class Line:
             concurrency=slots,
             app_module=line_tasks.__name__,
             include=None,
-            broker_kind=self._kind_of_queue,
             broker_name=self.name,
-            **{**self._settings, **settings},
+            **{"broker_kind": self._kind_of_queue, **self._settings, **settings},
         )
         worker.ready()
         return worker
@@ -106,6 +102,11 @@ class Line:
         """The length of the queue, as an autoscaler sees it."""
         with self.broker() as broker:
             return broker.length(self.name)
+
+    def purge(self) -> None:
+        """Empty the queue, as ``celery purge`` does."""
+        with self.app.connection() as connection:
+            connection.default_channel.queue_purge(self.name)
 
     def in_backlogs(self) -> int:
         """How many calls wait in backlogs."""
