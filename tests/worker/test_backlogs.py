@@ -487,7 +487,7 @@ def test_a_queue_that_its_last_worker_leaves_is_not_left_empty(line, label):
         line.wait_until_all_wait(LONGEST_LINE + 200, worker)
         line.stop(worker)
         line.purge()  # so that the next worker has calls only from the backlog
-        where["destination"] = [(worker := line.start(returned_at_stop=0)).hostname()]
+        where["destination"] = [(worker := line.start()).hostname()]
         wait_until(lambda: line.parked_on(worker) == 2 * FETCHED_PER_SLOT, "it has fetched")
 
         assert control.cancel_consumer(line.name, **where)

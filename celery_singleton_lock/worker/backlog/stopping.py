@@ -57,13 +57,15 @@ def _hand_back(mover: Mover, calls: Sequence[Call], empty: Collection[str]) -> N
         broker.wait_for_acks()  # until then, a quorum queue still counts this worker as attending
     if empty:
         not_empty = {call.backlog.queue for call in calls}
-        mover.ask(partial(_fill, broker, empty, not_empty), lambda _: None)
+        # A rollback may follow a stop. Otherwise calls stay where `singleton discard` reaches them.
+        most = RETURNED_AT_STOP if mover.jobs.is_stopping else 0
+        mover.ask(partial(_fill, broker, empty, not_empty, most), lambda _: None)
 
 
-def _fill(broker: Broker, queues: Collection[str], not_empty: set[str]) -> None:
-    """Put small backlogs back into their empty queues, and one call of a large one."""
+def _fill(broker: Broker, queues: Collection[str], not_empty: set[str], most: int) -> None:
+    """Put backlogs back into their empty queues, or one call if they have more than ``most``."""
     counts = {each: count for each, count in broker.counts(queues).items() if count}
-    is_small = sum(counts.values()) <= RETURNED_AT_STOP
+    is_small = sum(counts.values()) <= most
     for backlog in counts:
         if is_small and not broker.is_attended(backlog):
             # Not until it is empty: other workers may move the calls back meanwhile.
