@@ -14,6 +14,7 @@ from broker_tasks import queues_of, route_of
 from celery_singleton_lock import locks
 from celery_singleton_lock.worker.backlog.broker import Backlog
 from celery_singleton_lock.worker.backlog.fetcher import FETCHED_PER_SLOT
+from celery_singleton_lock.worker.backlog.mover import LOOK_EVERY
 from celery_singleton_lock.worker.backlog.rabbitmq import name_of
 from celery_singleton_lock.worker.waiting.overflow import LONGEST_LINE
 from line_tasks import one, six
@@ -84,6 +85,23 @@ def test_a_long_line_waits_in_the_broker_and_runs_in_order(line, pool, label):
     assert_in_order(line, sent, line.starts(label, 260))
     assert line.in_backlogs() == 0
     assert "WARNING" not in worker.logs().partition(" ready.")[2]
+
+
+@on_each_broker
+def test_a_line_that_grows_slowly_does_not_pile_up_in_the_worker(line, label):
+    """Its backlog is empty at each look, because the worker has fetched the few calls."""
+    worker, window = line.start(), 2 * FETCHED_PER_SLOT
+    with held(label):
+        sent = line.send(one, label, count=LONGEST_LINE)
+        line.wait_until_all_wait(len(sent), worker)
+        for _ in range(3):
+            sent += line.send(one, label, count=window - 2)
+            line.wait_until_all_wait(len(sent), worker)
+            time.sleep(1.25 * LOOK_EVERY)
+
+        assert line.parked_on(worker) <= LONGEST_LINE + window
+
+    assert_in_order(line, sent, line.starts(label, len(sent)))
 
 
 @on_each_broker

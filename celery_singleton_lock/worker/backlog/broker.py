@@ -205,6 +205,10 @@ class Broker:
     def forget(self, message: Any) -> None:
         """Count a fetched message no longer against the window, if the broker allows that."""
 
+    def has_fetched(self, backlog: Backlog) -> bool:
+        """Whether calls that this worker has fetched from a backlog count against its window."""
+        return False
+
     def stop_fetching(self, backlog: Backlog) -> None:
         """Receive no more calls from a backlog."""
 

@@ -51,6 +51,9 @@ class Mover:
         self.jobs = BrokerJobs(consumer, in_loop)
         self.broker = self.jobs.broker
         self.backlogs: set[Backlog] = set()
+        #: Those that are empty, but whose last calls this worker still has. They keep their window,
+        #: or a line that grows slowly would get a new one at each look, and pile up here.
+        self._emptied: set[Backlog] = set()
         #: Those that the broker may not have yet. A fetch would make RabbitMQ close the channel.
         self._unmade: set[Backlog] = set()
         #: Queue → the backlogs that the broker lists for it, empty ones included.
@@ -264,7 +267,9 @@ class Mover:
         self._listed.clear()
         for backlog in self.backlogs.union(found):
             self._listed[backlog.queue].add(backlog)
-        for backlog in before - self.backlogs:
+        empty = (before | self._emptied) - self.backlogs
+        self._emptied = set(filter(self.broker.has_fetched, empty))
+        for backlog in empty - self._emptied:
             self.broker.stop_fetching(backlog)
 
     def join_queue(self) -> None:
@@ -278,6 +283,6 @@ class Mover:
 
     def leave_queue(self, queue: str) -> None:
         """Forget the backlogs of a queue that the worker does not consume any more."""
-        for backlog in [each for each in self.backlogs if each.queue == queue]:
-            self.backlogs.remove(backlog)
+        for backlog in [each for each in self.backlogs | self._emptied if each.queue == queue]:
+            self.backlogs.discard(backlog)
             self.broker.stop_fetching(backlog)

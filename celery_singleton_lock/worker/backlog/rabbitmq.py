@@ -105,8 +105,8 @@ class RabbitMQ(Broker):
         self._inherited: dict[str, dict[str, Any]] = {}
         #: How many acknowledgements :meth:`drop` has sent to each backlog.
         self._acks: Counter[Backlog] = Counter()
-        #: The backlogs that this worker consumes.
-        self._consumed: set[Backlog] = set()
+        #: The backlogs that this worker consumes → their last messages. Some may be acknowledged.
+        self._consumed: dict[Backlog, list[Any]] = {}
         #: How many calls were settled since :meth:`stop_consuming`.
         self._settled = 0
 
@@ -305,7 +305,7 @@ class RabbitMQ(Broker):
 
     def fetch(self, backlog: Backlog, window: int, on_room: Callable[[], None]) -> bool:
         if backlog not in self._consumed:
-            self._consumed.add(backlog)
+            self._consumed[backlog] = []
             # Neither waits for an answer, because the main loop must not stand still.
             set_quota(self._fetching, window)
             self._fetching.basic_consume(
@@ -313,7 +313,7 @@ class RabbitMQ(Broker):
                 backlog.digest,
                 nowait=True,
                 callback=partial(self._receive, backlog),
-                on_cancel=lambda _: self._consumed.discard(backlog),  # its queue was deleted
+                on_cancel=lambda _: self._consumed.pop(backlog, None),  # its queue was deleted
             )
         return False
 
@@ -327,15 +327,20 @@ class RabbitMQ(Broker):
         message.delivery_info["routing_key"], message.accept = backlog.queue, task_consumer.accept
         note_queue(message, queue_named(task_consumer, backlog.queue))
         setattr(message, FETCHED_FROM, backlog)
+        if (earlier := self._consumed.get(backlog)) is not None:
+            earlier[:] = [*(each for each in earlier if not each.acknowledged), message]
         task_consumer.on_message(message)
+
+    def has_fetched(self, backlog: Backlog) -> bool:
+        return not all(each.acknowledged for each in self._consumed.get(backlog, ()))
 
     def stop_fetching(self, backlog: Backlog) -> None:
         if backlog in self._consumed:
-            self._consumed.remove(backlog)
+            del self._consumed[backlog]
             self._fetching.basic_cancel(backlog.digest, nowait=True)
 
     def stop_consuming(self) -> None:
         self._settled = 0
         while self._consumed:
-            self._fetching.basic_cancel(self._consumed.pop().digest)
+            self._fetching.basic_cancel(self._consumed.popitem()[0].digest)
         super().stop_consuming()

@@ -395,6 +395,9 @@ class Redis(Broker):
             deliver(task_consumer, message)
         return bool(has_more) and len(fetched) < window
 
+    def has_fetched(self, backlog: Backlog) -> bool:
+        return bool(self._fetched.get(backlog))
+
     def stop_fetching(self, backlog: Backlog) -> None:
         self._fetched.pop(backlog, None)
 
