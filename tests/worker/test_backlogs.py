@@ -12,6 +12,8 @@ from kombu import Queue
 import line_tasks
 from broker_tasks import queues_of, route_of
 from celery_singleton_lock import locks
+from celery_singleton_lock.locking.stores.base import Place
+from celery_singleton_lock.messages.headers import HEADER, Waiting
 from celery_singleton_lock.worker.backlog.broker import Backlog
 from celery_singleton_lock.worker.backlog.fetcher import FETCHED_PER_SLOT
 from celery_singleton_lock.worker.backlog.mover import LOOK_EVERY
@@ -85,6 +87,24 @@ def test_a_long_line_waits_in_the_broker_and_runs_in_order(line, pool, label):
     assert_in_order(line, sent, line.starts(label, 260))
     assert line.in_backlogs() == 0
     assert "WARNING" not in worker.logs().partition(" ready.")[2]
+
+
+@pytest.mark.parametrize("pool", ["gevent", pytest.param("eventlet", marks=pytest.mark.matrix)])
+def test_a_call_does_not_go_to_its_backlog_while_later_ones_are_being_fetched(line, pool, label):
+    """With these pools, the worker could read its queue while it waits for Redis' answer."""
+    worker = line.start(pool=pool, broker_heartbeat=0, first_fetch_takes=4)
+    with held(label):
+        sent = line.send(one, label, count=LONGEST_LINE)
+        line.wait_until_all_wait(len(sent), worker)
+        sent += line.send(one, label, count=20)
+        worker.wait_for_log("The answer is late")
+
+        # A call that was requeued comes back to the front, and makes the parked line too long.
+        requeued = Waiting().at_conflict(Place(1, 0)).as_header()
+        sent[:0] = line.send(one, label, headers={HEADER: requeued})
+        line.wait_until_all_wait(len(sent), worker)
+
+    assert_in_order(line, sent, line.starts(label, len(sent)))
 
 
 @on_each_broker

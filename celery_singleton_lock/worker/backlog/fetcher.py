@@ -47,7 +47,7 @@ class Fetcher:
     ) -> None:
         self._consumer, self._jobs, self._most, self._backlogs = consumer, jobs, most, backlogs
         self._due: set[Backlog] = set()
-        self._is_fetching, self._not_before = False, 0.0
+        self._not_before = 0.0
         #: Lock name → its limit, for the tasks with ``acks_late``.
         self._late_limits = _late_limits(consumer.app) if most > 0 else {}
 
@@ -62,12 +62,11 @@ class Fetcher:
         self._not_before = time.monotonic() + FIRST_FETCH_AFTER
 
     def _fetch(self) -> None:
-        """Celery's timer. With gevent, the next one can be due while this one waits for Redis."""
-        left = self._not_before - time.monotonic()
-        if self._is_fetching or left > 0:
-            self._jobs.later(max(left, NEXT_FETCH_AFTER), self._fetch)
+        """Celery's timer."""
+        if (left := self._not_before - time.monotonic()) > 0:
+            self._jobs.later(left, self._fetch)
             return
-        self._is_fetching, backlogs = True, self._backlogs()
+        backlogs = self._backlogs()
         # With --autoscale, the pool grows only when runs come.
         slots = max(1, self._consumer.controller.max_concurrency or slots_of(self._consumer))
         # A quarter, because it still has what it has fetched while there were fewer backlogs.
@@ -88,7 +87,6 @@ class Fetcher:
                     again()
             except Exception as error:  # the next look tries again
                 logger.debug("Could not fetch from a backlog: %r", error)
-        self._is_fetching = False
 
     def _seats(self, backlog: Backlog, slots: int) -> int:
         """How many calls can run here at once, and one more. With late acks, they all count."""

@@ -5,10 +5,12 @@ from __future__ import annotations
 import time
 from collections import deque
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any
 
 from ...app.background import BackgroundJobs
+from ...mutexes import new_mutex
 from ..forks import without_forks
 from . import broker_of
 
@@ -26,12 +28,21 @@ class BrokerJobs:
     Attributes:
         broker: The backlogs in that broker.
         is_over: Whether the connection is gone. No timer fires then, and no answer is passed on.
+        undisturbed: Keeps all jobs and timers out of a ``with`` block. With gevent and eventlet,
+            each timer is a greenlet, so it would run while the main loop waits for Redis, and the
+            other way round. Hold it from the choice of the calls that leave until they have left,
+            or they could end up behind later ones that were fetched meanwhile. Take it before the
+            mutex of :class:`Parking`.
     """
 
     def __init__(self, consumer: Any, in_loop: Callable[[Callable[[], None]], None]) -> None:
         self._consumer, self._in_loop = consumer, in_loop
         self.broker = broker_of(consumer.app, consumer.connection)
         self.is_over = False
+        # A broker with a thread lets nobody else wait for an answer.
+        self.undisturbed: AbstractContextManager[Any] = (
+            nullcontext() if self.broker.needs_thread else new_mutex()
+        )
         #: The thread outlasts the connection.
         self._thread = vars(consumer).setdefault("singleton_broker_jobs", BackgroundJobs())
         #: What the main loop has to do because a job has ended.
@@ -40,7 +51,13 @@ class BrokerJobs:
 
     def later(self, seconds: float, call: Callable[[], None]) -> None:
         """Have Celery's timer call a function."""
-        self._consumer.timer.call_after(seconds, lambda: None if self.is_over else call())
+
+        def when_due() -> None:
+            with self.undisturbed:
+                if not self.is_over:
+                    call()
+
+        self._consumer.timer.call_after(seconds, when_due)
 
     def run(
         self, job: Callable[[], Any], then: Callable[[Any], None], else_: Callable[[Any], None]
@@ -61,13 +78,14 @@ class BrokerJobs:
                 self._in_loop(self._finish)
 
         if not self.broker.needs_thread:
-            run()
+            with self.undisturbed:
+                run()
+                self._finish()
         elif self._stop_by is not None:
             self._thread.run(run_in_thread).wait(max(0.0, self._stop_by - time.monotonic()))
+            self._finish()
         else:
             self._thread.run(run_in_thread)
-            return
-        self._finish()
 
     def wait(self, seconds: float) -> None:
         """Block until all jobs have ended, for so long at most, and pass their answers on."""

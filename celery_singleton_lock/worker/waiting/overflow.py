@@ -60,14 +60,13 @@ class Overflow:
         """Move a message that Celery has not read yet, if its run would only be moved later."""
         if not (self._mover.backlogs or self._has_overflown):
             return False  # spares most messages a second look at their arguments
-        call, way = self._as_overflow(message)
-        if call is None:
-            return False
-        if way == "backlog":
-            self._mover.move_with_next(call, self._for_known_backlog)
-        else:
-            self._mover.move([call], way)
-        return True
+        with self._mover.jobs.undisturbed:
+            call, way = self._as_overflow(message)
+            if call and way == "backlog":
+                self._mover.move_with_next(call, self._for_known_backlog)
+            elif call:
+                self._mover.move([call], way)
+        return call is not None
 
     def _for_known_backlog(self, message: Any) -> Call | None:
         call, way = self._as_overflow(message)
@@ -143,6 +142,10 @@ class Overflow:
         Returns:
             A run that has to leave but cannot be moved, so it has to poll; else ``None``.
         """
+        with self._mover.jobs.undisturbed:
+            return self._trim(key, is_new)
+
+    def _trim(self, key: str, is_new: bool) -> Any:
         with self._mutex:
             is_full, self._has_overflown = len(self._parked) > self.most, False
             keys = [key]

@@ -127,14 +127,16 @@ class Parking:
 
     def leave_queue(self, queue: str, cancel: Callable[[], None]) -> None:
         """Stop consuming a queue by ``cancel``, and hand back the runs that came from there."""
-        self._mover.broker.finish_receiving()
-        cancel()
-        leave_queue(self._mover, queue, self.overflow.take_all(queue))
+        with self._mover.jobs.undisturbed:
+            self._mover.broker.finish_receiving()
+            cancel()
+            leave_queue(self._mover, queue, self.overflow.take_all(queue))
 
     def stop(self) -> None:
         """Hand back all runs now, in order, because the worker stops. Its bodies may take long."""
         try:
-            hand_back_all(self._mover, self.overflow.take_all)
+            with self._mover.jobs.undisturbed:
+                hand_back_all(self._mover, self.overflow.take_all)
         except Exception as error:  # the broker delivers them again all the same
             logger.debug("Could not hand back the parked runs: %r", error)
 

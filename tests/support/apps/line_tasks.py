@@ -6,10 +6,12 @@ Beside the settings of :mod:`broker_tasks`, there are ``most_parked``, ``returne
 - ``is_slow``: bodies wait at their gate.
 - ``body_takes``: bodies take so many seconds.
 - ``has_lost_locks``: ``one`` and ``reject`` are plain tasks, as after a deploy.
+- ``first_fetch_takes``: The first fetch from a backlog in Redis takes so many seconds.
 """
 
 from __future__ import annotations
 
+import logging
 import time
 from functools import partial
 from types import SimpleNamespace
@@ -20,7 +22,7 @@ from celery.worker.control import inspect_command
 
 from broker_tasks import queues_of
 from celery_singleton_lock import SingletonTask
-from celery_singleton_lock.worker.backlog import stopping
+from celery_singleton_lock.worker.backlog import redis, stopping
 from celery_singleton_lock.worker.brokers import ack_timeout
 from celery_singleton_lock.worker.waiting import parking
 from worker_app import _recorded, _wait_at_gate, add, app
@@ -37,6 +39,24 @@ def _autoscale(sender, **_):
     if "autoscale" in app.conf:
         sender.options["autoscale"] = app.conf.autoscale
 
+
+def _with_late_answer(run_script):
+    delays = [app.conf.first_fetch_takes]
+
+    def run(self, script, *args):
+        if script is not redis._TAKE or not delays:
+            return run_script(self, script, *args)
+        time.sleep(each_way := delays.pop() / 2)
+        answer = run_script(self, script, *args)
+        logging.getLogger(__name__).info("The answer is late")
+        time.sleep(each_way)
+        return answer
+
+    return run
+
+
+if "first_fetch_takes" in app.conf:
+    redis.Redis._run = _with_late_answer(redis.Redis._run)
 
 #: Seconds in which even a busy machine runs a hundred empty bodies.
 PATIENCE = 15

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Sequence
+from contextlib import nullcontext
 from dataclasses import replace
 from itertools import count
 from types import SimpleNamespace
@@ -120,7 +121,7 @@ class Mover:
 
     def __init__(self, *_: Any) -> None:
         self.takes = self.renew = lambda *_: False
-        self.jobs = SimpleNamespace(close=lambda: None)
+        self.jobs = SimpleNamespace(close=lambda: None, undisturbed=nullcontext())
 
 
 class Run:
