@@ -18,9 +18,10 @@ logger = logger_of(__name__)
 
 #: Seconds from the start of a run to the fetch of another, which must not delay that start.
 NEXT_FETCH_AFTER = 0.002
-#: Seconds from when a worker begins to consume a queue to its first fetch. The calls that the last
-#: worker has left in that queue come first.
-FIRST_FETCH_AFTER = 0.25
+#: How often, and for how many seconds, a worker puts off its first fetch when it begins to consume
+#: a queue. The calls that the last worker has left in that queue come first. One longer delay could
+#: pass while the main loop stands still, and reads nothing.
+PUT_OFF_TIMES, PUT_OFF_FOR = 5, 0.05
 #: How many calls a worker fetches from one backlog for each of its slots. All wait equally long, so
 #: each worker's share of the runs is its share of the slots.
 FETCHED_PER_SLOT = 4
@@ -47,7 +48,7 @@ class Fetcher:
     ) -> None:
         self._consumer, self._jobs, self._most, self._backlogs = consumer, jobs, most, backlogs
         self._due: set[Backlog] = set()
-        self._not_before = 0.0
+        self._delays_left = 0
         #: Lock name → its limit, for the tasks with ``acks_late``.
         self._late_limits = _late_limits(consumer.app) if most > 0 else {}
 
@@ -59,12 +60,13 @@ class Fetcher:
 
     def let_queues_go_first(self) -> None:
         """Fetch nothing for a moment, because the worker has begun to consume a queue."""
-        self._not_before = time.monotonic() + FIRST_FETCH_AFTER
+        self._delays_left = PUT_OFF_TIMES
 
     def _fetch(self) -> None:
         """Celery's timer."""
-        if (left := self._not_before - time.monotonic()) > 0:
-            self._jobs.later(left, self._fetch)
+        if self._delays_left:
+            self._delays_left -= 1
+            self._jobs.later(PUT_OFF_FOR, self._fetch)
             return
         backlogs = self._backlogs()
         # With --autoscale, the pool grows only when runs come.

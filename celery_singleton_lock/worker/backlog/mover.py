@@ -15,7 +15,7 @@ from typing import Any, Literal
 from ...escaping import logger_of
 from ...messages.requeueing import UNTRIED_FOR
 from .broker import MOVED_AT_ONCE, Backlog, Call
-from .fetcher import FIRST_FETCH_AFTER, Fetcher
+from .fetcher import Fetcher
 from .jobs import BLOCKS_FOR, BrokerJobs
 
 logger = logger_of(__name__)
@@ -73,10 +73,10 @@ class Mover:
             # At once, so that no new call passes a backlog. And without a time limit, or kombu
             # would restore what no worker has renewed for long, one message after the other.
             try:
-                self._note_backlogs(self.broker.look_after(self.queues(), float("inf")))
+                self._begin_with(self.broker.look_after(self.queues(), float("inf")))
             except Exception as error:
                 self._note_refusal("backlog", error)
-            self.jobs.later(FIRST_FETCH_AFTER, self._look)
+            self.jobs.later(LOOK_EVERY, self._look)
 
     def queues(self) -> list[str]:
         """The queues that this worker consumes, and that can have backlogs."""
@@ -254,6 +254,12 @@ class Mover:
 
         self.jobs.run(partial(self.broker.look_after, self.queues(), BLOCKS_FOR), then, else_)
 
+    def _begin_with(self, found: dict[Backlog, bool]) -> None:
+        """Like :meth:`_fetch_from`, when the worker begins to consume a queue."""
+        self._fetch_from(found)
+        if self.backlogs:
+            self.fetcher.let_queues_go_first()
+
     def _fetch_from(self, found: dict[Backlog, bool]) -> None:
         self._note_backlogs(found)
         for backlog in self.backlogs:
@@ -277,9 +283,8 @@ class Mover:
         if self.has_backlogs:
             self.broker.finish_receiving()  # only the next request to Redis names that queue
             look = partial(self.broker.look_after, self.queues(), BLOCKS_FOR)
-            self.jobs.run(look, self._fetch_from, partial(self._note_refusal, "backlog"))
+            self.jobs.run(look, self._begin_with, partial(self._note_refusal, "backlog"))
             self.jobs.wait(LOOK_EVERY)
-            self.fetcher.let_queues_go_first()
 
     def leave_queue(self, queue: str) -> None:
         """Forget the backlogs of a queue that the worker does not consume any more."""
