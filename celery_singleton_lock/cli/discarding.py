@@ -132,7 +132,8 @@ def _with_progress(ctx: click.Context, done: str, steps: Iterable[int], total: i
     count, said_at = 0, time.monotonic()
     for step in steps:
         count += step
-        if time.monotonic() - said_at >= PROGRESS_EVERY and not ctx.obj.quiet:
+        is_due = time.monotonic() - said_at >= PROGRESS_EVERY
+        if is_due and count != total and not ctx.obj.quiet:  # the caller prints the end
             said_at = time.monotonic()
             click.echo(f"{done} {count} of {max(count, total)}", err=True)
     return count

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from collections import Counter
 from contextlib import ExitStack, closing
 from uuid import uuid4
@@ -14,7 +15,7 @@ from celery.exceptions import ChordError, TaskRevokedError
 from click.testing import CliRunner
 
 from celery_singleton_lock import ConfigurationError, StoreError, locks, prometheus
-from celery_singleton_lock.cli import singleton
+from celery_singleton_lock.cli import discarding, singleton
 from celery_singleton_lock.discarding import Discard
 from celery_singleton_lock.worker.backlog import broker_of, survey
 from celery_singleton_lock.worker.waiting.overflow import LONGEST_LINE
@@ -28,7 +29,10 @@ from worker_app import open_gate
 
 #: Calls that wait: more than a worker parks, and than one step moves.
 MANY = 280
-QUICK = ("--timeout", "0.3")
+#: Seconds in which a worker answers, even on a busy machine.
+ANSWERS_IN = 5.0
+#: For commands while no worker runs, and while one does.
+QUICK, PATIENT = ("--timeout", "0.3"), ("--timeout", str(ANSWERS_IN))
 only_redis = pytest.mark.parametrize("fleet", ["redis"], indirect=True)
 
 
@@ -106,7 +110,9 @@ class Fleet:
         pytest.param("quorum", marks=[pytest.mark.matrix, needs_quorum_queues]),
     ]
 )
-def fleet(request, new_app, start_worker):
+def fleet(request, new_app, start_worker, monkeypatch):
+    # Otherwise, what a command prints would depend on how busy the machine is.
+    monkeypatch.setattr(discarding, "PROGRESS_EVERY", math.inf)
     name = uuid4().hex
     settings = {"task_default_queue": name, "singleton_key_prefix": f"{name}:"}
     settings |= {"control_exchange": name, "accept_content": ["json"]}
@@ -133,13 +139,13 @@ def test_discard_ends_what_waits_for_a_lock_and_nothing_else(fleet, history, new
     assert (fleet.gauge("waiting"), fleet.gauge("runnable")) == (MANY + 1, 4)
 
     # When nobody answers the question, nothing happens
-    code, said = fleet.run("discard", key, answer="")
+    code, said = fleet.run("discard", key, *PATIENT, answer="")
     assert (code, fleet.states(waiting)) == (1, {"PENDING": MANY})
     assert f": {MANY} (" in said
     assert f"on {worker.hostname()}" in said
 
     # When the operator agrees, those calls are revoked
-    code, said = fleet.run("discard", key, answer="y\n")
+    code, said = fleet.run("discard", key, *PATIENT, answer="y\n")
     assert (code, said.splitlines()[-1]) == (0, f"Discarded {MANY}")
     assert fleet.states(waiting) == {"REVOKED": MANY}
 
@@ -161,7 +167,10 @@ def test_each_call_runs_or_is_revoked_if_the_line_moves_meanwhile(fleet, history
     assert fleet.gauge("runnable") == 0
     open_gate(label)
 
-    with fleet.app.connection() as broker, closing(Discard(fleet.app, broker, key, 1.0)) as discard:
+    with (
+        fleet.app.connection() as broker,
+        closing(Discard(fleet.app, broker, key, ANSWERS_IN)) as discard,
+    ):
         fleet.locks.resume(key)
         count = sum(discard.run())
 
@@ -196,7 +205,7 @@ def test_canvases_end_and_reservations_are_freed(fleet, history, label):
     assert (code, "long.read, long.write" in said) == (1, True)
 
     # When the lock name is given, no caller waits, and the next call is no duplicate
-    assert fleet.locks.discard("long.disk") == len(results) + len(plain)
+    assert fleet.locks.discard("long.disk", timeout=ANSWERS_IN) == len(results) + len(plain)
     for result in results:
         with pytest.raises((TaskRevokedError, ChordError)):
             result.get(DEADLINE)
@@ -216,7 +225,7 @@ def test_a_reservation_of_a_call_in_a_backlog_is_freed(fleet, history, label):
     if fleet.is_redis:
         assert "in a backlog" in fleet.run("why", reserved.id)[1]
 
-    fleet.locks.discard("long.disk")
+    fleet.locks.discard("long.disk", timeout=ANSWERS_IN)
 
     assert not fleet.write.delay(label).is_duplicate
 
@@ -240,7 +249,7 @@ def test_a_backlog_is_seen_and_discarded_without_a_worker(fleet, label):
 
     code, said = fleet.run("discard", "export", "--yes", "--json", *QUICK)
 
-    answer = json.loads(said[said.index("{") :])  # on a slow machine, progress comes before it
+    answer = json.loads(said)
     assert (code, answer["discarded"]) == (0, count)
     assert answer["left"]["in_queues"] == {fleet.queue: MANY - count}
     assert fleet.states(results) == {"REVOKED": count}
@@ -290,6 +299,17 @@ def test_requeue_moves_a_backlog_to_its_queue_in_order(fleet, label):
     assert fleet.queued() == 0
 
 
+@only_redis
+def test_a_long_command_says_how_far_it_has_got(fleet, label, monkeypatch):
+    count = len(fleet.only_backlog(label))
+    monkeypatch.setattr(discarding, "PROGRESS_EVERY", 0)
+    monkeypatch.setattr(discarding, "MOVED_AT_ONCE", 100)
+
+    said = fleet.run("requeue", *QUICK)[1].splitlines()
+
+    assert said == [f"Requeued 100 of {count}", f"Requeued 200 of {count}", f"Requeued {count}"]
+
+
 def test_the_backlog_of_a_queue_that_the_settings_lack_is_found_by_its_name(fleet, new_app, label):
     results = fleet.only_backlog(label)
     fleet.app = new_app(**{**fleet.settings, "task_default_queue": "other"})
@@ -306,7 +326,7 @@ def test_requeue_ends_and_names_a_worker_that_moves_the_calls_back(fleet, label)
         fleet.export.delay(label)
     fleet.wait_for_line(key, 100)
 
-    code, said = fleet.run("requeue")
+    code, said = fleet.run("requeue", *PATIENT)
 
     assert code == 1
     assert f"{worker.hostname()}. Stop them" in said
@@ -325,7 +345,7 @@ def test_a_worker_keeps_a_call_whose_result_it_cannot_store(fleet, label):
         fleet.wait_for_line(key, 3)
         proxy.answer("ERR full")
 
-        code, said = fleet.run("discard", key, "--yes", "--timeout", "3")
+        code, said = fleet.run("discard", key, "--yes", *PATIENT)
         assert (code, "could not discard a call" in said) == (69, True)
 
         proxy.heal()
@@ -340,7 +360,7 @@ def test_discard_names_a_worker_of_an_earlier_release(fleet, history, label, tmp
     results = [fleet.read.delay(label) for _ in range(3)]
     fleet.wait_for_line(fleet.read.lock(label).key, 2)
 
-    code, said = fleet.run("discard", "long.disk", "--yes")
+    code, said = fleet.run("discard", "long.disk", "--yes", *PATIENT)
 
     assert code == 1
     assert f"{worker.hostname()}, which runs an earlier release" in said
