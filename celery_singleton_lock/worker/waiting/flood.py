@@ -32,18 +32,21 @@ class FloodReports:
             self._timer.call_after(REPORTED_TOGETHER_AFTER, self._report)
         self._unreported.append(key)
 
-    def _report(self, left_last_time: int = 0) -> None:
+    def _report(self, left_last_time: int = 0, came_last_time: int = 0) -> None:
         """Celery's timer. While a flood still comes, it reports only the last few locks.
 
         If one of these is free, not all locks count as held any more, and the others follow.
         """
         with self._mutex:
             count, first = len(self._unreported), 0
-            is_flood = count - left_last_time > 10 * REPORTED and count < MOST_UNREPORTED
+            came = count - left_last_time
+            # One slow step does not end a flood: with so many runs in memory, a garbage collection
+            # alone can take that long.
+            is_flood = max(came, came_last_time) > 10 * REPORTED and count < MOST_UNREPORTED
             if is_flood and self._contended.are_all:
                 self._contended.add_all()
                 first = -REPORTED
             keys, self._unreported = self._unreported[first:], self._unreported[:first]
             if left := len(self._unreported):
-                self._timer.call_after(REPORTED_TOGETHER_AFTER, self._report, (left,))
+                self._timer.call_after(REPORTED_TOGETHER_AFTER, self._report, (left, came))
         self._reporter.report(*keys)

@@ -46,9 +46,16 @@ def test_only_a_sample_is_reported_until_the_flood_ends(flood):
     flood.goes_on(200, STEPS)
     assert len(flood.reported) == REPORTED * STEPS
 
-    flood.goes_on(0)
+    flood.goes_on(0, 2)
 
     assert sorted(flood.reported) == sorted(flood.keys)
+
+
+def test_a_flood_outlasts_a_moment_in_which_the_worker_stands_still(flood):
+    for runs in (200, 200, 0, 200):
+        flood.goes_on(runs)
+
+    assert len(flood.reported) == 4 * REPORTED
 
 
 def test_all_are_reported_as_soon_as_one_lock_is_free(flood):
