@@ -6,6 +6,7 @@ import math
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from functools import cached_property
 from typing import Any
 
 from ...internals import note_timer_entry
@@ -97,9 +98,14 @@ class WaitTimers:
         # At the limit, the broker would deliver the message again.
         return max(0.0, min(limit / 3, _expires_in(request)))
 
+    @cached_property
+    def _longest_wait(self) -> float:
+        """Cached, because Celery is slow to look up a setting that is not set."""
+        return longest_wait(self._consumer.app)
+
     def _patience(self, request: Any, uncounted: float = 0.0) -> float:
         """Seconds that the run may still wait. ``uncounted`` seconds of its wait do not count."""
-        longest = longest_wait(self._consumer.app)
+        longest = self._longest_wait
         timeout = request.lock_options and request.lock_options.lock_wait_timeout
         if timeout is not None:
             longest = min(longest, timeout)
