@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from waiting import wait_until
+from waiting import DEADLINE, wait_until
 
 
 def ask(app: Any, host: str, question: str) -> Any:
@@ -23,6 +23,22 @@ def ask(app: Any, host: str, question: str) -> Any:
         return [replies[host]] if replies else []
 
     return wait_until(answer, f"{host} answers")[0]
+
+
+def command(app: Any, host: str, name: str, **arguments: Any) -> Any:
+    """Send one worker a command, and return its answer: ``command(app, host, "revoke", ...)``.
+
+    A command that is sent before the worker listens is lost. Sending it again could change what a
+    test shows, so it is sent once, after the worker has answered a ping.
+    """
+    ask(app, host, "ping")
+    replies = app.control.broadcast(
+        name, arguments, destination=[host], reply=True, timeout=DEADLINE
+    )
+    assert replies, f"{host} has not answered {name} within {DEADLINE:g} s"
+    answer = replies[0][host]
+    assert not (isinstance(answer, dict) and "error" in answer), answer
+    return answer
 
 
 def has_done_all(app: Any, worker: Any, broker: Any) -> bool:

@@ -10,6 +10,7 @@ import pytest
 from kombu import Queue
 
 import line_tasks
+from asking import command
 from broker_tasks import queues_of, route_of
 from celery_singleton_lock import locks
 from celery_singleton_lock.locking.stores.base import Place
@@ -168,7 +169,7 @@ def test_celerys_own_tools_work_on_a_call_in_a_backlog(line, label):
         (by_callable,) = line.send(line_tasks.by_callable, label)
         (last,) = line.send(line_tasks.late, label)
         line.runs_other_tasks()
-        assert line.app.control.revoke(revoked, reply=True, limit=1, timeout=DEADLINE)
+        command(line.app, worker.hostname(), "revoke", task_id=revoked)
         time.sleep(3)
 
     succeeding = retried, replaced, packed, by_callable, last
@@ -498,37 +499,35 @@ def test_the_order_survives_a_wait_beyond_the_brokers_timeout(line, label):
 
 @on_each_broker
 def test_cancel_consumer_returns_what_was_parked(line, label, history):
-    worker, control = line.start(), line.app.control
-    where = {"destination": [worker.hostname()], "reply": True, "timeout": DEADLINE}
+    worker = line.start()
     with held(label):
         sent = line.send(one, label, count=100)
         line.wait_until_all_wait(100, worker)
 
-        assert control.cancel_consumer(line.name, **where)
+        command(line.app, worker.hostname(), "cancel_consumer", queue=line.name)
 
         wait_until(lambda: line.queued() + line.in_backlogs() == 100, "the broker has all")
         assert line.parked_on(worker) == 0
     time.sleep(1)
     assert not history.runs(label)
     with held(label):
-        assert control.add_consumer(line.name, **where)
+        command(line.app, worker.hostname(), "add_consumer", queue=line.name)
         line.wait_until_all_wait(100, worker)
     assert_in_order(line, sent, line.starts(label, 100))
 
 
 @on_each_broker
 def test_a_queue_that_its_last_worker_leaves_is_not_left_empty(line, label):
-    worker, control = line.start(returned_at_stop=0), line.app.control
-    where = {"destination": [worker.hostname()], "reply": True, "timeout": DEADLINE}
+    worker = line.start(returned_at_stop=0)
     with held(label):
         line.send(one, label, count=LONGEST_LINE + 200)
         line.wait_until_all_wait(LONGEST_LINE + 200, worker)
         line.stop(worker)
         line.purge()  # so that the next worker has calls only from the backlog
-        where["destination"] = [(worker := line.start()).hostname()]
+        worker = line.start()
         wait_until(lambda: line.parked_on(worker) == 2 * FETCHED_PER_SLOT, "it has fetched")
 
-        assert control.cancel_consumer(line.name, **where)
+        command(line.app, worker.hostname(), "cancel_consumer", queue=line.name)
 
         wait_until(line.queued, "an autoscaler sees that there is work")
         assert line.in_backlogs()
@@ -543,9 +542,8 @@ def test_new_calls_do_not_pass_the_backlog_of_a_queue_that_a_worker_is_given(lin
         line.stop(worker)
         sent += line.send(one, label, count=20)
         worker = line.start(task_default_queue=f"{line.name}-other")
-    where = {"destination": [worker.hostname()], "reply": True, "timeout": DEADLINE}
 
-    assert line.app.control.add_consumer(line.name, **where)
+    command(line.app, worker.hostname(), "add_consumer", queue=line.name)
 
     assert_in_order(line, sent, line.starts(label, 220))
 

@@ -14,6 +14,7 @@ from celery.bin.base import CLIContext
 from celery.exceptions import ChordError, TaskRevokedError
 from click.testing import CliRunner
 
+from asking import command
 from celery_singleton_lock import ConfigurationError, StoreError, locks, prometheus
 from celery_singleton_lock.cli import discarding, singleton
 from celery_singleton_lock.discarding import Discard
@@ -71,7 +72,7 @@ class Fleet:
         results = [self.export.delay(label, n) for n in range(MANY)]
         self.wait_for_line(key, MANY)
         # Otherwise, the worker would move so small a backlog to its queue when it stops.
-        self.app.control.cancel_consumer(self.queue, reply=True, limit=1, timeout=DEADLINE)
+        command(self.app, worker.hostname(), "cancel_consumer", queue=self.queue)
         wait_until(lambda: self.queued() >= LONGEST_LINE, "the parked calls are in their queue")
         worker.container.kill("SIGTERM")
         worker.container.wait_for_exit()

@@ -7,6 +7,7 @@ import json
 import celery
 import pytest
 
+from asking import command
 from celery_singleton_lock import Locks
 from lapsing import LIST, let_entries_lapse
 from rerun_tasks import debounced, update
@@ -53,9 +54,7 @@ def test_whatever_a_message_waits_for_it_is_redelivered_soon_after_its_worker_is
     holder = start_worker(
         name="holder", pool="threads", **kill_settings | {"task_default_queue": "other"}
     )
-    sender.control.rate_limit(
-        run_later.name, "100/s", destination=[dead.hostname()], reply=True, timeout=DEADLINE
-    )
+    command(sender, dead.hostname(), "rate_limit", task_name=run_later.name, rate_limit="100/s")
     shared, held, freed, busy, due, later, free = (new_label() for _ in range(7))
     send(share, shared, queue=holder.worker_queue)
     history.wait_for_starts(shared)

@@ -16,12 +16,12 @@ from uuid import uuid4
 import pytest
 
 import ending_tasks
-from asking import ask
+from asking import ask, command
 from endings import BY_TTL, ENDINGS, NEVER_TAKEN, POOLS, Outcome
 from lock_watch import LockWatch
 from redis_server import RedisServer
 from timeline import overlaps
-from waiting import DEADLINE, wait_until
+from waiting import wait_until
 from worker_app import open_gate
 
 PREFIX = "singleton:"
@@ -100,20 +100,9 @@ class Stage:
         """To the main process alone."""
         os.kill(self.worker.container.process.pid, signal.Signals[name])
 
-    def control(self, command, **arguments):
+    def control(self, name, **arguments):
         """Send a remote control command, and wait for the answer."""
-        host = self.worker.hostname()
-        # With green threads a worker says that it is ready before it listens to this.
-        ask(self._app, host, "ping")
-        (reply,) = self._app.control.broadcast(
-            command,
-            arguments=arguments,
-            destination=[host],
-            reply=True,
-            limit=1,
-            timeout=DEADLINE,
-        )
-        assert "error" not in str(reply)
+        command(self._app, self.worker.hostname(), name, **arguments)
 
     def revoke_and_wait(self):
         self.control("revoke", task_id=self._task_id)

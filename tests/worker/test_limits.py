@@ -18,6 +18,7 @@ from celery import chain
 from celery.exceptions import TaskRevokedError
 
 import limit_tasks as tasks
+from asking import command
 from celery_singleton_lock import DuplicateTaskError, LockHeldError, locks
 from limit_tasks import LIMIT, PERIOD
 from one_queue import KINDS
@@ -107,9 +108,8 @@ def end_one_by_one(history, label, results, limit=LIMIT):
 
 
 def wait_until_pool_is_empty(app, worker):
-    asked = {"destination": [worker.hostname()], "reply": True, "timeout": DEADLINE}
     wait_until(
-        lambda: app.control.broadcast("locks_in_pool", **asked) == [{worker.hostname(): []}],
+        lambda: command(app, worker.hostname(), "locks_in_pool") == [],
         "the worker has noted each end",
     )
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from asking import ask
+from asking import ask, command
 from waiting import DEADLINE, wait_until
 from worker_app import hold_in_line, open_gate, run, run_in_line
 
@@ -52,8 +52,7 @@ def test_who_waits_is_shown_with_what_waits_for_its_time(waiting, app, label):
 
 def test_a_task_with_a_rate_limit_waits_in_its_queue(waiting, app, history, label):
     worker, (first,) = waiting("prefork", count=1)
-    where = {"destination": [worker.hostname()], "reply": True, "timeout": DEADLINE}
-    assert app.control.rate_limit(run_in_line.name, "100/s", **where)
+    command(app, worker.hostname(), "rate_limit", task_name=run_in_line.name, rate_limit="100/s")
 
     second = run_in_line.apply_async((label,), queue=worker.worker_queue)
     wait_until(lambda: f"[{second.id}] goes back to the queue" in worker.logs(), "it is requeued")

@@ -162,7 +162,7 @@ def revoke_with(name: str) -> Callable[[Any], None]:
 
     def revoke(stage: Any) -> None:
         stage.start()
-        stage.result.revoke(terminate=True, signal=name)
+        stage.control("revoke", task_id=stage.result.id, terminate=True, signal=name)
 
     return revoke
 
