@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import time
 from contextlib import contextmanager
+from functools import partial
+from uuid import uuid4
 
 import celery
 import pytest
@@ -492,6 +494,28 @@ def test_the_order_survives_a_wait_beyond_the_brokers_timeout(line, label):
         line.wait_until_all_wait(120, worker)
         assert worker.logs().count("goes back to the queue") == in_slots
     assert_in_order(line, sent, line.starts(label, 120))
+
+
+@on_each_broker
+def test_a_redelivered_call_returns_to_the_end_of_the_line_that_it_came_from(line, label):
+    """The first call was parked on a worker that died. A late one was on its way to a worker."""
+    ids = [f"{int(time.time() * 1e6) + n:014x}{uuid4().hex[:18]}" for n in range(300)]
+    with held(label), line.app.connection() as connection:
+        first, late = (line.send(one, label, message_id=ids.pop(n))[0] for n in (0, -10))
+        take = partial(Queue(line.name)(connection).get, no_ack=False)
+        taken = [wait_until(take, "the test has a call") for _ in range(2)]
+        worker = line.start()
+        sent = [line.send(one, label, message_id=each)[0] for each in ids]
+        line.wait_until_all_wait(298, worker)
+
+        for message in taken:
+            message.requeue()
+
+        line.wait_until_all_wait(300, worker)
+
+    started = line.starts(label, 300)
+    assert sorted(started) == sorted([first, *sent, late])
+    assert (started[0], started[-1]) == (first, late)
 
 
 # --- brakes and priorities ---

@@ -12,7 +12,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Collection, Iterable
 from contextlib import AbstractContextManager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
 from typing import Any
@@ -22,7 +22,7 @@ from celery.worker import state
 from ...app.locks import AppLocks
 from ...errors import SingletonError
 from ...locking.stores.base import Place
-from ...messages.delivery import Delivery
+from ...messages.delivery import Delivery, message_id_in, published_in
 from ...messages.headers import RESERVED, Waiting, pinned_key_in
 from ..backlog.broker import Backlog, Call, fetched_from
 from ..backlog.mover import Mover, Way
@@ -53,6 +53,8 @@ class Overflow:
     #: Whether the worker was full when it last parked a run.
     _has_overflown: bool = False
     _asked_at: float = 0.0
+    #: Queue → the last new call from there that was to go to a backlog.
+    _last_moved: dict[str, Any] = field(default_factory=dict)
 
     # --- a line is too long ---
 
@@ -79,11 +81,10 @@ class Overflow:
             return None, "queue"
         waiting = Waiting.from_headers(message.headers)
         is_new, is_redelivered = not waiting.place, message.delivery_info.get("redelivered")
-        # The lock may be kept for a retry. And only Parking finds the place of a redelivered run.
-        if (message.headers.get("retries") and waiting.since is None) or (
-            is_new and is_redelivered
-        ):
-            return None, "queue"
+        if message.headers.get("retries") and waiting.since is None:
+            return None, "queue"  # the lock may be kept for it
+        if is_new and is_redelivered and not self._is_from_the_end(message, backlog):
+            return None, "queue"  # Parking finds its place, ahead of the backlog
         place = waiting.place or int((time.time() + self._locks.clock_ahead) * 1_000_000)
         way: Way | None = "backlog"
         if not (is_new and backlog in self._mover.backlogs and self._mover.takes(backlog)):
@@ -93,8 +94,26 @@ class Overflow:
                 way = self._way_out(backlog, is_new, added=1) if is_last else None
         if way is None:
             return None, "queue"
+        if is_new and not is_redelivered:
+            self._last_moved[backlog.queue] = message
         waiting = waiting.at_conflict(Place(place, waiting.served))
         return _call(message, backlog, waiting), way
+
+    def _is_from_the_end(self, message: Any, backlog: Backlog) -> bool:
+        """Whether a redelivered call was published nearer to its backlog's end than to the front.
+
+        It can only be put at one of the two. Calls that were parked on a dead worker belong at the
+        front. But a quorum queue also redelivers what was on its way when a consumer tag was
+        replaced, and those calls would pass the whole backlog.
+        """
+        last = self._last_moved.get(backlog.queue)
+        if last is None or backlog not in self._mover.backlogs:
+            return False
+        with self._mutex:
+            line = self._parked.waiting_for(backlog.key)
+            front = _published(line[-1].request.message) if line else 0.0
+        end = _published(last)
+        return 0 < front < end and _published(message) > (front + end) / 2
 
     def _backlog_of(self, message: Any) -> Backlog | None:
         """The queue and lock of a message, if its run would wait in line as soon as it came."""
@@ -257,6 +276,10 @@ def has_waiting_tasks(app: Any) -> bool:
 def can_move(request: Any) -> bool:
     """Whether a run's message is still the broker's, and of protocol 2, which has our headers."""
     return not (request.acknowledged or isinstance(request.delivery.body, tuple))
+
+
+def _published(message: Any) -> float:
+    return published_in(message_id_in(message.properties))
 
 
 def _source(waiter: Waiter) -> Backlog | None:
