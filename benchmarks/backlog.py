@@ -130,9 +130,13 @@ def flood(stage: Stage) -> Rows:
 def order(stage: Stage) -> Rows:
     """Order with shorter bodies, across warm stops."""
     counts = stage.counts
-    for name, slots in ("one worker", [SLOTS]), ("two workers", [SLOTS, SLOTS]):
+    for name, slots, in_a_row in (
+        ("one worker", [SLOTS], 0),
+        ("one worker, other tasks among the calls", [SLOTS], 150),
+        ("two workers", [SLOTS, SLOTS], 0),
+    ):
         with stage.new_site() as site:
-            site.fill("limit_3", _calls(counts.line, BRISK))
+            site.fill("limit_3", _calls(counts.line, BRISK), in_a_row)
             workers = site.start(*slots)
             site.reading()
             site.wait_for_total(counts.runs)

@@ -189,12 +189,17 @@ class Site:
         self.publish("pass_by", [()])
         return float(self._next(backlogged.PASSED)) - called
 
-    def fill(self, task: str, calls: Sequence[Sequence[Any]]) -> None:
-        """Publish calls for :meth:`reading`. No worker runs yet, so none competes for the CPU."""
+    def fill(self, task: str, calls: Sequence[Sequence[Any]], in_a_row: int = 0) -> None:
+        """Publish calls for :meth:`reading`. No worker runs yet, so none competes for the CPU.
+
+        With ``in_a_row``, a task without a lock comes after every so many calls.
+        """
+        firsts = range(0, len(calls), in_a_row or len(calls))
+        for first in firsts:
+            self.publish("empty" if first else "pass_by", [()])
+            self.publish(task, calls[first : first + firsts.step])
         self.publish("pass_by", [()])
-        self.publish(task, calls)
-        self.publish("pass_by", [()])
-        self.wait(lambda: self.length() == len(calls) + 2, "the broker has all calls")
+        self.wait(lambda: self.length() == len(calls) + len(firsts) + 1, "the broker has all calls")
 
     def reading(self) -> float:
         """Seconds from the first message of :meth:`fill` until the workers have read them all.
