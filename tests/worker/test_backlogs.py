@@ -497,8 +497,9 @@ def test_the_order_survives_a_wait_beyond_the_brokers_timeout(line, label):
 
 
 @on_each_broker
-def test_a_redelivered_call_returns_to_the_end_of_the_line_that_it_came_from(line, label):
+def test_a_redelivered_call_returns_to_the_nearer_end_of_its_line(line, label, app):
     """The first call was parked on a worker that died. A late one was on its way to a worker."""
+    # Like the package's own message ids, which begin with the time of the call in µs.
     ids = [f"{int(time.time() * 1e6) + n:014x}{uuid4().hex[:18]}" for n in range(300)]
     with held(label), line.app.connection() as connection:
         first, late = (line.send(one, label, message_id=ids.pop(n))[0] for n in (0, -10))
@@ -512,6 +513,8 @@ def test_a_redelivered_call_returns_to_the_end_of_the_line_that_it_came_from(lin
             message.requeue()
 
         line.wait_until_all_wait(300, worker)
+        in_store = partial(locks(app).line, one.lock(label).key)
+        wait_until(lambda: first in [each.task_id for each in in_store()], "it is reported")
 
     started = line.starts(label, 300)
     assert sorted(started) == sorted([first, *sent, late])
