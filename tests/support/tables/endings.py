@@ -161,8 +161,9 @@ def revoke_with(name: str) -> Callable[[Any], None]:
     """``revoke(terminate=True)`` with this signal, while the body runs."""
 
     def revoke(stage: Any) -> None:
+        stage.control("ping")  # a revoke is lost if the worker does not listen yet
         stage.start()
-        stage.control("revoke", task_id=stage.result.id, terminate=True, signal=name)
+        stage.result.revoke(terminate=True, signal=name)
 
     return revoke
 
