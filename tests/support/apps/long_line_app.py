@@ -22,12 +22,14 @@ from typing import Any
 import psutil
 from celery import states
 from celery.signals import task_postrun, worker_init
+from celery.worker import state as worker_state
+from celery.worker.request import Request
 
 import celery_singleton_lock
 from accident_tasks import _stay
 from broker_tasks import queues_of
 from history import KEPT_FOR
-from waiting import DEADLINE, SHORT_TTL
+from waiting import DEADLINE, SHORT_TTL, wait_until
 from worker_app import _client, _gate, _recorded, app, by_label, history
 
 LIMIT = 3
@@ -63,16 +65,36 @@ in_line = partial(
     lock_limit=LIMIT,
     ignore_result=True,
 )
-#: With Celery's defaults, a call is lost if its body is killed. So tests kill only those of `late`.
+#: With Celery's defaults, a call is lost if it is killed in a slot. Tests do that only to `late`.
 early = in_line(name="long_line_app.early")(work)
 late = in_line(name="long_line_app.late", acks_late=True, reject_on_worker_lost=True)(work)
 
 
 @task_postrun.connect
-def _note_success(task, task_id, args, state, **_):
+def _note_end(task, task_id, args, state, **_):
     """By now the run has released its lock, and so has left its mark for copies."""
     if task.name in (early.name, late.name) and state == states.SUCCESS:
         _note(f"successes:{args[0]}", task_id, time.monotonic())
+    if task.name == early.name:
+        _redis().set(_left_slot(task_id, os.getpid()), time.time(), ex=KEPT_FOR)
+
+
+def _left_slot(task_id: str, pid: int) -> str:
+    return f"long_line_app:left_slot:{task_id}:{pid}"
+
+
+def _let_early_runs_leave() -> None:
+    """Before a kill: acknowledge no more runs, and wait for those of ``early`` that have a slot.
+
+    Celery has acknowledged these. Until they have requeued themselves, the broker has no message.
+    """
+
+    def has_left(run: Any) -> bool:
+        return float(_redis().get(_left_slot(run.id, run.worker_pid)) or 0) >= run.time_start
+
+    Request.acknowledge = lambda _: None  # the main loop goes on if another thread is in the trap
+    runs = [each for each in list(worker_state.active_requests) if each.name == early.name]
+    wait_until(lambda: all(map(has_left, runs)), "no acknowledged run has a slot")
 
 
 def successes(label: str) -> dict[str, float]:
@@ -127,6 +149,7 @@ def _lay_traps(sender, **_):
     def die_if_asked(step: str, first: Callable[[], object] = lambda: None) -> None:
         if not _redis().delete(f"long_line_app:trap:{queue}:{step}"):
             return
+        _let_early_runs_leave()
         first()
         is_receiving = any(frame.name == "_brpop_read" for frame in traceback.extract_stack())
         if app.conf.broker_url.startswith("redis") and not is_receiving:
