@@ -32,6 +32,7 @@ from celery_singleton_lock.locking.stores.base import (
     ParkedRun,
     Place,
 )
+from celery_singleton_lock.locking.stores.terms import Terms
 from redis_server import RedisServer
 
 from . import looking, ours
@@ -56,7 +57,13 @@ class _Caller:
 
     def _request(self, limit: int) -> LockRequest:
         claimant = Claimant(str(uuid4()), "celery@worker-1234", 12345)
-        return LockRequest(self._key, new_owner_token(limit), ours.TTL, claimant, mark=self._mark())
+        return LockRequest(
+            self._key,
+            new_owner_token(Terms(limit if limit > 1 else 0)),
+            ours.TTL,
+            claimant,
+            mark=self._mark(),
+        )
 
     def _mark(self, is_needed: bool = False) -> Mark:
         """A new one each time, because a run that finds its own mark could not be repeated."""

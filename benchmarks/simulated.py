@@ -27,6 +27,7 @@ from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.locking.store_lease import new_owner_token
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest, Place
 from celery_singleton_lock.locking.stores.client import connections
+from celery_singleton_lock.locking.stores.terms import Terms
 from celery_singleton_lock.messages.delivery import Delivery
 from celery_singleton_lock.messages.headers import Waiting
 from celery_singleton_lock.worker.waiting.parking import Parking
@@ -108,10 +109,14 @@ class _Run:
     def __init__(self, key: str, plan: Plan) -> None:
         number = round((time.time() - 3600 * plan.is_first) * 1_000_000)
         self.id = self.root_id = str(uuid4())
-        self.may_overlap = plan.limit > 1
+        self.terms, self.may_overlap = Terms(plan.limit if plan.limit > 1 else 0), plan.limit > 1
         self.waiting = Waiting().at_conflict(Place(number))
         self.delivery = Delivery(
-            new_owner_token(plan.limit), key, number=number, can_requeue=True, can_be_parked=True
+            new_owner_token(self.terms),
+            key,
+            number=number,
+            can_requeue=True,
+            can_be_parked=True,
         )
 
     def prepare_for_pool(self, was_woken: bool) -> None:

@@ -15,7 +15,8 @@ What you use:
 - ``SingletonTask``: the base class of tasks that lock; its attributes are the options.
 - ``lock``: a ``Lock`` outside a task. Acquired, it is a ``Lease``, as ``self.lease`` is in a task.
 - ``locks``: all ``Locks`` of an app, each a ``LockStatus``, and the line of each, of ``Waiter``.
-  With ``lock_limit``, each holder has a ``Seat``.
+  With ``lock_limit``, each holder has a ``Seat``. ``Limits`` has the ``RateUse`` of each ``Rate``,
+  and each ``Override`` by an operator.
 - ``SingletonResult``: what ``delay()`` returns: ``is_duplicate`` and ``holder``.
 - ``Conflict``: what an ``on_conflict`` callable gets. ``Holder``: who has a lock.
 - ``lock_acquired``, ``lock_refused``, ``lock_released``, ``lease_lost``: signals, each with a
@@ -44,6 +45,8 @@ from .errors import (
 from .inspection import Locks, locks
 from .locking.lease import Lease
 from .locking.stores.base import LockStatus, Seat, Waiter
+from .locking.stores.limits import Limits, Override, RateUse
+from .locking.stores.terms import Rate
 from .manual_lock import Lock, lock
 from .options.policies import Conflict
 from .signals import (
@@ -69,12 +72,16 @@ __all__ = [
     "KeyDerivationError",
     "Lease",
     "LeaseLostError",
+    "Limits",
     "Lock",
     "LockEvent",
     "LockHeldError",
     "LockStatus",
     "Locks",
     "OutageEvent",
+    "Override",
+    "Rate",
+    "RateUse",
     "Seat",
     "SingletonError",
     "SingletonResult",

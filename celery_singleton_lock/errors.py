@@ -35,7 +35,8 @@ class Holder:
         state: Only where the store was asked who has the lock: ``"held"``; ``"handed_over"``: the
             next in line is about to take it; ``"reserved"``: for a run that was published;
             ``"kept"``: after a release, for a retry, a follow-up or a minimum time. And
-            ``"paused"``: an operator lets nobody in; ``worker`` says who and why.
+            ``"paused"``: an operator lets nobody in; ``worker`` says who and why. In a conflict
+            also ``"rate_limited"``: no run may start yet; ``worker`` names the rate.
         ttl_left: Only together with ``state``: seconds until the lock is free if nobody renews it.
     """
 
@@ -51,6 +52,8 @@ class Holder:
         since = datetime.fromtimestamp(self.since, timezone.utc).isoformat(" ", "seconds")
         if self.state == "paused":
             text = f"a pause by {self.worker} since {since}"
+        elif self.state == "rate_limited":
+            text = f"its rate limit ({self.worker}); next start in {self.ttl_left or 0:.1f} s"
         elif self.state == "reserved":  # then `worker` is the host that has published the run
             text = f"task {self.task_id}, published by {self.worker}, since {since}"
         else:
@@ -61,8 +64,8 @@ class Holder:
         """The words that follow "The lock is": ``held by task …``, ``reserved for task …``."""
         if self.state == "paused":
             return str(self).replace("a pause by", "paused by", 1)
-        link = {"reserved": "reserved for", "kept": "kept after the end of"}.get(self.state or "")
-        return f"{link or 'held by'} {self}"
+        links = {"reserved": "reserved for", "kept": "kept after the end of", "rate_limited": "at"}
+        return f"{links.get(self.state or '', 'held by')} {self}"
 
 
 class SingletonError(Exception):

@@ -6,7 +6,7 @@ import getpass
 import os
 import re
 import socket
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import closing
 from datetime import timedelta
 from typing import Any
@@ -14,12 +14,17 @@ from typing import Any
 from celery import Task
 
 from .app.locks import AppLocks
+from .app.overrides import Overrides, check_can_override
 from .app.task_pauses import MARKER, TaskPauses, is_lock, task_pauses_in
 from .discarding import Discard, refuse_if_shared
 from .errors import ConfigurationError, Holder
 from .escaping import bare, logger_of, plain
-from .locking.keys import is_wildcard, wildcard_keys
+from .locking.keys import is_wildcard, name_and_digest, wildcard_keys
 from .locking.stores.base import LockStatus, Seat, Waiter
+from .locking.stores.limits import Limits, Override
+from .locking.stores.terms import Rate
+from .options.limits import limit_of, rates_of
+from .options.lock_options import seconds_of
 from .worker.backlog.survey import has_broker, impatient_connection, waiting_in_backlogs
 
 logger = logger_of(__name__)
@@ -43,7 +48,7 @@ class Locks:
 
     def __init__(self, app: Any) -> None:
         self._app, self._locks = app, AppLocks.of(app)
-        self._task_pauses = TaskPauses(app)
+        self._task_pauses, self._overrides = TaskPauses(app), Overrides(app)
 
     @property
     def key_prefix(self) -> str:
@@ -56,7 +61,7 @@ class Locks:
         return str(self._locks)
 
     def __iter__(self) -> Iterator[LockStatus]:
-        """Each lock that is not free, or that somebody waits for, in any order."""
+        """Each lock that is in use, or has recent starts or an override, in any order."""
         return filter(is_lock, self._statuses())
 
     def _statuses(self) -> Iterator[LockStatus]:
@@ -129,7 +134,7 @@ class Locks:
             seconds = seconds.total_seconds()
         if not seconds > 0:
             raise ConfigurationError(f"A pause takes some seconds, not {seconds}")
-        operator, why = f"{_user()}@{socket.gethostname()}", f": {reason}" if reason else ""
+        operator, why = _operator(), f": {reason}" if reason else ""
         if _is_one_lock(key):
             self._locks.store.pause(key, operator + why, os.getpid(), seconds)
         elif name := self._task_pauses.lock_name_of(key):
@@ -162,6 +167,78 @@ class Locks:
             return False
         return self._locks.store.resume(key)
 
+    def set_limit(
+        self,
+        key: str | Task,
+        *,
+        seconds: float | timedelta,
+        limit: float | None = None,
+        rate: str | Sequence[str] | None = None,
+        reason: str = "",
+        may_raise: bool = False,
+    ) -> None:
+        """Change the limit or the rate of a lock for some time, also for calls that wait already.
+
+        A higher limit starts waiting calls at once, and a lower one stops no run. A new limit
+        replaces an earlier one, and a new rate an earlier rate.
+
+        Args:
+            key: As for :meth:`pause`. For one lock, the values replace those of its task. For a
+                whole task they are a ceiling, so that shedding load raises no customer's limit.
+            seconds: For how long.
+            limit: How many runs may have a lock at once.
+            rate: How many may start in a period, as for ``lock_rate``.
+            reason: ``celery singleton`` shows it.
+            may_raise: Whether the values for a whole task replace lower ones, too.
+
+        Raises:
+            ConfigurationError: The name is unknown, or a value makes no sense. Or the task runs
+                alone, with a ``lock_limit`` of 1, which no operator can raise.
+        """
+        key = self._key_or_wildcard(key, "changed")
+        left = seconds_of(seconds, "seconds of set_limit()", may_be_zero=False)
+        values: list[int | tuple[Rate, ...]] = []
+        if limit is not None:
+            values.append(limit_of(limit, "The new limit", may_be_infinite=True))
+        if rate is not None:
+            values.append(rates_of(rate, "The new rate"))
+        if not (values and left):
+            raise ConfigurationError(
+                "set_limit() needs seconds, and a limit or a rate. To end an override, call "
+                "reset_limit()"
+            )
+        set_by = _operator() + (f": {reason}" if reason else "")
+        is_ceiling = is_wildcard(key) and not may_raise
+        overrides = [Override(each, is_ceiling, set_by, left) for each in values]
+        for each in overrides:
+            check_can_override(self._task_pauses.tasks_of(name_and_digest(key)[0]), each)
+        self._overrides.set(key, overrides)
+
+    def reset_limit(self, key: str | Task) -> bool:
+        """End what :meth:`set_limit` has set, so that the task's own limit and rate apply again.
+
+        Args:
+            key: What you have given to :meth:`set_limit`. If you reset a whole task, what was set
+                for single locks stays.
+
+        Returns:
+            False if nothing was set.
+        """
+        return self._overrides.end(self._key_or_wildcard(key, "changed"))
+
+    def limits(self, keys: list[str]) -> list[Limits]:
+        """For each of these locks: how much of its rates is used, and what operators have set."""
+        return self._overrides.limits(keys)
+
+    def _key_or_wildcard(self, key: str | Task, done: str) -> str:
+        """The key of one lock, or a key with the digest ``*`` for a whole task."""
+        if _is_one_lock(key):
+            return key
+        name = self._task_pauses.lock_name_of(key)
+        if name is None:
+            raise self._unknown(key, done)
+        return wildcard_keys(self.key_prefix, name)[0]
+
     def discard(self, key: str | Task, timeout: float = 1.0) -> int:
         """Revoke all calls that wait, in workers or in a backlog, and return how many there were.
 
@@ -178,13 +255,10 @@ class Locks:
             StoreError: The lock store or the result backend does not answer.
             kombu.exceptions.OperationalError: The broker is down.
         """
-        if not _is_one_lock(key):
-            name = self._task_pauses.lock_name_of(key)
-            if name is None:
-                raise self._unknown(key, "discarded")
-            if key not in (name, f"{name}:*"):
-                refuse_if_shared(self._app, name)
-            key = wildcard_keys(self.key_prefix, name)[0]
+        typed, key = key, self._key_or_wildcard(key, "discarded")
+        name = name_and_digest(key)[0]
+        if is_wildcard(key) and typed not in (name, f"{name}:*"):
+            refuse_if_shared(self._app, name)
         if not has_broker(self._app):
             return 0
         with impatient_connection(self._app) as connection:
@@ -212,6 +286,10 @@ def _with_more(status: LockStatus, waiting: int) -> LockStatus:
 def _is_one_lock(key: str | Task) -> bool:
     """Whether this is a lock key, and does not stand for a whole task."""
     return isinstance(key, str) and bool(re.search(r"\{\d+}:", key)) and not is_wildcard(bare(key))
+
+
+def _operator() -> str:
+    return f"{_user()}@{socket.gethostname()}"
 
 
 def _user() -> str:

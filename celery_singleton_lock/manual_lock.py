@@ -21,7 +21,8 @@ from .locking.lease import Lease, LeaseView, NestedLease, NullLease
 from .locking.store_lease import StoreLease, new_owner_token
 from .locking.stores.base import Claimant, LockRequest, Place
 from .mutexes import new_mutex
-from .options.lock_options import LockOptions, is_enabled, limit_of, longest_wait
+from .options.limits import limit_of
+from .options.lock_options import LockOptions, is_enabled, longest_wait
 from .options.parsing import named_lock_options
 from .options.policies import CUT_SHORT, LONGEST_WAIT
 from .signals import lock_refused
@@ -74,8 +75,9 @@ class Lock:
     a lock that it has already, and so can the body of a task. The lock is released at the end of
     the outer block.
 
-    ``lock_min_hold_from_start`` does not apply here. If Ctrl-C arrives just between the lock and
-    its block, the lock is held for as long as the ``Lock`` object lives.
+    Taking the lock of a task with a ``lock_rate`` counts as a start. ``lock_min_hold_from_start``
+    does not apply here. If Ctrl-C arrives just between the lock and its block, the lock is held for
+    as long as the ``Lock`` object lives.
 
     Args:
         app: The Celery app whose locks these are.
@@ -245,7 +247,9 @@ class Lock:
         # even if the body of a run takes it.
         call = task_id and options.call_fingerprint(self._call_key, *self._call, is_ignored=False)
         claimant = Claimant(task_id, socket.gethostname(), os.getpid(), call)
-        request = LockRequest(key, new_owner_token(options.lock_limit), options.lock_ttl, claimant)
+        per_call = options.terms_per_call
+        terms = per_call.terms_of(options, *self._call) if per_call else options.terms
+        request = LockRequest(key, new_owner_token(terms), options.lock_ttl, claimant)
         return StoreLease(locks.store, request)
 
     def _emit_refusal(self, outcome: str, holder: Holder, waited: float = 0.0) -> None:

@@ -193,7 +193,7 @@ class _Watch(Collector):
             by_name[name_and_digest(lock.key)[0]].append((lock, starts))
         for lock_name, its_locks in by_name.items():
             name, tasks = plain(lock_name), TaskPauses(self._app).tasks_of(lock_name)
-            limit = max((each.lock_limit for each in tasks), default=1)
+            limit = max((each.terms.limit for each in tasks), default=1)
             counts = (_runnable(lock, seats_of.get(lock.key, ()), limit) for lock, _ in its_locks)
             runnable.add_metric([name], sum(counts))
             since = [each for _, starts in its_locks for each in starts]

@@ -15,6 +15,7 @@ from celery.result import EagerResult
 from celery.signals import task_postrun
 
 from .app.context import current_lease, wrap_task_call
+from .body.back_off import LONGEST_BACK_OFF, RetryAfter, back_off
 from .body.retry import keeping_for_retry
 from .body.run import Run
 from .body.start import start
@@ -109,8 +110,19 @@ class SingletonTask(Task):
     #: :meth:`apply_async` may publish nothing. Default: ``"one_running"``.
     lock_scope: ClassVar[str | None] = None
     #: How many runs may have one lock at once. If tasks with different limits share a lock, the
-    #: smallest limit among the runs concerned applies. Default: 1.
-    lock_limit: ClassVar[int | None] = None
+    #: smallest limit among the runs concerned applies. ``math.inf`` if only ``lock_rate`` counts. A
+    #: callable gets the arguments of a call, and returns its limit. Default: 1.
+    lock_limit: ClassVar[float | Callable[..., float] | None] = None
+    #: How many runs of one lock may start in any period, across all workers: ``"100/m"``,
+    #: ``("10/s", "1000/h")``, or a callable as for ``lock_limit``. Retries count. It needs
+    #: ``lock_args`` and ``lock_limit``, and makes ``"wait"`` the default policy. Default: no rate.
+    lock_rate: ClassVar[str | Sequence[str] | Callable[..., str | Sequence[str]] | None] = None
+    #: Seconds that a call waits for a newer one, which then runs in its place. It is the countdown
+    #: of each call that names none, and makes ``"debounce"`` the default policy. Default: none.
+    lock_debounce: ClassVar[float | timedelta | None] = None
+    #: Seconds after the first call of a burst at which a run starts, even if calls keep coming.
+    #: Default: ten countdowns.
+    lock_debounce_max_wait: ClassVar[float | timedelta | None] = None
     #: Longest time in seconds that a run waits for its lock. Then it fails with ``LockHeldError``,
     #: unless it is a retry or a redelivered copy. Default: ``singleton_lock_wait_timeout``;
     #: ``None`` means no limit, and 60 s for manual locks and eager runs.
@@ -281,6 +293,8 @@ class SingletonTask(Task):
         if own and needs_no_key(own, args or (), kwargs or {}) and is_enabled(self.app):
             return send(**signed(message))
         call = self._singleton_call(args, kwargs, is_canvas_step=is_canvas_step, **options)
+        if call and (is_canvas_step or options.get("retries")):
+            call = call._replace(is_sent_by_worker=True)
         return publish(self, call, message, send) if call else send(**message)
 
     def AsyncResult(self, task_id: str, **kwargs: Any) -> Any:  # noqa: N802
@@ -347,6 +361,33 @@ class SingletonTask(Task):
                 ours = next_headers(self.request.headers or {})
                 options["headers"] = {**ours, **options["headers"]}
             return super().retry(args, kwargs, exc, throw, eta, countdown, *rest, **options)
+
+    def back_off(
+        self,
+        retry_after: RetryAfter,
+        *,
+        max_wait: float | timedelta = LONGEST_BACK_OFF,
+        **options: Any,
+    ) -> Any:
+        """After a 429: let no run of this lock start for some time, and retry this run then.
+
+        ::
+
+            if response.status_code == 429:
+                raise self.back_off(response.headers.get("Retry-After"))
+
+        A pause that ends later stays as it is. The retry is Celery's own, so ``max_retries`` ends
+        it. The other runs hold off even then.
+
+        Args:
+            retry_after: Seconds, a time, or the text of the header, which has seconds or a date.
+                If the header is missing or unreadable, ``default_retry_delay`` applies.
+            max_wait: The longest that it backs off, whatever the header says. Default: an hour.
+            options: For :meth:`retry`, such as ``exc`` and ``max_retries``.
+        """
+        if named := options.keys() & {"countdown", "eta"}:
+            raise ConfigurationError(f"back_off() takes no {min(named)}: pass it as retry_after")
+        return self.retry(countdown=back_off(self, retry_after, max_wait), **options)
 
     def start_strategy(self, app: Any, consumer: Any, **kwargs: Any) -> Any:
         """Celery's hook: a worker makes itself ready to receive this task."""
@@ -453,7 +494,7 @@ class SingletonTask(Task):
         if serializer != "pickle":
             args, kwargs = plain_arguments(self, args, kwargs)
         options = self._singleton_own_options
-        if options is None or not callable(options.lock_args):
+        if options is None or not (callable(options.lock_args) or options.terms_per_call):
             return args, kwargs  # they have the same lock key before and after they are sent
         return as_received(args, kwargs, serializer)
 

@@ -21,6 +21,7 @@ from ..locking.keys import bucket_keys, probe_key
 from ..locking.renewal import LeaseRenewer
 from ..locking.store_lease import StoreLease
 from ..locking.stores.base import Claim, LockStore, Place, limit_in
+from ..locking.stores.terms import UNLIMITED
 from ..options.lock_options import LockOptions
 from ..options.registry import Feature
 from ..signals import lease_lost, lock_acquired, lock_released
@@ -99,7 +100,9 @@ class AppLocks:
             if found:
                 found.store.close()
 
-    def enclosing_lease(self, key: str, limit: int = 1) -> StoreLease | None:
+    def enclosing_lease(
+        self, key: str, limit: float | Callable[..., float] = 1
+    ) -> StoreLease | None:
         """The lease on ``key`` that this thread, greenlet or asyncio task holds, or ``None``.
 
         Raises:
@@ -108,8 +111,9 @@ class AppLocks:
         hold = self._holds.get((owner_here(), key)) if self._holds else None
         if not (hold and hold.lease.is_held and not hold.is_abandoned()):
             return None
-        outer = limit_in(hold.lease.request.owner_token)
-        if limit < outer:
+        allowed = limit_in(hold.lease.request.owner_token)
+        outer = "math.inf" if allowed == UNLIMITED else allowed
+        if not callable(limit) and limit < allowed:
             raise ConfigurationError(
                 f"This code has {key} with lock_limit={outer}, and asks for it again with "
                 f"lock_limit={limit}. Two runs that did so would wait for each other for ever. "
@@ -126,9 +130,10 @@ class AppLocks:
                         f"The options of {options.task_name} need a lock store with {flag} = True, "
                         f"which {self.store} is not. Set singleton_store_url to a Redis"
                     )
-        if options.lock_limit > 1 and not self.store.knows_limits:
+        if options.terms.seats and not self.store.knows_limits:
+            limit = "a callable" if callable(options.lock_limit) else options.lock_limit
             raise ConfigurationError(
-                f"lock_limit of {options.task_name} is {options.lock_limit}, but the lock store "
+                f"lock_limit of {options.task_name} is {limit}, but the lock store "
                 f"{self.store} lets only one run have a lock: its knows_limits is False. Leave "
                 "out lock_limit, or set singleton_store_url to a Redis"
             )

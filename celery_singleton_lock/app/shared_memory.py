@@ -25,7 +25,10 @@ class StopFlag:
 
 
 class ChildKeys:
-    """Lock keys that only a child can derive, for the main process that forked the child.
+    """Lock keys and owner tokens that only a child can derive, for the main process.
+
+    A child derives the key if ``lock_args`` is a callable. It adds terms to the main process's
+    owner token if ``lock_limit`` or ``lock_rate`` is one, and the message does not have its answer.
 
     They are in memory that both processes see, with one slot per child. The main process does not
     learn a key that is too long, or that another child with the same slot has overwritten.
@@ -43,12 +46,12 @@ class ChildKeys:
             start = self._slot_of(os.getpid())
             self._shared[start : start + len(text)] = text
 
-    def read(self, pid: int, owner_token: str) -> str | None:
-        """The lock key that the child ``pid`` wrote for this owner token, or ``None``."""
+    def read(self, pid: int, owner_token: str) -> tuple[str, str] | None:
+        """The lock key and the owner token that the child ``pid`` wrote for this run, if it has."""
         start = self._slot_of(pid)
         text, _, _ = self._shared[start : start + self._SIZE].partition(b"\0")
         written_token, _, key = text.decode("utf-8", "replace").partition(" ")
-        return key if written_token == owner_token else None
+        return (key, written_token) if owner_token in written_token else None
 
     def _slot_of(self, pid: int) -> int:
         """The byte offset of this process's slot in the shared memory."""

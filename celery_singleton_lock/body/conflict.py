@@ -16,11 +16,12 @@ from ..callers.canvas import fail_downstream, store_skipped
 from ..callers.result_backend import is_finished
 from ..callers.results import DuplicateTaskError, Skipped
 from ..errors import ConfigurationError, Holder, LockHeldError
-from ..locking.stores.base import DUE_FOR, Acquisition, Place
+from ..locking.stores.base import DUE_FOR, Acquisition, Place, limit_in
 from ..messages.headers import RESERVED, Waiting
 from ..options.lock_options import longest_wait
 from ..options.policies import (
     POLICIES,
+    SHORTEST_DELAY,
     Conflict,
     Fail,
     Outcome,
@@ -156,7 +157,7 @@ class ConflictHandler:
             return answer  # it waits anyway, and needs no slot for that
         give_up_at = time.monotonic() + LONGEST_STAY
         while not answer.is_acquired and time.monotonic() < give_up_at:
-            if self._run.options.lock_limit > 1:
+            if self._run.options.terms.seats:
                 answer, is_one_leaving = self._look_at_all_holders(answer)
                 if not is_one_leaving:
                     break
@@ -178,6 +179,7 @@ class ConflictHandler:
         if (
             run.options.on_conflict == "wait"
             or answer.is_paused
+            or answer.is_rate_limited
             or is_with_itself(self._run, answer)
         ):
             return answer, False
@@ -187,7 +189,7 @@ class ConflictHandler:
         held = [seat.holder for seat in seats if seat.holder.state == "held"]
         if any(map(self._is_body_over, held[-MOST_LOOKED_AT:])):
             return answer, True
-        if len(seats) < run.options.lock_limit:  # a holder may have left since the refusal
+        if len(seats) < limit_in(run.own_lease.request.owner_token):  # a holder may have left since
             answer = acquire(run, answer.place)
         return answer, False
 
@@ -295,8 +297,11 @@ class ConflictHandler:
             name = policy_name(options.on_conflict, conflict)
             # What a task may lack is needed only by runs that wait in a queue.
             reason = "" if run.is_eager else options.unusable_policies.get(name)
-            if POLICIES[name].why_one_holder and options.lock_limit > 1:
-                reason = f"its lock_limit is {options.lock_limit}, and not 1"
+            if POLICIES[name].why_one_holder and options.lock_rate is not None:
+                reason = "it has a lock_rate"
+            elif POLICIES[name].why_one_holder and options.terms.seats:
+                limit = "a callable" if callable(options.lock_limit) else options.lock_limit
+                reason = f"its lock_limit is {limit}, and not 1"
             if reason:
                 raise ConfigurationError(
                     f"The on_conflict callable of task {run.task.name} returned {name!r}, but "
@@ -343,12 +348,13 @@ class ConflictHandler:
     def _is_pointless(self, answer: Acquisition) -> bool:
         """Whether waiting in the slot is useless: no release is near, or the worker stops."""
         run, is_long_wait = self._run, self._is_kept_for_a_queued_run(answer) or answer.is_paused
+        is_long_wait |= answer.is_rate_limited and answer.look_in > LONGEST_STAY
         is_stopping = not run.is_eager and run.locks.is_stopping()
         return is_long_wait or is_with_itself(self._run, answer) or is_stopping
 
     def _is_kept_for_a_queued_run(self, answer: Acquisition) -> bool:
         """Whether this run has to wait for one in its queue. With a limit, any seat will do."""
-        return answer.is_holder_queued and self._run.options.lock_limit == 1
+        return answer.is_holder_queued and not self._run.options.terms.seats
 
     # --- what is done ---
 
@@ -364,7 +370,9 @@ class ConflictHandler:
         run, conflict = self._run, self._conflict(answer)
         stands_in_line = not run.options.policy.is_for_the_newest and not conflict.is_with_itself
         # A parked run needs no countdown: the main process has it until its turn.
-        is_parked = stands_in_line and run.delivery.can_be_parked
+        # But no release would wake a retry for which the lock is kept, so that one has to poll.
+        is_kept_for_it = answer.is_rate_limited and run.retries and run.options.may_be_kept
+        is_parked = stands_in_line and run.delivery.can_be_parked and not is_kept_for_it
         countdown = 0.0 if is_parked else self._on_time(answer, outcome.countdown)
         due_in, late_by = countdown, self._late_by() if answer.is_first else 0.0
         if late_by > DUE_FOR and not is_parked:
@@ -392,7 +400,9 @@ class ConflictHandler:
         return time.time() - due.timestamp()
 
     def _on_time(self, answer: Acquisition, delay: float) -> float:
-        """Shorten the delay of a run that polls, so that it is there when a minimum hold ends."""
+        """Shorten the delay of a run that polls, so that it is there when it may start."""
+        if answer.is_rate_limited:
+            return min(delay, max(SHORTEST_DELAY, answer.look_in + 0.001))
         options = self._run.options
         hold, left = options.lock_min_hold_from_start, 0.0
         if is_holder_over(answer):

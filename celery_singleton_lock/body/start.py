@@ -16,6 +16,7 @@ from ..locking.keys import queued_key
 from ..locking.lease import NestedLease
 from ..locking.store_lease import StoreLease, new_owner_token
 from ..locking.stores.base import CONTINUED, Attempt, LockRequest, Place, Reserved
+from ..locking.stores.terms import PLAIN
 from ..messages.copies import has_a_copy_succeeded, mark_for
 from ..messages.headers import HEADER, PINNED_KEY, RESERVED, pinned_key_in, reserved_in
 from ..options.lock_options import LockOptions
@@ -128,7 +129,7 @@ def _lock_request(run: Run, args: Sequence[Any], kwargs: Mapping[str, Any]) -> L
     claimant, owner_token = run.claimant(call), run.delivery.owner_token
     if not owner_token:  # an eager run. A worker has checked the store when it started
         run.locks.check_store(options)
-        owner_token = new_owner_token(options.lock_limit)
+        owner_token = new_owner_token(options.terms_in(run.headers) or PLAIN)
     if options.may_be_kept:
         message = _message_id(run) or owner_token
         claimant = Attempt.of(claimant, message, options.lock_min_hold_from_start)

@@ -109,7 +109,7 @@ def why_no_seat(app: Any, status: SeenLock, first: Waiter, task_id: str, seconds
 def _has_a_limit(app: Any, lock_name: str) -> bool:
     """Whether a task lets several runs have a lock of this name."""
     options = (task._singleton_options for task in tasks_that_lock(app))
-    return any(each.lock_name == lock_name and each.lock_limit > 1 for each in options)
+    return any(each.lock_name == lock_name and each.terms.seats for each in options)
 
 
 def in_a_circle(status: SeenLock) -> str:

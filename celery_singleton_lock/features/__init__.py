@@ -1,9 +1,11 @@
 """What a task can have on top of its lock, one module each. ARCHITECTURE.md says how to add one."""
 
 from ..options.registry import register
+from .callable_limits import CallableLimits
 from .debounce import Debounce
 from .delivery_limit import DeliveryLimit
 from .join import Join
+from .rate import RateLimit
 from .rerun import Rerun
 
 # Hooks are called in this order, and error messages list the policies in it.
@@ -12,4 +14,6 @@ register(
     Rerun(),
     Join(),
     Debounce(),
+    RateLimit(),
+    CallableLimits(),
 )

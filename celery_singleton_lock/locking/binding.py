@@ -58,7 +58,7 @@ class Parameters:
         variadic = {each.kind: each.name for each in parameters}
         self._var_args = variadic.get(_P.VAR_POSITIONAL)
         self._var_kwargs = variadic.get(_P.VAR_KEYWORD)
-        self._is_variadic = bool(self._var_args or self._var_kwargs)
+        self.is_variadic = bool(self._var_args or self._var_kwargs)
         self._count = len(self._by_name.union(self._positional))
         self.names = tuple(signature.parameters)
         #: How many positional arguments give each parameter a value; ``None`` if no number does.
@@ -66,7 +66,7 @@ class Parameters:
 
     def bind(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> BoundCall:
         """Bind a call, whether it fits or not."""
-        if not self._is_variadic and len(args) <= len(self._positional):
+        if not self.is_variadic and len(args) <= len(self._positional):
             given = dict(zip(self._positional, args, strict=False))
             # The call fits if no parameter is missing, unknown or given twice.
             arguments = {**self._defaults, **given, **kwargs}
@@ -95,9 +95,19 @@ class Parameters:
         captured: Mapping[str, Any] = bound.arguments.get(self._var_kwargs or "", {})
         return captured
 
-    def as_given(self, bound: BoundCall) -> inspect.BoundArguments:
-        """The ``args`` and ``kwargs`` of a call that fits, to call another function with them."""
-        return inspect.BoundArguments(self.signature, bound.arguments)
+    def for_callable(
+        self, args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> tuple[Sequence[Any], Mapping[str, Any]]:
+        """The arguments of a call, as an option that is a callable gets them.
+
+        Defaults are filled in, and all go by position where possible. If the call does not fit the
+        signature, they stay as they are.
+        """
+        bound = self.bind(args, kwargs)
+        if not bound.fits:
+            return args, kwargs
+        filled_in = inspect.BoundArguments(self.signature, bound.arguments)
+        return filled_in.args, filled_in.kwargs
 
     def _bind_what_fits(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> BoundCall:
         """Bind any call, even one with missing or surplus arguments: the slow path of ``bind``."""

@@ -15,8 +15,8 @@ from .stores.base import (
 class RunInChild(Protocol):
     """What the main process knows of a run."""
 
-    def key_of_child(self, pid: int) -> str | None:
-        """The lock key that the child ``pid`` has derived for this run, if it has."""
+    def key_of_child(self, pid: int) -> tuple[str, str] | None:
+        """The lock key and the owner token that the child ``pid`` has derived, if it has."""
 
     def has_ended_in(self, pid: int) -> bool:
         """Whether the body has ended in the child ``pid``."""
@@ -48,8 +48,8 @@ class ChildLease:
     def claim(self) -> Claim:
         """What the store needs to renew the lease. The child may have reported its key by now."""
         run = self._run()
-        childs_key = run.key_of_child(self._pid) if run else None
-        return self._claim._replace(key=childs_key or self.key)
+        of_child = run.key_of_child(self._pid) if run else None
+        return Claim(*of_child, self.ttl) if of_child else self._claim
 
     @property
     def is_over(self) -> bool:

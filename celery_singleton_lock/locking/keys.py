@@ -45,7 +45,9 @@ _DIGEST_SIZE = 20
 _LOCK = rf"{FORMAT_VERSION}:.*:(?:[0-9a-f]{{{_DIGEST_SIZE * 2}}}|\*)"
 #: What follows the prefix in the keys of a lock and of its line: the bucket, then the lock.
 _LOCK_OF_KEY = re.compile(
-    rf"(\{{\d+}}:)(?:line:({_LOCK})(?::queue|:paused)?|((?:queued:)?{_LOCK}))\Z", re.DOTALL
+    rf"(\{{\d+}}:)(?:line:({_LOCK})(?::queue|:paused|:starts|:limit|:rate)?"
+    rf"|((?:queued:)?{_LOCK}))\Z",
+    re.DOTALL,
 )
 
 #: The values that count: by parameter name, or in the order named by ``lock_args``.
@@ -217,9 +219,9 @@ def call_digest(
 def lock_told_by(key: str, prefix: str) -> str | None:
     """Derive from a key in the store which lock it belongs to, for listing all locks.
 
-    A lock key, or the key of a reservation, is returned as it is. The key of a line or a pause
-    gives its lock key. Any other key gives ``None``, and so does a key of another app. The
-    pause of a whole task gives a key with the digest ``*``.
+    A lock key, or the key of a reservation, is returned as it is. The key of a line, a pause,
+    an override or a log of starts gives its lock key. Any other key gives ``None``, and so does a
+    key of another app. The pause or override of a whole task gives a key with the digest ``*``.
     """
     found = _LOCK_OF_KEY.match(key, len(prefix)) if key.startswith(prefix) else None
     if found is None:
@@ -346,10 +348,7 @@ class _BoundArguments:
 
     def _chosen(self, lock_args: Callable[..., Any]) -> tuple[Any, ...]:
         """Call the user's ``lock_args`` with the arguments, and return its values as a tuple."""
-        args, kwargs = self._args, self._kwargs
-        if self._bound.fits:
-            as_given = self._parameters.as_given(self._bound)
-            args, kwargs = as_given.args, as_given.kwargs
+        args, kwargs = self._parameters.for_callable(self._args, self._kwargs)
         try:
             chosen = lock_args(*args, **kwargs)
         except Exception as error:

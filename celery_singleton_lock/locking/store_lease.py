@@ -16,6 +16,7 @@ from ..errors import Holder, LeaseLostError, StoreError
 from ..mutexes import new_mutex
 from .lease import Lease
 from .stores.base import PLACE_LIVES, Acquisition, Claim, LockRequest, LockStore, Place
+from .stores.terms import PLAIN, Terms
 
 #: Seconds after which a run that waits in line asks again, to stay in line. It asks at least
 #: twice before the place would lapse.
@@ -24,13 +25,12 @@ HEARTBEAT_INTERVAL = PLACE_LIVES / 3
 BLOCKS_LATE_BY = 0.11
 
 
-def new_owner_token(limit: int = 1) -> str:
+def new_owner_token(terms: Terms = PLAIN) -> str:
     """A secret for one execution. A redelivered run has the same task id, but another token.
 
-    A ``limit`` above 1 comes first, as in ``"3.<hex>"``. That is how the store learns of it.
+    The token also tells the store the run's limit and rates.
     """
-    secret = os.urandom(16).hex()
-    return secret if limit == 1 else f"{limit}.{secret}"
+    return terms.token(os.urandom(16).hex())
 
 
 class _State(Enum):
@@ -89,7 +89,7 @@ class StoreLease(Lease):
         self._holder: Holder | None = None
         self._epoch = ""
         self._server = ""
-        self._look_in, self._is_kept, self._kept_since = 0.0, False, 0.0
+        self._look_in, self._is_timed, self._kept_since = 0.0, False, 0.0
         self._is_drowsy = False
         self.pid = os.getpid()
         # release() runs in the body's thread, and the renewal thread calls confirm() and restore().
@@ -194,7 +194,7 @@ class StoreLease(Lease):
             generation = generation._replace(number=answer.generation)
             self._request = self._request._replace(generation=generation)
         if not answer.is_acquired:
-            self._look_in, self._is_kept = answer.look_in, answer.is_kept
+            self._look_in, self._is_timed = answer.look_in, answer.is_kept or answer.is_rate_limited
             self._place, self._kept_since = answer.place, answer.kept_since
             self._state = _State.IN_LINE if answer.place else _State.REFUSED
             return answer
@@ -243,8 +243,8 @@ class StoreLease(Lease):
         return has_dozed
 
     def _await_turn(self, seconds: float) -> None:
-        """Sleep until the store wakes this run. Wake up on time for the expiry of a kept lock."""
-        if self._is_kept and self._store.is_shared_between_processes:
+        """Sleep until the store wakes this run. Wake up on time if only time has to pass."""
+        if self._is_timed and self._store.is_shared_between_processes:
             if self._look_in <= BLOCKS_LATE_BY:
                 time.sleep(seconds)
                 return

@@ -17,6 +17,8 @@ from typing import Any
 from ..escaping import logger_of
 from ..locking.keys import is_key_of
 from ..locking.stores.base import Place
+from ..locking.stores.terms import MOST_STARTS, UNLIMITED, Terms, terms_in
+from ..options.limits import LONGEST, MOST_RATES
 
 logger = logger_of(__name__)
 
@@ -34,6 +36,10 @@ RESERVED = "singleton_reserved"
 #: Also of a run that waits in line, if only the run could derive its key.
 PINNED_KEY = "singleton_key"
 
+#: Message header if ``lock_limit`` or ``lock_rate`` is a callable: what that has returned, as an
+#: owner token without its secret. Dropped once the run has its lock.
+TERMS = "singleton_terms"
+
 #: Seconds for which a free lock waits for a run that has missed one turn.
 FIRST_GRACE = 15.0
 
@@ -41,10 +47,11 @@ FIRST_GRACE = 15.0
 _LARGEST = 2**53
 _LONGEST_KEY = 4096
 _LONGEST_ID = 1024
+_LONGEST_TERMS = 200
 
 
 #: The headers of this package that a run reads.
-OWN = (HEADER, GENERATION, RESERVED, PINNED_KEY)
+OWN = (HEADER, GENERATION, RESERVED, PINNED_KEY, TERMS)
 
 
 def _is_count(value: Any) -> bool:
@@ -233,9 +240,24 @@ def lock_key_in(headers: Mapping[str, Any], header: str, lock_name: str) -> str 
     return None
 
 
+def terms_header_in(headers: Mapping[str, Any]) -> Terms | None:
+    """The limit and rates that a callable has given this call, if these headers have them."""
+    text = headers.get(TERMS)
+    if text is None:
+        return None
+    is_short = isinstance(text, str) and len(text) <= _LONGEST_TERMS
+    if is_short and (terms := terms_in(text)).token("") == text:
+        rates = terms.rates or ()
+        are_sane = all(0 < n <= MOST_STARTS and 0 < period <= LONGEST for n, period in rates)
+        if are_sane and len(rates) <= MOST_RATES and terms.seats <= UNLIMITED:
+            return terms
+    _log_unreadable(TERMS)
+    return None
+
+
 def next_headers(headers: Mapping[str, Any]) -> dict[str, Any]:
     """The headers of this package that a retry or a requeued message takes over unchanged."""
-    names = (GENERATION, RESERVED, PINNED_KEY)
+    names = (GENERATION, RESERVED, PINNED_KEY, TERMS)
     return {name: value for name, value in headers.items() if name in names}
 
 

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import inspect
 import math
-from collections.abc import Mapping, Sequence
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import cached_property
@@ -17,21 +18,33 @@ from ..errors import ConfigurationError, KeyDerivationError
 from ..locking.binding import Parameters
 from ..locking.keys import LockArgs, call_digest, call_key, digest_in
 from ..locking.stores.base import UNSTORED, UNSURE
+from ..locking.stores.terms import PLAIN, UNLIMITED, Terms
+from .limits import LONGEST as LONGEST
+from .limits import rates_of
 from .names import SETTINGS, setting_name
 from .policies import POLICIES, OnConflict, Policy, names_for_callables
 
 #: What there is at most one of, in this order: a run that runs; a run in its queue, and another one
 #: that runs; a run from its publish to its end.
 SCOPES = ("one_running", "one_queued_one_running", "one_in_total")
-#: The longest time in seconds that an option can say. Longer ones are mistakes, and break the
-#: arithmetic of servers and threads.
-LONGEST = 366 * 24 * 3600.0
-#: The highest ``lock_limit``. One script may have to look at each seat, and Redis waits for it.
-HIGHEST_LIMIT = 10_000
 #: Where an app remembers the settings that :func:`setting` has read.
 _KNOWN = "_singleton_settings"
 
 Hooks = TypeVar("Hooks")
+
+
+class TermsHooks(ABC):
+    """How a feature gives each call a limit and rates of its own."""
+
+    @abstractmethod
+    def terms_in(self, options: LockOptions, headers: Mapping[str, Any]) -> Terms | None:
+        """The terms of a message; ``None`` if only its run can find them. Must not block."""
+
+    @abstractmethod
+    def terms_of(
+        self, options: LockOptions, args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> Terms:
+        """The terms of a call. May block, and raise anything."""
 
 
 @dataclass(frozen=True)
@@ -53,7 +66,10 @@ class LockOptions:
         signature: The body's signature, without a bound ``self``.
         unusable_policies: If ``on_conflict`` is a callable: the name of a policy that it must not
             return → what the task or its app lacks for that.
-        lock_limit: How many runs may have the lock at once.
+        lock_limit: How many runs may have the lock at once: a number, ``math.inf`` or a callable.
+        lock_rate: How many may start in a period, as the user wrote it; ``None`` for any number.
+        lock_debounce: The countdown of each call that names none, in seconds.
+        lock_debounce_max_wait: Seconds for which newer calls may put off a run at most.
         features: What the task has on top of its lock, from ``features/``.
     """
 
@@ -70,8 +86,29 @@ class LockOptions:
     on_lease_lost: str
     signature: inspect.Signature
     unusable_policies: Mapping[str, str] = field(default_factory=dict, compare=False)
-    lock_limit: int = 1
+    lock_limit: float | Callable[..., float] = 1
+    lock_rate: Any = None
+    lock_debounce: float | None = None
+    lock_debounce_max_wait: float | None = None
     features: tuple[object, ...] = ()
+
+    @cached_property
+    def terms(self) -> Terms:
+        """The limit and rates of all calls. For a callable, it has one seat, or no rates."""
+        limit, rate = self.lock_limit, self.lock_rate
+        seats = 1 if callable(limit) else 0 if limit == 1 else int(min(limit, UNLIMITED))
+        if rate is None or callable(rate):
+            return Terms(seats, None if rate is None else ())
+        return Terms(seats, rates_of(rate, f"lock_rate of task {self.task_name}"))
+
+    @cached_property
+    def terms_per_call(self) -> TermsHooks | None:
+        """The feature that decides the terms of each call, if they differ from call to call."""
+        return next(iter(self.hooks(TermsHooks)), None)  # type: ignore[type-abstract]
+
+    def terms_in(self, headers: Mapping[str, Any]) -> Terms | None:
+        """The terms of the run of a message; ``None`` if only the run can find them."""
+        return self.terms_per_call.terms_in(self, headers) if self.terms_per_call else self.terms
 
     def hooks(self, kind: type[Hooks]) -> Sequence[Hooks]:
         """The task's features that have this kind of hooks, in their order."""
@@ -91,7 +128,7 @@ class LockOptions:
         """The policies that the task may choose: one, unless ``on_conflict`` is a callable."""
         if not callable(self.on_conflict):
             return [self.on_conflict]
-        is_alone = self.lock_limit == 1
+        is_alone = self.terms == PLAIN
         return [n for n in names_for_callables() if is_alone or not POLICIES[n].why_one_holder]
 
     @cached_property
@@ -114,7 +151,7 @@ class LockOptions:
     def call_digest(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
         """A digest of the task and all arguments; empty if one of them has no canonical form."""
         try:
-            return call_digest(self.task_name, self._parameters, args, kwargs)
+            return call_digest(self.task_name, self.parameters, args, kwargs)
         except KeyDerivationError:  # that is allowed for an argument outside lock_args
             return ""
 
@@ -144,7 +181,7 @@ class LockOptions:
     def key(self, prefix: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
         """The lock key of one call; see :func:`celery_singleton_lock.locking.keys.call_key`."""
         return call_key(
-            prefix, self.lock_name, self.task_name, self._parameters, self.lock_args, args, kwargs
+            prefix, self.lock_name, self.task_name, self.parameters, self.lock_args, args, kwargs
         )
 
     def named(self, name: str) -> LockOptions:
@@ -154,12 +191,13 @@ class LockOptions:
         copy = object.__new__(LockOptions)
         fields = vars(self).copy()
         fields["task_name"], fields["lock_name"] = name, lock_name
-        fields["_parameters"] = self._parameters
+        fields["parameters"] = self.parameters
         object.__setattr__(copy, "__dict__", fields)
         return copy
 
     @cached_property
-    def _parameters(self) -> Parameters:
+    def parameters(self) -> Parameters:
+        """The signature, taken apart."""
         return Parameters(self.signature)
 
 
@@ -255,25 +293,6 @@ def seconds_of(value: Any, origin: str, may_be_zero: bool) -> float | None:
     if number > LONGEST:
         raise ConfigurationError(f"{origin} must not be longer than a year; it is {value!r}")
     return float(number)
-
-
-def limit_of(value: Any, origin: str) -> int:
-    """A user's ``lock_limit``, checked; 1 if it is not set. ``origin`` names it in an error."""
-    if value is None:
-        return 1
-    is_number = isinstance(value, int) and not isinstance(value, bool)
-    if is_number and 1 <= value <= HIGHEST_LIMIT:
-        return int(value)
-    advice = ""
-    if isinstance(value, str) and "/" in value:
-        advice = ". For 10 starts a minute, write lock_limit=10, lock_min_hold_from_start=60"
-    elif isinstance(value, str) and value.strip().isdecimal():
-        advice = f". Write lock_limit={value.strip()}, or convert the text with int()"
-    elif is_number and value == 0:
-        advice = ". To let no run start for a while, use `celery singleton pause`"
-    raise ConfigurationError(
-        f"{origin} must be a whole number from 1 to {HIGHEST_LIMIT}, not {value!r}{advice}"
-    )
 
 
 def ignores_result(task: Any, message: Mapping[str, Any]) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
@@ -23,6 +24,9 @@ ATTRIBUTES: Mapping[str, str | None] = {
     "on_conflict": "singleton_on_conflict",
     "lock_scope": None,
     "lock_limit": None,
+    "lock_rate": None,
+    "lock_debounce": None,
+    "lock_debounce_max_wait": None,
     "lock_wait_timeout": "singleton_lock_wait_timeout",
     "lock_name": None,
     "lock_ttl": "singleton_lock_ttl",
@@ -31,6 +35,11 @@ ATTRIBUTES: Mapping[str, str | None] = {
     "lock_reservation_ttl": "singleton_lock_reservation_ttl",
     "on_lease_lost": "singleton_on_lease_lost",
 }
+
+
+#: Options that earlier releases lack. A task may well have had an attribute that looks like one of
+#: them, such as ``lock_date``. So that is never an error, and a worker only warns of it.
+LATER_OPTIONS = ("lock_rate", "lock_debounce", "lock_debounce_max_wait")
 
 
 #: Name that people may expect from the names of the other options → the option that is meant.
@@ -46,7 +55,11 @@ _EXPECTED = {
 #: Option that could have a value for each call → how, as the end of an error message.
 _PER_CALL = {
     "on_conflict": ", or make on_conflict a callable that sees the call's arguments",
-    "lock_args": ", or make lock_args a callable of the call's arguments",
+    **{
+        option: f", or make {option} a callable of the call's arguments"
+        for option in ("lock_args", "lock_limit", "lock_rate")
+    },
+    "lock_debounce": ", or give this call a countdown",
 }
 
 
@@ -79,6 +92,19 @@ _OF_CELERY = (
 _IN_MESSAGES = re.compile(rf"\b(?:{'|'.join(sorted((*SETTINGS, *_OF_CELERY), reverse=True))})\b")
 
 
+def given(task_class: Any, option: str) -> Any:
+    """What the user has set for an option, on the task or on a base; ``None`` if nothing."""
+    for owner in task_class.__mro__:
+        # Binding overwrites a class's attributes with effective values, defaults included.
+        # Subclasses inherit only what the user has set, which is saved under GIVEN.
+        value = vars(owner).get(GIVEN, vars(owner)).get(option)
+        if value is not None:
+            # A callable may be wrapped in staticmethod(), because an instance would pass itself to
+            # a plain function.
+            return value.__func__ if isinstance(value, staticmethod) else value
+    return None
+
+
 def option_meant(name: str) -> str | None:
     """The option that this name is, or is a misspelling of; ``None`` for a name of the user's."""
     return name if name in ATTRIBUTES else _misspelt_option(name)
@@ -90,7 +116,8 @@ def _misspelt_option(name: str) -> str | None:
     if name.startswith("lock_limit"):
         return None  # lock_limits and lock_limiter are names of their own
     # People rarely mistype the first letter, so clock_name and _lock_name are names of their own.
-    candidates = [each for each in (*ATTRIBUTES, *_EXPECTED) if each[0] == name[:1]]
+    known = (each for each in (*ATTRIBUTES, *_EXPECTED) if each not in LATER_OPTIONS)
+    candidates = [each for each in known if each[0] == name[:1]]
     near = get_close_matches(name, candidates, n=1, cutoff=_MISSPELT)
     return _EXPECTED.get(near[0], near[0]) if near else None
 
@@ -123,6 +150,16 @@ def check_attribute_names(task_class: Any) -> None:
                     f"Task {task_class.name}: there is no option {name}. Did you mean {option}? "
                     f"Known: {', '.join(ATTRIBUTES)}"
                 )
+
+
+def check_takes_no_self(value: Any, origin: str, what: str) -> None:
+    """Raise if a callable option is written as a method. ``what`` names what it is called with."""
+    try:
+        first = next(iter(inspect.signature(value).parameters), None)
+    except ValueError:  # some built-in functions have no signature
+        return
+    if first == "self":
+        raise ConfigurationError(f"{origin} is called with {what} and nothing else: drop 'self'")
 
 
 def setting_name(app: Any, name: str) -> str:

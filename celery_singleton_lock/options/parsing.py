@@ -8,7 +8,7 @@ from __future__ import annotations
 import copy
 import inspect
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import lru_cache, partialmethod
@@ -16,24 +16,34 @@ from typing import Any
 
 from ..errors import ConfigurationError
 from ..locking.keys import LockArgs, check_key_prefix
+from ..locking.stores.terms import UNLIMITED
+from .limits import limit_of, rates_of
 from .lock_options import (
     SCOPES,
     LockOptions,
     changed_settings,
     is_enabled,
-    limit_of,
     longest_wait,
     own_setting,
     seconds_of,
 )
-from .names import ATTRIBUTES, GIVEN, SETTINGS, check_attribute_names, hint, own_words, setting_name
+from .names import (
+    ATTRIBUTES,
+    SETTINGS,
+    check_attribute_names,
+    check_takes_no_self,
+    given,
+    hint,
+    own_words,
+    setting_name,
+)
 from .policies import (
     POLICIES,
     OnConflict,
     listed_policies,
     names_for_callables,
 )
-from .registry import with_features
+from .registry import defaults_of, with_features
 
 DEFAULT_KEY_PREFIX = "singleton:"
 
@@ -100,6 +110,7 @@ def _lock_options(task_class: Any, app: Any) -> LockOptions:
     if lock_name is not None:  # else only the task's instance will have a name
         _check_can_be_sent(lock_name, f"The lock name of task {task_class.name!r}")
     lock_ttl = reader.seconds("lock_ttl")
+    lock_rate = reader.lock_rate(lock_scope, on_conflict)
     lock_limit = reader.lock_limit(lock_scope, on_conflict)
     unusable = _unusable_policies(task_class, app, on_conflict or "skip")
     return LockOptions(
@@ -118,6 +129,9 @@ def _lock_options(task_class: Any, app: Any) -> LockOptions:
         signature=signature,
         unusable_policies=unusable,
         lock_limit=lock_limit,
+        lock_rate=lock_rate,
+        lock_debounce=reader.seconds("lock_debounce"),
+        lock_debounce_max_wait=reader.seconds("lock_debounce_max_wait"),
     )
 
 
@@ -258,21 +272,18 @@ class _Reader:
     def __init__(self, task_class: Any, app: Any) -> None:
         self._task_class = task_class
         self._app = app
+        self._defaults = defaults_of(task_class)
 
     def read(self, attribute: str) -> tuple[Any, str]:
         """The option's value, and a phrase that names its origin for error messages.
 
-        The task and its bases come first, then the app's setting. ``None`` is the value if unset.
+        The task and its bases come first, then what its other options imply, then the app's
+        setting. ``None`` is the value if unset.
         """
-        for owner in self._task_class.__mro__:
-            # Binding overwrites a class's attributes with effective values, defaults included.
-            # Subclasses inherit only what the user has set, which is saved under GIVEN.
-            value = vars(owner).get(GIVEN, vars(owner)).get(attribute)
-            # A callable may be wrapped in staticmethod(), because an instance would pass itself to
-            # a plain function.
-            value = value.__func__ if isinstance(value, staticmethod) else value
-            if value is not None:
-                return value, f"{attribute} of task {self._task_class.name}"
+        value = given(self._task_class, attribute)
+        value = self._defaults.get(attribute) if value is None else value
+        if value is not None:
+            return value, f"{attribute} of task {self._task_class.name}"
         setting = ATTRIBUTES[attribute]
         return (self._app.conf.get(setting) if setting else None), f"The setting {setting}"
 
@@ -287,7 +298,7 @@ class _Reader:
         if value is None:
             return None
         if callable(value):
-            _check_takes_no_self(value, origin, "the call's arguments")
+            check_takes_no_self(value, origin, "the call's arguments")
             return value  # type: ignore[no-any-return]
         names = (value,) if isinstance(value, str) else value
         # No set: its order is not the same in all processes, and lock keys depend on the order.
@@ -329,7 +340,7 @@ class _Reader:
                 "lock_scope='one_in_total' publishes no second one. Leave out one of the two"
             )
         if callable(value):
-            _check_takes_no_self(value, origin, "the conflict")
+            check_takes_no_self(value, origin, "the conflict")
         if value is None or callable(value) or policy:
             return value  # type: ignore[no-any-return]
         raise ConfigurationError(
@@ -338,22 +349,47 @@ class _Reader:
             + hint(str(value), POLICIES)
         )
 
-    def lock_limit(self, lock_scope: str, on_conflict: OnConflict | None) -> int:
+    def lock_limit(
+        self, lock_scope: str, on_conflict: OnConflict | None
+    ) -> float | Callable[..., float]:
         """The task's limit, checked against the options that promise one run."""
         value, origin = self.read("lock_limit")
-        limit = limit_of(value, origin)
-        if limit > 1 and lock_scope != "one_running":
+        limit = value if callable(value) else limit_of(value, origin, may_be_infinite=True)
+        if limit == 1:
+            return 1
+        if limit == UNLIMITED and self.read("lock_rate")[0] is None:
             raise ConfigurationError(
-                f"{origin} is {limit}, but lock_scope={lock_scope!r} promises one run at a time. "
+                f"{origin} is math.inf, which says that only the rate counts, but the task has no "
+                'rate. Add one, such as lock_rate="100/m", or write a number'
+            )
+        fact = f"{origin} is {'a callable' if callable(value) else value}"
+        if lock_scope != "one_running":
+            raise ConfigurationError(
+                f"{fact}, but lock_scope={lock_scope!r} promises one run at a time. "
                 "Leave out one of the two"
             )
-        why = POLICIES[on_conflict].why_one_holder if isinstance(on_conflict, str) else ""
-        if limit > 1 and why:
+        if why := _why_one_holder(on_conflict):
             raise ConfigurationError(
-                f"{origin} is {limit}, but on_conflict={on_conflict!r} needs one run at a time: "
+                f"{fact}, but on_conflict={on_conflict!r} needs one run at a time: "
                 f"{why}. Leave out lock_limit, or set on_conflict to 'wait', 'skip' or 'fail'"
             )
-        return limit
+        return value if limit == UNLIMITED else limit
+
+    def lock_rate(self, lock_scope: str, on_conflict: OnConflict | None) -> Any:
+        """The task's rate, checked against the options that keep the lock for a certain run."""
+        value, origin = self.read("lock_rate")
+        if value is None:
+            return None
+        if not callable(value):
+            rates_of(value, origin)
+        if lock_scope != "one_running" or _why_one_holder(on_conflict):
+            is_scope = lock_scope != "one_running"
+            other = f"lock_scope={lock_scope!r}" if is_scope else f"on_conflict={on_conflict!r}"
+            raise ConfigurationError(
+                f"{origin} cannot be combined with {other}, under which one run stands in for "
+                "others. To keep such runs apart, use lock_min_hold_from_start instead"
+            )
+        return value
 
     def one_of(self, attribute: str, default: str, *others: str) -> str:
         value, origin = self.read(attribute)
@@ -369,6 +405,10 @@ class _Reader:
 
     def seconds(self, attribute: str, may_be_zero: bool = False) -> float | None:
         return seconds_of(*self.read(attribute), may_be_zero)
+
+
+def _why_one_holder(on_conflict: OnConflict | None) -> str:
+    return POLICIES[on_conflict].why_one_holder if isinstance(on_conflict, str) else ""
 
 
 def _several_names(text: str, signature: inspect.Signature) -> str:
@@ -442,16 +482,6 @@ def _with_own_default(parameter: inspect.Parameter) -> inspect.Parameter:
         return parameter.replace(default=copy.deepcopy(parameter.default))
     except Exception:
         return parameter  # what cannot be copied has no canonical form either
-
-
-def _check_takes_no_self(value: Any, origin: str, what: str) -> None:
-    """Raise if a callable option is written as a method. ``what`` names what it is called with."""
-    try:
-        first = next(iter(inspect.signature(value).parameters), None)
-    except ValueError:  # some built-in functions have no signature
-        return
-    if first == "self":
-        raise ConfigurationError(f"{origin} is called with {what} and nothing else: drop 'self'")
 
 
 def _check_every_argument_counts(

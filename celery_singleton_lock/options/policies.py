@@ -87,6 +87,11 @@ class Conflict:
         return self.holder.task_id == self.task_id != "" and not self.is_holder_over
 
     @property
+    def is_rate_limited(self) -> bool:
+        """Whether only ``lock_rate`` keeps the run from starting, for ``holder.ttl_left`` s."""
+        return self.holder.state == "rate_limited"
+
+    @property
     def was_under_way(self) -> bool:
         """Whether this is a retry or a redelivered copy, so that its body may have run before."""
         return self.retries > 0 or self.is_redelivered

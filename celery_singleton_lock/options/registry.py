@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -22,6 +23,10 @@ class Feature:
 
     #: The ``knows_…`` flags that the store must have. Without them, a worker refuses to start.
     store_flags: tuple[str, ...] = ()
+
+    def defaults(self, task_class: Any) -> Mapping[str, Any]:
+        """Defaults for other options of a task that uses the feature. They beat the app's."""
+        return {}
 
     def for_task(self, task_class: Any, options: LockOptions) -> Feature | None:
         """The feature for a task that Celery binds; ``None`` if that task does not use it.
@@ -46,6 +51,11 @@ def register(*features: Feature) -> None:
         if isinstance(feature, Policy) and POLICIES.setdefault(feature.name, feature) != feature:
             raise ValueError(f"{type(feature).__name__} needs a name that no other policy has")
         _FEATURES.append(feature)
+
+
+def defaults_of(task_class: Any) -> dict[str, Any]:
+    """The defaults that follow from the features which a task uses."""
+    return {name: value for each in _FEATURES for name, value in each.defaults(task_class).items()}
 
 
 def with_features(task_class: Any, options: LockOptions) -> LockOptions:

@@ -55,6 +55,8 @@ class Call(NamedTuple):
             arguments.
         args: Its positional arguments, as they are sent.
         kwargs: Its keyword arguments, as they are sent.
+        is_sent_by_worker: Whether it is a retry, or the next step of a canvas. No caller would get
+            an error from its publish.
     """
 
     options: LockOptions
@@ -62,6 +64,7 @@ class Call(NamedTuple):
     args: Sequence[Any]
     kwargs: Mapping[str, Any]
     is_key_pinned: bool = False
+    is_sent_by_worker: bool = False
 
     @classmethod
     def of(cls, options: LockOptions, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Call:

@@ -116,7 +116,7 @@ def held(lock: Lock, *, seats: int | None = None) -> Iterator[Holder]:
     _check_enabled(lock.app)
     if seats is None:
         lock = copy(lock)
-        lock._options = replace(lock._options, lock_limit=1)
+        lock._options = replace(lock._options, lock_limit=1, lock_rate=None, features=())
     elif seats < 1:
         raise ConfigurationError(f"held() takes at least 1 seat, not {seats}")
     task_ids = [uuid() for _ in range(seats or 1)]

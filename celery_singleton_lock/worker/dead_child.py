@@ -92,7 +92,7 @@ def release_lock(request: Any, comes_again: bool) -> None:
 
 def _holder_of(request: Any, locks: AppLocks, key: str) -> Holder | None:
     """The run as a holder of its lock, which other runs may have too."""
-    if request.lock_limit == 1:
+    if not request.lock_options.terms.seats:
         return locks.store.holder(key)
     holders = (seat.holder for seat in locks.store.seats([key])[0])
     return next((each for each in holders if each.task_id == known_as(request.id)), None)

@@ -51,7 +51,7 @@ def _on_worker(app: Any, worker: Any) -> dict[str, Any]:
     if worker is None:
         return {}
     base_pool = name_of(worker.pool_cls)
-    limits = {task.name: task._singleton_options.lock_limit for task in tasks_that_lock(app)}
+    limits = {task.name: task._singleton_options.terms.limit for task in tasks_that_lock(app)}
     return {
         "pool": worker.pool_cls.__module__.rpartition(".")[2],
         "base_pool": base_pool,

@@ -42,6 +42,7 @@ class Monitoring(bootsteps.StartStopStep):
     def _on_refused(self, sender: Any, event: LockEvent, **_: Any) -> None:
         holder = event.holder.task_id if event.holder else None
         limit = getattr(sender, "lock_limit", None) or 1  # the app sends for a manual lock
+        limit = limit if isinstance(limit, int) else None  # a callable, or math.inf
         self._send("singleton-refused", event, outcome=event.outcome, holder=holder, limit=limit)
 
     def _on_lost(self, event: LockEvent, **_: Any) -> None:

@@ -23,10 +23,11 @@ from ..internals import context_of, pool_result_of
 from ..locking.child_lease import ChildLease
 from ..locking.store_lease import new_owner_token
 from ..locking.stores.base import Claim, Place
+from ..locking.stores.terms import PLAIN
 from ..messages import sqs
 from ..messages.broker import RETURNS
 from ..messages.delivery import DELIVERY, Delivery, consumer_of
-from ..messages.headers import HEADER, PINNED_KEY, Waiting, pinned_key_in, reserved_in
+from ..messages.headers import HEADER, PINNED_KEY, TERMS, Waiting, pinned_key_in, reserved_in
 from ..options.lock_options import LockOptions, ignores_result
 from .backlog.broker import fetched_from
 from .brokers.ack_timeout import ack_timeout_of
@@ -80,8 +81,8 @@ class SingletonRequest(Request):
     seen_in_pool_at = 0.0
     #: The options of the run's task; ``None`` if that takes no lock.
     lock_options: LockOptions | None = None
-    #: How many runs may have the run's lock at once.
-    lock_limit = 1
+    #: The run's limit and rates, as far as this process knows them.
+    terms = PLAIN
     #: Whether the next run may get the lock long before this one ends: because of a limit, or
     #: because a minimum hold keeps only their starts apart.
     may_overlap = False
@@ -109,7 +110,7 @@ class SingletonRequest(Request):
         headers = message.headers if headers is None else headers
         key = self._key_of_message()
         consumer = self._its_consumer = consumer_of(self.app)
-        self._owner_token = new_owner_token(self.lock_limit)
+        self._owner_token = new_owner_token(self.terms)
         redelivery = self._redelivery = redelivery_of(consumer)
         parking = parking_of(consumer)
         self.acknowledged = redelivery is not None and redelivery.has_no_broker_copy(self)
@@ -151,6 +152,11 @@ class SingletonRequest(Request):
     def delivery(self) -> Delivery:
         """How the run's message was delivered."""
         return self._delivery
+
+    @property
+    def lock_limit(self) -> int:
+        """How many runs may have the run's lock at once."""
+        return self.terms.limit
 
     @property
     def may_have_its_lock(self) -> bool:
@@ -201,8 +207,8 @@ class SingletonRequest(Request):
         if claim is not None:
             self._child_lease = locks.renew_for_child(claim, self, pid)
 
-    def key_of_child(self, pid: int) -> str | None:
-        """The lock key that the child ``pid`` has derived for this run, if it has."""
+    def key_of_child(self, pid: int) -> tuple[str, str] | None:
+        """The lock key and the owner token that the child ``pid`` has derived, if it has."""
         return self._locks.child_keys.read(pid, self._owner_token) if self._locks else None
 
     def has_ended_in(self, pid: int) -> bool:
@@ -328,26 +334,30 @@ class SingletonRequest(Request):
         """The lock key, which the run uses, too; ``None`` if only the run can derive it.
 
         If ``lock_args`` is a callable, it may use something that is only known while the run is set
-        up, such as a tenant.
+        up, such as a tenant. A run whose terms are not known gets no key either, so that it is not
+        parked: the store would hand the lock over without its limit.
         """
         try:
             options = self.lock_options = self.task._singleton_options
             if options is None:
                 return None
-            self.lock_limit = options.lock_limit
-            self.may_overlap = options.lock_limit > 1 or bool(options.lock_min_hold_from_start)
+            self.may_overlap = bool(options.terms.seats or options.lock_min_hold_from_start)
             self._locks = AppLocks.of(self.app)
             self._hooks = options.hooks(ReceiveHooks)
         except SingletonError:  # worker_check reports what is wrong
             return None
-        prefix = self._locks.address.key_prefix
-        # With protocol 1, a header is in one of the two: a local redelivery writes it into the
-        # body.
-        headers = self.request_dict if PINNED_KEY in self.request_dict else self.message.headers
-        pinned = pinned_key_in(headers, options.lock_name)
+        terms = options.terms_in(self._headers_with(TERMS))
+        if terms is None:
+            return None
+        self.terms, prefix = terms, self._locks.address.key_prefix
+        pinned = pinned_key_in(self._headers_with(PINNED_KEY), options.lock_name)
         if pinned:
             return prefix + pinned
         return None if callable(options.lock_args) else self._derived_key(options, prefix)
+
+    def _headers_with(self, header: str) -> Any:
+        """With protocol 1, a header is in one of two places: a local redelivery writes the body."""
+        return self.request_dict if header in self.request_dict else self.message.headers
 
     def _derived_key(self, options: LockOptions, prefix: str) -> str | None:
         try:
@@ -364,9 +374,9 @@ class SingletonRequest(Request):
         key, options = self._delivery.key, self.lock_options
         if options is None:
             return None
-        if not key:
-            of_child = self.worker_pid and self.key_of_child(self.worker_pid)
-            key = of_child or self._derived_key(options, locks.address.key_prefix)
+        if not key and self.worker_pid and (of_child := self.key_of_child(self.worker_pid)):
+            return Claim(*of_child, options.lock_ttl)
+        key = key or self._derived_key(options, locks.address.key_prefix)
         return Claim(key, self._owner_token, options.lock_ttl) if key else None
 
     def free_kept_locks(self, is_retried: bool = False) -> None:

@@ -55,7 +55,30 @@ def _on_tasks(worker: Any, names: Names) -> Iterator[str]:
     if transport == "redis":
         visibility = visibility_timeout_in(app.conf.broker_transport_options)
         yield from _on_visibility(worker, tasks, visibility, names)
+    yield from _on_shared_rates(tasks, names)
     yield from warnings_of_idle_options(app, tasks, names)
+
+
+def _on_shared_rates(tasks: Sequence[Any], names: Names) -> Iterator[str]:
+    """Warn of tasks that share a lock name, but not their rate."""
+    by_name: dict[str, dict[Any, list[Any]]] = {}
+    for task in tasks:
+        options = task._singleton_options
+        rate = options.lock_rate if callable(options.lock_rate) else options.terms.rates
+        by_name.setdefault(options.lock_name, {}).setdefault(repr(rate), []).append(task)
+    for lock_name, by_rate in by_name.items():
+        if len(by_rate) > 1:
+            each_has = (f"{names(each)}: {_rate_of(each[0])}" for each in by_rate.values())
+            yield (
+                f"The tasks with the lock_name {lock_name} differ in their lock_rate "
+                f"({'; '.join(each_has)}). Each run is checked against its own rate, and runs "
+                "without one are not counted. Give them the same lock_rate"
+            )
+
+
+def _rate_of(task: Any) -> str:
+    rate = task._singleton_options.lock_rate
+    return getattr(rate, "__name__", "a callable") if callable(rate) else repr(rate)
 
 
 def _on_bodies_without_lock(worker: Any, tasks: Sequence[Any], names: Names) -> Iterator[str]:

@@ -51,10 +51,10 @@ def another_takes():
 @pytest.mark.parametrize(
     ("value", "advice"),
     [
-        *((each, "from 1 to 10000") for each in (-1, 2.5, True, 10**30, [3], len, "three")),
+        *((each, "from 1 to 10000") for each in (-1, 2.5, True, 10**30, [3], "three")),
         (0, "singleton pause"),
         (" 3", "Write lock_limit=3"),
-        ("10/m", "lock_min_hold_from_start=60"),
+        ("10/m", "lock_rate='10/m'"),
     ],
 )
 def test_a_limit_that_is_no_count_is_refused_with_advice(app, new_task, value, advice):

@@ -50,6 +50,10 @@ class LockStore(ABC):
     - A run in its queue has one seat left for it, and not the whole lock.
     - A task id has one seat at most.
 
+    In a store that :attr:`knows_rates`, each new grant to an owner token with rates is a start. It
+    is refused while one of these rates has had all its starts within its last period. A start is
+    set aside for each run that the lock was handed to, but counts only when that run takes it.
+
     Every method raises :class:`~celery_singleton_lock.errors.StoreError` if the store does not
     answer. What was asked may or may not have happened then.
     """
@@ -61,6 +65,10 @@ class LockStore(ABC):
     #: Whether the pause of a key with ``*`` as its digest holds for all locks of that name and
     #: bucket. If not, the pause of a whole task is an error.
     knows_wildcards = False
+    #: Whether the store keeps to the rates in owner tokens. If not, ``lock_rate`` is an error.
+    knows_rates = False
+    #: Whether operators can change limits, and bodies can back off. Only our stores can do that.
+    knows_overrides = False
 
     # --- lease: take a lock, renew it and release it ---
 

@@ -338,6 +338,11 @@ class Acquisition(NamedTuple):
     pause: Holder | None = None
     is_first: bool = False
 
+    @property
+    def is_rate_limited(self) -> bool:
+        """Whether only a rate keeps the run from the lock, for ``look_in`` seconds."""
+        return self.holder.state == "rate_limited"
+
 
 class LockStatus(NamedTuple):
     """One lock that is held, kept, paused or waited for, as people see it.

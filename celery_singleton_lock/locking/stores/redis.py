@@ -30,18 +30,19 @@ from .base import (
     Reservation,
     Seat,
     Waiter,
-    limit_in,
 )
 from .client.connections import ScriptCall
 from .client.endpoint import Endpoint
 from .client.resp import Value
 from .client.script_client import ScriptClient, is_wrong_type
 from .client.urls import RedisAddress, read_url
+from .limits import ChangesLimits, Kind, Limits, Override, kind_of
 from .operations import Operation, RunsOperations
 from .redis_warnings import eviction_warnings, failover_warnings
 from .replies import acquisition_in, doze_in, reservation_in
 from .scripts import load_script, script_of
 from .scripts.constants import FIRST_DOZE
+from .terms import rates_text, seats_in
 
 #: Version of what the scripts leave in Redis. A new release raises it if the scripts of the old one
 #: would misread its locks. Workers of the old release may go on until the deploy has replaced them.
@@ -55,6 +56,7 @@ DOZE = load_script("doze")
 DOZE_ON = load_script("doze_on")
 FORCE_RELEASE = load_script("force_release")
 HOLD = load_script("hold")
+OVERRIDE = load_script("override")
 PARK = load_script("park")
 PAUSE = load_script("pause")
 RELEASE = load_script("release")
@@ -66,7 +68,7 @@ RESUME = load_script("resume")
 ROUSE = load_script("rouse")
 
 
-class RedisStore(RunsOperations):
+class RedisStore(RunsOperations, ChangesLimits):
     """A store for a fleet: one Redis server, the one that Sentinel names, or a cluster.
 
     Each method takes one round trip, unless its docstring says otherwise.
@@ -75,6 +77,7 @@ class RedisStore(RunsOperations):
     is_shared_between_processes = True
     knows_limits = True
     knows_wildcards = True
+    knows_rates = True
 
     def __init__(self, address: RedisAddress) -> None:
         self._endpoint = Endpoint(address)
@@ -212,7 +215,7 @@ class RedisStore(RunsOperations):
             return []
         calls = [
             self._client.script_call(
-                RENEW if limit_in(owner_token) == 1 else RENEW_SEAT,
+                RENEW_SEAT if seats_in(owner_token) else RENEW,
                 key,
                 {"own_token": owner_token, "ttl_ms": _ms(ttl)},
             )
@@ -350,6 +353,30 @@ class RedisStore(RunsOperations):
 
     def resume(self, key: str) -> bool:
         return bool(self._client.run(RESUME, key))
+
+    def back_off(self, key: str, worker: str, pid: int, seconds: float) -> None:
+        self._client.run(
+            PAUSE, key, own_worker=worker, own_pid=pid, pause_ms=_ms(seconds), may_not_shorten="1"
+        )
+
+    def set_override(self, key: str, override: Override) -> None:
+        value = override.value
+        self._client.run(
+            OVERRIDE,
+            key,
+            kind=kind_of(override),
+            value=value if isinstance(value, int) else rates_text(value),
+            is_ceiling="1" if override.is_ceiling else "",
+            own_worker=override.set_by,
+            lives_ms=_ms(override.seconds_left),
+        )
+
+    def end_override(self, key: str, kind: Kind) -> bool:
+        return bool(self._client.run(OVERRIDE, key, kind=kind))
+
+    def limits(self, keys: Sequence[str]) -> list[Limits]:
+        """Many round trips: see :func:`.redis_listing.limits`."""
+        return redis_listing.limits(self._client, keys)
 
     def check(self, key: str) -> float:
         """Test the store, and find out whether there are shards behind its address.

@@ -9,7 +9,8 @@ from collections.abc import Iterator, Sequence
 from ..keys import lock_told_by
 from .base import LockStatus, Seat, Waiter
 from .client.script_client import ScriptClient
-from .replies import shown_holder_in, status_in, waiters_in
+from .limits import Limits
+from .replies import limits_in, shown_holder_in, status_in, waiters_in
 from .scripts import load_script
 from .scripts.constants import SWEPT
 
@@ -19,6 +20,7 @@ LISTED = 1000
 
 STATUS = load_script("status")
 HOLDERS = load_script("holders")
+LIMITS = load_script("limits")
 PLACES = load_script("places")
 
 
@@ -36,8 +38,14 @@ def seats(client: ScriptClient, keys: Sequence[str]) -> list[list[Seat]]:
     ]
 
 
+def limits(client: ScriptClient, keys: Sequence[str]) -> list[Limits]:
+    """The rates and overrides of these locks. One round trip for ``ASKED_AT_ONCE`` locks."""
+    answers = dict(client.run_each(LIMITS, keys))
+    return [limits_in(answers.get(key, "{}")) for key in keys]
+
+
 def statuses(client: ScriptClient, prefix: str) -> Iterator[LockStatus]:
-    """Find all locks that are held, kept, paused or waited for, with SCAN.
+    """Find all locks that are in use, or have recent starts or an override, with SCAN.
 
     One round trip for ``ASKED_AT_ONCE`` locks, and one for :data:`LISTED` keys. All keys of
     the database count, also those of other programs.
@@ -49,7 +57,7 @@ def statuses(client: ScriptClient, prefix: str) -> Iterator[LockStatus]:
         seen.update(new)
         for key, answer in client.run_each(STATUS, new, most=SWEPT):
             found = status_in(key, answer)
-            if found.holder or found.waiting or found.pause:
+            if found.holder or found.waiting or found.pause or answer[-1]:
                 yield found
 
 

@@ -20,6 +20,8 @@ from .base import (
     Reservation,
     Waiter,
 )
+from .limits import Limits, Override, RateUse, rate_limit
+from .terms import Rate, rates_in
 
 
 def acquisition_in(answer: str, request: LockRequest) -> Acquisition:
@@ -42,12 +44,19 @@ def _refusal_in(refusal: Mapping[str, Any], place: Place | None) -> Acquisition:
         place = None
     run, pause = refusal.get("holder"), refusal.get("pause")
     is_queued = "kept_since_us" in refusal
+    look_in = max(0, refusal.get("free_in_ms", 0)) / 1000
+    if run:
+        holder = _holder(**run)
+    elif "rate" in refusal:
+        holder = rate_limit(_rate(refusal["rate"]), look_in, int(refusal["now_us"]) / 1_000_000)
+    else:
+        holder = _pause(**refusal["pause"])
     return Acquisition(
         False,
-        _holder(**run) if run else _pause(**refusal["pause"]),
+        holder,
         place=place,
         seen=refusal.get("seen", 0),
-        look_in=max(0, refusal.get("free_in_ms", 0)) / 1000,
+        look_in=look_in,
         is_kept="kept_for" in refusal,
         is_holder_queued=is_queued,
         kept_since=int(refusal.get("kept_since_us", 0)) / 1_000_000,
@@ -56,7 +65,7 @@ def _refusal_in(refusal: Mapping[str, Any], place: Place | None) -> Acquisition:
         generation=int(refusal.get("generation", 0)),
         is_newest=refusal.get("is_newest", False),
         is_superseded=refusal.get("is_superseded", False),
-        is_paused=not run,
+        is_paused=holder.state == "paused",
         pause=_pause(**pause) if run and pause else None,
         is_first=refusal.get("is_first", False),
     )
@@ -97,9 +106,37 @@ def doze_in(answer: Sequence[Any]) -> Doze:
 
 def status_in(key: str, answer: Sequence[Any]) -> LockStatus:
     """Parse the answer of status.lua."""
-    *shown, waiting, pause = answer
+    *shown, waiting, pause, _ = answer
     holder = shown_holder_in(shown) if shown[0] != "free" else None
     return LockStatus(key, holder, waiting, _pause(**json.loads(pause)) if pause else None)
+
+
+def limits_in(answer: str) -> Limits:
+    """Parse the answer of limits.lua."""
+    found = json.loads(answer)
+    rates = found.get("rates") or ()  # cjson writes an empty list as {}
+    uses = (RateUse(_rate(each), each["used"], each["wait_ms"] / 1000) for each in rates)
+    limit, rate = found.get("limit"), found.get("rate")
+    return Limits(
+        tuple(uses),
+        limit and _override(int(limit["value"]), limit),
+        rate and _override(rates_in(rate["value"]), rate),
+    )
+
+
+def _rate(fields: Mapping[str, Any]) -> Rate:
+    return Rate(int(fields["starts"]), fields["period_ms"] / 1000)
+
+
+def _override(value: int | tuple[Rate, ...], fields: Mapping[str, Any]) -> Override:
+    return Override(
+        value,
+        is_ceiling="is_ceiling" in fields,
+        set_by=fields.get("worker", ""),
+        seconds_left=fields["left_ms"] / 1000,
+        since=int(fields["since_us"]) / 1_000_000,
+        is_of_task=fields["key"].rpartition(":")[0].endswith(":*"),
+    )
 
 
 def _holder(task_id: str, worker: str, pid: Any, since_us: Any, fencing_token: Any) -> Holder:

@@ -9,6 +9,7 @@ from typing import Any
 
 from ...escaping import logger_of
 from ...locking.keys import name_and_digest
+from ...locking.stores.terms import UNLIMITED
 from ..brokers.prefetch import slots_of
 from ..startup_warnings import tasks_that_lock
 from .broker import Backlog
@@ -97,4 +98,5 @@ class Fetcher:
 
 def _late_limits(app: Any) -> dict[str, int]:
     options = (task._singleton_options for task in tasks_that_lock(app) if task.acks_late)
-    return {each.lock_name: each.lock_limit for each in sorted(options, key=lambda o: o.lock_limit)}
+    limits = ((UNLIMITED if o.terms_per_call else o.terms.limit, o.lock_name) for o in options)
+    return {name: limit for limit, name in sorted(limits)}

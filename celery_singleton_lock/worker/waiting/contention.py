@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
+
+from ...locking.stores.terms import Rate
 
 #: Seconds for which a lock counts as contended after a run had to wait for it.
 CONTENDED_FOR = 5.0
@@ -22,6 +25,8 @@ class ContendedLocks:
 
     def __init__(self) -> None:
         self._until: dict[str, float] = {}
+        #: Lock key and rate → until when its starts in this process are counted, and their count.
+        self._starts: dict[tuple[str, Rate], tuple[float, int]] = {}
         self._tidy_at = 0.0
         self.refusals = 0
 
@@ -35,11 +40,31 @@ class ContendedLocks:
 
     def add(self, key: str) -> None:
         """Count a lock as contended for the next :data:`CONTENDED_FOR` seconds."""
+        self._until[key] = self._tidy() + CONTENDED_FOR
+
+    def note_start(self, key: str, rates: Sequence[Rate]) -> None:
+        """Note that a run goes to the pool. If a burst uses up a rate, the next ones are parked.
+
+        Otherwise all that the worker has prefetched would be refused in a slot, and requeued behind
+        later calls. The count is only a guess, and the store decides.
+        """
+        now = self._tidy()
+        for rate in rates:
+            until, count = self._starts.get((key, rate), (0.0, 0))
+            if until <= now:
+                until, count = now + min(rate.period, CONTENDED_FOR), 0
+            self._starts[key, rate] = until, count + 1
+            if count + 1 >= rate.starts:
+                self._until[key] = max(until, self._until.get(key, 0.0))
+
+    def _tidy(self) -> float:
+        """Forget what has expired, if that is due. Returns the time."""
         now = time.monotonic()
         if now > self._tidy_at:
             self._until = {each: until for each, until in self._until.items() if until > now}
+            self._starts = {each: found for each, found in self._starts.items() if found[0] > now}
             self._tidy_at = now + CONTENDED_FOR
-        self._until[key] = now + CONTENDED_FOR
+        return now
 
     def note_refusal(self) -> None:
         """Note that a run has found its lock held."""

@@ -15,7 +15,6 @@ from celery.concurrency import solo
 from celery.worker import state
 
 from ...internals import has_gone_to_pool
-from ...locking.stores.base import limit_in
 from ..brokers.prefetch import slots_of
 
 #: Seconds that a run takes at most from its start to its lock, if that is free.
@@ -36,7 +35,7 @@ class InPool:
 
     Attributes:
         is_solo: Whether bodies run in the main loop, which then cannot handle wake-ups.
-        with_limit: Lock key → owner token → run, for the runs with a ``lock_limit`` above 1.
+        with_limit: Lock key → owner token → run, for the runs that take a seat.
         polling: Runs that are not parked although earlier runs wait here for their lock. They
             only ask for it and are requeued, so their slot is free again in a moment.
         without_slot: Lock key → a run that was woken when there was no slot, and waits for one.
@@ -87,7 +86,7 @@ class InPool:
     def add(self, key: str, request: Any, is_heir: bool = False) -> None:
         """Note that a run goes to the pool. ``is_heir``: the store has handed it the lock."""
         owner_token = request.delivery.owner_token
-        if limit_in(owner_token) == 1:
+        if not request.terms.seats:
             self._last[key] = request
             return
         self.with_limit.setdefault(key, WeakValueDictionary())[owner_token] = request

@@ -126,6 +126,8 @@ class Overflow:
             options = consumer.app.tasks[name]._singleton_options
             if options.on_conflict != "wait" or consumer.task_buckets.get(name) is not None:
                 return None
+            if options.terms_in(headers) is None:
+                return None
             prefix, (args, kwargs, _) = self._locks.address.key_prefix, message.decode()
             if pinned := pinned_key_in(headers, options.lock_name):
                 key = prefix + pinned

@@ -30,7 +30,8 @@ from ...app.events import about
 from ...app.locks import AppLocks
 from ...escaping import known_as, logger_of
 from ...locking.store_lease import HEARTBEAT_INTERVAL
-from ...locking.stores.base import ParkedRun, Place, limit_in
+from ...locking.stores.base import ParkedRun, Place
+from ...locking.stores.terms import Terms
 from ...messages.delivery import message_id_in, published_in
 from ...mutexes import new_mutex
 from ..backlog.broker import fetched_from
@@ -212,11 +213,13 @@ class Parking:
         if delivery.is_to_be_sent_anew and request.delivery_info["redelivered"] and not is_fetched:
             return False  # if its lock is held, the run itself sends its message anew
         with self._mutex:
-            is_new, limit = not request.waiting.place, limit_in(delivery.owner_token)
-            if is_new and (request.may_have_its_lock or not self._is_contended(key, limit)):
+            is_new, terms = not request.waiting.place, request.terms
+            if is_new and (request.may_have_its_lock or not self._is_contended(key, terms)):
                 self._in_pool.add(key, request)
+                if terms.rates:
+                    self._contended.note_start(key, terms.rates)
                 return False
-            if limit == 1 or not is_new:  # or a stream of runs would wait beside free seats
+            if not (terms.seats and is_new):  # or a stream of runs would wait beside free seats
                 self._contended.add(key)
             self._park(request, key)
         # Keep the earliest runs. If one of them had to poll, the lock would wait for it.
@@ -227,10 +230,10 @@ class Parking:
             self.send_without_lock(last)
         return True
 
-    def _is_contended(self, key: str, limit: int) -> bool:
+    def _is_contended(self, key: str, terms: Terms) -> bool:
         """Whether runs wait for this lock, or did so lately, or the runs in the pool fill it."""
-        has_line = limit > 1 and key in self._parked.lines  # try_park() does not note those
-        return key in self._contended or has_line or self._in_pool.fills(key, limit)
+        has_line = terms.seats > 0 and key in self._parked.lines  # try_park() does not note those
+        return key in self._contended or has_line or self._in_pool.fills(key, terms.limit)
 
     def _park(self, request: Any, key: str) -> None:
         """Put a run in this process's line for its lock. The caller has the mutex."""
@@ -416,7 +419,7 @@ class Parking:
             waits = request.lock_options.on_conflict == "wait"
             if waits:
                 self._contended.note_refusal()
-            if waits or request.lock_limit > 1:
+            if waits or request.terms.seats:
                 self._contended.add(key)
 
     def note_end(self, request: Any, key: str) -> None:

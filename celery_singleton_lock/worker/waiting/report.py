@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from ...escaping import known_as
-from ...locking.stores.base import ParkedRun, limit_in
+from ...locking.stores.base import ParkedRun
 from .in_pool import InPool
 from .parked_runs import ParkedRuns, Waiter
 
@@ -41,8 +41,8 @@ def to_report(waiters: list[Waiter], in_pool: InPool) -> list[Waiter]:
     if in_pool.is_solo:  # while one run has the slot, a seat for the next one would be idle
         ends = (n for n, each in enumerate(waiters[:REPORTED], 1) if each.request.may_overlap)
         return waiters[: next(ends, REPORTED)]
-    limit = max((limit_in(each.owner_token) for each in waiters[:2]), default=1)
-    at_once = min(limit, max(0, in_pool.free_slots)) if limit > 1 else 0
+    seats = max((each.request.terms.seats for each in waiters[:2]), default=0)
+    at_once = min(seats, max(0, in_pool.free_slots))
     return waiters[: min(REPORTED + at_once, MOST_REPORTED)]
 
 

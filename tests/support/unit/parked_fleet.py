@@ -22,6 +22,7 @@ from celery_singleton_lock.locking.stores.base import (
     Parked,
     Place,
 )
+from celery_singleton_lock.locking.stores.terms import Terms
 from celery_singleton_lock.messages.delivery import Delivery
 from celery_singleton_lock.messages.headers import Waiting
 from celery_singleton_lock.worker.backlog.broker import Broker
@@ -139,6 +140,7 @@ class Run:
         self.is_revoked = self.was_refused = self.acknowledged = False
         self.delivery_info = {"redelivered": False}
         self.message = SimpleNamespace(properties={}, delivery_info=self.delivery_info)
+        self.terms = Terms(limit if limit > 1 else 0)
         self.lock_limit, self.may_overlap = limit, limit > 1 or hold > 0
         self.lock_options = SimpleNamespace(
             on_conflict="wait", lock_wait_timeout=None, lock_min_hold_from_start=hold

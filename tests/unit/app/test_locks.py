@@ -16,7 +16,7 @@ def test_a_key_that_a_child_has_written_is_known():
     keys.write(TOKEN, "singleton:{1}:1:b\u00fcro:0")
     keys.write(TOKEN, "singleton:{1}:1:x:1")
 
-    assert keys.read(os.getpid(), TOKEN) == "singleton:{1}:1:x:1"
+    assert keys.read(os.getpid(), TOKEN) == ("singleton:{1}:1:x:1", TOKEN)
 
 
 @pytest.mark.parametrize(("pid", "token"), [(0, "1" * 32), (1, TOKEN)])

@@ -3,8 +3,8 @@
 These locks exclude threads and greenlets of one process from each other, but not other processes.
 
 :class:`MemoryStore` has the only mutex, and calls the other modules under it. The data is in
-``entries``, ``lines``, ``admission``, ``history`` and ``wakeups``. The rules that concern several
-of them are in ``acquire``, ``reserve`` and ``hand_over``.
+``entries``, ``lines``, ``admission``, ``starts``, ``history`` and ``wakeups``. The rules that
+concern several of them are in ``acquire``, ``reserve`` and ``hand_over``.
 """
 
 from __future__ import annotations
@@ -29,12 +29,13 @@ from ..base import (
     Reservation,
     Seat,
     Waiter,
-    limit_in,
 )
+from ..limits import ChangesLimits, Kind, Limits, Override
 from ..operations import Operation, Record, RunsOperations
+from ..terms import seats_in
 from .acquire import Acquirer
 from .admission import Admission
-from .entries import Entries, Entry, has_room, left_of
+from .entries import Entries, Entry, left_of
 from .hand_over import HandOver
 from .history import History
 from .lines import Lines
@@ -47,7 +48,7 @@ SWEEP_EVERY = 1.0
 SWEPT_PER_SECOND = 100_000
 
 
-class MemoryStore(RunsOperations):
+class MemoryStore(RunsOperations, ChangesLimits):
     """A store for one process.
 
     Args:
@@ -58,6 +59,7 @@ class MemoryStore(RunsOperations):
     is_shared_between_processes = False
     knows_limits = True
     knows_wildcards = True
+    knows_rates = True
 
     def __init__(self, clock: Callable[[], float] = time.time) -> None:
         self._clock = clock
@@ -68,14 +70,15 @@ class MemoryStore(RunsOperations):
 
     def _start_empty(self, epoch: str) -> None:
         clock, self._epoch = self._clock, epoch
-        self._entries, self._lines = Entries(clock), Lines(clock)
-        self._admission, self._history = Admission(clock), History()
+        self._entries, self._history = Entries(clock), History()
+        self._admission = Admission(clock, self._entries)
+        self._lines = Lines(clock, self._admission)
         #: Key of an operation → the data of its feature.
         self._records: dict[str, Record] = {}
         data = self._entries, self._lines, self._admission
         self._hand_over = HandOver(clock, *data, self._wakeups)
         self._acquirer = Acquirer(clock, *data, self._history, self._hand_over, epoch)
-        self._reserver = Reserver(clock, *data, self._hand_over)
+        self._reserver = Reserver(clock, self._entries, self._lines, self._hand_over)
 
     # --- lease ---
 
@@ -109,7 +112,7 @@ class MemoryStore(RunsOperations):
             has_seen_copy = (
                 held is not None and held.has_seen_copy and held.owner_token == owner_token
             )
-            if mark and (mark.is_needed or has_seen_copy or limit_in(owner_token) > 1):
+            if mark and (mark.is_needed or has_seen_copy or seats_in(owner_token)):
                 self._history.marks[mark.key] = now + mark.seconds
             if held is None:
                 # The caller may have kept later runs from free seats.
@@ -136,9 +139,10 @@ class MemoryStore(RunsOperations):
         self, key: str, owner_token: str, ttl: float, holder: Holder, epoch: str, server: str = ""
     ) -> str | None:
         with self._mutex:
-            entries, limit = self._entries, limit_in(owner_token)
+            entries, limit = self._entries, seats_in(owner_token)
             held = entries.of_owner(key, owner_token)
-            fits = has_room(entries.of(key), limit) and not entries.seat_of(key, holder.task_id)
+            has_room = not entries.of(key) or self._admission.has_room(key, limit)
+            fits = has_room and not entries.seat_of(key, holder.task_id)
             if held is None and epoch != self._epoch and fits:
                 held = entries.add(key, Entry(owner_token, math.inf, holder, made_for=owner_token))
                 last = max(self._history.last_fencing_token, holder.fencing_token)
@@ -219,9 +223,10 @@ class MemoryStore(RunsOperations):
 
     def statuses(self, prefix: str) -> Iterator[LockStatus]:
         with self._mutex:
-            keys = {*self._entries.by_key, *self._lines.by_key, *self._admission.pauses}
+            limited = self._admission.limited_keys()
+            keys = {*self._entries.by_key, *self._lines.by_key, *self._admission.pauses, *limited}
             statuses = tuple(self.status(key) for key in keys if lock_told_by(key, prefix))
-        return iter([each for each in statuses if each.holder or each.waiting or each.pause])
+        return iter([each for each in statuses if any(each[1:]) or each.key in limited])
 
     def lines(self, keys: Sequence[str]) -> list[list[Waiter]]:
         with self._mutex:
@@ -247,6 +252,27 @@ class MemoryStore(RunsOperations):
             if was_paused:
                 self._hand_over.serve_line(key)
             return was_paused
+
+    def back_off(self, key: str, worker: str, pid: int, seconds: float) -> None:
+        with self._mutex:
+            _, until = self._admission.pauses.get(key, (None, 0.0))
+            if until < self._clock() + seconds:
+                self._admission.pause(key, worker, pid, seconds)
+
+    def set_override(self, key: str, override: Override) -> None:
+        with self._mutex:
+            self._admission.set_override(key, override)
+            self._hand_over.serve_line(key)
+
+    def end_override(self, key: str, kind: Kind) -> bool:
+        with self._mutex:
+            was_set = self._admission.end_override(key, kind)
+            self._hand_over.serve_line(key)
+            return was_set
+
+    def limits(self, keys: Sequence[str]) -> list[Limits]:
+        with self._mutex:
+            return [self._admission.limits(key) for key in keys]
 
     # --- server ---
 
@@ -290,9 +316,9 @@ class MemoryStore(RunsOperations):
         now = self._clock()
         if now < self._sweep_at:
             return
-        self._admission.sweep(now)
         self._records = {
             key: each for key, each in self._records.items() if each.expires_at_ms > now * 1000
         }
         left = self._entries.sweep() + self._lines.sweep(now) + self._history.sweep(now)
+        left += self._admission.sweep(now)
         self._sweep_at = now + max(SWEEP_EVERY, (left + len(self._records)) / SWEPT_PER_SECOND)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 
 from ..base import (
     NEWEST_LIVES,
@@ -15,10 +16,10 @@ from ..base import (
     LockRequest,
     Mark,
     is_same_call,
-    limit_in,
 )
+from ..terms import seats_in
 from .admission import Admission
-from .entries import NOBODY, Entries, Entry, as_holder, has_room, is_newer, is_with_itself
+from .entries import NOBODY, Entries, Entry, as_holder, is_newer, is_with_itself
 from .hand_over import HandOver
 from .history import History
 from .lines import Lines
@@ -43,11 +44,15 @@ class Acquirer:
         """
         key, is_plain = request.key, not any(request[5:])  # no reservation, generation or mark
         is_in_use = key in self._entries.by_key or key in self._lines.by_key
-        if is_plain and not is_in_use and not self._admission.refusal(key):  # the usual case
+        refusal = partial(self._admission.refusal, key, request.owner_token)
+        if is_plain and not is_in_use and not refusal():  # the usual case
             return Acquisition(True, self._take(None, request, self._clock()).holder, self._epoch)
         own = self._entries.of_owner(key, request.owner_token)
-        if own and own.heir and self._admission.refusal(key):
-            self._hand_over.free(key, own)  # the pause began after the hand-over
+        is_started_again = own and not own.heir and own.holder.pid != request.claimant.pid
+        if own and own.heir and refusal():
+            self._hand_over.free(key, own)  # a pause began after the hand-over, or a rate fell
+        elif own and is_started_again and self._admission.rate_wait(key, request.owner_token):
+            self._hand_over.free(key, own)  # it needs another start
         request = self._as_of_now(request)
         if request.mark and self._is_done(request, request.mark):
             return Acquisition(False, NO_HOLDER, is_done=True)
@@ -102,11 +107,13 @@ class Acquirer:
         held = self._own_entry(request) or self._entry_in_the_way(request)
         may_take_it = held is None or held.is_for(owner_token, claimant, generation, now)
         # Only a new grant needs admission. If another run has the lock, the refusal names that run.
-        if may_take_it and (refusal := self._admission.refusal(key)):
+        if may_take_it and (refusal := self._admission.refusal(key, owner_token)):
+            if refusal.is_rate_limited and held and held.is_kept and held.hold:
+                held.hold = refusal.look_in + ttl  # no other run gets in before the retry
+                held.expires_at = now + held.hold
             return self._lines.join(request, refusal)
         if held is None:
-            limit, seats = limit_in(owner_token), self._entries.of(key)
-            queued, is_anybody_queued = self._lines.next_in_line(key, place, limit, seats)
+            queued, is_anybody_queued = self._lines.next_in_line(key, place, seats_in(owner_token))
             if queued:
                 is_same = is_same_call(claimant.call, queued.claimant.call)
                 look_in = queued.lapses_at - now
@@ -126,16 +133,19 @@ class Acquirer:
 
         A task id has one seat at most, so that two copies of a message never run side by side (R5).
         """
-        key, task_id, limit = request.key, request.claimant.task_id, limit_in(request.owner_token)
+        key, task_id, limit = request.key, request.claimant.task_id, seats_in(request.owner_token)
         own = self._entries.of_owner(key, request.owner_token)
         of_task = self._entries.seat_of(key, task_id)
+        if own and own.heir and limit and not self._admission.has_room(key, limit, runs=0):
+            self._entries.remove(key, own)  # an operator has lowered the limit since the hand-over
+            own = None
         if of_task is None or (own and not own.heir):
             return own
         if of_task.is_kept and not of_task.hold and of_task.is_of_other_call(request.claimant):
             return own  # only a minimum hold keeps that seat, so this call may have another one
         if own:  # it was handed to this run, but a copy of the run has taken another seat
             self._entries.remove(key, own)
-        if of_task.is_kept and (limit == 1 or len(self._entries.of(key)) > limit):
+        if of_task.is_kept and not self._admission.has_room(key, limit, runs=0):
             # The retry has a lower limit than the attempt before it. It has to wait like any run.
             self._entries.remove(key, of_task)
             return None
@@ -143,17 +153,20 @@ class Acquirer:
 
     def _entry_in_the_way(self, request: LockRequest) -> Entry | None:
         """Serve the runs that are earlier in line, and return an entry that keeps this run out."""
-        key, place, limit = request.key, request.place, limit_in(request.owner_token)
+        key, place, limit = request.key, request.place, seats_in(request.owner_token)
         is_first = self._hand_over.serve_line(key, place, limit)
         lock = self._entries.lock(key)
         if lock is None or not lock.seats:
             return lock
         if own := self._entries.of_owner(key, request.owner_token):
             return own  # its process had put it in line
-        if is_first and lock.admits(limit, place.number if place and place.number else math.inf):
+        number = place.number if place and place.number else math.inf
+        if is_first and self._hand_over.may_sit(key, lock, request.owner_token, number):
             return None
-        if has_room(lock.seats, limit) and self._admission.refusal(key):
-            return None  # only the pause keeps the line from a free seat
+        if self._admission.has_room(key, limit) and self._admission.refusal(
+            key, request.owner_token
+        ):
+            return None  # only a pause or a rate keeps the line from a free seat
         return self._entries.ending_soon(key) or lock.seats[0]
 
     def _refused_by(self, held: Entry, request: LockRequest, now: float) -> Acquisition:
@@ -178,6 +191,7 @@ class Acquirer:
         """
         key, owner_token, ttl, claimant, *_ = request
         self._lines.leave(key, owner_token)
+        self._admission.count_start(key, owner_token)
         # A retry keeps the time at which its first attempt took the lock. A fencing token of 0
         # means that no run has had the lock yet: it was reserved or handed over.
         since = held.holder.since if held and held.holder.fencing_token else now

@@ -1,32 +1,111 @@
-"""Whether a lock may be granted now, even if it is free. Only an operator's pause forbids that.
+"""Whether a lock may be granted now, even if it is free, and to how many runs: as admission.lua.
 
 Each grant asks here first, whether a run takes the lock or is handed it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
+from typing import NamedTuple
 
 from ....errors import Holder
-from ...keys import wildcard_of
-from ..base import Acquisition
+from ...keys import is_wildcard, wildcard_of
+from ..base import HANDED_OVER_FOR, Acquisition
+from ..limits import Kind, Limits, Override, RateUse, kind_of, rate_limit
+from ..terms import PLAIN, Rate, terms_in
+from .entries import Entries
+from .starts import Starts, in_us
+
+
+class RateWait(NamedTuple):
+    """For how long a run waits for which rate; and until when in µs, or 0 if that is not sure."""
+
+    seconds: float
+    rate: Rate
+    until: int
 
 
 class Admission:
-    """The pauses of all locks, and the decision that follows from them."""
+    """The pauses, overrides and starts of all locks, and the decisions that follow from them."""
 
-    def __init__(self, clock: Callable[[], float]) -> None:
-        self._clock = clock
+    def __init__(self, clock: Callable[[], float], entries: Entries) -> None:
+        self._clock, self._entries = clock, entries
         #: Lock key → who has paused it; until when.
         self.pauses: dict[str, tuple[Holder, float]] = {}
+        #: Lock key and kind → the override; until when.
+        self._overrides: dict[tuple[str, Kind], tuple[Override, float]] = {}
+        self._starts: dict[str, Starts] = {}
 
-    def refusal(self, key: str) -> Acquisition | None:
-        """Why no run may get this lock now, and when to ask again; ``None`` if a run may."""
-        pause = self.pause_of(key)
-        if pause is None:
+    def refusal(self, key: str, owner_token: str) -> Acquisition | None:
+        """Why this run may not get the lock now, and when to ask again; ``None`` if it may."""
+        if pause := self.pause_of(key):
+            return Acquisition(False, pause, look_in=pause.ttl_left or 0.0, is_paused=True)
+        if wait := self.rate_wait(key, owner_token):
+            holder = rate_limit(wait.rate, wait.seconds, self._clock())
+            return Acquisition(False, holder, look_in=wait.seconds)
+        return None
+
+    def has_room(self, key: str, limit: int, runs: int = 1) -> bool:
+        """Whether so many more seats with this limit fit in. The smallest limit of all counts."""
+        seats = self._entries.of(key)
+        allowed = min([limit, *(each.limit for each in seats)])
+        override = self._override(key, "limit") if allowed else None
+        if override and isinstance(override.value, int):
+            allowed = min(allowed, override.value) if override.is_ceiling else override.value
+        return len(seats) + runs <= allowed
+
+    # --- rates ---
+
+    def rate_wait(self, key: str, owner_token: str, others: int = 0) -> RateWait | None:
+        """What this run has to wait for, so that it may start with so many others."""
+        rates = self._rates_of(key, owner_token)
+        if not rates:
             return None
-        return Acquisition(False, pause, look_in=pause.ttl_left or 0.0, is_paused=True)
+        starts, now = self._starts_of(key), in_us(self._clock())
+
+        def last_to_open(ahead: int) -> tuple[int, Rate]:
+            times = [starts.opens_at(each, now, ahead) for each in rates]
+            return max(times), rates[times.index(max(times))]
+
+        at, rate = last_to_open(0)
+        if at > now:
+            return RateWait((at - now) / 1_000_000, rate, at)
+        # A start is set aside for each run that was handed a seat, until that seat expires.
+        heirs = [each.heir for each in self._entries.of(key) if each.heir and each.limit]
+        heirs = [] if owner_token in heirs else [h for h in heirs if self._rates_of(key, h)]
+        at, rate = last_to_open(len(heirs) + others)
+        return RateWait(min((at - now) / 1_000_000, HANDED_OVER_FOR), rate, 0) if at > now else None
+
+    def is_news(self, key: str, place_name: str, wait: RateWait) -> bool:
+        """Whether this place in line has yet to learn when its wait ends. It is taken to do so."""
+        starts, announced = self._starts_of(key), (place_name, wait.until)
+        if not wait.until or starts.announced == announced:
+            return False
+        starts.announced = announced
+        return True
+
+    def count_start(self, key: str, owner_token: str) -> None:
+        """Log that this run starts now, if a rate applies to it."""
+        if rates := self._rates_of(key, owner_token):
+            starts = self._starts[key] = self._starts_of(key)
+            starts.count(terms_in(owner_token).rates or (), rates, in_us(self._clock()))
+
+    def _starts_of(self, key: str) -> Starts:
+        starts = self._starts.get(key)
+        return starts if starts and in_us(self._clock()) < starts.expires_at else Starts()
+
+    def _rates_of(self, key: str, owner_token: str) -> Sequence[Rate]:
+        terms = terms_in(owner_token)
+        return () if terms is PLAIN else self._in_force(key, terms.rates or ())
+
+    def _in_force(self, key: str, own: Sequence[Rate]) -> Sequence[Rate]:
+        override = self._override(key, "rate")
+        if override is None or isinstance(override.value, int):
+            return own
+        return [*own, *override.value] if override.is_ceiling else override.value
+
+    # --- what operators do and see ---
 
     def pause_of(self, key: str) -> Holder | None:
         """Who has paused the lock, or all locks of its name, with the seconds left."""
@@ -47,10 +126,52 @@ class Admission:
         _, until = self.pauses.pop(key, (None, 0.0))
         return until > self._clock()
 
+    def set_override(self, key: str, override: Override) -> None:
+        """Begin an override, which replaces the key's last one of that kind."""
+        now = self._clock()
+        override = override._replace(since=now, is_of_task=is_wildcard(key))
+        self._overrides[key, kind_of(override)] = override, now + override.seconds_left
+
+    def end_override(self, key: str, kind: Kind) -> bool:
+        """End an override. False if the key had none."""
+        _, until = self._overrides.pop((key, kind), (None, 0.0))
+        return until > self._clock()
+
+    def _override(self, key: str, kind: Kind) -> Override | None:
+        """The override of the lock, or else that of its name, with the seconds left."""
+        for each in (key, wildcard_of(key)) if self._overrides else ():
+            override, until = self._overrides.get((each, kind), (None, 0.0))
+            if override and (left := until - self._clock()) > 0:
+                return override._replace(seconds_left=left)
+        return None
+
+    def limits(self, key: str) -> Limits:
+        """The lock's rates and overrides, as people see them."""
+        starts, now = self._starts_of(key), in_us(self._clock())
+        uses = (
+            RateUse(each, starts.used(each, now), (starts.opens_at(each, now) - now) / 1_000_000)
+            for each in self._in_force(key, starts.known_rates(now))
+        )
+        return Limits(tuple(uses), self._override(key, "limit"), self._override(key, "rate"))
+
+    def limited_keys(self) -> set[str]:
+        """The keys that have recent starts, or an override of their own."""
+        self.sweep(self._clock())
+        return {*self._starts, *(key for key, _ in self._overrides)}
+
+    # --- time ---
+
     def grow_older(self, seconds: float) -> None:
         """For tests: pretend that time has passed."""
         self.pauses = {key: (pause, at - seconds) for key, (pause, at) in self.pauses.items()}
+        self._overrides = {key: (each, at - seconds) for key, (each, at) in self._overrides.items()}
+        for starts in self._starts.values():
+            starts.grow_older(seconds)
 
-    def sweep(self, now: float) -> None:
-        """Delete the pauses that are over."""
+    def sweep(self, now: float) -> int:
+        """Delete the pauses, overrides and starts that are over. Returns how many logs remain."""
         self.pauses = {key: each for key, each in self.pauses.items() if each[1] > now}
+        self._overrides = {key: each for key, each in self._overrides.items() if each[1] > now}
+        now_us = in_us(now)
+        self._starts = {key: each for key, each in self._starts.items() if each.expires_at > now_us}
+        return len(self._starts)

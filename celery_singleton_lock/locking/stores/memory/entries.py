@@ -15,8 +15,8 @@ from ..base import (
     Attempt,
     Claimant,
     Generation,
-    limit_in,
 )
+from ..terms import seats_in
 
 #: The owner token of a lock that is kept after its release.
 NOBODY = ""
@@ -65,20 +65,19 @@ class Entry:
 
     @property
     def limit(self) -> int:
-        """How many runs the holder allows at once. Above 1, this entry is a seat."""
-        return limit_in(self.made_for)
+        """How many seats the holder allows. With 0, this entry is the whole lock."""
+        return seats_in(self.made_for)
 
     def shown_at(self, now: float) -> Holder:
         """The holder as people see it, with state and ttl."""
         return replace(self.holder, state=self.state, ttl_left=self.expires_at - now)
 
-    def admits(self, limit: int, number: float) -> bool:
-        """Of a guard: whether a run with this limit and this number in line may take a seat.
+    def lets_pass(self, number: float) -> bool:
+        """Of a guard: whether a run with this number in line may take a free seat.
 
         A follower under "rerun" needs the whole lock, so later runs have to wait for it.
         """
-        is_first = all(number / 1_000_000 < each.since for each in self.next.values())
-        return is_first and has_room(self.seats, limit)
+        return all(number / 1_000_000 < each.since for each in self.next.values())
 
     @property
     def state(self) -> str:
@@ -193,7 +192,7 @@ class Entries:
 
     def seat_of(self, key: str, task_id: str) -> Entry | None:
         """The seat that was last taken under this task id, and is still held or kept."""
-        taken = (each for each in self.of(key) if each.limit > 1 and not each.heir)
+        taken = (each for each in self.of(key) if each.limit and not each.heir)
         own = (each for each in taken if each.holder.task_id == task_id != "")
         return max(own, key=lambda each: each.holder.fencing_token, default=None)
 
@@ -205,7 +204,7 @@ class Entries:
 
     def add(self, key: str, entry: Entry, followers: dict[str, Follower] | None = None) -> Entry:
         """Store an entry as the lock, or as one of its seats, and return it."""
-        if entry.limit == 1:
+        if entry.limit == 0:
             lock = self.by_key[key] = entry
         else:
             lock = self.by_key.setdefault(key, Entry(GUARD, math.inf, NO_HOLDER))
@@ -243,11 +242,6 @@ def is_with_itself(claimant: Claimant, answer: Acquisition) -> bool:
     """Whether a refusal names a run with the claimant's own task id that is not over."""
     is_over = answer.is_kept and not answer.is_holder_queued
     return answer.holder.task_id == claimant.task_id != "" and not is_over
-
-
-def has_room(seats: Sequence[Entry], limit: int, runs: int = 1) -> bool:
-    """Whether so many more runs with this limit fit in. The smallest limit of all runs counts."""
-    return len(seats) + runs <= min([limit, *(each.limit for each in seats)])
 
 
 def left_of(at_least_for: float, since: float, now: float) -> float:

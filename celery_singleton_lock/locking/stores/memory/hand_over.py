@@ -6,7 +6,8 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from ..base import FOLLOW_UP_FOR, HANDED_OVER_FOR, Place, limit_in
+from ..base import ANNOUNCED_WITHIN, FOLLOW_UP_FOR, HANDED_OVER_FOR, Place
+from ..terms import seats_in
 from .admission import Admission
 from .entries import NOBODY, Entries, Entry, as_holder
 from .lines import Lines, StandingPlace
@@ -49,7 +50,7 @@ class HandOver:
                 next=followers,
                 follows=follower.generation,
             )
-        elif ahead and ahead.is_awake and not self._admission.refusal(key):
+        elif ahead and self.may_hand_to(key, ahead):
             self.hand_to(key, ahead, is_anybody_queued)
             self._entries.by_key[key].next = followers
             self.settle_seats(key)
@@ -60,7 +61,7 @@ class HandOver:
         self.settle_seats(key)
         self.announce_expiry(key)
 
-    def serve_line(self, key: str, asker: Place | None = None, limit: int = 1) -> bool:
+    def serve_line(self, key: str, asker: Place | None = None, limit: int = 0) -> bool:
         """Hand a free lock, or free seats, to the first runs in line, as long as they are awake.
 
         That ends before the asking run, which has this place and this limit. Returns whether no run
@@ -68,21 +69,39 @@ class HandOver:
         """
         while (lock := self._entries.lock(key)) is None or lock.seats:
             seats = lock.seats if lock else ()
-            ahead, is_anybody_queued = self._lines.next_in_line(key, asker, limit, seats)
+            ahead, is_anybody_queued = self._lines.next_in_line(key, asker, limit)
             if ahead is None:
                 return True
-            fits = lock is None or lock.admits(limit_in(ahead.owner_token), ahead.number)
+            fits = lock is None or self.may_sit(key, lock, ahead.owner_token, ahead.number)
             if own := next((each for each in seats if each.made_for == ahead.owner_token), None):
                 # Its process has reported it before learning that it was handed this seat.
                 self._lines.move_up(key, ahead)
                 if own.heir and own.expires_at - self._clock() < HANDED_OVER_FOR / 2:
                     own.expires_at = self._clock() + HANDED_OVER_FOR
                     self._wakeups.send(ahead.process_name, key, own.heir)
-            elif fits and ahead.is_awake and not self._admission.refusal(key):
+            elif self.may_hand_to(key, ahead) and fits:
                 self.hand_to(key, ahead, is_anybody_queued)
             else:
                 break
         return False
+
+    def may_sit(self, key: str, guard: Entry, owner_token: str, number: float) -> bool:
+        """Whether a run with this number in line may take a further seat."""
+        return guard.lets_pass(number) and self._admission.has_room(key, seats_in(owner_token))
+
+    def may_hand_to(self, key: str, ahead: StandingPlace) -> bool:
+        """Whether the run is awake, and may start. If a rate allows that soon, announce it."""
+        if not ahead.is_awake or self._admission.pause_of(key):
+            return False
+        wait = self._admission.rate_wait(key, ahead.owner_token)
+        if (
+            wait
+            and wait.seconds <= ANNOUNCED_WITHIN
+            and self._admission.is_news(key, ahead.name, wait)
+        ):
+            ahead.is_woken = True
+            self._wakeups.send(ahead.process_name, key, f"+{math.ceil(wait.seconds * 1000)}")
+        return not wait
 
     def settle_seats(self, key: str) -> None:
         """If the lock has seats, hand the free ones over, and announce the next to be free."""

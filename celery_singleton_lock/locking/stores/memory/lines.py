@@ -20,9 +20,10 @@ from ..base import (
     ParkedRun,
     Place,
     Waiter,
-    limit_in,
 )
-from .entries import Entry, as_holder, has_room, is_with_itself
+from ..terms import seats_in
+from .admission import Admission
+from .entries import as_holder, is_with_itself
 
 
 @dataclass
@@ -77,8 +78,8 @@ class StandingPlace:
 class Lines:
     """The lines of all locks."""
 
-    def __init__(self, clock: Callable[[], float]) -> None:
-        self._clock = clock
+    def __init__(self, clock: Callable[[], float], admission: Admission) -> None:
+        self._clock, self._admission = clock, admission
         #: Lock key → name of a place → that place. It may have lapsed: see :meth:`of`.
         self.by_key: dict[str, dict[str, StandingPlace]] = {}
         #: Lock key → how many runs got the lock while another run was in its queue.
@@ -113,14 +114,14 @@ class Lines:
         return place
 
     def next_in_line(
-        self, key: str, asker: Place | None = None, limit: int = 1, seats: Sequence[Entry] = ()
+        self, key: str, asker: Place | None = None, limit: int = 0
     ) -> tuple[StandingPlace | None, bool]:
         """Which waiting run a free lock is for, and whether any run is in its queue.
 
         ``None`` if the asking run may take the lock, or if no run waits. Drops lapsed places.
 
         The lock is for the first run that is awake, the asking run included, unless it is left free
-        for the first run in its queue. If there is room for both beside ``seats``, only one seat is
+        for the first run in its queue. If there are seats and starts for both, only one seat is
         left free. ``asker`` and ``limit`` are the place and the limit of the asking run.
         """
         in_order = sorted(self.of(key), key=lambda each: each.number)
@@ -135,8 +136,10 @@ class Lines:
             return ahead, False
         if not self._goes_first(key, queued, first, served_then):
             return ahead, True
-        limit = min(limit_in(ahead.owner_token) if ahead else limit, limit_in(queued.owner_token))
-        return ahead if has_room(seats, limit, runs=2) else queued, True
+        limit = min(seats_in(ahead.owner_token) if ahead else limit, seats_in(queued.owner_token))
+        fit_both = self._admission.has_room(key, limit, runs=2)
+        may_both_start = fit_both and not self._admission.rate_wait(key, queued.owner_token, 1)
+        return ahead if may_both_start else queued, True
 
     def _goes_first(
         self, key: str, queued: StandingPlace, first: float, served_then: int | None

@@ -7,7 +7,6 @@ from dataclasses import dataclass
 
 from ....errors import Holder
 from ..base import UNSTORED, UNSURE, Claimant, Place, Reservation, is_same_call
-from .admission import Admission
 from .entries import NOBODY, Entries, Entry, as_holder, left_of
 from .hand_over import HandOver
 from .lines import Lines
@@ -20,7 +19,6 @@ class Reserver:
     _clock: Callable[[], float]
     _entries: Entries
     _lines: Lines
-    _admission: Admission
     _hand_over: HandOver
 
     def reserve(self, key: str, claimant: Claimant, seconds: float) -> Reservation:
@@ -36,7 +34,7 @@ class Reserver:
                 self._lines.count_served(key, is_anybody_queued)
                 held = Entry(NOBODY, now, as_holder(claimant, now, 0), call=claimant.call)
                 self._entries.by_key[key] = held
-            elif ahead.is_awake and not self._admission.refusal(key):
+            elif self._hand_over.may_hand_to(key, ahead):
                 held = self._hand_over.hand_to(key, ahead, is_anybody_queued)
             else:
                 return _refusal(claimant, ahead.holder, ahead.claimant.call)

@@ -11,6 +11,7 @@ from ..base import (
     PLACE_LIVES,
     SERVED_LIVES,
 )
+from ..terms import MOST_STARTS
 
 #: Seconds that earlier releases let a line live after each request.
 OLD_LINE_LIVES = 10.0
@@ -35,6 +36,7 @@ CONSTANTS = {
     "LINE_LIVES_MS": round(LINE_LIVES * 1000),
     "SERVED_LIVES_MS": round(SERVED_LIVES * 1000),
     "SWEPT": SWEPT,
+    "MOST_STARTS": MOST_STARTS,
     "ANNOUNCED_MS": round(ANNOUNCED_WITHIN * 1000),
     "OLD_LINE_LIVES_MS": round(OLD_LINE_LIVES * 1000),
     "QUEUE_LIVES_MS": round(OLD_LINE_LIVES * 1000),  # no run dozes in its queue

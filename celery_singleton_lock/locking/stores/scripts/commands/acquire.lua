@@ -45,6 +45,8 @@
 --            holder_call    if it is kept: the digest of the holder's call
 --            is_same_call   the holder is the same call
 --            pause          what paused_by() returns
+--            rate, now_us   if only a rate keeps the run from the lock: its starts and period_ms;
+--                           and the time
 --            number         number of the asking run's place
 --            served         the line's count of served runs when the asking run first joined
 --            seen           how many runs were served since
@@ -68,6 +70,13 @@ then
     or now .. " " .. fencing_token .. " " .. epoch .. " 0"
 end
 
+-- The same for a run with a limit or a rate.
+-- USES  take_at_once
+local at_once = not update_of and string.find(own_token, "[./]") and take_at_once().answer()
+if at_once then
+  return at_once
+end
+
 -- The second fast path: the lock was handed to the asking run.
 -- USES  entry take
 local entry = read_entry(lock)
@@ -78,21 +87,23 @@ if is_handed_to(entry, own_token) and not (update_of or reserved)
     or now .. " " .. fencing_token .. " " .. epoch .. " 0"
 end
 
--- USES  replication same_call kept limit ttl paused_by seats rousing line own_place hand_over
--- USES  admission guard pass_on choose_seat rerun
+-- USES  clock replication same_call kept limit ttl paused_by seats rousing line own_place hand_over
+-- USES  admission rate guard pass_on choose_seat rerun
 -- CONST HANDED_OVER_MS MOST_PASSES
 
 -- 1. Find the run's own seat, if it has one.
 local limit = limit_of(own_token)
-local may_have_seats = limit > 1 or entry.state == "guard"
+local may_have_seats = limit > 0 or entry.state == "guard"
 if may_have_seats then
   entry = choose_seat().own_entry()
 end
 
--- 2. Ask whether the run may start. A pause may have begun after the hand-over. The operator may
--- have seen by now that no run holds the lock, so the heir must not start. It returns to the line.
-local wait_ms = wait_before_grant(own_token)
-if wait_ms and is_handed_to(entry, own_token) then
+-- 2. An heir that may not start returns to the line. A pause may have begun after the hand-over,
+-- and the operator may have seen by now that no run holds the lock. Or an earlier release has handed
+-- it over, and does not know rates. A run that was started again needs another start, too.
+local is_started_again = entry.owner_token == own_token and entry.pid ~= own_pid
+if (is_handed_to(entry, own_token) and wait_before_grant(own_token))
+  or (is_started_again and wait_for_rate(own_token)) then
   pass_on(entry)
   entry = may_have_seats and choose_seat().own_entry() or read_entry(lock)
 end
@@ -165,7 +176,7 @@ if entry.owner_token ~= own_token then
 end
 
 -- 5. Choose a seat for a run that has none.
-if entry.state == "guard" or (entry.state == "free" and limit > 1) then
+if entry.state == "guard" or (entry.state == "free" and limit > 0) then
   entry = choose_seat().entry_to_ask_for(entry, own_number, own_served)
 end
 
@@ -184,9 +195,21 @@ if not is_for_us then
   })
 end
 
--- 7. Refuse if the run may not start now.
-if wait_ms and not is_holder then
-  return refuse(nil, {free_in_ms = wait_ms})
+-- 7. Refuse if the run may not start now. Step 5 may have given the last start to an earlier run.
+if not is_holder then
+  local wait_ms, full_rate = wait_before_grant(own_token)
+  if full_rate and entry.kept_for == "retry" then  -- no other run gets in before the retry
+    local keep_for_ms = string.format("%.0f", wait_ms + ttl_ms)
+    redis.call("PEXPIRE", entry.key, keep_for_ms)
+    redis.call("HSET", entry.key, "hold_ms", keep_for_ms)
+    if entry.key ~= lock then
+      seats().index(entry.key)
+    end
+  end
+  if wait_ms then
+    local now_us = full_rate and string.format("%.0f", now_in_us())
+    return refuse(nil, {free_in_ms = wait_ms, rate = full_rate, now_us = now_us})
+  end
 end
 
 -- 8. Refuse if a free lock is another run's turn. Hand it to that run, or leave it free for a run
@@ -196,7 +219,7 @@ if entry.state == "free" then
   if place and entry.key == lock then
     local free_in_ms = HANDED_OVER_MS
     if may_hand_over(place) then
-      may_have_seats = limit_of(hand_over(place, is_anybody_queued)) > 1
+      may_have_seats = limit_of(hand_over(place, is_anybody_queued)) > 0
     else
       free_in_ms = redis.call("PTTL", line .. ":" .. place.owner_token)
     end
@@ -219,6 +242,10 @@ else
   end
   local now
   fencing_token, epoch, now = next_fencing_token(bucket)
+  local rates = has_terms(own_token) and rate().rates_of(own_token)
+  if rates and rates[1] then
+    rate().count_start(own_token, rates, fencing_token, now)
+  end
   -- A retry retains the time at which its first attempt took the lock, until its minimum hold is
   -- over. A run whose lock was reserved or handed over starts now.
   local period_us = (period_ms or 0) * 1000

@@ -11,7 +11,7 @@
 -- ARGV  was_paused  1 if the process knows the lock as paused, else 0
 -- Returns  the ms of the doze, a space and the lock key; 0 if it is refused
 --
--- USES  state pause
+-- USES  state pause override_keys
 -- CONST ANNOUNCED_MS DOZE_MS LONGEST_DOZE_MS LINE_LIVES_MS OLD_LINE_LIVES_MS SWEPT
 
 local call = redis.call
@@ -27,7 +27,8 @@ end
 -- A rouse or a hand-over may have ended the doze while this request was on its way. Both shorten
 -- the life of the place to find out whether the process is dead, and a new doze would undo that.
 local place = line .. ":" .. name
-if not string.find(call("GET", place) or "", '"dozes":', 1, true) then
+local packed = call("GET", place) or ""
+if not string.find(packed, '"dozes":', 1, true) then
   return 0
 end
 local pause = find_pause()
@@ -39,6 +40,9 @@ local since_us, owner_token, fencing_token, rouses = unpack(
 local state, left_ms = state_of({owner_token = owner_token}), 0
 if pause then
   left_ms = pause.left_ms
+elseif string.find(packed, '"dozes":2', 1, true)
+  and call("EXISTS", line .. ":starts", override_keys()) > 0 then
+  left_ms = 0  -- a rate or an override may let a run start at any time, and only doze() knows when
 elseif state == "guard" then  -- as next_to_expire() in seats.lua, which is too much to include
   left_ms = call("PTTL", call("ZRANGE", line .. ":seats", "0", "0")[1] or lock)
 elseif state ~= "held" or rouses == fencing_token then

@@ -18,11 +18,19 @@
 -- The fast path: no other run waits for the lock or has asked for it. A script that changes this
 -- for a lock sets the lock's field others.
 if not (at_least_ms or may_wait) then
-  local owner_token, others = unpack(redis.call("HMGET", lock, "owner_token", "others"))
+  local owner_token, others, packed_next = unpack(
+    redis.call("HMGET", lock, "owner_token", "others", "next"))
   if owner_token == own_token and (others or "") == "" then
     redis.call("DEL", lock)
     if is_marked then
       redis.pcall("SET", mark, 1, "PX", mark_ms)  -- after DEL: see the end of this script
+    end
+    return 1
+  end
+-- USES  leave_at_once
+  if owner_token == "*" and (packed_next or "") == "" and leave_at_once() then
+    if mark then
+      redis.pcall("SET", mark, 1, "PX", mark_ms)  -- always for a seat: see the end of this script
     end
     return 1
   end
@@ -33,7 +41,7 @@ end
 if may_wait then
   leave_line(own_token)
 end
-local wants_seat = limit_of(own_token) > 1
+local wants_seat = limit_of(own_token) > 0
 local entry = read_entry(wants_seat and seats().key_of(own_token) or lock)
 local is_holder = entry.owner_token == own_token
 local is_ours = is_holder or is_handed_to(entry, own_token)

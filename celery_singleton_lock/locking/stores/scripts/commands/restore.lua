@@ -29,7 +29,7 @@
 --                          before it restarted
 -- Returns  the bucket's epoch now, or nil if the lock was not restored
 --
--- USES  replication clock limit entry seats guard
+-- USES  replication clock limit entry admission seats guard
 
 local own_number, limit = tonumber(own_fencing_token), limit_of(own_token)
 
@@ -46,7 +46,7 @@ local function fits_among_seats()
   if seats().has_room(limit, 1) then
     return true
   end
-  local restored, smallest = 0, limit
+  local restored, smallest = 0, math.max(1, limit)
   for _, seat in ipairs(seats().oldest_first(0, -1)) do
     if (tonumber(redis.call("HGET", seat, "restored")) or 0) >= own_number then
       restored, smallest = restored + 1, math.min(smallest, seats().limit_of_seat(seat))
@@ -54,7 +54,8 @@ local function fits_among_seats()
       return false
     end
   end
-  return restored < smallest
+  -- An operator's higher limit counts. A lower one does not, because it stops no run.
+  return restored < math.max(smallest, seats_allowed(limit, smallest))
 end
 
 -- Remove the older seats that the caller replaces: all for a whole lock, else that of its task id.
@@ -68,7 +69,7 @@ local function make_room(key)
   if key == lock and not fits_among_seats() then
     return false
   end
-  for _, seat in ipairs(limit == 1 and seats().oldest_first(0, -1) or {of_task or nil}) do
+  for _, seat in ipairs(limit == 0 and seats().oldest_first(0, -1) or {of_task or nil}) do
     seats().remove(seat)
   end
   return true
@@ -76,24 +77,24 @@ end
 
 -- Free seats are not handed over here: other runs may be about to restore theirs.
 local function guard_seats()
-  if limit > 1 and guard().tidy() then
+  if limit > 0 and guard().tidy() then
     guard().update_guard()
   end
 end
 
 guard_seats()
-local key = limit > 1 and seats().key_of(own_token) or lock
+local key = limit > 0 and seats().key_of(own_token) or lock
 local last, epoch = unpack(redis.call("HMGET", bucket, "fencing_token", "epoch"))
 local entry = read_entry(key)
 if entry.owner_token ~= own_token then
   local is_loss = epoch ~= own_epoch or tonumber(last or 0) < own_number or has_moved == "1"
   local is_free = entry.state == "free"
-  if limit == 1 and not is_free and is_older(entry) then
+  if limit == 0 and not is_free and is_older(entry) then
     is_loss, is_free = is_loss or was_taken(entry), true
   end
   if is_loss and (entry.state == "guard" or (key ~= lock and not was_taken(entry))) then
     is_free = make_room(key)
-    key = limit > 1 and seats().seat_key(own_token) or lock
+    key = limit > 0 and seats().seat_key(own_token) or lock
   end
   if not (is_loss and is_free) then
     force_replication()
@@ -109,7 +110,7 @@ if entry.owner_token ~= own_token then
     "owner_token", own_token, "task_id", own_task_id, "worker", own_worker, "pid", own_pid,
     "since_us", own_since_us, "fencing_token", own_fencing_token, "hold_ms", 0, "others", 1,
     "rouses", own_fencing_token)
-  if limit > 1 then
+  if limit > 0 then
     -- Not before the bucket's last fencing token, because this server's clock may be behind.
     redis.call("HSET", key, "restored", string.format("%.0f", math.max(now_in_us(), last)))
   end

@@ -5,7 +5,7 @@
 -- ARGV  most  how many places to look at. Each further place counts as one waiting run, although a
 --             process that has parked many runs has only one place
 -- Returns  what shown.lua returns of the oldest holder; how many runs wait; and what paused_by()
---          returns, as JSON, or ""
+--          returns, as JSON, or ""; and 1 if it has recent starts, or an override of its own
 --
 -- USES  paused_by seats shown
 
@@ -38,4 +38,5 @@ end
 answer[8] = waiting
 local pause = paused_by()
 answer[9] = pause and cjson.encode(pause) or ""
+answer[10] = math.min(1, redis.call("EXISTS", line .. ":starts", line .. ":limit", line .. ":rate"))
 return answer

@@ -7,6 +7,7 @@
 -- doubt it says no, and wait_before_grant() decides.
 local function may_grant_at_once(owner_token, ...)
   return not string.find(owner_token, ".", 1, true)  -- with a dot, it asks for a seat
+    and not string.find(owner_token, "/", 1, true)  -- with a slash, it has a rate
     and redis.call("EXISTS", LOCK_PAUSE, NAME_PAUSE, ...) == 0
 end
 

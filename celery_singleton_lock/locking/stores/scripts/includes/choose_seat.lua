@@ -30,7 +30,7 @@ local function own_key()
   if own ~= lock and own ~= seat then
     seats().remove(own)  -- it was handed to this run, but a copy of the run has taken another seat
   end
-  if state_at(seat) ~= "held" and (limit == 1 or not seats().has_room(limit, 0)) then
+  if state_at(seat) ~= "held" and not seats().has_room(limit, 0) then
     -- A retry has a lower limit than the attempt before it, or a snapshot has brought back too many
     -- seats. The run has to wait like any other.
     seats().remove(seat)

@@ -11,7 +11,7 @@
 -- The scripts of earlier releases rouse no process. So watchers doze behind a holder only if the
 -- lock's field rouses has that holder's fencing token.
 --
--- USES  state_at pause admission seats rousing shown
+-- USES  state_at pause admission overrides seats rousing shown
 -- CONST ANNOUNCED_MS DOZE_MS LINE_LIVES_MS WATCHERS MOST_WATCHERS SWEPT
 -- NEEDS place_ms
 
@@ -65,8 +65,10 @@ local function doze(name, number, place)
   elseif state == "held" and rouses ~= holder[6] then
     left_ms = 0
   end
-  local wait_ms = wait_before_grant(place.runs and place.runs[1].owner_token or name)
-  left_ms = (wait_ms or left_ms) - ANNOUNCED_MS
+  local owner_token = place.runs and place.runs[1].owner_token or name
+  local wait_ms = wait_before_grant(owner_token)
+  local override_ms = has_terms(owner_token) and overrides().left_ms() or math.huge
+  left_ms = math.min(wait_ms or left_ms, override_ms) - ANNOUNCED_MS
   if left_ms < doze_ms then
     -- Many have to know when a pause ends. Beside a free lock, the watchers may be dead.
     local at_least = (wait_ms or state == "free") and SWEPT or 0
@@ -77,7 +79,7 @@ local function doze(name, number, place)
   if doze_ms <= ANNOUNCED_MS then
     return nil
   end
-  place.dozes = 1
+  place.dozes = has_terms(owner_token) and 2 or 1
   redis.call("SET", line .. ":" .. name, cjson.encode(place), "PX", doze_ms + place_ms)
   redis.call("ZADD", line, number, name)
   redis.call("PEXPIRE", line, LINE_LIVES_MS)

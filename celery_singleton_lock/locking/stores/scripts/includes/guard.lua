@@ -15,7 +15,7 @@ local function seat_the_holder()
   if state_of({owner_token = owner_token, heir = heir}) == "handed_over" then
     owner_token = heir
   end
-  if limit_of(owner_token) == 1 then
+  if limit_of(owner_token) == 0 then
     return false
   end
   for i, name in ipairs(names) do

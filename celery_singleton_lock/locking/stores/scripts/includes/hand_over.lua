@@ -1,11 +1,30 @@
 -- How a lock or a seat goes to a run that waits in line. The run is then the entry's heir.
 --
 -- USES  clock admission admission_fast rousing line
--- CONST HANDED_OVER_MS
+-- CONST ANNOUNCED_MS HANDED_OVER_MS
+
+-- No script runs when a rate allows the next start. So shortly before, send "+<ms left>" to the run
+-- that waits for it, once: see announce_expiry() in expiry.lua.
+local function announce_start(place, wait_ms, at_us)
+  local key, announced = line .. ":starts:announced", string.format("%s %.0f", place.name, at_us)
+  if wait_ms <= ANNOUNCED_MS and redis.call("GET", key) ~= announced then
+    -- pcall: when memory is short, a release must still free its lock.
+    if not redis.pcall("SET", key, announced, "PX", HANDED_OVER_MS).err then
+      wake(place, "+" .. wait_ms)
+    end
+  end
+end
 
 -- Whether a free entry can be handed to that place now: its run is awake, and may start.
 local function may_hand_over(place)
-  return place and place.due_ms == 0 and not wait_before_grant(place.owner_token)
+  if not place or place.due_ms ~= 0 then
+    return false
+  end
+  local wait_ms, _, at_us = wait_before_grant(place.owner_token)
+  if at_us then
+    announce_start(place, wait_ms, at_us)
+  end
+  return not wait_ms
 end
 
 -- Give an entry to a waiting run. The run has HANDED_OVER_MS to take it.

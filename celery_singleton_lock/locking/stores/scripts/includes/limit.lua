@@ -1,6 +1,6 @@
--- How many runs an owner token allows at once: "3.<hex>" allows three. See seats.lua.
+-- How many seats an owner token allows: "3.<hex>" allows three. With 0, its run needs the whole
+-- lock. See seats.lua, and stores/terms.py for the format.
 
 local function limit_of(owner_token)
-  local digits = owner_token and string.match(owner_token, "^([1-9]%d*)%.[^.]*$")
-  return digits and tonumber(digits) or 1
+  return owner_token and tonumber(string.match(owner_token, "^([1-9]%d*)%.[^.]*$")) or 0
 end

@@ -10,8 +10,9 @@
 --                             queue. It outlives the line, because a run in a busy queue asks late
 -- <line>:<owner token>        string: a place, in JSON. task_id, worker, pid, call: of the run.
 --                             due_ms: when the run asks again, 0 if it is awake. served: what
---                             <line>:served was when the run came. dozes: 1 while its process
---                             dozes; see dozing.lua. Expires when the place lapses
+--                             <line>:served was when the run came. dozes: set while its process
+--                             dozes, to 2 if its first run has a limit or a rate; see dozing.lua.
+--                             Expires when the place lapses
 -- <line>:<owner token>:wake   list: gets the owner token and the lock key when the lock is handed
 --                             to the run; see also expiry.lua and rousing.lua
 -- <line>:roll-call            string: exists during a roll call; see rousing.lua
@@ -23,7 +24,7 @@
 -- waiting  how many runs wait there
 -- calls    the list in which the process learns which run the lock was handed to
 --
--- USES  clock limit seats
+-- USES  clock limit admission seats
 -- CONST HANDED_OVER_MS LINE_LIVES_MS SERVED_LIVES_MS MOST_PASSES MOST_PASSES_IN_ALL SWEPT
 
 local QUEUE = line .. ":queue"
@@ -91,7 +92,7 @@ end
 -- has_seen_enough      MOST_PASSES runs have overtaken it, and fewer have overtaken the other run
 -- is_passed_no_more    MOST_PASSES_IN_ALL runs have overtaken it
 --
--- If there are seats for both runs, only one seat is left free, and the other run may take its own.
+-- If there are seats and starts for both runs, the other run may take its own all the same.
 local function next_in_line(own_number, own_served, own_limit)
   local place = first_alive(line)
   local first, served_then = place and place.number, place and place.served
@@ -112,9 +113,9 @@ local function next_in_line(own_number, own_served, own_limit)
   if first <= absent.number or not (is_due or has_seen_enough or is_passed_no_more) then
     return place, true
   end
-  local limit = place and limit_of(place.owner_token) or own_limit or 1
+  local limit = place and limit_of(place.owner_token) or own_limit or 0
   limit = math.min(limit, limit_of(absent.owner_token))
-  if limit > 1 and seats().has_room(limit, 2) then
+  if limit > 0 and seats().has_room(limit, 2) and not wait_for_rate(absent.owner_token, 1) then
     return place, true
   end
   return absent, true

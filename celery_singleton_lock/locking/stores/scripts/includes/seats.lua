@@ -1,7 +1,7 @@
 -- The seats of a lock that several runs may have at once.
 --
--- An owner token says how many runs may have the lock: "3.<hex>" allows three. A run that allows
--- only one has the lock key itself. Each other run has a seat: a hash with the fields and the
+-- An owner token says how many runs may have the lock: "3.<hex>" allows three. A run without
+-- that number has the lock key itself. Each other run has a seat: a hash with the fields and the
 -- expiry of a lock. So a seat is held, handed over and kept as a lock is. Both are an "entry".
 --
 -- While there are seats, the lock key is their guard: its owner token is "*", and it lives as long
@@ -15,11 +15,12 @@
 -- <line>:seats:limits         sorted set: the same, by the limit of their runs
 --
 -- LAZY
--- USES  clock limit state admission
+-- USES  clock limit state admission rate
 
 local by_expiry = line .. ":seats"
 local by_age, by_limit = line .. ":seats:since", line .. ":seats:limits"
 local SEAT, SEAT_OF = line .. ":seat:", line .. ":seat-of:"
+local HEIRS = line .. ":starts:heirs"  -- see rate.lua
 
 local function seat_key(owner_token)
   return SEAT .. owner_token
@@ -35,7 +36,7 @@ end
 
 -- The owner's seat if it has one, else the lock key.
 local function key_of(owner_token)
-  local seat = limit_of(owner_token) > 1 and seat_key(owner_token)
+  local seat = limit_of(owner_token) > 0 and seat_key(owner_token)
   return is_seat(seat) and has_guard() and seat or lock
 end
 
@@ -72,7 +73,12 @@ local function index(seat)
   redis.call("ZADD", by_expiry, string.format("%.0f", now_in_us() / 1000 + left_ms), seat)
   redis.call("ZADD", by_age, since_us, seat)
   redis.call("ZADD", by_limit, limit_of(string.sub(seat, #SEAT + 1)), seat)
-  if task_id ~= "" and state_of({owner_token = owner_token, heir = heir}) ~= "handed_over" then
+  if state_of({owner_token = owner_token, heir = heir}) == "handed_over" then
+    rate().set_aside(seat, heir, left_ms)
+    return
+  end
+  redis.call("ZREM", HEIRS, seat)
+  if task_id ~= "" then
     redis.call("SET", SEAT_OF .. task_id, seat, "PX", left_ms)
   end
 end
@@ -83,7 +89,7 @@ local function remove(seat)
     redis.call("DEL", SEAT_OF .. task_id)
   end
   redis.call("DEL", seat)
-  for _, order in ipairs({by_expiry, by_age, by_limit}) do
+  for _, order in ipairs({by_expiry, by_age, by_limit, HEIRS}) do
     redis.call("ZREM", order, seat)
   end
 end

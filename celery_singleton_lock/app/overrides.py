@@ -1,0 +1,91 @@
+"""The limits and rates that operators set for some time, for one lock or for a whole task.
+
+As with a pause, the store has the override of a whole task once in each bucket, under the digest
+``*``.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from typing import Any
+
+from ..errors import ConfigurationError, StoreError
+from ..locking.keys import is_wildcard, name_and_digest, wildcard_keys, wildcard_of
+from ..locking.stores.limits import KINDS, ChangesLimits, Kind, Limits, Override, kind_of
+from ..locking.stores.terms import PLAIN
+from ..options.lock_options import LockOptions
+from .locks import AppLocks
+
+#: Seconds. Redis takes no shorter ttl.
+_SHORTEST = 0.001
+
+
+class Overrides:
+    """Sets and ends the overrides of an app. A key with the digest ``*`` is for a whole task."""
+
+    def __init__(self, app: Any) -> None:
+        locks = AppLocks.of(app)
+        self._any_store, self._prefix = locks.store, locks.address.key_prefix
+
+    @property
+    def _store(self) -> ChangesLimits:
+        if not isinstance(self._any_store, ChangesLimits):
+            raise ConfigurationError(
+                f"The lock store {self._any_store} cannot change limits: its knows_overrides is "
+                "False. Set singleton_store_url to a Redis"
+            )
+        return self._any_store
+
+    def limits(self, keys: Sequence[str]) -> list[Limits]:
+        """The rates and overrides of these locks; none if the store does not know of any."""
+        store = self._any_store
+        return store.limits(keys) if isinstance(store, ChangesLimits) else [Limits()] * len(keys)
+
+    def set(self, key: str, overrides: Sequence[Override]) -> None:
+        """Replace the overrides of the same kinds, and let waiting runs have what is free now."""
+        store, began_at = self._store, time.monotonic()
+        try:
+            for each in self._keys(key):
+                for override in overrides:  # so that all buckets end together
+                    left = max(_SHORTEST, override.seconds_left + began_at - time.monotonic())
+                    store.set_override(each, override._replace(seconds_left=left))
+            self._serve_lines(key)
+        except StoreError as error:
+            raise StoreError(f"{error}. The limit may be set in part. Set it again") from error
+
+    def end(self, key: str, kinds: Sequence[Kind] = KINDS) -> bool:
+        """End overrides. For a whole task, those of single locks stay. False if there were none."""
+        store = self._store
+        try:
+            ended = [store.end_override(each, kind) for each in self._keys(key) for kind in kinds]
+            self._serve_lines(key)
+        except StoreError as error:
+            raise StoreError(f"{error}. The limit may be reset in part. Reset it again") from error
+        return any(ended)
+
+    def _keys(self, key: str) -> list[str]:
+        return wildcard_keys(self._prefix, name_and_digest(key)[0]) if is_wildcard(key) else [key]
+
+    def _serve_lines(self, key: str) -> None:
+        """After a change for a whole task, have the workers that wait for its locks ask again."""
+        if is_wildcard(key):
+            wildcards = set(self._keys(key))
+            for each in self._store.statuses(self._prefix):
+                if each.waiting and wildcard_of(each.key) in wildcards:
+                    self._store.rouse(each.key)
+
+
+def check_can_override(tasks: Sequence[LockOptions], override: Override) -> None:
+    """Raise if the override would do nothing to any of the tasks that share a lock name."""
+    if kind_of(override) == "limit" and tasks and not any(each.terms.seats for each in tasks):
+        raise ConfigurationError(
+            f"Nothing was changed: the lock_limit of {tasks[0].task_name} is 1, and its body may "
+            "rely on running alone. To be able to raise it, make lock_limit a callable that "
+            "returns 1"
+        )
+    if tasks and all(each.terms == PLAIN for each in tasks):
+        raise ConfigurationError(
+            f"Nothing was changed: {tasks[0].task_name} has neither a lock_rate nor a lock_limit, "
+            "so its starts are not counted. To hold it back, use `celery singleton pause`"
+        )

@@ -1,0 +1,96 @@
+"""A partner has answered 429: no run of the lock starts until the time that it names."""
+
+from __future__ import annotations
+
+import math
+import os
+import re
+import time
+from contextlib import suppress
+from datetime import datetime, timedelta, timezone
+from email.utils import parsedate_to_datetime
+from numbers import Real
+from typing import Any
+
+from ..errors import ConfigurationError, StoreError
+from ..escaping import logger_of
+from ..locking.stores.limits import ChangesLimits
+from ..options.lock_options import seconds_of
+from .run import Run
+
+logger = logger_of(__name__)
+
+#: Seconds that a back-off takes at most, by default. A wrong header must not stop a task for days.
+LONGEST_BACK_OFF = 3600.0
+
+RetryAfter = float | str | bytes | timedelta | datetime | None
+
+
+def back_off(task: Any, retry_after: RetryAfter, max_wait: float | timedelta) -> float:
+    """Pause the lock of the task's current run. Returns the seconds until its retry."""
+    longest = seconds_of(max_wait, "max_wait of back_off()", may_be_zero=True) or 0.0
+    asked, log_args = _seconds_in(retry_after), (task.name, task.request.id)
+    if asked is None:
+        asked = float(task.default_retry_delay or 0)
+        line = "Task %s[%s] got no Retry-After that it can read, so it uses default_retry_delay"
+        logger.warning(line, *log_args)
+    seconds = min(max(0.0, asked), longest)
+    if asked > longest:
+        line = "Task %s[%s] was asked to back off for %g s, but its max_wait is %g s"
+        logger.warning(line, *log_args, asked, longest)
+    run = None if task.request.called_directly else Run.of(task)
+    if seconds and run and run.key:
+        _pause(run, seconds)
+    return seconds
+
+
+def _pause(run: Run, seconds: float) -> None:
+    store = run.locks.store
+    if not isinstance(store, ChangesLimits):
+        raise ConfigurationError(
+            f"back_off() needs a lock store with knows_overrides = True, which {store} is not. Set "
+            "singleton_store_url to a Redis"
+        )
+    paused_by = f"{run.claimant().worker}: task {run.id} backs off"
+    try:
+        store.back_off(run.key, paused_by, os.getpid(), seconds)
+    except StoreError as error:  # the retry goes ahead, or the call would be lost
+        logger.warning("%s; other runs of %s do not back off", error, run.key, extra=run.fields)
+    else:
+        line = "Task %s[%s] backs off: no run of %s starts for %g s"
+        logger.info(line, run.task.name, run.id, run.key, seconds, extra=run.fields)
+
+
+def _seconds_in(retry_after: Any) -> float | None:
+    """Seconds from now; ``None`` for a header that is missing or makes no sense.
+
+    The partner wrote that header, so it is no reason to fail the run.
+    """
+    if isinstance(retry_after, (str, bytes)):
+        retry_after = _parsed(retry_after)
+    if retry_after is None:
+        return None
+    if isinstance(retry_after, timedelta):
+        return retry_after.total_seconds()
+    if isinstance(retry_after, datetime):  # as for Celery's eta, a naive one is in UTC
+        aware = retry_after.replace(tzinfo=retry_after.tzinfo or timezone.utc)
+        return aware.timestamp() - time.time()
+    if isinstance(retry_after, Real) and not isinstance(retry_after, bool):
+        return None if math.isnan(seconds := float(retry_after)) else seconds
+    raise ConfigurationError(
+        "back_off() takes seconds, or the text of a Retry-After header, not a "
+        f'{type(retry_after).__name__}. Write self.back_off(response.headers.get("Retry-After"))'
+    )
+
+
+def _parsed(header: str | bytes) -> float | datetime | None:
+    """The seconds or the date in a header. RFC 9110 has whole seconds and HTTP dates."""
+    text = (header.decode("latin-1") if isinstance(header, bytes) else header).strip()
+    # HTTP clients join a header that was sent twice with a comma.
+    if re.fullmatch(r"-?[0-9]+(\.[0-9]*)?(\s*,\s+[0-9]+)*", text):
+        return max(map(float, text.split(",")))
+    with suppress(ValueError, OverflowError):
+        return parsedate_to_datetime(text)
+    with suppress(ValueError):
+        return datetime.fromisoformat(text.replace("Z", "+00:00"))
+    return None

@@ -1,0 +1,138 @@
+"""A callable as ``lock_limit`` or ``lock_rate``, so that each call has terms of its own.
+
+The callable may query a database, so a worker's main process never calls it. The caller does, and
+sends the terms in a header. If a message has none, as after ``send_task``, the main process cannot
+park its run. That run calls the callable in its slot, and has the header if it is requeued.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any
+
+from celery import current_task
+
+from ..body.run import Run
+from ..body.start import RunHooks
+from ..callers.canvas import fail_downstream
+from ..errors import ConfigurationError
+from ..locking.binding import Parameters
+from ..locking.stores.base import LockRequest
+from ..locking.stores.terms import PLAIN, Rate, Terms, terms_in
+from ..messages.headers import TERMS, terms_header_in
+from ..options.limits import limit_of, rates_of
+from ..options.lock_options import LockOptions, TermsHooks
+from ..options.names import check_takes_no_self, given, setting_name
+from ..options.registry import Feature
+from ..publishing.reservations import Call, PublishHooks
+
+
+@dataclass(frozen=True)
+class CallableLimits(Feature, TermsHooks, PublishHooks, RunHooks):
+    """For the tasks whose ``lock_limit`` or ``lock_rate`` is a callable."""
+
+    def for_task(self, task_class: Any, options: LockOptions) -> Feature | None:
+        names = [each for each in ("lock_limit", "lock_rate") if callable(getattr(options, each))]
+        for name in names:
+            _check_fits(getattr(options, name), f"{name} of task {options.task_name}", options)
+        app = task_class.app
+        if names and not (given(task_class, "on_conflict") or app.conf.get(_POLICY_SETTING)):
+            raise ConfigurationError(
+                f"Task {options.task_name} has a callable as its {names[0]}, so it has to say what "
+                'becomes of a call over the limit. Write on_conflict="wait", or "skip" or "fail", '
+                f"on the task or as the setting {setting_name(app, _POLICY_SETTING)}"
+            )
+        return self if names else None
+
+    def terms_in(self, options: LockOptions, headers: Mapping[str, Any]) -> Terms | None:
+        sent, (seats, rates) = terms_header_in(headers), options.terms
+        if sent is None:
+            return None
+        # During a deploy, the caller's task may have had other options than this one.
+        if callable(options.lock_limit) and not (seats := sent.seats):
+            return None
+        if callable(options.lock_rate) and (rates := sent.rates) is None:
+            return None
+        return Terms(seats, rates)
+
+    def terms_of(
+        self, options: LockOptions, args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> Terms:
+        args, kwargs = options.parameters.for_callable(args, kwargs)
+        (seats, rates), of_task = options.terms, f"of task {options.task_name} returned"
+        if callable(options.lock_limit):
+            seats = _limit(options.lock_limit(*args, **kwargs), f"What lock_limit {of_task}")
+        if callable(options.lock_rate):
+            rates = _rates(options.lock_rate(*args, **kwargs), f"What lock_rate {of_task}")
+        return Terms(seats, rates)
+
+    def on_publish(self, call: Call, headers: dict[str, Any]) -> None:
+        headers.pop(TERMS, None)
+        if not call.is_sent_by_worker:
+            headers[TERMS] = self.terms_of(call.options, call.args, call.kwargs).token("")
+        elif current_task:  # else this is the main process
+            # An error would lose the retry, or the rest of a chain. Its run asks again instead.
+            with suppress(Exception):
+                headers[TERMS] = self.terms_of(call.options, call.args, call.kwargs).token("")
+
+    def lock_request(self, run: Run, request: LockRequest) -> LockRequest:
+        if terms_in(request.owner_token) != PLAIN:
+            return request  # the terms were in the header
+        terms = self._terms_or_failure(run)
+        run.headers[TERMS], owner_token = terms.token(""), terms.token(request.owner_token)
+        if run.delivery.owner_token:  # the main process renews the lock, and frees it after a kill
+            run.locks.child_keys.write(owner_token, run.key)
+        return request._replace(owner_token=owner_token)
+
+    def _terms_or_failure(self, run: Run) -> Terms:
+        try:
+            return self.terms_of(run.options, run.args, run.kwargs)
+        except Exception as error:
+            if not run.is_eager:
+                fail_downstream(run.task, error)
+            raise
+
+    def after_acquire(self, run: Run) -> None:
+        run.headers.pop(TERMS, None)  # a retry gets the terms of its own time
+
+
+_POLICY_SETTING = "singleton_on_conflict"
+
+
+def _limit(value: Any, origin: str) -> int:
+    if value is None:  # a forgotten return, or a plan that is not in a dict
+        raise ConfigurationError(f"{origin} is None. For no limit, return math.inf")
+    return limit_of(value, origin, may_be_infinite=True)
+
+
+def _rates(value: Any, origin: str) -> tuple[Rate, ...]:
+    if value is None:
+        raise ConfigurationError(f"{origin} is None. For no rate, return ()")
+    return rates_of(value, origin, may_be_empty=True)
+
+
+def _check_fits(function: Callable[..., Any], origin: str, options: LockOptions) -> None:
+    """Raise if the callable cannot take the arguments of the task's calls."""
+    check_takes_no_self(function, origin, "the call's arguments")
+    if inspect.iscoroutinefunction(function):
+        raise ConfigurationError(f"{origin} is an async function, but nothing would await it")
+    try:
+        signature = inspect.signature(function)
+    except ValueError:  # some built-in functions have no signature
+        return
+    parameters = options.signature.parameters.values()
+    args = [None for each in parameters if each.kind <= each.POSITIONAL_OR_KEYWORD]
+    kwargs = {each.name: None for each in parameters if each.kind is each.KEYWORD_ONLY}
+    # With *args or **kwargs, calls may bring what else the callable needs.
+    bind = signature.bind_partial if Parameters(options.signature).is_variadic else signature.bind
+    try:
+        bind(*args, **kwargs)
+    except TypeError as error:
+        bare = [each.replace(annotation=each.empty, default=each.empty) for each in parameters]
+        raise ConfigurationError(
+            f"{origin} is called with all arguments of a call, and cannot take them: {error}. Give "
+            f"it the parameters {inspect.Signature(bare)}"
+        ) from None

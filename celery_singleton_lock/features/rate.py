@@ -1,0 +1,62 @@
+"""``lock_rate``: no period has more than so many starts of one lock.
+
+The rates travel in the run's owner token, and the store checks and counts each start together with
+the grant: see ``includes/rate.lua``. So this module only has the rules for a task's options.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from ..errors import ConfigurationError
+from ..options.lock_options import LockOptions
+from ..options.names import given
+from ..options.registry import Feature
+
+
+class RateLimit(Feature):
+    """For the tasks that have a ``lock_rate``."""
+
+    store_flags = ("knows_rates",)
+
+    def defaults(self, task_class: Any) -> Mapping[str, Any]:
+        # Calls over a quota are work to be done later, and no duplicates.
+        return {} if given(task_class, "lock_rate") is None else {"on_conflict": "wait"}
+
+    def for_task(self, task_class: Any, options: LockOptions) -> Feature | None:
+        if options.lock_rate is None:
+            return None
+        _check_what_is_written_out(task_class, options)
+        if options.lock_min_hold_from_start:
+            raise ConfigurationError(
+                f"Task {options.task_name} has both lock_rate and lock_min_hold_from_start, which "
+                "are two ways to keep starts apart. Leave out lock_min_hold_from_start. For two "
+                'rates, write lock_rate=("10/s", "1000/h")'
+            )
+        return self
+
+
+def _check_what_is_written_out(task_class: Any, options: LockOptions) -> None:
+    """Raise unless the task says which calls share the rate, and how many may run at once."""
+    missing = {}
+    if options.lock_args is None:
+        named = (p for p in options.signature.parameters.values() if p.kind != p.VAR_POSITIONAL)
+        first = next((p.name for p in named if p.kind != p.VAR_KEYWORD), None)
+        missing["lock_args=()"] = (
+            "By default, calls with different arguments would each have a rate of their own. With "
+            "lock_args=(), all calls share one"
+            + (f'; with lock_args="{first}", each {first} has one.' if first else ".")
+        )
+    if given(task_class, "lock_limit") is None:
+        missing["lock_limit=math.inf"] = (
+            "By default, only one run at a time would start. With lock_limit=math.inf, only the "
+            "rate counts; a number also limits how many run at once."
+        )
+    if missing:
+        rate = "" if callable(options.lock_rate) else f"lock_rate={options.lock_rate!r}, "
+        names = " and ".join(each.partition("=")[0] for each in missing)
+        raise ConfigurationError(
+            f"Task {options.task_name} has a lock_rate, so it needs {names}. Write:\n\n"
+            f"    {rate}{', '.join(missing)}\n\n" + "\n".join(missing.values())
+        )

@@ -1,0 +1,39 @@
+-- The fast path of release for a seat: no run waits, and the seat is not to be kept.
+--
+-- The guard retains its expiry. If the other seats all expire before it, the next script removes it.
+--
+-- NEEDS own_token
+
+-- Free the caller's seat. Returns false if it has to go the long way. Then nothing was changed.
+-- The lock key has to be a guard without followers.
+local function leave_at_once()
+  local call, seat, by_expiry = redis.call, line .. ":seat:" .. own_token, line .. ":seats"
+  local owner_token, task_id, hold_ms = unpack(
+    call("HMGET", seat, "owner_token", "task_id", "hold_ms"))
+  if owner_token ~= own_token or (tonumber(hold_ms) or 0) > 0
+    or call("EXISTS", line, line .. ":queue") > 0 then
+    return false
+  end
+  local by_age, by_limit = by_expiry .. ":since", by_expiry .. ":limits"
+  local seat_of = line .. ":seat-of:" .. task_id
+  local oldest, second = unpack(call("ZRANGE", by_age, "0", "1"))
+  if oldest == seat and not second then
+    call("DEL", lock, seat, seat_of, by_expiry, by_age, by_limit)
+    return true
+  end
+  -- The seat that the guard shows from now on. If it has expired, the long way tidies up.
+  local shown = oldest == seat
+    and call("HMGET", second, "task_id", "worker", "pid", "since_us", "fencing_token")
+  local is_alive = shown and shown[1] or (not shown and oldest and call("EXISTS", oldest) == 1)
+  if not is_alive or call("ZREM", by_expiry, seat) == 0 then
+    return false
+  end
+  call("ZREM", by_age, seat)
+  call("ZREM", by_limit, seat)
+  call("DEL", seat, seat_of)
+  if shown then  -- as update_guard() in guard.lua
+    call("HSET", lock, "task_id", shown[1], "worker", shown[2], "pid", shown[3],
+      "since_us", "0" .. shown[4], "fencing_token", "0" .. shown[5])
+  end
+  return true
+end

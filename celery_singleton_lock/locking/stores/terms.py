@@ -1,0 +1,86 @@
+"""The terms on which a run asks for its lock: its limit and its rates.
+
+They travel in the run's owner token, because that is all that a store knows of a waiting run when
+it hands a lock over. ``3.<secret>/100/60000`` allows three runs at once, and 100 starts in 60 s.
+Earlier releases read the limit from such a token, and take the rest for the secret.
+"""
+
+from __future__ import annotations
+
+import re
+from functools import lru_cache
+from typing import NamedTuple
+
+#: Stands for ``lock_limit=math.inf``. No fleet has so many runs at once.
+UNLIMITED = 1_000_000_000
+#: The most starts that a rate can allow in its period, and that a store remembers of one lock.
+MOST_STARTS = 100_000
+
+_TOKEN = re.compile(r"(?:([1-9][0-9]*)\.)?[^./]*(?:/((?:[0-9]+/[0-9]+/?)*))?")
+
+
+class Rate(NamedTuple):
+    """At most so many starts in any period of that length.
+
+    Attributes:
+        starts: How many starts.
+        period: The period in seconds.
+    """
+
+    starts: int
+    period: float
+
+    def __str__(self) -> str:
+        return f"{self.starts} per {self.period:.10g} s"
+
+
+class Terms(NamedTuple):
+    """The limit and the rates of one run.
+
+    Attributes:
+        seats: How many seats the run allows, its own included. With 0, it needs the whole lock. A
+            run with 1 is alone too, but an operator may raise its limit.
+        rates: ``None`` if its task has no ``lock_rate``; empty if a callable gave this call none.
+    """
+
+    seats: int = 0
+    rates: tuple[Rate, ...] | None = None
+
+    @property
+    def limit(self) -> int:
+        """How many runs it allows at once, itself included."""
+        return self.seats or 1
+
+    def token(self, secret: str) -> str:
+        """The owner token with these terms and this secret."""
+        token = f"{self.seats}.{secret}" if self.seats else secret
+        return token if self.rates is None else f"{token}/{rates_text(self.rates)}"
+
+
+#: One run at a time, as often as it likes.
+PLAIN = Terms()
+
+
+def terms_in(owner_token: str) -> Terms:
+    """The terms in an owner token."""
+    found = ("." in owner_token or "/" in owner_token) and _TOKEN.fullmatch(owner_token)
+    if not found:
+        return PLAIN
+    return Terms(int(found[1] or 0), None if found[2] is None else rates_in(found[2]))
+
+
+def seats_in(owner_token: str) -> int:
+    """How many seats this owner allows: 3 for ``"3.<secret>"``; 0 if it needs the whole lock."""
+    return terms_in(owner_token).seats
+
+
+def rates_text(rates: tuple[Rate, ...]) -> str:
+    """Rates as the scripts read them: starts and ms, as in ``10/1000/1000/3600000``."""
+    return "/".join(f"{each.starts}/{round(each.period * 1000)}" for each in rates)
+
+
+@lru_cache(maxsize=256)
+def rates_in(text: str) -> tuple[Rate, ...]:
+    """The reverse of :func:`rates_text`."""
+    pairs = re.findall(r"([0-9]+)/([0-9]+)", text)
+    return tuple(Rate(int(starts), int(ms) / 1000) for starts, ms in pairs)
