@@ -1,8 +1,8 @@
-"""Whatever happens to a lock with seats: no limit is exceeded, no seat is idle, no run is lost."""
+"""Whatever happens to a lock with seats or a rate: no limit is broken, none is idle, no run lost."""
 
 from __future__ import annotations
 
-from contextlib import closing
+from contextlib import ExitStack, closing
 
 import pytest
 from hypothesis import HealthCheck, settings
@@ -14,9 +14,11 @@ from celery_singleton_lock.locking.stores import store_from_url
 from celery_singleton_lock.locking.stores.memory import MemoryStore
 from fake_clock import FakeClock
 from patience import patient
+from rates_machine import RatesMachine
 from released_store import ReleasedStore
-from seats_machine import KEY, RedisSeatsMachine, SeatsMachine
+from seats_machine import RedisSeatsMachine, SeatsMachine
 from stopped_time import StoppedTime
+from twins import Twins
 
 pytestmark = pytest.mark.long
 
@@ -45,70 +47,6 @@ def store(private_server):
         yield store
 
 
-class OrderedAsRedis(MemoryStore):
-    """While the clock stands still, seats have the same age. Redis orders those by owner token."""
-
-    def _start_empty(self, epoch):
-        super()._start_empty(epoch)
-        lock_of = self._entries.lock
-
-        def with_seats_in_order(key):
-            if lock := lock_of(key):
-                lock.seats = sorted(lock.seats, key=lambda each: (each.holder.since, each.made_for))
-            return lock
-
-        self._entries.lock = with_seats_in_order
-
-
-class Twins:
-    """Asks Redis and the store in memory. Both must give the same answer, and show the same."""
-
-    def __init__(self, store, clock):
-        self._redis, self._memory, self._clock = store, OrderedAsRedis(clock), clock
-        #: An epoch of Redis → that of the store in memory.
-        self._epochs = {}
-
-    def __getattr__(self, name):
-        if name in ("seats", "lines", "status", "holder", "box_of", "await_call"):
-            return getattr(self._redis, name)
-
-        def ask(*args, **kwargs):
-            ours = getattr(self._redis, name)(*args, **kwargs)
-            if name == "restore":
-                args = (*args[:4], self._epochs[args[4]])
-            if name == "force_release":
-                holders = [each.holder for each in self._memory.seats([KEY])[0]]
-                args = (
-                    KEY,
-                    *(each for each in holders if each.fencing_token == args[1].fencing_token),
-                )
-            self._compare(name, ours, getattr(self._memory, name)(*args, **kwargs))
-            return ours
-
-        return ask
-
-    def lose_data(self):
-        self._clock.client.flushdb()
-        self._memory.lose_data()
-
-    def _compare(self, name, ours, theirs):
-        if name == "acquire":
-            self._epochs[ours.epoch] = theirs.epoch
-            ours, theirs = (
-                (each.is_acquired, each.place and each.place.number) for each in (ours, theirs)
-            )
-        elif name == "restore":
-            self._epochs[ours] = theirs
-            ours, theirs = bool(ours), bool(theirs)
-        assert ours == theirs
-        assert shown_by(self._redis) == shown_by(self._memory)
-
-
-def shown_by(store):
-    seats = sorted((each.task_id, each.state, limit) for each, limit in store.seats([KEY])[0])
-    return seats, store.lines([KEY])
-
-
 def test_seats_in_memory_keep_their_promises(run_machine):
     def new_machine():
         clock = FakeClock()
@@ -135,6 +73,38 @@ def test_both_stores_give_the_same_seats_to_the_same_runs(run_machine, store, cl
         clock.start_again()
         twins = Twins(store, clock)
         return SeatsMachine(twins, clock, twins.lose_data)
+
+    run_machine(new_machine, 25)
+
+
+def test_rates_in_memory_keep_their_promises(run_machine):
+    def new_machine():
+        clock = FakeClock()
+        return RatesMachine(MemoryStore(clock), clock)
+
+    run_machine(new_machine, 100)
+
+
+def test_rates_in_redis_keep_their_promises_beside_both_earlier_releases(
+    run_machine, store, clock, unpacked, private_server, monkeypatch
+):
+    def new_machine():
+        clock.start_again()
+        return RatesMachine(store, clock, *earlier)
+
+    earlier = []
+    with ExitStack() as stack:
+        for folder in (unpacked[each] for each in released.RELEASES[:2]):
+            clock.govern(released.module(folder, "locking.stores.redis"), monkeypatch)
+            old = ReleasedStore(folder, patient(private_server.url()))
+            earlier.append(stack.enter_context(closing(old)))
+        run_machine(new_machine, 40)
+
+
+def test_both_stores_give_the_same_starts_to_the_same_runs(run_machine, store, clock):
+    def new_machine():
+        clock.start_again()
+        return RatesMachine(Twins(store, clock), clock)
 
     run_machine(new_machine, 25)
 

@@ -34,8 +34,9 @@ from celery_singleton_lock.publishing import reservations
 from celery_singleton_lock.worker.request import SingletonRequest
 from redis_server import RedisServer
 
-#: Seconds; all times are multiples of it, and what passes while a test runs is far below.
-TICK = 20.0
+#: Seconds; all times are multiples of it. Half of one is longer than a test may take, so no busy
+#: machine lets real time pass for a tick.
+TICK = 3600.0
 #: In ticks.
 LOCK_TTL = 3
 RESERVATION_TTL = 6
@@ -71,7 +72,7 @@ for _, key in ipairs(redis.call("KEYS", ARGV[1])) do
   end
 end
 for _, key in ipairs(sets) do
-  redis.call("PEXPIRE", key, is_anybody_in_line and 10000 or 0)
+  redis.call("PEXPIRE", key, is_anybody_in_line and tick / 2 or 0)
 end
 """
 

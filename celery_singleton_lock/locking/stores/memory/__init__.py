@@ -219,7 +219,7 @@ class MemoryStore(RunsOperations, ChangesLimits):
     def seats(self, keys: Sequence[str]) -> list[list[Seat]]:
         with self._mutex:
             now, entries = self._clock(), tuple(map(self._entries.of, keys))
-        return [[Seat(each.shown_at(now), each.limit) for each in found] for found in entries]
+        return [[Seat(each.shown_at(now), each.limit or 1) for each in found] for found in entries]
 
     def statuses(self, prefix: str) -> Iterator[LockStatus]:
         with self._mutex:
