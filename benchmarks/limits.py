@@ -1,4 +1,4 @@
-"""How closely two workers keep to a limit of runs, to a period, and to a debounce."""
+"""How closely two workers keep to a limit of runs, to a rate, to a period, and to a debounce."""
 
 from __future__ import annotations
 
@@ -18,6 +18,8 @@ from .effort import Effort, in_turn, log
 from .report import OURS, Figure, Section, Table, spread
 
 RUNS, SECONDS = 12, 0.5
+#: How many calls wait for a rate.
+RATED = 400
 #: Of the debounced calls: how many, within how many seconds, and the countdown of each.
 CALLS, STREAM, COUNTDOWN = 42, 13.0, 1.0
 #: Slots of each worker. Neither can run three alone.
@@ -35,7 +37,7 @@ class Body(NamedTuple):
 
 
 def measure(broker: redis.Redis, effort: Effort) -> Section:
-    """All three, on the same workers."""
+    """All of them, on the same workers."""
     tasks = contenders.load("limited")
     with Fleet(tasks.app, "limits") as fleet:
         for name in ("one", "other"):
@@ -43,6 +45,7 @@ def measure(broker: redis.Redis, effort: Effort) -> Section:
         fleet.wait_until_ready()
         parts = [
             _at_once(tasks, broker, effort),
+            _rate(tasks, broker, effort),
             _periods(tasks, broker, effort),
             _debounce(tasks, broker),
         ]
@@ -79,6 +82,20 @@ def _at_once(tasks: Any, broker: redis.Redis, effort: Effort) -> Section:
     rows = {name: (spread(times[name][1:]), most[name]) for name in ways}
     table = Table(what, ("x ideal", "at once, at most"), rows)
     return Section([table], [Figure(f"{what}: x ideal", rows[OURS][0], 1.2)])
+
+
+def _rate(tasks: Any, broker: redis.Redis, effort: Effort) -> Section:
+    """From the first start to the last. At best, the calls of each period start all at once."""
+    ideal, times = RATED / tasks.PER_SECOND - 1, []
+    for _ in range(effort.rounds // 3):
+        log("limits: a rate")
+        for number in range(RATED):
+            tasks.with_rate.delay(number, 0.0)
+        starts = [_next_body(tasks, broker).began for _ in range(RATED)]
+        times.append((max(starts) - min(starts)) / ideal)
+        time.sleep(1.0)  # until the rate has forgotten these
+    what = f"{RATED} calls at {tasks.PER_SECOND}/s: x ideal"
+    return Section([], [Figure(what, spread(times), 1.15)])
 
 
 def _periods(tasks: Any, broker: redis.Redis, effort: Effort) -> Section:

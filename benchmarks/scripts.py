@@ -32,13 +32,13 @@ from celery_singleton_lock.locking.stores.base import (
     ParkedRun,
     Place,
 )
-from celery_singleton_lock.locking.stores.terms import Terms
+from celery_singleton_lock.locking.stores.terms import PLAIN, UNLIMITED, Rate, Terms
 from redis_server import RedisServer
 
 from . import looking, ours
 from .clocks import NO_CPU_CLOCK, cpu_seconds, seconds
 from .effort import Effort, in_turn
-from .report import Section, Table, spread
+from .report import Figure, Section, Table, spread
 
 TITLE = "What an operation costs Redis"
 #: Connections that saturate the server. Each has a lock of its own.
@@ -50,16 +50,16 @@ WEIGHED = 5000
 class _Caller:
     """One client's operations on one lock. Each checks that it has done what its name says."""
 
-    def __init__(self, store: LockStore, number: int, limit: int = 1) -> None:
+    def __init__(self, store: LockStore, number: int, terms: Terms = PLAIN) -> None:
         self._store, self._key, self._reporter = store, ours.key((number, 0)), token_hex(8)
-        self._first, self._second = self._request(limit), self._request(limit)
+        self._first, self._second = self._request(terms), self._request(terms)
         self._dozes: Any = None
 
-    def _request(self, limit: int) -> LockRequest:
+    def _request(self, terms: Terms) -> LockRequest:
         claimant = Claimant(str(uuid4()), "celery@worker-1234", 12345)
         return LockRequest(
             self._key,
-            new_owner_token(Terms(limit if limit > 1 else 0)),
+            new_owner_token(terms),
             ours.TTL,
             claimant,
             mark=self._mark(),
@@ -80,6 +80,12 @@ class _Caller:
     def run(self, is_marked: bool = False) -> None:
         assert self._store.acquire(self._second).is_acquired
         assert self._store.release(self._key, self._second.owner_token, mark=self._mark(is_marked))
+
+    def relieve(self) -> None:
+        """A run comes, and the one before it leaves. After two calls, all is as it was."""
+        assert self._store.acquire(self._second).is_acquired
+        assert self._store.release(self._key, self._first.owner_token, mark=self._mark())
+        self._first, self._second = self._second, self._first
 
     def reserve(self) -> None:
         assert self._store.reserve(self._key, self._second.claimant, ours.TTL).is_reserved
@@ -118,30 +124,46 @@ class _Caller:
         assert self._store.status(self._key).holder
 
 
-#: What is done; whether the lock is held before; and its ``lock_limit``.
-Operation = tuple[Callable[[_Caller], None], bool, int]
+#: What is done; whether the lock is held before; and the terms of its runs.
+Operation = tuple[Callable[[_Caller], None], bool, Terms]
+SEATS = Terms(10)
+#: A rate that is never reached. Each start also removes an old one from the log.
+RATE = Terms(UNLIMITED, (Rate(100_000, 0.05),))
 
 OPERATIONS: dict[str, Operation] = {
-    "free lock taken and released": (_Caller.run, False, 1),
-    "lock reserved, taken and released": (_Caller.reserve_and_run, False, 1),
-    "seat taken and released": (_Caller.run, True, 10),
-    "hand-over: report, release, call, take": (_Caller.hand_over, True, 1),
-    "refusal": (_Caller.be_refused, True, 1),
-    "duplicate at publish": (_Caller.be_duplicate, True, 1),
-    "renewal": (_Caller.renew, True, 1),
-    "renewal of a seat": (_Caller.renew, True, 10),
-    "report of 1 waiting run": (_Caller.report, True, 1),
-    "report of 10 waiting runs": (partial(_Caller.report, runs=10), True, 1),
-    "sign of life, nothing has changed": (_Caller.doze_on, True, 1),
-    "status of a lock": (_Caller.look, True, 1),
+    "free lock taken and released": (_Caller.run, False, PLAIN),
+    "lock reserved, taken and released": (_Caller.reserve_and_run, False, PLAIN),
+    "seat taken and released": (_Caller.run, True, SEATS),
+    "only seat taken and released": (_Caller.run, False, SEATS),
+    "seat taken, the oldest released": (_Caller.relieve, True, SEATS),
+    "start under a rate, and release": (_Caller.run, True, RATE),
+    "start under a rate with no other run": (_Caller.run, False, RATE),
+    "hand-over: report, release, call, take": (_Caller.hand_over, True, PLAIN),
+    "refusal": (_Caller.be_refused, True, PLAIN),
+    "duplicate at publish": (_Caller.be_duplicate, True, PLAIN),
+    "renewal": (_Caller.renew, True, PLAIN),
+    "renewal of a seat": (_Caller.renew, True, SEATS),
+    "report of 1 waiting run": (_Caller.report, True, PLAIN),
+    "report of 10 waiting runs": (partial(_Caller.report, runs=10), True, PLAIN),
+    "sign of life, nothing has changed": (_Caller.doze_on, True, PLAIN),
+    "status of a lock": (_Caller.look, True, PLAIN),
 }
 STORED: dict[str, Operation] = {
-    "held lock": (_Caller.take, False, 1),
-    "mark of a run that has succeeded": (partial(_Caller.run, is_marked=True), False, 1),
-    "reservation": (_Caller.reserve, False, 1),
-    "lock with one seat": (_Caller.take, False, 10),
-    "line with 1 run of one process": (_Caller.report, True, 1),
-    "line with 10 runs of one process": (partial(_Caller.report, runs=10), True, 1),
+    "held lock": (_Caller.take, False, PLAIN),
+    "mark of a run that has succeeded": (partial(_Caller.run, is_marked=True), False, PLAIN),
+    "reservation": (_Caller.reserve, False, PLAIN),
+    "lock with one seat": (_Caller.take, False, SEATS),
+    "lock with a rate, after one start": (_Caller.run, False, Terms(0, (Rate(100, 60.0),))),
+    "line with 1 run of one process": (_Caller.report, True, PLAIN),
+    "line with 10 runs of one process": (partial(_Caller.report, runs=10), True, PLAIN),
+}
+#: Operation → how many times the CPU of a plain lock it may take.
+COMPARED = {
+    "seat taken and released": 2.5,
+    "only seat taken and released": 2.5,
+    "seat taken, the oldest released": 2.5,
+    "start under a rate, and release": 3.5,
+    "start under a rate with no other run": 3.5,
 }
 COLUMNS = (
     *("round trips", "µs of Redis, one client", f"µs of Redis, {CLIENTS} clients"),
@@ -164,17 +186,25 @@ def measure(effort: Effort) -> Section:
         }
     rows = {name: [*map(spread, zip(*each[1:], strict=True))] for name, each in turns.items()}
     memory = Table("Memory in Redis", ("bytes",), sizes)
-    return Section([Table(TITLE, COLUMNS, rows, drawn=2), memory, looking.table(effort)], [])
+    tables = [Table(TITLE, COLUMNS, rows, drawn=2), memory, looking.table(effort)]
+    return Section(tables, [_against_plain(turns, *each) for each in COMPARED.items()])
+
+
+def _against_plain(turns: dict[str, list[list[float]]], name: str, target: float) -> Figure:
+    """The server's CPU with many clients, as a ratio to a plain lock in the same round."""
+    pairs = zip(turns[name][1:], turns["free lock taken and released"][1:], strict=True)
+    ratios = spread(ours[2] / plain[2] for ours, plain in pairs)
+    return Figure(f"{name}: CPU of Redis, x a free lock", ratios, target)
 
 
 def _prepared(
     server: RedisServer, store: LockStore, operation: Operation, count: int
 ) -> list[Callable[[], None]]:
     """Empty the server, and return the operation for so many locks."""
-    call, is_held, limit = operation
+    call, is_held, terms = operation
     with server.client() as client:
         client.flushall()
-    callers = [_Caller(store, number, limit) for number in range(count)]
+    callers = [_Caller(store, number, terms) for number in range(count)]
     for each in callers if is_held else ():
         each.take()
     return [partial(call, each) for each in callers]

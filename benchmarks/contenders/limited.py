@@ -1,8 +1,9 @@
-"""Three ways to run three at a time, tasks with a minimum hold, and a debounced one."""
+"""Three ways to run three at a time, tasks with a rate or a minimum hold, and a debounced one."""
 
 from __future__ import annotations
 
 import json
+import math
 import random
 import time
 from functools import partial
@@ -17,6 +18,7 @@ from .apps import BROKER_URL, new_app
 #: A list on the broker: when each body began and ended, by ``time.monotonic()``, and its number.
 RAN = "ran"
 AT_ONCE = 3
+PER_SECOND = 50
 HOLDS = (0.1, 1.0, 3.0)
 
 app = new_app("limited")
@@ -33,6 +35,7 @@ def work(number: int, seconds: float, shard: int = 0) -> None:  # noqa: ARG001  
 
 with_limit = locked(name="with_limit", lock_limit=AT_ONCE)(work)
 in_shards = locked(name="in_shards", lock_args="shard")(work)
+with_rate = locked(name="with_rate", lock_rate=f"{PER_SECOND}/s", lock_limit=math.inf)(work)
 spaced = {each: locked(name=f"{each}s", lock_min_hold_from_start=each)(work) for each in HOLDS}
 debounced = locked(
     name="debounced", on_conflict="debounce", acks_late=True, reject_on_worker_lost=True

@@ -18,7 +18,7 @@ HIGHEST_LIMIT = 10_000
 MOST_RATES = 8
 
 _UNITS = {
-    **dict.fromkeys(("ms",), 0.001),
+    "ms": 0.001,
     **dict.fromkeys(("s", "sec", "secs", "second", "seconds"), 1.0),
     **dict.fromkeys(("m", "min", "mins", "minute", "minutes"), 60.0),
     **dict.fromkeys(("h", "hr", "hrs", "hour", "hours"), 3600.0),
@@ -52,13 +52,14 @@ def limit_of(value: Any, origin: str, may_be_infinite: bool = False) -> int:
 
 def rates_of(value: Any, origin: str, may_be_empty: bool = False) -> tuple[Rate, ...]:
     """A user's ``lock_rate``, checked, the shortest period first. ``origin`` names it in errors."""
-    several = value if isinstance(value, (tuple, list)) else (value,)
+    is_several = isinstance(value, (tuple, list)) and not isinstance(value, Rate)
+    several = value if is_several else (value,)
     if not (several or may_be_empty) or len(several) > MOST_RATES:
         raise ConfigurationError(f"{origin} must have 1 to {MOST_RATES} rates, not {len(several)}")
     if len(several) > 1 and not all(isinstance(each, (str, Rate)) for each in several):
         # (100, 60) surely does not mean 100 a second and 60 a second.
         raise ConfigurationError(f"{origin} must be a text {_SPELLINGS}, not {value!r}")
-    rates = {_rate_of(each, origin) for each in ((value,) if type(value) is Rate else several)}
+    rates = {_rate_of(each, origin) for each in several}
     return tuple(sorted(rates, key=lambda each: (each.period, each.starts)))
 
 
@@ -67,7 +68,7 @@ def _rate_of(value: Any, origin: str) -> Rate:
     text = f"{value.starts}/{value.period:f}s" if isinstance(value, Rate) else value
     found = _RATE.fullmatch(str(text)) if isinstance(text, (str, int, float)) else None
     unit = _UNITS.get((found[3] or "s").lower()) if found else None
-    if not (found and unit):
+    if not (found and unit) or found[3] == "M":  # that may well mean a month
         raise ConfigurationError(f"{origin} must be a text {_SPELLINGS}, not {value!r}")
     starts, period = float(found[1]), float(found[2] or 1) * unit
     if 0 < starts < 1:  # "0.5/s" is a start every two seconds

@@ -56,14 +56,17 @@ class Process:
 class DozingLine(Room):
     """One lock and its waiting processes. With a limit, all seats but one are held for ever.
 
+    With ``terms`` instead of a limit, all runs have those, and no seat is held at first.
+
     Attributes:
         living: The processes, in the order in which they came. Remove one to kill it.
         served: The owner tokens of the runs that have got the lock after they waited.
         ttl: The ttl of these runs.
     """
 
-    def __init__(self, store, clock, limit=1):
+    def __init__(self, store, clock, limit=1, terms=None):
         super().__init__(store)
+        self._terms = terms
         self.clock, self.living, self.served, self.ttl = clock, [], [], FOR_EVER
         self._limit, self._numbers = limit, count(round(clock() * 1_000_000) + 1)
         for seat in range(1, limit):
@@ -71,6 +74,8 @@ class DozingLine(Room):
 
     def token(self, name):
         """The owner token of the run with this task id."""
+        if self._terms:
+            return self._terms.token(name)
         return name if self._limit == 1 else f"{self._limit}.{name}"
 
     def new_run(self):

@@ -34,6 +34,9 @@ class AbsentStore(MemoryStore):
     def await_turn(self, key: str, owner_token: str, seconds: float) -> None:
         self._answer(super().await_turn, key, owner_token, seconds)
 
+    def back_off(self, *args: Any) -> None:
+        self._answer(super().back_off, *args)
+
     def renew_many(self, claims: Sequence[Claim]) -> list[bool]:
         return self._answer(super().renew_many, claims)
 

@@ -1,0 +1,134 @@
+"""``self.back_off()``: for how long it pauses the lock, and when the retry is due."""
+
+from __future__ import annotations
+
+import math
+import time
+from datetime import datetime, timedelta, timezone
+from email.utils import formatdate
+
+import pytest
+from celery import Celery
+from celery.app.trace import build_tracer
+from celery.exceptions import MaxRetriesExceededError, Retry
+
+from celery_singleton_lock import ConfigurationError, SingletonTask, locks
+from celery_singleton_lock.app.locks import AppLocks
+from delivered import delivered
+
+NOW = 1_800_000_000.0
+
+
+@pytest.fixture
+def app(store):
+    app = Celery("shop", broker="memory://", backend="cache+memory://", set_as_current=False)
+    app.conf.update(singleton_store_url="memory://", task_default_queue="of_back_off")
+    AppLocks.of(app).store = store
+    yield app
+    app.control.purge()
+    app.close()
+
+
+@pytest.fixture
+def backs_off(app, monkeypatch):
+    """Runs a body that backs off. Returns what that has raised, and the seconds of the pause."""
+
+    @app.task(base=SingletonTask, bind=True, shared=False, default_retry_delay=42)
+    def crawl(self):
+        try:
+            raise calls.pop()(self)
+        except Exception as error:
+            raised.append(error)
+            raise
+
+    def backs_off(retry_after, before=lambda key: None, retries=0, **options):
+        key = crawl.lock().key
+        calls.append(lambda task: before(key) or task.back_off(retry_after, **options))
+        request = {"id": "a", "headers": {}, "delivery_info": {}, "retries": retries}
+        build_tracer(crawl.name, crawl, app=app)("a", (), {}, delivered(app, request))
+        AppLocks.of(app).store.is_down = False
+        pause = locks(app).status(key).pause
+        return raised.pop(), pause.ttl_left if pause else 0
+
+    calls, raised = [], []
+    monkeypatch.setattr(time, "time", lambda: NOW)
+    return backs_off
+
+
+@pytest.mark.parametrize(
+    ("retry_after", "seconds"),
+    [
+        *((each, 120) for each in (120, 120.0, "120", " 120\r\n", b"120", "60, 120")),
+        ("1.5", 1.5),
+        (timedelta(minutes=2), 120),
+        (formatdate(NOW + 120, usegmt=True), 120),
+        ("Friday, 15-Jan-27 08:02:00 GMT", 120),
+        ("Fri Jan 15 08:02:00 2027", 120),
+        ("2027-01-15T09:02:00+01:00", 120),
+        ("2027-01-15T08:02:00Z", 120),
+        (datetime.fromtimestamp(NOW + 120, timezone.utc), 120),
+        *((each, 0) for each in (0, "0", -5, "-5", formatdate(NOW - 5, usegmt=True))),
+        *((each, 3600) for each in (86400, math.inf, "9" * 400, str(round(NOW)))),
+        *((each, 42) for each in (None, "", "soon", "nan", math.nan, "Fri, 99 Jan 2027 08:02:00")),
+    ],
+    ids=lambda each: repr(each)[:40],
+)
+def test_the_lock_is_paused_until_the_retry(backs_off, retry_after, seconds):
+    retry, paused_for = backs_off(retry_after)
+
+    assert isinstance(retry, Retry)
+    assert (retry.when, paused_for) == (seconds, pytest.approx(seconds))
+
+
+@pytest.mark.parametrize(
+    ("retry_after", "line"), [("soon", "default_retry_delay"), (90, "its max_wait is 60 s")]
+)
+def test_it_says_when_it_does_not_follow_the_header(backs_off, caplog, retry_after, line):
+    backs_off(retry_after, max_wait=timedelta(minutes=1))
+
+    assert [each.levelname for each in caplog.records if line in each.getMessage()] == ["WARNING"]
+
+
+def test_the_longer_pause_of_an_operator_stays(app, backs_off):
+    retry, paused_for = backs_off("2", before=lambda key: locks(app).pause(key, 3600))
+
+    assert (retry.when, paused_for) == (2, pytest.approx(3600))
+
+
+def test_endless_refusals_end_and_the_other_runs_hold_off_even_then(backs_off):
+    error, paused_for = backs_off(5, retries=2, max_retries=2)
+
+    assert isinstance(error, MaxRetriesExceededError)
+    assert paused_for == pytest.approx(5)
+
+
+def test_the_run_is_retried_although_the_store_is_down(backs_off, store, caplog):
+    retry, paused_for = backs_off(5, before=lambda _: setattr(store, "is_down", True))
+
+    assert (retry.when, paused_for) == (5, 0)
+    assert "do not back off" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("retry_after", "options", "advice"),
+    [
+        ({"Retry-After": "5"}, {}, "response.headers.get"),
+        (5, {"countdown": 9}, "takes no countdown"),
+        (5, {"max_wait": "long"}, "max_wait of back_off"),
+    ],
+)
+def test_a_wrong_call_is_named_and_pauses_nothing(backs_off, retry_after, options, advice):
+    error, paused_for = backs_off(retry_after, **options)
+
+    assert isinstance(error, ConfigurationError)
+    assert (advice in str(error), paused_for) == (True, 0)
+
+
+def test_a_direct_call_has_no_lock_to_pause(app):
+    @app.task(base=SingletonTask, bind=True, shared=False)
+    def crawl(self):
+        raise self.back_off(5)
+
+    with pytest.raises(Retry):
+        crawl()
+    assert list(locks(app)) == []

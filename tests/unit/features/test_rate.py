@@ -1,0 +1,368 @@
+"""``lock_rate`` and callable limits without a worker: what binds, and what a run does."""
+
+from __future__ import annotations
+
+import math
+from functools import partial
+
+import pytest
+from celery import Celery, states
+from hypothesis import given
+from hypothesis import strategies as st
+
+from celery_singleton_lock import ConfigurationError, LockHeldError, Rate, SingletonTask, locks
+from celery_singleton_lock.app.locks import AppLocks
+from celery_singleton_lock.locking.stores.base import limit_in
+from celery_singleton_lock.locking.stores.memory import MemoryStore
+from celery_singleton_lock.locking.stores.terms import MOST_STARTS, UNLIMITED, Terms, terms_in
+from celery_singleton_lock.messages.headers import TERMS, terms_header_in
+from celery_singleton_lock.options.limits import rates_of
+from celery_singleton_lock.worker.startup_warnings import _names, _on_shared_rates
+from one_worker import RUNS, SKIPPED, OneWorker
+
+RATED = {"lock_args": (), "lock_limit": math.inf, "lock_rate": "2/m"}
+
+
+@pytest.fixture
+def app(store):
+    app = Celery("shop", broker="memory://", backend="cache+memory://", set_as_current=False)
+    app.conf.update(singleton_store_url="memory://", singleton_longest_wait=0)
+    AppLocks.of(app).store = store
+    yield app
+    app.close()
+
+
+@pytest.fixture
+def new_task(app):
+    def new_task(name="call", **options):
+        def call(account, path="/"):
+            return account
+
+        return app.task(base=SingletonTask, shared=False, lazy=False, name=name, **options)(call)
+
+    return new_task
+
+
+def sent_by(task, *args, **options):
+    """The headers of the message that a call publishes."""
+    with task.app.connection() as connection, connection.SimpleQueue("of_rates") as queue:
+        task.apply_async(args, queue="of_rates", **options)
+        message = queue.get_nowait()
+        message.ack()
+    return message.headers
+
+
+# --- the options ---
+
+
+@pytest.mark.parametrize(
+    ("written", "meant"),
+    [
+        ("100/m", [(100, 60)]),
+        ("10/6s", [(10, 6)]),
+        ("5000/d", [(5000, 86400)]),
+        ("1/0.6s", [(1, 0.6)]),
+        (" 100 / Minute ", [(100, 60)]),
+        ("100 per 15 min", [(100, 900)]),
+        ("1/250ms", [(1, 0.25)]),
+        ("0.5/s", [(1, 2)]),
+        ("0.3/s", [(1, 3.334)]),  # rounded so that it is never faster
+        (10, [(10, 1)]),
+        ("10", [(10, 1)]),
+        (("1000/h", "10/s", "10/s"), [(10, 1), (1000, 3600)]),
+        (["100000/d"], [(100_000, 86400)]),
+        (Rate(3, 1.5), [(3, 1.5)]),
+    ],
+)
+def test_the_spellings_of_a_rate(written, meant):
+    assert list(rates_of(written, "It")) == meant
+
+
+@pytest.mark.parametrize(
+    ("written", "advice"),
+    [
+        *((each, 'such as "100/m"') for each in ("", "fast", "10/w", "-1/s", "1/s, 5/m", True)),
+        *((each, 'such as "100/m"') for each in ((100, 60), {"m": 100}, math.inf, "10/M")),
+        ("0/s", "singleton pause"),
+        ("100001/d", "100000 at most"),
+        ("2.5/s", '"5/2s"'),
+        ("1/0s", "between a millisecond and a year"),
+        ("1/400d", "between a millisecond and a year"),
+        ((), "1 to 8 rates"),
+    ],
+)
+def test_a_rate_that_makes_no_sense_is_refused_with_advice(new_task, written, advice):
+    with pytest.raises(ConfigurationError, match="lock_rate of task call") as raised:
+        new_task(**{**RATED, "lock_rate": written})
+
+    assert advice in str(raised.value)
+
+
+@pytest.mark.parametrize("left_out", [["lock_args"], ["lock_limit"], ["lock_args", "lock_limit"]])
+def test_the_error_for_what_is_not_written_out_has_a_line_that_works(new_task, left_out):
+    options = {name: value for name, value in RATED.items() if name not in left_out}
+    with pytest.raises(ConfigurationError, match=f"needs {' and '.join(left_out)}") as raised:
+        new_task(**options)
+
+    pasted = eval(f"dict({str(raised.value).splitlines()[2]})")
+    assert options | pasted == RATED
+    assert new_task("pasted", **options | pasted).lock_rate == "2/m"
+
+
+def test_a_rate_waits_by_default_even_if_the_app_skips(app, new_task):
+    app.conf.singleton_on_conflict = "skip"
+
+    assert new_task(**RATED).on_conflict == "wait"
+    assert new_task("other", **RATED, on_conflict="fail").on_conflict == "fail"
+
+
+@pytest.mark.parametrize(
+    "other",
+    [
+        {"on_conflict": "join"},
+        {"on_conflict": "rerun"},
+        {"lock_scope": "one_in_total"},
+        {"lock_scope": "one_queued_one_running"},
+    ],
+    ids=str,
+)
+@pytest.mark.parametrize(
+    "own",
+    [{"lock_rate": "2/m"}, {"lock_rate": lambda *_: "2/m"}, {"lock_limit": lambda *_: 1}],
+    ids=["rate", "callable rate", "callable limit"],
+)
+@pytest.mark.feature("join")
+def test_what_does_not_combine_is_refused(new_task, own, other):
+    with pytest.raises(ConfigurationError, match=f"{min(own)} of task call .*{min(other)}="):
+        new_task(**{"lock_args": (), "lock_limit": 1, "on_conflict": "wait", **own, **other})
+
+
+@pytest.mark.parametrize(
+    ("options", "advice"),
+    [
+        ({**RATED, "lock_min_hold_from_start": 1}, "Leave out lock_min_hold_from_start"),
+        ({"lock_limit": math.inf}, 'lock_rate="100/m"'),
+        ({"lock_limit": lambda account, path: 2}, 'Write on_conflict="wait"'),
+        ({**RATED, "lock_rate": lambda account, path: "2/m"}, 'Write on_conflict="wait"'),
+        ({"lock_limit": lambda account: 2, "on_conflict": "wait"}, "parameters (account, path)"),
+        ({"lock_limit": lambda a, b, c: 2, "on_conflict": "wait"}, "parameters (account, path)"),
+        ({"lock_limit": lambda self, *_: 2, "on_conflict": "wait"}, "drop 'self'"),
+    ],
+)
+def test_other_mistakes_are_refused_at_binding(new_task, options, advice):
+    with pytest.raises(ConfigurationError) as raised:
+        new_task(**options)
+
+    assert advice in str(raised.value)
+
+
+def test_a_store_that_does_not_know_rates_is_refused(app, new_task, monkeypatch):
+    monkeypatch.setattr(MemoryStore, "knows_rates", False)
+
+    with pytest.raises(ConfigurationError, match="knows_rates = True"):
+        new_task(**RATED).apply(("ann",)).get()
+
+
+@pytest.mark.parametrize(
+    ("other", "is_named"), [("2/60s", False), ("3/m", True), (None, True), (lambda *_: "2/m", True)]
+)
+def test_a_worker_warns_of_tasks_that_share_a_name_but_not_a_rate(new_task, other, is_named):
+    shared = partial(new_task, lock_name="api", lock_args=(), lock_limit=5, on_conflict="wait")
+    tasks = [shared("read", lock_rate="2/m"), shared("write", lock_rate=other), new_task(**RATED)]
+
+    warnings = list(_on_shared_rates(tasks, _names))
+
+    assert ["(read: '2/m'; write: " in each for each in warnings] == [True] * is_named
+
+
+rates = st.builds(Rate, st.integers(1, MOST_STARTS), st.integers(1, 10**10).map(lambda n: n / 1000))
+seats = st.sampled_from([0, 1, 7, UNLIMITED])
+
+
+@given(st.builds(Terms, seats, st.none() | st.lists(rates, max_size=8).map(tuple)))
+def test_terms_survive_the_token_and_the_header_and_earlier_releases_read_the_limit(terms):
+    assert terms_in(terms.token("0123abcd")) == terms_header_in({TERMS: terms.token("")}) == terms
+    assert limit_in(terms.token("0123abcd")) == terms.limit
+
+
+@pytest.mark.parametrize(
+    "header", [3, ["3."], "3", "0.", "3.x", "/0/1000", "/5/0", "/5", "/999999/1", "9" * 5000 + "."]
+)
+def test_a_header_that_makes_no_sense_counts_as_absent(header, caplog):
+    assert terms_header_in({TERMS: header}) is None
+    assert TERMS in caplog.text
+
+
+# --- runs ---
+
+
+def test_eager_runs_and_manual_locks_count_and_nested_ones_do_not(new_task, clock):
+    task = new_task(**RATED)
+    with task.lock("ann"):
+        assert task.apply(("nested",)).get() == "nested"
+    assert task.apply(("bob",)).successful()
+
+    with pytest.raises(LockHeldError, match=r"at its rate limit \(2 per 60 s\); next start in 60"):
+        task.apply(("cem",)).get()
+    assert task.lock("dan").acquire() is None
+
+    clock.advance(60)
+    assert task.apply(("cem",)).successful()
+
+
+def test_a_policy_sees_that_the_rate_is_the_reason(store):
+    seen = []
+
+    def policy(conflict):
+        seen.append((conflict.is_rate_limited, conflict.holder.ttl_left))
+        return "skip"
+
+    worker = OneWorker(store, policy, lock_limit=math.inf, lock_rate="1/m")
+
+    assert [worker.receives(name) for name in "ab"] == [RUNS, SKIPPED]
+    assert seen == [(True, 60)]
+
+
+def test_a_retry_counts_and_is_never_skipped(store, clock):
+    worker = OneWorker(store, "skip", lock_limit=1, lock_rate="1/m")
+
+    assert [worker.receives("a"), worker.receives("a", retries=1)] == [RUNS, "waits"]
+    clock.advance(60)
+    assert worker.drains() == [RUNS]
+
+
+# --- callables ---
+
+
+def test_the_caller_asks_the_callables_with_what_a_callable_lock_args_gets(new_task):
+    seen = {}
+
+    def asked(name, answer):
+        return lambda *args, **kwargs: seen.setdefault(name, (args, kwargs)) and answer
+
+    task = new_task(
+        lock_args=asked("args", 1),
+        lock_limit=asked("limit", 3),
+        lock_rate=asked("rate", "5/s"),
+        on_conflict="wait",
+    )
+
+    assert sent_by(task, (1, 2), headers={TERMS: "99."})[TERMS] == "3./5/1000"
+    assert seen == {name: (([1, 2], "/"), {}) for name in ("args", "limit", "rate")}
+
+
+@pytest.mark.parametrize(
+    ("option", "answer", "advice"),
+    [
+        ("lock_limit", None, "return math.inf"),
+        ("lock_limit", 0, "singleton pause"),
+        ("lock_limit", "3", "int()"),
+        ("lock_rate", None, "return ()"),
+        ("lock_rate", "many", 'such as "100/m"'),
+    ],
+)
+def test_the_caller_gets_an_error_for_a_wrong_answer(new_task, option, answer, advice):
+    task = new_task(**{**RATED, option: lambda *_: answer}, on_conflict="wait")
+
+    with pytest.raises(ConfigurationError, match=f"What {option} of task call returned") as raised:
+        sent_by(task, "ann")
+
+    assert advice in str(raised.value)
+
+
+@pytest.mark.parametrize("how", [{"retries": 1}, {"parent_id": "p"}], ids=["retry", "errback"])
+def test_what_a_main_process_publishes_goes_without_the_callable(new_task, how):
+    task = new_task(lock_limit=lambda *_: pytest.fail("It was called"), on_conflict="wait")
+
+    assert TERMS not in sent_by(task, "ann", headers={TERMS: "9."}, **how)
+
+
+def test_without_the_header_a_run_asks_once_and_takes_the_answer_along(store, clock):
+    asked = []
+    worker = OneWorker(store, "wait", lock_limit=1, lock_rate=lambda v: asked.append(v) or "1/m")
+
+    assert [worker.receives("a", 1), worker.receives("b", 2)] == [RUNS, "waits"]
+    assert worker.requeued[0]["headers"][TERMS] == "/1/60000"
+    assert worker.drains() == ["waits"]
+    clock.advance(60)
+    assert worker.drains() == [RUNS]
+    assert asked == [1, 2]
+
+
+def test_a_run_whose_callable_raises_fails_without_its_body(store):
+    worker = OneWorker(store, "wait", lock_limit=lambda value: 1 // value)
+
+    assert worker.receives("a", 0) == states.FAILURE
+    assert worker.ran == []
+
+
+@pytest.mark.parametrize(
+    ("own", "header", "terms"),
+    [
+        ({"lock_limit": 3}, "9.", Terms(3)),
+        ({"lock_limit": min}, "9./5/1000", Terms(9)),
+        ({"lock_limit": min}, "/5/1000", None),
+        ({"lock_limit": 3, "lock_rate": min}, "9.", None),
+        ({"lock_limit": 3, "lock_rate": min}, "9./", Terms(3, ())),
+    ],
+)
+def test_during_a_deploy_the_header_counts_only_for_what_is_a_callable(
+    new_task, own, header, terms
+):
+    task = new_task(lock_args=(), on_conflict="wait", **own)
+
+    assert task._singleton_options.terms_in({TERMS: header}) == terms
+
+
+# --- an operator ---
+
+
+def test_the_limit_of_a_whole_task_is_a_ceiling_unless_it_may_raise(app, new_task):
+    plans = {"free": "1/m", "pro": "9/m"}
+    options = {**RATED, "lock_args": "account", "lock_rate": lambda account, _: plans[account]}
+    task = new_task(**options, on_conflict="skip")
+
+    def starts():
+        return [sum(task.apply((plan,)).successful() for _ in range(20)) for plan in plans]
+
+    locks(app).set_limit(task, seconds=600, rate="3/m")
+    assert starts() == [1, 3]
+    locks(app).set_limit("call", seconds=600, rate="5/m", may_raise=True)
+    assert starts() == [4, 2]
+    assert locks(app).reset_limit(task)
+    assert starts() == [0, 4]
+    assert not locks(app).reset_limit(task)
+
+
+def test_a_limit_and_a_rate_each_end_by_themselves(app, new_task, clock):
+    key = new_task(**RATED).lock("ann").key
+    locks(app).set_limit(key, seconds=60, limit=2, reason="the database is slow")
+    locks(app).set_limit(key, seconds=600, rate="1/s")
+    ((_, limit, rate),) = locks(app).limits([key])
+    assert (limit.value, rate.value) == (2, (Rate(1, 1.0),))
+    assert limit.set_by.endswith(": the database is slow")
+
+    clock.advance(61)
+
+    assert locks(app).limits([key])[0][1:] == (None, rate._replace(seconds_left=pytest.approx(539)))
+
+
+@pytest.mark.parametrize(
+    ("options", "asked", "advice"),
+    [
+        ({}, {"limit": 2}, "a callable that returns 1"),
+        ({**RATED, "lock_limit": 1}, {"limit": 2, "rate": "1/s"}, "a callable that returns 1"),
+        ({}, {"rate": "1/s"}, "singleton pause"),
+        (RATED, {"limit": 0}, "singleton pause"),
+        (RATED, {}, "reset_limit"),
+        (RATED, {"limit": 2, "seconds": 0}, "above 0"),
+        (RATED, {"limit": 2, "seconds": None}, "needs seconds"),
+    ],
+)
+def test_an_override_that_would_do_nothing_is_refused(app, new_task, options, asked, advice):
+    key = new_task(**options).lock("ann").key
+
+    with pytest.raises(ConfigurationError, match=advice):
+        locks(app).set_limit(key, **{"seconds": 60, **asked})
+
+    assert list(locks(app)) == []
