@@ -8,12 +8,16 @@ from __future__ import annotations
 
 import math
 import socket
+import sys
 import time
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing
 from functools import partial
+from importlib import import_module
+from pathlib import Path
 from secrets import token_hex
+from types import ModuleType
 from typing import Any
 from unittest.mock import patch
 from uuid import uuid4
@@ -38,13 +42,16 @@ from redis_server import RedisServer
 from . import looking, ours
 from .clocks import NO_CPU_CLOCK, cpu_seconds, seconds
 from .effort import Effort, in_turn
-from .report import Figure, Section, Table, spread
+from .report import Figure, Section, Spread, Table, spread
 
 TITLE = "What an operation costs Redis"
 #: Connections that saturate the server. Each has a lock of its own.
 CLIENTS = 50
 #: How many things of a kind are stored to weigh one.
 WEIGHED = 5000
+#: The release that a run without a limit or a rate is compared with, and the row of its store.
+EARLIER = "fd2ca13"
+OF_EARLIER = f"the same with {EARLIER}"
 
 
 class _Caller:
@@ -132,6 +139,7 @@ RATE = Terms(UNLIMITED, (Rate(100_000, 0.05),))
 
 OPERATIONS: dict[str, Operation] = {
     "free lock taken and released": (_Caller.run, False, PLAIN),
+    OF_EARLIER: (_Caller.run, False, PLAIN),
     "lock reserved, taken and released": (_Caller.reserve_and_run, False, PLAIN),
     "seat taken and released": (_Caller.run, True, SEATS),
     "only seat taken and released": (_Caller.run, False, SEATS),
@@ -176,9 +184,14 @@ def measure(effort: Effort) -> Section:
     if NO_CPU_CLOCK:
         return Section([Table(TITLE, COLUMNS, {}, absent={"all": NO_CPU_CLOCK})], [])
     turns = defaultdict(list)
-    with RedisServer() as server, closing(store_from_url(server.url(), "benchmark")) as store:
+    with (
+        RedisServer() as server,
+        closing(store_from_url(server.url(), "benchmark")) as store,
+        closing(_earlier_store(server.url())) as earlier,
+    ):
         for name in in_turn("scripts", list(OPERATIONS), effort.rounds):
-            calls = _prepared(server, store, OPERATIONS[name], CLIENTS)
+            its_store = earlier if name == OF_EARLIER else store
+            calls = _prepared(server, its_store, OPERATIONS[name], CLIENTS)
             turns[name].append(_turn(server, calls, effort.pairs))
         sizes = {
             name: [_bytes_of(server, _prepared(server, store, each, WEIGHED))]
@@ -187,14 +200,28 @@ def measure(effort: Effort) -> Section:
     rows = {name: [*map(spread, zip(*each[1:], strict=True))] for name, each in turns.items()}
     memory = Table("Memory in Redis", ("bytes",), sizes)
     tables = [Table(TITLE, COLUMNS, rows, drawn=2), memory, looking.table(effort)]
-    return Section(tables, [_against_plain(turns, *each) for each in COMPARED.items()])
+    free = "free lock taken and released"
+    figures = [
+        Figure(f"{name}: CPU of Redis, x a free lock", _ratios(turns[name], turns[free]), target)
+        for name, target in COMPARED.items()
+    ]
+    same = Figure(
+        f"{free}: CPU of Redis, x {EARLIER}", _ratios(turns[free], turns[OF_EARLIER]), 1.1
+    )
+    return Section(tables, [same, *figures])
 
 
-def _against_plain(turns: dict[str, list[list[float]]], name: str, target: float) -> Figure:
-    """The server's CPU with many clients, as a ratio to a plain lock in the same round."""
-    pairs = zip(turns[name][1:], turns["free lock taken and released"][1:], strict=True)
-    ratios = spread(ours[2] / plain[2] for ours, plain in pairs)
-    return Figure(f"{name}: CPU of Redis, x a free lock", ratios, target)
+def _ratios(turns: Sequence[Sequence[float]], others: Sequence[Sequence[float]]) -> Spread:
+    """The server's CPU with many clients, divided by that of another row in the same round."""
+    return spread(one[2] / other[2] for one, other in zip(turns[1:], others[1:], strict=True))
+
+
+def _earlier_store(url: str) -> LockStore:
+    """The store from the wheel of the earlier release, imported under another name."""
+    (wheel,) = (Path(__file__).parents[1] / "tests" / "releases" / EARLIER).glob("*.whl")
+    package = sys.modules["earlier"] = ModuleType("earlier")
+    package.__path__ = [str(wheel / "celery_singleton_lock")]
+    return import_module("earlier.locking.stores").store_from_url(url, "benchmark")
 
 
 def _prepared(

@@ -161,6 +161,8 @@ class Lock:
             why = f". {CUT_SHORT}" if longest < seconds else ""
             seconds = min(seconds, longest)
             message = f"{self.key} was held for {seconds:g} s, now by {holder}{why}"
+            if holder and holder.state == "rate_limited":
+                message = f"After {seconds:g} s, {self.key} is still {holder.how_held()}{why}"
             raise LockHeldError(message, holder)
         self._entered.append((current_execution(), lease))
         return lease

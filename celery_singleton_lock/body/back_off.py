@@ -32,12 +32,18 @@ def back_off(task: Any, retry_after: RetryAfter, max_wait: float | timedelta) ->
     asked, log_args = _seconds_in(retry_after), (task.name, task.request.id)
     if asked is None:
         asked = float(task.default_retry_delay or 0)
-        line = "Task %s[%s] got no Retry-After that it can read, so it uses default_retry_delay"
-        logger.warning(line, *log_args)
+        logger.warning(
+            "Task %s[%s] got no Retry-After that it can read, so it uses default_retry_delay",
+            *log_args,
+        )
     seconds = min(max(0.0, asked), longest)
     if asked > longest:
-        line = "Task %s[%s] was asked to back off for %g s, but its max_wait is %g s"
-        logger.warning(line, *log_args, asked, longest)
+        logger.warning(
+            "Task %s[%s] was asked to back off for %g s, but its max_wait is %g s",
+            *log_args,
+            asked,
+            longest,
+        )
     run = None if task.request.called_directly else Run.of(task)
     if seconds and run and run.key:
         _pause(run, seconds)
@@ -57,8 +63,14 @@ def _pause(run: Run, seconds: float) -> None:
     except StoreError as error:  # the retry goes ahead, or the call would be lost
         logger.warning("%s; other runs of %s do not back off", error, run.key, extra=run.fields)
     else:
-        line = "Task %s[%s] backs off: no run of %s starts for %g s"
-        logger.info(line, run.task.name, run.id, run.key, seconds, extra=run.fields)
+        logger.info(
+            "Task %s[%s] backs off: no run of %s starts for %g s",
+            run.task.name,
+            run.id,
+            run.key,
+            seconds,
+            extra=run.fields,
+        )
 
 
 def _seconds_in(retry_after: Any) -> float | None:

@@ -5,7 +5,7 @@ from .callable_limits import CallableLimits
 from .debounce import Debounce
 from .delivery_limit import DeliveryLimit
 from .join import Join
-from .rate import RateLimit
+from .rate_limit import RateLimit
 from .rerun import Rerun
 
 # Hooks are called in this order, and error messages list the policies in it.

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import inspect
 import math
-from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
@@ -33,18 +32,18 @@ _KNOWN = "_singleton_settings"
 Hooks = TypeVar("Hooks")
 
 
-class TermsHooks(ABC):
+class TermsHooks:
     """How a feature gives each call a limit and rates of its own."""
 
-    @abstractmethod
     def terms_in(self, options: LockOptions, headers: Mapping[str, Any]) -> Terms | None:
         """The terms of a message; ``None`` if only its run can find them. Must not block."""
+        return options.terms
 
-    @abstractmethod
     def terms_of(
         self, options: LockOptions, args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> Terms:
         """The terms of a call. May block, and raise anything."""
+        return options.terms
 
 
 @dataclass(frozen=True)
@@ -104,7 +103,7 @@ class LockOptions:
     @cached_property
     def terms_per_call(self) -> TermsHooks | None:
         """The feature that decides the terms of each call, if they differ from call to call."""
-        return next(iter(self.hooks(TermsHooks)), None)  # type: ignore[type-abstract]
+        return next(iter(self.hooks(TermsHooks)), None)
 
     def terms_in(self, headers: Mapping[str, Any]) -> Terms | None:
         """The terms of the run of a message; ``None`` if only the run can find them."""

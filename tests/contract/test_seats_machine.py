@@ -1,4 +1,4 @@
-"""Whatever happens to a lock with seats or a rate: no limit is broken, none is idle, no run lost."""
+"""Whatever happens to seats or a rate: no limit is broken, nothing is idle, no run is lost."""
 
 from __future__ import annotations
 

@@ -48,6 +48,9 @@ def test_a_combination_binds_or_raises_as_its_cell_says(row, column, cell, more)
     app.conf.update(task_acks_late=True, task_reject_on_worker_lost=True)
     options = option_in(row) | option_in(column)
     refusal = pytest.raises(ConfigurationError, match="|".join(options))
+    if "lock_rate" in options:
+        options = {"lock_args": (), "lock_limit": 1, **options}
+        more = {**more, "lock_min_hold_from_start": 0}
 
     with nullcontext() if cell.startswith("yes") else refusal:
         app.task(report, base=SingletonTask, shared=False, lazy=False, **options, **more)

@@ -54,14 +54,14 @@ local function answer()
       call("HSET", lock, "owner_token", "*", "task_id", own_task_id, "worker", own_worker,
         "pid", own_pid, "since_us", "0" .. now, "fencing_token", "0" .. fencing_token)
     end
-    call("ZADD", by_expiry, string.format("%d", now / 1000 + ttl_ms + 0.5), seat)
+    call("ZADD", by_expiry, string.format("%.0f", now / 1000 + ttl_ms), seat)
     call("ZADD", by_age, now, seat)
     call("ZADD", by_limit, string.format("%d", limit), seat)
     if own_task_id ~= "" then
       call("SET", seat_of, seat, "PX", ttl_ms)
     end
     if not guard or call("PTTL", lock) < ttl_ms + 2 then  -- 2: times are rounded
-      local lives_ms = string.format("%d", ttl_ms + (guard and SPARE_MS or 2))
+      local lives_ms = string.format("%.0f", ttl_ms + (guard and SPARE_MS or 2))
       for _, each in ipairs({lock, by_expiry, by_age, by_limit}) do
         call("PEXPIRE", each, lives_ms)
       end
