@@ -37,13 +37,13 @@ class TermsHooks:
 
     def terms_in(self, options: LockOptions, headers: Mapping[str, Any]) -> Terms | None:
         """The terms of a message; ``None`` if only its run can find them. Must not block."""
-        return options.terms
+        raise NotImplementedError
 
     def terms_of(
         self, options: LockOptions, args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> Terms:
         """The terms of a call. May block, and raise anything."""
-        return options.terms
+        raise NotImplementedError
 
 
 @dataclass(frozen=True)

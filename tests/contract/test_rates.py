@@ -256,8 +256,8 @@ def test_the_log_holds_one_period_and_then_expires(in_redis):
         assert in_redis.run(terms, 60) == 50
         in_redis.clock.advance(1.0005)
         in_redis.clock.now += 0.01
-    in_redis.run(terms)
-    assert client.zcard(f"{LINE}:starts") <= 50
+    in_redis.run(terms, 50)
+    assert client.zcard(f"{LINE}:starts") == 50
 
     in_redis.clock.advance(2)
     assert list(in_redis.clock.expiries()) == ["singleton:{7}:fencing"]

@@ -115,7 +115,7 @@ def limits_in(answer: str) -> Limits:
     """Parse the answer of limits.lua."""
     found = json.loads(answer)
     rates = found.get("rates") or ()  # cjson writes an empty list as {}
-    uses = (RateUse(_rate(each), each["used"], each["wait_ms"] / 1000) for each in rates)
+    uses = (RateUse(_rate(each["text"]), each["used"], each["wait_ms"] / 1000) for each in rates)
     limit, rate = found.get("limit"), found.get("rate")
     return Limits(
         tuple(uses),
@@ -124,8 +124,8 @@ def limits_in(answer: str) -> Limits:
     )
 
 
-def _rate(fields: Mapping[str, Any]) -> Rate:
-    return Rate(int(fields["starts"]), fields["period_ms"] / 1000)
+def _rate(text: str) -> Rate:
+    return rates_in(text)[0]
 
 
 def _override(value: int | tuple[Rate, ...], fields: Mapping[str, Any]) -> Override:

@@ -1,4 +1,4 @@
-"""When the runs of one lock have started, as in rate.lua. Times are in whole µs."""
+"""When the runs of one lock have started, as in starts.lua. Times are in whole µs."""
 
 from __future__ import annotations
 

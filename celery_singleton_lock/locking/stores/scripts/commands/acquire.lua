@@ -45,8 +45,7 @@
 --            holder_call    if it is kept: the digest of the holder's call
 --            is_same_call   the holder is the same call
 --            pause          what paused_by() returns
---            rate, now_us   if only a rate keeps the run from the lock: its starts and period_ms;
---                           and the time
+--            rate, now_us   if only a rate keeps the run from the lock: that rate, and the time
 --            number         number of the asking run's place
 --            served         the line's count of served runs when the asking run first joined
 --            seen           how many runs were served since
@@ -242,9 +241,8 @@ else
   end
   local now
   fencing_token, epoch, now = next_fencing_token(bucket)
-  local rates = has_terms(own_token) and rate().rates_of(own_token)
-  if rates and rates[1] then
-    rate().count_start(own_token, rates, fencing_token, now)
+  if has_terms(own_token) then
+    rate().count_start(own_token, fencing_token, now)
   end
   -- A retry retains the time at which its first attempt took the lock, until its minimum hold is
   -- over. A run whose lock was reserved or handed over starts now.

@@ -4,14 +4,14 @@
 -- they need, and to define their functions alone costs as much as all of this.
 --
 -- LAZY
--- USES  limit admission_fast pause_keys override_keys fencing rate
+-- USES  limit admission_fast pause_keys override_keys fencing starts
 -- NEEDS bucket mark reserved own_token ttl_ms own_task_id own_worker own_pid own_call own_message
 
 -- The guard and the sorted sets get so many ms more than a new seat, so that most runs of a busy
 -- lock need not prolong them.
 local SPARE_MS = 100
 
--- The answer of acquire; nil if the run has to go the long way. Then nothing was changed.
+-- The answer of acquire; nil if the run has to go the long way. That may skip a fencing token.
 local function answer()
   local call, limit = redis.call, limit_of(own_token)
   local seat, seat_of = line .. ":seat:" .. own_token, line .. ":seat-of:" .. own_task_id
@@ -29,12 +29,12 @@ local function answer()
       return nil
     end
   end
-  local rates = string.find(own_token, "/", 1, true) and rate().in_force(rate().own_text(own_token))
-  if rates and rate().opens_at(rates, 0) then
+  local fencing_token, epoch, now = next_fencing_token(bucket)
+  local rates = string.find(own_token, "/", 1, true) and string.match(own_token, "/(.+)")
+  if rates and starts().opens_at(rates, 0, tonumber(now)) then
     return nil
   end
 
-  local fencing_token, epoch, now = next_fencing_token(bucket)
   local key = limit > 0 and seat or lock
   if own_message then
     call("HSET", key, "message", fencing_token .. " " .. own_message)
@@ -45,8 +45,8 @@ local function answer()
   if failure then
     return failure
   end
-  if rates and rates[1] then
-    rate().count_start(own_token, rates, fencing_token, now)
+  if rates then
+    starts().count(rates, rates, fencing_token, now)
   end
   if key == seat then
     if not guard then
