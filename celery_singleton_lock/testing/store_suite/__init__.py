@@ -28,7 +28,8 @@ Import them into a test module, and write three fixtures::
 - ``lose_data()`` deletes all data, as a restart without a disk does.
 
 The tests of ``lock_limit`` are skipped unless your store has ``knows_limits = True``. The tests of
-the pause of a whole task need ``knows_wildcards = True``.
+the pause of a whole task need ``knows_wildcards = True``, and those of ``lock_rate`` need
+``knows_rates = True``.
 """
 
 import pytest
@@ -40,6 +41,7 @@ _MODULES = (
     "locks",
     "marks",
     "parking",
+    "rates",
     "reservations",
     "telling",
     "wildcards",
@@ -52,6 +54,7 @@ from .line import *  # noqa: E402, F403
 from .locks import *  # noqa: E402, F403
 from .marks import *  # noqa: E402, F403
 from .parking import *  # noqa: E402, F403
+from .rates import *  # noqa: E402, F403
 from .reservations import *  # noqa: E402, F403
 from .telling import *  # noqa: E402, F403
 from .wildcards import *  # noqa: E402, F403
