@@ -1,5 +1,7 @@
 """``on_conflict="debounce"``: as "rerun", and a call with a countdown gives way to a newer one.
 
+``lock_debounce`` chooses this policy, and is the countdown of each call that names none.
+
 The worker that receives such a message notes it in the store. The caller does not, because it
 cannot know whether the broker has taken the message. When the call is due, its run asks the store
 whether a newer one was noted. If a note is missing, the call runs.
@@ -22,21 +24,35 @@ from ..app.locks import AppLocks
 from ..body.conflict import ConflictHandler
 from ..body.run import Run
 from ..body.store_access import ask
-from ..errors import Holder, LockHeldError, StoreError
-from ..escaping import known_as
+from ..errors import ConfigurationError, Holder, LockHeldError, StoreError
+from ..escaping import known_as, logger_of
 from ..locking.keys import beside
 from ..locking.stores.base import NEWEST_LIVES, Acquisition, Claimant, DelayedCall
 from ..locking.stores.operations import Operation, Record, RunsOperations, store_method
-from ..messages.headers import Waiting, generation_in, lock_key_in
-from ..options.lock_options import LONGEST
+from ..messages.headers import GENERATION, Waiting, generation_in, lock_key_in
+from ..options.lock_options import LONGEST, LockOptions
+from ..options.names import given
 from ..options.policies import Superseded
-from ..publishing.reservations import Call
+from ..options.registry import Feature
+from ..publishing.reservations import Call, expires_in
 from ..worker.request import ReceiveHooks, SingletonRequest
 from .rerun import Rerun
+
+logger = logger_of(__name__)
 
 #: Message header, if ``lock_args`` is a callable: the lock key as the caller has derived it,
 #: without the app's prefix. The main process needs the key, and cannot call that callable.
 CALLERS_KEY = "singleton_callers_key"
+
+#: Why a call is not debounced, and the remedy.
+_NO_COUNTDOWN = (
+    "it has no countdown. Set lock_debounce=5 on the task, for example, or pass countdown=0 if the "
+    "call is to run at once"
+)
+_SENT_BY_NAME = "it was sent by name, as with send_task. Import the task, and use its delay()"
+_EXPIRES = "it may expire, and so must not replace older calls. Leave out expires"
+#: Where a task remembers which of these this process has logged.
+_LOGGED = "_singleton_not_debounced"
 
 
 class Debounced(Superseded):
@@ -51,12 +67,47 @@ class Debounce(Rerun, ReceiveHooks):
     name = "debounce"
     remark_on_delay = "It is debounced, so it may give way to a newer call"
 
+    def defaults(self, task_class: Any) -> Mapping[str, Any]:
+        if given(task_class, "lock_debounce") is None:
+            return {}
+        _check_combination(task_class)  # before the core blames an on_conflict that nobody wrote
+        return {"on_conflict": self.name}
+
+    def for_task(self, task_class: Any, options: LockOptions) -> Feature | None:
+        _check_lock_args(options)
+        _check_max_wait(options)
+        return super().for_task(task_class, options)
+
+    def warnings(self, task_class: Any, options: LockOptions) -> list[str]:
+        policy = f"on_conflict={self.name!r}"
+        written = "lock_debounce" if options.lock_debounce else policy
+        return [each.replace(policy, written) for each in super().warnings(task_class, options)]
+
+    def message_options(
+        self, task: Any, call: Call, message: Mapping[str, Any]
+    ) -> Mapping[str, Any]:
+        is_timed = message.get("countdown") is not None or message.get("eta") is not None
+        if is_timed or message.get("retries"):
+            return message
+        if call.options.lock_debounce is None:
+            # The caller logs this, because a worker cannot tell it from countdown=0.
+            _log_once(task, _NO_COUNTDOWN)
+            return message
+        lives_for = expires_in(task, message)
+        if lives_for < math.inf:
+            _log_once(task, _EXPIRES)
+        # Our countdown must leave the call time to start before it expires.
+        return {**message, "countdown": min(call.options.lock_debounce, lives_for / 2)}
+
     def on_publish(self, call: Call, headers: dict[str, Any]) -> None:
         super().on_publish(call, headers)
         if callable(call.options.lock_args):
             headers[CALLERS_KEY] = call.key
 
     def on_receive(self, request: SingletonRequest) -> None:
+        headers = request.delivery.headers
+        if not (GENERATION in headers or headers.get("retries") or request.waiting.requeues):
+            _log_once(request.task, _SENT_BY_NAME)
         _note_in_background(request, is_revoked=False)
 
     def on_discard(self, request: SingletonRequest) -> None:
@@ -71,6 +122,66 @@ class Debounce(Rerun, ReceiveHooks):
         if error.holder and " is left to the newer " in error.message:  # see Debounced
             return f"it was debounced: it gave way to task {error.holder.task_id}"
         return ""
+
+
+def _log_once(task: Any, why: str) -> None:
+    logged = vars(task).setdefault(_LOGGED, set())
+    if why not in logged:
+        logged.add(why)
+        logger.warning("A call of task %s is not debounced, because %s", task.name, why)
+
+
+def _check_combination(task_class: Any) -> None:
+    """Raise if a task with ``lock_debounce`` has an option that contradicts it."""
+    for option, fitting, why in (
+        ("on_conflict", Debounce.name, "lock_debounce is a policy of its own"),
+        ("lock_scope", "one_running", "the newest call has to be published in order to run"),
+        ("lock_rate", None, "a rate is for tasks of which every call has to run"),
+        ("lock_limit", 1, Debounce.why_one_holder),
+    ):
+        value = given(task_class, option)
+        if value not in (None, fitting):
+            fact = f"a callable as {option}" if callable(value) else f"{option}={value!r}"
+            # An option of a base class cannot be left out.
+            instead = f", or write {option}={fitting!r}" if fitting else ""
+            raise ConfigurationError(
+                f"Task {task_class.name} has lock_debounce, which cannot be combined with {fact}: "
+                f"{why}. Leave out one of the two{instead}"
+            )
+
+
+def _check_lock_args(options: LockOptions) -> None:
+    """Raise unless a task with ``lock_debounce`` says which calls replace each other."""
+    parameters = options.signature.parameters.values()
+    if options.lock_debounce is None or options.lock_args is not None or not parameters:
+        return
+    named = (p.name for p in parameters if p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD))
+    lock_args = f'"{first}"' if (first := next(named, "")) else "()"
+    raise ConfigurationError(
+        f"Task {options.task_name} has lock_debounce, so it needs lock_args. Write:\n\n"
+        f"    lock_debounce={options.lock_debounce:g}, lock_args={lock_args}\n\n"
+        "A call replaces older ones that are equal in the arguments which lock_args names; with "
+        "lock_args=(), it replaces all. By default every argument counts, so a call with a changed "
+        "text would replace none."
+    )
+
+
+def _check_max_wait(options: LockOptions) -> None:
+    max_wait, countdown = options.lock_debounce_max_wait, options.lock_debounce
+    if max_wait is None:
+        return
+    fact = f"lock_debounce_max_wait of task {options.task_name} is {max_wait:g} s"
+    if options.on_conflict != Debounce.name:
+        raise ConfigurationError(
+            f"{fact}, but the task is not debounced. Add lock_debounce, or leave it out"
+        )
+    # In a steady stream, a call that is due has waited one countdown, and the newest needs another.
+    if countdown and max_wait <= 2 * countdown:
+        raise ConfigurationError(
+            f"{fact}, but must be more than twice its lock_debounce of {countdown:g} s, or every "
+            f"call of a steady stream would run. Write lock_debounce_max_wait={4 * countdown:g}, "
+            "for example"
+        )
 
 
 def _note_in_background(request: Any, is_revoked: bool) -> None:
@@ -117,7 +228,8 @@ def _delayed_call(
     countdown, due_in = due_at - generation / 1_000_000, max(0.0, due_at - time.time())
     if not 0 < countdown <= LONGEST or due_in > LONGEST:
         return None
-    return DelayedCall(key, task.name, generation, claimant, countdown, due_in)
+    max_wait = task.lock_debounce_max_wait
+    return DelayedCall(key, task.name, generation, claimant, countdown, due_in, max_wait)
 
 
 # --- in the store. DelayedCall has the rules ---

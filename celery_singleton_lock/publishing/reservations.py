@@ -8,6 +8,7 @@ What becomes of a duplicate that reaches a worker is decided in ``options/polici
 
 from __future__ import annotations
 
+import math
 import os
 import socket
 import time
@@ -98,6 +99,15 @@ class PublishHooks:
     def on_publish(self, call: Call, headers: dict[str, Any]) -> None:
         """A call or a retry is about to be published. The feature may add to its headers."""
 
+    def message_options(
+        self,
+        task: Any,  # noqa: ARG002
+        call: Call,  # noqa: ARG002
+        message: Mapping[str, Any],
+    ) -> Mapping[str, Any]:
+        """The options of ``apply_async`` to publish with: ``message``, or a changed copy."""
+        return message
+
 
 def needs_no_key(options: LockOptions, args: Any, kwargs: Any) -> bool:
     """Whether the caller would derive the lock key only to check a call that surely has one."""
@@ -157,6 +167,7 @@ def publish(task: Any, call: Call, message: Mapping[str, Any], send: Callable[..
         headers = dict(message.get("headers") or {})
         for feature in features:
             feature.on_publish(call, headers)
+            message = feature.message_options(task, call, message)
         message = {**message, "headers": headers}
 
     def send_signed(**more: Any) -> Any:
@@ -227,15 +238,18 @@ def _seconds_to(app: Any, moment: Any) -> float:
 
 def _life(task: Any, options: LockOptions, message: Mapping[str, Any]) -> float:
     """Seconds that a reservation lives if its message is lost."""
-    app = task.app
-    seconds = seconds_until(app, message.get("eta"), message.get("countdown"))
+    seconds = seconds_until(task.app, message.get("eta"), message.get("countdown"))
     seconds += options.lock_reservation_ttl
+    # Once the message has expired, its run does not start any more.
+    return min(seconds, expires_in(task, message), LONGEST)
+
+
+def expires_in(task: Any, message: Mapping[str, Any]) -> float:
+    """Seconds until a message with these options expires; infinite if it does not."""
     expires = message.get("expires", task.expires)
-    if expires is not None:
-        is_number = isinstance(expires, (int, float))
-        # Once the message has expired, its run does not start any more.
-        seconds = min(seconds, float(expires) if is_number else _seconds_to(app, expires))
-    return min(seconds, LONGEST)
+    if expires is None:
+        return math.inf
+    return float(expires) if isinstance(expires, (int, float)) else _seconds_to(task.app, expires)
 
 
 def _publisher(task: Any, call: Call, message: Mapping[str, Any]) -> Claimant:

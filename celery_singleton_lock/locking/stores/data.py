@@ -175,6 +175,7 @@ class DelayedCall(NamedTuple):
         claimant: Its task id, and the worker that has received it.
         countdown: Seconds from its publish until it is due.
         due_in: Seconds from now until it is due; 0.0 if it is.
+        max_wait: The task's ``lock_debounce_max_wait``; ``None`` for :data:`MOST_COUNTDOWNS`.
     """
 
     key: str
@@ -183,6 +184,7 @@ class DelayedCall(NamedTuple):
     claimant: Claimant
     countdown: float
     due_in: float = 0.0
+    max_wait: float | None = None
 
     @property
     def soon(self) -> float:
@@ -191,8 +193,10 @@ class DelayedCall(NamedTuple):
 
     @property
     def longest(self) -> float:
-        """What is left of :data:`MOST_COUNTDOWNS` when this call is due."""
-        return (MOST_COUNTDOWNS - 1) * self.countdown
+        """What is left of the longest wait when this call is due."""
+        if self.max_wait is None:
+            return (MOST_COUNTDOWNS - 1) * self.countdown
+        return max(0.0, self.max_wait - self.countdown)
 
 
 class Reserved(NamedTuple):

@@ -6,7 +6,7 @@ import os
 import time
 
 from history import KEPT_FOR
-from present import or_wait
+from present import has_feature, or_wait
 from worker_app import _client, _recorded, _wait_at_gate, by_label
 
 newest = {"on_conflict": "rerun", "acks_late": True, "reject_on_worker_lost": True}
@@ -55,3 +55,12 @@ def update_soon(self, label, number):
 debounced = by_label(
     name="rerun_tasks.debounced", **{**newest, "on_conflict": or_wait("debounce")}
 )(_update)
+
+
+def _debounced_by(name, **options):
+    options = {**options, "on_conflict": None} if has_feature("debounce") else {}
+    return by_label(name=f"rerun_tasks.{name}", **{**newest, **options})(_update)
+
+
+debounced_by_itself = _debounced_by("debounced_by_itself", lock_debounce=2.0)
+impatient = _debounced_by("impatient", lock_debounce=1.0, lock_debounce_max_wait=3.0)

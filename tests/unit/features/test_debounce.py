@@ -2,31 +2,39 @@
 
 from __future__ import annotations
 
+import math
+import time
 from contextvars import ContextVar
+from datetime import timedelta
 from uuid import uuid4
 
 import pytest
-from celery import Celery
+from celery import Celery, chain, group
 from celery.app.trace import build_tracer
+from celery.beat import ScheduleEntry, Scheduler
 
-from celery_singleton_lock import SingletonTask, locks
+from celery_singleton_lock import ConfigurationError, SingletonTask, locks
 from celery_singleton_lock.app.locks import AppLocks
 from messages import LATER, Hands
 from waiting import DEADLINE
 
 tenant = ContextVar("tenant", default="public")
 
+LATE = {"acks_late": True, "reject_on_worker_lost": True, "shared": False}
+
 
 class Index:
     """A debounced task, and a worker that runs a call only when it is told to."""
 
-    def __init__(self, app, lock_args):
+    def __init__(self, app, lock_args, **options):
         self.ran, self.hands = [], Hands(app)
-        late = {"acks_late": True, "reject_on_worker_lost": True, "shared": False}
+        self.then = lambda task: None
+        options = options or {"on_conflict": "debounce"}
 
-        @app.task(base=SingletonTask, on_conflict="debounce", lock_args=lock_args, **late)
-        def index(number):
+        @app.task(base=SingletonTask, bind=True, lock_args=lock_args, **LATE, **options)
+        def index(task, number):
             self.ran.append(number)
+            self.then(task)
 
         self.task = index
 
@@ -48,18 +56,29 @@ class Index:
     def run(self, *requests):
         trace = build_tracer(self.task.name, self.task, app=self.task.app)
         for each in requests:
-            trace(each.id, each.args, each.kwargs, each.request_dict)
+            trace(each.id, each.args, each.kwargs, {**each.request_dict, **each._payload[2]})
         return self.ran
 
 
-@pytest.fixture(params=[(), lambda number: tenant.get()], ids=["by name", "by a callable"])
-def index(request):
+@pytest.fixture
+def app():
     app = Celery("shop", broker="memory://", backend="cache+memory://", set_as_current=False)
     app.conf.update(singleton_store_url="memory://", task_default_queue=uuid4().hex)
-    index = Index(app, request.param)
+    yield app
+    app.close()
+
+
+@pytest.fixture
+def task_options():
+    """The options of ``index``, if a test has none of its own."""
+    return {}
+
+
+@pytest.fixture(params=[(), lambda number: tenant.get()], ids=["by name", "by a callable"])
+def index(request, app, task_options):
+    index = Index(app, request.param, **task_options)
     yield index
     index.hands.close()
-    app.close()
 
 
 @pytest.mark.parametrize("options", [{}, {"countdown": None, "eta": LATER}])
@@ -124,3 +143,225 @@ def test_a_call_does_not_give_way_to_that_of_another_tenant(index):
     index.receive()
 
     assert index.run(first) == [1]
+
+
+# --- lock_debounce ---
+
+with_lock_debounce = pytest.mark.parametrize("task_options", [{"lock_debounce": 600}])
+
+
+def assert_countdown(index, seconds, publish):
+    """Assert that the next message is due so many seconds after a moment within ``publish()``."""
+    before = time.time()
+    publish()
+    after, eta = time.time(), index.receive().eta
+
+    assert before - 0.001 <= eta.timestamp() - seconds <= after + 0.001
+
+
+def by_beat(task):
+    entry = ScheduleEntry("tick", task.name, schedule=60, args=(1,), app=task.app)
+    Scheduler(task.app, lazy=True).apply_async(entry, advance=False)
+
+
+WAYS = {
+    "delay": lambda task: task.delay(1),
+    "None": lambda task: task.apply_async((1,), countdown=None, eta=None),
+    "signature": lambda task: task.s(1).delay(),
+    "signature by name": lambda task: task.app.signature(task.name, (1,)).delay(),
+    "chain": lambda task: chain(task.si(1), task.si(2)).delay(),
+    "group": lambda task: group([task.s(1)], app=task.app).delay(),
+    "beat": by_beat,
+}
+
+
+@with_lock_debounce
+@pytest.mark.parametrize("way", WAYS)
+def test_lock_debounce_is_the_countdown_of_a_call_that_names_none(index, way, caplog):
+    assert_countdown(index, 600, lambda: WAYS[way](index.task))
+    assert not_debounced(caplog) == []
+
+
+@with_lock_debounce
+def test_a_burst_of_plain_calls_has_one_run(index):
+    assert index.run(*[index.call(number, countdown=None) for number in range(5)]) == [4]
+
+
+@with_lock_debounce
+def test_a_call_keeps_its_own_time(index):
+    assert_countdown(index, 7, lambda: index.publish(1, countdown=7))
+    assert index.call(2, countdown=None, eta=LATER).eta == LATER
+    assert index.call(3, countdown=0).eta is None
+
+
+@with_lock_debounce
+def test_the_next_step_of_a_chain_and_a_replacement_are_calls_like_any_other(index):
+    chain(index.task.si(1), index.task.si(2)).delay()
+    first = index.receive()
+    assert_countdown(index, 600, lambda: index.run(first))
+
+    index.then = lambda task: task.replace(task.s(4))
+    replaced = index.call(3, countdown=0)
+    assert_countdown(index, 600, lambda: index.run(replaced))
+
+
+@pytest.mark.parametrize("task_options", [{"lock_debounce": 600}, {}])
+def test_a_retry_gets_no_countdown_and_no_warning(index, caplog):
+    index.task.default_retry_delay = None
+    index.then = lambda task: task.retry()
+
+    index.run(index.call(1, countdown=0))
+
+    retry = index.receive()
+    assert (retry.request_dict["retries"], retry.eta) == (1, None)
+    assert not_debounced(caplog) == []
+
+
+@with_lock_debounce
+def test_a_requeued_run_gets_no_new_countdown_and_no_warning(index, caplog):
+    locks(index.task.app).pause(index.task, 600)
+    index.run(index.call(1, countdown=0))
+
+    assert index.receive().eta.timestamp() < time.time() + 60
+    assert not_debounced(caplog) == []
+
+
+@with_lock_debounce
+def test_an_eager_call_runs_at_once(index):
+    index.task.app.conf.task_always_eager = True
+
+    assert [index.task.delay(number).state for number in (1, 2)] == ["SUCCESS"] * 2
+
+
+@with_lock_debounce
+def test_the_countdown_does_not_let_a_call_expire(index, caplog):
+    later = index.task.app.now() + timedelta(hours=1)
+    assert_countdown(index, 150, lambda: index.publish(1, countdown=None, expires=300))
+    assert_countdown(index, 600, lambda: index.publish(2, countdown=None, expires=later))
+
+    (line,) = not_debounced(caplog)
+    assert line.endswith("Leave out expires")
+
+
+@pytest.mark.parametrize(
+    ("task_options", "ran"),
+    [
+        ({"lock_debounce": 600}, [2]),
+        ({"on_conflict": "debounce", "lock_debounce_max_wait": 1500}, [2]),
+        ({"on_conflict": "debounce", "lock_debounce_max_wait": timedelta(seconds=700)}, [1, 2]),
+    ],
+)
+def test_a_call_gives_way_only_to_one_that_starts_within_the_max_wait(index, ran):
+    assert index.run(index.call(1, countdown=600), index.call(2, countdown=600)) == ran
+
+
+# --- calls that are not debounced ---
+
+
+def not_debounced(caplog):
+    return [line for line in caplog.messages if "is not debounced" in line]
+
+
+def test_a_call_without_a_countdown_is_logged_once_for_each_task(index, caplog):
+    other = bound(index.task.app, on_conflict="debounce")
+    index.call(1, countdown=0), index.call(2), index.call(3, countdown=None, eta=LATER)
+    assert not_debounced(caplog) == []
+
+    for _ in range(2):
+        index.call(4, countdown=None)
+    other.delay(7, "text")
+
+    assert [line.split()[4] for line in not_debounced(caplog)] == [index.task.name, other.name]
+    assert "lock_debounce=5" in not_debounced(caplog)[0]
+
+
+@pytest.mark.parametrize("task_options", [{"lock_debounce": 600}, {}])
+@pytest.mark.parametrize("countdown", [None, 60])
+def test_the_worker_logs_once_that_send_task_debounces_nothing(index, countdown, caplog):
+    for number in (1, 2):
+        index.task.app.send_task(index.task.name, (number,), countdown=countdown)
+
+    assert index.run(index.receive(), index.receive()) == [1, 2]
+    (line,) = not_debounced(caplog)
+    assert "send_task" in line
+
+
+# --- when the task is bound ---
+
+
+def save(doc_id, text):
+    """Has one argument that names the document, and one that changes."""
+
+
+def tick():
+    """Has no parameters."""
+
+
+def take_any(*args, **kwargs):
+    """Has no parameter that ``lock_args`` could name."""
+
+
+def bound(app, body=save, **options):
+    return app.task(base=SingletonTask, lazy=False, name=uuid4().hex, **{**LATE, **options})(body)
+
+
+def test_lock_debounce_beats_the_policy_of_the_app(app):
+    app.conf.singleton_on_conflict = "fail"
+
+    assert bound(app, lock_args="doc_id", lock_debounce=5).on_conflict == "debounce"
+
+
+@pytest.mark.parametrize(
+    "other",
+    [
+        *({"on_conflict": each} for each in ("skip", "fail", "wait", "join", "rerun", print)),
+        *({"lock_scope": each} for each in ("one_in_total", "one_queued_one_running")),
+        *({"lock_limit": each} for each in (2, save)),
+        {"lock_rate": "5/s", "lock_limit": math.inf},
+        {"lock_rate": "5/s"},
+    ],
+    ids=lambda other: next(iter(other)),
+)
+def test_what_contradicts_lock_debounce_is_refused_by_the_names_that_the_user_wrote(app, other):
+    with pytest.raises(ConfigurationError, match=r"has lock_debounce, .*Leave out") as caught:
+        bound(app, lock_args="doc_id", lock_debounce=5, **other)
+
+    assert next(iter(other)) in str(caught.value)
+    assert ("on_conflict" in str(caught.value)) == ("on_conflict" in other)
+
+
+def test_what_agrees_with_lock_debounce_may_be_written_out(app):
+    same = {"on_conflict": "debounce", "lock_scope": "one_running", "lock_limit": 1}
+
+    assert bound(app, lock_args=(), lock_debounce=5, lock_min_hold_from_start=9, **same)
+    assert bound(app, tick, lock_debounce=timedelta(minutes=1)).lock_debounce == 60
+
+
+@pytest.mark.parametrize(("body", "lock_args"), [(save, ("doc_id",)), (take_any, ())])
+def test_lock_args_have_to_be_written_out_and_the_error_has_the_line(app, body, lock_args):
+    with pytest.raises(ConfigurationError, match="needs lock_args") as caught:
+        bound(app, body, lock_debounce=2.5)
+
+    task = bound(app, body, **eval(f"dict({str(caught.value).splitlines()[2]})"))
+    assert (task.lock_debounce, task.lock_args) == (2.5, lock_args)
+
+
+@pytest.mark.parametrize(
+    ("options", "text"),
+    [
+        ({"lock_debounce": 0}, "lock_debounce .* above 0"),
+        ({"lock_debounce": "5"}, "lock_debounce .* number of seconds"),
+        ({"lock_debounce": 5, "lock_debounce_max_wait": 0}, "max_wait .* above 0"),
+        ({"lock_debounce": 5, "lock_debounce_max_wait": 3}, "Write lock_debounce_max_wait=20"),
+        ({"lock_debounce": 5, "lock_debounce_max_wait": 10}, "more than twice"),
+        ({"on_conflict": "rerun", "lock_debounce_max_wait": 60}, "Add lock_debounce"),
+    ],
+)
+def test_times_that_make_no_sense_are_refused(app, options, text):
+    with pytest.raises(ConfigurationError, match=text):
+        bound(app, lock_args="doc_id", **options)
+
+
+def test_the_warning_of_an_early_acknowledgement_names_lock_debounce(app):
+    with pytest.warns(UserWarning, match="has lock_debounce, but its newest update is lost"):
+        bound(app, lock_args="doc_id", lock_debounce=5, acks_late=False)
