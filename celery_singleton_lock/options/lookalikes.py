@@ -10,10 +10,13 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from difflib import get_close_matches
+from functools import partial
+from types import FunctionType
 from typing import Any
 
 from ..internals import is_of_package
-from .names import ATTRIBUTES, GIVEN, SETTINGS, setting_name
+from .names import ATTRIBUTES, GIVEN, LATER_OPTIONS, SETTINGS, setting_name
 
 #: Option of another package → that package, and what does the same here.
 _OF_OTHERS: Mapping[str, tuple[str, str]] = {
@@ -24,7 +27,11 @@ _OF_OTHERS: Mapping[str, tuple[str, str]] = {
     "heimdall": ("celery-heimdall", "lock_scope, lock_args and on_conflict"),
 }
 #: What else people call an option, or a word of one.
-_OTHER_NAMES = {"on_duplicate": "on_conflict", "on_locked": "on_conflict"}
+_OTHER_NAMES = {
+    "on_duplicate": "on_conflict",
+    "on_locked": "on_conflict",
+    "concurrency": "lock_limit",
+}
 _OTHER_WORDS = {
     **dict.fromkeys(("key", "keys", "by", "arg"), "args"),
     **dict.fromkeys(("expires", "expire", "duration"), "ttl"),
@@ -62,10 +69,24 @@ def _own_names(task_class: type) -> Iterator[str]:
         if is_of_package(owner, "celery", "celery_singleton_lock", "builtins"):
             continue
         for name, value in vars(owner).items():
-            if name not in seen and not name.startswith("_") and not callable(value):
+            if name not in seen and not name.startswith("_") and not _is_method(owner, name):
                 seen.add(name)
                 if value is not None and name not in (GIVEN, *ATTRIBUTES):
                     yield name
+
+
+def _is_method(owner: type, name: str) -> bool:
+    """Whether this attribute is a method or a property, and not a value like ``rate=by_plan``."""
+    value = vars(owner)[name]
+    if type(value) is staticmethod:
+        return getattr(value.__func__, "__qualname__", "") == f"{owner.__qualname__}.{name}"
+    if type(value) is FunctionType:
+        code = value.__code__
+        is_defined_there = value.__qualname__.startswith(f"{owner.__qualname__}.")
+        return code.co_varnames[:1] == ("self",) or (
+            is_defined_there and code.co_name != "<lambda>"
+        )
+    return hasattr(type(value), "__get__") and type(value) is not partial
 
 
 def _meant_by(name: str) -> str:
@@ -86,15 +107,30 @@ def option_like(name: str) -> str | None:
     snake = re.sub(r"(?<=[a-z])(?=[A-Z])", "_", name).lower().removeprefix("singleton_")
     if snake in ATTRIBUTES:
         return snake
+    if later := _later_option_like(snake):
+        return later
     words = {_OTHER_WORDS.get(word, word) for word in snake.split("_")}
     words -= {"lock"} if "conflict" in words else set()
     if not words & _ABOUT_LOCKS or words == {"lock"}:
         return _OTHER_NAMES.get(snake)
-    for option in ATTRIBUTES:
+    for option in (each for each in ATTRIBUTES if each not in LATER_OPTIONS):
         option_words = set(option.split("_"))
         if words <= option_words or (len(option_words) > 2 and option_words < words):
             return option
     return None
+
+
+def _later_option_like(name: str) -> str | None:
+    """The one of ``LATER_OPTIONS`` that ``name`` misspells, continues, or lacks the "lock_" of.
+
+    Shared words would say too little: ``lock_wait`` and ``lock_max`` are not about debouncing.
+    """
+    full = name if name.startswith("lock_") else f"lock_{name}"
+    if not name.startswith(("lock_", "deb")):  # date and rate_table are names of the user's own
+        return full if full in LATER_OPTIONS else None
+    near = get_close_matches(full, LATER_OPTIONS, n=1, cutoff=0.85)
+    continued = [each for each in LATER_OPTIONS if name.startswith(each)]
+    return next(iter(near), max(continued, key=len, default=None))
 
 
 def _on_settings(app: Any) -> Iterator[str]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from datetime import date
 from decimal import Decimal
+from functools import cache, partial
 from types import SimpleNamespace
 from uuid import UUID
 
@@ -302,6 +303,13 @@ def warnings(app):
         ("lock_expiry", "lock_min_hold_from_start"),
         ("once", "lock_scope, lock_args"),
         ("heimdall", "lock_scope, lock_args"),
+        ("concurrency", "Did you mean lock_limit?"),
+        *((name, "Did you mean lock_rate?") for name in ("rate", "lock_rates", "lock_rate_limit")),
+        ("debounce", "Did you mean lock_debounce?"),
+        ("lock_debouce", "Did you mean lock_debounce?"),
+        ("lock_debounce_seconds", "Did you mean lock_debounce?"),
+        ("lock_debounce_max", "Did you mean lock_debounce_max_wait?"),
+        ("debounce_max_wait", "Did you mean lock_debounce_max_wait?"),
     ],
 )
 def test_an_option_that_does_nothing_is_reported_when_a_worker_starts(option, meant):
@@ -314,7 +322,41 @@ def test_an_option_that_does_nothing_is_reported_when_a_worker_starts(option, me
     assert meant in line
 
 
-@pytest.mark.parametrize("name", ["lock_rows", "clock", "timeout", "args", "unlock", "sku"])
+def rate(tenant):
+    """A limit that depends on the call."""
+
+
+@pytest.mark.parametrize("value", [rate, staticmethod(rate), lambda tenant: 3, partial(rate)])
+@pytest.mark.parametrize("name", ["rate", "concurrency"])
+def test_a_callable_under_a_wrong_name_is_reported_too(name, value):
+    app = app_with()
+    app.task(base=SingletonTask, shared=False, name="shop.buy", **{name: value})(body)
+
+    (line,) = warnings(app)
+
+    assert "Did you mean" in line
+
+
+@pytest.mark.parametrize("kind", [lambda f: f, staticmethod, classmethod, property, cache])
+def test_a_method_is_no_option_under_a_wrong_name(kind):
+    class Own(SingletonTask):
+        @kind
+        def rate(*args):
+            """Of exchange."""
+
+    app = app_with()
+    app.task(base=Own, shared=False, name="shop.buy")(body)
+
+    assert warnings(app) == []
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        *("lock_rows", "clock", "timeout", "args", "unlock", "sku"),
+        *("rate_limit", "date", "tax_rate", "lock_state", "lock_max", "max_wait", "debug"),
+    ],
+)
 def test_attributes_of_the_users_own_are_left_alone(name):
     app = app_with()
     app.task(base=SingletonTask, shared=False, name="shop.buy", **{name: 60})(body)
