@@ -321,6 +321,11 @@ class SingletonTask(Task):
         # Reading the property raises if the task's own options are wrong, so it comes first.
         if self._singleton_own_options and options:
             options = self._singleton_checked_call(options)
+            if timetable := vars(self.app).get("_singleton_timetable"):  # of the test kit
+                run = partial(SingletonTask.apply, self, args, kwargs, link, link_error)
+                message = {**options, "task_id": task_id, "retries": retries, "throw": throw}
+                if later := timetable.put_off(self, args or (), kwargs or {}, message, run):
+                    return later
         result = super().apply(
             args, kwargs, link, link_error, task_id, retries, throw, *rest, **options
         )

@@ -21,7 +21,7 @@ Set the scene, each for one ``with`` block:
 - ``settings``: the app has other settings.
 
 ``lose`` takes a lock away from the run that holds it. ``let_time_pass`` ends the time for which a
-lock is kept.
+lock is kept, rate limited or paused, and runs the debounced calls and retries that are due by then.
 
 Then assert: ``assert_duplicate``, ``assert_not_run``, ``assert_free``.
 

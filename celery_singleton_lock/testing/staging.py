@@ -21,17 +21,22 @@ from ..locking.stores.memory import MemoryStore
 from ..manual_lock import Lock, acquire_as_run
 from ..options.lock_options import changes_of_settings, is_enabled
 from ..options.names import ATTRIBUTES, SETTINGS, hint, setting_name
+from .timetable import TIMETABLE, Timetable
 
 #: The settings that say which store an app has.
 _ADDRESS = ("singleton_store_url", "singleton_store_confirm", "singleton_key_prefix")
 #: The methods that need an answer from the store.
 _VERBS = LockStore.__abstractmethods__ - {"close", "__str__"}
 _VERBS |= {"agree", "seats", "note_delayed", "newer_delayed", "run_operation"}
+_VERBS |= {"back_off", "set_override", "end_override", "limits"}
 
 
 @contextmanager
 def fresh_locks(app: Any, longest_wait: float | timedelta = 5.0) -> Iterator[None]:
     """Store the locks of ``app`` in memory for a ``with`` block. At its start, no lock is held.
+
+    An eager call of a task with ``lock_debounce`` waits for :func:`let_time_pass`, and so does the
+    retry of ``back_off()``. The ``get()`` of their results lets that time pass.
 
     Args:
         app: The Celery app.
@@ -42,8 +47,13 @@ def fresh_locks(app: Any, longest_wait: float | timedelta = 5.0) -> Iterator[Non
     with settings(app, **address, singleton_longest_wait=longest_wait):
         # Empty the store that is there. A worker that runs during several tests would not notice a
         # new one.
-        cast(MemoryStore, AppLocks.of(app).store).lose_data()
-        yield
+        store = cast(MemoryStore, AppLocks.of(app).store)
+        store.lose_data()
+        with patch.object(app, TIMETABLE, Timetable(store), create=True) as timetable:
+            try:
+                yield
+            finally:
+                timetable.clear()
 
 
 @contextmanager
@@ -99,7 +109,7 @@ def held(lock: Lock, *, seats: int | None = None) -> Iterator[Holder]:
             result = place_order.delay(7)
 
     Do not write ``with place_order.lock(7):`` instead. Locks are re-entrant within a thread, so
-    your call would run.
+    your call would run. The other run uses up no start of a ``lock_rate``.
 
     Args:
         lock: ``task.lock(...)``, with the arguments of the other run; or ``lock(app, name, ...)``.
@@ -114,9 +124,10 @@ def held(lock: Lock, *, seats: int | None = None) -> Iterator[Holder]:
         ConfigurationError: ``singleton_enabled`` is ``False``, or ``seats`` is below 1.
     """
     _check_enabled(lock.app)
+    lock = copy(lock)
+    lock._options = replace(lock._options, lock_rate=None)
     if seats is None:
-        lock = copy(lock)
-        lock._options = replace(lock._options, lock_limit=1, lock_rate=None, features=())
+        lock._options = replace(lock._options, lock_limit=1, features=())
     elif seats < 1:
         raise ConfigurationError(f"held() takes at least 1 seat, not {seats}")
     task_ids = [uuid() for _ in range(seats or 1)]
@@ -153,8 +164,9 @@ def let_time_pass(app: Any, seconds: float | timedelta) -> None:
 
         let_time_pass(app, timedelta(hours=1))
 
-    Minimum times to hold a lock end then, and so do reservations and pauses. Runs that are in
-    progress keep their locks.
+    Minimum times to hold a lock end then, and so do reservations, pauses and the periods of rates.
+    Runs that are in progress keep their locks. Eager calls that are debounced or have backed off
+    run when they are due.
 
     Raises:
         ConfigurationError: The locks do not live in memory.
@@ -164,7 +176,9 @@ def let_time_pass(app: Any, seconds: float | timedelta) -> None:
         raise ConfigurationError(
             f"Time passes by itself in {store}. Use the fixture singleton_locks, or fresh_locks()"
         )
-    store.grow_older(seconds.total_seconds() if isinstance(seconds, timedelta) else seconds)
+    timetable = getattr(app, TIMETABLE, None)
+    let_pass = timetable.let_pass if timetable and timetable.store is store else store.grow_older
+    let_pass(seconds.total_seconds() if isinstance(seconds, timedelta) else seconds)
 
 
 @contextmanager

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from datetime import timedelta
 
 import pytest
@@ -15,6 +16,8 @@ from celery_singleton_lock import (
     StoreError,
     lease_lost,
     lock,
+    lock_refused,
+    locks,
 )
 from celery_singleton_lock.testing import (
     assert_duplicate,
@@ -342,3 +345,220 @@ def test_time_passes_for_each_seat_and_none_is_seen_while_the_store_is_down(app)
     let_time_pass(app, 3600)
 
     assert_free(pay.lock(7))
+
+
+# Rates, and limits that depend on the call ----------------------------------------------------
+
+RATED = {"lock_args": (), "on_conflict": "wait", "lock_limit": math.inf, "lock_rate": "2/h"}
+
+
+@pytest.mark.parametrize("rate", ["2/h", lambda order_id: "2/h"])
+def test_a_call_over_the_rate_passes_when_time_has(app, rate):
+    pay = new_task(app, **{**RATED, "lock_rate": rate})
+    assert [pay.delay(number).get() for number in (1, 2)] == [1, 2]
+
+    let_time_pass(app, 1800)
+    assert pay.delay(3).result.holder.state == "rate_limited"
+
+    let_time_pass(app, 1800)
+    assert pay.delay(3).get() == 3
+
+
+@pytest.mark.parametrize("rate", ["2/h", lambda order_id: "2/h"])
+@pytest.mark.parametrize(
+    ("limit", "seats"), [(1, None), (1, 1), (3, 3), (math.inf, None), (lambda order_id: 3, 3)]
+)
+def test_a_held_lock_uses_up_no_start_and_needs_none(app, rate, limit, seats):
+    pay = new_task(app, **{**RATED, "lock_rate": rate, "lock_limit": limit})
+
+    for _ in range(2):
+        with held(pay.lock(7), seats=seats):
+            assert pay.delay(7).result.holder in pay.lock(7).holders()
+        assert pay.delay(7).get() == 7
+
+    with held(pay.lock(7), seats=seats):
+        assert pay.holder(7)
+
+
+def test_held_seats_count_against_the_limit_of_their_call(app):
+    pay = new_task(app, lock_limit=lambda order_id: order_id, on_conflict="skip")
+
+    with held(pay.lock(2), seats=2), held(pay.lock(3), seats=2):
+        assert_duplicate(pay.delay(2))
+        assert pay.delay(3).get() == 3
+
+
+# Backing off ----------------------------------------------------------------------------------
+
+
+def new_client(app, *retry_afters, **options):
+    """A task whose partner answers 429 with these headers, and then 200."""
+    answers = list(retry_afters)
+
+    def fetch(self, path):
+        if answers:
+            raise self.back_off(answers.pop(0))
+        return path
+
+    return new_task(app, fetch, bind=True, **options)
+
+
+@pytest.mark.parametrize("options", [{}, RATED | {"lock_rate": "9/h"}, {"lock_on_retry": "hold"}])
+def test_a_retry_that_backs_off_runs_when_its_time_has_passed(app, options):
+    fetch = new_client(app, "600", "1200", **options)
+
+    result = fetch.delay("/a")
+
+    assert fetch.delay("/a").failed()  # the others cannot start either
+    for seconds in (599, 1, 1199):
+        let_time_pass(app, seconds)
+        assert (result.state, result.ready()) == ("RETRY", False)
+    let_time_pass(app, 1)
+    assert (result.state, result.ready(), result.result) == ("SUCCESS", True, "/a")
+
+
+def test_get_lets_the_time_of_a_back_off_pass(app):
+    assert new_client(app, 3600, 3600).delay("/a").get(timeout=1) == "/a"
+
+
+def test_endless_429s_end_with_max_retries(app):
+    fetch = new_client(app, *[60] * 9, max_retries=2)
+
+    with pytest.raises(fetch.MaxRetriesExceededError):
+        fetch.delay("/a").get()
+
+
+def test_get_does_not_hang_if_a_task_backs_off_for_ever(app):
+    fetch = new_client(app, *[60] * 200, max_retries=None)
+
+    with pytest.raises(AssertionError, match="backs off for ever"):
+        fetch.delay("/a").get()
+
+
+def test_a_retry_that_does_not_back_off_runs_at_once(app):
+    def body(self, order_id):
+        return order_id if self.request.retries else self.retry(countdown=600)
+
+    locks(app).pause(lock(app, "inventory").key, 600)
+
+    assert new_task(app, body, bind=True).delay(7).result == 7
+
+
+def test_a_back_off_without_a_store_goes_ahead_as_in_production(app):
+    def body(self):
+        if not self.request.retries:
+            with store_away(app):
+                raise self.back_off(600)
+
+    assert new_task(app, body, bind=True).delay().successful()
+
+
+# Debouncing -----------------------------------------------------------------------------------
+
+debouncing = pytest.mark.feature("debounce")
+
+
+def new_index(app, **options):
+    """A debounced task, and the texts with which it has run."""
+    ran = []
+
+    def index(doc_id, text):
+        ran.append(text)
+        return text
+
+    late = {"acks_late": True, "reject_on_worker_lost": True}
+    return new_task(app, index, **{"lock_args": "doc_id", **late, **options}), ran
+
+
+@debouncing
+@pytest.mark.parametrize("lock_args", ["doc_id", lambda doc_id, text: doc_id])
+@pytest.mark.parametrize("propagates", [False, True])
+def test_a_burst_has_one_run_for_each_lock_with_the_newest_arguments(app, lock_args, propagates):
+    app.conf.task_eager_propagates = propagates
+    index, ran = new_index(app, lock_debounce=5, lock_args=lock_args)
+    index.delay(8, "another document")
+    results = []
+    with hearing(app, lock_refused) as refusals:
+        for text in "abcd":
+            results.append(index.delay(7, text))
+            let_time_pass(app, 1)
+        let_time_pass(app, 3.9)
+        assert ran == ["another document"]
+        let_time_pass(app, 0.1)
+
+    assert ran == ["another document", "d"]
+    assert [each.state for each in results] == ["REVOKED"] * 3 + ["SUCCESS"]
+    assert len(refusals) == 3
+    assert_duplicate(results[0], of=results[-1])
+
+
+@debouncing
+@pytest.mark.parametrize(("max_wait", "longest"), [(None, 50), (20, 20), (100, 100)])
+def test_a_steady_stream_has_its_first_run_in_the_last_countdown_of_the_max_wait(
+    app, max_wait, longest
+):
+    index, ran = new_index(app, lock_debounce=5, lock_debounce_max_wait=max_wait)
+
+    for second in range(longest):
+        assert not ran or second > longest - 5
+        index.delay(7, second)
+        let_time_pass(app, 1)
+
+    assert len(ran) == 1
+    let_time_pass(app, 5)
+    assert ran[1:] == [longest - 1]
+
+
+@debouncing
+def test_a_call_without_a_countdown_runs_at_once_and_replaces_older_ones(app):
+    index, ran = new_index(app, lock_debounce=5)
+    older = index.delay(7, "older")
+
+    index.apply_async((7, "urgent"), countdown=0)
+
+    assert ran == ["urgent"]
+    assert_duplicate(older)
+
+
+@debouncing
+def test_a_call_that_may_expire_replaces_no_other(app):
+    index, ran = new_index(app, lock_debounce=5)
+    index.delay(7, "sure")
+
+    index.apply_async((7, "unsure"), expires=600).get()
+
+    assert ran == ["sure", "unsure"]
+
+
+@debouncing
+def test_a_countdown_under_the_policy_alone_is_ignored_as_by_celery(app):
+    index, ran = new_index(app, on_conflict="debounce")
+
+    index.apply_async((7, "a"), countdown=600)
+
+    assert ran == ["a"]
+
+
+@debouncing
+def test_no_call_waits_if_locks_are_switched_off(app):
+    index, ran = new_index(app, lock_debounce=5)
+
+    with settings(app, singleton_enabled=False):
+        index.delay(7, "a")
+
+    assert ran == ["a"]
+
+
+@debouncing
+def test_a_call_that_still_waits_does_not_run_in_the_next_test():
+    app = new_app()
+    index, ran = new_index(app, lock_debounce=5)
+    with fresh_locks(app):
+        left = index.delay(7, "a")
+
+    with fresh_locks(app):
+        let_time_pass(app, 60)
+        with pytest.raises(AssertionError, match="has not ended"):
+            left.get()
+
+    assert ran == []

@@ -1,0 +1,157 @@
+"""Eager calls that wait for a test's ``let_time_pass``: debounced calls, and retries that back off.
+
+Celery runs an eager call at once, whatever its countdown. Then a burst would have a run for each
+call, and the retry of ``back_off()`` would find the lock paused by its own first attempt.
+"""
+
+from __future__ import annotations
+
+import heapq
+import os
+import socket
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from itertools import count
+from typing import Any
+
+from celery import states, uuid
+
+from ..app.events import emit
+from ..app.locks import AppLocks
+from ..callers.results import DuplicateTaskError, SingletonEagerResult
+from ..errors import StoreError
+from ..locking.stores.base import Claimant, DelayedCall
+from ..locking.stores.memory import MemoryStore
+from ..publishing.reservations import seconds_until
+from ..signals import lock_refused
+
+#: The attribute of an app in which ``SingletonTask.apply`` finds its timetable.
+TIMETABLE = "_singleton_timetable"
+#: How often a call may be put off during one ``get()``, which would otherwise never return.
+MOST_RETRIES = 100
+
+
+class _Later(SingletonEagerResult):
+    """The result of a call that is put off. It becomes an ordinary one when the call has ended."""
+
+    #: Lets time pass until the call is due.
+    await_turn: Callable[[], None]
+
+    def ready(self) -> bool:
+        return False
+
+    def get(self, *args: Any, **kwargs: Any) -> Any:
+        """Let time pass until the call has ended, as it would while a caller waits for a worker."""
+        for _ in range(MOST_RETRIES):
+            self.await_turn()
+            if self.ready():
+                return self.get(*args, **kwargs)
+        raise AssertionError(
+            f"Task {self.id} has not ended. Either it backs off for ever, or the test that has "
+            "called it is over"
+        )
+
+    wait = get
+
+
+class Timetable:
+    """The calls that are put off, by a clock that only the test moves. Times are in whole µs."""
+
+    def __init__(self, store: MemoryStore) -> None:
+        self.store, self._now, self._numbers = store, time.time_ns() // 1000, count()
+        #: Decides which calls give way, as the store of a worker does, but by this clock.
+        self._bursts = MemoryStore(lambda: self._now / 1_000_000)
+        #: A heap: when a call is due, its number, its task id, and what runs it.
+        self._calls: list[tuple[int, int, str, Callable[[], Any]]] = []
+        self._results: dict[str, _Later] = {}
+
+    def put_off(
+        self,
+        task: Any,
+        args: Sequence[Any],
+        kwargs: Mapping[str, Any],
+        message: Mapping[str, Any],
+        apply: Callable[..., Any],
+    ) -> _Later | None:
+        """The result of an eager call that has to wait; ``None`` if it is to run at once.
+
+        ``message`` has the options of the call, and ``apply`` runs it with such options.
+        """
+        options = task._singleton_options
+        if not options or AppLocks.of(task.app).store is not self.store:
+            return None
+        task_id, is_retry = message["task_id"] or uuid(), bool(message["retries"])
+        # Not for on_conflict="debounce" alone: tests rely on such calls running at once.
+        is_debounced = options.lock_debounce or options.lock_debounce_max_wait
+        if not (self._has_backed_off(task, task_id) if is_retry else is_debounced):
+            return None
+        seconds = seconds_until(task.app, message.get("eta"), message.get("countdown"))
+        if not seconds:
+            return None
+        number, due_at = next(self._numbers), self._now + round(seconds * 1_000_000)
+        at_once = {**message, "task_id": task_id, "countdown": None, "eta": None}
+        run: Callable[[], Any] = partial(apply, **at_once)
+        if not is_retry:
+            key = options.key(AppLocks.of(task.app).address.key_prefix, args, kwargs)
+            claimant = Claimant(task_id, socket.gethostname(), os.getpid())
+            times = seconds, seconds, options.lock_debounce_max_wait
+            call = DelayedCall(key, task.name, self._now + number, claimant, *times)
+            if message.get("expires") is None:
+                self._bursts.note_delayed(call)
+            run = partial(self._run_unless_replaced, task, call, run)
+        heapq.heappush(self._calls, (due_at, number, task_id, run))
+        later = _Later(task_id, None, states.RETRY if is_retry else states.PENDING)
+        later.await_turn = lambda: self._pass_until(due_at)
+        result = self._results.setdefault(task_id, later)  # the caller has that of the first try
+        result.__dict__.update(vars(later))
+        return result
+
+    def let_pass(self, seconds: float) -> None:
+        """Age the locks, and run each call at the moment when it is due."""
+        self._pass_until(self._now + round(seconds * 1_000_000))
+
+    def clear(self) -> None:
+        """Forget the calls that still wait, so that none runs after its test."""
+        self._calls.clear()
+
+    def _pass_until(self, moment: int) -> None:
+        while self._calls and self._calls[0][0] <= moment:
+            due_at, _, task_id, run = heapq.heappop(self._calls)
+            self._move_to(due_at)
+            try:
+                outcome = run()
+            except Exception as error:  # with task_eager_propagates
+                self._end(SingletonEagerResult(task_id, error, states.FAILURE), task_id)
+                raise
+            if not isinstance(outcome, _Later):
+                self._end(outcome, task_id)
+        self._move_to(moment)
+
+    def _move_to(self, moment: int) -> None:
+        if moment > self._now:  # a body may have let time pass, too
+            self.store.grow_older((moment - self._now) / 1_000_000)
+            self._now = moment
+
+    def _end(self, outcome: Any, task_id: str) -> None:
+        if result := self._results.pop(task_id, None):
+            result.__dict__.update(vars(outcome))
+            result.__class__ = type(outcome)
+
+    def _has_backed_off(self, task: Any, task_id: str) -> bool:
+        """Whether this run has paused a lock. ``back_off()`` names it in the pause."""
+        with suppress(StoreError):
+            statuses = self.store.statuses(AppLocks.of(task.app).address.key_prefix)
+            return any(f"task {task_id} " in each.pause.worker for each in statuses if each.pause)
+        return False
+
+    def _run_unless_replaced(self, task: Any, call: DelayedCall, run: Callable[[], Any]) -> Any:
+        newer, task_id = self._bursts.newer_delayed(call), call.claimant.task_id
+        if newer is None:
+            return run()
+        options = task._singleton_options
+        what = {"policy": options.on_conflict, "holder": newer, "outcome": "skip"}
+        emit(lock_refused, task, options, task_id, call.key, **what)
+        text = f"Task {task.name}[{task_id}] skipped: {call.key} is left to the newer {newer}"
+        return SingletonEagerResult(task_id, DuplicateTaskError(text, newer), states.REVOKED)
