@@ -85,6 +85,7 @@ def test_a_steady_stream_puts_a_run_off_until_the_max_wait(worker, history, labe
     sent_at, calls = [], []
 
     def call_and_look():
+        time.sleep(0.2)  # a pace that a busy worker keeps up with
         sent_at.append(time.time())
         calls.append(impatient.apply_async((label, len(sent_at)), queue=worker.worker_queue))
         return history.runs(label)
