@@ -176,9 +176,9 @@ def _check_max_wait(options: LockOptions) -> None:
             f"{fact}, but the task is not debounced. Add lock_debounce, or leave it out"
         )
     # In a steady stream, a call that is due has waited one countdown, and the newest needs another.
-    if countdown and max_wait <= 2 * countdown:
+    if countdown and max_wait < 2 * countdown:
         raise ConfigurationError(
-            f"{fact}, but must be more than twice its lock_debounce of {countdown:g} s, or every "
+            f"{fact}, but must be at least twice its lock_debounce of {countdown:g} s, or every "
             f"call of a steady stream would run. Write lock_debounce_max_wait={4 * countdown:g}, "
             "for example"
         )
@@ -241,7 +241,8 @@ _LUA = """
 -- KEYS  burst           hash. generation, due_ms, task_id, worker, pid: of the newest call that a
 --                       worker has received. due_ms is "" if that call was revoked. passed: the
 --                       generation of the last call that did not give way. until_ms: when the calls
---                       that have given way since then must be made up for, or ""
+--                       that have given way since then must be made up for, or "". in_time: the
+--                       generation of the newest call that was seen to be due by then
 -- ARGV  event           what has become of the call: "received", "revoked" or "due"
 -- ARGV  own_generation  when the call was published, in µs
 -- ARGV  own_task_id     task id of the call
@@ -252,8 +253,9 @@ _LUA = """
 -- ARGV  longest_ms      ms for which calls may give way, if this one is the first to do so
 -- ARGV  lives_ms        ms that the newest call is remembered after it is due
 -- Returns  for "due": {task id, worker, pid, generation} of the call to give way to; else nil
-local generation, due_ms, task_id, worker, pid, passed, until_ms = unpack(redis.call("HMGET", burst,
-  "generation", "due_ms", "task_id", "worker", "pid", "passed", "until_ms"))
+local generation, due_ms, task_id, worker, pid, passed, until_ms, in_time = unpack(
+  redis.call("HMGET", burst,
+    "generation", "due_ms", "task_id", "worker", "pid", "passed", "until_ms", "in_time"))
 local now_ms, own, newest = math.floor(now_in_us() / 1000), tonumber(own_generation),
   tonumber(generation or 0)
 
@@ -268,9 +270,10 @@ elseif event == "due" and generation and own_generation ~= passed then
   local gives_way = own < newest and starts_ms <= now_ms + soon_ms
   if own > tonumber(passed or 0) then  -- else a newer call does its work already
     until_ms = tonumber(until_ms or "") or now_ms + longest_ms
-    gives_way = gives_way and starts_ms <= until_ms
+    in_time = starts_ms <= until_ms and generation or in_time or "0"
+    gives_way = gives_way and own < tonumber(in_time) and now_ms <= until_ms
     if gives_way then
-      redis.call("HSET", burst, "until_ms", until_ms)
+      redis.call("HSET", burst, "until_ms", until_ms, "in_time", in_time)
     else
       redis.call("HSET", burst, "passed", own_generation, "until_ms", "")
     end
@@ -290,6 +293,7 @@ class _Burst:
     due_ms: float = math.inf
     passed: int = 0
     until_ms: int = 0
+    in_time: int = 0
 
 
 def _in_memory(record: Record, now_ms: int, event: str, own_generation: int, **args: Any) -> Any:
@@ -305,8 +309,11 @@ def _in_memory(record: Record, now_ms: int, event: str, own_generation: int, **a
         gives_way = own_generation < burst.generation and starts_ms <= now_ms + args["soon_ms"]
         if own_generation > burst.passed:  # else a newer call does its work already
             burst.until_ms = burst.until_ms or now_ms + args["longest_ms"]
-            gives_way = gives_way and starts_ms <= burst.until_ms
-            if not gives_way:
+            in_time = burst.generation if starts_ms <= burst.until_ms else burst.in_time
+            gives_way = gives_way and own_generation < in_time and now_ms <= burst.until_ms
+            if gives_way:
+                burst.in_time = in_time
+            else:
                 burst.passed, burst.until_ms = own_generation, 0
         return burst.newest if gives_way else None
     return None

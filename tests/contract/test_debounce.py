@@ -62,6 +62,18 @@ def test_a_late_call_gives_way_and_does_not_shorten_the_next_burst(store, let_ti
     assert store.newer_delayed(call(3))
 
 
+def test_a_call_gives_way_to_one_that_is_in_time_although_the_newest_is_not(store):
+    def one(number, due_in=0.0):
+        return call(number)._replace(countdown=600.0, due_in=due_in, max_wait=900.0)
+
+    store.note_delayed(one(3, due_in=100.0))
+    assert store.newer_delayed(one(1))
+    store.note_delayed(one(4, due_in=500.0))
+
+    assert store.newer_delayed(one(2))
+    assert store.newer_delayed(one(3)) is None
+
+
 def test_a_steady_stream_runs_after_ten_countdowns_and_then_counts_anew(store, let_time_pass):
     store.note_delayed(call(9))
     assert store.newer_delayed(call(1, countdown=0.02))

@@ -62,7 +62,6 @@ def test_only_internals_uses_what_is_private_of_other_packages():
 
 def test_the_core_does_not_ask_for_a_feature_by_its_name():
     features = {path.stem for path in MODULES if path.parent.name == "features"} - {"__init__"}
-    features -= {"rate"}  # also the stores' word for what they check together with each grant
     found = {
         (path.name, node.value)
         for path, tree in MODULES.items()

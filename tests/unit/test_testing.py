@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from datetime import timedelta
+from itertools import pairwise
 
 import pytest
 from celery import Celery
@@ -507,6 +508,21 @@ def test_a_steady_stream_has_its_first_run_in_the_last_countdown_of_the_max_wait
     assert len(ran) == 1
     let_time_pass(app, 5)
     assert ran[1:] == [longest - 1]
+
+
+@debouncing
+@pytest.mark.parametrize("max_wait", [10, 15, 60])
+def test_a_steady_stream_runs_as_rarely_as_its_max_wait_allows(app, max_wait):
+    index, ran = new_index(app, lock_debounce=5, lock_debounce_max_wait=max_wait)
+
+    for second in range(200):
+        index.delay(7, second)
+        let_time_pass(app, 1)
+
+    # The call after each run is made up for by the next run, five seconds after that was called.
+    waits = {later + 5 - (one + 1) for one, later in pairwise(ran)}
+    assert waits
+    assert waits <= {max_wait - 1, max_wait}
 
 
 @debouncing

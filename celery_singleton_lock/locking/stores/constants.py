@@ -41,7 +41,7 @@ SERVED_LIVES = 600.0
 #: Seconds that the newest run of a task is remembered under "rerun". Longer than an older run is
 #: likely to be still on its way.
 NEWEST_LIVES = 3600.0
-#: Under "debounce", a call runs at the latest so many countdowns after the first of its burst.
+#: By default, a debounced call runs at the latest so many countdowns after the first of its burst.
 MOST_COUNTDOWNS = 10
 
 _WITH_LIMIT = re.compile(r"([1-9][0-9]*)\.[^.]*")

@@ -165,7 +165,8 @@ class DelayedCall(NamedTuple):
     When it is due, it gives way to the newest call that was noted, if all of these are true:
 
     - That call is newer, was not revoked, and is due within :attr:`soon` seconds.
-    - That call starts within :attr:`longest` seconds after the first call gave way.
+    - That call starts within :attr:`longest` seconds after the first call gave way. Our own stores
+      also let a call give way if another newer one is known to start by then.
     - This call is not the last one that was let through. Else a copy of it may be running (R5).
 
     Attributes:

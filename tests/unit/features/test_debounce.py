@@ -353,7 +353,7 @@ def test_lock_args_have_to_be_written_out_and_the_error_has_the_line(app, body, 
         ({"lock_debounce": "5"}, "lock_debounce .* number of seconds"),
         ({"lock_debounce": 5, "lock_debounce_max_wait": 0}, "max_wait .* above 0"),
         ({"lock_debounce": 5, "lock_debounce_max_wait": 3}, "Write lock_debounce_max_wait=20"),
-        ({"lock_debounce": 5, "lock_debounce_max_wait": 10}, "more than twice"),
+        ({"lock_debounce": 5, "lock_debounce_max_wait": 9.9}, "at least twice"),
         ({"on_conflict": "rerun", "lock_debounce_max_wait": 60}, "Add lock_debounce"),
     ],
 )
