@@ -7,7 +7,7 @@ import time
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 from billiard.process import current_process
@@ -24,8 +24,10 @@ from .escaping import logger_of, plain
 from .inspection import Locks
 from .locking.keys import name_and_digest
 from .locking.stores.base import LockStatus, Seat
+from .locking.stores.limits import Limits
+from .locking.stores.terms import PLAIN, UNLIMITED
 from .mutexes import new_mutex
-from .options.lock_options import is_enabled
+from .options.lock_options import LockOptions, is_enabled
 from .signals import lease_lost, lock_acquired, lock_refused, lock_released, outage_began
 
 logger = logger_of(__name__)
@@ -61,6 +63,7 @@ if _DIRECTORY in os.environ:  # if files had process ids for names, each dead ch
 _SECONDS = (0.1, 0.5, 1, 5, 15, 60, 300, 900, 3600)
 _acquired = Counter("celery_singleton_acquired", "Locks that were acquired", ["task"])
 _conflicts = Counter("celery_singleton_conflicts", "Runs that met a held lock", ["task", "outcome"])
+_rate_limited = Counter("celery_singleton_rate_limited", "Conflicts with a rate", ["task"])
 _requeues = Counter("celery_singleton_requeues", "Times that a waiting run went back", ["task"])
 _duplicates = Counter("celery_singleton_duplicates", "Calls that published nothing", ["task"])
 _lost = Counter("celery_singleton_lost", "Leases that ended before their run", ["task"])
@@ -120,6 +123,8 @@ def _count(signal: Any, event: Any, **_: Any) -> None:
             _duplicates.labels(event.task_name).inc()
         else:
             _conflicts.labels(event.task_name, event.outcome).inc()
+            if event.holder and event.holder.state == "rate_limited":
+                _rate_limited.labels(event.task_name).inc()
             if event.outcome in ("skip", "fail"):
                 _count_wait(event)
 
@@ -183,29 +188,78 @@ class _Watch(Collector):
         runnable = GaugeMetricFamily(
             "celery_singleton_runnable", "Runs that run, or could start now", labels=["task"]
         )
+        for_rate = GaugeMetricFamily(
+            "celery_singleton_waiting_for_rate", "Runs that wait for a rate", labels=["task"]
+        )
         by_name, locks = defaultdict(list), Locks(self._app)
         found = list(locks)
         taken = [each.key for each in found if each.holder]
         seats_of = dict(zip(taken, locks.seats(taken), strict=True))
+        tasks_of = cache(TaskPauses(self._app).tasks_of)
+        # Rates and overrides matter only to a line, and not to that of a plain task.
+        lines = [
+            each.key
+            for each in found
+            if each.waiting
+            and {task.terms for task in tasks_of(name_and_digest(each.key)[0])} != {PLAIN}
+        ]
+        limits_of = defaultdict(Limits, zip(lines, locks.limits(lines), strict=True))
         for lock in found:
             seats = seats_of.get(lock.key, ())
             starts = [seat.holder.since for seat in seats if seat.holder.state == "held"]
             by_name[name_and_digest(lock.key)[0]].append((lock, starts))
         for lock_name, its_locks in by_name.items():
-            name, tasks = plain(lock_name), TaskPauses(self._app).tasks_of(lock_name)
-            limit = max((each.terms.limit for each in tasks), default=1)
-            counts = (_runnable(lock, seats_of.get(lock.key, ()), limit) for lock, _ in its_locks)
+            name, tasks = plain(lock_name), tasks_of(lock_name)
+            counts = (
+                _runnable(lock, seats_of.get(lock.key, ()), limits_of[lock.key], tasks)
+                for lock, _ in its_locks
+            )
             runnable.add_metric([name], sum(counts))
+            at_rate = (
+                lock.waiting
+                for lock, _ in its_locks
+                if any(each.next_in for each in limits_of[lock.key].rates)
+            )
+            for_rate.add_metric([name], sum(at_rate))
             since = [each for _, starts in its_locks for each in starts]
             held.add_metric([name], sum(bool(starts) for _, starts in its_locks))
             holders.add_metric([name], len(since))
             waiting.add_metric([name], sum(lock.waiting for lock, _ in its_locks))
             oldest.add_metric([name], max(0.0, time.time() - min(since)) if since else 0.0)
-        return iter((held, waiting, oldest, holders, runnable))
+        return iter((held, waiting, oldest, holders, runnable, for_rate))
 
 
-def _runnable(lock: LockStatus, seats: Sequence[Seat], limit: int) -> int:
-    """How many slots a lock can keep busy. ``limit`` counts if there is no holder to give one."""
+def _runnable(
+    lock: LockStatus, seats: Sequence[Seat], limits: Limits, tasks: Sequence[LockOptions]
+) -> int:
+    """How many slots a lock can keep busy."""
     states = [seat.holder.state for seat in seats if seat.holder.task_id]
-    waiting = 0 if lock.pause else lock.waiting + states.count("handed_over")
-    return min(min((seat.limit for seat in seats), default=limit), states.count("held") + waiting)
+    running, heirs = states.count("held"), 0 if lock.pause else states.count("handed_over")
+    waiting = 0 if lock.pause else min(lock.waiting, _starts_left(limits, tasks, bool(seats)))
+    # More may run than the limit allows, because a lower limit stops no run.
+    return max(running + heirs, min(_limit(seats, limits, tasks), running + heirs + waiting))
+
+
+def _limit(seats: Sequence[Seat], limits: Limits, tasks: Sequence[LockOptions]) -> int:
+    """The limit in force. Without a holder that of the tasks, where a callable counts as 1."""
+    of_tasks = max((each.terms.limit for each in tasks), default=1)
+    own, override = (
+        min((seat.limit or 1 for seat in seats), default=of_tasks),
+        limits.limit_override,
+    )
+    is_exclusive = own == 1 and not any(callable(each.lock_limit) for each in tasks)
+    if override is None or is_exclusive or not isinstance(override.value, int):
+        return own
+    return min(own, override.value) if override.is_ceiling else override.value
+
+
+def _starts_left(limits: Limits, tasks: Sequence[LockOptions], is_held: bool) -> int:
+    """How many starts the rates allow now. At least 1: a worker has to be there for the next."""
+    left, override = [each.rate.starts - each.used for each in limits.rates], limits.rate_override
+    if override is None or override.is_ceiling:
+        # The store knows a task's rates only while it has recent starts.
+        own = (min((r.starts for r in each.terms.rates or ()), default=UNLIMITED) for each in tasks)
+        left.append(max(own, default=UNLIMITED))
+    if not (limits.rates or is_held) and any(callable(each.lock_rate) for each in tasks):
+        return 1  # the first start will show the rate
+    return max(1, min(left))

@@ -13,6 +13,7 @@ import click
 from .discarding import discard, requeue
 from .doctor import doctor
 from .holder import holder
+from .limiting import limit
 from .listing import list_
 from .pausing import pause, resume
 from .release import release
@@ -29,5 +30,5 @@ def singleton(**_: Any) -> None:
     # For `_`: before 5.7, Celery passes the options that the app has added to all its commands.
 
 
-for verb in (list_, why, holder, release, pause, resume, discard, requeue, doctor):
+for verb in (list_, why, holder, release, pause, resume, limit, discard, requeue, doctor):
     singleton.add_command(verb)

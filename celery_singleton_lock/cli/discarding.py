@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing
 from typing import Any
 
@@ -18,6 +18,7 @@ from ..worker.backlog import broker_of
 from ..worker.backlog.broker import MOVED_AT_ONCE, Backlog, Broker
 from ..worker.backlog.survey import backlogs_in
 from ..worker.remote_command import COMMAND
+from .calls import call_options, key_of_call
 from .common import NO, Verb, as_json, ask_workers, connected, end_with_no, more_queues, timeout
 from .lookup import key_or_wildcard, names_meant, sharing
 from .output import confirm, is_in_queue, say, say_json, short
@@ -28,21 +29,32 @@ PROGRESS_EVERY = 2.0
 
 @click.command(cls=Verb)
 @click.argument("lock", metavar="TASK_OR_LOCK")
+@click.argument("arguments", nargs=-1)
+@call_options
 @click.option("-y", "--yes", cls=CeleryOption, is_flag=True, help="Do not ask.")
 @more_queues
 @as_json
 @timeout
 @click.pass_context
 def discard(
-    ctx: click.Context, /, lock: str, yes: bool, is_json: bool, timeout: float, **_: Any
+    ctx: click.Context,
+    /,
+    lock: str,
+    arguments: Sequence[str],
+    yes: bool,
+    is_json: bool,
+    timeout: float,
+    **_: Any,
 ) -> None:
     """Revoke all calls that wait for a lock, or for any lock of a task.
+
+    With ARGUMENTS, as for "holder", only the calls that wait for the lock of that call end.
 
     Their callers get REVOKED. Running tasks are not stopped, and calls that are still in their
     queue stay there. Exits with 1 if calls still wait afterwards.
     """
     app = ctx.obj.app
-    key = _key(app, lock)
+    key = key_of_call(ctx, lock, arguments, {}) or _key(app, lock)
     name = name_and_digest(key)[0]
     what = f"any lock of {name}" if is_wildcard(key) else short(key)
     with connected(app) as connection, closing(Discard(app, connection, key, timeout)) as waiting:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import click
@@ -11,6 +11,8 @@ import click
 from ..app.locks import AppLocks
 from ..app.task_pauses import TaskPauses
 from ..escaping import plain
+from ..inspection import Locks
+from ..locking.keys import is_wildcard, name_and_digest
 from ..options.names import in_own_words
 from ..worker.backlog.survey import queue_of
 from ..worker.diagnostics import PACKAGES
@@ -26,9 +28,11 @@ from .fleet import (
     pools_of,
     unread_queues,
 )
-from .output import said_of_task, say, say_json, task_pause_as_data
+from .lookup import MOST_NAMED
+from .output import as_data, said_of_overrides, said_of_task, say, say_json, task_pause_as_data
 from .queues import Queues
 from .tables import Column, say_table
+from .views import SeenLock, with_limits
 
 _COLUMNS = (
     Column("WORKER", least=12),
@@ -68,18 +72,28 @@ def doctor(ctx: click.Context, /, is_json: bool, timeout: float, **_: Any) -> No
     lines = (*_concerns(app, fleet), *_on_time_limits(app, fleet, pools))
     concerns = [in_own_words(app, each) for each in lines]
     concerns += _on_pauses(app, fleet)
+    overridden = [
+        each
+        for each in with_limits(Locks(app), fleet.locks)
+        if any(is_wildcard(each.key) or not one.is_of_task for one in each.overrides)
+    ]
+    concerns += _on_overrides(fleet, overridden)
     if is_json:
         found = {
             "store": fleet.here["locks"],
             "versions": {name: fleet.here["versions"][name] for name in PACKAGES},
             "workers": list(fleet.tasks),
             "paused_tasks": [task_pause_as_data(each) for each in fleet.paused],
+            "overridden": [as_data(each) for each in overridden],
         }
         say_json(ctx, {**found, "setups": fleet.setups, "concerns": concerns})
     else:
         if not ctx.obj.quiet:
             _say_setup(ctx, fleet)
             say(ctx, *(said_of_task(each) for each in fleet.paused if each.is_complete))
+            say(ctx, *said_of_overrides(overridden[:MOST_NAMED]))
+            if len(overridden) > MOST_NAMED:
+                say(ctx, f"'singleton list' shows {len(overridden) - MOST_NAMED} more overrides")
             if not concerns:
                 say(ctx, "Nothing to mend")
         for concern in concerns:
@@ -140,6 +154,19 @@ def _on_pauses(app: Any, fleet: Fleet) -> Iterator[str]:
             yield (
                 f"{', '.join(workers)} may run new calls of {each.lock_name} during its pause: an "
                 "earlier release pauses only the locks that were known. Finish the deploy"
+            )
+
+
+def _on_overrides(fleet: Fleet, overridden: Sequence[SeenLock]) -> Iterator[str]:
+    """Warn of workers that ignore an override. The override itself is no problem."""
+    by_name = {name_and_digest(each.key)[0]: each.tasks for each in overridden}
+    for name, tasks in sorted(by_name.items()):
+        names = {each.task_name for each in tasks}
+        older = fleet.unaware_of("overrides")
+        if workers := [each for each in older if not names or names & fleet.tasks[each].keys()]:
+            yield (
+                f"Workers of an earlier release ignore the override for {name}: "
+                f"{', '.join(workers)}. Upgrade or stop them"
             )
 
 

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import re
 import secrets
+import threading
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any, NamedTuple
 
 from celery.exceptions import CeleryCommandException
@@ -20,7 +21,7 @@ from ..worker.diagnostics import setup_of
 from ..worker.pools import Pool, name_of, pool_named
 from ..worker.remote_command import COMMAND
 from .common import ask_workers
-from .views import SeenLock, locks_and_pauses
+from .views import SeenLock, survey, with_seats
 
 #: Seconds by which two clocks may differ without a warning.
 CLOCKS_DIFFER = 1.0
@@ -29,6 +30,8 @@ _WHICH_LOCK = ("lock_name", "lock_args", "lock_scope")
 _ADDRESS = re.compile(r" at 0x[0-9a-fA-F]+")
 #: Seconds that the probe lives if this process dies.
 _PROBE_LIVES = 60.0
+#: Seconds that a verb allows for connecting to the broker, beside those for the workers' answers.
+CONNECTS_IN = 1.0
 
 Setup = Mapping[str, Any]
 
@@ -43,6 +46,8 @@ class Fleet(NamedTuple):
         queues: Worker → the queues that it consumes.
         silent: Workers that have locks or waiting runs, and do not answer.
         paused: The pauses of whole tasks.
+        locks: The locks in use, and one with the digest ``*`` for each task with an override.
+        without_setup: Workers that answer, but whose release reports no settings.
     """
 
     here: Setup
@@ -51,6 +56,13 @@ class Fleet(NamedTuple):
     queues: Mapping[str, Sequence[str]]
     silent: Sequence[str]
     paused: Sequence[TaskPause] = ()
+    locks: Sequence[SeenLock] = ()
+    without_setup: Sequence[str] = ()
+
+    def unaware_of(self, feature: str) -> list[str]:
+        """The workers whose release lacks this option, or "overrides"."""
+        known = {worker: each.get("knows", ()) for worker, each in self.setups.items()}
+        return sorted([*self.without_setup, *(w for w in known if feature not in known[w])])
 
     @property
     def with_locks(self) -> list[str]:
@@ -74,7 +86,8 @@ def ask_fleet(app: Any, seconds: float) -> Fleet:
         here = setup_of(app, probe=key)
     setups = {worker: each["setup"] for worker, each in answers.items() if each.get("setup")}
     locks = Locks(app)
-    found, paused = locks_and_pauses(locks)
+    statuses, paused, limited_tasks = survey(locks)
+    found = with_seats(locks, statuses)
     return Fleet(
         here,
         {worker: {**each, "sees_us": each["probe"] == probe_id} for worker, each in setups.items()},
@@ -82,6 +95,8 @@ def ask_fleet(app: Any, seconds: float) -> Fleet:
         {worker: [each["name"] for each in consumed or ()] for worker, consumed in queues.items()},
         sorted(_workers_of(locks, found) - set(tasks)),
         paused,
+        [*limited_tasks, *found],
+        sorted(answers.keys() - setups.keys()),
     )
 
 
@@ -98,6 +113,21 @@ def workers_with(app: Any, lock_name: str, seconds: float) -> list[str]:
     locks = {worker: dict(map(_name_and_lock, each)) for worker, each in registered.items()}
     having = [worker for worker in locks if f"lock_name={lock_name}" in locks[worker].values()]
     return having or [worker for worker in locks if any(locks[worker].values())]
+
+
+def setups_unless_down(app: Any, name: str, seconds: float) -> dict[str, Setup] | None:
+    """The settings of the workers that take locks of this name; ``None`` without the broker."""
+    answers: list[dict[str, Setup]] = []
+
+    def ask() -> None:
+        with suppress(CeleryCommandException):
+            answers.append(ask_setups(app, workers_with(app, name, seconds), seconds))
+
+    # People pause and limit tasks during incidents, and kombu waits for ever for a hung broker.
+    thread = threading.Thread(target=ask, daemon=True)
+    thread.start()
+    thread.join(2 * seconds + CONNECTS_IN)
+    return answers[0] if answers else None
 
 
 def pools_of(app: Any, setups: Mapping[str, Setup], seconds: float) -> dict[str, Pool]:
@@ -169,6 +199,8 @@ def differences(fleet: Fleet) -> Iterator[str]:
     yield from _on_releases(fleet)
     yield from _on_tasks(fleet)
     yield from _on_limits(fleet)
+    yield from _on_ignored_options(fleet)
+    yield from _on_rates(fleet)
     yield from _on_clocks(fleet)
     yield from _on_timeouts(fleet)
     yield from _on_results(fleet)
@@ -267,6 +299,39 @@ def _on_limits(fleet: Fleet) -> Iterator[str]:
             yield (
                 f"The lock_limit of {name} differs, and the smallest among the runs of a lock "
                 f"counts. {which}. Restart the workers that run older code"
+            )
+
+
+def _on_ignored_options(fleet: Fleet) -> Iterator[str]:
+    """Warn of workers whose release silently ignores an option that a task has elsewhere."""
+    tasks_with = defaultdict(set)
+    for setup in (fleet.here, *fleet.setups.values()):
+        for name, options in setup.get("later_options", {}).items():
+            for option in options:
+                tasks_with[option].add(name)
+    for option, names in sorted(tasks_with.items()):
+        workers = [each for each in fleet.unaware_of(option) if names & fleet.tasks[each].keys()]
+        if affected := sorted(names & {name for each in workers for name in fleet.tasks[each]}):
+            yield (
+                f"Workers of an earlier release ignore the {option} of {', '.join(affected)}: "
+                f"{', '.join(workers)}. Upgrade or stop them"
+            )
+
+
+def _on_rates(fleet: Fleet) -> Iterator[str]:
+    """Warn of tasks whose ``lock_rate`` differs between the workers that know that option."""
+    groups: dict[str, dict[str, list[str]]] = defaultdict(lambda: defaultdict(list))
+    for worker, setup in fleet.setups.items():
+        if "lock_rate" in setup.get("knows", ()) and setup["is_enabled"]:
+            for name in filter(fleet.tasks[worker].get, fleet.tasks[worker]):
+                rate = setup["later_options"].get(name, {}).get("lock_rate", "none")
+                groups[name][rate].append(worker)
+    for name, by_rate in sorted(groups.items()):
+        if len(by_rate) > 1:
+            which = "; ".join(f"{', '.join(workers)}: {each}" for each, workers in by_rate.items())
+            yield (
+                f"The lock_rate of {name} differs, and each worker goes by its own. {which}. "
+                "Restart the workers that run older code"
             )
 
 

@@ -2,58 +2,35 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from inspect import Parameter
-from typing import Any, NamedTuple
+from typing import Any
 
 import click
 from celery.bin.base import CeleryOption
 
-from ..app.task_pauses import TaskPauses
-from ..errors import KeyDerivationError
-from ..escaping import plain
-from ..inspection import Locks
-from ..locking.keys import name_and_digest
-from ..manual_lock import lock
-from ..worker.startup_warnings import tasks_that_lock
+from .calls import call_options, look_at_call, others_like
 from .common import NO, Verb, as_json, timeout
 from .fleet import why_locks_may_be_elsewhere
 from .liveness import RunStates, said_of
-from .lookup import names_meant, only_lock_name
 from .output import (
     counted,
     has_been,
+    said_of_overrides,
+    said_of_rate,
     say,
-    say_guess,
     say_json,
     seats_taken,
-    short,
     span,
-    whose,
 )
-from .parsing import arguments_of, call_in, keywords_of, other_spellings, value_of
-from .views import SeenLock, look_at
-
-
-class _Call(NamedTuple):
-    """A call as the user has typed it. ``task`` is ``None`` for ``lock(app, lock_name, *args)``."""
-
-    app: Any
-    lock_name: str
-    task: Any
-    args: Sequence[Any]
-    kwargs: dict[str, Any]
+from .views import SeenLock
+from .waiters import said_of_waiters, waiters_of
+from .waits import said_of_last
 
 
 @click.command(cls=Verb)
 @click.argument("task")
 @click.argument("arguments", nargs=-1)
-@click.option(
-    "-a", "--args", cls=CeleryOption, type=arguments_of, default="[]", help="As a JSON array."
-)
-@click.option(
-    "-k", "--kwargs", cls=CeleryOption, type=keywords_of, default="{}", help="As an object."
-)
+@call_options
+@click.option("-w", "--waiting", cls=CeleryOption, is_flag=True, help="Also list who waits.")
 @as_json
 @timeout
 @click.pass_context
@@ -70,157 +47,34 @@ def holder(ctx: click.Context, /, task: str, is_json: bool, timeout: float, **ty
     leaves out may be left out here too.
     """  # noqa: D301 - click wants that character
     app = ctx.obj.app
-    calls = _calls(ctx, task, typed["arguments"], typed["args"], typed["kwargs"])
-    call, status = _look_at(calls)
+    call, status = look_at_call(ctx, task, typed["arguments"])
     run_states = RunStates.of_all_holders(app, [status], timeout)
-    is_free = not (status.holder or status.pause)
+    is_free = not (status.holder or status.pause or status.is_rate_limited)
+    line = waiters_of(app, status.key, timeout) if typed["waiting"] else None
     if is_json:
-        say_json(ctx, run_states.as_data(status))
+        more = {} if line is None else {"waiters": [each._asdict() for each in line]}
+        say_json(ctx, {**run_states.as_data(status), **more})
     else:
         say(ctx, status.key, *_sentences(status, run_states))
+        if line is not None:
+            say(ctx, *said_of_waiters(line, status.waiting))
+        say(ctx, *filter(None, [said_of_last(status)]))
         if is_free:
-            say(ctx, *_others_like(call), *why_locks_may_be_elsewhere(app, timeout))
+            say(ctx, *others_like(call), *why_locks_may_be_elsewhere(app, timeout))
     if is_free:
         ctx.exit(NO)
 
 
-def _calls(
-    ctx: click.Context,
-    typed: str,
-    arguments: Sequence[str],
-    args: Sequence[Any],
-    kwargs: dict[str, Any],
-) -> list[_Call]:
-    """What the user may mean: one task's call, or each way to take a lock of that name."""
-    app = ctx.obj.app
-    tasks = {each.name: each for each in tasks_that_lock(app)}
-    if typed not in tasks:
-        typed, inner_args, inner_kwargs = call_in(typed)
-        args, kwargs = [*inner_args, *args], {**inner_kwargs, **kwargs}
-    in_use = () if typed in tasks else TaskPauses(app).lock_names()
-    meant = names_meant(app, typed, in_use, any_part=True)
-    lock_name = only_lock_name(typed, meant)
-    if lock_name is None:
-        raise click.UsageError(
-            f"{plain(typed)} is no task of this app that takes locks, and no lock of that name is "
-            f"in use. Those are {', '.join(tasks) or 'none'}"
-        )
-    say_guess(ctx, typed, ", ".join(meant))
-    named = [tasks[name] for name in meant if name in tasks]
-    sharing = [each for each in tasks.values() if each._singleton_options.lock_name == lock_name]
-    calls = [_Call(app, lock_name, each, args, kwargs) for each in named or [*sharing, None]]
-    return [_with_arguments(each, arguments) for each in calls]
-
-
-def _with_arguments(call: _Call, arguments: Sequence[str]) -> _Call:
-    """The call with the command line's ``arguments`` added.
-
-    ``month=May`` is a keyword argument if the task accepts that name, and else a positional one.
-    """
-    positional, named = [*call.args], {**call.kwargs}
-    parameters = call.task._singleton_own_options.signature.parameters if call.task else {}
-    takes_any = any(each.kind is each.VAR_KEYWORD for each in parameters.values())
-    for each in arguments:
-        name, is_named, value = each.partition("=")
-        name = name.strip()
-        if is_named and (name in parameters or (takes_any and name.isidentifier())):
-            named[name] = value_of(value.strip())
-        else:
-            positional.append(value_of(each))
-    return call._replace(args=positional, kwargs=named)
-
-
-def _look_at(calls: Sequence[_Call]) -> tuple[_Call, SeenLock]:
-    """The first of these calls whose lock is held, or else the first that has a lock key."""
-    found, errors = [], []
-    for call in calls:
-        try:
-            found.append((call, look_at(Locks(call.app), _key(call))))
-        except click.UsageError as error:
-            errors.append(error)
-    if not found:
-        raise errors[0]
-    return next((each for each in found if each[1].holder), found[0])
-
-
-def _key(call: _Call) -> str:
-    """The lock key of a call, in which the user may omit arguments outside ``lock_args``."""
-    app, lock_name, task, args, kwargs = call
-    if task is None:
-        if kwargs:
-            raise click.UsageError(f"The lock {plain(lock_name)} takes only positional arguments")
-        try:
-            return lock(app, lock_name, *args).key
-        except KeyDerivationError as error:
-            raise click.UsageError(str(error)) from error
-    options = task._singleton_own_options
-    parameters = options.signature.parameters
-    if isinstance(options.lock_args, tuple):  # of names
-        # Just as many values as lock_args has names: take them for those parameters.
-        if len(args) == len(options.lock_args) < len(parameters) and not kwargs:
-            args, kwargs = (), dict(zip(options.lock_args, args, strict=True))
-        # Pass None for omitted parameters that the signature requires and the key ignores.
-        required = [name for name, each in parameters.items() if each.default is each.empty]
-        left_out = {*required} - {*list(parameters)[: len(args)], *kwargs, *options.lock_args}
-        variadic = {n for n, each in parameters.items() if each.kind in _SEVERAL}
-        kwargs = {**dict.fromkeys(left_out - variadic), **kwargs}
-    try:
-        return str(task.lock(*args, **kwargs).key)
-    except (TypeError, KeyDerivationError) as error:
-        takes = ", ".join(parameters) or "no arguments"
-        raise click.UsageError(f"{error}. {task.name} takes {takes}") from error
-
-
-_SEVERAL = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
-
-
-def _others_like(call: _Call) -> Iterator[str]:
-    """Hints for a call whose lock is free: held locks of its task that the user may have meant."""
-    name, locks = call.lock_name, Locks(call.app)
-    for other in _spelled_otherwise(call):
-        try:
-            status = locks.status(_key(other))
-        except click.UsageError:
-            continue
-        if status.holder:
-            shown = ", ".join(map(repr, [*other.args, *other.kwargs.values()]))
-            yield f"Did you mean {shown}? {short(status.key)} is {whose(status.holder)}"
-            return
-    held = [each for each in locks if each.holder and name_and_digest(each.key)[0] == name]
-    if held:
-        yield (
-            f"With other arguments, {len(held)} of its locks are held. See them with "
-            f"'singleton list --args --task {name}'"
-        )
-
-
-def _spelled_otherwise(call: _Call) -> Iterator[_Call]:
-    """Other calls that the user may have meant by the same input.
-
-    A single list, dict or ``a,b`` may stand for all arguments, and ``7`` for ``"7"``.
-    """
-    args, kwargs = call.args, call.kwargs
-    if len(args) == 1 and isinstance(args[0], list):
-        yield call._replace(args=args[0])
-    if len(args) == 1 and isinstance(args[0], dict):
-        yield call._replace(args=(), kwargs=args[0])
-    if len(args) == 1 and isinstance(args[0], str) and "," in args[0]:
-        yield call._replace(args=[value_of(each.strip()) for each in args[0].split(",")])
-    for spelled in other_spellings([*args, *kwargs.values()]):
-        yield call._replace(
-            args=spelled[: len(args)], kwargs=dict(zip(kwargs, spelled[len(args) :], strict=True))
-        )
-
-
 def _sentences(status: SeenLock, run_states: RunStates) -> list[str]:
-    """The lines to print about a lock: its holders, its pause, and how many runs wait."""
+    """The lines to print about a lock: its holders, pause and limits, and how many runs wait."""
     pause = status.pause
-    if status.holder is None and pause is None:
-        return [f"Free. {counted(status.waiting)} for it" if status.waiting else "Free"]
+    limits = [*filter(None, [said_of_rate(status)]), *said_of_overrides([status])]
+    if not (status.holder or pause or status.is_rate_limited):
+        return [*limits, f"Free. {counted(status.waiting)} for it" if status.waiting else "Free"]
     lines = [seats_taken(status)]
     for each in status.per_holder():
         phrase = has_been(each.holder) if each.holder else ""
         lines += [phrase[:1].upper() + phrase[1:], said_of(run_states.of(each), each)]
     if pause:
         lines.append(f"Paused by {pause.worker}, for another {span(pause.ttl_left or 0.0)}")
-    return [*filter(None, lines), f"{counted(status.waiting)} for it"]
+    return [*filter(None, lines), *limits, f"{counted(status.waiting)} for it"]

@@ -16,13 +16,34 @@ from .common import Verb, arguments_of, as_json, more_queues, timeout
 from .fleet import why_locks_may_be_elsewhere
 from .liveness import DEAD, GONE, SILENT, RunStates, is_alive
 from .lookup import names_meant
-from .output import age, said_of_task, say, say_guess, say_json, short, span
+from .output import (
+    age,
+    amount,
+    precise_span,
+    said_of_overrides,
+    said_of_task,
+    say,
+    say_guess,
+    say_json,
+    short,
+    span,
+)
 from .parsing import duration, names_like
 from .tables import Column, cut_middle, cut_start, say_table
-from .views import SeenLock, locks_and_pauses
+from .views import SeenLock, survey, with_limits, with_seats
 
 #: The states from the store, and "dead", derived from workers' answers and missed renewals.
-STATES = ("held", "handed_over", "reserved", "kept", "paused", "free", "dead")
+STATES = (
+    "held",
+    "handed_over",
+    "reserved",
+    "kept",
+    "paused",
+    "free",
+    "dead",
+    "rate_limited",
+    "limited",
+)
 _COLUMNS = (
     Column("LOCK", least=22, cut=cut_start),
     Column("STATE"),
@@ -33,6 +54,7 @@ _COLUMNS = (
     Column("WAITING"),
 )
 _SEATS = Column("SEATS")
+_RATE = (Column("RATE"), Column("NEXT START"))
 _ARGUMENTS = Column("ARGUMENTS", least=12)
 #: What became of the holder's run → the state in the table, and the colour of a row that needs
 #: attention.
@@ -73,8 +95,8 @@ def list_(
 ) -> None:
     """List locks that are not free or have a line, oldest first.
 
-    Each holder has a row, with its TASK ID and WORKER. A part of a name is enough for --task and
-    --worker.
+    Each holder has a row, with its TASK ID and WORKER, but a lock with a rate has only one. A part
+    of a name is enough for --task and --worker.
     """
     app = ctx.obj.app
     del filters["queues"]  # no filter: the app knows these queues by now
@@ -93,6 +115,8 @@ def list_(
         return
     if shown:
         _say_rows(ctx, shown, states, arguments)
+        if not ctx.obj.quiet:
+            say(ctx, *said_of_overrides(each[0] for each in shown))
     elif every and not ctx.obj.quiet:
         say(ctx, f"None of {len(every)} locks is like that")
     elif not ctx.obj.quiet:
@@ -102,15 +126,16 @@ def list_(
 
 
 def _all_to_list(ctx: click.Context) -> list[SeenLock]:
-    """All locks, and one ``name:*`` for each paused task. Warns of a task paused only in part."""
+    """All locks, and one ``name:*`` for each paused or limited task. Warns of a partial pause."""
     locks = Locks(ctx.obj.app)
-    found, paused = locks_and_pauses(locks)
+    statuses, paused, limited = survey(locks)
+    tasks = {each.key: each for each in limited}
     for each in paused:
         key = wildcard_keys(locks.key_prefix, each.lock_name)[0]
-        found.append(SeenLock(key, None, pause=each.pause))
+        tasks[key] = tasks.get(key, SeenLock(key, None))._replace(pause=each.pause)
         if not each.is_complete:
             ctx.obj.error(plain(said_of_task(each)))
-    return found
+    return [*with_limits(locks, with_seats(locks, statuses)), *tasks.values()]
 
 
 def _by_lock(rows: Sequence[SeenLock]) -> list[list[SeenLock]]:
@@ -127,21 +152,36 @@ def _say_rows(
     states: RunStates,
     arguments: Mapping[str, str] | None,
 ) -> None:
-    """Print the table. It has the column SEATS only if one of the locks allows several holders."""
-    has_seats = any(rows[0].limit > 1 for rows in by_lock)
+    """Print the table, with the columns for seats and rates only if a lock needs them."""
+    has_seats = any(rows[0].is_shared for rows in by_lock)
+    has_rates = any(rows[0].rates for rows in by_lock)
     columns = [*_COLUMNS, _SEATS] if has_seats else [*_COLUMNS]
+    columns += _RATE if has_rates else ()
     if arguments is not None:
         columns.append(_ARGUMENTS)
     cells, colours = [], []
     for rows in by_lock:
-        seats = f"{len(rows[0].seats)} of {rows[0].limit}" if rows[0].seats else "-"
-        for row in rows:
+        first = rows[0]
+        seats = f"{len(first.seats)} of {amount(first.limit)}" if first.seats else "-"
+        # The one row of a lock with a rate shows a holder that needs attention, or else the oldest.
+        troubled = (each for each in rows if states.of(each) in _COLOURS)
+        for row in [next(troubled, first)] if first.rates else rows:
             more = [seats] if has_seats else []
+            more += _rate_cells(row) if has_rates else ()
             if arguments is not None:
                 more.append(_arguments(row, arguments) or "-")
             cells.append((*_row(row, states), *more))
             colours.append(_colour(row, states))
     say_table(ctx, columns, cells, colours)
+
+
+def _rate_cells(status: SeenLock) -> tuple[str, str]:
+    """How much of its tightest rate a lock has used, and when that allows the next start."""
+    use = status.tightest_rate
+    if use is None:
+        return "-", "-"
+    when = f"in {precise_span(use.next_in)}" if use.next_in else "-" if status.is_full else "now"
+    return f"{use.used} of {use.rate}", "-" if status.pause else when
 
 
 def _filtered(
@@ -162,7 +202,9 @@ def _filtered(
     wanted_workers = _meant(ctx, worker, workers, worker)
     for each in found:
         holder = each.holder or each.pause
-        states = {one.state for one in (each.holder, each.pause) if one} or {"free"}
+        states = {one.state for one in (each.holder, each.pause) if one}
+        states |= {"rate_limited"} if each.is_rate_limited else set()
+        states = states or {"limited" if is_wildcard(each.key) else "free"}
         if (
             (wanted_names is None or name_and_digest(each.key)[0] in wanted_names)
             and (wanted_workers is None or (holder is not None and holder.worker in wanted_workers))
@@ -195,16 +237,19 @@ def _lock_name(app: Any, typed: str | None, in_use: set[str]) -> str | None:
     return meant.pop() if len(meant) == 1 else typed
 
 
-def _since(status: SeenLock) -> float:
+def _since(status: SeenLock) -> tuple[float, int]:
     """The sort key for oldest first: when the lock was taken, or else paused."""
     holder = status.holder or status.pause
-    return holder.since if holder else float("inf")  # a free lock comes last
+    if holder or is_wildcard(status.key):
+        return holder.since if holder else 0.0, 0
+    return float("inf"), -status.waiting  # free locks come last, the longest line first
 
 
 def _state_of(status: SeenLock, states: RunStates) -> str:
     """The lock's state in a word, and "paused" as a second one if it has a holder and a pause."""
     if status.holder is None:
-        return "paused" if status.pause else "free"
+        idle = "limited" if is_wildcard(status.key) else "free"
+        return "paused" if status.pause else "rate limited" if status.is_rate_limited else idle
     state = _SHOWN_STATES.get(states.of(status)) or (status.holder.state or "").replace("_", " ")
     return f"{state}, paused" if status.pause else state
 

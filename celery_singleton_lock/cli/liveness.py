@@ -140,7 +140,7 @@ def is_alive(run_state: str) -> bool | None:
 
 def said_of(run_state: str, status: SeenLock) -> str:
     """What became of the run, in a sentence; empty if it is alive, and if nothing is known."""
-    left, what = span(_left(status)), "its seat" if status.limit > 1 else "the lock"
+    left, what = span(_left(status)), "its seat" if status.is_shared else "the lock"
     return {
         DEAD: (
             f"Its process is dead: it has not renewed {what}, which is free in {left}. On any pool "

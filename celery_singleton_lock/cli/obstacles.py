@@ -8,10 +8,9 @@ from typing import Any
 import click
 
 from ..app.task_pauses import TaskPause, is_of_task
-from ..locking.keys import name_and_digest
+from ..locking.keys import is_wildcard, name_and_digest
 from ..locking.stores.base import Waiter
 from ..worker.remote_command import COMMAND
-from ..worker.startup_warnings import tasks_that_lock
 from .common import ask_workers
 from .liveness import RunStates, said_of
 from .lookup import MOST_NAMED
@@ -19,6 +18,8 @@ from .output import (
     as_data,
     counted,
     has_been,
+    said_of_overrides,
+    said_of_rate,
     said_of_task,
     say,
     say_json,
@@ -27,6 +28,7 @@ from .output import (
     task_pause_as_data,
 )
 from .views import SeenLock
+from .waits import said_of_last
 
 
 def print_locks(
@@ -38,7 +40,8 @@ def print_locks(
 ) -> None:
     """Print who has each lock and how many runs wait. Workers have ``seconds`` to answer.
 
-    ``paused`` is the pause of their whole task, which is printed once.
+    ``paused`` is the pause of their whole task, which is printed once. So are its overrides, for
+    which ``found`` may have a lock with the digest ``*``.
     """
     if is_json:
         pause = paused and task_pause_as_data(paused)
@@ -50,10 +53,15 @@ def print_locks(
     if paused:
         say(ctx, said_of_task(paused))
         found = [each._replace(pause=None) if is_of_task(each.pause) else each for each in found]
+    tasks = [each for each in found if is_wildcard(each.key)]
+    found = [each for each in found if not is_wildcard(each.key)]
+    found.sort(key=lambda each: (-each.waiting, not each.holder))
     run_states = RunStates.of_all_holders(ctx.obj.app, found, seconds)
     for each in found[:MOST_NAMED]:
         text = who_has(each, run_states) or ("Nobody has it" if paused else "The lock is free")
-        say(ctx, f"{short(each.key)}: {text}. {counted(each.waiting)} for it")
+        parts = text, f"{counted(each.waiting)} for it", said_of_last(each)
+        say(ctx, f"{short(each.key)}: {'. '.join(filter(None, parts))}")
+    say(ctx, *said_of_overrides([*tasks, *found[:MOST_NAMED]]))
     if len(found) > MOST_NAMED:
         name = name_and_digest(found[0].key)[0]
         more = len(found) - MOST_NAMED
@@ -61,25 +69,28 @@ def print_locks(
 
 
 def who_has(status: SeenLock, run_states: RunStates | None = None) -> str:
-    """Sentences on who has paused the lock and who has it; empty if neither applies.
+    """Sentences on who has paused the lock, its rate, and who has it; empty if none applies.
 
     With ``run_states``, they also say which holders run no more.
     """
     parts = [f"The lock is paused by {status.pause.worker}"] if status.pause else []
-    parts.append(seats_taken(status))
-    subject = "One" if status.limit > 1 else "The lock"
+    parts += [said_of_rate(status), seats_taken(status)]
+    if status.is_rate_limited and not status.is_full:  # no holder is in the way
+        return ". ".join(filter(None, parts))
+    subject = "One" if status.is_shared else "The lock"
     for holder in status.holders[:MOST_NAMED]:
         parts.append(f"{subject} has been {has_been(holder)}")
         if run_states:
             its_own = status.about(holder)
             parts.append(said_of(run_states.of(its_own), its_own))
     if len(status.seats) > MOST_NAMED:
-        parts.append(f"'singleton list' shows {len(status.seats) - MOST_NAMED} more")
+        verb = "holder" if status.rates else "list"
+        parts.append(f"'singleton {verb}' shows {len(status.seats) - MOST_NAMED} more")
     return ". ".join(filter(None, parts))
 
 
 def why_no_seat(app: Any, status: SeenLock, first: Waiter, task_id: str, seconds: float) -> str:
-    """Why a run waits although its lock seems to have room; empty if it has none, or is paused.
+    """Why a run waits although its lock seems to have room; empty if there is another reason.
 
     Args:
         app: The app.
@@ -88,9 +99,9 @@ def why_no_seat(app: Any, status: SeenLock, first: Waiter, task_id: str, seconds
         task_id: The run that was asked about.
         seconds: How long the worker of ``first`` has to answer.
     """
-    if status.limit == 1 and _has_a_limit(app, name_and_digest(status.key)[0]):
+    if status.is_exclusive and any(each.terms.seats for each in status.tasks):
         return "That holder needs the whole lock"
-    if status.pause or len(status.seats) >= status.limit:
+    if status.pause or status.is_rate_limited or len(status.seats) >= status.limit:
         return ""
     if not first.task_id:  # it waits awake, so it would have got a seat if its limit allowed that
         code = f"code that is no task on {first.worker} (pid {first.pid})"
@@ -101,19 +112,16 @@ def why_no_seat(app: Any, status: SeenLock, first: Waiter, task_id: str, seconds
     subject = "This run" if is_first else f"First in line is task {first.task_id}, which"
     if limit is None:  # its worker is busy, or runs an earlier release
         return f"{subject} may need the whole lock"
-    if limit > len(status.seats):
+    if limit == 1 and not any(callable(each.lock_limit) for each in status.tasks):
+        return f"{subject} needs the whole lock"
+    override = status.limits.limit_override
+    if limit > len(status.seats) or (override and not override.is_ceiling):
         return f"{subject} gets a free seat as soon as a worker has a slot for it"
-    return f"{subject} needs the whole lock" if limit == 1 else f"{subject} has lock_limit={limit}"
-
-
-def _has_a_limit(app: Any, lock_name: str) -> bool:
-    """Whether a task lets several runs have a lock of this name."""
-    options = (task._singleton_options for task in tasks_that_lock(app))
-    return any(each.lock_name == lock_name and each.terms.seats for each in options)
+    return f"{subject} has lock_limit={limit}"
 
 
 def in_a_circle(status: SeenLock) -> str:
     """The warning for a run that a holder of its lock has published."""
-    if status.limit > 1:
+    if status.is_shared:
         return "A holder has led to this run. If it waits for its result, both may wait for ever"
     return "That run has led to this one. If it waits for its result, neither ends"

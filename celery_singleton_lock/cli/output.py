@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import math
 import time
+from collections.abc import Iterable
 from dataclasses import asdict
 from typing import Any
 
@@ -13,6 +15,8 @@ from ..app.task_pauses import TaskPause
 from ..errors import Holder
 from ..escaping import plain
 from ..locking.keys import name_and_digest
+from ..locking.stores.limits import Override, kind_of
+from ..locking.stores.terms import UNLIMITED, Rate
 from .views import SeenLock
 
 #: Characters of a digest that are shown: enough to distinguish ten thousand locks, as a rule.
@@ -40,6 +44,19 @@ def span(seconds: float) -> str:
             parts.append(f"{left // length}{unit}")
             left %= length
     return " ".join(parts[:2])
+
+
+def precise_span(seconds: float) -> str:
+    """A span of time that may be as short as a rate's: ``0.2 s``, ``3 s``, ``3m 20s``."""
+    if seconds < 0.9:
+        return f"{math.ceil(seconds * 10) / 10:g} s"
+    return f"{math.ceil(seconds)} s" if seconds < 120 else span(seconds)
+
+
+def until(seconds: float) -> str:
+    """The end of a span that begins now: ``until 2026-05-04 14:30 UTC (2h from now)``."""
+    end = time.strftime("%Y-%m-%d %H:%M %Z", time.localtime(time.time() + seconds))
+    return f"until {end} ({span(seconds)} from now)"
 
 
 def age(since: float) -> float:
@@ -94,7 +111,44 @@ def task_pause_as_data(paused: TaskPause) -> dict[str, Any]:
 def seats_taken(status: SeenLock) -> str:
     """The sentence ``2 of 3 seats are taken``; empty unless the holders share the lock."""
     count, limit = len(status.seats), status.limit
-    return f"{count} of {limit} seats {'is' if count == 1 else 'are'} taken" if limit > 1 else ""
+    if not status.is_shared:
+        return ""
+    if count > limit:
+        return f"{count} seats are taken, but the limit is now {limit}"
+    return f"{count} of {amount(limit)} seats {'is' if count == 1 else 'are'} taken"
+
+
+def said_of_rate(status: SeenLock) -> str:
+    """How much of its tightest rate a lock has used, in a sentence; empty if it has none."""
+    use = status.tightest_rate
+    if use is None:
+        return ""
+    if use.next_in:
+        return f"Rate limit reached ({use.rate}); next start in {precise_span(use.next_in)}"
+    return f"Rate limit not reached ({use.rate}); {use.used} used"
+
+
+def amount(value: int | tuple[Rate, ...], is_ceiling: bool = False) -> str:
+    """A limit or rates: ``20``, ``unlimited``, ``at most 50 per 60 s``."""
+    if value == UNLIMITED:
+        return "unlimited"
+    text = str(value) if isinstance(value, int) else " and ".join(map(str, value)) or "no rate"
+    return f"at most {text}" if is_ceiling else text
+
+
+def said_of_overrides(found: Iterable[SeenLock], of_task: bool = True) -> list[str]:
+    """A sentence for each override of these locks; for that of a whole task, one or none."""
+    lines = {}
+    for status in found:
+        for each in status.overrides:
+            what = f"all of {name_and_digest(status.key)[0]}"
+            what = what if each.is_of_task else short(status.key)
+            if of_task or not each.is_of_task:
+                lines[what, kind_of(each)] = (
+                    f"Override for {what}: {kind_of(each)} {amount(each.value, each.is_ceiling)} "
+                    f"{until(each.seconds_left)}, set by {each.set_by}"
+                )
+    return list(lines.values())
 
 
 def as_data(status: SeenLock) -> dict[str, Any]:
@@ -105,10 +159,29 @@ def as_data(status: SeenLock) -> dict[str, Any]:
         "lock_name": name,
         "waiting": status.waiting,
         "holder": status.holder and _who(status.holder),
-        "holders": [{**_who(seat.holder), "limit": seat.limit} for seat in status.seats],
-        "limit": status.limit or None,
+        "holders": [
+            {**_who(seat.holder), "limit": _finite(seat.limit or 1)} for seat in status.seats
+        ],
+        "limit": _finite(status.own_limit),
         "pause": status.pause and _who(status.pause),
+        "limit_in_force": _finite(status.limit),
+        "rates": [
+            {**each.rate._asdict(), "used": each.used, "next_in": each.next_in}
+            for each in status.rates
+        ],
+        "overrides": [_override(each) for each in status.overrides],
     }
+
+
+def _finite(limit: int) -> int | None:
+    return limit if 0 < limit < UNLIMITED else None
+
+
+def _override(override: Override) -> dict[str, Any]:
+    """An override as a dict for the JSON output."""
+    value = override.value
+    data = _finite(value) if isinstance(value, int) else [each._asdict() for each in value]
+    return {"kind": kind_of(override), **override._asdict(), "value": data}
 
 
 def _who(holder: Holder) -> dict[str, Any]:

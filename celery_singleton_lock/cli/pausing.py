@@ -3,28 +3,22 @@
 from __future__ import annotations
 
 import shlex
-import threading
 from collections.abc import Iterator
-from contextlib import suppress
 from typing import Any
 
 import click
 from celery.bin.base import CeleryOption
-from celery.exceptions import CeleryCommandException
 
 from ..app.task_pauses import TaskPauses
 from ..errors import ConfigurationError, Holder
 from ..inspection import Locks
 from ..locking.keys import is_wildcard, name_and_digest
 from .common import Verb, end_with_no, timeout
-from .fleet import Setup, ask_setups, workers_with
+from .fleet import Setup, setups_unless_down
 from .lookup import key_or_wildcard, sharing
 from .output import confirm, is_in_queue, paused_by, short, span, whose
 from .parsing import duration
 from .views import with_seats
-
-#: Seconds that "pause" allows for connecting to the broker, beside those for the workers' answers.
-CONNECTS_IN = 1.0
 
 
 @click.command(cls=Verb)
@@ -70,7 +64,7 @@ def pause(
         confirm(ctx, f"It is also {paused_by(whole)}")
     holders = locks.holders(key)
     is_handed_over = any(each.state == "handed_over" for each in holders)
-    setups = _setups(app, name_and_digest(key)[0], timeout) if is_handed_over else None
+    setups = setups_unless_down(app, name_and_digest(key)[0], timeout) if is_handed_over else None
     for holder in holders:
         if _may_run(holder, setups):
             confirm(ctx, f"Until that run ends, it is still {whose(holder)}")
@@ -101,7 +95,7 @@ def resume(ctx: click.Context, /, lock: str, **_: Any) -> None:
 
 def _not_stopped(app: Any, name: str, seconds: float) -> Iterator[str]:
     """Lines on what may run although all locks of this name are paused."""
-    locks, setups = Locks(app), _setups(app, name, seconds)
+    locks, setups = Locks(app), setups_unless_down(app, name, seconds)
     found = with_seats(locks, (each for each in locks if name_and_digest(each.key)[0] == name))
     count = sum(_may_run(holder, setups) for each in found for holder in each.holders)
     if count:
@@ -127,21 +121,6 @@ def _may_run(holder: Holder, setups: dict[str, Setup] | None) -> bool:
     """Whether this holder runs, or may start although its lock is paused."""
     is_stopped = "pauses_hand_overs" in (setups or {}).get(holder.worker, {})
     return holder.state == "held" or (holder.state == "handed_over" and not is_stopped)
-
-
-def _setups(app: Any, name: str, seconds: float) -> dict[str, Setup] | None:
-    """The settings of the workers that take locks of this name; ``None`` without the broker."""
-    answers: list[dict[str, Setup]] = []
-
-    def ask() -> None:
-        with suppress(CeleryCommandException):
-            answers.append(ask_setups(app, workers_with(app, name, seconds), seconds))
-
-    # People pause tasks during incidents, and kombu waits without end for a broker that hangs.
-    thread = threading.Thread(target=ask, daemon=True)
-    thread.start()
-    thread.join(2 * seconds + CONNECTS_IN)
-    return answers[0] if answers else None
 
 
 def _still_paused(locks: Locks, name: str) -> Iterator[str]:

@@ -59,14 +59,14 @@ def release(
         click.confirm("Release it?", abort=True)
     if not locks.force_release(key, holder):
         raise _too_late(locks, status)
-    seat = f"the seat of {whom(holder)} in " if status.limit > 1 else ""
+    seat = f"the seat of {whom(holder)} in " if status.is_shared else ""
     confirm(ctx, f"Released {seat}{short(key)}")
 
 
 def _too_late(locks: Locks, status: SeenLock) -> CeleryCommandException:
     """The error for a lock that its holder has no longer by the time it would be released."""
     key = status.key
-    if status.limit > 1:
+    if status.is_shared:
         return end_with_no(f"That holder has left {short(key)} meanwhile, so nothing was released")
     what = "has changed hands" if locks.status(key).holder else "has become free"
     return end_with_no(f"{short(key)} {what} meanwhile, so nothing was released")

@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from functools import cache
 from typing import NamedTuple
 
 from ..app.task_pauses import TaskPause, is_lock, task_pauses_in
 from ..errors import Holder
 from ..inspection import Locks
+from ..locking.keys import is_wildcard, name_and_digest, wildcard_keys
 from ..locking.stores.base import LockStatus, Seat
+from ..locking.stores.limits import Limits, Override, RateUse
+from ..locking.stores.terms import PLAIN
+from ..options.lock_options import LockOptions
 
 
 class SeenLock(NamedTuple):
@@ -20,6 +25,8 @@ class SeenLock(NamedTuple):
         waiting: How many runs wait for the lock.
         pause: Who has paused it.
         seats: All holders, the oldest first.
+        limits: Its rates and overrides. Only :func:`with_limits` fills in this and ``tasks``.
+        tasks: The options of the tasks that have its lock name.
     """
 
     key: str
@@ -27,6 +34,8 @@ class SeenLock(NamedTuple):
     waiting: int = 0
     pause: Holder | None = None
     seats: Sequence[Seat] = ()
+    limits: Limits = Limits()
+    tasks: Sequence[LockOptions] = ()
 
     @property
     def holders(self) -> list[Holder]:
@@ -34,9 +43,65 @@ class SeenLock(NamedTuple):
         return [seat.holder for seat in self.seats]
 
     @property
-    def limit(self) -> int:
+    def own_limit(self) -> int:
         """How many runs the holders allow at once; 0 if there is no holder to say so."""
-        return min((seat.limit for seat in self.seats), default=0)
+        return min((seat.limit or 1 for seat in self.seats), default=0)
+
+    @property
+    def is_exclusive(self) -> bool:
+        """Whether its holder needs the whole lock. The 1 of a callable takes only a seat."""
+        return self.own_limit == 1 and not any(callable(each.lock_limit) for each in self.tasks)
+
+    @property
+    def limit(self) -> int:
+        """The limit in force, with any override; 0 if there is no holder."""
+        own, override = self.own_limit, self.limits.limit_override
+        if not (own and override and isinstance(override.value, int)) or self.is_exclusive:
+            return own
+        return min(own, override.value) if override.is_ceiling else override.value
+
+    @property
+    def is_shared(self) -> bool:
+        """Whether each holder has one of several seats, or would have without an override."""
+        return max(self.own_limit, self.limit, len(self.seats)) > 1
+
+    @property
+    def is_full(self) -> bool:
+        """Whether its holders leave no room for another run."""
+        return 0 < self.limit <= len(self.seats)
+
+    @property
+    def overrides(self) -> list[Override]:
+        """The overrides that apply to it: its own, or else those of its whole task."""
+        return [each for each in (self.limits.limit_override, self.limits.rate_override) if each]
+
+    @property
+    def rates(self) -> list[RateUse]:
+        """The rates in force. The store forgets those of a task one period after the last start."""
+        known, override = list(dict.fromkeys(self.limits.rates)), self.limits.rate_override
+        if is_wildcard(self.key):
+            return []
+        count = len(override.value) if override and isinstance(override.value, tuple) else 0
+        of_tasks = {each.terms.rates or () for each in self.tasks}
+        is_replaced = override and not override.is_ceiling
+        if is_replaced or len(self.limits.rates) > count or len(of_tasks) != 1:
+            return known
+        return list(dict.fromkeys([*known, *(RateUse(each, 0, 0.0) for each in of_tasks.pop())]))
+
+    @property
+    def tightest_rate(self) -> RateUse | None:
+        """The rate that allows the next start last, or else has the fewest starts left."""
+        return max(self.rates, key=lambda r: (r.next_in, r.used - r.rate.starts), default=None)
+
+    @property
+    def is_rate_limited(self) -> bool:
+        """Whether a rate allows no start now."""
+        return any(each.next_in for each in self.limits.rates)
+
+    @property
+    def is_in_use(self) -> bool:
+        """Whether runs have it, wait for it, or have started within the period of its rate."""
+        return bool(self.holder or self.waiting or any(each.used for each in self.limits.rates))
 
     def about(self, holder: Holder) -> SeenLock:
         """This lock with that holder as it is now; with ``None`` if it is no holder any more."""
@@ -60,23 +125,48 @@ def _seen(status: LockStatus, seats: Sequence[Seat]) -> SeenLock:
     return SeenLock(status.key, oldest, status.waiting, status.pause, seats)
 
 
+def with_limits(locks: Locks, found: Iterable[SeenLock]) -> list[SeenLock]:
+    """Ask the store for the rates and overrides of those locks that can have any."""
+    tasks_of = cache(locks._task_pauses.tasks_of)
+    found = [each._replace(tasks=tasks_of(name_and_digest(each.key)[0])) for each in found]
+    keys = [each.key for each in found if not _is_plain(each)]
+    by_key = dict(zip(keys, locks.limits(keys), strict=True))
+    return [each._replace(limits=by_key.get(each.key, Limits())) for each in found]
+
+
+def _is_plain(status: SeenLock) -> bool:
+    """Whether one run holds the lock, and its tasks have neither a limit nor a rate."""
+    return status.own_limit == 1 and {each.terms for each in status.tasks} == {PLAIN}
+
+
 def look_at(locks: Locks, key: str) -> SeenLock:
     """One lock, as it is now."""
-    return with_seats(locks, [locks.status(key)])[0]
+    return with_limits(locks, with_seats(locks, [locks.status(key)]))[0]
 
 
 def look_at_all(locks: Locks) -> list[SeenLock]:
-    """All locks that are not free, or have a line."""
+    """All locks that are in use, without their rates and overrides."""
     return with_seats(locks, locks)
 
 
-def locks_and_pauses(locks: Locks) -> tuple[list[SeenLock], list[TaskPause]]:
-    """Those locks and the pauses of whole tasks, with one look through the store."""
-    found, pauses = statuses_and_pauses(locks)
-    return with_seats(locks, found), pauses
+class Survey(NamedTuple):
+    """What one look through the store has found.
+
+    Attributes:
+        statuses: The locks without their seats, which cost a script for each lock.
+        pauses: The pauses of whole tasks.
+        limited_tasks: A lock with the digest ``*`` for each task that has an override as a whole.
+    """
+
+    statuses: list[LockStatus]
+    pauses: list[TaskPause]
+    limited_tasks: list[SeenLock]
 
 
-def statuses_and_pauses(locks: Locks) -> tuple[list[LockStatus], list[TaskPause]]:
-    """The locks without their seats, which cost a script for each lock; and the pauses of tasks."""
+def survey(locks: Locks) -> Survey:
+    """Look through the store once."""
     found = list(locks._statuses())
-    return list(filter(is_lock, found)), task_pauses_in(found)
+    names = sorted({name_and_digest(each.key)[0] for each in found if is_wildcard(each.key)})
+    tasks = (SeenLock(wildcard_keys(locks.key_prefix, name)[0], None) for name in names)
+    limited = [each for each in with_limits(locks, tasks) if each.overrides]
+    return Survey(list(filter(is_lock, found)), task_pauses_in(found), limited)

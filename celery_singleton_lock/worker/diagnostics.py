@@ -11,8 +11,10 @@ from billiard.common import TERM_SIGNAME
 from ..app.locks import AppLocks
 from ..errors import SingletonError
 from ..locking.keys import probe_key
+from ..locking.stores.terms import UNLIMITED
 from ..messages.broker import visibility_timeout_in
-from ..options.lock_options import is_enabled
+from ..options.lock_options import LockOptions, is_enabled
+from ..options.names import LATER_OPTIONS
 from .pools import name_of, pool_named
 from .startup_warnings import on_setup, tasks_that_lock
 
@@ -35,15 +37,34 @@ def setup_of(app: Any, worker: Any = None, probe: str = "") -> dict[str, Any]:
     visibility = visibility_timeout_in(app.conf.broker_transport_options)
     # Not from the metadata on disk, which pip may have replaced since this process started.
     versions = {name: import_module(name.replace("-", "_")).__version__ for name in PACKAGES}
+    later = {task.name: _later_options(task._singleton_options) for task in tasks_that_lock(app)}
     return {
         "versions": {"python": platform.python_version(), **versions},
         "is_enabled": is_enabled(app),
         "broker": broker,
         "visibility_timeout": visibility if transport == "redis" else None,
         "result_backend": app.backend.as_uri(),
+        # What earlier releases silently ignore: that this one knows it, and which tasks use it.
+        "knows": [*LATER_OPTIONS, "overrides"],
+        "later_options": {name: each for name, each in later.items() if each},
         **_on_worker(app, worker),
         **_on_locks(app, probe),
     }
+
+
+def _later_options(options: LockOptions) -> dict[str, str]:
+    """Those of ``LATER_OPTIONS`` that a task has, as text that is equal if they mean the same."""
+    values = {name: getattr(options, name) for name in LATER_OPTIONS}
+    if options.lock_rate is not None:
+        values["lock_rate"] = " and ".join(map(str, options.terms.rates or ())) or "a callable"
+    return {name: str(value) for name, value in values.items() if value is not None}
+
+
+def _limit(options: LockOptions) -> int | str:
+    """A task's ``lock_limit``, for people and for JSON."""
+    if callable(options.lock_limit):
+        return "a callable"
+    return "unlimited" if options.terms.limit == UNLIMITED else options.terms.limit
 
 
 def _on_worker(app: Any, worker: Any) -> dict[str, Any]:
@@ -51,7 +72,7 @@ def _on_worker(app: Any, worker: Any) -> dict[str, Any]:
     if worker is None:
         return {}
     base_pool = name_of(worker.pool_cls)
-    limits = {task.name: task._singleton_options.terms.limit for task in tasks_that_lock(app)}
+    limits = {task.name: _limit(task._singleton_options) for task in tasks_that_lock(app)}
     return {
         "pool": worker.pool_cls.__module__.rpartition(".")[2],
         "base_pool": base_pool,
@@ -61,7 +82,7 @@ def _on_worker(app: Any, worker: Any) -> dict[str, Any]:
         "prefetched": worker.concurrency * worker.prefetch_multiplier,
         "time_limit": pool_named(base_pool).enforced(worker.time_limit, worker.soft_time_limit),
         "acks_late": bool(app.conf.task_acks_late),
-        "lock_limits": {name: limit for name, limit in limits.items() if limit > 1},
+        "lock_limits": {name: limit for name, limit in limits.items() if limit != 1},
         "knows_task_pauses": True,
         "pauses_hand_overs": True,  # a run that was handed its lock does not start in a pause
         "concerns": list(on_setup(worker)),

@@ -43,7 +43,10 @@ class Monitoring(bootsteps.StartStopStep):
         holder = event.holder.task_id if event.holder else None
         limit = getattr(sender, "lock_limit", None) or 1  # the app sends for a manual lock
         limit = limit if isinstance(limit, int) else None  # a callable, or math.inf
-        self._send("singleton-refused", event, outcome=event.outcome, holder=holder, limit=limit)
+        fields = {"outcome": event.outcome, "holder": holder, "limit": limit}
+        if event.holder and event.holder.state == "rate_limited":
+            fields.update(holder=None, rate=event.holder.worker)
+        self._send("singleton-refused", event, **fields)
 
     def _on_lost(self, event: LockEvent, **_: Any) -> None:
         self._send("singleton-lost", event, fencing_token=event.fencing_token)

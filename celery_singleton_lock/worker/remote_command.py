@@ -11,6 +11,7 @@ import time
 from typing import Any
 
 from ..callers.canvas import DISCARDED, fail_after_discarded
+from ..escaping import known_as
 from ..internals import context_of
 from ..locking.keys import covers
 from .diagnostics import setup_of
@@ -40,6 +41,7 @@ def _answer(
     probe: str = "",
     waiting_for: str = "",
     discard_up_to: int = 0,
+    line_of: str = "",
     **_: Any,
 ) -> dict[str, Any]:
     """Answer one question of ``celery singleton``. The arguments that are given select it.
@@ -47,6 +49,7 @@ def _answer(
     - ``probe``, the key of a lock that the asking process holds: what are this worker's settings?
     - ``task_id``: where does this run wait here, what is its limit, and which runs have led to it?
     - ``key`` and ``number``: how many runs wait here for this lock before that place?
+    - ``line_of``, a lock key: which runs are parked here for it, and with which numbers?
     - ``waiting_for``, a lock key or a wildcard: how many runs are parked here for that? With
       ``discard_up_to``, first end as many of those up to that place as there is time for.
     """
@@ -55,6 +58,9 @@ def _answer(
     if probe:
         return {"setup": setup_of(state.app, state.consumer.controller, probe)}
     parking, request = parking_of(state.consumer), request_of(task_id)
+    if line_of:
+        waiters = (each for each in parking.waiters() if each.key == line_of) if parking else ()
+        return {"line": [(known_as(each.request.id), each.number) for each in waiters]}
     if not task_id:
         return {"ahead": parking.ahead_of(key, number)} if parking else {}
     answer = parking.place_of(task_id) if parking else {}

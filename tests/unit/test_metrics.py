@@ -13,17 +13,23 @@ from celery import Celery
 from prometheus_client import REGISTRY
 
 from celery_singleton_lock import (
+    Holder,
     LockEvent,
+    inspection,
     lease_lost,
     lock,
     lock_acquired,
     lock_refused,
     lock_released,
+    locks,
     outage_began,
     prometheus,
 )
 from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest, Place
+from celery_singleton_lock.locking.stores.limits import rate_limit
+from celery_singleton_lock.locking.stores.terms import Rate
+from limited_tasks import Runs
 
 PAGE = (Path(__file__).parents[2] / "docs" / "operations" / "metrics.md").read_text("utf-8")
 
@@ -173,3 +179,40 @@ def test_with_the_memory_store_no_broker_is_asked_for_backlogs(watched):
     with lock(watched, "sync"):
         assert REGISTRY.get_sample_value("celery_singleton_waiting", {"task": "sync"}) == 0
     watched.connection_for_write.assert_not_called()
+
+
+def test_a_refusal_by_a_rate_is_also_counted_by_itself(counted):
+    for holder in (rate_limit(Rate(5, 1.0), 0.5, 1.0), Holder("a", "celery@here", 7, 1.0, 1), None):
+        event = LockEvent("quota", "id", "key", outcome="skip", holder=holder)
+        lock_refused.send(sender=None, event=event)
+
+    assert counted("conflicts_total", task="quota", outcome="skip") == 3
+    assert counted("rate_limited_total", task="quota") == 1
+
+
+@pytest.mark.feature("rate")
+@pytest.mark.parametrize(
+    ("task", "limit", "runnable"),
+    [("api", None, 3), ("api", 2, 2), ("export", 20, 20), ("by_plan", None, 1), ("by_plan", 9, 1)],
+)
+def test_a_backlog_without_workers_asks_only_for_the_slots_that_it_can_use(
+    watched, monkeypatch, task, limit, runnable
+):
+    key = Runs(watched).key(task)
+    monkeypatch.setattr(inspection, "waiting_in_backlogs", lambda _: {key: 100_000})
+    if limit:
+        locks(watched).set_limit(key, seconds=600, limit=limit)
+
+    assert REGISTRY.get_sample_value("celery_singleton_runnable", {"task": task}) == runnable
+
+
+@pytest.mark.feature("rate")
+def test_a_scrape_reads_rates_and_overrides_only_of_locks_with_a_line(watched):
+    runs, store = Runs(watched), AppLocks.of(watched).store
+    runs.ask("api", "a", "idle")
+    key = runs.ask("api", "bcde")
+    store.limits = Mock(wraps=store.limits)
+
+    list(prometheus._Watch(watched).collect())
+
+    store.limits.assert_called_once_with([key])

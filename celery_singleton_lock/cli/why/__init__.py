@@ -20,7 +20,7 @@ from ..lookup import lock_name_in, named_in, names_meant, said_of_several
 from ..obstacles import print_locks
 from ..output import say, say_guess, say_json
 from ..parsing import task_ids
-from ..views import SeenLock, statuses_and_pauses, with_seats
+from ..views import SeenLock, survey, with_limits, with_seats
 from .answers import Answer
 from .search import Search
 from .wanted import WantedRun
@@ -84,14 +84,16 @@ def _locks_named(
     if is_run and not names_meant(app, typed, ()):
         return [], None, {}
     locks = Locks(app)
-    found, pauses = statuses_and_pauses(locks)
+    found, pauses, limited = survey(locks)
+    tasks = {name_and_digest(each.key)[0]: each for each in limited}
     in_use = {name_and_digest(each.key)[0] for each in found} | {each.lock_name for each in pauses}
-    meant = names_meant(app, typed, in_use, any_part)
+    meant = names_meant(app, typed, {*in_use, *tasks}, any_part)
     names = set(meant.values())
-    name = names.pop() if len(names) == 1 else lock_name_in(app, text) if pauses else None
+    name = names.pop() if len(names) == 1 else lock_name_in(app, text) if pauses or tasks else None
     paused = next((each for each in pauses if each.lock_name == name), None)
     if name:
         named = [each for each in found if name_and_digest(each.key)[0] == name]
     else:
         named = named_in(text, found, locks.key_prefix)
-    return with_seats(locks, named), paused, meant
+    whole = [tasks[name]] if name in tasks else []
+    return [*whole, *with_limits(locks, with_seats(locks, named))], paused, meant

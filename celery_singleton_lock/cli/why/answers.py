@@ -13,9 +13,10 @@ from ...locking.stores.base import Waiter
 from ...options.policies import POLICIES
 from ..liveness import GONE, SILENT, UNKNOWN, said_of
 from ..lookup import MOST_NAMED
-from ..output import age, as_data, counted, seats_taken, short, span, whom
+from ..output import age, as_data, counted, said_of_overrides, seats_taken, short, span, whom
 from ..queues import Message
 from ..views import SeenLock
+from ..waits import expected_wait
 
 #: What is said of a worker that does not confirm that it has parked a run.
 DOUBTS = {
@@ -76,7 +77,7 @@ def has_lock(status: SeenLock, who: Holder, seconds: float, run_state: str) -> s
     elif who.state == "reserved":
         text = f"It was published {since} ago. {lock} is reserved for it for another {left}"
     else:
-        text = "A seat of " if status.limit > 1 else ""
+        text = "A seat of " if status.is_shared else ""
         text += f"{lock} is kept after its run for another {left}: for its retry, or as long "
         text += "as lock_min_hold_from_start says"
     if status.pause:
@@ -105,11 +106,21 @@ def place_in_line(status: SeenLock, waiter: Waiter, number: int) -> str:
     )
 
 
+def with_outlook(answer: Answer, status: SeenLock, ahead: int | None = None) -> Answer:
+    """Add the lock's overrides and, given how many runs are ahead, how long the wait will be."""
+    wait = None if ahead is None else expected_wait(status, ahead)
+    parts = answer.text, f"Expected wait: {wait}" if wait else "", *said_of_overrides([status])
+    more = {**answer.more, "expected_wait": wait and wait._asdict()}
+    return Answer(answer.state, ". ".join(filter(None, parts)), more)
+
+
 def ended(state: str, value: Any) -> Answer:
     """The answer for a run whose result has this final state and this value."""
     if isinstance(value, LockHeldError):
         outcome = "It was skipped" if state == states.REVOKED else "It has failed"
         why = f", because {whom(value.holder)} had its lock" if value.holder else ""
+        if value.holder and value.holder.state == "rate_limited":
+            why = f", because its rate limit was reached ({value.holder.worker})"
         for policy in POLICIES.values():
             if because := policy.explain_ending(value):
                 why = f", because {because}"

@@ -17,8 +17,8 @@ from ...locking.stores.base import Waiter
 from ..liveness import GONE, SILENT, UNKNOWN, RunStates
 from ..obstacles import in_a_circle, who_has, why_no_seat
 from ..output import as_data
-from ..views import SeenLock, look_at
-from .answers import DOUBTS, Answer, place_in_line
+from ..views import SeenLock, look_at, with_limits
+from .answers import DOUBTS, Answer, place_in_line, with_outlook
 from .wanted import WantedRun
 
 #: Locks whose lines are read at once.
@@ -46,7 +46,8 @@ class LineSearch:
         for key, line in self._lines(list(waited_for)):
             self._run.ids_in_store += [waiter.task_id for waiter in line]
             if places := [waiter for waiter in line if self._run.is_meant(waiter.task_id)]:
-                return self._as_listed(waited_for[key], line, places)
+                (status,) = with_limits(self._locks, [waited_for[key]])
+                return self._as_listed(status, line, places)
             parking_workers.update(waiter.worker for waiter in line if waiter.behind)
         return self.at(list(parking_workers))  # the store does not list all that these have
 
@@ -111,7 +112,8 @@ class LineSearch:
         text += f". {in_a_circle(status)}" if is_led_by_holder else ""
         more = {"number": number, "at": waiter.worker, "how": waiter.state, "since": waiter.since}
         more.update(is_led_by_holder=is_led_by_holder, is_in_doubt=bool(doubt))
-        return Answer("waiting", text, {**more, "lock": as_data(status)})
+        answer = Answer("waiting", text, {**more, "lock": as_data(status)})
+        return with_outlook(answer, status, None if doubt else number - 1)
 
     def _ahead(self, key: str, line: Sequence[Waiter], waiter: Waiter) -> int:
         """How many runs stand before this one in line. The workers count their parked runs."""

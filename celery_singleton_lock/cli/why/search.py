@@ -21,7 +21,7 @@ from ..lookup import MOST_NAMED
 from ..obstacles import in_a_circle, who_has
 from ..output import age, as_data, short
 from ..queues import Message, Queues
-from ..views import SeenLock, look_at, look_at_all
+from ..views import SeenLock, look_at, look_at_all, with_limits
 from .answers import (
     Answer,
     Fetched,
@@ -32,6 +32,7 @@ from .answers import (
     message_is_lost,
     not_found,
     queued,
+    with_outlook,
 )
 from .in_line import LineSearch
 from .wanted import WantedRun
@@ -142,6 +143,7 @@ class Search:
     def _as_holder(self, status: SeenLock, who: Holder) -> Answer:
         """The answer for a run that has a lock: held, handed over, reserved or kept for it."""
         seconds = age(who.since)  # before the workers take their time to answer
+        (status,) = with_limits(self._locks, [status])
         run_state = RunStates(self._app, [status], self._run.seconds).of(status)
         text = has_lock(status, who, seconds, run_state)
         fetched = self._fetched() if who.state in ("reserved", "kept") else None
@@ -156,7 +158,7 @@ class Search:
             "message": fetched.more if fetched else None,
             "is_alive": is_alive(run_state),
         }
-        return Answer(who.state or "", text, more)
+        return with_outlook(Answer(who.state or "", text, more), status)
 
     def _on_message(self, status: SeenLock) -> str:
         """What to add about the run's message: where it is, or that it is lost; else empty."""
@@ -210,7 +212,7 @@ class Search:
         # in_store() has not found the run, so it has no lock in the store that we ask.
         if message.state == "active" and message.about.get("name") in _task_names(self._app):
             text += ", and has no lock here. 'singleton doctor' tells where its worker keeps locks"
-        if status and (status.holder or status.pause):
+        if status and (status.holder or status.pause or status.is_rate_limited):
             text += f". It needs {short(status.key)}. {who_has(status)}"
             if self._run.is_led_by(status.holders, message.worker):
                 text += f". {in_a_circle(status)}"
@@ -268,7 +270,9 @@ class Search:
         message = next(iter(self._messages), None)
         if message and message.backlog_of:
             status = look_at(self._locks, message.backlog_of)
-            return in_backlog(message, status, who_has(status), readers)
+            answer = in_backlog(message, status, who_has(status), readers)
+            ahead = (message.ahead or 0) + sum(1 + w.behind for w in self._locks.line(status.key))
+            return with_outlook(answer, status, ahead if readers.get(message.queue) else None)
         return None if message is None else queued(message, readers)
 
     def _queues(self) -> tuple[dict[str, list[str]], list[str]]:

@@ -1,0 +1,276 @@
+"""``limit``: change the limit or the rate of one lock, or of a whole task, for some time."""
+
+from __future__ import annotations
+
+import math
+import shlex
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import click
+from celery.bin.base import CeleryOption
+
+from ..errors import ConfigurationError
+from ..escaping import plain
+from ..inspection import Locks
+from ..locking.keys import is_wildcard, name_and_digest
+from ..locking.stores.limits import Override, kind_of
+from ..locking.stores.terms import Rate
+from ..options.limits import limit_of, rates_of
+from ..options.lock_options import LockOptions
+from .calls import call_options, key_of_call
+from .common import Verb, end_with_no, timeout
+from .fleet import setups_unless_down
+from .lookup import MOST_NAMED, key_or_wildcard, sharing
+from .output import amount, confirm, is_in_queue, said_of_overrides, short, until
+from .parsing import duration, value_of
+from .views import SeenLock, look_at, with_limits
+
+_FOR_ONE_LOCK = "Give the task's arguments as NAME=VALUE, or with --args"
+
+
+@click.command(cls=Verb)
+@click.argument("lock", metavar="TASK_OR_LOCK")
+@click.argument("words", nargs=-1, metavar="[NAME=VALUE]... [N]")
+@click.option(
+    "--rate", cls=CeleryOption, multiple=True, help="The new rate, such as 50/m. Can be repeated."
+)
+@click.option("--for", "seconds", cls=CeleryOption, type=duration, help="For how long, such as 2h.")
+@click.option("--reason", cls=CeleryOption, default="", help="Shown wherever the override is.")
+@click.option(
+    "--raise",
+    "may_raise",
+    cls=CeleryOption,
+    is_flag=True,
+    help="For a whole task: also replace limits and rates that are lower.",
+)
+@click.option("--reset", cls=CeleryOption, is_flag=True, help="End the overrides now.")
+@call_options
+@timeout
+@click.pass_context
+def limit(
+    ctx: click.Context,
+    /,
+    lock: str,
+    words: Sequence[str],
+    rate: Sequence[str],
+    seconds: float | None,
+    reset: bool,
+    **given: Any,
+) -> None:
+    """Override the lock_limit with N, or the lock_rate, also for calls that wait already.
+
+    \b
+    celery -A shop singleton limit shop.call_api --rate 50/m --for 2h
+    celery -A shop singleton limit shop.export tenant=acme 20 --for 7d
+    celery -A shop singleton limit shop.export:7311502e --reset
+
+    For one lock, the values replace those of its task. For a whole task they are a ceiling, unless
+    you pass --raise. N can be "unlimited". A word by itself is always N, so a task's arguments need
+    their names, --args, or the form 'shop.export("acme")'.
+    """  # noqa: D301 - click wants that character
+    named = {name: value_of(value) for name, is_named, value in _split(words) if is_named}
+    number = _number([word for word, is_named, _ in _split(words) if not is_named], reset)
+    if reset and (rate or seconds):
+        raise click.UsageError("--reset ends both overrides of a lock, so it takes no new values")
+    if not (reset or rate or number):
+        raise click.UsageError("Give the new limit, such as 20, or --rate 50/m, or --reset")
+    try:
+        rates = rates_of(rate, "--rate") if rate else ()
+    except ConfigurationError as error:
+        message = str(error).replace(", or a tuple of them", "")
+        raise click.UsageError(plain(message)) from error
+    if not (reset or seconds):
+        raise click.UsageError("An override ends by itself, so say when: add --for 2h, for example")
+    key = key_of_call(ctx, lock, (), named) or key_or_wildcard(ctx.obj.app, lock)
+    if is_in_queue(key):
+        raise click.UsageError(f"{short(key)} is a place in the queue. Give its lock instead")
+    try:
+        if seconds:
+            _set(ctx, key, seconds, number, rates, given)
+        else:
+            _reset(ctx, key)
+    except ConfigurationError as error:  # the task or the store allows no such override
+        raise end_with_no(str(error)) from error
+
+
+def _split(words: Sequence[str]) -> Iterator[tuple[str, str, str]]:
+    return (each.partition("=") for each in words)
+
+
+def _number(words: Sequence[str], reset: bool) -> float | None:
+    """The new limit, from the words that are no named arguments."""
+    if not words:
+        return None
+    word = words[-1]
+    if "/" in word and word[0].isdigit():
+        raise click.UsageError(plain(f"{word} is a rate. Write --rate {shlex.quote(word)}"))
+    number = math.inf if word.lower() in ("unlimited", "inf", "math.inf") else value_of(word)
+    if reset or len(words) > 1 or not isinstance(number, (int, float)):
+        fact = "--reset takes no limit" if reset else "only one word can be the new limit, a number"
+        raise click.UsageError(plain(f"Cannot use {words[0]!r}: {fact}. {_FOR_ONE_LOCK}"))
+    try:
+        limit_of(number, "The new limit", may_be_infinite=True)
+    except ConfigurationError as error:
+        raise click.UsageError(plain(str(error))) from error
+    return number
+
+
+def _set(
+    ctx: click.Context,
+    key: str,
+    seconds: float,
+    number: float | None,
+    rates: tuple[Rate, ...],
+    given: dict[str, Any],
+) -> None:
+    """Set the overrides, and say what they change."""
+    app, locks, name = ctx.obj.app, Locks(ctx.obj.app), name_and_digest(key)[0]
+    before = look_at(locks, key)
+    is_ceiling = is_wildcard(key) and not given["may_raise"]
+    locks.set_limit(
+        key,
+        seconds=seconds,
+        limit=number,
+        rate=[str(each) for each in rates] or None,
+        reason=given["reason"],
+        may_raise=given["may_raise"],
+    )
+    seats = limit_of(number, "The new limit", may_be_infinite=True) if number else 0
+    values: list[int | tuple[Rate, ...]] = [seats, rates]
+    new = [Override(each, is_ceiling, "", seconds) for each in values if each]
+    what = f"each lock of {name}" if is_wildcard(key) else short(key)
+    for each in new:
+        confirm(
+            ctx,
+            f"Set the {kind_of(each)} of {what} to {amount(each.value, is_ceiling)} in place of "
+            f"{_replaced(before, each)}, {until(seconds)}",
+        )
+    if ctx.obj.quiet:
+        return
+    if is_ceiling:
+        confirm(ctx, *(line for each in new for line in _on_ceiling(before.tasks, each)))
+    if is_wildcard(key):
+        confirm(ctx, *sharing(app, name), *_of_single_locks(locks, name, new))
+    elif not before.is_in_use:
+        confirm(
+            ctx, 'This lock is not in use now. If it should be, check its arguments: 7 is not "7"'
+        )
+    confirm(ctx, *_on_dropped_calls(before.tasks))
+    confirm(ctx, *_on_workers(app, name, given["timeout"]))
+
+
+def _replaced(before: SeenLock, new: Override) -> str:
+    """What applied until now: an earlier override, or what the lock's runs or tasks say."""
+    kind = kind_of(new)
+    for each in before.overrides:
+        if kind_of(each) == kind:
+            return f"{amount(each.value, each.is_ceiling)} (set by {each.set_by})"
+    if kind == "limit" and before.seats:
+        return amount(before.limit)
+    if kind == "rate" and before.limits.rates:
+        return amount(tuple(each.rate for each in before.limits.rates))
+    own = (_own(each, new) for each in before.tasks)
+    said = (f"each call's own {kind}" if each is None else amount(each) for each in own)
+    return " or ".join(dict.fromkeys(said)) or f"its own {kind}"
+
+
+def _own(task: LockOptions, override: Override) -> int | tuple[Rate, ...] | None:
+    """The task's value of the override's kind; ``None`` if a callable decides that."""
+    if kind_of(override) == "limit":
+        return None if callable(task.lock_limit) else task.terms.limit
+    return None if callable(task.lock_rate) else task.terms.rates or ()
+
+
+def _on_ceiling(tasks: Sequence[LockOptions], ceiling: Override) -> Iterator[str]:
+    """A line if the operator may have meant to raise something, which a ceiling never does."""
+    kind, own = kind_of(ceiling), [_own(each, ceiling) for each in tasks]
+    remedy = "To raise it, add --raise"
+    if own and all(each and _keeps_within(each, ceiling.value) for each in own):
+        yield (
+            f"The new {kind} has no effect, because for a whole task it is only a ceiling, and the "
+            f"task allows no more than that itself. {remedy}"
+        )
+    elif any(each is None or (each and _pace(each) < _pace(ceiling.value)) for each in own):
+        yield f"The new {kind} is only a ceiling, so a call with a lower one keeps that. {remedy}"
+
+
+def _keeps_within(own: int | tuple[Rate, ...], ceiling: int | tuple[Rate, ...]) -> bool:
+    """Whether runs that keep to their own value can never exceed the ceiling, even in a burst."""
+    if isinstance(own, int) or isinstance(ceiling, int):
+        return _pace(own) <= _pace(ceiling)
+    return all(
+        any(each.starts * math.ceil(top.period / each.period) <= top.starts for each in own)
+        for top in ceiling
+    )
+
+
+def _pace(value: int | tuple[Rate, ...]) -> float:
+    """A limit, or the starts a second that rates allow in the long run."""
+    return value if isinstance(value, int) else min(each.starts / each.period for each in value)
+
+
+def _of_single_locks(locks: Locks, name: str, like: Sequence[Override] = ()) -> list[str]:
+    """Lines on the overrides of single locks of this name; with ``like``, only of those kinds."""
+    keys = (each.key for each in locks._statuses() if name_and_digest(each.key)[0] == name)
+    found = with_limits(locks, [SeenLock(key, None) for key in keys if not is_wildcard(key)])
+    kinds = {kind_of(each) for each in like}
+    own = [
+        each
+        for each in found
+        if any(
+            not one.is_of_task and (not kinds or kind_of(one) in kinds) for one in each.overrides
+        )
+    ]
+    if not own:
+        return []
+    lines = said_of_overrides(own[:MOST_NAMED], of_task=False)
+    if len(own) > MOST_NAMED:
+        lines.append(f"'singleton list --task {name}' shows the others")
+    count = "1 lock keeps its" if len(own) == 1 else f"{len(own)} locks keep their"
+    head = f"{count} own override, which beats any for the whole task:"
+    return [head, *(f"  {each}" for each in lines)]
+
+
+def _on_dropped_calls(tasks: Sequence[LockOptions]) -> Iterator[str]:
+    """A line for each task whose calls do not just wait until the new values let them in."""
+    for task in tasks:
+        subject = f"Calls of {task.task_name} over the limit or the rate"
+        if callable(task.on_conflict):
+            yield f"{subject} may be dropped, because its on_conflict callable decides"
+        elif task.on_conflict in ("skip", "fail"):
+            yield (
+                f'{subject} are dropped, because its on_conflict is "{task.on_conflict}". To make '
+                "calls wait, use 'singleton pause'"
+            )
+        elif task.lock_wait_timeout:
+            yield f"{subject} fail after {task.lock_wait_timeout:g} s, its lock_wait_timeout"
+
+
+def _on_workers(app: Any, name: str, seconds: float) -> Iterator[str]:
+    """A line if a worker would ignore the override, or if that is unknown."""
+    setups = setups_unless_down(app, name, seconds)
+    if setups is None:
+        yield "The override is in place, but the broker does not answer, so no worker was checked"
+    elif older := sorted(
+        w for w, each in setups.items() if "overrides" not in each.get("knows", ())
+    ):
+        yield (
+            f"Workers of an earlier release ignore this override: {', '.join(older)}. Upgrade or "
+            "stop them"
+        )
+
+
+def _reset(ctx: click.Context, key: str) -> None:
+    """End the overrides, and say which others stay."""
+    locks, name = Locks(ctx.obj.app), name_and_digest(key)[0]
+    is_reset = locks.reset_limit(key)
+    if is_wildcard(key):
+        what, staying = f"all of {name}", _of_single_locks(locks, name)
+    else:
+        what, staying = short(key), said_of_overrides([look_at(locks, key)])
+        if staying:
+            staying.append(f"To end that: singleton limit {shlex.quote(name)} --reset")
+    if not is_reset:
+        raise end_with_no(f"There is no override for {what}", *staying)
+    confirm(ctx, f"Ended the override for {what}", *staying)
