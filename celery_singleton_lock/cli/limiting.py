@@ -168,7 +168,7 @@ def _replaced(before: SeenLock, new: Override) -> str:
             return f"{amount(each.value, each.is_ceiling)} (set by {each.set_by})"
     if kind == "limit" and before.seats:
         return amount(before.limit)
-    if kind == "rate" and before.limits.rates:
+    if kind != "limit" and before.limits.rates:
         return amount(tuple(each.rate for each in before.limits.rates))
     own = (_own(each, new) for each in before.tasks)
     said = (f"each call's own {kind}" if each is None else amount(each) for each in own)
