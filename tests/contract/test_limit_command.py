@@ -179,5 +179,7 @@ def test_an_autoscaler_follows_an_override(app, runs, task, running):
 
     locks(app).set_limit(task, seconds=600, limit=1)
     assert gauges(app, task)["runnable"] == running  # a lower limit stops no run
+    runs.end(task, "abc"[1:running])
+    assert gauges(app, task)["runnable"] == 1
     locks(app).set_limit(key, seconds=600, limit=6)
     assert gauges(app, task)["runnable"] == 6

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import re
 from pathlib import Path
@@ -29,6 +30,7 @@ from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest, Place
 from celery_singleton_lock.locking.stores.limits import rate_limit
 from celery_singleton_lock.locking.stores.terms import Rate
+from celery_singleton_lock.worker.monitoring import Monitoring
 from limited_tasks import Runs
 
 PAGE = (Path(__file__).parents[2] / "docs" / "operations" / "metrics.md").read_text("utf-8")
@@ -216,3 +218,13 @@ def test_a_scrape_reads_rates_and_overrides_only_of_locks_with_a_line(watched):
     list(prometheus._Watch(watched).collect())
 
     store.limits.assert_called_once_with([key])
+
+
+def test_monitors_learn_which_rate_has_refused_a_run():
+    step, holder = Mock(), rate_limit(Rate(5, 1.0), 0.5, 1.0)
+    event = LockEvent("quota", "id", "key", outcome="skip", holder=holder)
+
+    Monitoring._on_refused(step, SimpleNamespace(lock_limit=math.inf), event)
+
+    fields = {"outcome": "skip", "holder": None, "limit": None, "rate": "5 per 1 s"}
+    assert step._send.call_args.kwargs == fields
