@@ -24,7 +24,7 @@ from .escaping import logger_of, plain
 from .inspection import Locks
 from .locking.keys import name_and_digest
 from .locking.stores.base import LockStatus, Seat
-from .locking.stores.limits import Limits
+from .locking.stores.limits import Limits, limit_in_force
 from .locking.stores.terms import PLAIN, UNLIMITED
 from .mutexes import new_mutex
 from .options.lock_options import LockOptions, is_enabled
@@ -243,14 +243,9 @@ def _runnable(
 def _limit(seats: Sequence[Seat], limits: Limits, tasks: Sequence[LockOptions]) -> int:
     """The limit in force. Without a holder that of the tasks, where a callable counts as 1."""
     of_tasks = max((each.terms.limit for each in tasks), default=1)
-    own, override = (
-        min((seat.limit or 1 for seat in seats), default=of_tasks),
-        limits.limit_override,
-    )
+    own = min((seat.limit for seat in seats), default=of_tasks)
     is_exclusive = own == 1 and not any(callable(each.lock_limit) for each in tasks)
-    if override is None or is_exclusive or not isinstance(override.value, int):
-        return own
-    return min(own, override.value) if override.is_ceiling else override.value
+    return own if is_exclusive else limit_in_force(own, limits.limit_override)
 
 
 def _starts_left(limits: Limits, tasks: Sequence[LockOptions], is_held: bool) -> int:

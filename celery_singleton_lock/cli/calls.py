@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from inspect import Parameter
 from typing import Any, NamedTuple
 
@@ -58,31 +58,23 @@ def look_at_call(
     ctx: click.Context, typed: str, arguments: Sequence[str]
 ) -> tuple[_Call, SeenLock]:
     """The call that the user means, and its lock. Any part of the task's name will do."""
-    return _look_at(_calls(ctx, typed, arguments, {}, any_part=True))
+    return _look_at(_calls(ctx, typed, arguments, any_part=True))
 
 
-def key_of_call(
-    ctx: click.Context, typed: str, arguments: Sequence[str], named: Mapping[str, Any]
-) -> str | None:
+def key_of_call(ctx: click.Context, typed: str, arguments: Sequence[str]) -> str | None:
     """For verbs that change something: the lock of a call; ``None`` if no arguments were given."""
     sources = {ctx.get_parameter_source(each) for each in ("args", "kwargs")}
-    if not (arguments or named or ParameterSource.COMMANDLINE in sources):
+    if not (arguments or ParameterSource.COMMANDLINE in sources):
         name = call_in(typed)[0]  # a pasted log line may end in parentheses too
         app = ctx.obj.app
         if name == typed or not names_meant(app, name, TaskPauses(app).lock_names()):
             return None
-    return _look_at(_calls(ctx, typed, arguments, named, any_part=False))[1].key
+    return _look_at(_calls(ctx, typed, arguments, any_part=False))[1].key
 
 
-def _calls(
-    ctx: click.Context,
-    typed: str,
-    arguments: Sequence[str],
-    keywords: Mapping[str, Any],
-    any_part: bool,
-) -> list[_Call]:
+def _calls(ctx: click.Context, typed: str, arguments: Sequence[str], any_part: bool) -> list[_Call]:
     """What the user may mean: one task's call, or each way to take a lock of that name."""
-    app, args, kwargs = ctx.obj.app, ctx.params["args"], {**ctx.params["kwargs"], **keywords}
+    app, args, kwargs = ctx.obj.app, ctx.params["args"], ctx.params["kwargs"]
     tasks = {each.name: each for each in tasks_that_lock(app)}
     if typed not in tasks:
         typed, inner_args, inner_kwargs = call_in(typed)

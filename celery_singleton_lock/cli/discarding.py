@@ -54,7 +54,7 @@ def discard(
     queue stay there. Exits with 1 if calls still wait afterwards.
     """
     app = ctx.obj.app
-    key = key_of_call(ctx, lock, arguments, {}) or _key(app, lock)
+    key = key_of_call(ctx, lock, arguments) or _key(app, lock)
     name = name_and_digest(key)[0]
     what = f"any lock of {name}" if is_wildcard(key) else short(key)
     with connected(app) as connection, closing(Discard(app, connection, key, timeout)) as waiting:

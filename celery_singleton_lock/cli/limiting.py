@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import re
 import shlex
 from collections.abc import Iterator, Sequence
 from typing import Any
@@ -26,12 +27,10 @@ from .output import amount, confirm, is_in_queue, said_of_overrides, short, unti
 from .parsing import duration, value_of
 from .views import SeenLock, look_at, with_limits
 
-_FOR_ONE_LOCK = "Give the task's arguments as NAME=VALUE, or with --args"
-
 
 @click.command(cls=Verb)
 @click.argument("lock", metavar="TASK_OR_LOCK")
-@click.argument("words", nargs=-1, metavar="[NAME=VALUE]... [N]")
+@click.argument("words", nargs=-1, metavar="[ARGUMENTS]... [N]")
 @click.option(
     "--rate", cls=CeleryOption, multiple=True, help="The new rate, such as 50/m. Can be repeated."
 )
@@ -66,11 +65,10 @@ def limit(
     celery -A shop singleton limit shop.export:7311502e --reset
 
     For one lock, the values replace those of its task. For a whole task they are a ceiling, unless
-    you pass --raise. N can be "unlimited". A word by itself is always N, so a task's arguments need
-    their names, --args, or the form 'shop.export("acme")'.
+    you pass --raise. N can be "unlimited". ARGUMENTS name one lock, as for "holder". A number at the
+    end is N, so write tenant=7 if you set only a rate.
     """  # noqa: D301 - click wants that character
-    named = {name: value_of(value) for name, is_named, value in _split(words) if is_named}
-    number = _number([word for word, is_named, _ in _split(words) if not is_named], reset)
+    arguments, number = (words, None) if reset else _arguments_and_limit(words)
     if reset and (rate or seconds):
         raise click.UsageError("--reset ends both overrides of a lock, so it takes no new values")
     if not (reset or rate or number):
@@ -82,7 +80,7 @@ def limit(
         raise click.UsageError(plain(message)) from error
     if not (reset or seconds):
         raise click.UsageError("An override ends by itself, so say when: add --for 2h, for example")
-    key = key_of_call(ctx, lock, (), named) or key_or_wildcard(ctx.obj.app, lock)
+    key = key_of_call(ctx, lock, arguments) or key_or_wildcard(ctx.obj.app, lock)
     if is_in_queue(key):
         raise click.UsageError(f"{short(key)} is a place in the queue. Give its lock instead")
     try:
@@ -94,26 +92,20 @@ def limit(
         raise end_with_no(str(error)) from error
 
 
-def _split(words: Sequence[str]) -> Iterator[tuple[str, str, str]]:
-    return (each.partition("=") for each in words)
-
-
-def _number(words: Sequence[str], reset: bool) -> float | None:
-    """The new limit, from the words that are no named arguments."""
-    if not words:
-        return None
-    word = words[-1]
-    if "/" in word and word[0].isdigit():
-        raise click.UsageError(plain(f"{word} is a rate. Write --rate {shlex.quote(word)}"))
+def _arguments_and_limit(words: Sequence[str]) -> tuple[Sequence[str], float | None]:
+    """The task's arguments, and the new limit if the last word is a number."""
+    word = words[-1] if words else ""
+    if re.fullmatch(r"[0-9.]+/[0-9.]*(s|m|h|d|sec|min|hour|day)", word):
+        raise click.UsageError(f"{word} is a rate. Write --rate {word}")
     number = math.inf if word.lower() in ("unlimited", "inf", "math.inf") else value_of(word)
-    if reset or len(words) > 1 or not isinstance(number, (int, float)):
-        fact = "--reset takes no limit" if reset else "only one word can be the new limit, a number"
-        raise click.UsageError(plain(f"Cannot use {words[0]!r}: {fact}. {_FOR_ONE_LOCK}"))
+    if not isinstance(number, (int, float)):
+        return words, None
     try:
         limit_of(number, "The new limit", may_be_infinite=True)
     except ConfigurationError as error:
-        raise click.UsageError(plain(str(error))) from error
-    return number
+        remedy = "If that is an argument of the task, write it as NAME=VALUE"
+        raise click.UsageError(plain(f"{error}. {remedy}")) from error
+    return words[:-1], number
 
 
 def _set(

@@ -159,9 +159,7 @@ def as_data(status: SeenLock) -> dict[str, Any]:
         "lock_name": name,
         "waiting": status.waiting,
         "holder": status.holder and _who(status.holder),
-        "holders": [
-            {**_who(seat.holder), "limit": _finite(seat.limit or 1)} for seat in status.seats
-        ],
+        "holders": [{**_who(seat.holder), "limit": _finite(seat.limit)} for seat in status.seats],
         "limit": _finite(status.own_limit),
         "pause": status.pause and _who(status.pause),
         "limit_in_force": _finite(status.limit),

@@ -11,7 +11,7 @@ from ..errors import Holder
 from ..inspection import Locks
 from ..locking.keys import is_wildcard, name_and_digest, wildcard_keys
 from ..locking.stores.base import LockStatus, Seat
-from ..locking.stores.limits import Limits, Override, RateUse
+from ..locking.stores.limits import Limits, Override, RateUse, limit_in_force
 from ..locking.stores.terms import PLAIN
 from ..options.lock_options import LockOptions
 
@@ -45,7 +45,7 @@ class SeenLock(NamedTuple):
     @property
     def own_limit(self) -> int:
         """How many runs the holders allow at once; 0 if there is no holder to say so."""
-        return min((seat.limit or 1 for seat in self.seats), default=0)
+        return min((seat.limit for seat in self.seats), default=0)
 
     @property
     def is_exclusive(self) -> bool:
@@ -56,9 +56,7 @@ class SeenLock(NamedTuple):
     def limit(self) -> int:
         """The limit in force, with any override; 0 if there is no holder."""
         own, override = self.own_limit, self.limits.limit_override
-        if not (own and override and isinstance(override.value, int)) or self.is_exclusive:
-            return own
-        return min(own, override.value) if override.is_ceiling else override.value
+        return limit_in_force(own, override) if own and not self.is_exclusive else own
 
     @property
     def is_shared(self) -> bool:

@@ -100,6 +100,13 @@ def kind_of(override: Override) -> Kind:
     return "limit" if isinstance(override.value, int) else "rate"
 
 
+def limit_in_force(own: int, override: Override | None) -> int:
+    """The limit of runs that take seats and allow ``own``, under an override of their limit."""
+    if override is None or not isinstance(override.value, int):
+        return own
+    return min(own, override.value) if override.is_ceiling else override.value
+
+
 def rate_limit(rate: Rate, seconds: float, now: float) -> Holder:
     """What stands for the holder if only a rate keeps a run from its lock, for so many seconds."""
     return Holder("", str(rate), 0, now, 0, state="rate_limited", ttl_left=seconds)

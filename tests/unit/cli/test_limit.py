@@ -21,7 +21,7 @@ from limited_tasks import runs
 
 __all__ = ["runs"]
 
-pytestmark = pytest.mark.feature("rate")
+pytestmark = pytest.mark.feature("rate_limit")
 
 
 @pytest.fixture
@@ -48,7 +48,7 @@ def of_fd2ca13(setup):
     return {name: each for name, each in setup.items() if name not in ("knows", "later_options")}
 
 
-CALLS = ["{} tenant=7", "'{}(7)'", "{} --args [7]", "{} -k tenant=7"]
+CALLS = ["{} 7", "{} tenant=7", "'{}(7)'", "{} --args [7]", "{} -k tenant=7"]
 
 
 @pytest.mark.parametrize("task", ["export", "by_plan"])
@@ -61,7 +61,7 @@ def test_limit_names_one_lock_by_its_arguments(app, runs, says, task, call):
     assert "not in use now" in said
 
 
-@pytest.mark.parametrize("call", [*CALLS, "{} 7"])
+@pytest.mark.parametrize("call", CALLS)
 def test_discard_names_one_lock_by_its_arguments(runs, says, monkeypatch, call):
     monkeypatch.setattr(discarding, "Discard", made := Mock(wraps=Discard))
 
@@ -88,11 +88,11 @@ def test_discard_takes_no_incomplete_call_for_a_whole_task(says, line):
         ("export tennt=acme 2 --for 1h", 2, "export takes tenant, page"),
         ("export 50/m --for 1h", 2, "Write --rate 50/m"),
         ("export 2.5 --for 1h", 2, "whole number"),
-        ("export null --for 1h", 2, "a number"),
+        ("export many --for 1h", 2, "Give the new limit"),
         ("export true --for 1h", 2, "whole number"),
         ("export 1000000000 --for 1h", 2, "to 10000"),
         ("export 2 --rate fast --for 1h", 2, '"100/m"'),
-        ("export 7 --reset", 2, "--reset takes no limit"),
+        ("export 7 --reset", 1, "no override for export:"),
         ("export --reset --rate 1/s", 2, "no new values"),
         ("exprt 2 --for 1h", 2, "Did you mean export"),
         ("xpor tenant=7 2 --for 1h", 2, "is no task"),

@@ -12,7 +12,7 @@ from typing import NamedTuple
 from ....errors import Holder
 from ...keys import is_wildcard, wildcard_of
 from ..base import HANDED_OVER_FOR, Acquisition
-from ..limits import Kind, Limits, Override, RateUse, kind_of, rate_limit
+from ..limits import Kind, Limits, Override, RateUse, kind_of, limit_in_force, rate_limit
 from ..terms import PLAIN, Rate, terms_in
 from .entries import Entries
 from .starts import Starts, in_us
@@ -50,10 +50,9 @@ class Admission:
         """Whether so many more seats with this limit fit in. The smallest limit of all counts."""
         seats = self._entries.of(key)
         allowed = min([limit, *(each.limit for each in seats)])
-        override = self._override(key, "limit") if allowed else None
-        if override and isinstance(override.value, int):
-            allowed = min(allowed, override.value) if override.is_ceiling else override.value
-        return len(seats) + runs <= allowed
+        return len(seats) + runs <= (
+            allowed and limit_in_force(allowed, self._override(key, "limit"))
+        )
 
     # --- rates ---
 
