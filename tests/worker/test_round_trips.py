@@ -5,7 +5,10 @@ from __future__ import annotations
 import pytest
 from celery import Celery
 
+import plan_tasks
+import rate_tasks
 from celery_singleton_lock import DuplicateTaskError, SingletonTask, lock
+from paced_runs import Team, finish
 from patience import patient
 from waiting import DEADLINE, wait_until
 from wiretap import wiretap
@@ -54,6 +57,35 @@ def test_a_run_costs_two_round_trips(warm_worker, private_server, new_label):
     asked = names(tap)
     assert asked.count("HELLO") <= 1
     assert [name for name in asked if name not in GREETING] == ["EVALSHA"] * 2 * 20
+
+
+def test_a_run_with_a_rate_or_a_callable_limit_costs_two_round_trips(
+    app, launch_worker, private_server, new_label
+):
+    team = Team(app, launch_worker, singleton_store_url=patient(private_server.url()))
+    team.start(concurrency=1)
+    ways = [
+        *((team.send, task, None) for task in rate_tasks.FIVE_A_SECOND.values()),
+        (team.send, plan_tasks.export, 2),
+        (team.send_task, plan_tasks.export, 2),
+        (team.send, plan_tasks.paced, "5/s"),
+        (team.send_task, plan_tasks.paced, "5/s"),
+    ]
+
+    def run_each_twice(client):
+        for send, task, plan in ways:
+            plan_tasks.set_plan(label := new_label(), plan)
+            for _ in range(2):
+                finish(label, [result := send(task, label)[0]])
+                team.wait_for_log(f"[{result.id}] succeeded")
+                wait_until(lambda: not client.keys(LOCK_KEYS), "the lock is released")
+
+    with private_server.client() as client:
+        run_each_twice(client)  # the child connects, and loads its scripts
+    with wiretap(private_server) as tap:
+        run_each_twice(tap.client)
+
+    assert names(tap) == ["EVALSHA"] * 2 * 2 * len(ways)
 
 
 def test_publishing_costs_no_round_trip(private_server):

@@ -13,13 +13,16 @@ import celery
 import pytest
 
 import deploy_tasks
+import rate_tasks
 from callers import Caller, Outcome
 from celery_singleton_lock import __version__
 from deploys import MEETINGS, Deploy, OnRabbitmq, OnRedis
+from paced_runs import Team, assert_rate, finish, key_of, started
 from rabbitmq_server import PROGRAM_VARIABLE
 from released import RELEASES
 from servers import rabbitmq_or_skip
 from timeline import most_at_once, overlaps
+from waiting import DEADLINE
 
 pytestmark = pytest.mark.skipif(
     celery.VERSION < (5, 7), reason="Celery may hang in a warm shutdown before 5.7"
@@ -154,6 +157,42 @@ def test_a_deploy_and_its_rollback_lose_no_run_and_have_no_two_at_once(
     for way, task_ids in deploy.calls.items():
         assert read(callers, way, task_ids) == [Outcome("", each) for each in task_ids]
     print_passes(deploy)
+
+
+@pytest.mark.parametrize(
+    ("earlier", "limit"),
+    [
+        pytest.param(
+            each,
+            limit,
+            id=f"{each.commit}-{limit}",
+            marks=() if (each, limit) == (RELEASES[-1], "three") else pytest.mark.matrix,
+        )
+        for each in RELEASES
+        for limit in rate_tasks.FIVE_A_SECOND
+    ],
+)
+def test_our_workers_keep_to_a_rate_beside_a_release_that_ignores_it(
+    app, launch_worker, release, label, limit
+):
+    # Given a line in which the calls of both releases take turns
+    old, new = (Team(app, launch_worker, app_module=rate_tasks.__name__) for _ in range(2))
+    assert f"The package is {release}" in old.start(release=release)[0].logs()
+    new.start()
+    task, ours, theirs = rate_tasks.FIVE_A_SECOND[limit], [], []
+    new.locks.pause(key_of(task, label), DEADLINE)
+    for _ in range(12):
+        ours += new.send(task, label)
+        theirs += old.send(task, label)
+    new.wait_until_parked(task, label, 24)
+
+    new.locks.resume(key_of(task, label))
+    finish(label, ours + theirs)
+
+    runs = started(label)
+    assert sorted(run.task_id for run in runs) == sorted(each.id for each in ours + theirs)
+    assert_rate([run for run in runs if run.task_id in {each.id for each in ours}], 5, 1.0)
+    assert most_at_once(runs) <= task.lock_limit
 
 
 def check_lock(runs, killed, limit):

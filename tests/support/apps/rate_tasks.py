@@ -1,0 +1,101 @@
+"""Tasks with a ``lock_rate``, or that back off; see worker_app.
+
+Workers have this module as their app, and so do those of earlier releases, which ignore the rates.
+The setting ``broker_kind`` says which kind of queue they have.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import signal
+import time
+
+import celery_singleton_lock
+from celery_singleton_lock import SingletonTask
+from worker_app import LONGEST_HOLD, _client, _gate, _recorded, app, by_label, history
+
+#: Earlier releases refuse ``math.inf``, and do not know that calls over a rate wait by default.
+IS_EARLIER = not hasattr(SingletonTask, "lock_rate")
+DEFAULTS = {"lock_limit": 1000, "on_conflict": "wait"} if IS_EARLIER else {"lock_limit": math.inf}
+#: Runs that are killed start again.
+LATE = {"acks_late": True, "reject_on_worker_lost": True}
+
+if app.conf.get("broker_kind"):
+    from broker_tasks import queues_of
+
+    app.conf.task_queues = queues_of(app.conf.broker_kind, app.conf.task_default_queue)
+
+
+def define(name, body, **options):
+    """A task with a lock name of its own, and one lock for each label."""
+    options = {"lock_name": f"worker_app.rate_{name}", **DEFAULTS, **options}
+    return by_label(name=f"rate_tasks.{name}", **options)(body)
+
+
+def wait_at_gates(self, label):
+    """Wait until one of three gates is open: the label, the task id, or ``<task id>:<retries>``."""
+    names = label, self.request.id, f"{self.request.id}:{self.request.retries}"
+    deadline, gates = time.monotonic() + LONGEST_HOLD, [_gate(name) for name in names]
+    while time.monotonic() < deadline and not _client(os.getpid()).exists(*gates):
+        time.sleep(0.02)
+
+
+def _call(self, label, then=""):
+    """Runs until one of its gates is open. ``then`` is what happens to its first attempt."""
+    with _recorded(self, label):
+        wait_at_gates(self, label)
+        is_first = self.request.id not in history().effects(label)
+        history().note_effect(label, self.request.id)
+        if then == "hang":
+            time.sleep(LONGEST_HOLD)
+    if then == "kill" and is_first:
+        os.kill(os.getpid(), signal.SIGKILL)
+    if then == "raise":
+        raise ValueError(label)
+    if then == "retry" and is_first:
+        raise self.retry(countdown=0)
+    if then == "replace":
+        return self.replace(self.si(label).set(queue=self.request.delivery_info["routing_key"]))
+    return label
+
+
+#: By ``lock_limit``.
+FIVE_A_SECOND = {
+    "unlimited": define("five_unlimited", _call, lock_rate="5/s", **LATE),
+    "three": define("five_three", _call, lock_rate="5/s", lock_limit=3, **LATE),
+    "one": define("five_one", _call, lock_rate="5/s", lock_limit=1, **LATE),
+}
+brisk = define("brisk", _call, lock_rate="2/0.2s")
+brisk_too = define("brisk_too", _call, lock_rate="2/0.2s", lock_name=brisk.lock_name)
+spaced = define("spaced", _call, lock_rate="1/0.1s")
+two_rates = define("two_rates", _call, lock_rate=("2/0.2s", "4/s"))
+bulk = define("bulk", _call, lock_rate="50/0.25s", ignore_result=True)
+
+# No test sees the end of their period.
+hourly = define("hourly", _call, lock_rate="2/h", **LATE)
+skip = define("skip", _call, lock_rate="2/h", on_conflict="skip")
+fail = define("fail", _call, lock_rate="2/h", on_conflict="fail")
+
+#: By ``lock_limit``. Their retries keep the lock, or their seat.
+KEEPING = {
+    n: define(f"keeping_{n}", _call, lock_rate="1/0.2s", lock_limit=n, lock_on_retry="hold")
+    for n in (1, 2)
+}
+
+#: It has a limit, and no rate.
+two_at_once = define("two_at_once", _call, lock_limit=2, on_conflict="wait")
+
+
+def _crawl(self, label, retry_after=None, refusals=1):
+    """Once one of its gates is open, the partner answers so many attempts with a 429."""
+    with _recorded(self, label):
+        wait_at_gates(self, label)
+    if retry_after is not None and self.request.retries < refusals:
+        raise self.back_off(retry_after)
+    return label
+
+
+crawl = define("crawl", _crawl, lock_limit=2, on_conflict="wait", max_retries=2)
+
+print(f"The package is {celery_singleton_lock.__file__}", flush=True)

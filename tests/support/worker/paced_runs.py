@@ -1,0 +1,145 @@
+"""Workers that share a queue, the calls that are sent there, and the rate of their starts."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterable, Sequence
+from statistics import median_high
+from typing import Any
+from uuid import uuid4
+
+from celery_singleton_lock import locks
+from history import Run
+from waiting import DEADLINE, wait_until
+from worker_app import history, open_gate
+
+#: Of each worker.
+SLOTS = 4
+#: The share of a period by which bodies may begin closer together than their locks were granted.
+TOLERANCE = 0.1
+
+
+class Team:
+    """Workers on one queue.
+
+    Args:
+        app: What sends to them, and looks at their locks.
+        launch: Starts a worker.
+        settings: For all workers.
+
+    Attributes:
+        workers: All that were started.
+        locks: Their locks.
+    """
+
+    def __init__(self, app: Any, launch: Callable[..., Any], **settings: Any) -> None:
+        self.queue = settings.pop("task_default_queue", uuid4().hex)
+        self.app, self.locks, self.workers = app, locks(app), []
+        self._launch = launch
+        self._settings = {
+            "app_module": "plan_tasks",
+            "include": None,
+            "concurrency": SLOTS,
+            "task_default_queue": self.queue,
+            "worker_lost_wait": 0.1,
+            **settings,
+        }
+
+    def start(self, count: int = 1, **settings: Any) -> list[Any]:
+        """So many more workers, which are ready."""
+        new = [self._launch(**{**self._settings, **settings}) for _ in range(count)]
+        self.workers += new
+        assert all(worker.ready() for worker in new)
+        return new
+
+    def send(self, task: Any, *args: Any, count: int = 1, **options: Any) -> list[Any]:
+        """The results of so many equal calls."""
+        options = {"queue": self.queue, **options}
+        with self.app.producer_or_acquire() as producer:
+            return [task.apply_async(args, producer=producer, **options) for _ in range(count)]
+
+    def send_task(self, task: Any, *args: Any, count: int = 1) -> list[Any]:
+        """The same, from a caller that only knows the task's name."""
+        return [self.app.send_task(task.name, args, queue=self.queue) for _ in range(count)]
+
+    def wait_until_parked(self, task: Any, label: str, count: int) -> None:
+        """Wait until so many calls wait for this lock, and none of them has a slot."""
+        key = key_of(task, label)
+
+        def are_parked() -> bool:
+            states = {each.state for each in self.locks.line(key)}
+            return states == {"parked"} and self.locks.status(key).waiting == count
+
+        wait_until(are_parked, f"{count} calls are parked")
+
+    def wait_for_log(self, text: str) -> None:
+        """Wait until any of the workers has printed this."""
+        wait_until(lambda: any(text in each.logs() for each in self.workers), f"{text!r} is logged")
+
+    def drain(self, task: Any, label: str, results: Iterable[Any]) -> None:
+        """Lift the lock's rate, so that calls end which would wait for an hour."""
+        self.locks.set_limit(key_of(task, label), rate="1000/s", seconds=DEADLINE)
+        finish(label, results)
+
+
+def key_of(task: Any, label: str) -> str:
+    """The lock key of that label."""
+    return task.lock(label).key
+
+
+def ids(results: Iterable[Any]) -> list[str]:
+    """The task ids of these results."""
+    return [each.id for each in results]
+
+
+def started(label: str) -> list[Run]:
+    """The runs of this label, in the order in which Redis has granted their locks."""
+    return sorted(history().runs(label), key=lambda run: run.fencing_token)
+
+
+def running(label: str) -> list[Run]:
+    """Those of them that have not ended."""
+    return [run for run in started(label) if not run.is_over]
+
+
+def finish(label: str, results: Iterable[Any]) -> None:
+    """Let all runs end. Each has to succeed."""
+    open_gate(label)
+    for each in results:
+        wait_until(each.ready, f"{each.id} has ended")  # on Celery 5.4, get() may take a second
+        each.get(timeout=DEADLINE)
+
+
+def wait_until_dozing(server: Any, label: str, key: str) -> None:
+    """Wait until a worker has had calls of this lock parked for so long that it rarely asks."""
+    pattern = key.replace("}:", "}:line:", 1) + ":*"
+
+    def dozes() -> bool:
+        values = (client.get(each) or "" for each in client.scan_iter(pattern, _type="string"))
+        return any("dozes" in json.loads(each) for each in values if each.startswith("{"))
+
+    with server.client() as client:
+        wait_until(dozes, f"a worker dozes with calls of {label}")
+
+
+def assert_rate(runs: Sequence[Run], starts: int, period: float) -> None:
+    """By Redis' clock, no period has more than so many starts. A fencing token is its time in µs."""
+    spans = _spans([run.fencing_token for run in runs], starts)
+    assert min(spans) >= round(period * 1_000_000)
+
+
+def assert_rate_of_bodies(runs: Sequence[Run], starts: int, period: float, since: float) -> None:
+    """The same by the clocks of the bodies, which were sent after ``since``.
+
+    A busy machine can hold up any one body for long after its grant, and so move it closer to later
+    ones. But the bodies are never ahead of the rate, and most of them keep it within ``TOLERANCE``.
+    """
+    times = sorted(run.start for run in runs)
+    assert all(at - since >= n // starts * period for n, at in enumerate(times))
+    assert median_high(_spans(times, starts)) >= (1 - TOLERANCE) * period
+
+
+def _spans(times: Sequence[float], starts: int) -> list[float]:
+    """The time from each start to the one that is so many starts later."""
+    times = sorted(times)
+    return [last - first for first, last in zip(times, times[starts:], strict=False)]

@@ -1,0 +1,220 @@
+"""A callable as ``lock_limit`` or ``lock_rate``: who calls it, and that its answer holds."""
+
+from __future__ import annotations
+
+import os
+import signal
+
+import pytest
+from billiard.exceptions import WorkerLostError
+from celery import chain
+
+from paced_runs import Team, assert_rate, finish, ids, key_of, running, started
+from plan_tasks import asked_by, export, export_with_short_ttl, paced, set_plan
+from timeline import most_at_once
+from waiting import DEADLINE, wait_until
+from worker_app import add, open_gate
+
+
+@pytest.fixture(scope="module")
+def shared_team(app, launch):
+    team = Team(app, launch)
+    team.start(2)
+    yield team
+    for worker in team.workers:
+        worker.teardown()
+
+
+@pytest.fixture
+def team(shared_team, new_log):
+    """Two prefork workers on one queue."""
+    for worker in shared_team.workers:
+        new_log(worker)
+    return shared_team
+
+
+@pytest.fixture
+def fill(team, history):
+    """Sends calls of ``export``, and waits until so many run and the others are parked."""
+
+    def fill(label, seats, waiting, way="send"):
+        results = getattr(team, way)(export, label, count=seats + waiting)
+        history.wait_for_starts(label, count=seats)
+        team.wait_until_parked(export, label, waiting)
+        assert len(running(label)) == seats
+        return results
+
+    return fill
+
+
+def main_pids(team):
+    return {worker.container.process.pid for worker in team.workers}
+
+
+def limits_of_seats(team, label):
+    return [seat.limit for seat in team.locks.seats([key_of(export, label)])[0]]
+
+
+# --- the caller asks ---
+
+
+def test_each_tenant_has_the_limit_of_its_plan(fill, new_label):
+    plans, results = {new_label(): 1, new_label(): 3}, {}
+    for label, limit in plans.items():
+        set_plan(label, limit)
+        results[label] = fill(label, seats=limit, waiting=3)
+
+    for label, limit in plans.items():
+        finish(label, results[label])
+        assert most_at_once(started(label)) == limit
+        assert asked_by(label) == [os.getpid()] * (limit + 3)
+
+
+@pytest.mark.parametrize("way", ["send", "send_task"])
+def test_each_tenant_has_the_rate_of_its_plan(team, label, new_label, way):
+    set_plan(label, "2/0.3s")
+    set_plan(unlimited := new_label(), ())
+
+    results = getattr(team, way)(paced, label, count=8)
+    finish(unlimited, getattr(team, way)(paced, unlimited, count=8))
+    finish(label, results)
+
+    assert_rate(started(label), 2, 0.3)
+    assert len(asked_by(label)) == 8
+
+
+def test_the_smallest_limit_counts_while_calls_of_one_lock_bring_different_ones(
+    team, history, label
+):
+    set_plan(label, 2)
+    (old,) = team.send(export, label)
+    history.wait_for_starts(label)
+    set_plan(label, 4)
+    new = team.send(export, label, count=6)
+    history.wait_for_starts(label, count=2)
+    team.wait_until_parked(export, label, 5)
+    assert len(started(label)) == 2
+
+    open_gate(old.id)
+
+    wait_until(lambda: len(running(label)) == 4, "the higher limit applies")
+    finish(label, [old, *new])
+    assert most_at_once(started(label)) == 4
+
+
+def test_an_error_of_the_callable_reaches_the_caller_and_nothing_is_sent(team, label):
+    with pytest.raises(LookupError, match="has no plan"):
+        team.send(export, label)
+
+    set_plan(label, 1)
+    finish(label, results := team.send(export, label))
+    assert [run.task_id for run in started(label)] == ids(results)
+
+
+@pytest.mark.parametrize("way", ["send", "send_task"])
+def test_a_retry_gets_the_limit_of_its_own_time(team, history, label, way):
+    set_plan(label, 2)
+    (retried,) = getattr(team, way)(export, label, True)
+    (first,) = history.wait_for_starts(label)
+    assert limits_of_seats(team, label) == [2]
+    set_plan(label, 5)
+
+    open_gate(f"{retried.id}:0")
+
+    history.wait_for_starts(label, count=2)
+    assert limits_of_seats(team, label) == [5]
+    assert asked_by(label)[1:] == [first.pid]
+    finish(label, [retried])
+
+
+def test_an_operator_can_raise_a_limit_of_one(team, fill, label):
+    set_plan(label, 1)
+    results = fill(label, seats=1, waiting=4)
+
+    team.locks.set_limit(key_of(export, label), limit=3, seconds=2 * DEADLINE)
+
+    wait_until(lambda: len(running(label)) == 3, "two more have started")
+    finish(label, results)
+    assert most_at_once(started(label)) == 3
+
+
+# --- after send_task, the run asks in its slot ---
+
+
+def test_each_run_asks_once_in_its_slot_and_is_parked_afterwards(team, fill, label):
+    set_plan(label, 2)
+
+    finish(label, fill(label, seats=2, waiting=10, way="send_task"))
+
+    assert most_at_once(started(label)) == 2
+    assert len(asked_by(label)) == len(started(label)) == 12
+    assert not {os.getpid(), *main_pids(team)} & {*asked_by(label)}
+
+
+@pytest.mark.parametrize("pool", ["threads", "gevent"])
+def test_the_limit_holds_after_send_task_on_other_pools(app, launch_worker, history, label, pool):
+    team = Team(app, launch_worker, pool=pool)
+    team.start()
+    set_plan(label, 2)
+    results = team.send_task(export, label, count=8)
+    history.wait_for_starts(label, count=2)
+    team.wait_until_parked(export, label, 6)
+
+    finish(label, results)
+
+    assert most_at_once(started(label)) == 2
+    assert len(asked_by(label)) == 8
+
+
+def test_the_seat_of_a_killed_child_is_freed_before_it_expires(team, history, label):
+    set_plan(label, 1)
+    (killed,) = team.send_task(export, label)
+    (run,) = history.wait_for_starts(label)
+    waiting = team.send_task(export, label)
+    team.wait_until_parked(export, label, 1)
+
+    os.kill(run.pid, signal.SIGKILL)
+
+    finish(label, waiting)
+    with pytest.raises(WorkerLostError):
+        killed.get(timeout=DEADLINE)
+
+
+def test_the_main_process_renews_the_seat_of_a_child_that_cannot(team, history, label):
+    set_plan(label, 2)
+    results = team.send_task(export_with_short_ttl, label)
+    (run,) = history.wait_for_starts(label)
+    key, seen = key_of(export_with_short_ttl, label), []
+
+    def is_renewed():
+        (holder,) = team.locks.holders(key)
+        seen.append(holder.ttl_left)
+        return holder.ttl_left > min(seen) + 1
+
+    os.kill(run.pid, signal.SIGSTOP)
+    try:
+        wait_until(is_renewed, "the seat is renewed")
+    finally:
+        os.kill(run.pid, signal.SIGCONT)
+
+    finish(label, results)
+
+
+def test_a_run_fails_if_the_callable_raises_in_its_slot(team, label):
+    with pytest.raises(LookupError, match="has no plan"):
+        team.send_task(export, label)[0].get(timeout=DEADLINE)
+
+    assert started(label) == []
+
+
+@pytest.mark.parametrize("before", [0, 1], ids=["first step", "later step"])
+def test_the_caller_of_a_chain_gets_the_error_of_the_callable(team, stranger, label, before):
+    names = [*[(add.name, (1, 2))] * before, (export.name, (label,)), (add.name, (1, 2))]
+    steps = [stranger.signature(*each, immutable=True, queue=team.queue) for each in names]
+
+    last = chain(*steps, app=stranger).delay()
+
+    with pytest.raises(LookupError, match="has no plan"):
+        stranger.AsyncResult(last.id).get(timeout=DEADLINE)  # it does not look at earlier steps
+    assert started(label) == []
+    assert not {os.getpid(), *main_pids(team)} & {*asked_by(label)}
