@@ -9,7 +9,6 @@ import time
 from collections import Counter
 from contextlib import ExitStack
 
-import celery
 import pytest
 from billiard.exceptions import TimeLimitExceeded
 
@@ -57,11 +56,11 @@ def team(request, new_app, launch_worker, kill_settings):
     if broker != "redis":
         url = request.getfixturevalue("rabbitmq").url
         settings.update(DEAF, broker_url=url, broker_transport_options=CONFIRMING)
-        settings["broker_kind"] = broker
+        settings.update(broker_kind=broker, broker_name=settings["task_default_queue"])
         of_sender["task_queues"] = queues_of(broker, settings["task_default_queue"])
     with ExitStack() as stack:
         if store == "cluster":
-            settings["singleton_store_url"] = stack.enter_context(ClusterFleet(replicas=0)).url()
+            settings["singleton_store_url"] = stack.enter_context(ClusterFleet()).url()
         yield Team(new_app(**settings, **of_sender), launch_worker, **settings)
 
 
@@ -91,6 +90,7 @@ def test_retries_replacements_killed_children_and_time_limits_all_count(team, la
     assert_five_a_second(label, limit, since)
 
 
+@pytest.mark.matrix
 @everywhere
 def test_the_calls_of_a_killed_worker_start_elsewhere_at_the_rate(
     team, broker, history, label, limit
@@ -119,10 +119,10 @@ def test_the_calls_of_a_killed_worker_start_elsewhere_at_the_rate(
     assert_five_a_second(label, limit, since)
 
 
-@pytest.mark.skipif(celery.VERSION < (5, 7), reason="Celery may hang in a warm shutdown before 5.7")
 @everywhere
 def test_a_deploy_gives_no_extra_starts(team, history, label, limit):
-    old, task, since = team.start(2), tasks.FIVE_A_SECOND[limit], time.monotonic()
+    # With prefork, billiard may wait for 30 s if a run ends just when its worker is told to stop.
+    old, task, since = team.start(2, pool="threads"), tasks.FIVE_A_SECOND[limit], time.monotonic()
     open_gate(label)
     results = []
 

@@ -17,12 +17,12 @@ import rate_tasks
 from callers import Caller, Outcome
 from celery_singleton_lock import __version__
 from deploys import MEETINGS, Deploy, OnRabbitmq, OnRedis
-from paced_runs import Team, assert_rate, finish, key_of, started
+from paced_runs import Team, assert_rate, finish, started
 from rabbitmq_server import PROGRAM_VARIABLE
 from released import RELEASES
 from servers import rabbitmq_or_skip
 from timeline import most_at_once, overlaps
-from waiting import DEADLINE
+from worker_app import open_gate
 
 pytestmark = pytest.mark.skipif(
     celery.VERSION < (5, 7), reason="Celery may hang in a warm shutdown before 5.7"
@@ -175,18 +175,16 @@ def test_a_deploy_and_its_rollback_lose_no_run_and_have_no_two_at_once(
 def test_our_workers_keep_to_a_rate_beside_a_release_that_ignores_it(
     app, launch_worker, release, label, limit
 ):
-    # Given a line in which the calls of both releases take turns
     old, new = (Team(app, launch_worker, app_module=rate_tasks.__name__) for _ in range(2))
     assert f"The package is {release}" in old.start(release=release)[0].logs()
     new.start()
-    task, ours, theirs = rate_tasks.FIVE_A_SECOND[limit], [], []
-    new.locks.pause(key_of(task, label), DEADLINE)
-    for _ in range(12):
-        ours += new.send(task, label)
+    task, theirs = rate_tasks.FIVE_A_SECOND[limit], []
+    open_gate(label)
+    ours = new.send(task, label, count=6)
+    for _ in range(9):
         theirs += old.send(task, label)
-    new.wait_until_parked(task, label, 24)
+        ours += new.send(task, label)
 
-    new.locks.resume(key_of(task, label))
     finish(label, ours + theirs)
 
     runs = started(label)

@@ -123,7 +123,7 @@ def wait_until_dozing(server: Any, label: str, key: str) -> None:
 
 
 def assert_rate(runs: Sequence[Run], starts: int, period: float) -> None:
-    """By Redis' clock, no period has more than so many starts. A fencing token is its time in µs."""
+    """By Redis' clock, no period has more starts than that. A fencing token is its time in µs."""
     spans = _spans([run.fencing_token for run in runs], starts)
     assert min(spans) >= round(period * 1_000_000)
 
