@@ -184,7 +184,8 @@ def test_a_backlog_keeps_to_the_rate_and_holds_up_no_other_task(team, history, l
 
     team.locks.reset_limit(key)
 
-    wait_until(lambda: len(history.effects(label)) == count, "all have run", 5 * DEADLINE)
+    wait_until(lambda: not team.locks.status(key).waiting, "no call waits", 5 * DEADLINE)
+    history.wait_for_ends(label, count=count)
     assert sorted(run.task_id for run in started(label)) == sorted(sent)
     assert_rate(started(label), 50, 0.25)
 

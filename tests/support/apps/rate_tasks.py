@@ -45,7 +45,7 @@ def _call(self, label, then=""):
     """Runs until one of its gates is open. ``then`` is what happens to its first attempt."""
     with _recorded(self, label):
         wait_at_gates(self, label)
-        is_first = self.request.id not in history().effects(label)
+        is_first = then and self.request.id not in history().effects(label)
         history().note_effect(label, self.request.id)
         if then == "hang":
             time.sleep(LONGEST_HOLD)

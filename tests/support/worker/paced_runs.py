@@ -54,7 +54,7 @@ class Team:
 
     def send(self, task: Any, *args: Any, count: int = 1, **options: Any) -> list[Any]:
         """The results of so many equal calls."""
-        options = {"queue": self.queue, **options}
+        options = {"queue": self.app.amqp.queues[self.queue], **options}
         with self.app.producer_or_acquire() as producer:
             return [task.apply_async(args, producer=producer, **options) for _ in range(count)]
 
