@@ -180,6 +180,17 @@ def test_the_seat_of_a_killed_child_is_freed_before_it_expires(team, history, la
         killed.get(timeout=DEADLINE)
 
 
+def test_the_main_process_does_not_ask_for_an_errback_that_it_sends(team, history, label, new_label):
+    set_plan(label, 1)
+    set_plan(other := new_label(), 1)
+    team.send(export, label, link_error=export.si(other).set(queue=team.queue))
+
+    os.kill(history.wait_for_starts(label)[0].pid, signal.SIGKILL)
+
+    assert history.wait_for_starts(other)[0].pid in asked_by(other)
+    assert not main_pids(team) & {*asked_by(other)}
+
+
 def test_the_main_process_renews_the_seat_of_a_child_that_cannot(team, history, label):
     set_plan(label, 2)
     results = team.send_task(export_with_short_ttl, label)
@@ -207,6 +218,7 @@ def test_a_run_fails_if_the_callable_raises_in_its_slot(team, label):
     assert started(label) == []
 
 
+@pytest.mark.by_version
 @pytest.mark.parametrize("before", [0, 1], ids=["first step", "later step"])
 def test_the_caller_of_a_chain_gets_the_error_of_the_callable(team, stranger, label, before):
     names = [*[(add.name, (1, 2))] * before, (export.name, (label,)), (add.name, (1, 2))]

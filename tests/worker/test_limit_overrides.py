@@ -74,7 +74,7 @@ def test_raising_starts_calls_that_have_waited_for_long(
     team, lock_server, label, task, raised, scope
 ):
     key, results = key_of(task, label), line_up(team, task, label, waiting=4)
-    wait_until_dozing(lock_server, label, key)
+    wait_until_dozing(lock_server, key)
 
     team.locks.set_limit(key if scope == "lock" else task, seconds=LONG, may_raise=True, **raised)
 
@@ -135,7 +135,7 @@ def test_a_waiting_call_starts_when_an_override_expires(team, label, task, lower
 @pytest.mark.skipif(celery.VERSION < (5, 7), reason="Celery may hang in a warm shutdown before 5.7")
 def test_an_override_outlasts_a_pause_and_a_deploy_until_it_is_reset(app, launch_worker, label):
     # Given calls that a pause holds back, although an operator has raised their limit
-    team, key = Team(app, launch_worker, concurrency=6), key_of(two_at_once, label)
+    team, key = Team(app, launch_worker), key_of(two_at_once, label)
     (old,) = team.start()
     team.locks.pause(key, LONG)
     results = team.send(two_at_once, label, count=9)

@@ -80,9 +80,9 @@ def test_the_rate_holds_on_other_pools(app, launch_worker, label, pool):
 
 
 def test_runs_start_while_earlier_ones_have_not_ended(team, label):
-    results = team.send(tasks.brisk, label, count=SLOTS + 2)
+    results = team.send(tasks.brisk, label, count=SLOTS)
 
-    wait_until(lambda: len(running(label)) == SLOTS + 2, "all run at once")
+    wait_until(lambda: len(running(label)) == SLOTS, "all run at once")
 
     finish(label, results)
     assert_rate(started(label), 2, 0.2)
@@ -164,7 +164,7 @@ def test_waiting_calls_start_in_order(team, label):
 
 def test_waiting_calls_fill_no_slot(team, use_up, label):
     use_up(tasks.hourly)
-    waiting = team.send(tasks.hourly, label, count=10 * SLOTS)  # more than both workers prefetch
+    waiting = team.send(tasks.hourly, label, count=9 * SLOTS)  # more than both workers prefetch
 
     assert team.send(add, 1, 2)[0].get(timeout=DEADLINE) == 3
 

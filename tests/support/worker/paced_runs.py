@@ -13,8 +13,8 @@ from history import Run
 from waiting import DEADLINE, wait_until
 from worker_app import history, open_gate
 
-#: Of each worker.
-SLOTS = 4
+#: Of each worker: one more than any test keeps busy, so that no call waits for a slot.
+SLOTS = 5
 #: The share of a period by which bodies may begin closer together than their locks were granted.
 TOLERANCE = 0.1
 
@@ -110,7 +110,7 @@ def finish(label: str, results: Iterable[Any]) -> None:
         each.get(timeout=DEADLINE)
 
 
-def wait_until_dozing(server: Any, label: str, key: str) -> None:
+def wait_until_dozing(server: Any, key: str) -> None:
     """Wait until a worker has had calls of this lock parked for so long that it rarely asks."""
     pattern = key.replace("}:", "}:line:", 1) + ":*"
 
@@ -119,13 +119,13 @@ def wait_until_dozing(server: Any, label: str, key: str) -> None:
         return any("dozes" in json.loads(each) for each in values if each.startswith("{"))
 
     with server.client() as client:
-        wait_until(dozes, f"a worker dozes with calls of {label}")
+        wait_until(dozes, f"a worker dozes with calls of {key}")
 
 
 def assert_rate(runs: Sequence[Run], starts: int, period: float) -> None:
     """By Redis' clock, no period has more starts than that. A fencing token is its time in µs."""
     spans = _spans([run.fencing_token for run in runs], starts)
-    assert min(spans) >= round(period * 1_000_000)
+    assert min(spans) >= round(period * 1_000_000), f"µs for {starts + 1} starts: {spans}"
 
 
 def assert_rate_of_bodies(runs: Sequence[Run], starts: int, period: float, since: float) -> None:
@@ -134,9 +134,9 @@ def assert_rate_of_bodies(runs: Sequence[Run], starts: int, period: float, since
     A busy machine can hold up any one body for long after its grant, and so move it closer to later
     ones. But the bodies are never ahead of the rate, and most of them keep it within ``TOLERANCE``.
     """
-    times = sorted(run.start for run in runs)
-    assert all(at - since >= n // starts * period for n, at in enumerate(times))
-    assert median_high(_spans(times, starts)) >= (1 - TOLERANCE) * period
+    times = sorted(run.start - since for run in runs)
+    assert all(at >= n // starts * period for n, at in enumerate(times)), times
+    assert median_high(_spans(times, starts)) >= (1 - TOLERANCE) * period, times
 
 
 def _spans(times: Sequence[float], starts: int) -> list[float]:
