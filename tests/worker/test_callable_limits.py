@@ -180,7 +180,9 @@ def test_the_seat_of_a_killed_child_is_freed_before_it_expires(team, history, la
         killed.get(timeout=DEADLINE)
 
 
-def test_the_main_process_does_not_ask_for_an_errback_that_it_sends(team, history, label, new_label):
+def test_the_main_process_does_not_ask_for_an_errback_that_it_sends(
+    team, history, label, new_label
+):
     set_plan(label, 1)
     set_plan(other := new_label(), 1)
     team.send(export, label, link_error=export.si(other).set(queue=team.queue))
