@@ -69,7 +69,14 @@ def key_of_call(ctx: click.Context, typed: str, arguments: Sequence[str]) -> str
         app = ctx.obj.app
         if name == typed or not names_meant(app, name, TaskPauses(app).lock_names()):
             return None
-    return _look_at(_calls(ctx, typed, arguments, any_part=False))[1].key
+    call, found = _look_at(_calls(ctx, typed, arguments, any_part=False))
+    for word in (each for each in arguments if each in call.args and call.task):
+        name, is_named, _ = word.partition("=")
+        if is_named and name.isidentifier():  # probably a misspelt name, and so the wrong lock
+            names = ", ".join(call.task._singleton_own_options.signature.parameters)
+            advice = f"If {word} is a value, pass it with --args"
+            raise click.UsageError(plain(f"{call.task.name} takes {names}, not {name}. {advice}"))
+    return found.key
 
 
 def _calls(ctx: click.Context, typed: str, arguments: Sequence[str], any_part: bool) -> list[_Call]:

@@ -65,8 +65,8 @@ def limit(
     celery -A shop singleton limit shop.export:7311502e --reset
 
     For one lock, the values replace those of its task. For a whole task they are a ceiling, unless
-    you pass --raise. N can be "unlimited". ARGUMENTS name one lock, as for "holder". A number at the
-    end is N, so write tenant=7 if you set only a rate.
+    you pass --raise. N can be "unlimited". ARGUMENTS name one lock, as for "holder". A number at
+    the end is N, so write tenant=7 if you set only a rate.
     """  # noqa: D301 - click wants that character
     arguments, number = (words, None) if reset else _arguments_and_limit(words)
     if reset and (rate or seconds):

@@ -70,8 +70,9 @@ class Twins:
         elif name == "restore":
             self._epochs[ours] = theirs
             ours, theirs = bool(ours), bool(theirs)
-        assert ours == theirs
-        assert shown_by(self._redis) == shown_by(self._memory)
+        assert ours == theirs, (name, ours, theirs, shown_by(self._redis), shown_by(self._memory))
+        ours, theirs = shown_by(self._redis), shown_by(self._memory)
+        assert ours == theirs, (name, ours, theirs)
 
 
 def shown_by(store):

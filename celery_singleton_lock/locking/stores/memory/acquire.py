@@ -109,7 +109,7 @@ class Acquirer:
         # Only a new grant needs admission. If another run has the lock, the refusal names that run.
         if may_take_it and (refusal := self._admission.refusal(key, owner_token)):
             if refusal.is_rate_limited and held and held.is_kept and held.hold:
-                held.hold = refusal.look_in + ttl  # no other run gets in before the retry
+                held.hold = refusal.look_in + ttl  # it must not expire while the retry waits
                 held.expires_at = now + held.hold
             return self._lines.join(request, refusal)
         if held is None:

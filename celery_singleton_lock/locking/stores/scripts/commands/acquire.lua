@@ -197,7 +197,7 @@ end
 -- 7. Refuse if the run may not start now. Step 5 may have given the last start to an earlier run.
 if not is_holder then
   local wait_ms, full_rate = wait_before_grant(own_token)
-  if full_rate and entry.kept_for == "retry" then  -- no other run gets in before the retry
+  if full_rate and entry.kept_for == "retry" then  -- it must not expire while the retry waits
     local keep_for_ms = string.format("%.0f", wait_ms + ttl_ms)
     redis.call("PEXPIRE", entry.key, keep_for_ms)
     redis.call("HSET", entry.key, "hold_ms", keep_for_ms)

@@ -53,10 +53,7 @@ local function count(own, applied, fencing_token, now)
   if own_ms > 0 and own_ms >= known_ms then
     redis.call("SET", STARTS .. ":rates", own, "PX", own_ms)
   end
-  -- Old starts change no decision, so it is enough if about every tenth run removes them.
-  if string.sub(fencing_token, -1) == "0" then
-    trim(STARTS, now - kept_ms * 1000)
-  end
+  trim(STARTS, now - kept_ms * 1000)
   if kept_ms > applied_ms and redis.call("ZCARD", STARTS) >= MOST_STARTS then
     redis.call("ZREM", STARTS, redis.call("ZRANGE", STARTS, "0", "0")[1])  -- no rate needs it
   end
