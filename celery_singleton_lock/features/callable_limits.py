@@ -7,8 +7,7 @@ park its run. That run calls the callable in its slot, and has the header if it 
 
 from __future__ import annotations
 
-import inspect
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
@@ -19,15 +18,17 @@ from ..body.run import Run
 from ..body.start import RunHooks
 from ..callers.canvas import fail_downstream
 from ..errors import ConfigurationError
-from ..locking.binding import Parameters
 from ..locking.stores.base import LockRequest
 from ..locking.stores.terms import PLAIN, Rate, Terms, terms_in
 from ..messages.headers import TERMS, terms_header_in
 from ..options.limits import limit_of, rates_of
 from ..options.lock_options import LockOptions, TermsHooks
-from ..options.names import check_takes_no_self, given, setting_name
+from ..options.names import given, setting_name
 from ..options.registry import Feature
+from ..options.signatures import check_takes_arguments
 from ..publishing.reservations import Call, PublishHooks
+
+_POLICY_SETTING = "singleton_on_conflict"
 
 
 @dataclass(frozen=True)
@@ -37,7 +38,8 @@ class CallableLimits(Feature, TermsHooks, PublishHooks, RunHooks):
     def for_task(self, task_class: Any, options: LockOptions) -> Feature | None:
         names = [each for each in ("lock_limit", "lock_rate") if callable(getattr(options, each))]
         for name in names:
-            _check_fits(getattr(options, name), f"{name} of task {options.task_name}", options)
+            origin = f"{name} of task {options.task_name}"
+            check_takes_arguments(getattr(options, name), origin, options.signature)
         app = task_class.app
         if names and not (given(task_class, "on_conflict") or app.conf.get(_POLICY_SETTING)):
             raise ConfigurationError(
@@ -99,9 +101,6 @@ class CallableLimits(Feature, TermsHooks, PublishHooks, RunHooks):
         run.headers.pop(TERMS, None)  # a retry gets the terms of its own time
 
 
-_POLICY_SETTING = "singleton_on_conflict"
-
-
 def _limit(value: Any, origin: str) -> int:
     if value is None:  # a forgotten return, or a plan that is not in a dict
         raise ConfigurationError(f"{origin} is None. For no limit, return math.inf")
@@ -112,27 +111,3 @@ def _rates(value: Any, origin: str) -> tuple[Rate, ...]:
     if value is None:
         raise ConfigurationError(f"{origin} is None. For no rate, return ()")
     return rates_of(value, origin, may_be_empty=True)
-
-
-def _check_fits(function: Callable[..., Any], origin: str, options: LockOptions) -> None:
-    """Raise if the callable cannot take the arguments of the task's calls."""
-    check_takes_no_self(function, origin, "the call's arguments")
-    if inspect.iscoroutinefunction(function):
-        raise ConfigurationError(f"{origin} is an async function, but nothing would await it")
-    try:
-        signature = inspect.signature(function)
-    except ValueError:  # some built-in functions have no signature
-        return
-    parameters = options.signature.parameters.values()
-    args = [None for each in parameters if each.kind <= each.POSITIONAL_OR_KEYWORD]
-    kwargs = {each.name: None for each in parameters if each.kind is each.KEYWORD_ONLY}
-    # With *args or **kwargs, calls may bring what else the callable needs.
-    bind = signature.bind_partial if Parameters(options.signature).is_variadic else signature.bind
-    try:
-        bind(*args, **kwargs)
-    except TypeError as error:
-        bare = [each.replace(annotation=each.empty, default=each.empty) for each in parameters]
-        raise ConfigurationError(
-            f"{origin} is called with all arguments of a call, and cannot take them: {error}. Give "
-            f"it the parameters {inspect.Signature(bare)}"
-        ) from None

@@ -34,6 +34,7 @@ from ..options.lock_options import LONGEST, LockOptions
 from ..options.names import given
 from ..options.policies import Superseded
 from ..options.registry import Feature
+from ..options.signatures import first_name
 from ..publishing.reservations import Call, expires_in
 from ..worker.request import ReceiveHooks, SingletonRequest
 from .rerun import Rerun
@@ -155,8 +156,7 @@ def _check_lock_args(options: LockOptions) -> None:
     parameters = options.signature.parameters.values()
     if options.lock_debounce is None or options.lock_args is not None or not parameters:
         return
-    named = (p.name for p in parameters if p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD))
-    lock_args = f'"{first}"' if (first := next(named, "")) else "()"
+    lock_args = f'"{first}"' if (first := first_name(options.signature)) else "()"
     raise ConfigurationError(
         f"Task {options.task_name} has lock_debounce, so it needs lock_args. Write:\n\n"
         f"    lock_debounce={options.lock_debounce:g}, lock_args={lock_args}\n\n"

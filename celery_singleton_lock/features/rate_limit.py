@@ -13,6 +13,7 @@ from ..errors import ConfigurationError
 from ..options.lock_options import LockOptions
 from ..options.names import given
 from ..options.registry import Feature
+from ..options.signatures import first_name
 
 
 class RateLimit(Feature):
@@ -41,8 +42,7 @@ def _check_what_is_written_out(task_class: Any, options: LockOptions) -> None:
     """Raise unless the task says which calls share the rate, and how many may run at once."""
     missing = {}
     if options.lock_args is None:
-        named = (p for p in options.signature.parameters.values() if p.kind != p.VAR_POSITIONAL)
-        first = next((p.name for p in named if p.kind != p.VAR_KEYWORD), None)
+        first = first_name(options.signature)
         missing["lock_args=()"] = (
             "By default, calls with different arguments would each have a rate of their own. With "
             "lock_args=(), all calls share one"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import re
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
@@ -150,16 +149,6 @@ def check_attribute_names(task_class: Any) -> None:
                     f"Task {task_class.name}: there is no option {name}. Did you mean {option}? "
                     f"Known: {', '.join(ATTRIBUTES)}"
                 )
-
-
-def check_takes_no_self(value: Any, origin: str, what: str) -> None:
-    """Raise if a callable option is written as a method. ``what`` names what it is called with."""
-    try:
-        first = next(iter(inspect.signature(value).parameters), None)
-    except ValueError:  # some built-in functions have no signature
-        return
-    if first == "self":
-        raise ConfigurationError(f"{origin} is called with {what} and nothing else: drop 'self'")
 
 
 def setting_name(app: Any, name: str) -> str:

@@ -5,13 +5,12 @@ Read once, when Celery binds the task to its app, into one frozen object.
 
 from __future__ import annotations
 
-import copy
 import inspect
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from functools import lru_cache, partialmethod
+from functools import lru_cache
 from typing import Any
 
 from ..errors import ConfigurationError
@@ -31,7 +30,6 @@ from .names import (
     ATTRIBUTES,
     SETTINGS,
     check_attribute_names,
-    check_takes_no_self,
     given,
     hint,
     own_words,
@@ -44,6 +42,7 @@ from .policies import (
     names_for_callables,
 )
 from .registry import defaults_of, with_features
+from .signatures import body_signature, check_takes_no_self
 
 DEFAULT_KEY_PREFIX = "singleton:"
 
@@ -101,7 +100,7 @@ def _lock_options(task_class: Any, app: Any) -> LockOptions:
     _check_settings(app)
     check_attribute_names(task_class)
     reader = _Reader(task_class, app)
-    signature = _body_signature(task_class)
+    signature = body_signature(task_class)
     lock_args, lock_scope = reader.lock_args(signature), reader.one_of("lock_scope", *SCOPES)
     on_conflict = reader.on_conflict(lock_scope)
     if on_conflict is None:
@@ -256,14 +255,6 @@ def key_prefix(app: Any, outer_prefix: str, outer_origin: str) -> str:
     _check_can_be_sent(prefix, "The setting singleton_key_prefix")
     check_key_prefix(outer_prefix, outer_origin)
     return outer_prefix + check_key_prefix(prefix, "The setting singleton_key_prefix")
-
-
-_ANY = inspect.Signature(
-    [
-        inspect.Parameter("args", inspect.Parameter.VAR_POSITIONAL),
-        inspect.Parameter("kwargs", inspect.Parameter.VAR_KEYWORD),
-    ]
-)
 
 
 class _Reader:
@@ -432,56 +423,6 @@ def _check_can_be_sent(text: str, origin: str) -> None:
             f"{origin} is {text!r}, which no store can be sent: it holds half of a character (a "
             "lone surrogate). Choose another one"
         ) from None
-
-
-def _body_signature(task_class: Any) -> inspect.Signature:
-    """The body's signature without ``self``; ``(*args, **kwargs)`` if it cannot be inspected."""
-    try:
-        return _declared_signature(task_class)
-    except (TypeError, ValueError):  # a built-in function, a property, a wrapper around itself
-        return _ANY
-
-
-def _declared_signature(task_class: Any) -> inspect.Signature:
-    """Inspect the task's ``run``: its signature without ``self``, with mutable defaults copied."""
-    run = inspect.getattr_static(task_class, "run")
-    if isinstance(run, partialmethod):
-        return inspect.signature(run.__get__(object(), task_class))
-    function = getattr(run, "__func__", run)
-    signature = inspect.signature(function)
-    parameters = list(signature.parameters.values())
-    if not isinstance(run, staticmethod) and _takes_self(function, parameters):
-        del parameters[0]
-    return signature.replace(parameters=[_with_own_default(each) for each in parameters])
-
-
-def _takes_self(function: Any, parameters: Sequence[inspect.Parameter]) -> bool:
-    """Whether the first of ``parameters`` receives the task instance.
-
-    ``parameters`` belong to the innermost function. ``function`` may be a decorator's wrapper
-    around it, with other parameters.
-    """
-    outer_parameters = inspect.signature(function, follow_wrapped=False).parameters.values()
-    first = next(iter(outer_parameters), None)
-    if not parameters or first is None:
-        return bool(parameters)
-    # A decorator that takes the task as a parameter of its own may not pass it on to the body. One
-    # that takes *args does.
-    is_passed_on = first.kind is first.VAR_POSITIONAL
-    return is_passed_on or parameters[0].name in (first.name, "self")
-
-
-def _with_own_default(parameter: inspect.Parameter) -> inspect.Parameter:
-    """The parameter with a copy of its default, which the body cannot mutate.
-
-    Lock keys are made with the default: if a body changed it, later calls would have other keys.
-    """
-    if not isinstance(parameter.default, (list, dict, set)):
-        return parameter  # a sentinel has to stay the object with which lock_args compares
-    try:
-        return parameter.replace(default=copy.deepcopy(parameter.default))
-    except Exception:
-        return parameter  # what cannot be copied has no canonical form either
 
 
 def _check_every_argument_counts(

@@ -1,0 +1,111 @@
+"""The parameters of a task's body, and whether an option that is a callable fits them."""
+
+from __future__ import annotations
+
+import copy
+import inspect
+from collections.abc import Callable, Sequence
+from functools import partialmethod
+from typing import Any
+
+from ..errors import ConfigurationError
+from ..locking.binding import Parameters
+
+_ANY = inspect.Signature(
+    [
+        inspect.Parameter("args", inspect.Parameter.VAR_POSITIONAL),
+        inspect.Parameter("kwargs", inspect.Parameter.VAR_KEYWORD),
+    ]
+)
+
+
+def body_signature(task_class: Any) -> inspect.Signature:
+    """The body's signature without ``self``; ``(*args, **kwargs)`` if it cannot be inspected."""
+    try:
+        return _declared_signature(task_class)
+    except (TypeError, ValueError):  # a built-in function, a property, a wrapper around itself
+        return _ANY
+
+
+def _declared_signature(task_class: Any) -> inspect.Signature:
+    """Inspect the task's ``run``: its signature without ``self``, with mutable defaults copied."""
+    run = inspect.getattr_static(task_class, "run")
+    if isinstance(run, partialmethod):
+        return inspect.signature(run.__get__(object(), task_class))
+    function = getattr(run, "__func__", run)
+    signature = inspect.signature(function)
+    parameters = list(signature.parameters.values())
+    if not isinstance(run, staticmethod) and _takes_self(function, parameters):
+        del parameters[0]
+    return signature.replace(parameters=[_with_own_default(each) for each in parameters])
+
+
+def _takes_self(function: Any, parameters: Sequence[inspect.Parameter]) -> bool:
+    """Whether the first of ``parameters`` receives the task instance.
+
+    ``parameters`` belong to the innermost function. ``function`` may be a decorator's wrapper
+    around it, with other parameters.
+    """
+    outer_parameters = inspect.signature(function, follow_wrapped=False).parameters.values()
+    first = next(iter(outer_parameters), None)
+    if not parameters or first is None:
+        return bool(parameters)
+    # A decorator that takes the task as a parameter of its own may not pass it on to the body. One
+    # that takes *args does.
+    is_passed_on = first.kind is first.VAR_POSITIONAL
+    return is_passed_on or parameters[0].name in (first.name, "self")
+
+
+def _with_own_default(parameter: inspect.Parameter) -> inspect.Parameter:
+    """The parameter with a copy of its default, which the body cannot mutate.
+
+    Lock keys are made with the default: if a body changed it, later calls would have other keys.
+    """
+    if not isinstance(parameter.default, (list, dict, set)):
+        return parameter  # a sentinel has to stay the object with which lock_args compares
+    try:
+        return parameter.replace(default=copy.deepcopy(parameter.default))
+    except Exception:
+        return parameter  # what cannot be copied has no canonical form either
+
+
+def first_name(body: inspect.Signature) -> str:
+    """The first parameter that ``lock_args`` could name, for an example; empty if there is none."""
+    parameters = body.parameters.values()
+    return next((p.name for p in parameters if p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD)), "")
+
+
+def check_takes_no_self(value: Any, origin: str, what: str) -> None:
+    """Raise if a callable option is written as a method. ``what`` names what it is called with."""
+    try:
+        first = next(iter(inspect.signature(value).parameters), None)
+    except ValueError:  # some built-in functions have no signature
+        return
+    if first == "self":
+        raise ConfigurationError(f"{origin} is called with {what} and nothing else: drop 'self'")
+
+
+def check_takes_arguments(
+    function: Callable[..., Any], origin: str, body: inspect.Signature
+) -> None:
+    """Raise if the callable cannot take the arguments of the task's calls."""
+    check_takes_no_self(function, origin, "the call's arguments")
+    if inspect.iscoroutinefunction(function):
+        raise ConfigurationError(f"{origin} is an async function, but nothing would await it")
+    try:
+        signature = inspect.signature(function)
+    except ValueError:  # some built-in functions have no signature
+        return
+    parameters = body.parameters.values()
+    args = [None for each in parameters if each.kind <= each.POSITIONAL_OR_KEYWORD]
+    kwargs = {each.name: None for each in parameters if each.kind is each.KEYWORD_ONLY}
+    # With *args or **kwargs, calls may bring what else the callable needs.
+    bind = signature.bind_partial if Parameters(body).is_variadic else signature.bind
+    try:
+        bind(*args, **kwargs)
+    except TypeError as error:
+        bare = [each.replace(annotation=each.empty, default=each.empty) for each in parameters]
+        raise ConfigurationError(
+            f"{origin} is called with all arguments of a call, and cannot take them: {error}. Give "
+            f"it the parameters {inspect.Signature(bare)}"
+        ) from None
