@@ -5,30 +5,13 @@ from __future__ import annotations
 import pytest
 from celery.exceptions import MaxRetriesExceededError
 
-from paced_runs import Team, finish, key_of, started
+from paced_runs import finish, key_of, started
 from rate_tasks import crawl
 from waiting import DEADLINE, wait_until
 from worker_app import open_gate
 
 #: Seconds of a pause whose end no test sees.
 LONG = 10 * DEADLINE
-
-
-@pytest.fixture(scope="module")
-def shared_team(app, launch):
-    team = Team(app, launch)
-    team.start(2)
-    yield team
-    for worker in team.workers:
-        worker.teardown()
-
-
-@pytest.fixture
-def team(shared_team, new_log):
-    """Two prefork workers on one queue."""
-    for worker in shared_team.workers:
-        new_log(worker)
-    return shared_team
 
 
 def pause_of(team, label):

@@ -16,23 +16,6 @@ from waiting import DEADLINE, wait_until
 from worker_app import add, open_gate
 
 
-@pytest.fixture(scope="module")
-def shared_team(app, launch):
-    team = Team(app, launch)
-    team.start(2)
-    yield team
-    for worker in team.workers:
-        worker.teardown()
-
-
-@pytest.fixture
-def team(shared_team, new_log):
-    """Two prefork workers on one queue."""
-    for worker in shared_team.workers:
-        new_log(worker)
-    return shared_team
-
-
 @pytest.fixture
 def fill(team, history):
     """Sends calls of ``export``, and waits until so many run and the others are parked."""
