@@ -19,7 +19,10 @@ from typing import Any
 
 from celery import Task, current_task
 
+from ..escaping import logger_of
 from ..locking.lease import Lease, NullLease, UncertainLease
+
+logger = logger_of(__name__)
 
 NO_LEASE = NullLease()
 #: The attribute of Celery's request that has our run. Its ``lease`` is what ``self.lease`` is.
@@ -162,6 +165,8 @@ def wrap_task_call(task_class: Any, run_of: Callable[[Any, Any], Any]) -> None:
             return (user_call or Task.__call__)(self, *args, **kwargs)
         run = None if request is None or request.called_directly else run_of(self, request)
         if run is None or run.is_in_body:
+            if self.lock_rate is not None:
+                _warn_if_mapped(self)
             # A call in a hook, before or after the body, is a part of the run.
             with calling_directly(self):
                 return (user_call or Task.__call__)(self, *args, **kwargs)
@@ -188,6 +193,18 @@ def _next_call(task_class: Any) -> Callable[..., Any] | None:
         if owner is Task or call is not None:
             return None if owner is Task else call
     return None
+
+
+def _warn_if_mapped(task: Any) -> None:
+    """Warn once if Celery calls a task with a rate directly, which its user may not expect."""
+    is_mapped = getattr(task.app.current_task, "name", "") in ("celery.map", "celery.starmap")
+    if is_mapped and not vars(task).get("_singleton_was_mapped"):
+        vars(task)["_singleton_was_mapped"] = True
+        logger.warning(
+            "Task %s does not keep to its lock_rate in chunks, map and starmap, because they call "
+            "its body directly. Use a group instead",
+            task.name,
+        )
 
 
 def _warn_of_a_body_without_its_lock(task: Any) -> None:

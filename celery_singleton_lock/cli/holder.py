@@ -59,7 +59,7 @@ def holder(ctx: click.Context, /, task: str, is_json: bool, timeout: float, **ty
         if line is not None:
             say(ctx, *said_of_waiters(line, status.waiting))
         say(ctx, *filter(None, [said_of_last(status)]))
-        if is_free:
+        if is_free and not status.is_in_use:  # under a rate, a busy lock is free between its runs
             say(ctx, *others_like(call), *why_locks_may_be_elsewhere(app, timeout))
     if is_free:
         ctx.exit(NO)

@@ -19,13 +19,13 @@ from ..body.start import RunHooks
 from ..callers.canvas import fail_downstream
 from ..errors import ConfigurationError
 from ..locking.stores.base import LockRequest
-from ..locking.stores.terms import PLAIN, Rate, Terms, terms_in
+from ..locking.stores.terms import PLAIN, Terms, terms_in
 from ..messages.headers import TERMS, terms_header_in
 from ..options.limits import limit_of, rates_of
 from ..options.lock_options import LockOptions, TermsHooks
 from ..options.names import given, setting_name
 from ..options.registry import Feature
-from ..options.signatures import check_takes_arguments
+from ..options.signatures import check_takes_arguments, first_name
 from ..publishing.reservations import Call, PublishHooks
 
 _POLICY_SETTING = "singleton_on_conflict"
@@ -49,6 +49,15 @@ class CallableLimits(Feature, TermsHooks, PublishHooks, RunHooks):
             )
         return self if names else None
 
+    def warnings(self, task_class: Any, options: LockOptions) -> list[str]:
+        if options.lock_args is not None or len(options.signature.parameters) < 2:
+            return []
+        return [
+            f"Task {options.task_name} has a callable as its lock_limit, but no lock_args, so only "
+            "calls that are equal in all arguments share a limit. Write "
+            f'lock_args="{first_name(options.signature)}", or whichever arguments it is for'
+        ]
+
     def terms_in(self, options: LockOptions, headers: Mapping[str, Any]) -> Terms | None:
         sent, (seats, rates) = terms_header_in(headers), options.terms
         if sent is None:
@@ -64,11 +73,11 @@ class CallableLimits(Feature, TermsHooks, PublishHooks, RunHooks):
         self, options: LockOptions, args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> Terms:
         args, kwargs = options.parameters.for_callable(args, kwargs)
-        (seats, rates), of_task = options.terms, f"of task {options.task_name} returned"
+        seats, rates = options.terms
         if callable(options.lock_limit):
-            seats = _limit(options.lock_limit(*args, **kwargs), f"What lock_limit {of_task}")
+            seats = _checked(options.lock_limit(*args, **kwargs), "lock_limit", options)
         if callable(options.lock_rate):
-            rates = _rates(options.lock_rate(*args, **kwargs), f"What lock_rate {of_task}")
+            rates = _checked(options.lock_rate(*args, **kwargs), "lock_rate", options)
         return Terms(seats, rates)
 
     def on_publish(self, call: Call, headers: dict[str, Any]) -> None:
@@ -101,13 +110,15 @@ class CallableLimits(Feature, TermsHooks, PublishHooks, RunHooks):
         run.headers.pop(TERMS, None)  # a retry gets the terms of its own time
 
 
-def _limit(value: Any, origin: str) -> int:
-    if value is None:  # a forgotten return, or a plan that is not in a dict
-        raise ConfigurationError(f"{origin} is None. For no limit, return math.inf")
-    return limit_of(value, origin, may_be_infinite=True)
-
-
-def _rates(value: Any, origin: str) -> tuple[Rate, ...]:
-    if value is None:
-        raise ConfigurationError(f"{origin} is None. For no rate, return ()")
-    return rates_of(value, origin, may_be_empty=True)
+def _checked(value: Any, option: str, options: LockOptions) -> Any:
+    """What the callable of that option has returned, as a number of seats or as rates."""
+    origin = f"The value from the {option} callable of task {options.task_name}"
+    try:
+        if value is None:  # a forgotten return, or a plan that is not in a dict
+            raise ConfigurationError(f"{origin} is None")
+        if option == "lock_limit":
+            return limit_of(value, origin, may_be_infinite=True)
+        return rates_of(value, origin, may_be_empty=True)
+    except ConfigurationError as error:
+        remedy = "no limit, return math.inf" if option == "lock_limit" else "no rate, return ()"
+        raise ConfigurationError(f"{error}. For {remedy}") from None

@@ -66,6 +66,7 @@ class Debounce(Rerun, ReceiveHooks):
     """Notes each delayed call in the store, and skips it if a newer one is due soon."""
 
     name = "debounce"
+    needs_delayed_calls = True
     remark_on_delay = "It is debounced, so it may give way to a newer call"
 
     def defaults(self, task_class: Any) -> Mapping[str, Any]:

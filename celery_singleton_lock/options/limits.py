@@ -66,7 +66,8 @@ def rates_of(value: Any, origin: str, may_be_empty: bool = False) -> tuple[Rate,
 def _rate_of(value: Any, origin: str) -> Rate:
     """One rate. As in Celery's ``rate_limit``, a number without a period is for one second."""
     text = f"{value.starts}/{value.period:f}s" if isinstance(value, Rate) else value
-    found = _RATE.fullmatch(str(text)) if isinstance(text, (str, int, float)) else None
+    text = str(text) if isinstance(text, (int, float)) else text
+    found = _RATE.fullmatch(text) if isinstance(text, str) else None
     unit = _UNITS.get((found[3] or "s").lower()) if found else None
     if not (found and unit) or found[3] == "M":  # that may well mean a month
         raise ConfigurationError(f"{origin} must be a text {_SPELLINGS}, not {value!r}")

@@ -180,6 +180,8 @@ class Policy:
     awaits_outcomes = False
     #: Why it takes no ``lock_limit`` above 1, for the error message; empty if it does.
     why_one_holder = ""
+    #: Whether it works only if a worker receives each delayed call before that is due.
+    needs_delayed_calls = False
     #: A sentence for ``celery singleton why``, about a call whose countdown is not over.
     remark_on_delay = ""
 

@@ -97,12 +97,16 @@ def check_takes_arguments(
     except ValueError:  # some built-in functions have no signature
         return
     parameters = body.parameters.values()
-    args = [None for each in parameters if each.kind <= each.POSITIONAL_OR_KEYWORD]
-    kwargs = {each.name: None for each in parameters if each.kind is each.KEYWORD_ONLY}
+    args = [each.name for each in parameters if each.kind <= each.POSITIONAL_OR_KEYWORD]
+    kwargs = {each.name: each.name for each in parameters if each.kind is each.KEYWORD_ONLY}
     # With *args or **kwargs, calls may bring what else the callable needs.
     bind = signature.bind_partial if Parameters(body).is_variadic else signature.bind
     try:
-        bind(*args, **kwargs)
+        bound = bind(*args, **kwargs).arguments
+        # The values go by position, whatever the callable's parameters are named.
+        for name, value in bound.items():
+            if isinstance(value, str) and name != value and name in (*args, *kwargs):
+                raise TypeError(f"its parameter {name} would get the task's {value}")
     except TypeError as error:
         bare = [each.replace(annotation=each.empty, default=each.empty) for each in parameters]
         raise ConfigurationError(

@@ -10,7 +10,7 @@ from celery import Task
 from celery.app import routes
 
 from ..internals import is_of_package
-from ..messages.broker import has_one_active_consumer, visibility_timeout_in
+from ..messages.broker import has_one_active_consumer, has_quorum_queues, visibility_timeout_in
 from ..options.lock_options import LockOptions
 from ..options.lookalikes import warnings_of_idle_options
 from ..options.names import in_own_words
@@ -52,6 +52,8 @@ def _on_tasks(worker: Any, names: Names) -> Iterator[str]:
     with app.connection_for_read() as connection:  # does not connect
         transport = connection.transport.driver_type
     yield from _on_waiting(app, tasks, transport == "amqp", names)
+    if transport == "amqp":
+        yield from _on_delayed_delivery(app, tasks, names)
     if transport == "redis":
         visibility = visibility_timeout_in(app.conf.broker_transport_options)
         yield from _on_visibility(worker, tasks, visibility, names)
@@ -171,6 +173,24 @@ def _on_waiting(app: Any, tasks: Sequence[Any], is_amqp: bool, names: Names) -> 
         yield (
             f"{requeue_advice(waiting)} the worker may hold no more than {most} messages back. "
             "Raise worker_eta_task_limit if more runs wait at a time"
+        )
+
+
+def _on_delayed_delivery(app: Any, tasks: Sequence[Any], names: Names) -> Iterator[str]:
+    """Warn of debounced tasks whose calls RabbitMQ holds back. Celery 5.5 has brought that."""
+    if not (has_quorum_queues(app) and app.conf.get("broker_native_delayed_delivery_queue_type")):
+        return
+    queues = app.amqp.queues
+    by_broker = {
+        name for name, each in queues.items() if each.exchange and each.exchange.type != "direct"
+    }
+    debounced = (task for task in tasks if task._singleton_options.policy.needs_delayed_calls)
+    late = [t for t in debounced if (_routed_to(t) or app.conf.task_default_queue) in by_broker]
+    if late:
+        yield (
+            f"Calls of {names(late)} are not debounced, because with quorum queues, Celery has "
+            "RabbitMQ hold each call back until it is due. Route them to a queue with a direct "
+            "exchange"
         )
 
 

@@ -33,6 +33,7 @@ from celery_singleton_lock.locking.stores.base import (
 from celery_singleton_lock.locking.stores.client import resp as wire
 from celery_singleton_lock.locking.stores.client.cluster import ClusterRoute
 from celery_singleton_lock.locking.stores.client.connections import NotConnectedError
+from celery_singleton_lock.locking.stores.limits import Override
 from celery_singleton_lock.locking.stores.scripts import script_of
 from celery_singleton_lock.locking.stores.scripts.constants import LINE_LIVES, LONGEST_DOZE
 from servers import LEAST_PRIVILEGES, redis_or_skip
@@ -273,7 +274,9 @@ ASKED = {
     redis_listing.STATUS: lambda store: store.status(KEY),
     redis_listing.PLACES: lambda store: store.lines([KEY]),
     redis_store.FORCE_RELEASE: lambda store: store.force_release(KEY, HOLDER),
-    redis_store.PAUSE: lambda store: store.pause(KEY, "w", 7, 60.0),
+    redis_store.PAUSE: lambda store: store.back_off(KEY, "w", 7, 60.0),
+    redis_store.OVERRIDE: lambda store: store.set_override(KEY, Override(2, True, "w", 60.0)),
+    redis_listing.LIMITS: lambda store: store.limits([KEY]),
     redis_store.RESUME: lambda store: store.resume(KEY),
 }
 

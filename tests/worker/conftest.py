@@ -34,6 +34,7 @@ import worker_app
 from history import KEPT_FOR, History
 from local_nodes import LocalRedis, LocalWorker, LocalWorkerNode
 from one_queue import OneQueue
+from paced_runs import Team
 from patience import patient
 from rabbitmq_troubles import troubled as troubled_server
 from random_kills import Broker
@@ -452,3 +453,20 @@ def broker(
     """Their queue."""
     with sender.connection_for_write() as connection, broker_server.client() as client:
         yield Broker(kill_settings["task_default_queue"], connection, client)
+
+
+@pytest.fixture(scope="module")
+def shared_team(app, launch):
+    team = Team(app, launch)
+    team.start(2)
+    yield team
+    for worker in team.workers:
+        worker.teardown()
+
+
+@pytest.fixture
+def team(shared_team, new_log):
+    """Two prefork workers on one queue."""
+    for worker in shared_team.workers:
+        new_log(worker)
+    return shared_team

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from contextlib import contextmanager
+from datetime import datetime, timedelta, timezone
 from functools import partial
 from uuid import uuid4
 
@@ -182,6 +183,22 @@ def test_celerys_own_tools_work_on_a_call_in_a_backlog(line, label):
     started = line.starts(label, MOST_HELD + 17)
     counts = [started.count(each) for each in (revoked, expired, retried, rejected)]
     assert counts == [0, 0, 2, 1]
+
+
+@pytest.mark.matrix
+def test_thousands_of_expired_calls_do_not_hold_up_the_call_behind_them(line, label, app):
+    """If each fetch had to wait for the worker's next timer, this would take minutes."""
+    line.start(slots=1)
+    open_gate(label)
+    locks(app).pause(key := one.lock(label, 0).key, 10 * DEADLINE)
+    expires_at = datetime.now(timezone.utc) + timedelta(seconds=15)
+    line.send(one, label, count=3000, expires=expires_at)
+    (last,) = line.send(one, label)
+    wait_until(lambda: datetime.now(timezone.utc) > expires_at, "the calls have expired")
+
+    locks(app).resume(key)
+
+    assert line.state_of(last) == "SUCCESS"
 
 
 def test_calls_in_a_backlog_give_up_after_their_lock_wait_timeout(line, label):

@@ -25,23 +25,11 @@ either_kind = pytest.mark.parametrize(
 )
 
 
-@pytest.fixture(scope="module")
-def shared_team(app, launch):
-    team = Team(app, launch)
-    team.start(2)
-    yield team
-    for worker in team.workers:
-        worker.teardown()
-
-
 @pytest.fixture
-def team(shared_team, new_log):
-    """Two prefork workers on one queue."""
-    for worker in shared_team.workers:
-        new_log(worker)
-    yield shared_team
+def team(team):
+    yield team
     for task in (two_at_once, hourly):
-        shared_team.locks.reset_limit(task)
+        team.locks.reset_limit(task)
 
 
 def line_up(team, task, label, waiting, holders=2):

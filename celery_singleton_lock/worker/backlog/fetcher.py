@@ -90,6 +90,9 @@ class Fetcher:
                     again()
             except Exception as error:  # the next look tries again
                 logger.debug("Could not fetch from a backlog: %r", error)
+        # Celery has dropped the calls that were revoked or had expired. Only their acknowledgements
+        # make room for the next ones.
+        self._jobs.wake_loop()
 
     def _seats(self, backlog: Backlog, slots: int) -> int:
         """How many calls can run here at once, and one more. With late acks, they all count."""

@@ -59,6 +59,10 @@ class BrokerJobs:
 
         self._consumer.timer.call_after(seconds, when_due)
 
+    def wake_loop(self) -> None:
+        """Have the main loop do what a timer has left for it now, and not at its next timer."""
+        self._in_loop(lambda: None)
+
     def run(
         self, job: Callable[[], Any], then: Callable[[Any], None], else_: Callable[[Any], None]
     ) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from enum import Enum
 from functools import partial
 
 import pytest
@@ -71,6 +72,7 @@ def sent_by(task, *args, **options):
         ("10", [(10, 1)]),
         (("1000/h", "10/s", "10/s"), [(10, 1), (1000, 3600)]),
         (["100000/d"], [(100_000, 86400)]),
+        (Enum("Plan", {"free": "5/s"}, type=str).free, [(5, 1)]),
         (Rate(3, 1.5), [(3, 1.5)]),
     ],
 )
@@ -146,6 +148,7 @@ def test_what_does_not_combine_is_refused(new_task, own, other):
         ({**RATED, "lock_rate": lambda account, path: "2/m"}, 'Write on_conflict="wait"'),
         ({"lock_limit": lambda account: 2, "on_conflict": "wait"}, "parameters (account, path)"),
         ({"lock_limit": lambda a, b, c: 2, "on_conflict": "wait"}, "parameters (account, path)"),
+        ({"lock_limit": lambda path, account: 2, "on_conflict": "wait"}, "path would get the"),
         ({"lock_limit": lambda self, *_: 2, "on_conflict": "wait"}, "drop 'self'"),
     ],
 )
@@ -154,6 +157,11 @@ def test_other_mistakes_are_refused_at_binding(new_task, options, advice):
         new_task(**options)
 
     assert advice in str(raised.value)
+
+
+def test_a_callable_limit_that_only_equal_calls_would_share_gets_a_warning(new_task):
+    with pytest.warns(UserWarning, match='Write lock_args="account"'):
+        new_task(lock_limit=lambda account, path: 3, on_conflict="wait")
 
 
 def test_a_store_that_does_not_know_rates_is_refused(app, new_task, monkeypatch):
@@ -210,6 +218,16 @@ def test_eager_runs_and_manual_locks_count_and_nested_ones_do_not(new_task, cloc
     assert task.apply(("cem",)).successful()
 
 
+def test_chunks_do_not_keep_to_a_rate_and_that_is_logged_once(app, new_task, caplog):
+    task = new_task(**RATED)
+    task("a direct call, as in a test")
+    assert caplog.messages == []
+
+    assert task.starmap([("ann",)] * 5).apply().get() == ["ann"] * 5
+
+    assert len([each for each in caplog.messages if "does not keep to its lock_rate" in each]) == 1
+
+
 def test_a_policy_sees_that_the_rate_is_the_reason(store):
     seen = []
 
@@ -258,13 +276,14 @@ def test_the_caller_asks_the_callables_with_what_a_callable_lock_args_gets(new_t
         ("lock_limit", 0, "singleton pause"),
         ("lock_limit", "3", "int()"),
         ("lock_rate", None, "return ()"),
+        ("lock_rate", math.inf, "return ()"),
         ("lock_rate", "many", 'such as "100/m"'),
     ],
 )
 def test_the_caller_gets_an_error_for_a_wrong_answer(new_task, option, answer, advice):
     task = new_task(**{**RATED, option: lambda *_: answer}, on_conflict="wait")
 
-    with pytest.raises(ConfigurationError, match=f"What {option} of task call returned") as raised:
+    with pytest.raises(ConfigurationError, match=f"the {option} callable of task call") as raised:
         sent_by(task, "ann")
 
     assert advice in str(raised.value)
@@ -272,7 +291,7 @@ def test_the_caller_gets_an_error_for_a_wrong_answer(new_task, option, answer, a
 
 @pytest.mark.parametrize("how", [{"retries": 1}, {"parent_id": "p"}], ids=["retry", "errback"])
 def test_what_a_main_process_publishes_goes_without_the_callable(new_task, how):
-    task = new_task(lock_limit=lambda *_: pytest.fail("It was called"), on_conflict="wait")
+    task = new_task(lock_args=(), lock_limit=lambda *_: pytest.fail("Called"), on_conflict="wait")
 
     assert TERMS not in sent_by(task, "ann", headers={TERMS: "9."}, **how)
 

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 
+import celery
 import pytest
 from celery import Celery, Task
 from celery.concurrency import prefork
-from kombu import Queue
+from kombu import Exchange, Queue
 
 from celery_singleton_lock import SingletonTask
 from celery_singleton_lock.worker.startup_warnings import on_tasks
@@ -38,6 +39,19 @@ class Batches(Task):
 
     def Strategy(self, task, app, consumer):
         """Calls no hook of the task."""
+
+
+@pytest.mark.feature("debounce")
+@pytest.mark.parametrize("kind", ["quorum", "classic"])
+@pytest.mark.parametrize("exchange", ["topic", "direct"])
+def test_debounced_tasks_are_named_if_rabbitmq_holds_their_calls_back(app, kind, exchange):
+    queue = Queue("celery", Exchange("shop", exchange), queue_arguments={"x-queue-type": kind})
+    app.conf.update(broker_url="amqp://localhost:1", task_queues=[queue], task_time_limit=60)
+    add(app, "shop.index", lock_debounce=5, acks_late=True, reject_on_worker_lost=True)
+    add(app, "shop.other")
+
+    is_held_back = (kind, exchange) == ("quorum", "topic") and celery.VERSION >= (5, 5)
+    assert ["shop.index are not debounced" in each for each in said(app)] == [True] * is_held_back
 
 
 def test_tasks_whose_strategy_may_take_no_lock_are_named(app):
