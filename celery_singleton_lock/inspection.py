@@ -14,7 +14,7 @@ from typing import Any
 from celery import Task
 
 from .app.locks import AppLocks
-from .app.overrides import Overrides, check_can_override
+from .app.overrides import Overrides, check_can_override, check_lifts_no_rate
 from .app.task_pauses import MARKER, TaskPauses, is_lock, task_pauses_in
 from .discarding import Discard, refuse_if_shared
 from .errors import ConfigurationError, Holder
@@ -189,7 +189,8 @@ class Locks:
             limit: How many runs may have a lock at once.
             rate: How many may start in a period, as for ``lock_rate``.
             reason: ``celery singleton`` shows it.
-            may_raise: Whether the values for a whole task replace lower ones, too.
+            may_raise: Whether the values for a whole task replace lower ones, too. For one lock:
+                whether one rate may replace several, and so lift the others.
 
         Raises:
             ConfigurationError: The name is unknown, or a value makes no sense. Or the task runs
@@ -210,8 +211,11 @@ class Locks:
         set_by = _operator() + (f": {reason}" if reason else "")
         is_ceiling = is_wildcard(key) and not may_raise
         overrides = [Override(each, is_ceiling, set_by, left) for each in values]
+        tasks = self._task_pauses.tasks_of(name_and_digest(key)[0])
         for each in overrides:
-            check_can_override(self._task_pauses.tasks_of(name_and_digest(key)[0]), each)
+            check_can_override(tasks, each)
+            if isinstance(each.value, tuple) and not (is_ceiling or may_raise):
+                check_lifts_no_rate(tasks, each.value)
         self._overrides.set(key, overrides)
 
     def reset_limit(self, key: str | Task) -> bool:

@@ -6,6 +6,7 @@ As with a pause, the store has the override of a whole task once in each bucket,
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Sequence
 from typing import Any
@@ -13,7 +14,7 @@ from typing import Any
 from ..errors import ConfigurationError, StoreError
 from ..locking.keys import is_wildcard, name_and_digest, wildcard_keys, wildcard_of
 from ..locking.stores.limits import KINDS, ChangesLimits, Kind, Limits, Override, kind_of
-from ..locking.stores.terms import PLAIN
+from ..locking.stores.terms import PLAIN, Rate
 from ..options.lock_options import LockOptions
 from .locks import AppLocks
 
@@ -74,6 +75,29 @@ class Overrides:
             for each in self._store.statuses(self._prefix):
                 if each.waiting and wildcard_of(each.key) in wildcards:
                     self._store.rouse(each.key)
+
+
+def keeps_within(rates: Sequence[Rate], top: Rate) -> bool:
+    """Whether runs that keep to these rates can never exceed another one, even in a burst."""
+    return any(each.starts * math.ceil(top.period / each.period) <= top.starts for each in rates)
+
+
+def check_lifts_no_rate(tasks: Sequence[LockOptions], rates: Sequence[Rate]) -> None:
+    """Raise if these rates would replace several of a task's, and lift one that they leave out.
+
+    An operator who slows "10/s" down to "5/s" hardly means to end the quota of "1000/h" beside it.
+    """
+    periods = {each.period for each in rates}
+    for task in tasks:
+        own = task.terms.rates or ()
+        lifted = [r for r in own if r.period not in periods and not keeps_within(rates, r)]
+        if lifted and len(own) > len(rates):
+            raise ConfigurationError(
+                f"Nothing was changed: a new rate replaces all rates of {task.task_name}, so it "
+                f"would lift that of {lifted[0]}. To keep that, give it too, as in "
+                f"--rate {lifted[0].starts}/{lifted[0].period:.10g}s. To lift it, add --raise, or "
+                "may_raise=True in Python"
+            )
 
 
 def check_can_override(tasks: Sequence[LockOptions], override: Override) -> None:

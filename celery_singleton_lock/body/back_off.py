@@ -23,6 +23,8 @@ logger = logger_of(__name__)
 #: Seconds that a back-off takes at most, by default. A wrong header must not stop a task for days.
 LONGEST_BACK_OFF = 3600.0
 
+_DURATION, _UNITS = r"([0-9]+(?:\.[0-9]+)?)(ms|s|m|h)", {"ms": 0.001, "s": 1, "m": 60, "h": 3600}
+
 RetryAfter = float | str | bytes | timedelta | datetime | None
 
 
@@ -101,6 +103,9 @@ def _parsed(header: str | bytes) -> float | datetime | None:
     # HTTP clients join a header that was sent twice with a comma.
     if re.fullmatch(r"-?[0-9]+(\.[0-9]*)?(\s*,\s+[0-9]+)*", text):
         return max(map(float, text.split(",")))
+    # Some partners name a duration in a header of their own, such as "1m30s" or "250ms".
+    if re.fullmatch(f"(?:{_DURATION})+", text):
+        return sum(float(n) * _UNITS[unit] for n, unit in re.findall(_DURATION, text))
     with suppress(ValueError, OverflowError):
         return parsedate_to_datetime(text)
     with suppress(ValueError):

@@ -11,6 +11,8 @@ from typing import Any
 import click
 from celery.bin.base import CeleryOption
 
+from ..app.overrides import keeps_within
+from ..app.task_pauses import TaskPauses
 from ..errors import ConfigurationError
 from ..escaping import plain
 from ..inspection import Locks
@@ -19,6 +21,7 @@ from ..locking.stores.limits import Override, kind_of
 from ..locking.stores.terms import Rate
 from ..options.limits import limit_of, rates_of
 from ..options.lock_options import LockOptions
+from ..options.signatures import first_name
 from .calls import call_options, key_of_call
 from .common import Verb, end_with_no, timeout
 from .fleet import setups_unless_down
@@ -41,7 +44,7 @@ from .views import SeenLock, look_at, with_limits
     "may_raise",
     cls=CeleryOption,
     is_flag=True,
-    help="For a whole task: also replace limits and rates that are lower.",
+    help="For a whole task: also replace lower values. For one lock: lift its other rates.",
 )
 @click.option("--reset", cls=CeleryOption, is_flag=True, help="End the overrides now.")
 @call_options
@@ -81,6 +84,8 @@ def limit(
     if not (reset or seconds):
         raise click.UsageError("An override ends by itself, so say when: add --for 2h, for example")
     key = key_of_call(ctx, lock, arguments) or key_or_wildcard(ctx.obj.app, lock)
+    if number and rates and is_wildcard(key) and not is_wildcard(lock):
+        _check_is_no_argument(ctx.obj.app, name_and_digest(key)[0], words[-1])
     if is_in_queue(key):
         raise click.UsageError(f"{short(key)} is a place in the queue. Give its lock instead")
     try:
@@ -106,6 +111,21 @@ def _arguments_and_limit(words: Sequence[str]) -> tuple[Sequence[str], float | N
         remedy = "If that is an argument of the task, write it as NAME=VALUE"
         raise click.UsageError(plain(f"{error}. {remedy}")) from error
     return words[:-1], number
+
+
+def _check_is_no_argument(app: Any, lock_name: str, word: str) -> None:
+    """Raise if a number beside --rate could be a customer's id just as well as the new limit."""
+    for task in TaskPauses(app).tasks_of(lock_name):
+        named = task.lock_args if isinstance(task.lock_args, tuple) else ()
+        name = named[0] if named else first_name(task.signature)
+        if name and task.lock_args != ():
+            raise click.UsageError(
+                plain(
+                    f"{word} could be the new limit, or an argument of {task.task_name}. For the "
+                    f"rate of one lock, write {name}={word}. For the limit and the rate of the "
+                    f"whole task, write {shlex.quote(f'{lock_name}:*')} {word}"
+                )
+            )
 
 
 def _set(
@@ -191,10 +211,7 @@ def _keeps_within(own: int | tuple[Rate, ...], ceiling: int | tuple[Rate, ...]) 
     """Whether runs that keep to their own value can never exceed the ceiling, even in a burst."""
     if isinstance(own, int) or isinstance(ceiling, int):
         return _pace(own) <= _pace(ceiling)
-    return all(
-        any(each.starts * math.ceil(top.period / each.period) <= top.starts for each in own)
-        for top in ceiling
-    )
+    return all(keeps_within(own, top) for top in ceiling)
 
 
 def _pace(value: int | tuple[Rate, ...]) -> float:

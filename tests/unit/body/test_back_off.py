@@ -59,7 +59,8 @@ def backs_off(app, monkeypatch):
     ("retry_after", "seconds"),
     [
         *((each, 120) for each in (120, 120.0, "120", " 120\r\n", b"120", "60, 120")),
-        ("1.5", 1.5),
+        *((each, 1.5) for each in ("1.5", "1.5s", "1s500ms")),
+        ("1m30s", 90),
         (timedelta(minutes=2), 120),
         (formatdate(NOW + 120, usegmt=True), 120),
         ("Friday, 15-Jan-27 08:02:00 GMT", 120),

@@ -83,6 +83,7 @@ def test_discard_takes_no_incomplete_call_for_a_whole_task(says, line):
         ("export 2", 2, "--for 2h"),
         ("export --for 1h", 2, "Give the new limit"),
         ("export tennt=acme 2 --for 1h", 2, "export takes tenant, page"),
+        ("export 42 --rate 1/m --for 1h", 2, "write tenant=42"),
         ("export 50/m --for 1h", 2, "Write --rate 50/m"),
         ("export 2.5 --for 1h", 2, "whole number"),
         ("export many --for 1h", 2, "Give the new limit"),
@@ -122,6 +123,13 @@ def test_limit_says_if_it_may_not_do_what_was_meant(says, line, remark):
     _, *remarks = says(f"limit {line} --for 1h")[1].splitlines()
 
     assert [remark in each for each in remarks] == ([True] if remark else [])
+
+
+def test_a_limit_and_a_rate_for_a_whole_task_need_its_star(app, runs, says):
+    assert says("limit 'export:*' 2 --rate 1/m --for 1h")[0] == 0
+
+    ((_, limit, rate),) = locks(app).limits([runs.key("export", 7)])
+    assert (limit.value, limit.is_of_task, rate.is_of_task) == (2, True, True)
 
 
 def test_limit_names_the_locks_whose_own_override_beats_that_of_the_task(says):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from contextlib import nullcontext
 from enum import Enum
 from functools import partial
 
@@ -351,6 +352,25 @@ def test_the_limit_of_a_whole_task_is_a_ceiling_unless_it_may_raise(app, new_tas
     assert locks(app).reset_limit(task)
     assert starts() == [0, 4]
     assert not locks(app).reset_limit(task)
+
+
+@pytest.mark.parametrize(
+    ("asked", "is_refused"),
+    [
+        ({"rate": "5/s"}, True),
+        ({"rate": "5/s", "may_raise": True}, False),
+        ({"rate": ("5/s", "2000/h")}, False),
+        ({"rate": "5/m"}, False),
+    ],
+)
+def test_a_new_rate_does_not_lift_the_quota_beside_it_unasked(app, new_task, asked, is_refused):
+    key = new_task(**{**RATED, "lock_rate": ("10/s", "1000/h")}).lock("ann").key
+    refusal = pytest.raises(ConfigurationError, match="--rate 1000/3600s")
+
+    with refusal if is_refused else nullcontext():
+        locks(app).set_limit(key, seconds=60, **asked)
+
+    assert (locks(app).limits([key])[0].rate_override is None) == is_refused
 
 
 def test_a_limit_and_a_rate_each_end_by_themselves(app, new_task, clock):
