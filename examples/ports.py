@@ -24,6 +24,10 @@ COOLS_FOR, COOLING_AT_ONCE = 60.0, 200
 
 atexit.register(lambda: [each.close() for _, each in _COOLING])
 
+#: The last ports of this process. kombu keeps its connections for as long as the process lives, by
+#: their address. It would use one to an earlier server on the same port, and find it closed.
+_USED: deque[int] = deque(maxlen=len(PORTS) // 2)
+
 #: Not the generator that programs seed: two with the same seed would want the same ports.
 _BY_CHANCE = random.SystemRandom()
 
@@ -42,6 +46,8 @@ class ReservedPort:
         self._sockets = ExitStack()
         while True:
             self.number = _BY_CHANCE.choice(PORTS)
+            if self.number in _USED:
+                continue
             with ExitStack() as both:
                 try:
                     for port in (self.number, self.number + TO_BUS):
@@ -50,6 +56,7 @@ class ReservedPort:
                     continue
                 if sys.platform == "linux":
                     self._sockets = both.pop_all()
+                _USED.append(self.number)
                 return
 
     def release(self) -> None:

@@ -59,3 +59,14 @@ def test_two_that_look_at_once_have_different_ports(monkeypatch):
         each.release()
 
     assert len({each.number for each in reserved}) == 10
+
+
+def test_a_process_does_not_get_the_port_of_one_of_its_earlier_servers(monkeypatch):
+    monkeypatch.setattr("ports.COOLING_AT_ONCE", 1)
+    numbers = set()
+    for _ in range(200):  # by chance, about ten of these would be the same
+        reserved = ReservedPort()
+        numbers.add(reserved.number)
+        reserved.release()
+
+    assert len(numbers) == 200
