@@ -54,6 +54,7 @@ def test_a_released_port_goes_to_nobody_for_a_while(monkeypatch, limit):
 
 def test_two_that_look_at_once_have_different_ports(monkeypatch):
     monkeypatch.setattr("ports.PORTS", range(20_000, 20_040))
+    monkeypatch.setattr("ports._USED", [])
     reserved = [ReservedPort() for _ in range(10)]
     for each in reserved:
         each.release()
