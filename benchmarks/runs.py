@@ -77,8 +77,9 @@ def measure(servers: Servers, effort: Effort) -> Section:
             name: _publish_trips(workers[name].contender, servers.locks) for name in measured
         }
         skip = _skip_trips(workers["ours"].contender, servers)
+        limited = _limited_trips(workers["ours"].contender, servers)
     tables = [_trips_table(measured, publish, absent)]
-    figures = _trip_figures(measured, publish, skip)
+    figures = _trip_figures(measured, publish, skip) + limited
     if NO_CPU_CLOCK:
         log(NO_CPU_CLOCK)
     else:
@@ -159,6 +160,19 @@ def _skip_trips(ours: Any, servers: Servers, times: int = 50) -> float:
             ours.noop.delay(*call)
         _wait_until_done(ours, servers.broker)
         return (reads(servers.locks) - asked - 1) / times
+
+
+def _limited_trips(ours: Any, servers: Servers, times: int = 50) -> list[Figure]:
+    """Round trips of runs whose rate or limit is not reached."""
+    figures = []
+    for what, task in (("a rate", ours.with_rate), ("a callable limit", ours.with_callable)):
+        asked = reads(servers.locks)
+        for number in range(times):
+            task.delay(number, SKU)
+        _wait_until_done(ours, servers.broker)
+        trips = (reads(servers.locks) - asked - 1) / times
+        figures.append(Figure(f"round trips of a run with {what}", trips, 2))
+    return figures
 
 
 def _cpu(turns: Sequence[Turn]) -> list[float]:
