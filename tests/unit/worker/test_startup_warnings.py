@@ -46,12 +46,14 @@ class Batches(Task):
 @pytest.mark.parametrize("exchange", ["topic", "direct"])
 def test_debounced_tasks_are_named_if_rabbitmq_holds_their_calls_back(app, kind, exchange):
     queue = Queue("celery", Exchange("shop", exchange), queue_arguments={"x-queue-type": kind})
-    app.conf.update(broker_url="amqp://localhost:1", task_queues=[queue], task_time_limit=60)
+    app.conf.update(broker_url="amqp://localhost:1", task_queues=[queue])
     add(app, "shop.index", lock_debounce=5, acks_late=True, reject_on_worker_lost=True)
     add(app, "shop.other")
 
+    lines = said(app, time_limit=60)
+
     is_held_back = (kind, exchange) == ("quorum", "topic") and celery.VERSION >= (5, 5)
-    assert ["shop.index are not debounced" in each for each in said(app)] == [True] * is_held_back
+    assert ["shop.index are not debounced" in each for each in lines] == [True] * is_held_back
 
 
 def test_tasks_whose_strategy_may_take_no_lock_are_named(app):
