@@ -138,6 +138,7 @@ class Fleet:
         self._context = multiprocessing.get_context("forkserver")
         self._context.set_forkserver_preload([simulated.__name__, __name__])
         self._takings = self._context.Queue()
+        self._started: list[Any] = []
         apps = [app_of(self._server.url(), TTL) for _ in range(plan.limit)]  # one for each seat
         self._app = apps[0]
         self._keys = [lock(self._app, LOCK_NAME, number).key for number in range(plan.locks)]
@@ -165,6 +166,7 @@ class Fleet:
                 host.start()
                 theirs.close()
                 hosts.append(host)
+                self._started.append(host)
                 pipes.append(ours)
             for pipe in pipes:
                 pipe.recv()
@@ -219,6 +221,8 @@ class Fleet:
 
     def _check_places(self, processes: int) -> None:
         """Raise unless so many are in line. This also has Redis notice all places that lapsed."""
+        if any(host.exitcode == 1 for host in self._started):
+            raise AssertionError("A simulated process has failed. Its traceback is above")
         overview = locks(self._app)
         found = sum(map(len, overview.lines(self._keys))) // self._plan.runs
         if self._plan.body is not None:

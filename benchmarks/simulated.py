@@ -102,7 +102,7 @@ class _Run:
         on_conflict="wait", lock_wait_timeout=None, lock_min_hold_from_start=0.0
     )
     expires = time_start = parent_id = None
-    call_fingerprint, may_have_its_lock = "", False
+    call_fingerprint, may_have_its_lock, was_refused = "", False, False
     message, acknowledged = SimpleNamespace(properties={}), False
     delivery_info = MappingProxyType({"redelivered": False})
 
