@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import closing
+from itertools import permutations
 
 import pytest
 
@@ -171,6 +172,27 @@ def test_what_is_kept_for_its_last_millisecond_is_not_kept_for_ever(
 
     clock.advance(2 * LONG)
     assert client.keys("*:report:*") == []
+
+
+@pytest.mark.parametrize("ttls", [*permutations([10.0, 20.0, 30.0])], ids=str)
+@pytest.mark.parametrize("leaving", ["a", "b", "c", "ab", "ba", "ac", "ca", "bc", "cb"])
+def test_the_lock_ends_with_the_seats_of_dead_runs_whoever_has_left(
+    room, client, monkeypatch, ttls, leaving
+):
+    """No script has to tidy up, because those of 64d00bf would not: they know no seats."""
+    clock, seats = StoppedTime(client), dict(zip("abc", ttls, strict=True))
+    clock.govern(redis_store, monkeypatch)
+    for name, ttl in seats.items():
+        room.enter(f"3.{name}", ttl=ttl)
+
+    for name in leaving:
+        room.leave(f"3.{name}")
+        del seats[name]
+
+    clock.advance(max(seats.values()))
+    assert client.exists(KEY)
+    clock.advance(0.2)
+    assert not client.exists(KEY)
 
 
 #: The life of a lock with the limit 1.

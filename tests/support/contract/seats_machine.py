@@ -403,10 +403,11 @@ class RedisSeatsMachine(SeatsMachine):
         super().after_a_loss(first, intruders, is_sure)
 
     @invariant()
-    def each_key_expires_and_the_guard_outlives_each_seat(self):
+    def each_key_expires_and_the_guard_ends_with_the_last_seat(self):
         expiries = self.clock.expiries()
         assert {key for key, at in expiries.items() if at == math.inf} <= {"singleton:{7}:fencing"}
         if seats := [at for key, at in expiries.items() if key.startswith(f"{LINE}:seat:")]:
             assert self.clock.client.hget(KEY, "owner_token") == b"*"
             for key in (KEY, f"{LINE}:seats", f"{LINE}:seats:since", f"{LINE}:seats:limits"):
                 assert expiries[key] >= max(seats)
+            assert expiries[KEY] < max(seats) + 0.2  # the fast path adds 0.1 s

@@ -1,7 +1,5 @@
 -- The fast path of release for a seat: no run waits, and the seat is not to be kept.
 --
--- The guard retains its expiry. If the other seats all expire before it, the next script removes it.
---
 -- NEEDS own_token
 
 -- Free the caller's seat. Returns false if it has to go the long way. Then nothing was changed.
@@ -25,8 +23,15 @@ local function leave_at_once()
   local shown = oldest == seat
     and call("HMGET", second, "task_id", "worker", "pid", "since_us", "fencing_token")
   local is_alive = shown and shown[1] or (not shown and oldest and call("EXISTS", oldest) == 1)
-  if not is_alive or call("ZREM", by_expiry, seat) == 0 then
+  -- The guard has to end with the last seat, also if that seat's run is dead: it shuts out the
+  -- releases that know no seats, and they do not tidy up.
+  local before_last, last = unpack(call("ZRANGE", by_expiry, "-2", "-1"))
+  local left_ms = last == seat and call("PTTL", before_last)
+  if not is_alive or (left_ms or 0) < 0 or call("ZREM", by_expiry, seat) == 0 then
     return false
+  end
+  if left_ms then
+    call("PEXPIRE", lock, string.format("%d", left_ms + 2))  -- 2: times are rounded
   end
   call("ZREM", by_age, seat)
   call("ZREM", by_limit, seat)
