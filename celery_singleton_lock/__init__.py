@@ -17,6 +17,7 @@ What you use:
 - ``locks``: all ``Locks`` of an app, each a ``LockStatus``, and the line of each, of ``Waiter``.
   With ``lock_limit``, each holder has a ``Seat``. ``Limits`` has the ``RateUse`` of each ``Rate``,
   and each ``Override`` by an operator.
+- ``outside_workflow``: calls in this block are no steps of the current workflow.
 - ``SingletonResult``: what ``delay()`` returns: ``is_duplicate`` and ``holder``.
 - ``Conflict``: what an ``on_conflict`` callable gets. ``Holder``: who has a lock.
 - ``lock_acquired``, ``lock_refused``, ``lock_released``, ``lease_lost``: signals, each with a
@@ -31,6 +32,7 @@ What you catch (all are a ``SingletonError``):
 """
 
 from . import features as _features  # noqa: F401 -- registers them with the core
+from .app.context import outside_workflow
 from .callers.results import DuplicateTaskError, SingletonEagerResult, SingletonResult
 from .errors import (
     ConfigurationError,
@@ -96,6 +98,7 @@ __all__ = [
     "locks",
     "outage_began",
     "outage_ended",
+    "outside_workflow",
 ]
 
 # What is pickled, or stored in a result backend, names this package and not a module of it.

@@ -8,12 +8,13 @@ no caller is left waiting.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from typing import Any, NamedTuple
 
 from celery.worker.request import Request
 from kombu.serialization import prepare_accept_content
 
+from .app.hooks import hooks_of
 from .app.locks import AppLocks
 from .app.task_pauses import TaskPauses
 from .callers.canvas import DISCARDED, fail_after_discarded
@@ -162,7 +163,10 @@ class Discard:
         ended = 0
         try:
             for call in calls:
-                self._end(call)
+                with ExitStack() as stack:
+                    for hooks in hooks_of(self._app):
+                        stack.enter_context(hooks.discarding(call.message))
+                    self._end(call)
                 # Each by itself: if this process is killed, one revoked call at most can still run.
                 self._broker.drop([call])
                 ended += 1

@@ -13,6 +13,7 @@ from typing import Any
 
 from .app.context import current_execution
 from .app.events import about, emit
+from .app.hooks import key_here
 from .app.locks import AppLocks, Hold
 from .app.orphans import KeptLock, release_if_orphaned
 from .errors import ConfigurationError, Holder, LockHeldError, StoreError
@@ -211,10 +212,12 @@ class Lock:
             return NullLease(), None
         locks = AppLocks.of(self.app)
         key = locks.address.key_prefix + self._call_key
-        enclosing = locks.enclosing_lease(key, self._options.lock_limit)
+        own_key, enclosing = key, locks.enclosing_lease(key, self._options.lock_limit)
+        if enclosing is None and (key := key_here(self.app, key)) != own_key:
+            enclosing = locks.enclosing_lease(key)
         if enclosing is not None:
             return NestedLease(enclosing), None
-        lease = self._new_lease(locks, key, task_id)
+        lease = self._new_lease(locks, key, task_id, is_alone=key != own_key)
         try:
             asked_at, waited = time.monotonic(), 0.0
             answer = lease.acquire(_END_OF_LINE if seconds > 0 else None)
@@ -241,7 +244,7 @@ class Lock:
             raise
         return held, None
 
-    def _new_lease(self, locks: AppLocks, key: str, task_id: str) -> StoreLease:
+    def _new_lease(self, locks: AppLocks, key: str, task_id: str, is_alone: bool) -> StoreLease:
         """Build a lease, with its request to the store. This does not acquire the lock."""
         options = self._options
         locks.check_store(options)
@@ -251,6 +254,7 @@ class Lock:
         claimant = Claimant(task_id, socket.gethostname(), os.getpid(), call)
         per_call = options.terms_per_call
         terms = per_call.terms_of(options, *self._call) if per_call else options.terms
+        terms = terms.alone() if is_alone else terms
         request = LockRequest(key, new_owner_token(terms), options.lock_ttl, claimant)
         return StoreLease(locks.store, request)
 

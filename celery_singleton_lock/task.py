@@ -22,6 +22,7 @@ from .body.start import start
 from .body.started import defer_started, store_started
 from .callers.canvas import is_published_by_canvas
 from .callers.results import (
+    Interrupted,
     SingletonEagerResult,
     Skipped,
     combine_results,
@@ -99,7 +100,8 @@ class SingletonTask(Task):
     lock_args: ClassVar[str | Sequence[str] | Callable[..., Any] | None] = None
     #: What becomes of a run when it finds the lock held: ``"skip"``, ``"fail"``, ``"wait"``,
     #: ``"join"``, or a callable that gets the ``Conflict`` and returns one of these; ``"rerun"``,
-    #: or ``"debounce"``, under which a call with a countdown also gives way to a newer one.
+    #: ``"debounce"``, under which a call with a countdown also gives way to a newer one; or
+    #: ``"interrupt"``, under which the newest call stops the running one.
     #: Required where ``lock_args`` leaves arguments out. ``"join"`` needs a result backend, and
     #: results that are not ignored. Default:
     #: ``singleton_on_conflict``, ``"skip"``; with ``"one_queued_one_running"`` it is ``"wait"``.
@@ -107,7 +109,8 @@ class SingletonTask(Task):
     #: What there is at most one of: ``"one_running"``: a run, from its start to its end;
     #: ``"one_queued_one_running"``: a run that waits in its queue, and one that runs;
     #: ``"one_in_total"``: a run, from its publish to its end. With the last two,
-    #: :meth:`apply_async` may publish nothing. Default: ``"one_running"``.
+    #: :meth:`apply_async` may publish nothing. Or ``"workflow"``: a run and all that it publishes,
+    #: such as a chain or a chord, until the last step has ended. Default: ``"one_running"``.
     lock_scope: ClassVar[str | None] = None
     #: How many runs may have one lock at once. If tasks with different limits share a lock, the
     #: smallest limit among the runs concerned applies. ``math.inf`` if only ``lock_rate`` counts. A
@@ -197,6 +200,7 @@ class SingletonTask(Task):
         for name in ATTRIBUTES:  # effective values, for people to see
             setattr(cls, name, _unbound(getattr(options, name)))
         for feature in options.hooks(Feature):
+            feature.on_bound(cls, app)
             for warning in feature.warnings(cls, options):
                 warnings.warn(warning, stacklevel=2)
         throws = cls.throws if isinstance(cls.throws, (tuple, list)) else (cls.throws,)
@@ -329,6 +333,8 @@ class SingletonTask(Task):
         result = super().apply(
             args, kwargs, link, link_error, task_id, retries, throw, *rest, **options
         )
+        if isinstance(result.result, Interrupted) and result.result.error is None:
+            raise result.result  # it is meant for the body that has made this call
         if isinstance(result.result, Skipped):
             is_raised = self.app.conf.task_eager_propagates if throw is None else throw
             result = skipped_result(result, is_raised)

@@ -75,6 +75,34 @@ def calling_directly(task: Any) -> Iterator[None]:
         _frames.reset(token)
 
 
+_is_outside: ContextVar[bool] = ContextVar("is_outside", default=False)
+
+
+@contextmanager
+def outside_workflow() -> Iterator[None]:
+    """Calls that are published in this block are no steps of the current workflow.
+
+    ::
+
+        with outside_workflow():
+            send_reminder.apply_async((user_id,), countdown=7 * 86400)
+
+    They do not keep the workflow's lock, and may run after it was released. Outside a workflow,
+    this does nothing, so library code and signal receivers can always use it. It is a decorator
+    too: ``@outside_workflow()``.
+    """
+    token = _is_outside.set(True)
+    try:
+        yield
+    finally:
+        _is_outside.reset(token)
+
+
+def is_outside_workflow() -> bool:
+    """Whether the caller is in a block of :func:`outside_workflow`."""
+    return _is_outside.get()
+
+
 def current_lease(task: Any) -> Lease:
     """The lease of the run of ``task`` that the caller belongs to.
 

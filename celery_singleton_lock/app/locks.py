@@ -9,7 +9,7 @@ import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 from celery.utils.dispatch import Signal
 from celery.worker import state as worker_state
@@ -38,6 +38,8 @@ logger = logger_of(__name__)
 #: Where an app keeps its address, and what is its own in each process.
 _ADDRESS, _LOCKS_OF = "_singleton_address", "_singleton_locks_of_"
 
+Part = TypeVar("Part")
+
 
 class AppLocks:
     """One app's store and renewal thread, of this process alone.
@@ -65,6 +67,7 @@ class AppLocks:
         self.runs_in_children = False
         #: Seconds by which the store's clock is ahead, once :meth:`check` has asked.
         self.clock_ahead = 0.0
+        self._parts: dict[object, Any] = {}
 
     @classmethod
     def of(cls, app: Any) -> AppLocks:
@@ -99,6 +102,10 @@ class AppLocks:
             vars(app).update(before)
             if found:
                 found.store.close()
+
+    def part(self, make: Callable[[AppLocks], Part]) -> Part:
+        """What a feature has once in this process, such as a thread; made at first use."""
+        return self._parts.get(make) or self._parts.setdefault(make, make(self))  # type: ignore[no-any-return]
 
     def enclosing_lease(
         self, key: str, limit: float | Callable[..., float] = 1

@@ -1,4 +1,4 @@
-"""Stop a body from outside: what ``on_lease_lost="abort"`` does.
+"""Stop a body from outside: because its lease is lost, or a newer call interrupts it.
 
 How far it reaches depends on where the body runs:
 
@@ -34,7 +34,7 @@ _SIGNAL = getattr(signal, "SIGUSR1", None)  # Windows has none
 
 
 class Abort(ABC):
-    """Raises ``LeaseLostError``, once, in the body that runs where this was made.
+    """Raises a ``LeaseLostError``, once, in the body that runs where this was made.
 
     Args:
         body: Its code, to distinguish it from what Celery runs before and after it; ``None`` if it
@@ -43,8 +43,10 @@ class Abort(ABC):
 
     def __init__(self, body: CodeType | None) -> None:
         self._body = body
-        self._is_fired = False
+        self._error = LeaseLostError
         self._is_over = False
+        #: Whether the error was raised in the body, or is about to be.
+        self.is_fired = False
         self._mutex = new_mutex()
 
     @classmethod
@@ -59,11 +61,11 @@ class Abort(ABC):
             return _SignalAbort(body, _SIGNAL)
         return _ThreadAbort(body)
 
-    def fire(self) -> None:
-        """Stop the body, from whatever thread this is called in."""
+    def fire(self, error: type[LeaseLostError] = LeaseLostError) -> None:
+        """Stop the body, from any thread. If it has not begun yet, a later call can stop it."""
         with self._mutex:
-            if not (self._is_fired or self._is_over):
-                self._is_fired = True
+            if not (self.is_fired or self._is_over):
+                self.is_fired, self._error = True, error
                 self._raise_in_body()
 
     def disarm(self) -> None:
@@ -103,8 +105,15 @@ class _SignalAbort(Abort):
         signal.pthread_kill(threading.main_thread().ident or 0, self._number)
 
     def _cancel(self) -> None:
-        """Restore the previous signal handler."""
-        signal.signal(self._number, self._next_handler)  # a pending signal is handled first
+        """Restore the previous signal handler. A body may have several aborts, in any order."""
+        handler = signal.getsignal(self._number)
+        if not isinstance(getattr(handler, "__self__", None), _SignalAbort):
+            handler = self._handle
+        while isinstance(abort := getattr(handler, "__self__", None), _SignalAbort):
+            if not abort._is_over:
+                break
+            handler = abort._next_handler
+        signal.signal(self._number, handler)  # a pending signal is handled first
 
     def _handle(self, number: int, frame: FrameType | None) -> None:
         """Handle SIGUSR1: abort the body if we sent it, else call Celery's time limit handler."""
@@ -112,8 +121,9 @@ class _SignalAbort(Abort):
             self._next_handler(number, frame)
             return
         self._is_pending = False
-        if self._is_in_body(frame):
-            raise LeaseLostError
+        self.is_fired = self._is_in_body(frame)
+        if self.is_fired:
+            raise self._error
 
 
 class _ClearFlag(BaseException):
@@ -126,12 +136,13 @@ class _ThreadAbort(Abort):
         self._thread = threading.get_ident()
 
     def _raise_in_body(self) -> None:
-        if self._is_in_body(sys._current_frames().get(self._thread)):
-            self._set(ctypes.py_object(LeaseLostError))
+        self.is_fired = self._is_in_body(sys._current_frames().get(self._thread))
+        if self.is_fired:
+            self._set(ctypes.py_object(self._error))
 
     def _cancel(self) -> None:
         """Cancel the asynchronous exception, in case the thread has not raised it yet."""
-        if self._is_fired:
+        if self.is_fired:
             self._set(None)
 
     def _set(self, error: Any) -> None:
@@ -168,9 +179,10 @@ class _GreenletAbort(Abort):
         """Do nothing: a scheduled :meth:`_throw` checks by itself whether the body is over."""
 
     def _throw(self) -> None:
-        """Raise ``LeaseLostError`` in the greenlet if it is still in the body. Runs in the hub."""
-        if not self._is_over and self._is_in_body(self._greenlet.gr_frame):
-            self._greenlet.throw(LeaseLostError)
+        """Raise the error in the greenlet if it is still in the body. Runs in the hub."""
+        self.is_fired = not self._is_over and self._is_in_body(self._greenlet.gr_frame)
+        if self.is_fired:
+            self._greenlet.throw(self._error)
 
 
 def _current_greenlet() -> Any:

@@ -12,7 +12,7 @@ from datetime import datetime
 from functools import partial
 from typing import NoReturn
 
-from ..callers.canvas import fail_downstream, store_skipped
+from ..callers.canvas import end_as_skipped, fail_downstream
 from ..callers.result_backend import is_finished
 from ..callers.results import DuplicateTaskError, Skipped
 from ..errors import ConfigurationError, Holder, LockHeldError
@@ -46,6 +46,9 @@ MOST_LOOKED_AT = 100
 #: Where a task remembers its last run that waited in vain for a holder to end: the task id of that
 #: run's parent, and when it was published.
 _IN_VAIN = "_singleton_waited_in_vain"
+#: Where it remembers the fencing token of that holder. A workflow has its lock long after the
+#: result of its first run is stored, and each duplicate would wait for it.
+_STAYS = "_singleton_staying_holder"
 
 
 class ConflictHooks:
@@ -54,6 +57,10 @@ class ConflictHooks:
     A hook that raises fails the run. It has to call ``fail_downstream`` first, or callers who wait
     for the next steps of a chain would hang (R6).
     """
+
+    def has_to_wait(self, run: Run, conflict: Conflict) -> bool:
+        """Whether the run follows "wait", whatever its task says. Each feature is asked this."""
+        return False
 
     def before_wait(self, run: Run, conflict: Conflict) -> None:
         """The run is about to wait in its slot, because it is eager or cannot be requeued."""
@@ -168,6 +175,7 @@ class ConflictHandler:
                 break
         if not answer.is_acquired and time.monotonic() >= give_up_at:
             vars(self._run.task)[_IN_VAIN] = self._run.parents[0], self._run.delivery.published_at
+            vars(self._run.task)[_STAYS] = answer.holder.fencing_token
         return answer
 
     def _look_at_all_holders(self, answer: Acquisition) -> tuple[Acquisition, bool]:
@@ -293,6 +301,8 @@ class ConflictHandler:
         the tasks downstream of it.
         """
         run, options = self._run, self._run.options
+        if any(each.has_to_wait(run, conflict) for each in options.hooks(ConflictHooks)):
+            return POLICIES["wait"]
         try:
             name = policy_name(options.on_conflict, conflict)
             # What a task may lack is needed only by runs that wait in a queue.
@@ -343,6 +353,8 @@ class ConflictHandler:
             is_with_it = 0 < run.delivery.published_at < published_at + LONGEST_STAY / 2
             if not (of_parent == parent_id and is_with_it):
                 return True
+        if run.options.outlives_its_run and vars(run.task).get(_STAYS) == holder.fencing_token:
+            return False
         return policy != "wait" and is_finished(run.task, holder.task_id)
 
     def _is_pointless(self, answer: Acquisition) -> bool:
@@ -429,8 +441,4 @@ class ConflictHandler:
                 fail_downstream(run.task, held)
             raise held
         error = DuplicateTaskError(message, conflict.holder)
-        if not run.is_eager or run.task.app.conf.task_store_eager_result:
-            store_skipped(run.task, error, run.is_ignored)
-        skipped = Skipped(message)
-        skipped.error = error
-        raise skipped
+        raise end_as_skipped(run.task, Skipped(message), error, run.is_ignored)

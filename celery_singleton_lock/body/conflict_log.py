@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from ..app.events import LONG_WAIT, emit, warn_of_circle
 from ..escaping import known_as, logger_of
+from ..messages.headers import AFTER
 from ..options.policies import Conflict, Outcome, Policy
 from ..signals import lock_refused
 from .run import Run
@@ -24,7 +25,8 @@ def log_conflict(run: Run, policy: Policy, conflict: Conflict, outcome: Outcome)
     if last_logged.startswith(outcome.name):
         logger.debug(line, *log_args, extra=run.fields)
         is_first_long_wait = last_logged == outcome.name and conflict.waited > LONG_WAIT
-        if is_first_long_wait and holder.task_id in {*map(known_as, run.parents)} - {"", run.id}:
+        harmless = {"", run.id, known_as(run.headers.get(AFTER))}
+        if is_first_long_wait and holder.task_id in {*map(known_as, run.parents)} - harmless:
             warn_of_circle(run.task.name, run.id, run.key, holder)
             run.waiting = run.waiting.with_logged(f"{outcome.name}, in a circle")
         return line % log_args

@@ -8,6 +8,7 @@ from dataclasses import replace
 from typing import Any
 
 from ..app.context import enter
+from ..app.hooks import is_inner_key, key_here
 from ..app.locks import AppLocks
 from ..callers.results import end_succeeded_copy
 from ..errors import StoreError
@@ -65,6 +66,8 @@ def start(run: Run, options: LockOptions, args: Sequence[Any], kwargs: Mapping[s
         _end_if_a_copy_has_succeeded(run, has_lock=False)
     _find_key(run, args, kwargs)
     enclosing = run.locks.enclosing_lease(run.key, options.lock_limit)
+    if run.is_eager and not enclosing and (key := key_here(run.task.app, run.key)) != run.key:
+        run.key, run.is_key_pinned, enclosing = key, True, run.locks.enclosing_lease(key)
     if enclosing:  # the code that has called this run has its lock already
         run.lease = NestedLease(enclosing)
         enter(run)
@@ -129,7 +132,9 @@ def _lock_request(run: Run, args: Sequence[Any], kwargs: Mapping[str, Any]) -> L
     claimant, owner_token = run.claimant(call), run.delivery.owner_token
     if not owner_token:  # an eager run. A worker has checked the store when it started
         run.locks.check_store(options)
-        owner_token = new_owner_token(options.terms_in(run.headers) or PLAIN)
+        terms = options.terms_in(run.headers) or PLAIN
+        is_inner = run.is_key_pinned and is_inner_key(run.task.app, key)
+        owner_token = new_owner_token(terms.alone() if is_inner else terms)
     if options.may_be_kept:
         message = _message_id(run) or owner_token
         claimant = Attempt.of(claimant, message, options.lock_min_hold_from_start)

@@ -14,7 +14,7 @@ from celery.utils.functional import maybe_list
 
 from ..escaping import logger_of
 from .result_backend import stored_state
-from .results import DuplicateTaskError
+from .results import DuplicateTaskError, Skipped
 
 logger = logger_of(__name__)
 
@@ -40,6 +40,16 @@ def store_skipped(task: Any, error: DuplicateTaskError, is_ignored: bool) -> Non
         call_errbacks=False,
         state=states.REVOKED,
     )
+
+
+def end_as_skipped(
+    task: Any, ending: Skipped, error: DuplicateTaskError, is_ignored: bool
+) -> Skipped:
+    """Give the callers of the current run ``error``, and return ``ending``, which ends the run."""
+    if not task.request.is_eager or task.app.conf.task_store_eager_result:
+        store_skipped(task, error, is_ignored)
+    ending.error = error
+    return ending
 
 
 def fail_after_discarded(task: Any, request: Context) -> None:

@@ -9,7 +9,7 @@ from celery import states
 from celery.exceptions import Ignore, TaskRevokedError
 from celery.result import AsyncResult, EagerResult
 
-from ..errors import Holder, LockHeldError
+from ..errors import Holder, LeaseLostError, LockHeldError
 from ..escaping import logger_of
 from ..internals import is_of_package
 
@@ -118,6 +118,16 @@ class Skipped(Ignore):
     """
 
     error: DuplicateTaskError | None = None
+
+
+class Interrupted(LeaseLostError, Skipped):  # noqa: N818 -- Celery's Ignore has no suffix either
+    """Strictly private: raised in a body that has to stop for a newer call.
+
+    It is an ``Ignore``, so that ``autoretry_for`` lets it pass, and Celery calls no errback.
+    """
+
+    def __init__(self, message: str = "A newer call has interrupted this run") -> None:
+        super().__init__(message)
 
 
 def end_succeeded_copy(task: Any) -> NoReturn:

@@ -4,9 +4,11 @@ from ..options.registry import register
 from .callable_limits import CallableLimits
 from .debounce import Debounce
 from .delivery_limit import DeliveryLimit
+from .interrupt import Interrupt
 from .join import Join
 from .rate_limit import RateLimit
 from .rerun import Rerun
+from .workflow import WorkflowScope
 
 # Hooks are called in this order, and error messages list the policies in it.
 register(
@@ -14,6 +16,8 @@ register(
     Rerun(),
     Join(),
     Debounce(),
+    Interrupt(),
     RateLimit(),
     CallableLimits(),
+    WorkflowScope(),
 )

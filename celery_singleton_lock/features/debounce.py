@@ -29,21 +29,17 @@ from ..escaping import known_as, logger_of
 from ..locking.keys import beside
 from ..locking.stores.base import NEWEST_LIVES, Acquisition, Claimant, DelayedCall
 from ..locking.stores.operations import Operation, Record, RunsOperations, store_method
-from ..messages.headers import GENERATION, Waiting, generation_in, lock_key_in
-from ..options.lock_options import LONGEST, LockOptions
+from ..messages.headers import GENERATION, Waiting, generation_in
+from ..options.lock_options import FROM_THE_PUBLISH, LONGEST, SCOPES, LockOptions
 from ..options.names import given
-from ..options.policies import Superseded
+from ..options.policies import POLICIES, Superseded
 from ..options.registry import Feature
 from ..options.signatures import first_name
 from ..publishing.reservations import Call, expires_in
 from ..worker.request import ReceiveHooks, SingletonRequest
-from .rerun import Rerun
+from .rerun import Rerun, key_in_main_process, send_callers_key
 
 logger = logger_of(__name__)
-
-#: Message header, if ``lock_args`` is a callable: the lock key as the caller has derived it,
-#: without the app's prefix. The main process needs the key, and cannot call that callable.
-CALLERS_KEY = "singleton_callers_key"
 
 #: Why a call is not debounced, and the remedy.
 _NO_COUNTDOWN = (
@@ -66,7 +62,7 @@ class Debounce(Rerun, ReceiveHooks):
     """Notes each delayed call in the store, and skips it if a newer one is due soon."""
 
     name = "debounce"
-    needs_delayed_calls = True
+    needs_delayed_calls = may_be_debounced = True
     remark_on_delay = "It is debounced, so it may give way to a newer call"
 
     def defaults(self, task_class: Any) -> Mapping[str, Any]:
@@ -78,9 +74,11 @@ class Debounce(Rerun, ReceiveHooks):
     def for_task(self, task_class: Any, options: LockOptions) -> Feature | None:
         _check_lock_args(options)
         _check_max_wait(options)
-        return super().for_task(task_class, options)
+        return self if options.lock_debounce else super().for_task(task_class, options)
 
     def warnings(self, task_class: Any, options: LockOptions) -> list[str]:
+        if options.on_conflict != self.name:
+            return []  # its policy warns
         policy = f"on_conflict={self.name!r}"
         written = "lock_debounce" if options.lock_debounce else policy
         return [each.replace(policy, written) for each in super().warnings(task_class, options)]
@@ -103,8 +101,7 @@ class Debounce(Rerun, ReceiveHooks):
 
     def on_publish(self, call: Call, headers: dict[str, Any]) -> None:
         super().on_publish(call, headers)
-        if callable(call.options.lock_args):
-            headers[CALLERS_KEY] = call.key
+        send_callers_key(call, headers)
 
     def on_receive(self, request: SingletonRequest) -> None:
         headers = request.delivery.headers
@@ -114,6 +111,12 @@ class Debounce(Rerun, ReceiveHooks):
 
     def on_discard(self, request: SingletonRequest) -> None:
         _note_in_background(request, is_revoked=True)
+
+    def gives_way(self, request: SingletonRequest) -> bool:
+        claimant = Claimant(known_as(request.id), request.hostname, os.getpid())
+        key = key_in_main_process(request)
+        call = _delayed_call(request.task, key, claimant, request.delivery.headers) if key else None
+        return bool(call and AppLocks.of(request.app).store.newer_delayed(call))
 
     def before_acquire(self, run: Run) -> None:
         call = _delayed_call(run.task, run.key, run.claimant(), run.delivery.headers)
@@ -135,6 +138,11 @@ def _log_once(task: Any, why: str) -> None:
 
 def _check_combination(task_class: Any) -> None:
     """Raise if a task with ``lock_debounce`` has an option that contradicts it."""
+    policies = [name for name, policy in POLICIES.items() if policy.may_be_debounced]
+    others = {
+        "on_conflict": policies,
+        "lock_scope": [each for each in SCOPES if each not in FROM_THE_PUBLISH],
+    }
     for option, fitting, why in (
         ("on_conflict", Debounce.name, "lock_debounce is a policy of its own"),
         ("lock_scope", "one_running", "the newest call has to be published in order to run"),
@@ -142,7 +150,7 @@ def _check_combination(task_class: Any) -> None:
         ("lock_limit", 1, Debounce.why_one_holder),
     ):
         value = given(task_class, option)
-        if value not in (None, fitting):
+        if value not in (None, fitting, *others.get(option, ())):
             fact = f"a callable as {option}" if callable(value) else f"{option}={value!r}"
             # An option of a base class cannot be left out.
             instead = f", or write {option}={fitting!r}" if fitting else ""
@@ -172,7 +180,7 @@ def _check_max_wait(options: LockOptions) -> None:
     if max_wait is None:
         return
     fact = f"lock_debounce_max_wait of task {options.task_name} is {max_wait:g} s"
-    if options.on_conflict != Debounce.name:
+    if options.on_conflict != Debounce.name and not countdown:
         raise ConfigurationError(
             f"{fact}, but the task is not debounced. Add lock_debounce, or leave it out"
         )
@@ -192,9 +200,7 @@ def _note_in_background(request: Any, is_revoked: bool) -> None:
     """
     if not request.eta:
         return
-    locks, delivery = AppLocks.of(request.app), request.delivery
-    callers_key = lock_key_in(delivery.headers, CALLERS_KEY, request.lock_options.lock_name)
-    key = delivery.key or (callers_key and locks.address.key_prefix + callers_key)
+    locks, delivery, key = AppLocks.of(request.app), request.delivery, key_in_main_process(request)
     if not key or request.expires is not None:
         return
     task, claimant = request.task, Claimant(known_as(request.id), request.hostname, os.getpid())

@@ -15,14 +15,19 @@ from __future__ import annotations
 import time
 from typing import Any
 
+from ..app.locks import AppLocks
 from ..body.run import Run
 from ..body.start import RunHooks
 from ..locking.stores.base import Generation, LockRequest
-from ..messages.headers import GENERATION, generation_in
+from ..messages.headers import GENERATION, generation_in, lock_key_in
 from ..options.lock_options import LockOptions
 from ..options.policies import SHORTEST_DELAY, Conflict, Outcome, Policy, Requeue, Skip
 from ..options.registry import Feature
 from ..publishing.reservations import Call, PublishHooks
+
+#: Message header, if ``lock_args`` is a callable: the lock key as the caller has derived it,
+#: without the app's prefix. The main process needs the key, and cannot call that callable.
+CALLERS_KEY = "singleton_callers_key"
 
 
 class Rerun(Feature, Policy, PublishHooks, RunHooks):
@@ -55,3 +60,16 @@ class Rerun(Feature, Policy, PublishHooks, RunHooks):
         # The store forgets the newest run when the lock expires. So come once before that: an
         # outdated run is skipped then, and does not race with the newest one.
         return min(delay, left - SHORTEST_DELAY if left > 2 * SHORTEST_DELAY else left)
+
+
+def send_callers_key(call: Call, headers: dict[str, Any]) -> None:
+    """Have :func:`key_in_main_process` find the lock key of this call."""
+    if callable(call.options.lock_args):
+        headers[CALLERS_KEY] = call.key
+
+
+def key_in_main_process(request: Any) -> str | None:
+    """The lock key of a call that a worker has received; ``None`` if only its run can derive it."""
+    delivery, prefix = request.delivery, AppLocks.of(request.app).address.key_prefix
+    callers_key = lock_key_in(delivery.headers, CALLERS_KEY, request.lock_options.lock_name)
+    return delivery.key or (callers_key and prefix + callers_key) or None

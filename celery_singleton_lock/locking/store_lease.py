@@ -64,11 +64,13 @@ class StoreLease(Lease):
         ttl: Seconds until the lock expires if nothing renews it.
         on_freed: Called when this lease has released the lock, or has left it to expire because the
             store did not answer. It is not called after a loss.
+        give_back: Called instead of the store's ``release``, with the same arguments, if it is set.
         fencing_token: 0 until the lock is acquired.
     """
 
     fencing_token = 0
     on_freed: Callable[[], object] = staticmethod(lambda: None)
+    give_back: Callable[..., bool] | None = None
 
     def __init__(
         self,
@@ -110,6 +112,11 @@ class StoreLease(Lease):
     def store(self) -> LockStore:
         """Where the lock lives."""
         return self._store
+
+    @property
+    def since(self) -> float:
+        """When the lock was taken, in seconds since the epoch by the store's clock; else 0.0."""
+        return self._holder.since if self._holder else 0.0
 
     @property
     def expires_at(self) -> float:
@@ -361,7 +368,7 @@ class StoreLease(Lease):
             self._state = _State.RELEASING
         was_held = before in (_State.HELD, _State.LOST)
         try:
-            is_freed = self._store.release(
+            is_freed = (self.give_back or self._store.release)(
                 self.key,
                 self._request.owner_token,
                 self.at_least_for,

@@ -40,6 +40,9 @@ PINNED_KEY = "singleton_key"
 #: owner token without its secret. Dropped once the run has its lock.
 TERMS = "singleton_terms"
 
+#: Message header of a call that a workflow of the same lock has published: that one's task id.
+AFTER = "singleton_after"
+
 #: Seconds for which a free lock waits for a run that has missed one turn.
 FIRST_GRACE = 15.0
 
@@ -51,7 +54,7 @@ _LONGEST_TERMS = 200
 
 
 #: The headers of this package that a run reads.
-OWN = (HEADER, GENERATION, RESERVED, PINNED_KEY, TERMS)
+OWN = (HEADER, GENERATION, RESERVED, PINNED_KEY, TERMS, AFTER)
 
 
 def _is_count(value: Any) -> bool:

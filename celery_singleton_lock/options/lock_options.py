@@ -25,7 +25,10 @@ from .policies import POLICIES, OnConflict, Policy, names_for_callables
 
 #: What there is at most one of, in this order: a run that runs; a run in its queue, and another one
 #: that runs; a run from its publish to its end.
-SCOPES = ("one_running", "one_queued_one_running", "one_in_total")
+#: ``registry.register`` adds those of the features.
+SCOPES = ["one_running", "one_queued_one_running", "one_in_total"]
+#: The scopes that begin when a call is published.
+FROM_THE_PUBLISH = ("one_queued_one_running", "one_in_total")
 #: Where an app remembers the settings that :func:`setting` has read.
 _KNOWN = "_singleton_settings"
 
@@ -138,8 +141,13 @@ class LockOptions:
     @cached_property
     def compares_calls(self) -> bool:
         """Whether a run sends the store a digest of its call, for other runs to compare."""
-        is_reserved = self.lock_scope != "one_running"
+        is_reserved = self.lock_scope in FROM_THE_PUBLISH
         return self.awaits_outcomes or callable(self.on_conflict) or is_reserved
+
+    @property
+    def outlives_its_run(self) -> bool:
+        """Whether the scope is a feature's, under which the lock is still held after its run."""
+        return self.lock_scope not in ("one_running", *FROM_THE_PUBLISH)
 
     @cached_property
     def may_be_kept(self) -> bool:

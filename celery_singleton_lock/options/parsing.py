@@ -18,6 +18,7 @@ from ..locking.keys import LockArgs, check_key_prefix
 from ..locking.stores.terms import UNLIMITED
 from .limits import limit_of, rates_of
 from .lock_options import (
+    FROM_THE_PUBLISH,
     SCOPES,
     LockOptions,
     changed_settings,
@@ -354,7 +355,7 @@ class _Reader:
                 'rate. Add one, such as lock_rate="100/m", or write a number'
             )
         fact = f"{origin} is {'a callable' if callable(value) else value}"
-        if lock_scope != "one_running":
+        if lock_scope in FROM_THE_PUBLISH:
             raise ConfigurationError(
                 f"{fact}, but lock_scope={lock_scope!r} promises one run at a time. "
                 "Leave out one of the two"
@@ -373,8 +374,8 @@ class _Reader:
             return None
         if not callable(value):
             rates_of(value, origin)
-        if lock_scope != "one_running" or _why_one_holder(on_conflict):
-            is_scope = lock_scope != "one_running"
+        is_scope = lock_scope in FROM_THE_PUBLISH
+        if is_scope or _why_one_holder(on_conflict):
             other = f"lock_scope={lock_scope!r}" if is_scope else f"on_conflict={on_conflict!r}"
             raise ConfigurationError(
                 f"{origin} cannot be combined with {other}, under which one run stands in for "

@@ -182,6 +182,10 @@ class Policy:
     why_one_holder = ""
     #: Whether it works only if a worker receives each delayed call before that is due.
     needs_delayed_calls = False
+    #: Whether a newer call stops the running one, and its workflow.
+    interrupts = False
+    #: Whether the task may have ``lock_debounce``.
+    may_be_debounced = False
     #: A sentence for ``celery singleton why``, about a call whose countdown is not over.
     remark_on_delay = ""
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from .lock_options import LockOptions
+from .lock_options import SCOPES, LockOptions
 from .policies import POLICIES, Policy
 
 #: In the order in which their hooks are called.
@@ -23,6 +23,8 @@ class Feature:
 
     #: The ``knows_…`` flags that the store must have. Without them, a worker refuses to start.
     store_flags: tuple[str, ...] = ()
+    #: The value of ``lock_scope`` that the feature adds; empty if it adds none.
+    scope = ""
 
     def defaults(self, task_class: Any) -> Mapping[str, Any]:
         """Defaults for other options of a task that uses the feature. They beat the app's."""
@@ -44,6 +46,9 @@ class Feature:
         """What to warn of when a task with this feature has been bound."""
         return []
 
+    def on_bound(self, task_class: Any, app: Any) -> None:
+        """A task with this feature has been bound to ``app``."""
+
 
 def register(*features: Feature) -> None:
     """Make these features available to the tasks that are bound from now on."""
@@ -51,6 +56,8 @@ def register(*features: Feature) -> None:
         if isinstance(feature, Policy) and POLICIES.setdefault(feature.name, feature) != feature:
             raise ValueError(f"{type(feature).__name__} needs a name that no other policy has")
         _FEATURES.append(feature)
+        if feature.scope:
+            SCOPES.append(feature.scope)
 
 
 def defaults_of(task_class: Any) -> dict[str, Any]:

@@ -19,6 +19,7 @@ from typing import Any, NamedTuple, cast
 from celery.utils.time import maybe_iso8601, maybe_make_aware
 
 from ..app.events import about, emit
+from ..app.hooks import key_here
 from ..app.locks import AppLocks
 from ..app.orphans import KeptLock, release_if_orphaned
 from ..callers.result_backend import (
@@ -33,7 +34,7 @@ from ..locking.keys import queued_key
 from ..locking.stores.base import Claimant, Reservation
 from ..messages.delivery import new_message_id
 from ..messages.headers import RESERVED
-from ..options.lock_options import LONGEST, LockOptions, ignores_result, setting
+from ..options.lock_options import FROM_THE_PUBLISH, LONGEST, LockOptions, ignores_result, setting
 from ..signals import lock_refused
 
 logger = logger_of(__name__)
@@ -79,7 +80,7 @@ class Call(NamedTuple):
     @property
     def is_to_be_reserved(self) -> bool:
         """Whether the task's ``lock_scope`` excludes duplicates from the publish on."""
-        return self.options.lock_scope != "one_running"
+        return self.options.lock_scope in FROM_THE_PUBLISH
 
     def claimant(self, task_id: str, is_ignored: bool, may_expire: bool) -> Claimant:
         """How this call identifies itself to the store when it is reserved.
@@ -111,7 +112,7 @@ class PublishHooks:
 
 def needs_no_key(options: LockOptions, args: Any, kwargs: Any) -> bool:
     """Whether the caller would derive the lock key only to check a call that surely has one."""
-    is_for_the_worker = options.lock_scope == "one_running" and not options.hooks(PublishHooks)
+    is_for_the_worker = not (options.lock_scope in FROM_THE_PUBLISH or options.hooks(PublishHooks))
     is_well_formed = type(args) in (tuple, list) and type(kwargs) is dict
     if not (is_for_the_worker and is_well_formed and options.lock_args is None):
         return False
@@ -189,7 +190,7 @@ def _reserve_and_send(
     locks, options = AppLocks.of(task.app), call.options
     if not locks.store.is_shared_between_processes:
         return send()  # a worker in another process could never free the reservation
-    key = reserved_key(options, locks.address.key_prefix + call.key)
+    key = reserved_key(options, key_here(task.app, locks.address.key_prefix + call.key))
     claimant = _publisher(task, call, message)
     headers = {**(message.get("headers") or {}), RESERVED: key}
     try:

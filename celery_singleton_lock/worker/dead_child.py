@@ -9,6 +9,8 @@ from __future__ import annotations
 import os
 import threading
 import time
+from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from billiard.exceptions import TimeLimitExceeded, WorkerLostError
@@ -76,8 +78,7 @@ def release_lock(request: Any, comes_again: bool) -> None:
             request.keep_lock_for_copy()
         # Ask before the release: the signal has the fencing token, which only the child knew.
         holder = _holder_of(request, locks, key) if lock_released.receivers else None
-        # The run may have died while it was waiting in line.
-        if locks.store.release(key, claim.owner_token, may_wait=True, mark=mark):
+        if request.release_in_store(claim, mark):
             _announce_release(request, locks, key, holder)
         elif not comes_again:
             request.free_kept_locks()  # it died before it had its lock
@@ -99,23 +100,27 @@ def _holder_of(request: Any, locks: AppLocks, key: str) -> Holder | None:
 
 
 def release_lock_when_gone(request: Any, comes_again: bool, may_survive: bool = False) -> None:
-    """Start a thread that releases the run's lock once its child, which is being killed, is dead.
+    """Release the run's lock once its child, which is being killed, is dead: see ``when_gone``."""
+    if request.lock_options:
+        when_gone(request, partial(release_lock, request, comes_again), may_survive)
+
+
+def when_gone(request: Any, then: Callable[[], object], may_survive: bool) -> None:
+    """Start a thread that calls ``then`` once the run's child, which is being killed, is dead.
 
     ``may_survive`` says that the child can catch the signal. Does nothing on a pool without
     children.
     """
 
-    def wait_and_release() -> None:
+    def wait() -> None:
         while not is_process_gone(request.worker_pid):
             if may_survive and request.has_reported:
                 return  # the child lives on, and has ended the run itself
             time.sleep(LOOK_AT_DYING_EVERY)
-        release_lock(request, comes_again)
+        then()
 
-    if request.lock_options and AppLocks.of(request.app).runs_in_children and request.worker_pid:
-        threading.Thread(
-            target=wait_and_release, name="singleton-lock-release", daemon=True
-        ).start()
+    if AppLocks.of(request.app).runs_in_children and request.worker_pid:
+        threading.Thread(target=wait, name="singleton-lock-release", daemon=True).start()
 
 
 def _announce_release(request: Any, locks: AppLocks, key: str, holder: Holder | None) -> None:

@@ -22,7 +22,7 @@ from ..escaping import known_as
 from ..internals import context_of, pool_result_of
 from ..locking.child_lease import ChildLease
 from ..locking.store_lease import new_owner_token
-from ..locking.stores.base import Claim, Place
+from ..locking.stores.base import Claim, Mark, Place
 from ..locking.stores.terms import PLAIN
 from ..messages import sqs
 from ..messages.broker import RETURNS
@@ -59,6 +59,10 @@ class ReceiveHooks:
 
     def on_discard(self, request: SingletonRequest) -> None:
         """Its run will not start, because it was revoked or has expired."""
+
+    def gives_way(self, request: SingletonRequest) -> bool:  # noqa: ARG002
+        """Whether a call that is due will be skipped. Unlike the other hooks, this may block."""
+        return False
 
 
 class SingletonRequest(Request):
@@ -110,7 +114,7 @@ class SingletonRequest(Request):
         headers = message.headers if headers is None else headers
         key = self._key_of_message()
         consumer = self._its_consumer = consumer_of(self.app)
-        self._owner_token = new_owner_token(self.terms)
+        self._owner_token = self._new_owner_token()
         redelivery = self._redelivery = redelivery_of(consumer)
         parking = parking_of(consumer)
         self.acknowledged = redelivery is not None and redelivery.has_no_broker_copy(self)
@@ -139,6 +143,9 @@ class SingletonRequest(Request):
             self._early_return.note_received(self, is_listed=bool(fetched_from(message)))
         for feature in self._hooks:
             feature.on_receive(self)
+
+    def _new_owner_token(self) -> str:
+        return new_owner_token(self.terms)
 
     def _pass_to_child(self) -> None:
         """Put the :class:`Delivery` into what Celery sends to the process of the body."""
@@ -180,6 +187,11 @@ class SingletonRequest(Request):
             return options.call_fingerprint("", self.args, self.kwargs, is_ignored, may_expire)
         except Exception:  # arguments from the wire can be anything, and must not end the worker
             return ""
+
+    def call_later(self, seconds: float, function: Callable[[], object]) -> None:
+        """Have the worker's timer call ``function``, which must not block."""
+        if self._its_consumer:
+            self._its_consumer.timer.call_after(seconds, function)
 
     def prepare_for_pool(self, was_woken: bool) -> None:
         """Prepare the run to go to the pool after it was parked.
@@ -338,7 +350,7 @@ class SingletonRequest(Request):
         parked: the store would hand the lock over without its limit.
         """
         try:
-            options = self.lock_options = self.task._singleton_options
+            options = self.lock_options = getattr(self.task, "_singleton_options", None)
             if options is None:
                 return None
             self.may_overlap = bool(options.terms.seats or options.lock_min_hold_from_start)
@@ -378,6 +390,11 @@ class SingletonRequest(Request):
             return Claim(*of_child, options.lock_ttl)
         key = key or self._derived_key(options, locks.address.key_prefix)
         return Claim(key, self._owner_token, options.lock_ttl) if key else None
+
+    def release_in_store(self, claim: Claim, mark: Mark | None) -> bool:
+        """Release the lock of a run whose child is dead. It may have died while it was in line."""
+        store = AppLocks.of(self.app).store
+        return store.release(claim.key, claim.owner_token, may_wait=True, mark=mark)
 
     def free_kept_locks(self, is_retried: bool = False) -> None:
         """Free what is kept for this run, or for its retry, because that will not start."""

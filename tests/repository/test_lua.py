@@ -6,7 +6,7 @@ import re
 from collections import Counter
 from importlib import import_module
 from pathlib import Path
-from pkgutil import iter_modules
+from pkgutil import walk_packages
 
 import pytest
 
@@ -30,7 +30,7 @@ def files_in(folder):
 
 
 def operations():
-    for module in iter_modules(features.__path__, f"{features.__name__}."):
+    for module in walk_packages(features.__path__, f"{features.__name__}."):
         for name, value in vars(import_module(module.name)).items():
             if isinstance(value, Operation):
                 yield name, value.lua

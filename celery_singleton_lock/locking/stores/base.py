@@ -69,6 +69,8 @@ class LockStore(ABC):
     knows_rates = False
     #: Whether operators can change limits, and bodies can back off. Only our stores can do that.
     knows_overrides = False
+    #: Whether a lock can last for a whole workflow. Only our stores can do that.
+    knows_workflows = False
 
     # --- lease: take a lock, renew it and release it ---
 

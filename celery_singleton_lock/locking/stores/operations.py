@@ -7,7 +7,7 @@ operation is private: the feature brings the script, and our two stores only run
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple, TypeVar
 
@@ -60,6 +60,12 @@ class RunsOperations(LockStore):
     @abstractmethod
     def run_operation(self, operation: Operation, key: str, **args: str | int) -> Any:
         """Run ``operation`` on ``key`` in one round trip, and return its answer."""
+
+    def run_operations(
+        self, operation: Operation, keys: Sequence[str], **args: str | int
+    ) -> list[Any]:
+        """Run ``operation`` on each key, in one round trip to each server."""
+        return [self.run_operation(operation, key, **args) for key in keys]
 
     def count_start(self, name: str, owner_token: str, seconds: float) -> int:
         count: int = _method("count_start")(self, name, owner_token, seconds)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import time
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import lru_cache
@@ -43,6 +44,7 @@ from .replies import acquisition_in, doze_in, reservation_in
 from .scripts import load_script, script_of
 from .scripts.constants import FIRST_DOZE
 from .terms import rates_text, seats_in
+from .workflows import Answer, KeepsWorkflows, Report, WorkflowStatus
 
 #: Version of what the scripts leave in Redis. A new release raises it if the scripts of the old one
 #: would misread its locks. Workers of the old release may go on until the deploy has replaced them.
@@ -66,9 +68,11 @@ RESERVE = load_script("reserve")
 RESTORE = load_script("restore")
 RESUME = load_script("resume")
 ROUSE = load_script("rouse")
+STEP = load_script("step")
+STOP_STEPS = load_script("stop_steps")
 
 
-class RedisStore(RunsOperations, ChangesLimits):
+class RedisStore(RunsOperations, ChangesLimits, KeepsWorkflows):
     """A store for a fleet: one Redis server, the one that Sentinel names, or a cluster.
 
     Each method takes one round trip, unless its docstring says otherwise.
@@ -254,6 +258,31 @@ class RedisStore(RunsOperations, ChangesLimits):
     def run_operation(self, operation: Operation, key: str, **args: Value) -> Any:
         script = script_of(operation.lua)
         return self._client.run(script, key, **{script.keys[0]: key}, **args)
+
+    def run_operations(self, operation: Operation, keys: Sequence[str], **args: Value) -> list[Any]:
+        script, client = script_of(operation.lua), self._client
+        calls = [client.script_call(script, key, {script.keys[0]: key, **args}) for key in keys]
+        return client.run_in_order(calls)
+
+    def report_steps(self, reports: Sequence[Report]) -> list[Answer]:
+        client = self._client
+        calls = [client.script_call(STEP, each.workflow.key, _of_report(each)) for each in reports]
+        if len(calls) == 1 and reports[0].event == "leave":
+            (state, *numbers), is_asked_twice = client.ask(self._connections.run, calls[0])
+            is_released = is_asked_twice and state == "lost"  # as in release()
+            return [Answer("ended" if is_released else state, *map(int, numbers))]
+        answers = client.run_in_order(calls)
+        return [Answer(state, int(token), int(since_us)) for state, token, since_us in answers]
+
+    def stop_steps(self, key: str, task_name: str, generation: int, ttl: float) -> bool:
+        named = {"task_name": task_name, "generation": str(generation), "ttl_ms": _ms(ttl)}
+        return bool(self._client.run(STOP_STEPS, key, newest=beside(key, "newest"), **named))
+
+    def workflows(
+        self, keys: Sequence[str], first: int = 0, count: int = 5
+    ) -> list[list[WorkflowStatus]]:
+        """Many round trips: see :func:`.redis_listing.workflows`."""
+        return redis_listing.workflows(self._client, keys, first, count)
 
     def decline(self, key: str, owner_token: str) -> bool:
         """Pass on a lock that was handed to this owner and is not taken yet; else return False."""
@@ -450,6 +479,33 @@ def _values_of(request: LockRequest) -> dict[str, Value]:
         named["newest"], named["newest_ms"] = beside(key, "newest"), _ms(NEWEST_LIVES)
         if generation.may_expire:
             named["may_expire"] = "1"
+    return named
+
+
+def _of_report(report: Report) -> dict[str, Value]:
+    """The values of step.lua for a report, by name."""
+    flow = report.workflow
+    named: dict[str, Value] = {
+        "event": report.event,
+        "own_token": flow.owner_token,
+        "own_task_id": flow.task_id,
+        "own_since_us": str(flow.since_us),
+        "own_fencing": str(flow.fencing_token),
+        "own_pid": os.getpid(),
+        "own_worker": report.worker,
+        "ttl_ms": _ms(flow.ttl),
+        "patience_ms": _ms(flow.patience),
+        "at_least_ms": _ms_or_0(flow.min_hold),
+        "execution": report.execution,
+        "step": report.step,
+        "again_ms": _ms_or_0(report.again_for),
+    }
+    if report.published:
+        pairs = [(name, round(due_in * 1000)) for name, due_in in report.published]
+        named["published"] = json.dumps(pairs)
+    if report.mark:
+        named["mark"], named["mark_ms"] = report.mark.key, _ms(report.mark.seconds)
+        named["is_marked"] = "1" if report.mark.is_needed else ""
     return named
 
 

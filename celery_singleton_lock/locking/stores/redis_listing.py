@@ -10,9 +10,10 @@ from ..keys import lock_told_by
 from .base import LockStatus, Seat, Waiter
 from .client.script_client import ScriptClient
 from .limits import Limits
-from .replies import limits_in, shown_holder_in, status_in, waiters_in
+from .replies import limits_in, shown_holder_in, status_in, waiters_in, workflow_in
 from .scripts import load_script
 from .scripts.constants import SWEPT
+from .workflows import WorkflowStatus
 
 #: A listing looks at so many keys of the database in one step. Between two steps, Redis can serve
 #: other clients.
@@ -22,6 +23,7 @@ STATUS = load_script("status")
 HOLDERS = load_script("holders")
 LIMITS = load_script("limits")
 PLACES = load_script("places")
+SHOW_STEPS = load_script("show_steps")
 
 
 def status(client: ScriptClient, key: str) -> LockStatus:
@@ -42,6 +44,15 @@ def limits(client: ScriptClient, keys: Sequence[str]) -> list[Limits]:
     """The rates and overrides of these locks. One round trip for ``ASKED_AT_ONCE`` locks."""
     answers = dict(client.run_each(LIMITS, keys))
     return [limits_in(answers.get(key, "{}")) for key in keys]
+
+
+def workflows(
+    client: ScriptClient, keys: Sequence[str], first: int, count: int
+) -> list[list[WorkflowStatus]]:
+    """The workflows that have these locks. One round trip for ``ASKED_AT_ONCE`` locks."""
+    last = first + max(1, count) - 1  # to Redis, -1 is the end
+    answers = dict(client.run_each(SHOW_STEPS, keys, first=first, last=last))
+    return [[workflow_in(each, count) for each in answers.get(key, ())] for key in keys]
 
 
 def statuses(client: ScriptClient, prefix: str) -> Iterator[LockStatus]:

@@ -22,6 +22,7 @@ from .base import (
 )
 from .limits import Limits, Override, RateUse, rate_limit
 from .terms import Rate, rates_in
+from .workflows import WorkflowStatus, step_in
 
 
 def acquisition_in(answer: str, request: LockRequest) -> Acquisition:
@@ -121,6 +122,20 @@ def limits_in(answer: str) -> Limits:
         tuple(uses),
         limit and _override(int(limit["value"]), limit),
         rate and _override(rates_in(rate["value"]), rate),
+    )
+
+
+def workflow_in(answer: Sequence[Any], count: int) -> WorkflowStatus:
+    """Parse one workflow in the answer of show_steps.lua, with ``count`` steps of each kind."""
+    fencing_token, is_first_run_on, stopped, idle_ms, running, queued, *names = answer
+    return WorkflowStatus(
+        int(fencing_token),
+        bool(is_first_run_on),
+        bool(stopped),
+        None if idle_ms < 0 else idle_ms / 1000,
+        running,
+        queued,
+        *(tuple(map(step_in, each[:count])) for each in names),
     )
 
 

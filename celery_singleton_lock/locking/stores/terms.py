@@ -51,6 +51,10 @@ class Terms(NamedTuple):
         """How many runs it allows at once, itself included."""
         return self.seats or 1
 
+    def alone(self) -> Terms:
+        """The same terms with a limit of 1."""
+        return self._replace(seats=min(self.seats, 1))
+
     def token(self, secret: str) -> str:
         """The owner token with these terms and this secret."""
         token = f"{self.seats}.{secret}" if self.seats else secret

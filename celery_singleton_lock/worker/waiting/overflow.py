@@ -19,6 +19,7 @@ from typing import Any
 
 from celery.worker import state
 
+from ...app.hooks import hooks_of
 from ...app.locks import AppLocks
 from ...errors import SingletonError
 from ...locking.stores.base import Place
@@ -97,7 +98,7 @@ class Overflow:
         if is_new and not is_redelivered:
             self._last_moved[backlog.queue] = message
         waiting = waiting.at_conflict(Place(place, waiting.served))
-        return _call(message, backlog, waiting), way
+        return self._call(message, backlog, waiting), way
 
     def _is_from_the_end(self, message: Any, backlog: Backlog) -> bool:
         """Whether a redelivered call was published nearer to its backlog's end than to the front.
@@ -191,7 +192,22 @@ class Overflow:
         waiters = sorted(waiters)
         for waiter in reversed(waiters):
             self._remove(waiter)
-        return [_let_go(waiter.request) for waiter in waiters]
+        return [self._let_go(waiter.request) for waiter in waiters]
+
+    def _let_go(self, request: Any) -> Call:
+        """Have Celery forget a run that has not gone to the pool, and return its call."""
+        state.task_ready(request)
+        request.stop_waiting()
+        backlog = Backlog(request.delivery.queue, request.delivery.key or "")
+        return self._call(request.message, backlog, request.waiting)
+
+    def _call(self, message: Any, backlog: Backlog, waiting: Waiting) -> Call:
+        """The call of a message that leaves this worker."""
+        for hooks in hooks_of(self._consumer.app):
+            hooks.on_move(message, backlog.key)
+        call = Call(message, backlog, waiting)
+        # The broker forgets that it has redelivered a message when that is published again.
+        return call.as_redelivered() if message.delivery_info.get("redelivered") else call
 
     # --- the worker has no slot ---
 
@@ -236,7 +252,7 @@ class Overflow:
             if not self._intake.is_full:
                 return False
         self._consumer.qos.decrement_eventually()
-        self._mover.move([_let_go(request)], "queue")
+        self._mover.move([self._let_go(request)], "queue")
         return True
 
     # --- the broker's timeout is near ---
@@ -286,17 +302,3 @@ def _published(message: Any) -> float:
 
 def _source(waiter: Waiter) -> Backlog | None:
     return fetched_from(waiter.request.message)
-
-
-def _let_go(request: Any) -> Call:
-    """Have Celery forget a run that has not gone to the pool, and return its call."""
-    state.task_ready(request)
-    request.stop_waiting()
-    backlog = Backlog(request.delivery.queue, request.delivery.key or "")
-    return _call(request.message, backlog, request.waiting)
-
-
-def _call(message: Any, backlog: Backlog, waiting: Waiting) -> Call:
-    """The broker forgets that it has redelivered a message when that is published again."""
-    call = Call(message, backlog, waiting)
-    return call.as_redelivered() if message.delivery_info.get("redelivered") else call

@@ -23,6 +23,7 @@ from ...app.locks import AppLocks
 from ...app.orphans import KeptLock, is_orphaned
 from ...errors import Holder, StoreError
 from ...escaping import known_as, logger_of
+from ...messages.headers import AFTER
 from ..forks import without_forks
 from ..received import bodies_of, parents_of
 from .dozes import Dozes
@@ -141,6 +142,8 @@ class StallCheck:
 def _has_led_to(holder: Holder, request: Any) -> bool:
     """Whether the holder has published the waiting run, directly or through other runs."""
     ancestors = [each for each in (*parents_of(request), request.root_id) if each != request.id]
+    if holder.task_id == request.request_dict.get(AFTER):
+        return False  # a workflow has scheduled its successor, and does not wait for it
     if holder.task_id:
         return holder.task_id in map(known_as, ancestors)
     # The lock is a manual lock, so only the process shows whether an ancestor's body did it.

@@ -73,6 +73,21 @@ class ScriptClient:
             raise errors[0]
         return found
 
+    def run_in_order(self, calls: Sequence[ScriptCall]) -> list[Any]:
+        """The answers to these script calls, in their order. One round trip to each server."""
+        if len(calls) == 1:
+            return [self.ask(self._route.run, calls[0])[0]]
+        by_server, found = defaultdict(list), dict[int, Any]()
+        for index, call in enumerate(calls):
+            by_server[self._route.server_of(str(call.values[0]))].append(index)
+        for indexes in by_server.values():
+            answers = self.ask(self._route.run_many, [calls[index] for index in indexes])
+            found.update(zip(indexes, answers, strict=True))
+        for answer in found.values():
+            if isinstance(answer, RedisError):
+                raise self._error(answer, is_unsent=False)
+        return [found[index] for index in range(len(calls))]
+
     def run_each(
         self, script: Script, keys: Sequence[str], **named: Value
     ) -> Iterator[tuple[str, Any]]:

@@ -4,7 +4,7 @@ These locks exclude threads and greenlets of one process from each other, but no
 
 :class:`MemoryStore` has the only mutex, and calls the other modules under it. The data is in
 ``entries``, ``lines``, ``admission``, ``starts``, ``history`` and ``wakeups``. The rules that
-concern several of them are in ``acquire``, ``reserve`` and ``hand_over``.
+concern several of them are in ``acquire``, ``reserve``, ``steps`` and ``hand_over``.
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ from ..base import (
 from ..limits import ChangesLimits, Kind, Limits, Override
 from ..operations import Operation, Record, RunsOperations
 from ..terms import seats_in
+from ..workflows import Answer, KeepsWorkflows, Report, WorkflowStatus
 from .acquire import Acquirer
 from .admission import Admission
 from .entries import Entries, Entry, left_of
@@ -40,6 +41,7 @@ from .hand_over import HandOver
 from .history import History
 from .lines import Lines
 from .reserve import Reserver
+from .steps import Workflows
 from .wakeups import Wakeups
 
 #: Minimum seconds between two sweeps. The more entries there are, the longer the gap, so that
@@ -48,7 +50,7 @@ SWEEP_EVERY = 1.0
 SWEPT_PER_SECOND = 100_000
 
 
-class MemoryStore(RunsOperations, ChangesLimits):
+class MemoryStore(RunsOperations, ChangesLimits, KeepsWorkflows):
     """A store for one process.
 
     Args:
@@ -79,6 +81,9 @@ class MemoryStore(RunsOperations, ChangesLimits):
         self._hand_over = HandOver(clock, *data, self._wakeups)
         self._acquirer = Acquirer(clock, *data, self._history, self._hand_over, epoch)
         self._reserver = Reserver(clock, self._entries, self._lines, self._hand_over)
+        self._workflows = Workflows(
+            clock, self._entries, self._admission, self._history, self._hand_over
+        )
 
     # --- lease ---
 
@@ -140,6 +145,8 @@ class MemoryStore(RunsOperations, ChangesLimits):
     ) -> str | None:
         with self._mutex:
             entries, limit = self._entries, seats_in(owner_token)
+            if of_steps := entries.held_by(key, f"{owner_token}+"):  # a step of it was quicker
+                of_steps.owner_token = owner_token
             held = entries.of_owner(key, owner_token)
             has_room = not entries.of(key) or self._admission.has_room(key, limit)
             fits = has_room and not entries.seat_of(key, holder.task_id)
@@ -207,6 +214,22 @@ class MemoryStore(RunsOperations, ChangesLimits):
         with self._mutex:
             return self._reserver.cancel(key, task_id, at_least_for, place)
 
+    # --- workflow ---
+
+    def report_steps(self, reports: Sequence[Report]) -> list[Answer]:
+        with self._mutex:
+            return list(map(self._workflows.report, reports))
+
+    def stop_steps(self, key: str, task_name: str, generation: int, ttl: float) -> bool:
+        with self._mutex:
+            return self._workflows.interrupt(key, task_name, generation, ttl)
+
+    def workflows(
+        self, keys: Sequence[str], first: int = 0, count: int = 5
+    ) -> list[list[WorkflowStatus]]:
+        with self._mutex:
+            return [self._workflows.statuses(key, first, count) for key in keys]
+
     # --- operator ---
 
     def status(self, key: str) -> LockStatus:
@@ -239,6 +262,7 @@ class MemoryStore(RunsOperations, ChangesLimits):
             held = next((each for each in self._entries.of(key) if each.holder == holder), None)
             if held is None:
                 return False
+            self._workflows.stop(held, "released")
             self._hand_over.free(key, held)
             return True
 
@@ -304,6 +328,7 @@ class MemoryStore(RunsOperations, ChangesLimits):
                 entry.grow_older(seconds)
             self._admission.grow_older(seconds)
             self._history.grow_older(seconds)
+            self._workflows.grow_older(seconds)
 
     def lose_data(self) -> None:
         """For tests: forget everything, like a server that restarts empty."""

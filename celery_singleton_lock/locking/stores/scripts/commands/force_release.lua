@@ -7,7 +7,7 @@
 -- ARGV  their_fencing_token  fencing token of the holder
 -- Returns  1 released, 0 the lock has another holder by now, or is free
 --
--- USES  state_at entry seats pass_on
+-- USES  clock state_at entry seats pass_on steps
 
 local keys = {lock}
 if state_at(lock) == "guard" then
@@ -17,7 +17,12 @@ for _, key in ipairs(keys) do
   local entry = read_entry(key)
   if entry.task_id == their_task_id and entry.since_us == their_since_us
       and entry.fencing_token == their_fencing_token then
+    local flow = workflow_of(entry.owner_token)
     pass_on(entry)
+    if flow then  -- or its next step would take the lock back
+      redis.call("DEL", flow.running, flow.active)
+      stop(flow, "released", now_in_us() / 1000)
+    end
     return 1
   end
 end

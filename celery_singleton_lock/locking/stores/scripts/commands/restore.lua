@@ -86,7 +86,10 @@ guard_seats()
 local key = limit > 0 and seats().key_of(own_token) or lock
 local last, epoch = unpack(redis.call("HMGET", bucket, "fencing_token", "epoch"))
 local entry = read_entry(key)
-if entry.owner_token ~= own_token then
+if entry.owner_token == own_token .. "+" then  -- a step of this run was quicker: see steps.lua
+  redis.call("HSET", key, "owner_token", own_token)
+  epoch = epoch or own_epoch
+elseif entry.owner_token ~= own_token then
   local is_loss = epoch ~= own_epoch or tonumber(last or 0) < own_number or has_moved == "1"
   local is_free = entry.state == "free"
   if limit == 0 and not is_free and is_older(entry) then

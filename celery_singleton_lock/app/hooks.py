@@ -1,0 +1,51 @@
+"""How a feature takes part in the calls of all tasks of an app, and not only of its own."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import AbstractContextManager, nullcontext
+from typing import Any
+
+_HOOKS = "_singleton_app_hooks"
+
+
+class AppHooks:
+    """A feature adds these to an app when the first task that uses it is bound."""
+
+    def key_here(self, key: str) -> str:
+        """The lock to take if the calling code asks for ``key``: that, or an inner lock of it."""
+        return key
+
+    def is_inner_key(self, key: str) -> bool:  # noqa: ARG002
+        """Whether :meth:`key_here` returns this in place of another key. Its limit is 1."""
+        return False
+
+    def on_move(self, message: Any, key: str) -> None:
+        """A call that waits for the lock ``key`` returns to the broker. Must not block."""
+
+    def discarding(self, message: Any) -> AbstractContextManager[None]:  # noqa: ARG002
+        """A block in which a call from a backlog is ended."""
+        return nullcontext()
+
+
+def add_hooks(app: Any, hooks: AppHooks) -> None:
+    """Have ``hooks`` called for all tasks of the app, unless they are already."""
+    if hooks not in hooks_of(app):
+        vars(app)[_HOOKS] = *hooks_of(app), hooks
+
+
+def hooks_of(app: Any) -> Sequence[AppHooks]:
+    """The hooks that features have added to the app."""
+    return vars(app).get(_HOOKS, ())  # type: ignore[no-any-return]
+
+
+def key_here(app: Any, key: str) -> str:
+    """See :meth:`AppHooks.key_here`."""
+    for hooks in hooks_of(app):
+        key = hooks.key_here(key)
+    return key
+
+
+def is_inner_key(app: Any, key: str) -> bool:
+    """See :meth:`AppHooks.is_inner_key`."""
+    return any(hooks.is_inner_key(key) for hooks in hooks_of(app))

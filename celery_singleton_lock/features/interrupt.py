@@ -1,0 +1,316 @@
+"""``on_conflict="interrupt"``: as "rerun", and the newest call stops the running one.
+
+The store has a note of the newest call of each task and lock. The worker's main process writes it
+when the call is due, because the running body may have the last free slot. Each second, the process
+of that body reads the note, and raises an error in the body if it names a newer call. The old run
+keeps its lock until it has ended, so bodies never overlap. Older calls that are still queued find
+the note, and do not start.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+import weakref
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, cast
+
+from celery.signals import task_postrun
+
+from ..app.locks import AppLocks
+from ..body.abort import Abort
+from ..body.conflict import ConflictHandler, ConflictHooks
+from ..body.run import Run
+from ..body.store_access import ask
+from ..callers.canvas import end_as_skipped
+from ..callers.results import DuplicateTaskError, Interrupted
+from ..errors import ConfigurationError, Holder, LockHeldError, StoreError
+from ..escaping import known_as, logger_of
+from ..locking.keys import beside
+from ..locking.polling import Poller
+from ..locking.stores.base import NEWEST_LIVES, Acquisition, Claimant
+from ..locking.stores.operations import Operation, Record, RunsOperations
+from ..locking.stores.workflows import KeepsWorkflows
+from ..messages.headers import GENERATION, generation_in
+from ..options.lock_options import LockOptions
+from ..options.policies import SHORTEST_DELAY, Conflict, Outcome, Requeue, Superseded
+from ..options.registry import Feature
+from ..options.signatures import first_name
+from ..publishing.reservations import Call, seconds_until
+from ..worker.request import ReceiveHooks, SingletonRequest
+from .rerun import Rerun, key_in_main_process, send_callers_key
+
+logger = logger_of(__name__)
+
+#: Seconds between two looks of a running body's process at the note.
+LOOK_EVERY = 1.0
+#: The attribute of a run that has its :class:`_Watch`.
+_WATCH = "interrupt_watch"
+
+
+class Outdated(Superseded):
+    """The run is skipped, because a worker has received a newer call."""
+
+    log_line = "Task %s[%s] skipped: %s is wanted by the newer %s"
+
+
+class Interrupt(Rerun, ReceiveHooks, ConflictHooks):
+    """Stops the running body when a newer call comes, and skips the calls in between."""
+
+    name = "interrupt"
+    store_flags = ("knows_operations",)
+    interrupts = may_be_debounced = True
+
+    def for_task(self, task_class: Any, options: LockOptions) -> Feature | None:
+        if options.on_conflict != self.name:
+            return None
+        if options.lock_min_hold_from_start:
+            raise ConfigurationError(
+                f"Task {options.task_name} has on_conflict='interrupt', but its "
+                "lock_min_hold_from_start would keep the newest call from starting. Leave that "
+                "out. To have fewer runs, use lock_debounce"
+            )
+        return self
+
+    def warnings(self, task_class: Any, options: LockOptions) -> list[str]:
+        found = super().warnings(task_class, options)
+        if options.lock_args is None and len(options.signature.parameters) > 1:
+            found.append(
+                f"Task {options.task_name} has on_conflict='interrupt', but no lock_args, so a "
+                "call interrupts only a run with the same arguments. Write "
+                f'lock_args="{first_name(options.signature)}", or whichever arguments it is for'
+            )
+        return found
+
+    def on_bound(self, task_class: Any, app: Any) -> None:
+        task_postrun.connect(_end_watch)
+
+    def on_publish(self, call: Call, headers: dict[str, Any]) -> None:
+        super().on_publish(call, headers)
+        send_callers_key(call, headers)
+
+    # --- in the worker's main process ---
+
+    def on_receive(self, request: SingletonRequest) -> None:
+        # A call without a generation, or from a clock that is ahead, is as new as its arrival. By
+        # the time that it gets a slot, newer calls may have come.
+        locks, sent = AppLocks.of(request.app), request.request_dict
+        now_us = int((time.time() + locks.clock_ahead) * 1_000_000)
+        sent[GENERATION] = min(generation_in(sent) or now_us, now_us)
+        if request.waiting.place or request.expires is not None:
+            return
+        if request.waiting.requeues and request.waiting.away_since is None:
+            return  # it was noted when it first came
+        note = partial(locks.background.run, partial(_note_if_due, weakref.ref(request)))
+        if due_in := seconds_until(request.app, request.eta, None):
+            request.call_later(due_in, note)
+        else:
+            note()
+
+    def on_discard(self, request: SingletonRequest) -> None:
+        if call := _call_of_request(request):
+            AppLocks.of(request.app).background.run(partial(call.ask, "revoked"))
+
+    # --- in the process of the body ---
+
+    def before_acquire(self, run: Run) -> None:
+        run.headers[GENERATION] = generation_in(run.headers) or time.time_ns() // 1000
+        call = _call_of_run(run)
+        if newer := ask(run, partial(call.ask, "asked" if run.may_expire else "received")):
+            ConflictHandler(run).end(Acquisition(False, newer, is_superseded=True), Outdated())
+
+    def decide(self, conflict: Conflict) -> Outcome:
+        outcome = super().decide(conflict)
+        if isinstance(outcome, Requeue):  # the holder is about to stop, so come back soon
+            return Requeue(min(outcome.countdown, max(2 * SHORTEST_DELAY, conflict.waited / 4)))
+        return outcome
+
+    def before_wait(self, run: Run, conflict: Conflict) -> None:
+        _clear_the_way(run, conflict)
+
+    def carry_out(self, run: Run, conflict: Conflict, outcome: Outcome) -> bool:
+        _clear_the_way(run, conflict)
+        return False
+
+    def after_acquire(self, run: Run) -> None:
+        abort = Abort.for_current_thread(getattr(run.task.run, "__code__", None))
+        watch = vars(run)[_WATCH] = _Watch(_call_of_run(run), abort, weakref.ref(run))
+        run.locks.part(_watching_thread).add(watch, run.key, LOOK_EVERY)
+
+    def explain_ending(self, error: LockHeldError) -> str:
+        if error.holder and " was interrupted by " in error.message:
+            return f"it was interrupted by the newer task {error.holder.task_id}"
+        return ""
+
+
+@dataclass
+class _Call:
+    """One call, as the note has it."""
+
+    locks: AppLocks
+    options: LockOptions
+    key: str
+    generation: int
+    claimant: Claimant
+
+    @property
+    def note_key(self) -> str:
+        return f"{beside(self.key, 'called')}:{self.options.task_name}"
+
+    def ask(self, event: str) -> Holder | None:
+        """Note that the call was "received" or "revoked", or nothing. Returns a newer call."""
+        task_id, worker, pid, _ = self.claimant
+        noted = cast(RunsOperations, self.locks.store).run_operation(
+            NEWEST_CALL,
+            self.note_key,
+            event=event,
+            own_generation=self.generation,
+            own_task_id=task_id,
+            own_worker=worker,
+            own_pid=pid,
+            lives_ms=round(NEWEST_LIVES * 1000),
+        )
+        return self.newer_in(noted)
+
+    def newer_in(self, noted: Any) -> Holder | None:
+        """The call in an answer of the script, if that is newer than this one."""
+        if not noted or int(noted[3]) <= self.generation:
+            return None
+        return Holder(noted[0], noted[1], int(noted[2]), int(noted[3]) / 1_000_000, 0)
+
+    def stop_workflow(self) -> None:
+        """If an older call's workflow has the lock, no step may be there to read the note."""
+        if self.options.outlives_its_run:
+            store, options = cast(KeepsWorkflows, self.locks.store), self.options
+            store.stop_steps(self.key, options.task_name, self.generation, options.lock_ttl)
+
+
+def _call_of_run(run: Run) -> _Call:
+    return _Call(run.locks, run.options, run.key, generation_in(run.headers), run.claimant())
+
+
+def _call_of_request(request: Any) -> _Call | None:
+    key, generation = key_in_main_process(request), generation_in(request.request_dict)
+    claimant = Claimant(known_as(request.id), request.hostname, os.getpid())
+    locks = AppLocks.of(request.app)
+    return _Call(locks, request.lock_options, key, generation, claimant) if key else None
+
+
+def _note_if_due(its_request: weakref.ref[Any]) -> None:
+    """In a thread of the main process: have the running body stop for this call."""
+    request = its_request()
+    if request is None or request.time_start is not None or request.acknowledged:
+        return  # its run has noted it, or it was revoked
+    with suppress(StoreError):  # its run notes it too, once it has a slot
+        hooks = request.lock_options.hooks(ReceiveHooks)
+        call = None if any(each.gives_way(request) for each in hooks) else _call_of_request(request)
+        if call and not call.ask("received"):
+            call.stop_workflow()
+
+
+def _clear_the_way(run: Run, conflict: Conflict) -> None:
+    """For the newest call: end what an older one has left that would keep the lock for long."""
+    holder = conflict.holder
+    if not conflict.is_newest or conflict.is_paused or run.may_expire or not holder.fencing_token:
+        return
+    if not conflict.is_holder_queued:
+        ask(run, _call_of_run(run).stop_workflow)
+    elif run.options.lock_name == run.task.name:  # else it may be kept for another task's retry
+        run.locks.cancel(run.key, holder.task_id)
+
+
+@dataclass(eq=False)
+class _Watch:
+    """A running body that a newer call stops."""
+
+    call: _Call
+    abort: Abort
+    run: weakref.ref[Run]
+    newer: Holder | None = None
+
+
+def _watching_thread(locks: AppLocks) -> Poller[_Watch]:
+    def look(watches: list[_Watch]) -> None:
+        keys, store = [each.call.note_key for each in watches], cast(RunsOperations, locks.store)
+        answers = store.run_operations(NEWEST_CALL, keys, **_ONLY_ASKING)
+        for watch, noted in zip(watches, answers, strict=True):
+            if watch.run() is None:  # a signal has kept Celery from calling task_postrun
+                thread.remove(watch)
+            elif newer := watch.call.newer_in(noted):
+                watch.newer = newer
+                watch.abort.fire(Interrupted)
+
+    thread = Poller(locks.store, look)
+    return thread
+
+
+def _end_watch(task: Any, retval: Any, **_: Any) -> None:
+    """Celery's ``task_postrun``: if the run was interrupted, its callers get REVOKED."""
+    run = Run.of(task) if hasattr(type(task), "_singleton_options") else None
+    watch = vars(run).pop(_WATCH, None) if run else None
+    if not (run and watch):
+        return
+    watch.abort.disarm()
+    run.locks.part(_watching_thread).remove(watch)
+    if isinstance(retval, Interrupted) and retval.error is None and watch.newer:
+        line, log_args = "Task %s[%s] was interrupted by %s", (task.name, run.id, watch.newer)
+        logger.info(line, *log_args, extra=run.fields)
+        error = DuplicateTaskError(line % log_args, watch.newer)
+        end_as_skipped(task, retval, error, run.is_ignored)
+
+
+# --- in the store ---
+
+_LUA = """
+-- Note the newest call of a task for one lock, or forget it, or only read it.
+--
+-- USES  clock
+-- KEYS  note            hash. task_id, worker, pid, generation: of the newest call
+-- ARGV  event           what has become of the call: "received", "revoked", or "asked" for nothing
+-- ARGV  own_generation  when the call was published, in µs
+-- ARGV  own_task_id     task id of the call
+-- ARGV  own_worker      worker that has the call
+-- ARGV  own_pid         pid of the asking process
+-- ARGV  lives_ms        ms that the call is remembered
+-- Returns  {task id, worker, pid, generation} of the call that was noted before; else nil
+local noted = redis.call("HMGET", note, "task_id", "worker", "pid", "generation")
+local now_us = now_in_us()
+-- A time that is still to come does not count: the server's clock has stepped back since.
+local newest, own = tonumber(noted[4] or 0), math.min(tonumber(own_generation), now_us)
+newest = newest <= now_us and newest or 0
+if event == "received" and own > newest then
+  redis.call("HSET", note, "task_id", own_task_id, "worker", own_worker, "pid", own_pid,
+    "generation", string.format("%.0f", own))
+  redis.call("PEXPIRE", note, lives_ms)
+elseif event == "revoked" and noted[1] == own_task_id then
+  redis.call("DEL", note)
+end
+return newest > 0 and noted or nil
+"""
+
+_ONLY_ASKING: Mapping[str, Any] = {
+    "event": "asked",
+    "own_generation": 0,
+    "own_task_id": "",
+    "own_worker": "",
+    "own_pid": 0,
+    "lives_ms": 0,
+}
+
+
+def _in_memory(note: Record, now_ms: int, event: str, own_generation: int, **args: Any) -> Any:
+    now_us = (now_ms + 1) * 1000  # now_ms is rounded
+    noted = note.value if note.value and note.value[3] <= now_us else None
+    own = min(own_generation, now_us)
+    if event == "received" and own > (noted[3] if noted else 0):
+        note.value = args["own_task_id"], args["own_worker"], args["own_pid"], own
+        note.expires_at_ms = now_ms + args["lives_ms"]
+    elif event == "revoked" and noted and noted[0] == args["own_task_id"]:
+        note.value = None
+    return noted
+
+
+NEWEST_CALL = Operation(_LUA, _in_memory)

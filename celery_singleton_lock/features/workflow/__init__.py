@@ -1,0 +1,179 @@
+"""``lock_scope="workflow"``: the lock lasts until all that its run has published has ended.
+
+The first run takes the lock as any run does. Each message that it publishes gets a header, which
+makes it a step, and so does each message of a step. So nothing here has to understand a canvas.
+``locking/stores/workflows`` says how the store counts the steps.
+
+- ``header``: that header. ``publishing`` sets it.
+- ``steps``: a step starts only while its workflow has the lock. ``members`` talks to the store.
+- ``request``: the endings that only a worker's main process sees.
+- ``waiting``: steps that wait for long.
+- ``wrapping``: how plain tasks get all this.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from functools import partial
+from typing import Any
+
+from celery.signals import task_postrun, task_unknown, worker_process_init
+
+from ...app.hooks import AppHooks, add_hooks
+from ...app.locks import AppLocks
+from ...body.conflict import ConflictHooks
+from ...body.run import Run
+from ...body.start import RunHooks
+from ...body.store_access import ask
+from ...errors import ConfigurationError, StoreError
+from ...locking.store_lease import StoreLease
+from ...locking.stores.base import LockRequest, Mark
+from ...locking.stores.workflows import OF_WORKFLOW
+from ...messages.headers import AFTER, GENERATION
+from ...options.lock_options import LockOptions, is_enabled
+from ...options.names import given
+from ...options.policies import Conflict
+from ...options.registry import Feature
+from ...options.signatures import first_name
+from .header import HEADER, inner_key, sent_in
+from .members import Member, acting_as, current_members, set_current
+from .publishing import watch_publishes
+from .request import as_first_run, new_workflow
+from .steps import end_step
+from .waiting import Waits
+from .wrapping import WrappingStep, wrap, wrap_in_spawned_child
+
+
+class WorkflowScope(Feature, RunHooks, ConflictHooks):
+    """For the tasks whose runs begin a workflow."""
+
+    scope = "workflow"
+    store_flags = ("knows_workflows",)
+
+    def defaults(self, task_class: Any) -> Mapping[str, Any]:
+        # The retry of a first run is a step. That of an eager one is not, and needs this.
+        return {"lock_on_retry": "hold"} if given(task_class, "lock_scope") == self.scope else {}
+
+    def for_task(self, task_class: Any, options: LockOptions) -> Feature | None:
+        if options.lock_scope != self.scope:
+            return None
+        if options.lock_args is None and options.signature.parameters:
+            first = first_name(options.signature)
+            each = f' With lock_args="{first}", each {first} has a lock of its own.' * bool(first)
+            raise ConfigurationError(
+                f"Task {options.task_name} has lock_scope='workflow', so it needs lock_args. "
+                'Write:\n\n    lock_scope="workflow", lock_args=(), on_conflict="wait"\n\n'
+                "With lock_args=(), one workflow runs at a time, whatever its arguments. By "
+                f"default, Monday's workflow would run beside Tuesday's.{each}"
+            )
+        return self
+
+    def warnings(self, task_class: Any, options: LockOptions) -> list[str]:
+        if options.lock_on_retry == "hold":
+            return []
+        return [
+            f"Task {options.task_name} has lock_on_retry='release', but a workflow keeps its lock "
+            "for each retry. Leave out lock_on_retry"
+        ]
+
+    def on_bound(self, task_class: Any, app: Any) -> None:
+        wrap(task_class)
+        add_hooks(app, vars(app).setdefault("_singleton_step_hooks", _StepHooks(app)))
+        app.steps["worker"].add(WrappingStep)
+        watch_publishes()
+        task_postrun.connect(end_step)
+        task_unknown.connect(_end_unknown_step)
+        worker_process_init.connect(wrap_in_spawned_child)
+
+    def lock_request(self, run: Run, request: LockRequest) -> LockRequest:
+        if run.delivery.owner_token or _is_inner(run.key):
+            return request  # the worker's main process has made the token
+        return request._replace(owner_token=as_first_run(request.owner_token))
+
+    def has_to_wait(self, run: Run, conflict: Conflict) -> bool:
+        """A workflow may schedule its successor, which must not count as its duplicate."""
+        after = run.headers.get(AFTER)
+        if not after or run.options.policy.is_for_the_newest:
+            return False
+        if conflict.holder.task_id == after or not run.options.terms.seats:
+            return bool(conflict.holder.task_id == after)
+        (seats,) = ask(run, partial(run.locks.store.seats, [run.key]))
+        return any(seat.holder.task_id == after for seat in seats)
+
+    def after_acquire(self, run: Run) -> None:
+        lease = run.own_lease
+        if _is_inner(run.key) or OF_WORKFLOW not in lease.request.owner_token:
+            lease.at_least_for = 0.0  # a retry of the first run: the workflow has the minimum hold
+            return
+        flow = new_workflow(run.options, lease.claim, run.id, {GENERATION: lease.generation})
+        flow = flow._replace(fencing_token=lease.fencing_token, since_us=round(lease.since * 1e6))
+        member, its_run = Member(run.task.app, flow), weakref.ref(run)
+        lease.give_back = partial(_leave, member, weakref.proxy(lease))
+        set_current([*current_members(), member])
+        # Its own lease renews the lock. This reports what it has published so far.
+        member.renew_until(lambda: its_run() is None)
+
+
+def _leave(
+    member: Member,
+    lease: StoreLease,
+    key: str,
+    owner_token: str,
+    at_least_for: float,
+    may_wait: bool,
+    mark: Mark | None,
+) -> bool:
+    """The release of a first run, after which its steps have the lock."""
+    state = member.end("leave", mark=mark).state
+    if state == "lost":
+        return lease.store.release(key, owner_token, at_least_for, may_wait, mark)
+    if state != "ended":
+        lease.on_freed = StoreLease.on_freed  # the last step sends lock_released
+    return True
+
+
+def _is_inner(key: str) -> bool:
+    return any(inner_key(each.workflow) == key for each in current_members())
+
+
+class _StepHooks(AppHooks):
+    """What steps need of the tasks that they call, and of the worker that moves them."""
+
+    def __init__(self, app: Any) -> None:
+        self._app = app
+
+    def key_here(self, key: str) -> str:
+        flows = (each.workflow for each in current_members())
+        return next((inner_key(each) for each in flows if each.key == key), key)
+
+    def is_inner_key(self, key: str) -> bool:
+        return _is_inner(key)
+
+    def on_move(self, message: Any, key: str) -> None:
+        locks = AppLocks.of(self._app)
+        if sent := sent_in(message.headers, locks.address.key_prefix):
+            locks.part(Waits).note(sent, key)
+
+    @contextmanager
+    def discarding(self, message: Any) -> Iterator[None]:
+        members = _members_of(self._app, message)
+        with acting_as(members):
+            yield
+        for member in members:
+            with suppress(StoreError):  # the call has its result, so it must not stay
+                member.end("end")
+
+
+def _members_of(app: Any, message: Any) -> list[Member]:
+    """The part that a message has in each of its workflows."""
+    sent = sent_in(message.headers, AppLocks.of(app).address.key_prefix)
+    return [Member(app, each, sent.step) for each in sent.workflows] if sent else []
+
+
+def _end_unknown_step(sender: Any, message: Any, **_: Any) -> None:
+    """Celery's ``task_unknown``: it drops a message, because this worker does not know its task."""
+    if message.headers and HEADER in message.headers and is_enabled(sender.app):
+        for member in _members_of(sender.app, message):
+            member.locks.background.run(partial(member.end_or_log, "end"))

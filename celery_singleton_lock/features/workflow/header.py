@@ -1,0 +1,96 @@
+"""The message header that makes a call a step, and the keys of inner locks.
+
+The header is set when a message is published. Celery's stamps would miss what a body publishes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from hashlib import blake2b
+from typing import Any, NamedTuple
+
+from ...escaping import logger_of
+from ...locking.keys import is_key_of, name_and_digest, named_lock_key
+from ...locking.stores.workflows import OF_WORKFLOW, Workflow
+from ...options.limits import LONGEST
+
+logger = logger_of(__name__)
+
+#: A list: the name of the step, then the fields of each of its workflows, the outermost first.
+#: A caller sets it to ``None`` to leave a call out.
+HEADER = "singleton_workflow"
+#: How many workflows a step can be in. Each costs it two round trips, and makes its header longer.
+MOST_NESTED = 16
+#: Celery's task that polls for the parts of a chord, if the result backend cannot count them.
+CHORD_UNLOCK = "celery.chord_unlock"
+
+
+class Sent(NamedTuple):
+    """What the header of a step says.
+
+    Attributes:
+        step: The name of the message. Task ids would not do: retries and ``replace`` reuse them.
+        workflows: The workflows that it is a step of.
+    """
+
+    step: str
+    workflows: tuple[Workflow, ...]
+
+    def as_header(self) -> list[Any]:
+        """The value of the header."""
+        return [self.step, *map(list, self.workflows)]
+
+
+def sent_in(headers: Mapping[str, Any] | None, prefix: str) -> Sent | None:
+    """The checked header of a step; ``None`` for any other message. ``prefix`` is the app's."""
+    header = headers.get(HEADER) if headers else None
+    if header is None:
+        return None
+    if isinstance(header, (list, tuple)) and 1 < len(header) <= 1 + MOST_NESTED:
+        step, *lists = header
+        workflows = [found for each in lists if (found := workflow_in(each, prefix))]
+        if step and _is_text(step) and len(workflows) == len(lists):
+            return Sent(step, tuple(workflows))
+    logger.warning("Ignored the header %s of a message: this release cannot read it", HEADER)
+    return None
+
+
+def workflow_in(values: Any, prefix: str) -> Workflow | None:
+    """The workflow with these fields; ``None`` unless they are all valid. More may follow."""
+    if not (isinstance(values, (list, tuple)) and len(values) >= len(_CHECKS)):
+        return None
+    if not all(check(each) for check, each in zip(_CHECKS, values, strict=False)):
+        return None
+    flow = Workflow._make(values[: len(_CHECKS)])
+    lock_name, _ = name_and_digest(flow.key)
+    is_ours = flow.key.startswith(prefix) and is_key_of(flow.key[len(prefix) :], lock_name)
+    return flow if is_ours and OF_WORKFLOW in flow.owner_token and flow.ttl > 0 else None
+
+
+def inner_key(flow: Workflow) -> str:
+    """What a step takes instead of its workflow's lock, for which it would wait for ever."""
+    digest = blake2b(f"{flow.key} {flow.owner_token}".encode(), digest_size=20).hexdigest()
+    return named_lock_key(flow.key.partition("{")[0], name_and_digest(flow.key)[0], digest)
+
+
+def _is_text(value: Any) -> bool:
+    is_short = isinstance(value, str) and len(value) <= 4096
+    return is_short and value.encode("utf-8", "replace").decode() == value
+
+
+def _is_count(value: Any) -> bool:
+    return type(value) is int and 0 <= value < 2**53  # Lua holds no larger one exactly
+
+
+def _is_seconds(value: Any) -> bool:
+    return type(value) in (int, float) and 0 <= value <= LONGEST
+
+
+#: What each field of a workflow has to be, in their order.
+_CHECKS: tuple[Callable[[Any], bool], ...] = (
+    *[_is_text] * 4,
+    *[_is_count] * 2,
+    *[_is_seconds] * 3,
+    _is_count,
+    lambda value: isinstance(value, bool),
+)

@@ -1,0 +1,255 @@
+"""One execution's part in one workflow: how it starts, is renewed, and ends in the store."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
+from functools import partial
+from typing import Any, cast
+
+from ...app.context import is_outside_workflow
+from ...app.events import about, emit
+from ...app.locks import AppLocks
+from ...body.abort import Abort
+from ...callers.results import Interrupted
+from ...errors import StoreError
+from ...escaping import logger_of
+from ...locking.polling import Poller
+from ...locking.renewal import LONGEST_INTERVAL, RENEW_AFTER
+from ...locking.stores.base import Mark
+from ...locking.stores.workflows import (
+    MOST_PUBLISHED,
+    Answer,
+    Event,
+    KeepsWorkflows,
+    Report,
+    Workflow,
+)
+from ...mutexes import new_mutex
+from ...options.lock_options import LockOptions
+from ...signals import lease_lost, lock_released
+from ...worker.forks import without_forks
+
+logger = logger_of(__name__)
+
+#: Seconds between two renewals of a step that a newer call may interrupt.
+INTERRUPTED_WITHIN = 1.0
+
+_current: ContextVar[Sequence[Member]] = ContextVar("members", default=())
+
+
+def current_members() -> list[Member]:
+    """The parts that the calling code has in workflows, the outermost first."""
+    members = _current.get()
+    return [each for each in members if not each.is_over and not is_outside_workflow()]
+
+
+def set_current(members: Sequence[Member]) -> None:
+    """The code that runs in this thread or greenlet from now on has these parts."""
+    _current.set(members)
+
+
+@contextmanager
+def acting_as(members: Sequence[Member]) -> Iterator[None]:
+    """What is published in this block is a step of the workflows of these members."""
+    token = _current.set(members)
+    try:
+        yield
+    finally:
+        _current.reset(token)
+
+
+class Member:
+    """One execution of a step, or a first run, in one workflow.
+
+    Args:
+        app: The app.
+        workflow: The workflow.
+        step: The name of the step's message; empty for a first run.
+        execution: The name of the execution; empty if the store need not count it.
+        worker: Where it runs.
+
+    Attributes:
+        published: Name of each message that the store does not know of yet, and when it is due.
+        is_over: Whether it has ended, so that what it publishes from now on is no step.
+        abort: Stops its body.
+    """
+
+    def __init__(
+        self, app: Any, workflow: Workflow, step: str = "", execution: str = "", worker: str = ""
+    ) -> None:
+        self.app, self.workflow, self.locks = app, workflow, AppLocks.of(app)
+        self.published: list[tuple[str, float]] = []
+        self.is_over = False
+        self.abort: Abort | None = None
+        self._report = Report(workflow, "renew", execution, step, worker=worker)
+        self._store = cast(KeepsWorkflows, self.locks.store)
+        self._is_gone: Callable[[], bool] = lambda: False
+        self._is_in_body_process = self._is_lost = False
+        self._confirmed_at = time.monotonic()
+        #: Its end, while the store has not answered that; and until when to try.
+        self._unsent: tuple[Report, float] | None = None
+        # Without it, the renewal thread could start a step again that has just ended.
+        self._mutex = new_mutex()
+
+    def start(self, again_for: float = 0.0) -> Answer:
+        """Ask whether the execution may begin.
+
+        Raises:
+            StoreError: The store did not answer.
+        """
+        self._report, asked_at = self._report._replace(again_for=again_for), time.monotonic()
+        (answer,) = self._store.report_steps([self._report._replace(event="start")])
+        if answer.state == "held":
+            self._confirmed_at = asked_at
+        return answer
+
+    def renew_until(self, is_gone: Callable[[], bool], is_in_body_process: bool = True) -> None:
+        """Renew the execution until it ends, or until ``is_gone()`` says that it never will.
+
+        The worker's main process renews it too, because a body may hold the GIL for long. Only the
+        process of the body acts on the answers.
+        """
+        self._is_gone, self._is_in_body_process = is_gone, is_in_body_process
+        every = min(self.workflow.ttl * RENEW_AFTER, LONGEST_INTERVAL)
+        if self.abort and self.workflow.generation:
+            every = min(every, INTERRUPTED_WITHIN)
+        self.locks.part(renewal_thread).add(self, self.workflow.key, every)
+
+    def renew_no_more(self) -> None:
+        """Stop the renewal, and report nothing."""
+        self.locks.part(renewal_thread).remove(self)
+
+    def end(self, event: Event, again_for: float = 0.0, mark: Mark | None = None) -> Answer:
+        """Report the end, and what was published. The last step releases the lock.
+
+        Raises:
+            StoreError: The store did not answer. A thread tries again, or the lock might stay for
+                as long as a queued step may take.
+        """
+        with self._mutex:
+            self.is_over = True
+        self.renew_no_more()
+        report = self._report._replace(event=event, again_for=again_for, mark=mark)
+        try:
+            return self._send_end(report)
+        except StoreError:
+            self._unsent = report, time.monotonic() + self.workflow.patience
+            self.locks.part(renewal_thread).add(self, self.workflow.key, INTERRUPTED_WITHIN)
+            raise
+
+    def end_or_log(self, event: Event, again_for: float = 0.0) -> None:
+        """As :meth:`end`, but only log that the store is down."""
+        try:
+            self.end(event, again_for)
+        except StoreError as error:
+            line = "%s; the end of a step of workflow %s is reported when it answers"
+            logger.warning(line, error, self.workflow.task_id, extra=self._fields)
+
+    def _send_end(self, report: Report) -> Answer:
+        last, *others = self._with_published(report)
+        if others:  # in a trip of their own: a cluster may reorder the calls of one pipeline
+            self._store.report_steps(others)
+        (answer,) = self._store.report_steps([last])
+        if answer.state == "ended" and report.event != "leave":  # then its lease sends the signal
+            self._emit(lock_released)
+        return answer
+
+    def _with_published(self, report: Report) -> list[Report]:
+        """The report with what was published, and further ones if that is too much for one."""
+        now = time.time()
+        published = [(name, max(0.0, due_at - now)) for name, due_at in self.published[:]]
+        more = (
+            Report(self.workflow, "renew", published=published[first : first + MOST_PUBLISHED])
+            for first in range(MOST_PUBLISHED, len(published), MOST_PUBLISHED)
+        )
+        return [report._replace(published=published[:MOST_PUBLISHED]), *more]
+
+    # --- in the renewal thread ---
+
+    def renewals(self) -> list[Report]:
+        """What to send now that its renewal is due. Does what else is left to do instead."""
+        if self._unsent:
+            if time.monotonic() < self._unsent[1]:
+                self._send_end(self._unsent[0])
+            self.renew_no_more()
+        elif self._is_gone():  # a signal has kept Celery from calling the hooks that end a run
+            self.renew_no_more()
+            if self._is_in_body_process and self._report.step:
+                self.end_or_log("end")
+        elif not self.is_over:
+            return self._with_published(self._report._replace(step=""))
+        return []
+
+    def note_renewal(self, reports: Sequence[Report], answer: Answer, asked_at: float) -> None:
+        """Act on the store's answer to the first of these reports."""
+        if answer.state == "lost" and self._is_in_body_process and self._report.step:
+            with self._mutex:  # the store may have lost its data, or have been down for long
+                answer = answer if self.is_over else self.start(self._report.again_for)
+        elif answer.state != "lost":
+            self._confirmed_at = asked_at
+            self.published[: sum(len(each.published) for each in reports)] = []
+        if answer.state == "ended":
+            self._emit(lock_released)
+        elif answer.state == "interrupted" and self.abort:
+            self.abort.fire(Interrupted)
+        elif answer.state == "lost":
+            self._note_loss()
+
+    def note_silence(self) -> None:
+        """The store has not answered a renewal."""
+        if time.monotonic() > self._confirmed_at + self.workflow.ttl:
+            self._note_loss()
+
+    def _note_loss(self) -> None:
+        """A first run has a lease of its own for this."""
+        if self.is_over or not (self._is_in_body_process and self._report.step):
+            return
+        if self.abort and self.workflow.aborts:
+            self.abort.fire()
+        if not self._is_lost:
+            self._is_lost = True
+            logger.warning(
+                "Workflow %s[%s] lost its lock %s while a step was running: another run may have "
+                "started",
+                *self._fields.values(),
+                extra=self._fields,
+            )
+            self._emit(lease_lost)
+
+    @property
+    def _fields(self) -> dict[str, Any]:
+        return about(self.workflow.task_name, self.workflow.task_id, self.workflow.key)
+
+    def _emit(self, signal: Any) -> None:
+        """Send a signal in the name of the workflow's task."""
+        flow = self.workflow
+        task = self.app.tasks.get(flow.task_name) if signal.receivers else None
+        options = getattr(task, "_singleton_checked", None)
+        if isinstance(options, LockOptions):
+            held = max(0.0, time.time() + self.locks.clock_ahead - flow.since_us / 1_000_000)
+            more = {"fencing_token": flow.fencing_token, "held": held}
+            with without_forks():
+                emit(signal, task, options, flow.task_id, flow.key, **more)
+
+
+def renewal_thread(locks: AppLocks) -> Poller[Member]:
+    """Make the thread that renews the members of one process. Get it by ``locks.part()``."""
+    return Poller(locks.store, partial(_renew, cast(KeepsWorkflows, locks.store)))
+
+
+def _renew(store: KeepsWorkflows, members: list[Member]) -> None:
+    """Renew members whose locks are on one server, in one round trip."""
+    asked_at = time.monotonic()
+    try:
+        due = [(each, reports) for each in members if (reports := each.renewals())]
+        answers = iter(store.report_steps([report for _, reports in due for report in reports]))
+    except StoreError:
+        for each in members:
+            each.note_silence()
+        raise
+    for member, reports in due:
+        first, *_ = (next(answers) for _ in reports)
+        member.note_renewal(reports, first, asked_at)

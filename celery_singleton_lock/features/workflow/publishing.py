@@ -1,0 +1,123 @@
+"""Whatever a first run or a step publishes is a step. That costs no round trip."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping, MutableMapping
+from contextlib import suppress
+from typing import Any
+
+from celery import current_task
+from celery.signals import after_task_publish, before_task_publish
+
+from ...errors import SingletonError
+from ...escaping import known_as, logger_of
+from ...locking.keys import name_and_digest
+from ...locking.stores.workflows import Workflow, step_name
+from ...messages.delivery import new_message_id
+from ...messages.headers import AFTER, GENERATION, PINNED_KEY
+from ...options.limits import LONGEST
+from ...options.lock_options import LockOptions
+from ...publishing.reservations import seconds_until
+from .header import CHORD_UNLOCK, HEADER, MOST_NESTED, Sent, inner_key
+from .members import Member, current_members
+
+logger = logger_of(__name__)
+
+#: Where a member remembers the tasks whose long countdown it has warned of.
+_WARNED = "warned"
+
+
+def watch_publishes() -> None:
+    """Look at each message that this process publishes from now on."""
+    before_task_publish.connect(_mark_as_step)
+    after_task_publish.connect(_count)
+
+
+def _mark_as_step(sender: str, body: Any, headers: MutableMapping[str, Any], **_: Any) -> None:
+    """Celery's signal: give the message the header of a step, if its publisher is in a workflow."""
+    call = body if isinstance(body, Mapping) else headers  # the body, with protocol 1
+    if _is_next_poll(sender, call):
+        return
+    is_left_out = headers.pop(HEADER, "") is None  # else a retry has copied it
+    members = [] if is_left_out else current_members()
+    if not members:
+        return
+    app, workflows = members[0].app, [each.workflow for each in members]
+    task = app.tasks.get(sender)
+    for flow in _with_same_lock(task, workflows, body, headers):
+        is_own_retry = call.get("retries") and known_as(call["id"]) == flow.task_id
+        if is_own_retry or not task._singleton_checked.outlives_its_run:
+            headers[PINNED_KEY] = inner_key(flow).removeprefix(members[0].locks.address.key_prefix)
+            continue
+        workflows.remove(flow)  # this is the next workflow, and no step
+        headers[AFTER] = flow.task_id
+        if flow.generation:  # it must interrupt neither this workflow nor a call that came later
+            headers[GENERATION] = flow.generation
+    if len(workflows) > MOST_NESTED:
+        outermost = workflows.pop(0)
+        logger.warning(
+            "A call of task %s is no step of workflow %s[%s], because it is in %d others. If a "
+            "workflow schedules the next one with other arguments, do that in outside_workflow()",
+            sender,
+            outermost.task_name,
+            outermost.task_id,
+            MOST_NESTED,
+        )
+    if workflows:
+        step = step_name(new_message_id(), sender, known_as(call["id"]))
+        headers[HEADER] = Sent(step, tuple(workflows)).as_header()
+
+
+def _is_next_poll(sender: str, call: Mapping[str, Any]) -> bool:
+    """Whether ``celery.chord_unlock`` retries. All its polls are one step, with the same header.
+
+    Otherwise, polls for a part that never ends would keep the lock for ever.
+    """
+    is_retry = sender == CHORD_UNLOCK and call.get("retries") and current_task
+    return bool(is_retry and current_task.request.id == call["id"])
+
+
+def _with_same_lock(
+    task: Any, workflows: list[Workflow], body: Any, headers: Mapping[str, Any]
+) -> list[Workflow]:
+    """Those of the workflows whose lock the call asks for."""
+    options = getattr(task, "_singleton_checked", None)
+    if not isinstance(options, LockOptions):
+        return []
+    named = [each for each in workflows if name_and_digest(each.key)[0] == options.lock_name]
+    args, kwargs = (body["args"], body["kwargs"]) if isinstance(body, Mapping) else body[:2]
+    with suppress(SingletonError):  # its run gets the same error
+        if named and (call := task._singleton_call(args, kwargs, headers=headers)):
+            return [each for each in named if each.key.endswith(call.key)]
+    return []
+
+
+def _count(sender: str, body: Any, headers: Mapping[str, Any], **_: Any) -> None:
+    """Celery's signal: the broker has taken a message, so the workflow has to wait for it."""
+    call = body if isinstance(body, Mapping) else headers
+    if not (headers and headers.get(HEADER)) or _is_next_poll(sender, call):
+        return
+    step, *workflows = headers[HEADER]
+    tokens = [Workflow._make(each).owner_token for each in workflows]
+    for member in current_members():
+        if member.workflow.owner_token in tokens:
+            due_in = min(seconds_until(member.app, call.get("eta"), None), LONGEST)
+            member.published.append((step, time.time() + due_in))
+            if due_in > member.workflow.patience:
+                _warn_of_countdown(member, sender, due_in)
+
+
+def _warn_of_countdown(member: Member, task_name: str, due_in: float) -> None:
+    warned, flow = vars(member).setdefault(_WARNED, set()), member.workflow
+    if task_name not in warned:
+        warned.add(task_name)
+        logger.warning(
+            "Workflow %s[%s] keeps its lock for another %.0f s, because it has published a call of "
+            "task %s with that countdown. If the call need not have the lock, publish it in "
+            "`with outside_workflow():`. If it does, set lock_reservation_ttl above its countdown",
+            flow.task_name,
+            flow.task_id,
+            due_in,
+            task_name,
+        )

@@ -1,0 +1,225 @@
+"""What only the worker's main process sees of a step or a first run: kills, revokes, time limits.
+
+That process publishes the errbacks after such an ending, so it has to end the step, too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from functools import cached_property, partial
+from typing import Any
+
+from billiard.einfo import ExceptionWithTraceback
+from celery.exceptions import Ignore, Reject, Retry
+
+from ...app.locks import AppLocks
+from ...errors import StoreError
+from ...escaping import known_as
+from ...locking.stores.base import Claim, Mark
+from ...locking.stores.workflows import OF_WORKFLOW, Workflow, execution_name
+from ...messages.copies import redelivered_within
+from ...messages.headers import generation_in
+from ...options.lock_options import LockOptions, is_enabled
+from ...worker.dead_child import is_process_gone, when_gone
+from ...worker.request import SingletonRequest
+from .header import CHORD_UNLOCK, HEADER, Sent, inner_key, sent_in
+from .members import Member, acting_as
+from .waiting import Waits
+
+
+def new_workflow(
+    options: LockOptions, claim: Claim, task_id: str, headers: Mapping[str, Any]
+) -> Workflow:
+    """The workflow of a first run with these message headers, as known before it has its lock."""
+    return Workflow(
+        claim.key,
+        claim.owner_token,
+        options.task_name,
+        task_id,
+        fencing_token=0,
+        since_us=0,
+        ttl=options.lock_ttl,
+        patience=options.lock_reservation_ttl,
+        min_hold=options.lock_min_hold_from_start,
+        generation=generation_in(headers) if options.policy.interrupts else 0,
+        aborts=options.on_lease_lost == "abort",
+    )
+
+
+def as_first_run(owner_token: str) -> str:
+    """The owner token with the mark of a first run before its secret."""
+    limit, dot, secret = owner_token.rpartition(".")
+    return f"{limit}{dot}{OF_WORKFLOW}{secret}"
+
+
+class StepRequest(SingletonRequest):
+    """The request of a run that may be a step, or begin a workflow."""
+
+    #: Whether it is a step that waits here: for its eta, its lock or a slot.
+    is_waiting_step = False
+    _is_inner = _is_ending = _was_requeued = _was_ended = False
+    _renewed: tuple[Member, ...] = ()
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        if self.sent and self.name != CHORD_UNLOCK:
+            self.is_waiting_step = True
+            AppLocks.of(self.app).part(Waits).note(self.sent)
+
+    @cached_property
+    def sent(self) -> Sent | None:
+        """What the message says of its workflows; ``None`` if it is no step."""
+        headers = self.message.headers
+        if not (headers and HEADER in headers and is_enabled(self.app)):
+            return None
+        return sent_in(headers, AppLocks.of(self.app).address.key_prefix)
+
+    def _key_of_message(self) -> str | None:
+        key = super()._key_of_message()
+        if key and self.sent and key in map(inner_key, self.sent.workflows):
+            self._is_inner, self.terms = True, self.terms.alone()
+        return key
+
+    def _new_owner_token(self) -> str:
+        options, owner_token = self.lock_options, super()._new_owner_token()
+        is_first_run = options and options.outlives_its_run and not self._is_inner
+        return as_first_run(owner_token) if is_first_run else owner_token
+
+    def _members(self, has_execution: bool) -> list[Member]:
+        """The run's part in each workflow that it is a step of."""
+        if self.sent is None:
+            return []
+        step, worker = self.sent.step, self.hostname
+        execution = execution_name(self._owner_token, worker, step) if has_execution else ""
+        return [Member(self.app, each, step, execution, worker) for each in self.sent.workflows]
+
+    # --- it waits, and runs ---
+
+    def stop_waiting(self) -> None:
+        self.is_waiting_step = False
+        super().stop_waiting()
+
+    def give_up(self) -> None:
+        super().give_up()
+        if self.is_waiting_step and self.eta:
+            self.revoked()  # Celery would drop it only when it is due, which may be next week
+
+    def on_accepted(self, pid: int, time_accepted: float) -> None:
+        super().on_accepted(pid, time_accepted)
+        if self.sent and self.name != CHORD_UNLOCK and AppLocks.of(self.app).runs_in_children:
+            self._renewed = tuple(self._members(has_execution=True))
+            for member in self._renewed:
+                member.renew_until(partial(self.has_ended_in, pid), is_in_body_process=False)
+
+    def _renew_no_more(self) -> None:
+        super()._renew_no_more()
+        members, self._renewed = self._renewed, ()
+        for member in members:
+            member.renew_no_more()
+
+    # --- it ends ---
+
+    def reject(self, requeue: bool = False) -> None:
+        self._was_requeued |= requeue and not self.acknowledged
+        super().reject(requeue)
+
+    def on_timeout(self, soft: bool, timeout: float) -> None:
+        if soft:
+            return super().on_timeout(soft, timeout)
+        with self._ending(is_killed=True):
+            return super().on_timeout(soft, timeout)
+
+    def on_failure(self, exc_info: Any, *args: Any, **kwargs: Any) -> Any:
+        error = exc_info.exception
+        error = error.exc if isinstance(error, ExceptionWithTraceback) else error
+        is_from_child = bool(kwargs.get("return_ok"))
+        is_of_body = is_from_child and not (exc_info.internal or isinstance(error, Reject))
+        if is_of_body or isinstance(error, (Ignore, Retry)):  # its process has ended the step
+            return super().on_failure(exc_info, *args, **kwargs)
+        with self._ending(is_killed=not is_from_child):
+            return super().on_failure(exc_info, *args, **kwargs)
+
+    def _announce_revoked(self, reason: Any, terminated: bool, signum: Any, expired: bool) -> None:
+        with self._ending(is_killed=terminated, may_survive=True):
+            super()._announce_revoked(reason, terminated, signum, expired)
+
+    def _note_end(self, comes_again: bool = False, is_refused: bool = False) -> None:
+        super()._note_end(comes_again, is_refused)
+        # With worker_deduplicate_successful_tasks, Celery ends a copy without calling any hook.
+        if self.sent and self.delivery_info.get("redelivered") and not comes_again:
+            is_deduplicated = self.app.conf.worker_deduplicate_successful_tasks
+            if is_deduplicated and self.acknowledged and not self._was_ended:
+                with self._ending(is_killed=False):
+                    pass
+
+    @contextmanager
+    def _ending(self, is_killed: bool, may_survive: bool = False) -> Iterator[None]:
+        """End the step after this block, with what Celery has published in it."""
+        if self._is_ending or not (self.sent or OF_WORKFLOW in self._owner_token):
+            yield
+            return
+        locks, pid = AppLocks.of(self.app), self.worker_pid
+        is_dying = bool(is_killed and locks.runs_in_children and pid)
+        is_dead = is_dying and is_process_gone(pid)
+        members = self._members(has_execution=is_dead)  # a body that lives keeps the lock
+        own = self._join_own_workflow(locks) if is_dying else []
+        self._is_ending = self._was_ended = True
+        try:
+            with acting_as([*members, *(each for each in own if each.workflow.fencing_token)]):
+                yield
+        finally:
+            self._is_ending = False
+            comes_again = self._was_requeued or not self.acknowledged
+            locks.background.run(partial(self._end, [*members, *own], comes_again))
+            if self.sent and is_dying and not is_dead:
+                end = partial(locks.background.run, self._end_execution)
+                when_gone(self, end, may_survive)
+
+    def _end(self, members: list[Member], comes_again: bool) -> None:
+        for member in members:
+            again_for = max(member.workflow.patience, redelivered_within(self.app))
+            member.end_or_log("put_off" if comes_again else "end", again_for)
+
+    def _end_execution(self) -> None:
+        """The child is dead now, so its body cannot overlap with the next workflow."""
+        assert self.sent
+        execution = execution_name(self._owner_token, self.hostname, self.sent.step)
+        for flow in self.sent.workflows:
+            Member(self.app, flow, execution=execution).end_or_log("end")
+
+    # --- its first run is killed ---
+
+    def _own_workflow(self, claim: Claim | None) -> Workflow | None:
+        if not (claim and self.lock_options and OF_WORKFLOW in claim.owner_token):
+            return None
+        flow = new_workflow(self.lock_options, claim, known_as(self.id), self.request_dict)
+        return flow._replace(min_hold=0.0)  # a kill ends that
+
+    def _join_own_workflow(self, locks: AppLocks) -> list[Member]:
+        """Keep the lock while Celery publishes the errbacks or the retry of a killed first run.
+
+        They are steps only if the store answers at once, because this process must not wait.
+        """
+        may_publish = (
+            self.errbacks or self.chord or getattr(self.task, "retry_on_worker_lost", None)
+        )
+        flow = self._own_workflow(self.lock_claim(locks)) if may_publish else None
+        if flow is None:
+            return []
+        execution = execution_name(flow.owner_token, self.hostname, f"\t{self.name}\t{self.id}")
+        member = Member(self.app, flow, execution=execution, worker=self.hostname)
+
+        def join() -> None:
+            with suppress(StoreError):
+                _, fencing_token, since_us = member.start()
+                member.workflow = flow._replace(fencing_token=fencing_token, since_us=since_us)
+
+        locks.background.run_first(join)
+        return [member]
+
+    def release_in_store(self, claim: Claim, mark: Mark | None) -> bool:
+        """The steps of a killed first run keep the lock, as far as the store knows them."""
+        flow = self._own_workflow(claim)
+        state = Member(self.app, flow).end("leave", mark=mark).state if flow else "lost"
+        return super().release_in_store(claim, mark) if state == "lost" else state == "ended"

@@ -1,0 +1,187 @@
+"""How a step starts and ends, in the process of its body. Its task may be a plain one."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Mapping
+from contextlib import suppress
+from functools import partial
+from typing import Any, NoReturn
+
+from celery import states
+
+from ...app.events import about
+from ...app.locks import AppLocks
+from ...body.abort import Abort
+from ...body.run import Run
+from ...body.store_access import ask
+from ...callers.canvas import end_as_skipped, fail_downstream
+from ...callers.result_backend import has_succeeded
+from ...callers.results import (
+    DuplicateTaskError,
+    Interrupted,
+    Requeued,
+    Skipped,
+    end_succeeded_copy,
+)
+from ...errors import LeaseLostError, StoreError
+from ...escaping import logger_of
+from ...locking.stores.base import Place
+from ...locking.stores.workflows import Answer, Workflow, execution_name
+from ...messages import headers as our_headers
+from ...messages.copies import redelivered_within
+from ...messages.delivery import published_in
+from ...options.lock_options import is_enabled
+from .header import CHORD_UNLOCK, HEADER, Sent, sent_in
+from .members import Member, set_current
+
+logger = logger_of(__name__)
+
+#: The attribute of Celery's request that has the :class:`_Step`.
+_STEP = "singleton_step"
+
+
+def start_step(task: Any) -> None:
+    """Before any other ``before_start``: if the run is a step, return only if it may start.
+
+    Raises:
+        Ignore: A newer call has interrupted its workflow; or it was requeued, as the store is down.
+        LeaseLostError: Its workflow has lost the lock.
+    """
+    request = task.request
+    if request.is_eager or isinstance(vars(request).get(_STEP), _Step):
+        return  # an eager run is a part of its caller
+    set_current(())
+    if step := _Step.of(task):
+        step.start()
+
+
+def end_step(task: Any, state: str | None, retval: Any, **_: Any) -> None:
+    """Celery's ``task_postrun``. By now, Celery has published all that follows the run."""
+    step = vars(task.request).get(_STEP)
+    if isinstance(step, _Step):
+        step.end(state, retval)
+
+
+class _Step:
+    """One execution of a step, in all its workflows. It must not refer to Celery's request."""
+
+    def __init__(self, task: Any, sent: Sent) -> None:
+        self._run, self._sent = Run(task), sent
+        self._run.locks = AppLocks.of(task.app)
+        worker = task.request.hostname or ""
+        self._is_poll = task.name == CHORD_UNLOCK
+        secret = self._run.delivery.owner_token
+        execution = "" if self._is_poll else execution_name(secret, worker, sent.step)
+        self._members = [
+            Member(task.app, each, sent.step, execution, worker) for each in sent.workflows
+        ]
+        #: The members whose start the store may have noted.
+        self._asked: list[Member] = []
+        self._abort: Abort | None = None
+
+    @classmethod
+    def of(cls, task: Any) -> _Step | None:
+        """The step that the task's current run is; ``None`` if it is none."""
+        request = task.request
+        headers = vars(request) if HEADER in vars(request) else request.headers  # protocol 1
+        if not (isinstance(headers, Mapping) and HEADER in headers and is_enabled(task.app)):
+            return None
+        sent = sent_in(headers, AppLocks.of(task.app).address.key_prefix)
+        step = cls(task, sent) if sent else None
+        setattr(request, _STEP, step)
+        return step
+
+    def start(self) -> None:
+        """Check with the store that each of its workflows has its lock."""
+        run, members = self._run, self._members
+        set_current(members)
+        if self._is_poll:
+            return  # it does nothing that needs the lock, and the chord's body is checked
+        refusals = {}
+        for member in members:
+            run.key = member.workflow.key
+            answer = ask(run, partial(self._ask_to_start, member))
+            if answer.state != "held":
+                refusals[member] = answer.state
+        if not getattr(run.task, "_singleton_options", None):
+            run.headers.pop(our_headers.HEADER, None)  # a retry has not waited for the store
+        if refusals:
+            self._refuse(refusals)
+        if any(each.generation or each.aborts for each in self._sent.workflows):
+            self._abort = Abort.for_current_thread(getattr(run.task.run, "__code__", None))
+        request = weakref.ref(run.task.request)
+        for member in members:
+            member.abort = self._abort
+            member.renew_until(lambda: request() is None)
+
+    def _ask_to_start(self, member: Member) -> Answer:
+        is_new = member not in self._asked
+        self._asked += [member] * is_new
+        try:
+            return member.start(self._again_for(member) if self._run.task.acks_late else 0.0)
+        except StoreError as error:
+            if error.is_unsent and is_new:
+                self._asked.remove(member)
+            raise
+
+    def _again_for(self, member: Member) -> float:
+        """Seconds for which the workflow waits if the broker has to deliver this message again."""
+        return max(member.workflow.patience, redelivered_within(self._run.task.app))
+
+    def _refuse(self, refusals: Mapping[Member, str]) -> NoReturn:
+        """End the run without its body. Its errbacks are no steps of these workflows."""
+        run, task = self._run, self._run.task
+        self._members = [each for each in self._members if each not in refusals]
+        set_current(self._members)
+        if key := run.delivery.key:  # its own lock may have been handed to it, or be kept for it
+            with suppress(StoreError):
+                run.locks.store.decline(key, run.delivery.owner_token)
+            place = Place(run.waiting.place) if run.waiting.place else None
+            run.locks.cancel(key, run.id, task.lock_min_hold_from_start, place)
+        if has_succeeded(task, run.id, published_in(self._sent.step.partition("\t")[0])):
+            end_succeeded_copy(task)
+        member, state = next(iter(refusals.items()))
+        flow = member.workflow
+        if state == "interrupted":
+            raise self._interrupted(flow, Skipped("Its workflow was interrupted"))
+        error = LeaseLostError(
+            f"Task {task.name}[{run.id}] did not start, because its workflow "
+            f"{flow.task_name}[{flow.task_id}] has lost the lock {flow.key}. It was released by "
+            "force, or no step has run for lock_reservation_ttl, or a process was killed"
+        )
+        fail_downstream(task, error)
+        raise error
+
+    def _interrupted(self, flow: Workflow, ending: Skipped) -> Skipped:
+        run = self._run
+        line = "Task %s[%s] is dropped: a newer call has interrupted its workflow %s[%s]"
+        log_args = run.task.name, run.id, flow.task_name, flow.task_id
+        logger.info(line, *log_args, extra=about(run.task.name, run.id, flow.key))
+        error = DuplicateTaskError(line % log_args)
+        return end_as_skipped(run.task, ending, error, run.is_ignored)
+
+    def end(self, state: str | None, retval: Any) -> None:
+        """Report the end. After ``Reject`` or a signal, the worker's main process has to finish it.
+
+        That process publishes the errbacks then, and knows whether the message comes again.
+        """
+        if self._abort:
+            self._abort.disarm()
+        try:
+            if isinstance(retval, Interrupted) and retval.error is None and self._abort:
+                flow = next(each for each in self._sent.workflows if each.generation)
+                self._interrupted(flow, retval)
+        finally:
+            set_current(())
+            for member in self._members:
+                self._end(member, state, retval)
+
+    def _end(self, member: Member, state: str | None, retval: Any) -> None:
+        if isinstance(retval, Requeued):
+            if member in self._asked:
+                member.end_or_log("put_off", member.workflow.patience)
+        elif state in (None, states.REJECTED):
+            member.end_or_log("put_off", self._again_for(member))
+        elif not (self._is_poll and state == states.RETRY):
+            member.end_or_log("end")

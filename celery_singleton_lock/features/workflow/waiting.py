@@ -1,0 +1,199 @@
+"""A step that waits for a lock of its own keeps its workflow, for as long as that takes.
+
+The store takes queued steps for lost after ``lock_reservation_ttl`` without news. So each worker
+reports the workflows of the steps that it has. No worker has the steps in a backlog. For these, the
+store lists the workflows beside the lock that they wait for, and the workers that fetch from the
+backlog take turns to report them. A workflow leaves the list when the line has passed its step.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import time
+from collections import defaultdict
+from collections.abc import Iterable
+from typing import Any, TypeVar, cast
+
+from ...app.locks import AppLocks
+from ...errors import StoreError
+from ...locking.keys import beside
+from ...locking.polling import Poller
+from ...locking.stores.operations import Operation, Record, RunsOperations
+from ...locking.stores.workflows import KeepsWorkflows, Report, Workflow
+from ...messages.delivery import published_in
+from ...worker.backlog.broker import fetched_from
+from ...worker.received import all_received
+from .header import Sent, workflow_in
+
+#: A waiting workflow is reported after this part of its ``lock_reservation_ttl``.
+REPORTED_AFTER = 1 / 4
+#: Seconds between two looks at the waiting steps, at most.
+LOOK_EVERY = 5.0
+#: How many workflows are listed, read or reported in one round trip.
+AT_ONCE = 200
+
+Item = TypeVar("Item")
+
+
+class Waits:
+    """Reports the workflows of waiting steps from a worker's main process, in a thread."""
+
+    def __init__(self, locks: AppLocks) -> None:
+        self._locks, self._thread = locks, Poller[None](locks.store, lambda _: self.look())
+        #: Seconds between two reads of a backlog's list.
+        self._every = math.inf
+        #: Workflows whose steps have passed through this worker after a long wait.
+        self._passing: set[Workflow] = set()
+        #: Lock keys, each with a workflow to list, because its step may be in that lock's backlog.
+        self._moved: set[tuple[str, Workflow]] = set()
+        #: Workflow, or lock key of a backlog → before when it need not be reported, or read.
+        self._not_before: dict[Workflow | str, float] = {}
+
+    def start(self, patience: float) -> None:
+        """Look often enough for workflows with this ``lock_reservation_ttl``."""
+        if patience * REPORTED_AFTER < self._every:
+            self._every = patience * REPORTED_AFTER
+            self._thread.add(None, "", min(self._every / 2, LOOK_EVERY))
+
+    def note(self, sent: Sent, backlog_key: str = "") -> None:
+        """A step has come to this worker, or leaves it to wait for the lock ``backlog_key``."""
+        self._passing.update(_overdue(sent))
+        if backlog_key:
+            self._moved.update((backlog_key, each) for each in sent.workflows)
+
+    def look(self) -> None:
+        """Report the workflows that are due."""
+        now, fronts = time.monotonic(), dict[str, int]()
+        self._not_before = {each: at for each, at in self._not_before.items() if at > now}
+        due = _drained(self._passing)
+        held: dict[str, set[Workflow]] = defaultdict(set)
+        for request in all_received():
+            backlog = fetched_from(request.message)
+            if backlog and not request.acknowledged:
+                fronts[backlog.key] = min(request.waiting.place, fronts.get(backlog.key, 2**53))
+            if getattr(request, "is_waiting_step", False):
+                due += _overdue(request.sent)
+                if backlog:  # if this worker is killed, the step returns there
+                    held[backlog.key].update(request.sent.workflows)
+        self._report(due)
+        self._list_moved()
+        for key in fronts.keys() - self._not_before.keys():
+            self._list(key, list(held[key]))
+            self._report_listed(key, fronts[key])
+            self._not_before[key] = now + self._every / 2
+
+    def _list_moved(self) -> None:
+        moved, by_key = _drained(self._moved), defaultdict(list)
+        for key, workflow in moved:
+            by_key[key].append(workflow)
+        try:
+            for key, workflows in by_key.items():
+                self._list(key, workflows)
+        except StoreError:
+            self._moved.update(moved)
+            raise
+
+    def _report(self, workflows: Iterable[Workflow]) -> None:
+        due = [each for each in set(workflows) if each not in self._not_before]
+        store, now = cast(KeepsWorkflows, self._locks.store), time.monotonic()
+        for first in range(0, len(due), AT_ONCE):
+            some = due[first : first + AT_ONCE]
+            store.report_steps([Report(each, "wait") for each in some])
+            self._not_before.update({each: now + each.patience * REPORTED_AFTER for each in some})
+
+    def _list(self, key: str, workflows: list[Workflow]) -> None:
+        """Enter workflows in the list of a lock."""
+        for first in range(0, len(workflows), AT_ONCE):
+            some = workflows[first : first + AT_ONCE]
+            listed = json.dumps([json.dumps(each) for each in some])
+            self._run(key, max(each.patience for each in some), listed)
+
+    def _report_listed(self, key: str, front: int) -> None:
+        """Report the workflows in the list of a lock, unless another worker has just done so."""
+        prefix, first, lives = self._locks.address.key_prefix, -1, self._every / REPORTED_AFTER
+        while True:
+            removed, *page = self._run(key, lives, front=front, first=first)
+            self._report(filter(None, (workflow_in(json.loads(each), prefix) for each in page)))
+            if removed + len(page) < AT_ONCE:
+                return
+            first = max(0, first) + len(page)
+
+    def _run(
+        self, key: str, lives: float, listed: str = "", front: int = 0, first: int = -1
+    ) -> Any:
+        return cast(RunsOperations, self._locks.store).run_operation(
+            WAITING,
+            beside(key, "waiting"),
+            listed=listed,
+            front_us=str(front),
+            first=first,
+            count=AT_ONCE,
+            turn_ms=max(1, round(self._every * 1000)),
+            lives_ms=max(1, round(lives * 1000)),
+        )
+
+
+def _overdue(sent: Sent) -> list[Workflow]:
+    """The workflows of a step that was published so long ago that they have to be reported."""
+    age = time.time() - published_in(sent.step.partition("\t")[0])
+    return [each for each in sent.workflows if age > each.patience * REPORTED_AFTER]
+
+
+def _drained(items: set[Item]) -> list[Item]:
+    """Take all out of a set to which another thread may add meanwhile."""
+    return [items.pop() for _ in range(len(items))]
+
+
+# --- in the store ---
+
+_LUA = """
+-- List workflows that have a step in the backlog of a lock, or read a part of that list.
+--
+-- USES  clock
+-- KEYS  waiting   sorted set: the workflows in JSON, by the time in µs at which they were listed.
+--                 <waiting>:turn exists while a worker has the turn to read it
+-- ARGV  listed    JSON: the workflows to list; "" to read
+-- ARGV  front_us  number of the first place in line. Workflows that were listed earlier are removed
+-- ARGV  first     rank of the first workflow to read; -1 to begin, if it is the caller's turn
+-- ARGV  count     how many to read
+-- ARGV  turn_ms   ms that a turn lasts
+-- ARGV  lives_ms  ms that the list lives at least
+-- Returns  how many of the workflows that were read were removed, and then the others
+local found = {0}
+if listed ~= "" then
+  for _, workflow in ipairs(cjson.decode(listed)) do
+    redis.call("ZADD", waiting, string.format("%.0f", now_in_us()), workflow)
+  end
+elseif redis.call("EXISTS", waiting) == 1
+  and (first ~= "-1" or redis.call("SET", waiting .. ":turn", 1, "NX", "PX", turn_ms)) then
+  first = math.max(0, tonumber(first))
+  local page = redis.call("ZRANGE", waiting, first, first + count - 1, "WITHSCORES")
+  for i = 1, #page, 2 do
+    if tonumber(page[i + 1]) < tonumber(front_us) then
+      found[1] = found[1] + redis.call("ZREM", waiting, page[i])
+    else
+      found[#found + 1] = page[i]
+    end
+  end
+end
+if redis.call("PTTL", waiting) < tonumber(lives_ms) then
+  redis.call("PEXPIRE", waiting, lives_ms)
+end
+return found
+"""
+
+
+def _in_memory(record: Record, now_ms: int, listed: str, first: int, **args: Any) -> list[Any]:
+    """As the script, without turns: only one worker can use a store in memory."""
+    workflows = record.value = record.value or {}
+    record.expires_at_ms = max(record.expires_at_ms, now_ms + args["lives_ms"])
+    if listed:
+        workflows.update(dict.fromkeys(json.loads(listed), now_ms * 1000))
+        return [0]
+    page = sorted(workflows, key=workflows.__getitem__)[max(0, first) :][: args["count"]]
+    passed = [workflows.pop(each) for each in page if workflows[each] < int(args["front_us"])]
+    return [len(passed), *(each for each in page if each in workflows)]
+
+
+WAITING = Operation(_LUA, _in_memory)

@@ -1,0 +1,114 @@
+"""Any task can be a step, so a worker of an app with a workflow task wraps all its tasks.
+
+Signals would not do: Celery swallows their errors, so only ``before_start`` can refuse a step. And
+only a request sees the endings in the main process. Without the header, the wrappers do nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import wraps
+from typing import Any
+
+from celery import bootsteps, current_app
+from celery.app.trace import build_tracer
+from celery.exceptions import Ignore
+from kombu.utils.imports import symbol_by_name
+
+from ...app.locks import AppLocks
+from ...errors import LeaseLostError
+from ...options.lock_options import is_enabled
+from ...worker.request import combined_request
+from .header import HEADER
+from .request import StepRequest
+from .steps import start_step
+from .waiting import Waits
+
+_IS_WRAPPED = "_singleton_is_wrapped"
+
+
+class WrappingStep(bootsteps.StartStopStep):
+    """Wraps all tasks before the pool forks."""
+
+    def create(self, worker: Any) -> None:
+        """Celery's hook, after the worker has imported the tasks."""
+        _wrap_all(worker.app)
+
+
+def wrap_in_spawned_child(**_: Any) -> None:
+    """Celery's ``worker_process_init``. A child that was not forked has imported the tasks anew."""
+    app = current_app
+    if WrappingStep in app.steps["worker"] and _wrap_all(app):
+        for name, task in app.tasks.items():
+            task.__trace__ = build_tracer(name, task, app.loader, app=task.app)
+
+
+def _wrap_all(app: Any) -> bool:
+    """Wrap the tasks of the app. Returns whether any was not wrapped yet."""
+    classes = {type(task) for task in app.tasks.values() if _IS_WRAPPED not in vars(type(task))}
+    for task_class in classes:
+        wrap(task_class)
+    return bool(classes)
+
+
+def wrap(task_class: Any) -> None:
+    """Have the runs of a task class start and end as steps, if their messages say so."""
+    if _IS_WRAPPED not in vars(task_class):
+        setattr(task_class, _IS_WRAPPED, True)
+        task_class.before_start = _starting_steps(task_class.before_start)
+        task_class.start_strategy = _receiving_steps(task_class, task_class.start_strategy)
+
+
+def _starting_steps(before_start: Callable[..., Any]) -> Callable[..., Any]:
+    @wraps(before_start)
+    def start(task: Any, *args: Any, **kwargs: Any) -> Any:
+        try:
+            start_step(task)
+        except (Ignore, LeaseLostError) as ending:  # no traceback: see SingletonTask.before_start
+            raise ending.with_traceback(None)  # noqa: B904 -- it is the same error
+        return before_start(task, *args, **kwargs)
+
+    return start
+
+
+def _receiving_steps(task_class: Any, start_strategy: Callable[..., Any]) -> Callable[..., Any]:
+    @wraps(start_strategy)
+    def start(task: Any, app: Any, consumer: Any, **kwargs: Any) -> Any:
+        def make() -> Any:
+            return start_strategy(task, app, consumer, **kwargs)
+
+        if type(task) is not task_class or not is_enabled(app):
+            return make()  # the wrapper of its own class has called this one
+        if not hasattr(task_class, "_singleton_options"):
+            return _by_header(task, make)
+        task_class.Request = _with_steps(combined_request(task_class))
+        if (options := task._singleton_options) and options.outlives_its_run:
+            AppLocks.of(app).part(Waits).start(options.lock_reservation_ttl)
+            if _wrap_all(app):  # tests add tasks to a worker that runs already
+                consumer.update_strategies()
+        return make()
+
+    return start
+
+
+def _by_header(task: Any, make: Callable[[], Any]) -> Callable[..., Any]:
+    """A strategy for a plain task, under which only steps get our request."""
+    for_others, own = make(), vars(task).get("Request")
+    task.Request = _with_steps(symbol_by_name(task.Request))  # type: ignore[no-untyped-call]
+    try:
+        for_steps = make()
+    finally:
+        del task.Request
+        vars(task).update({"Request": own} if own else {})
+
+    def receive(message: Any, *args: Any, **kwargs: Any) -> Any:
+        is_step = message.headers and message.headers.get(HEADER) is not None
+        return (for_steps if is_step else for_others)(message, *args, **kwargs)
+
+    return receive
+
+
+def _with_steps(request_class: type) -> type:
+    if issubclass(request_class, StepRequest):
+        return request_class
+    return type(f"StepRequest+{request_class.__name__}", (StepRequest, request_class), {})

@@ -1,0 +1,113 @@
+"""Asks the store about many things at regular intervals, in one thread."""
+
+from __future__ import annotations
+
+import math
+import os
+import threading
+import time
+from collections.abc import Callable
+from typing import Generic, TypeVar
+
+from ..errors import StoreError
+from ..escaping import logger_of
+from ..mutexes import Bell, new_mutex
+from .stores.base import LockStore
+
+logger = logger_of(__name__)
+
+#: Seconds that the thread waits for another item when there is none.
+IDLE = 10.0
+#: Seconds after which an item is due again at the latest if the store has not answered.
+RETRY_AFTER = 1.0
+
+Item = TypeVar("Item")
+
+
+class Poller(Generic[Item]):
+    """Passes each item that it was given to ``ask``, again and again, until it is removed.
+
+    Items that are due at about the same time are passed together, so that they share a round trip.
+    The thread starts with the first item, and ends when there has been none for a while.
+
+    Args:
+        store: Where the items' locks live.
+        ask: Gets items whose locks are on one server. It may raise ``StoreError``.
+    """
+
+    def __init__(self, store: LockStore, ask: Callable[[list[Item]], None]) -> None:
+        self._store, self._ask = store, ask
+        #: Item → its lock key, its interval, and when it is due.
+        self._items: dict[Item, tuple[str, float, float]] = {}
+        self._mutex, self._bell = new_mutex(), Bell()
+        self._is_running, self._wakes_at = False, 0.0
+
+    def add(self, item: Item, key: str, every: float) -> None:
+        """Ask about ``item``, which concerns the lock ``key``, after each so many seconds."""
+        with self._mutex:
+            due = time.monotonic() + every
+            self._items[item] = key, every, due
+            if not self._is_running:
+                threading.Thread(target=self._run, name="singleton-polling", daemon=True).start()
+                self._is_running = True  # only now, because start() may raise
+            elif due < self._wakes_at:
+                self._bell.ring()
+
+    def remove(self, item: Item) -> None:
+        """Ask about ``item`` no more. A question that is under way is not stopped."""
+        with self._mutex:
+            self._items.pop(item, None)
+
+    def ask_now(self, key: str) -> bool:
+        """For tests: ask about the items of one lock at once. False if it has none."""
+        with self._mutex:
+            items = [item for item, (its_key, _, _) in self._items.items() if its_key == key]
+        self._ask(items)
+        return bool(items)
+
+    def _run(self) -> None:
+        pid = os.getpid()
+        while os.getpid() == pid and self._sleep():  # a forked child may have a copy of a greenlet
+            for items in self._take_due():
+                try:
+                    self._ask(items)
+                except StoreError as error:
+                    logger.debug("%s; it is asked again in a moment", error)
+                    self._hurry(items)
+                except Exception:  # if this thread ended, the leases of all steps would expire
+                    logger.exception("Asking the lock store failed, and is tried again")
+
+    def _sleep(self) -> bool:
+        """Sleep until an item may be due. False if there has been none for a while."""
+        with self._mutex:
+            first = min((due for _, _, due in self._items.values()), default=None)
+            self._wakes_at = time.monotonic() + IDLE if first is None else first
+        has_rung = self._bell.wait(self._wakes_at - time.monotonic())
+        with self._mutex:
+            self._wakes_at = -math.inf
+            self._is_running = has_rung or first is not None or bool(self._items)
+            return self._is_running
+
+    def _take_due(self) -> list[list[Item]]:
+        """The items to ask about now, by server. If one is due, those due soon come with it."""
+        now = time.monotonic()
+        by_server: dict[str, list[Item]] = {}
+        with self._mutex:
+            if any(due <= now for _, _, due in self._items.values()):
+                soon = {
+                    item: (key, every, now + every)
+                    for item, (key, every, due) in self._items.items()
+                    if due - every / 2 <= now
+                }
+                self._items.update(soon)
+            else:
+                soon = {}
+        for item, (key, _, _) in soon.items():
+            by_server.setdefault(self._store.server_of(key), []).append(item)
+        return list(by_server.values())
+
+    def _hurry(self, items: list[Item]) -> None:
+        with self._mutex:
+            for item in self._items.keys() & items:
+                key, every, _ = self._items[item]
+                self._items[item] = key, every, time.monotonic() + min(every / 3, RETRY_AFTER)
