@@ -431,30 +431,32 @@ WORK = {
     "a lock for each tenant": (one, [n // 3 for n in range(60)]),
     "a lock for each call": (one, range(60)),
 }
-UNSTEADY = ("an outage", "a lock for each tenant", "direct")
+
+
+def most_left_to_a_busy_worker(work, after, slots, prefetch):
+    """How many calls no other worker can run while the bodies in all slots of one do not end.
+
+    Each term has its own limit in the worker. On RabbitMQ 4 all can be reached at once, because
+    only the messages of the newest consumer tag count against the prefetch count.
+    """
+    running = slots
+    # Each running body holds the lock that the other two calls of its tenant need.
+    behind_running = 2 * slots if work == "a lock for each tenant" else 0
+    # They were woken, and wait in the pool for a slot: see InPool.room_without_slot.
+    woken = 2 * slots
+    # The outage has given them an eta, so they go to the pool unless it is full: Intake.is_full.
+    due = prefetch if after == "an outage" else 0
+    # The worker requeues all other runs, but then prefetches some again: see Intake.has_surplus.
+    return running + behind_running + woken + due + prefetch
 
 
 @pytest.mark.table
-@pytest.mark.parametrize(
-    ("after", "work", "line"),
-    [
-        pytest.param(
-            after, work, line, marks=[pytest.mark.only_long] * ((after, work, line) == UNSTEADY)
-        )
-        for after in ("a pause", "an outage", "a deploy", "nothing")
-        for work in WORK
-        for line in ("redis", "direct")
-    ],
-    indirect=["line"],
-)
+@pytest.mark.parametrize("line", ["redis", "direct"], indirect=True)
+@pytest.mark.parametrize("work", WORK)
+@pytest.mark.parametrize("after", ["a pause", "an outage", "a deploy", "nothing"])
 def test_an_added_worker_gets_the_runs_that_only_wait_for_a_slot(
     line, work, after, label, history, new_app
 ):
-    """``UNSTEADY`` is left to the long forms, because it fails about once in 25 on a busy machine.
-
-    Fewer than 44 runs end then. It is not known yet whether the first worker keeps runs that it
-    should give back, or whether 16 is too few for the tenants that its own runs hold up.
-    """
     # Given a worker that has read all calls while none could run, and whose two slots are taken
     task, tenants = WORK[work]
     with redis_or_skip() as store:
@@ -478,9 +480,9 @@ def test_an_added_worker_gets_the_runs_that_only_wait_for_a_slot(
             store.restart()
         history.wait_for_starts(label, count=2)
 
-        # When a worker is added, then it runs all but what the first one may prefetch
+        # When a worker is added, then it runs all but the few that the first one holds up
         line.start(slots=4, **settings)
-        line.starts(label, len(sent) - 16)
+        line.starts(label, len(sent) - most_left_to_a_busy_worker(work, after, slots=2, prefetch=4))
 
         open_gate(label)
         assert sorted(line.starts(label, len(sent))) == sorted(sent)
