@@ -488,6 +488,22 @@ def test_an_added_worker_gets_the_runs_that_only_wait_for_a_slot(
         assert sorted(line.starts(label, len(sent))) == sorted(sent)
 
 
+@pytest.mark.parametrize("line", ["redis", RABBITMQ[0]], indirect=True)
+def test_an_added_worker_gets_the_runs_that_an_outage_has_given_an_eta(line, label, history):
+    """In the outage above, the worker soon parks new runs, so too few get an eta to show this."""
+    line.start(is_slow=True, worker_prefetch_multiplier=2)
+    requeued = {"countdown": 2, "headers": {HEADER: Waiting().in_outage(time.time()).as_header()}}
+    sent = [line.send(one, label, tenant, **requeued)[0] for tenant in range(40)]
+    history.wait_for_starts(label, count=2)
+
+    line.start(slots=4)
+
+    most_left = most_left_to_a_busy_worker("a lock for each call", "an outage", slots=2, prefetch=4)
+    line.starts(label, len(sent) - most_left)
+    open_gate(label)
+    assert sorted(line.starts(label, len(sent))) == sorted(sent)
+
+
 # --- the order survives ---
 
 
