@@ -36,6 +36,7 @@ from celery_singleton_lock.locking.stores.client.connections import NotConnected
 from celery_singleton_lock.locking.stores.limits import Override
 from celery_singleton_lock.locking.stores.scripts import script_of
 from celery_singleton_lock.locking.stores.scripts.constants import LINE_LIVES, LONGEST_DOZE
+from celery_singleton_lock.locking.stores.workflows import Report, Workflow
 from servers import LEAST_PRIVILEGES, redis_or_skip
 from waiting import wait_until
 
@@ -250,6 +251,7 @@ UPDATE, RESERVED = (
     Reserved("singleton:{7}:queued:1:report:42", 9.0),
 )
 HOLDER = Holder("a", "b", 1, 2.0, 3)
+FLOW = Workflow(KEY, "flow-a", "shop.buy", "a", 3, 2_000_000, 60.0, 60.0)
 #: Script → a question for which the store has to give it all that its header names.
 ASKED = {
     redis_store.ACQUIRE: lambda store: store.acquire(
@@ -278,6 +280,11 @@ ASKED = {
     redis_store.OVERRIDE: lambda store: store.set_override(KEY, Override(2, True, "w", 60.0)),
     redis_listing.LIMITS: lambda store: store.limits([KEY]),
     redis_store.RESUME: lambda store: store.resume(KEY),
+    redis_store.STEP: lambda store: store.report_steps(
+        [Report(FLOW, "leave", published=[("b", 0.0)], mark=MARK)]
+    ),
+    redis_store.STOP_STEPS: lambda store: store.stop_steps(KEY, "shop.buy", 8, 60.0),
+    redis_listing.SHOW_STEPS: lambda store: store.workflows([KEY]),
 }
 
 

@@ -28,6 +28,7 @@ class Request:
 
     def __init__(self, task_id, parent_id=None, root_id=None):
         self.id, self.parent_id, self.root_id = task_id, parent_id, root_id or task_id
+        self.request_dict = {}
 
 
 def holder(task_id, worker="celery@here", pid=7):

@@ -3,8 +3,8 @@
 These locks exclude threads and greenlets of one process from each other, but not other processes.
 
 :class:`MemoryStore` has the only mutex, and calls the other modules under it. The data is in
-``entries``, ``lines``, ``admission``, ``starts``, ``history`` and ``wakeups``. The rules that
-concern several of them are in ``acquire``, ``reserve``, ``steps`` and ``hand_over``.
+``entries``, ``lines``, ``admission``, ``starts``, ``steps``, ``history`` and ``wakeups``. The rules
+that concern several of them are in ``acquire``, ``reserve``, ``steps`` and ``hand_over``.
 """
 
 from __future__ import annotations
@@ -262,7 +262,7 @@ class MemoryStore(RunsOperations, ChangesLimits, KeepsWorkflows):
             held = next((each for each in self._entries.of(key) if each.holder == holder), None)
             if held is None:
                 return False
-            self._workflows.stop(held, "released")
+            self._workflows.take_away(held)
             self._hand_over.free(key, held)
             return True
 
@@ -345,5 +345,5 @@ class MemoryStore(RunsOperations, ChangesLimits, KeepsWorkflows):
             key: each for key, each in self._records.items() if each.expires_at_ms > now * 1000
         }
         left = self._entries.sweep() + self._lines.sweep(now) + self._history.sweep(now)
-        left += self._admission.sweep(now)
+        left += self._admission.sweep(now) + self._workflows.sweep(now)
         self._sweep_at = now + max(SWEEP_EVERY, (left + len(self._records)) / SWEPT_PER_SECOND)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any
 
 from ....errors import Holder
 from ..base import (
@@ -63,8 +62,6 @@ class Entry:
     announced_to: str = ""
     #: The message of the :class:`Attempt` that has taken the entry; empty for a plain claimant.
     message: str = ""
-    #: Of a workflow: its steps, which only ``steps`` reads.
-    steps: Any = None
 
     @property
     def limit(self) -> int:

@@ -14,9 +14,6 @@ class History:
         self.marks: dict[str, float] = {}
         #: Lock key, task name → the newest of its runs that has had the lock; when to forget it.
         self.newest: dict[tuple[str, str], tuple[int, Holder, float]] = {}
-        #: "last" and a lock key → the fencing token of its newest workflow. "stopped" and an owner
-        #: token → why that workflow was stopped. Each with when to forget it.
-        self.notes: dict[tuple[str, str], tuple[str, float]] = {}
 
     def next_fencing_token(self, now: float) -> int:
         """A token above all earlier ones. It is the time in µs, unless the clock is behind."""
@@ -26,7 +23,6 @@ class History:
     def grow_older(self, seconds: float) -> None:
         """For tests: pretend that time has passed."""
         self.marks = {key: at - seconds for key, at in self.marks.items()}
-        self.notes = {key: (note, at - seconds) for key, (note, at) in self.notes.items()}
         self.newest = {
             key: (number, holder, at - seconds) for key, (number, holder, at) in self.newest.items()
         }
@@ -35,5 +31,4 @@ class History:
         """Delete the marks and generations that have lapsed. Returns how many remain."""
         self.marks = {key: until for key, until in self.marks.items() if until > now}
         self.newest = {key: each for key, each in self.newest.items() if each[2] > now}
-        self.notes = {key: each for key, each in self.notes.items() if each[1] > now}
-        return len(self.marks) + len(self.newest) + len(self.notes)
+        return len(self.marks) + len(self.newest)

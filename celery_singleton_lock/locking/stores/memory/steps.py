@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+import heapq
 import os
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from itertools import islice
 
 from ....errors import Holder
 from ..terms import seats_in
@@ -14,6 +14,7 @@ from ..workflows import (
     REMEMBERED_FOR,
     Answer,
     Report,
+    State,
     Workflow,
     WorkflowStatus,
     step_in,
@@ -26,25 +27,54 @@ from .history import History
 
 @dataclass
 class _Steps:
-    """The steps of one workflow. They are forgotten with its entry."""
+    """The steps of one workflow. They can outlive its entry, which a late step may take back."""
 
     #: Execution → when its lease ends.
     running: dict[str, float] = field(default_factory=dict)
     #: Step → when it counts as lost.
     queued: dict[str, float] = field(default_factory=dict)
-    #: The latest of these times. It may be that of a step which has left since.
-    queued_until: float = 0.0
+    #: A heap of the same, the latest first, so the times are negative. Some steps have left since.
+    latest: list[tuple[float, str]] = field(default_factory=list)
     #: Step that has started → whether it has ended for good.
     seen: dict[str, bool] = field(default_factory=dict)
+    #: What its steps are answered, once it was stopped.
+    stopped: State | None = None
     active_at: float | None = None
+    #: When the queued steps are forgotten, and when the rest is.
+    queued_until: float = 0.0
+    until: float = 0.0
 
-    def enqueue(self, step: str, until: float) -> None:
-        self.queued[step], self.queued_until = until, max(until, self.queued_until)
+    def enqueue(self, step: str, lost_at: float) -> None:
+        self.queued[step] = lost_at
+        heapq.heappush(self.latest, (-lost_at, step))
 
-    def dequeue(self, step: str, horizon: float) -> None:
-        """Forget a queued step. Times up to ``horizon`` need not be exact: they do not count."""
-        if self.queued.pop(step, 0.0) == self.queued_until > horizon:
-            self.queued_until = max(self.queued.values(), default=0.0)
+    def last_queued(self) -> float:
+        """When the last of the queued steps counts as lost; 0.0 if there is none."""
+        while self.latest and self.queued.get(self.latest[0][1]) != -self.latest[0][0]:
+            heapq.heappop(self.latest)
+        return -self.latest[0][0] if self.latest else 0.0
+
+    def stop(self, why: State, now: float) -> None:
+        """Let no further step start. A step that is due in a week has to find this, too."""
+        self.until = max(now, self.last_queued()) + REMEMBERED_FOR
+        self.stopped, self.queued, self.seen = why, {}, {}
+
+    def note(self, report: Report, now: float) -> None:
+        flow, event, step = report.workflow, report.event, report.step
+        self.running.pop(report.execution, None)
+        if report.execution and event in ("start", "renew"):
+            self.running[report.execution] = now + flow.ttl
+        if self.stopped:
+            return
+        if step:
+            has_ended = event == "end" or (event == "put_off" and self.seen.get(step, False))
+            self.seen[step] = has_ended
+            self.queued.pop(step, None)
+            if report.again_for and not has_ended:
+                self.enqueue(step, now + report.again_for)
+        for name, due_in in report.published:
+            if name not in self.seen:  # else it was quicker than its publisher
+                self.enqueue(name, now + due_in + flow.patience)
 
 
 @dataclass
@@ -56,38 +86,37 @@ class Workflows:
     _admission: Admission
     _history: History
     _hand_over: HandOver
+    #: Owner token of a first run → the steps of its workflow. Read it with :meth:`_steps_of`.
+    _steps: dict[str, _Steps] = field(default_factory=dict)
+    #: Lock key → the fencing token of its newest workflow, and when to forget that.
+    _last: dict[str, tuple[int, float]] = field(default_factory=dict)
 
     def report(self, report: Report) -> Answer:
         """Note what has become of a step, and release the lock after the last one."""
         flow, event, now = report.workflow, report.event, self._clock()
-        key, token = flow.key, flow.owner_token
-        stopped = self._recall("stopped", token)
-        if event == "start" and stopped:
-            return Answer("interrupted" if stopped == "interrupted" else "lost")
+        key, token, steps = flow.key, flow.owner_token, self._steps_of(flow.owner_token)
+        if event == "start" and steps.stopped:
+            return Answer(steps.stopped)
         entry = self._entries.held_by(key, token) or self._entries.held_by(key, f"{token}+")
         is_first_run_on = entry is not None and entry.owner_token == token and event != "leave"
         if entry is None and event == "start":
             entry = self._take_back(flow, report.worker)
-        if entry is None:
+        is_over = event == "renew" and report.execution and report.execution not in steps.running
+        if entry is None or is_over:
             return Answer("lost")
-        steps, numbers = _steps_of(entry), (entry.holder.fencing_token, _since_us(entry))
-        steps.running = {name: until for name, until in steps.running.items() if until > now}
-        if event == "renew" and report.execution and report.execution not in steps.running:
-            return Answer("lost")
+        numbers = entry.holder.fencing_token, round(entry.holder.since * 1_000_000)
         if event == "wait" and not steps.queued:
             return Answer("held", *numbers)
-        self._note(steps, report, is_stopped=bool(stopped))
-        if not seats_in(token) and int(self._recall("last", key) or 0) <= numbers[0]:
-            self._history.notes["last", key] = str(numbers[0]), now + REMEMBERED_FOR
+        steps.note(report, now)
+        if not seats_in(token) and self._last_of(key) <= numbers[0]:
+            self._last[key] = numbers[0], now + REMEMBERED_FOR
         if report.mark and (report.mark.is_needed or entry.has_seen_copy or seats_in(token)):
             self._history.marks[report.mark.key] = now + report.mark.seconds
-        if self._prolong(key, entry, flow.ttl * is_first_run_on, flow.patience):
-            steps.active_at = now
-            if not is_first_run_on:
-                entry.owner_token = f"{token}+"
-            if not is_first_run_on or event == "start":
-                entry.hold = 0.0
-            return Answer("interrupted" if stopped else "held", *numbers)
+        if self._prolong(key, entry, steps, flow.ttl * is_first_run_on, flow.patience):
+            steps.active_at, steps.until = now, max(steps.until, entry.expires_at + flow.patience)
+            entry.owner_token = token if is_first_run_on else f"{token}+"
+            entry.hold *= event == "renew"
+            return Answer(steps.stopped or "held", *numbers)
         keep = max(entry.hold, left_of(flow.min_hold, entry.holder.since, now))
         if keep > 0:
             self._hand_over.keep(key, entry, until=now + keep)
@@ -95,74 +124,58 @@ class Workflows:
             self._hand_over.free(key, entry)
         return Answer("ended", *numbers)
 
-    def _note(self, steps: _Steps, report: Report, is_stopped: bool) -> None:
-        flow, event, step, now = report.workflow, report.event, report.step, self._clock()
-        if event not in ("start", "renew"):
-            steps.running.pop(report.execution, None)
-        elif report.execution:
-            steps.running[report.execution] = now + flow.ttl
-        if is_stopped:
-            return
-        if step:
-            has_ended = event == "end" or (event == "put_off" and steps.seen.get(step, False))
-            steps.seen[step] = has_ended
-            steps.dequeue(step, now + flow.patience)
-            if report.again_for and not has_ended:
-                steps.enqueue(step, now + report.again_for)
-        for name, due_in in report.published:
-            if name not in steps.seen:
-                steps.enqueue(name, now + due_in + flow.patience)
-
     def _take_back(self, flow: Workflow, worker: str) -> Entry | None:
         """Give a workflow the lock that it has lost, if it may have that."""
         key, token, entries = flow.key, flow.owner_token, self._entries.of(flow.key)
         if not flow.fencing_token or self._admission.pause_of(key):
             return None
         for each in entries:
-            if each.is_kept and not each.hold and each.holder.fencing_token == flow.fencing_token:
-                return each  # its own minimum hold
+            if each.is_kept and each.holder.fencing_token == flow.fencing_token:
+                each.hold = 0.0  # kept for its minimum hold, or for a retry that was never reported
+                return each
         if limit := seats_in(token):
             fits = not entries or self._admission.has_room(key, limit)
         else:
-            fits = not entries and int(self._recall("last", key) or 0) <= flow.fencing_token
+            fits = not entries and self._last_of(key) <= flow.fencing_token
         holder = Holder(flow.task_id, worker, os.getpid(), flow.since_us / 1e6, flow.fencing_token)
         entry = Entry(token, self._clock() + flow.ttl, holder, made_for=token)
         return self._entries.add(key, entry) if fits else None
 
-    def _prolong(self, key: str, entry: Entry, at_least: float, patience: float) -> bool:
+    def _prolong(
+        self, key: str, entry: Entry, steps: _Steps, at_least: float, patience: float
+    ) -> bool:
         """Let the entry live for as long as its steps need it. False if the workflow is over."""
-        steps, now = _steps_of(entry), self._clock()
+        now, last_queued = self._clock(), steps.last_queued()
         until = max([now + at_least, *steps.running.values()])
         if steps.queued:
-            until = max(until, steps.queued_until, now + patience)
+            until = max(until, last_queued, now + patience)
         if until <= now:
-            entry.steps = None
+            steps.seen, steps.active_at = {}, None
             return False
-        entry.expires_at = until
+        entry.expires_at = steps.queued_until = until
         self._hand_over.settle_seats(key)
         return True
 
     def interrupt(self, key: str, task_name: str, generation: int, ttl: float) -> bool:
         """Interrupt the lock's workflow, if it is of this task and older than ``generation``."""
         entry, newest = self._entries.lock(key), self._history.newest.get((key, task_name))
-        if entry is None or newest is None or self._recall("stopped", entry.made_for):
+        if entry is None or newest is None or OF_WORKFLOW not in entry.owner_token:
             return False
+        steps = self._steps_of(entry.made_for)
         is_older = newest[1].fencing_token == entry.holder.fencing_token and newest[0] < generation
-        if not (is_older and self.stop(entry, "interrupted")):
+        if steps.stopped or not is_older:
             return False
-        if not self._prolong(key, entry, ttl * (entry.owner_token == entry.made_for), 0.0):
+        steps.stop("interrupted", self._clock())
+        if not self._prolong(key, entry, steps, ttl * (entry.owner_token == entry.made_for), 0.0):
             self._hand_over.free(key, entry)
         return True
 
-    def stop(self, entry: Entry, why: str) -> bool:
-        """Let no further step start. False if the entry is not held by a workflow."""
-        if OF_WORKFLOW not in entry.owner_token:
-            return False
-        steps = _steps_of(entry)
-        until = max(self._clock(), steps.queued_until) + REMEMBERED_FOR
-        self._history.notes["stopped", entry.made_for] = why, until
-        steps.queued.clear()
-        return True
+    def take_away(self, entry: Entry) -> None:
+        """An operator releases the entry. If it is a workflow's, no step may take it back."""
+        if OF_WORKFLOW in entry.owner_token:
+            steps = self._steps_of(entry.made_for)
+            steps.stop("lost", self._clock())
+            steps.running.clear()
 
     def statuses(self, key: str, first: int, count: int) -> list[WorkflowStatus]:
         """The workflows that have this lock, as people see them."""
@@ -170,41 +183,52 @@ class Workflows:
         return [self._status(each, first, count) for each in entries]
 
     def _status(self, entry: Entry, first: int, count: int) -> WorkflowStatus:
-        steps, now = _steps_of(entry), self._clock()
-        running = {name: until for name, until in steps.running.items() if until > now}
+        steps = self._steps_of(entry.made_for)
         shown = (
-            tuple(map(step_in, islice(sorted(each, key=each.__getitem__), first, first + count)))
-            for each in (running, steps.queued)
+            heapq.nsmallest(first + count, zip(each.values(), each, strict=True))[first:]
+            for each in (steps.running, steps.queued)
         )
         return WorkflowStatus(
             entry.holder.fencing_token,
             entry.owner_token == entry.made_for,
-            bool(self._recall("stopped", entry.made_for)),
-            None if steps.active_at is None else now - steps.active_at,
-            len(running),
+            bool(steps.stopped),
+            None if steps.active_at is None else self._clock() - steps.active_at,
+            len(steps.running),
             len(steps.queued),
-            *shown,
+            *(tuple(step_in(name) for _, name in each) for each in shown),
         )
 
     def grow_older(self, seconds: float) -> None:
         """For tests: pretend that time has passed, in which no queued step has come."""
-        for key in list(self._entries.by_key):
-            for entry in self._entries.of(key):
-                if (steps := entry.steps) and entry.owner_token != entry.made_for:
-                    steps.queued = {name: at - seconds for name, at in steps.queued.items()}
-                    steps.queued_until -= seconds
-                    entry.expires_at = max([entry.expires_at - seconds, *steps.running.values()])
+        self._last = {key: (number, at - seconds) for key, (number, at) in self._last.items()}
+        entries = (each for key in list(self._entries.by_key) for each in self._entries.of(key))
+        held = {each.owner_token: each for each in entries}
+        for token in list(self._steps):
+            steps = self._steps_of(token)
+            for name, lost_at in steps.queued.items():
+                steps.enqueue(name, lost_at - seconds)
+            if not (token in held or steps.running):  # else it counts as renewed meanwhile
+                steps.queued_until -= seconds
+                steps.until -= seconds
+                if entry := held.get(f"{token}+"):
+                    entry.expires_at -= seconds
 
-    def _recall(self, kind: str, name: str) -> str:
-        value, until = self._history.notes.get((kind, name), ("", 0.0))
-        return value if until > self._clock() else ""
+    def sweep(self, now: float) -> int:
+        """Delete what has lapsed. Returns how much remains."""
+        self._steps = {token: each for token, each in self._steps.items() if each.until > now}
+        self._last = {key: each for key, each in self._last.items() if each[1] > now}
+        return len(self._steps) + len(self._last)
 
+    def _steps_of(self, token: str) -> _Steps:
+        """The steps of the first run with this owner token, without what has lapsed."""
+        steps, now = self._steps.get(token), self._clock()
+        if steps is None or steps.until <= now:
+            steps = self._steps[token] = _Steps()
+        if steps.queued_until <= now:
+            steps.queued = {}
+        steps.running = {name: until for name, until in steps.running.items() if until > now}
+        return steps
 
-def _steps_of(entry: Entry) -> _Steps:
-    steps: _Steps = entry.steps or _Steps()
-    entry.steps = steps
-    return steps
-
-
-def _since_us(entry: Entry) -> int:
-    return round(entry.holder.since * 1_000_000)
+    def _last_of(self, key: str) -> int:
+        number, until = self._last.get(key, (0, 0.0))
+        return number if until > self._clock() else 0

@@ -21,7 +21,7 @@ for _, key in ipairs(keys) do
     pass_on(entry)
     if flow then  -- or its next step would take the lock back
       redis.call("DEL", flow.running, flow.active)
-      stop(flow, "released", now_in_us() / 1000)
+      stop(flow, "lost", now_in_us() / 1000)
     end
     return 1
   end

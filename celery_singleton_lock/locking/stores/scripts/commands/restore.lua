@@ -86,9 +86,18 @@ guard_seats()
 local key = limit > 0 and seats().key_of(own_token) or lock
 local last, epoch = unpack(redis.call("HMGET", bucket, "fencing_token", "epoch"))
 local entry = read_entry(key)
+
+local function restore_bucket()
+  epoch = epoch or string.format("%.0f", now_in_us())
+  if tonumber(last or 0) < own_number then
+    last = own_fencing_token
+  end
+  redis.call("HSET", bucket, "fencing_token", last, "epoch", epoch)
+end
+
 if entry.owner_token == own_token .. "+" then  -- a step of this run was quicker: see steps.lua
+  restore_bucket()
   redis.call("HSET", key, "owner_token", own_token)
-  epoch = epoch or own_epoch
 elseif entry.owner_token ~= own_token then
   local is_loss = epoch ~= own_epoch or tonumber(last or 0) < own_number or has_moved == "1"
   local is_free = entry.state == "free"
@@ -103,11 +112,7 @@ elseif entry.owner_token ~= own_token then
     force_replication()
     return nil
   end
-  epoch = epoch or string.format("%.0f", now_in_us())
-  if tonumber(last or 0) < own_number then
-    last = own_fencing_token
-  end
-  redis.call("HSET", bucket, "fencing_token", last, "epoch", epoch)
+  restore_bucket()
   redis.call("DEL", key)
   redis.call("HSET", key,
     "owner_token", own_token, "task_id", own_task_id, "worker", own_worker, "pid", own_pid,

@@ -40,10 +40,10 @@ end
 
 -- Whether a step may take the lock back that its workflow has lost.
 local function may_take_back(entry)
-  if stopped or own_fencing == "0" or find_pause() then
+  if own_fencing == "0" or find_pause() then
     return false
-  elseif entry.kept_for == "time" and entry.fencing_token == own_fencing then
-    return true  -- its own minimum hold
+  elseif entry.state == "kept" and entry.fencing_token == own_fencing then
+    return true  -- kept for its own minimum hold, or for a retry that was never reported
   elseif limit > 0 then
     return entry.state == "free" or (entry.state == "guard" and seats().has_room(limit, 1))
   end
@@ -74,7 +74,7 @@ end
 local entry = own_entry()
 local is_first_run_on = entry.owner_token == own_token and event ~= "leave"
 if event == "start" and stopped then
-  return answer(stopped == "interrupted" and stopped or "lost")
+  return answer(stopped)
 elseif entry.owner_token ~= own_token and entry.owner_token ~= own_token .. "+" then
   if event ~= "start" or not may_take_back(entry) then
     return answer("lost")
@@ -83,15 +83,15 @@ elseif entry.owner_token ~= own_token and entry.owner_token ~= own_token .. "+" 
 end
 
 -- 2. Note the event. Each of them may come twice, and in any order with those of other executions.
-starts().trim(flow.running, now_ms)  -- first: see move_up in line.lua
+-- ZREM comes first, so that a workflow goes on while memory is short: see move_up in line.lua.
+starts().trim(flow.running, now_ms)
 starts().trim(flow.seen, now_ms - ttl_ms - SEEN_MS)
-if event == "renew" and execution ~= "" and not redis.call("ZSCORE", flow.running, execution) then
+local was_running = redis.call("ZREM", flow.running, execution) == 1
+if event == "renew" and execution ~= "" and not was_running then
   return answer("lost")  -- or it has ended, and this renewal must not bring it back
 elseif event == "wait" and redis.call("EXISTS", flow.queued) == 0 then
   return answer("held", entry)
-elseif event ~= "start" and event ~= "renew" then
-  redis.call("ZREM", flow.running, execution)
-elseif execution ~= "" then
+elseif execution ~= "" and (event == "start" or event == "renew") then
   redis.call("ZADD", flow.running, in_ms(ttl_ms), execution)
 end
 if step ~= "" and not stopped then
@@ -120,8 +120,9 @@ end
 local left_ms = prolong(entry, flow, now_ms, is_first_run_on and ttl_ms or 0, patience_ms)
 if left_ms then
   if not is_first_run_on then
-    redis.call("HSET", entry.key, "owner_token", own_token .. "+", "hold_ms", 0)
-  elseif event == "start" then
+    redis.call("HSET", entry.key, "owner_token", own_token .. "+")
+  end
+  if event ~= "renew" then
     redis.call("HSET", entry.key, "hold_ms", 0)
   end
   local lives_ms = string.format("%.0f", left_ms + patience_ms)

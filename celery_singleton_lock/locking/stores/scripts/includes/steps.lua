@@ -10,7 +10,8 @@
 -- <line>:flow:<token>:seen     sorted set: the steps that have started, by that time in ms. Half a
 --                              ms more says that the step has ended for good
 -- <line>:flow:<token>:active   string: the time in ms of the workflow's last event
--- <line>:flow:<token>:stopped  string: "interrupted" by a newer call, or "released" by an operator
+-- <line>:flow:<token>:stopped  string: what its steps are answered from now on: "interrupted" by a
+--                              newer call, or "lost" because an operator has released the lock
 -- <line>:flow:last             string: the fencing token of the lock's newest workflow
 --
 -- CONST REMEMBERED_MS
