@@ -48,8 +48,11 @@ def test_a_combination_binds_or_raises_as_its_cell_says(row, column, cell, more)
     app.conf.update(task_acks_late=True, task_reject_on_worker_lost=True)
     options = option_in(row) | option_in(column)
     refusal = pytest.raises(ConfigurationError, match="|".join(options))
+    if options.get("lock_scope") == "workflow":
+        options = {"lock_args": "month", **options}
     if "lock_rate" in options:
         options = {"lock_args": (), "lock_limit": 1, **options}
+    if "lock_rate" in options or options.get("on_conflict") == "interrupt":
         more = {**more, "lock_min_hold_from_start": 0}
 
     with nullcontext() if cell.startswith("yes") else refusal:

@@ -12,12 +12,24 @@ FIELD = re.compile(r"%(\.\d)?[a-z]")
 
 
 def logged(path):
-    """The lines that a module logs above DEBUG, but for those that it has made before."""
-    for node in ast.walk(ast.parse(path.read_text("utf-8"))):
+    """The lines that a module logs above DEBUG, except those that it has to put together."""
+    for function in ast.walk(ast.parse(path.read_text("utf-8"))):
+        if isinstance(function, ast.FunctionDef):
+            yield from logged_in(function)
+
+
+def logged_in(function):
+    values = {}
+    for node in ast.walk(function):
+        if isinstance(node, ast.Assign):
+            names, given = (getattr(each, "elts", [each]) for each in (node.targets[0], node.value))
+            values.update(zip(map(ast.unparse, names), given, strict=False))
+    for node in ast.walk(function):
         if isinstance(node, ast.Call) and ast.unparse(node.func).startswith("logger."):
             line = node.args[1 if node.func.attr == "log" else 0]
+            line = values.get(ast.unparse(line), line)
             if node.func.attr != "debug" and isinstance(line, ast.Constant):
-                yield line.value
+                yield line.value.replace("`", "")  # the page has each line in backticks
 
 
 def subclasses(base):
@@ -34,4 +46,5 @@ def test_each_line_that_is_logged_is_explained_and_no_other():
     page = (ROOT / "docs" / "operations" / "log-lines.md").read_text("utf-8")
     explained = re.findall(r"^(?:\| |- )`([^`]{20,})`", page, re.MULTILINE)
 
-    assert sorted(explained) == sorted(FIELD.sub("…", line) for line in lines)
+    assert set(explained) == {FIELD.sub("…", line) for line in lines}
+    assert len(explained) == len(lines)

@@ -15,19 +15,32 @@ from servers import redis_or_skip
 pytestmark = pytest.mark.matrix
 
 WORKERS = ("one@shop", "two@shop")
+HOW_TO = ROOT / "docs" / "how-to"
+#: Options have taken the place of two recipes, but people have pasted them. These never change.
+FIRST_RECIPES = ROOT / "tests" / "releases" / "fd2ca13" / "pages"
+LAST_RECIPES = ROOT / "tests" / "support" / "releases" / "recipes"
+#: With this in its app, a worker wraps all tasks.
+A_WORKFLOW_TASK = """
+@app.task(base=SingletonTask, lock_scope="workflow")
+def nightly(): ...
+"""
+WITH_WORKFLOWS = pytest.param(True, marks=pytest.mark.feature("workflow"))
 
 
 class Caller(Reader):
     _scripts = 0  # each script gets a file of its own
 
-    def saves(self, page, *only):
-        for block in blocks(ROOT / "docs" / "how-to" / page):
+    def saves(self, page, *only, folder=HOW_TO):
+        for block in blocks(folder / page):
             if block.name and (not only or block.name in only):
                 self.does(block)
 
-    def starts_workers(self):
+    def adds_a_workflow_task(self):
+        self.does(Block("python", A_WORKFLOW_TASK, 0, "shop.py", True))
+
+    def starts_workers(self, pool="prefork"):
         for name in WORKERS:
-            command = f"celery -A recipe_bursts worker --concurrency 2 --hostname {name}"
+            command = f"celery -A recipe_bursts worker --concurrency 2 -P {pool} -n {name}"
             self.does(Block("sh", command, 0, None, False))
         self.runs(f"await_workers{WORKERS}")
 
@@ -44,8 +57,11 @@ def caller(tmp_path):
 
 
 @pytest.mark.by_version
-def test_the_newest_call_stops_all_others_and_runs_to_its_end(caller):
-    caller.saves("replace-the-running-run.md")
+@pytest.mark.parametrize("has_workflows", [False, WITH_WORKFLOWS])
+def test_the_newest_call_stops_all_others_and_runs_to_its_end(caller, has_workflows):
+    caller.saves("replace-the-running-run.md", folder=LAST_RECIPES)
+    if has_workflows:
+        caller.adds_a_workflow_task()
     caller.runs("replace_before_any_worker_starts()")
     caller.starts_workers()
     caller.runs(
@@ -56,13 +72,35 @@ def test_the_newest_call_stops_all_others_and_runs_to_its_end(caller):
 
 
 @pytest.mark.by_version
+@pytest.mark.parametrize("has_workflows", [False, WITH_WORKFLOWS])
 @pytest.mark.parametrize("limit", [1, 2])
-def test_a_chain_has_its_lock_to_its_end_whichever_step_fails_or_retries(caller, tmp_path, limit):
-    caller.saves("lock-a-workflow.md")
+def test_a_chain_has_its_lock_to_its_end_whichever_step_fails_or_retries(
+    caller, tmp_path, limit, has_workflows
+):
+    caller.saves("lock-a-workflow.md", folder=LAST_RECIPES)
+    if has_workflows:
+        caller.adds_a_workflow_task()
     shop = tmp_path / "shop.py"
     shop.write_text(shop.read_text("utf-8").replace("bind=True", f"bind=True, lock_limit={limit}"))
     caller.starts_workers()
     caller.runs("chains_in_a_burst(7)", "groups_and_chords_are_refused()")
+
+
+@pytest.mark.parametrize("has_workflows", [False, WITH_WORKFLOWS])
+@pytest.mark.parametrize("page", ["lock-a-workflow.md", "replace-the-running-run.md"])
+def test_the_first_version_of_a_recipe_still_does_what_its_page_said(caller, page, has_workflows):
+    for block in blocks(FIRST_RECIPES / page):
+        caller.does(block)
+        if has_workflows and block.name == "shop.py":
+            caller.adds_a_workflow_task()
+
+
+@pytest.mark.feature("interrupt")
+@pytest.mark.parametrize("pool", ["prefork", "threads"])
+def test_an_interrupted_body_ends_the_children_of_its_subprocess(caller, pool):
+    caller.saves("replace-the-running-run.md")
+    caller.starts_workers(pool)
+    caller.runs("interrupt_a_shell_script()")
 
 
 def test_runs_that_need_two_locks_neither_overlap_nor_deadlock(caller):

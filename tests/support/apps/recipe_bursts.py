@@ -10,6 +10,7 @@ import os
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from pathlib import Path
 
 import redis
 import shop
@@ -92,6 +93,22 @@ def only_the_newest_early_call_starts():
     locks(app).resume(shop.render.lock("early", "").key)
     _only_the_newest_ends("early", notes.lrange("early", 0, -1))
     assert notes.lrange("started:early", 0, -1) == ["newest"]
+
+
+def interrupt_a_shell_script():
+    """The script's child has the pipe open, so the pipe ends only when that child is gone."""
+    os.mkfifo("pipe")
+    script = Path("convert.sh")
+    script.write_text(f"(echo started; sleep {3 * DEADLINE:.0f}) > pipe & wait")
+    old = shop.convert.delay(7)
+    with Path("pipe").open() as pipe:
+        assert pipe.readline() == "started\n"
+        script.unlink()
+        script.write_text("true")
+
+        assert outcomes([shop.convert.delay(7).id]) == [None]
+        assert pipe.read() == ""
+    assert old.state == "REVOKED"
 
 
 # --- a lock over a workflow ---
