@@ -16,7 +16,8 @@ What you use:
 - ``lock``: a ``Lock`` outside a task. Acquired, it is a ``Lease``, as ``self.lease`` is in a task.
 - ``locks``: all ``Locks`` of an app, each a ``LockStatus``, and the line of each, of ``Waiter``.
   With ``lock_limit``, each holder has a ``Seat``. ``Limits`` has the ``RateUse`` of each ``Rate``,
-  and each ``Override`` by an operator.
+  and each ``Override`` by an operator. A ``WorkflowStatus`` has a workflow's steps, each a
+  ``Step``.
 - ``outside_workflow``: calls in this block are no steps of the current workflow.
 - ``SingletonResult``: what ``delay()`` returns: ``is_duplicate`` and ``holder``.
 - ``Conflict``: what an ``on_conflict`` callable gets. ``Holder``: who has a lock.
@@ -49,6 +50,7 @@ from .locking.lease import Lease
 from .locking.stores.base import LockStatus, Seat, Waiter
 from .locking.stores.limits import Limits, Override, RateUse
 from .locking.stores.terms import Rate
+from .locking.stores.workflows import Step, WorkflowStatus
 from .manual_lock import Lock, lock
 from .options.policies import Conflict
 from .signals import (
@@ -88,8 +90,10 @@ __all__ = [
     "SingletonError",
     "SingletonResult",
     "SingletonTask",
+    "Step",
     "StoreError",
     "Waiter",
+    "WorkflowStatus",
     "lease_lost",
     "lock",
     "lock_acquired",

@@ -9,7 +9,7 @@ import socket
 from collections.abc import Iterator, Sequence
 from contextlib import closing
 from datetime import timedelta
-from typing import Any
+from typing import Any, cast
 
 from celery import Task
 
@@ -23,6 +23,7 @@ from .locking.keys import is_wildcard, name_and_digest, wildcard_keys
 from .locking.stores.base import LockStatus, Seat, Waiter
 from .locking.stores.limits import Limits, Override
 from .locking.stores.terms import Rate
+from .locking.stores.workflows import KeepsWorkflows, WorkflowStatus
 from .options.limits import limit_of, rates_of
 from .options.lock_options import seconds_of
 from .worker.backlog.survey import has_broker, impatient_connection, waiting_in_backlogs
@@ -90,6 +91,21 @@ class Locks:
         """The holders of several locks, each with its ``lock_limit``."""
         return self._locks.store.seats(keys)
 
+    def workflows(
+        self, keys: list[str], first: int = 0, count: int = 5
+    ) -> list[list[WorkflowStatus]]:
+        """The workflows that hold each of these locks. With ``lock_limit``, there can be several.
+
+        Args:
+            keys: The lock keys.
+            first: How many of a workflow's running steps to leave out, and of its queued ones.
+            count: How many of each to name at most.
+        """
+        store = self._locks.store
+        if not (keys and store.knows_workflows):
+            return [[] for _ in keys]
+        return cast(KeepsWorkflows, store).workflows(keys, first, count)
+
     def line(self, key: str) -> list[Waiter]:
         """Who waits for the lock, first come first. Calls in backlogs are not listed."""
         return self._locks.store.lines([key])[0]
@@ -103,6 +119,7 @@ class Locks:
 
         The holder is not stopped. It learns of the release with its next renewal, within a third of
         its ttl. Until then two bodies may run. Compare ``lease.fencing_token`` where that matters.
+        The steps of a workflow that have not started yet will fail.
 
         Args:
             key: The lock key.

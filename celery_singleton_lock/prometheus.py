@@ -116,7 +116,9 @@ def _count(signal: Any, event: Any, **_: Any) -> None:
             _lost.labels(event.task_name)  # alerts on its increase need to have seen a 0
             _count_wait(event)
         elif signal is not lock_refused:  # lock_released or lease_lost
-            _hold.labels(event.task_name).observe(event.held)
+            # Each running step of a workflow reports the loss, and a later one may undo it.
+            if signal is lock_released or event.scope != "workflow":
+                _hold.labels(event.task_name).observe(event.held)
             if signal is lease_lost:
                 _lost.labels(event.task_name).inc()
         elif event.at == "publish":

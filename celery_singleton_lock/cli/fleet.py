@@ -171,8 +171,9 @@ def _probe(app: Any) -> Iterator[tuple[str, str]]:
 
 def _workers_of(locks: Locks, found: Sequence[SeenLock]) -> set[str]:
     """The workers with one of these locks, or with runs that wait for one."""
-    holders = (holder for each in found for holder in each.holders)
-    workers = {each.worker for each in holders if each.task_id and each.state == "held"}
+    rows = (one for each in found for one in each.per_holder())
+    runs = (e for e in rows if e.holder and e.holder.task_id and e.holder.state == "held")
+    workers = {worker for each in runs for worker in each.workers}
     waited_for = [each.key for each in found if each.waiting][:500]
     lines = locks.lines(waited_for) if waited_for else []
     return workers | {each.worker for line in lines for each in line if each.task_id}
@@ -200,6 +201,8 @@ def differences(fleet: Fleet) -> Iterator[str]:
     yield from _on_tasks(fleet)
     yield from _on_limits(fleet)
     yield from _on_ignored_options(fleet)
+    yield from _on_workflows(fleet)
+    yield from _on_interrupts(fleet)
     yield from _on_rates(fleet)
     yield from _on_clocks(fleet)
     yield from _on_timeouts(fleet)
@@ -315,6 +318,36 @@ def _on_ignored_options(fleet: Fleet) -> Iterator[str]:
             yield (
                 f"Workers of an earlier release ignore the {option} of {', '.join(affected)}: "
                 f"{', '.join(workers)}. Upgrade or stop them"
+            )
+
+
+def _on_workflows(fleet: Fleet) -> Iterator[str]:
+    """Warn of workers without a workflow task. Any one will do: it makes them check all steps."""
+    modules = {
+        name: module
+        for setup in (fleet.here, *fleet.setups.values())
+        for name, module in setup.get("workflow_tasks", {}).items()
+    }
+    # An earlier release refuses that scope, so it cannot have such a task.
+    unaware = [w for w, each in fleet.tasks.items() if "lock_scope=workflow" not in str(each)]
+    if modules and unaware:
+        yield (
+            f"Workers may run steps of {', '.join(sorted(modules))} without knowing that it is a "
+            f"workflow: {', '.join(unaware)}. Such a step does not check the lock or report its "
+            "end, so the lock stays until lock_reservation_ttl has passed. Upgrade them if they "
+            f"run older code, and start them with --include {','.join(sorted({*modules.values()}))}"
+        )
+
+
+def _on_interrupts(fleet: Fleet) -> Iterator[str]:
+    """Warn of workers that have a task without the "interrupt" that it has elsewhere."""
+    having = {w: fleet.setups.get(w, {}).get("interrupting_tasks", ()) for w in fleet.tasks}
+    answered = sorted([*fleet.setups, *fleet.without_setup])
+    for name in sorted(set(fleet.here.get("interrupting_tasks", ())).union(*having.values())):
+        if workers := [w for w in answered if name in fleet.tasks[w] and name not in having[w]]:
+            yield (
+                f"A newer call does not interrupt {name} on {', '.join(workers)}, where that task "
+                "lacks on_conflict='interrupt'. Upgrade or restart the workers that run older code"
             )
 
 

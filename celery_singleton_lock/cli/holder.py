@@ -10,7 +10,7 @@ from celery.bin.base import CeleryOption
 from .calls import call_options, look_at_call, others_like
 from .common import NO, Verb, as_json, timeout
 from .fleet import why_locks_may_be_elsewhere
-from .liveness import RunStates, said_of
+from .liveness import RunStates
 from .output import (
     counted,
     has_been,
@@ -73,8 +73,8 @@ def _sentences(status: SeenLock, run_states: RunStates) -> list[str]:
         return [*limits, f"Free. {counted(status.waiting)} for it" if status.waiting else "Free"]
     lines = [seats_taken(status)]
     for each in status.per_holder():
-        phrase = has_been(each.holder) if each.holder else ""
-        lines += [phrase[:1].upper() + phrase[1:], said_of(run_states.of(each), each)]
+        phrase = has_been(each.holder, each.workflow) if each.holder else ""
+        lines += [phrase[:1].upper() + phrase[1:], run_states.said_of(each)]
     if pause:
         lines.append(f"Paused by {pause.worker}, for another {span(pause.ttl_left or 0.0)}")
     return [*filter(None, lines), *limits, f"{counted(status.waiting)} for it"]

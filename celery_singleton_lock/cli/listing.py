@@ -31,10 +31,12 @@ from .output import (
 from .parsing import duration, names_like
 from .tables import Column, cut_middle, cut_start, say_table
 from .views import SeenLock, survey, with_limits, with_seats
+from .workflows import FETCHED
 
 #: The states from the store, and "dead", derived from workers' answers and missed renewals.
 STATES = (
     "held",
+    "workflow",
     "handed_over",
     "reserved",
     "kept",
@@ -54,12 +56,14 @@ _COLUMNS = (
     Column("WAITING"),
 )
 _SEATS = Column("SEATS")
+_STEPS = Column("STEPS")
 _RATE = (Column("RATE"), Column("NEXT START"))
 _ARGUMENTS = Column("ARGUMENTS", least=12)
 #: What became of the holder's run → the state in the table, and the colour of a row that needs
 #: attention.
 _SHOWN_STATES = {DEAD: "dead", GONE: "no run", SILENT: "held, silent"}
-_COLOURS = {DEAD: "red", GONE: "red", SILENT: "yellow"}
+_OF_WORKFLOWS = {DEAD: ", dead", GONE: ", dead", SILENT: ", silent", FETCHED: ", silent"}
+_COLOURS = {DEAD: "red", GONE: "red", SILENT: "yellow", FETCHED: "yellow"}
 
 
 class _State(click.Choice):  # type: ignore[type-arg]
@@ -152,11 +156,13 @@ def _say_rows(
     states: RunStates,
     arguments: Mapping[str, str] | None,
 ) -> None:
-    """Print the table, with the columns for seats and rates only if a lock needs them."""
+    """Print the table, with the columns for seats, rates and steps only if a lock needs them."""
     has_seats = any(rows[0].is_shared for rows in by_lock)
     has_rates = any(rows[0].rates for rows in by_lock)
     columns = [*_COLUMNS, _SEATS] if has_seats else [*_COLUMNS]
     columns += _RATE if has_rates else ()
+    has_steps = any(rows[0].workflows for rows in by_lock)
+    columns += [_STEPS] if has_steps else ()
     if arguments is not None:
         columns.append(_ARGUMENTS)
     cells, colours = [], []
@@ -168,6 +174,9 @@ def _say_rows(
         for row in [next(troubled, first)] if first.rates else rows:
             more = [seats] if has_seats else []
             more += _rate_cells(row) if has_rates else ()
+            if has_steps:
+                flow = row.workflow
+                more.append(f"{flow.running} running, {flow.queued} queued" if flow else "-")
             if arguments is not None:
                 more.append(_arguments(row, arguments) or "-")
             cells.append((*_row(row, states), *more))
@@ -198,16 +207,17 @@ def _filtered(
     """
     names = {name_and_digest(each.key)[0] for each in found}
     wanted_names = _meant(ctx, task, names, _lock_name(ctx.obj.app, task, names))
-    workers = {holder.worker for each in found if (holder := each.holder or each.pause)}
+    workers = {one for each in found for one in each.workers}
     wanted_workers = _meant(ctx, worker, workers, worker)
     for each in found:
         holder = each.holder or each.pause
         states = {one.state for one in (each.holder, each.pause) if one}
         states |= {"rate_limited"} if each.is_rate_limited else set()
+        states |= {"workflow"} if each.workflow else set()
         states = states or {"limited" if is_wildcard(each.key) else "free"}
         if (
             (wanted_names is None or name_and_digest(each.key)[0] in wanted_names)
-            and (wanted_workers is None or (holder is not None and holder.worker in wanted_workers))
+            and (wanted_workers is None or any(one in wanted_workers for one in each.workers))
             and (state in (None, "dead") or state in states)
             and (older_than is None or (holder is not None and age(holder.since) > older_than))
         ):
@@ -251,6 +261,8 @@ def _state_of(status: SeenLock, states: RunStates) -> str:
         idle = "limited" if is_wildcard(status.key) else "free"
         return "paused" if status.pause else "rate limited" if status.is_rate_limited else idle
     state = _SHOWN_STATES.get(states.of(status)) or (status.holder.state or "").replace("_", " ")
+    if status.workflow:
+        state = "workflow" + _OF_WORKFLOWS.get(states.of(status), "")
     return f"{state}, paused" if status.pause else state
 
 
@@ -286,7 +298,7 @@ def _row(status: SeenLock, states: RunStates) -> tuple[str, ...]:
         holder_cells = (
             holder.task_id or "-",
             # For a reservation, `worker` is only the publisher's host.
-            "-" if holder.state == "reserved" else holder.worker,
+            "-" if holder.state == "reserved" else next(iter(status.workers), "-"),
             span(age(holder.since)),
             span(holder.ttl_left or 0.0),
         )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Iterable
 from typing import Any
@@ -9,12 +10,15 @@ from typing import Any
 from celery.exceptions import CeleryCommandException
 
 from ..errors import Holder
+from ..inspection import Locks
 from ..locking.keys import name_and_digest
+from ..locking.stores.workflows import WorkflowStatus
 from ..options.parsing import named_lock_options
 from ..worker.startup_warnings import tasks_that_lock
 from .common import ask_workers
-from .output import as_data, span
+from .output import as_data, said_of_steps, span
 from .views import SeenLock
+from .workflows import WAITS, find_queued_steps
 
 #: What may be known of a run: it is alive; its worker is dead; its worker does not answer, and may
 #: be busy or dead; its worker answers and does not run it; nobody can be asked.
@@ -41,7 +45,9 @@ class RunStates:
         for task in tasks_that_lock(app):
             options = task._singleton_options
             self._ttls.setdefault(options.lock_name, []).append(options.lock_ttl)
-        holders = [each.holder for each in found if each.holder and each.holder.state == "held"]
+        found, began_at = list(found), time.monotonic()
+        runs = [each for each in found if not each.workflow or each.workflow.is_first_run_on]
+        holders = [each.holder for each in runs if each.holder and each.holder.state == "held"]
         asked = [each for each in holders if each.task_id]
         workers, ids = [each.worker for each in asked], [each.task_id for each in asked]
         self._answers: dict[str, Any] = {}
@@ -56,6 +62,27 @@ class RunStates:
                 self._revoked = ask_workers(app, "revoked", seconds, in_doubt)
             except CeleryCommandException:  # without the broker, the store still shows the holders
                 self._has_asked = False
+        #: Key and holder of a workflow in which nothing ran → its state, and the reason for that.
+        self._findings: dict[tuple[str, Holder | None], tuple[str, str]] = {}
+        if idle := [each for each in found if each.workflow and self.of(each) in (DEAD, GONE)]:
+            self._look_for_steps(idle, seconds, began_at)
+
+    def _look_for_steps(self, idle: list[SeenLock], seconds: float, began_at: float) -> None:
+        """Look for signs of life of the workflows in which nothing runs."""
+        queued = [each for each in idle if each.workflow and each.workflow.queued]
+        try:
+            findings = list(find_queued_steps(self._app, queued, seconds)) if queued else []
+        except CeleryCommandException:
+            text = "The broker does not answer, so its queued steps cannot be looked for"
+            findings = [(each, UNKNOWN, text) for each in queued]
+        self._findings = {(each.key, each.holder): (state, text) for each, state, text in findings}
+        # The store may have been read between two steps, or just before the first run ended.
+        keys, passed = list({each.key for each in idle}), time.monotonic() - began_at
+        latest = dict(zip(keys, Locks(self._app).workflows(keys), strict=True))
+        for each in idle:
+            then, now = each.workflow, each._replace(workflows=latest[each.key]).workflow
+            if then and (now is None or _has_moved(then, now, passed)):
+                self._findings[each.key, each.holder] = RUNS, ""
 
     def _is_denied(self, holder: Holder) -> bool:
         """Whether the holder's worker has answered that it does not know this run."""
@@ -77,8 +104,25 @@ class RunStates:
         """Whether the lock's holder still runs; empty unless the lock's state is ``"held"``.
 
         If its worker has answered: ``RUNS`` or ``GONE``. Otherwise ``DEAD`` if a renewal was
-        missed, else ``SILENT``, or ``UNKNOWN`` if no worker could be asked.
+        missed, else ``SILENT``, or ``UNKNOWN`` if no worker could be asked. A workflow in
+        which nothing runs has a state of :mod:`.workflows`, or is ``DEAD``.
         """
+        flow = status.workflow
+        if flow is None:
+            return self._of_run(status)
+        if finding := self._findings.get((status.key, status.holder)):
+            return finding[0]
+        if flow.is_first_run_on and not (flow.running or flow.queued):
+            return self._of_run(status)
+        ttl = min(self._ttls.get(name_and_digest(status.key)[0], [math.inf]))
+        has_heartbeat = (flow.idle_for or 0.0) < ttl * (1 - RENEWED)
+        if flow.running and has_heartbeat:
+            return RUNS
+        first = self._of_run(status) if flow.is_first_run_on else GONE
+        return RUNS if first == RUNS or (first != GONE and has_heartbeat) else DEAD
+
+    def _of_run(self, status: SeenLock) -> str:
+        """As :meth:`of`, for an ordinary run, or the first run of a workflow."""
         holder = status.holder
         if holder is None or holder.state != "held":
             return ""
@@ -91,6 +135,32 @@ class RunStates:
         if self._has_missed(status):
             return DEAD
         return SILENT if self._has_asked else UNKNOWN
+
+    def said_of(self, status: SeenLock) -> str:
+        """What became of the holder, in sentences. For a workflow, they name its steps."""
+        run_state, flow = self.of(status), status.workflow
+        if not (flow and status.holder):
+            return said_of(run_state, status)
+        parts = [said_of_steps(flow)]
+        if flow.is_first_run_on:
+            began = f"Its first run began on {status.holder.worker} (pid {status.holder.pid})"
+            parts.insert(0, f"{began}, and has not reported its end")
+        if flow.is_interrupted:
+            parts.append("A newer call has interrupted it, so no further step starts")
+        if not (flow.running or flow.queued):
+            parts.append(said_of(run_state, status))
+        elif run_state != RUNS:
+            dead = "It looks dead: nothing in it sends a heartbeat"
+            dead += ", and no queued step was found in the broker or on a worker" * bool(
+                flow.queued
+            )
+            parts.append(self._findings.get((status.key, status.holder), (DEAD, dead))[1])
+            if run_state != WAITS:  # else a worker keeps the lock for that step
+                parts.append(
+                    f"It has been idle for {span(flow.idle_for or 0.0)}, and its lock ends in "
+                    f"{span(_left(status))} unless a step turns up"
+                )
+        return ". ".join(filter(None, parts))
 
     def watched(self, status: SeenLock, look: Callable[[], SeenLock]) -> str:
         """The state of the holder's run. While its worker is silent, poll the lock for up to a ttl.
@@ -128,6 +198,13 @@ class RunStates:
         return _left(status) < ttl * RENEWED
 
 
+def _has_moved(then: WorkflowStatus, now: WorkflowStatus, seconds: float) -> bool:
+    """Whether the store has heard of a workflow between two looks, which were so far apart."""
+    if now.idle_for is None or then.idle_for is None:
+        return now != then
+    return now.idle_for < then.idle_for + seconds - 0.002  # the store counts whole ms
+
+
 def _left(status: SeenLock) -> float:
     """Seconds until the lock expires unless it is renewed; 0.0 if it has no holder."""
     return (status.holder and status.holder.ttl_left) or 0.0
@@ -135,7 +212,7 @@ def _left(status: SeenLock) -> float:
 
 def is_alive(run_state: str) -> bool | None:
     """Whether the run is alive, for programs; ``None`` if that is unknown, or there is no run."""
-    return {RUNS: True, DEAD: False, GONE: False}.get(run_state)
+    return {RUNS: True, WAITS: True, DEAD: False, GONE: False}.get(run_state)
 
 
 def said_of(run_state: str, status: SeenLock) -> str:

@@ -12,7 +12,7 @@ from ..locking.keys import is_wildcard, name_and_digest
 from ..locking.stores.base import Waiter
 from ..worker.remote_command import COMMAND
 from .common import ask_workers
-from .liveness import RunStates, said_of
+from .liveness import RunStates
 from .lookup import MOST_NAMED
 from .output import (
     as_data,
@@ -20,6 +20,7 @@ from .output import (
     has_been,
     said_of_overrides,
     said_of_rate,
+    said_of_steps,
     said_of_task,
     say,
     say_json,
@@ -79,10 +80,12 @@ def who_has(status: SeenLock, run_states: RunStates | None = None) -> str:
         return ". ".join(filter(None, parts))
     subject = "One" if status.is_shared else "The lock"
     for holder in status.holders[:MOST_NAMED]:
-        parts.append(f"{subject} has been {has_been(holder)}")
+        its_own = status.about(holder)
+        parts.append(f"{subject} has been {has_been(holder, its_own.workflow)}")
         if run_states:
-            its_own = status.about(holder)
-            parts.append(said_of(run_states.of(its_own), its_own))
+            parts.append(run_states.said_of(its_own))
+        elif its_own.workflow:
+            parts.append(said_of_steps(its_own.workflow))
     if len(status.seats) > MOST_NAMED:
         verb = "holder" if status.rates else "list"
         parts.append(f"'singleton {verb}' shows {len(status.seats) - MOST_NAMED} more")

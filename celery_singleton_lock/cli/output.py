@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import math
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import asdict
 from typing import Any
 
@@ -17,10 +17,13 @@ from ..escaping import plain
 from ..locking.keys import name_and_digest
 from ..locking.stores.limits import Override, kind_of
 from ..locking.stores.terms import UNLIMITED, Rate
+from ..locking.stores.workflows import Step, WorkflowStatus
 from .views import SeenLock
 
 #: Characters of a digest that are shown: enough to distinguish ten thousand locks, as a rule.
 SHOWN = 8
+#: How many of a workflow's running steps a sentence names, and of its queued ones.
+NAMED = 3
 _UNITS = {"d": 86400, "h": 3600, "m": 60, "s": 1}
 
 
@@ -77,19 +80,33 @@ def whom(holder: Holder) -> str:
     return f"{subject} on {holder.worker} (pid {holder.pid})"
 
 
-def has_been(holder: Holder) -> str:
+def has_been(holder: Holder, flow: WorkflowStatus | None = None) -> str:
     """The words that follow "The lock has been": ``held by task … for 3m``."""
     if holder.state == "reserved":
         since = span(age(holder.since))
         return f"reserved for task {holder.task_id}, which {holder.worker} published {since} ago"
-    return f"{whose(holder)} for {span(age(holder.since))}"
+    return f"{whose(holder, flow)} for {span(age(holder.since))}"
 
 
-def whose(holder: Holder) -> str:
-    """The words that follow "The lock is": ``held by task …``."""
+def whose(holder: Holder, flow: WorkflowStatus | None = None) -> str:
+    """The words that follow "The lock is": ``held by task …``. ``flow`` is its workflow."""
+    if flow:  # its worker and its pid are those of the first run, which may be long over
+        return f"held by the workflow of task {holder.task_id}"
     state = (holder.state or "held").replace("_", " ")
     preposition = {"held": "by", "handed over": "to"}.get(state, "for")
     return f"{state} {preposition} {whom(holder)}"
+
+
+def said_of_steps(flow: WorkflowStatus) -> str:
+    """How many steps of a workflow run and are queued, with the first few of each."""
+
+    def some(count: int, state: str, steps: Sequence[Step]) -> str:
+        names = [f"{name}[{id_}]{f' on {at}' if at else ''}" for name, id_, at in steps[:NAMED]]
+        more = ", \u2026" if count > len(names) else ""
+        return f"{count} {state}" + (f" ({', '.join(names)}{more})" if names else "")
+
+    running = some(flow.running, "running", flow.running_steps)
+    return f"Steps: {running}, {some(flow.queued, 'queued', flow.queued_steps)}"
 
 
 def paused_by(pause: Holder) -> str:
@@ -168,6 +185,16 @@ def as_data(status: SeenLock) -> dict[str, Any]:
             for each in status.rates
         ],
         "overrides": [_override(each) for each in status.overrides],
+        "workflows": [_workflow(each) for each in status.workflows],
+    }
+
+
+def _workflow(flow: WorkflowStatus) -> dict[str, Any]:
+    """A workflow as a dict for the JSON output."""
+    return {
+        **flow._asdict(),
+        "running_steps": [each._asdict() for each in flow.running_steps],
+        "queued_steps": [each._asdict() for each in flow.queued_steps],
     }
 
 

@@ -62,12 +62,15 @@ def pause(
     whole = TaskPauses(app).over(key)
     if whole and (whole.ttl_left or 0.0) > seconds:
         confirm(ctx, f"It is also {paused_by(whole)}")
-    holders = locks.holders(key)
+    (status,) = with_seats(locks, [locks.status(key)])
+    holders = status.holders
     is_handed_over = any(each.state == "handed_over" for each in holders)
     setups = setups_unless_down(app, name_and_digest(key)[0], timeout) if is_handed_over else None
     for holder in holders:
         if _may_run(holder, setups):
-            confirm(ctx, f"Until that run ends, it is still {whose(holder)}")
+            flow = status.about(holder).workflow
+            what = "its last step" if flow else "that run"
+            confirm(ctx, f"Until {what} ends, it is still {whose(holder, flow)}")
 
 
 @click.command(cls=Verb)
@@ -100,6 +103,8 @@ def _not_stopped(app: Any, name: str, seconds: float) -> Iterator[str]:
     count = sum(_may_run(holder, setups) for each in found for holder in each.holders)
     if count:
         yield "1 run goes on until its end" if count == 1 else f"{count} runs go on until their end"
+    if any(each.workflows for each in found):
+        yield "A workflow that has begun still starts all its remaining steps"
     if setups is None:
         yield "The pause is in place, but the broker does not answer, so no worker was checked"
         return

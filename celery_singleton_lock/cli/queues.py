@@ -88,8 +88,24 @@ class Queues:
             channel = connection.default_channel
             if not _is_redis(channel):
                 return []
-            queued = [each for each in _queued(channel, names) if is_meant(each.task_id)]
+            queued = [each for each in _queued(channel, names, starts) if is_meant(each.task_id)]
             return [*queued, *_unacked(Redis(self._app, connection), channel, is_meant, starts)]
+
+    def unacked_with(self, texts: Iterable[str]) -> dict[str, bool]:
+        """The texts that an unacknowledged message has, each with whether that is in a backlog."""
+        missing, found = set(texts), dict[str, bool]()
+        with connected(self._app) as connection:
+            if not _is_redis(connection.default_channel):
+                return {}
+            broker = Redis(self._app, connection)
+            while missing:  # one of 100,000 messages is enough, so begin again without its text
+                tag, entry = next(broker.search(sorted(missing)), ("", b""))
+                if not tag:
+                    break
+                text = next(each for each in missing if each.encode() in entry)
+                found[text] = bool(broker.place_of(tag))
+                missing.remove(text)
+        return found
 
     @contextmanager
     def _channel(self) -> Iterator[Any]:
@@ -118,9 +134,10 @@ def _bound(channel: Any) -> Iterator[str]:
                 yield name
 
 
-def _queued(channel: Any, names: Iterable[str]) -> Iterator[Message]:
-    """Yield the messages in these Redis queues in the order in which workers fetch them."""
+def _queued(channel: Any, names: Iterable[str], starts: Sequence[str]) -> Iterator[Message]:
+    """Yield the messages in these Redis queues whose id may begin with one of ``starts``."""
     client, prefix = redis_client(channel), channel.global_keyprefix
+    texts = [json.dumps(each)[:-1].encode() for each in starts]
     for name in names:
         ahead = 0
         for key in lists_of(channel, name):
@@ -128,7 +145,8 @@ def _queued(channel: Any, names: Iterable[str]) -> Iterator[Message]:
             for last in range(count - 1, -1, -READ_AT_ONCE):  # workers fetch from the end
                 batch = client.lrange(prefix + key, max(0, last - READ_AT_ONCE + 1), last)
                 for text in reversed(batch):
-                    yield _read(json.loads(text))._replace(queue=name, ahead=ahead)
+                    if any(each in text for each in texts):  # much faster than to parse it
+                        yield _read(json.loads(text))._replace(queue=name, ahead=ahead)
                     ahead += 1
 
 

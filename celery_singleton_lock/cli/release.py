@@ -14,7 +14,7 @@ from ..escaping import plain
 from ..inspection import Locks
 from .common import Verb, end_with_no, timeout
 from .fleet import ask_setups, pools_of
-from .liveness import RUNS, SILENT, UNKNOWN, RunStates, said_of
+from .liveness import RUNS, SILENT, UNKNOWN, RunStates, is_alive, said_of
 from .lookup import held_by, holder_of
 from .output import confirm, has_been, say, short, whom, whose
 from .views import SeenLock, look_at
@@ -43,6 +43,7 @@ def release(
     matches.
 
     A lock whose run goes on is not released without --force: a second run would start beside it.
+    Nor is that of a living workflow, whose remaining steps would fail.
     If several runs have the lock, one is released at a time.
     """
     locks = Locks(ctx.obj.app)
@@ -50,17 +51,23 @@ def release(
     status = look_at(locks, key)
     holder = holder_of(status, named or task_id)
     status = status.about(holder)
-    may_still_run, explanation = _may_still_run(ctx, status, timeout, may_wait=not force)
+    flow = status.workflow
+    if flow:
+        may_still_run, explanation = _may_go_on(ctx, status, timeout)
+    else:
+        may_still_run, explanation = _may_still_run(ctx, status, timeout, may_wait=not force)
     if may_still_run and not force:
-        remedies = _how_to_end(ctx, holder, timeout) if holder.task_id else []
-        raise end_with_no(f"{short(key)} is {whose(holder)}. {explanation}", *remedies)
+        remedies = _how_to_end(ctx, holder, timeout) if holder.task_id and not flow else []
+        raise end_with_no(f"{short(key)} is {whose(holder, flow)}. {explanation}", *remedies)
     if not yes:
-        say(ctx, f"{short(key)} is {has_been(holder)}", explanation)
+        say(ctx, f"{short(key)} is {has_been(holder, flow)}", explanation)
         click.confirm("Release it?", abort=True)
     if not locks.force_release(key, holder):
         raise _too_late(locks, status)
     seat = f"the seat of {whom(holder)} in " if status.is_shared else ""
     confirm(ctx, f"Released {seat}{short(key)}")
+    if flow:
+        confirm(ctx, "The remaining steps of its workflow will fail with LeaseLostError")
 
 
 def _too_late(locks: Locks, status: SeenLock) -> CeleryCommandException:
@@ -70,6 +77,18 @@ def _too_late(locks: Locks, status: SeenLock) -> CeleryCommandException:
         return end_with_no(f"That holder has left {short(key)} meanwhile, so nothing was released")
     what = "has changed hands" if locks.status(key).holder else "has become free"
     return end_with_no(f"{short(key)} {what} meanwhile, so nothing was released")
+
+
+def _may_go_on(ctx: click.Context, status: SeenLock, seconds: float) -> tuple[bool, str]:
+    """Whether to treat a workflow as alive, and sentences that explain it."""
+    run_states = RunStates(ctx.obj.app, [status], seconds)
+    text = run_states.said_of(status)
+    if is_alive(run_states.of(status)) is False:
+        return False, text
+    return True, (
+        f"{text}. If you release it with --force, its remaining steps will fail, and what runs now "
+        "is not stopped, so it may overlap with the next workflow"
+    )
 
 
 def _may_still_run(

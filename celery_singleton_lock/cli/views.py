@@ -13,6 +13,7 @@ from ..locking.keys import is_wildcard, name_and_digest, wildcard_keys
 from ..locking.stores.base import LockStatus, Seat
 from ..locking.stores.limits import Limits, Override, RateUse, limit_in_force
 from ..locking.stores.terms import PLAIN
+from ..locking.stores.workflows import WorkflowStatus
 from ..options.lock_options import LockOptions
 
 
@@ -27,6 +28,7 @@ class SeenLock(NamedTuple):
         seats: All holders, the oldest first.
         limits: Its rates and overrides. Only :func:`with_limits` fills in this and ``tasks``.
         tasks: The options of the tasks that have its lock name.
+        workflows: Of those holders that are workflows.
     """
 
     key: str
@@ -36,6 +38,21 @@ class SeenLock(NamedTuple):
     seats: Sequence[Seat] = ()
     limits: Limits = Limits()
     tasks: Sequence[LockOptions] = ()
+    workflows: Sequence[WorkflowStatus] = ()
+
+    @property
+    def workflow(self) -> WorkflowStatus | None:
+        """The workflow that ``holder`` stands for; ``None`` if that is an ordinary run."""
+        token = self.holder.fencing_token if self.holder and self.holder.state == "held" else None
+        return next((each for each in self.workflows if each.fencing_token == token), None)
+
+    @property
+    def workers(self) -> list[str]:
+        """Where ``holder`` runs, or who has paused the lock. Between two steps that is nowhere."""
+        holder, flow = self.holder or self.pause, self.workflow
+        own = [holder.worker] if holder and (flow is None or flow.is_first_run_on) else []
+        steps = flow.running_steps if flow else ()
+        return list(dict.fromkeys([*(each.worker for each in steps), *own]))
 
     @property
     def holders(self) -> list[Holder]:
@@ -115,12 +132,13 @@ def with_seats(locks: Locks, statuses: Iterable[LockStatus]) -> list[SeenLock]:
     found = list(statuses)
     keys = [each.key for each in found if each.holder]
     by_key = dict(zip(keys, locks.seats(keys), strict=True))
-    return [_seen(each, by_key.get(each.key, ())) for each in found]
+    flows = dict(zip(keys, locks.workflows(keys), strict=True))
+    return [_seen(each, by_key.get(each.key, ()), flows.get(each.key, ())) for each in found]
 
 
-def _seen(status: LockStatus, seats: Sequence[Seat]) -> SeenLock:
+def _seen(status: LockStatus, seats: Sequence[Seat], flows: Sequence[WorkflowStatus]) -> SeenLock:
     oldest = seats[0].holder if seats else None  # the holder in `status` may have left since
-    return SeenLock(status.key, oldest, status.waiting, status.pause, seats)
+    return SeenLock(status.key, oldest, status.waiting, status.pause, seats, workflows=flows)
 
 
 def with_limits(locks: Locks, found: Iterable[SeenLock]) -> list[SeenLock]:

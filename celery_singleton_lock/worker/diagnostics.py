@@ -37,7 +37,8 @@ def setup_of(app: Any, worker: Any = None, probe: str = "") -> dict[str, Any]:
     visibility = visibility_timeout_in(app.conf.broker_transport_options)
     # Not from the metadata on disk, which pip may have replaced since this process started.
     versions = {name: import_module(name.replace("-", "_")).__version__ for name in PACKAGES}
-    later = {task.name: _later_options(task._singleton_options) for task in tasks_that_lock(app)}
+    options = {task: task._singleton_options for task in tasks_that_lock(app)}
+    later = {task.name: _later_options(each) for task, each in options.items()}
     return {
         "versions": {"python": platform.python_version(), **versions},
         "is_enabled": is_enabled(app),
@@ -47,6 +48,8 @@ def setup_of(app: Any, worker: Any = None, probe: str = "") -> dict[str, Any]:
         # What earlier releases silently ignore: that this one knows it, and which tasks use it.
         "knows": [*LATER_OPTIONS, "overrides"],
         "later_options": {name: each for name, each in later.items() if each},
+        "workflow_tasks": {t.name: t.__module__ for t in options if options[t].outlives_its_run},
+        "interrupting_tasks": [task.name for task in options if options[task].policy.interrupts],
         **_on_worker(app, worker),
         **_on_locks(app, probe),
     }

@@ -15,7 +15,7 @@ from ..escaping import known_as
 from ..internals import context_of
 from ..locking.keys import covers
 from .diagnostics import setup_of
-from .received import bodies_of, parents_of, request_of
+from .received import all_received, bodies_of, parents_of, request_of
 from .waiting.parking import parking_of
 
 #: The remote command for all questions. All earlier releases have it too. If they do not know a
@@ -42,6 +42,7 @@ def _answer(
     waiting_for: str = "",
     discard_up_to: int = 0,
     line_of: str = "",
+    workflows: bool = False,
     **_: Any,
 ) -> dict[str, Any]:
     """Answer one question of ``celery singleton``. The arguments that are given select it.
@@ -50,11 +51,17 @@ def _answer(
     - ``task_id``: where does this run wait here, what is its limit, and which runs have led to it?
     - ``key`` and ``number``: how many runs wait here for this lock before that place?
     - ``line_of``, a lock key: which runs are parked here for it, and with which numbers?
+    - ``workflows``: what are the fencing tokens of the workflows whose steps wait here?
     - ``waiting_for``, a lock key or a wildcard: how many runs are parked here for that? With
       ``discard_up_to``, first end as many of those up to that place as there is time for.
     """
     if waiting_for:
         return _discard(state.consumer, waiting_for, discard_up_to)
+    if workflows:
+        steps = (each for each in all_received() if getattr(each, "is_waiting_step", False))
+        tokens = {flow.fencing_token for each in steps for flow in each.sent.workflows}
+        queues = [queue.name for queue in state.consumer.task_consumer.queues]
+        return {"workflows": list(tokens), "queues": queues}
     if probe:
         return {"setup": setup_of(state.app, state.consumer.controller, probe)}
     parking, request = parking_of(state.consumer), request_of(task_id)

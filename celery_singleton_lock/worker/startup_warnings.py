@@ -58,7 +58,29 @@ def _on_tasks(worker: Any, names: Names) -> Iterator[str]:
         visibility = visibility_timeout_in(app.conf.broker_transport_options)
         yield from _on_visibility(worker, tasks, visibility, names)
     yield from _on_shared_rates(tasks, names)
+    yield from _on_interrupts(worker, pool, tasks, names)
     yield from warnings_of_idle_options(app, tasks, names)
+
+
+def _on_interrupts(worker: Any, pool: Pool, tasks: Sequence[Any], names: Names) -> Iterator[str]:
+    """Warn if a busy worker does not receive the call that should interrupt one of its runs."""
+    conf, queues = worker.app.conf, worker.app.amqp.queues.consume_from
+    tasks = [task for task in tasks if task._singleton_options.policy.interrupts]
+    tasks = [task for task in tasks if _routed_to(task) in (None, *queues)]
+    if pool.name == "solo":
+        cause = "it has the solo pool. Start it with --pool prefork"
+    elif conf.get("worker_disable_prefetch"):
+        cause = "worker_disable_prefetch is set. Unset that"
+    elif getattr(worker, "prefetch_multiplier", conf.worker_prefetch_multiplier) == 1:
+        tasks = [task for task in tasks if task.acks_late]
+        cause = "acks_late leaves it no prefetch. Start it with --prefetch-multiplier 2"
+    else:
+        return
+    if tasks:
+        yield (
+            f"A newer call may not interrupt {names(tasks)}: while all its slots are busy, this "
+            f"worker receives no calls, because {cause}"
+        )
 
 
 def _on_shared_rates(tasks: Sequence[Any], names: Names) -> Iterator[str]:

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import re
 from collections import Counter
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from celery import states
 
-from ...errors import Holder, LockHeldError
+from ...errors import Holder, LeaseLostError, LockHeldError
 from ...locking.stores.base import Waiter
+from ...locking.stores.workflows import Step
 from ...options.policies import POLICIES
-from ..liveness import GONE, SILENT, UNKNOWN, said_of
+from ..liveness import GONE, SILENT, UNKNOWN
 from ..lookup import MOST_NAMED
 from ..output import age, as_data, counted, said_of_overrides, seats_taken, short, span, whom
 from ..queues import Message
@@ -24,6 +26,8 @@ DOUBTS = {
     GONE: "That worker answers, and holds it back no longer. Ask again in a few seconds",
     UNKNOWN: "That worker cannot be asked, because the broker is away or refuses",
 }
+#: The reason in the error of a step that was late, or whose workflow was interrupted.
+_OF_STEP = re.compile(r"((?:a newer call has interrupted )?its workflow .*)")
 
 
 class Answer(NamedTuple):
@@ -64,12 +68,17 @@ class Fetched(NamedTuple):
         return {"worker": self.worker, "how": self.state, "task": self.about.get("name")}
 
 
-def has_lock(status: SeenLock, who: Holder, seconds: float, run_state: str) -> str:
-    """About a run whose lock has been held, handed over, reserved or kept for ``seconds``."""
+def has_lock(status: SeenLock, who: Holder, seconds: float, finding: str) -> str:
+    """About a run whose lock has been held, handed over, reserved or kept for ``seconds``.
+
+    ``finding`` says what became of a run that holds it.
+    """
     lock, since, left = short(status.key), span(seconds), span(who.ttl_left or 0.0)
     if who.state == "held":
         text = f"It has held {lock} for {since} on {who.worker} (pid {who.pid}). "
-        for remark in filter(None, (said_of(run_state, status), seats_taken(status))):
+        if status.workflow:
+            text = f"Its workflow has held {lock} for {since}. "
+        for remark in filter(None, (finding, seats_taken(status))):
             text += f"{remark}. "
         text += f"{counted(status.waiting)} behind it"
     elif who.state == "handed_over":
@@ -83,6 +92,28 @@ def has_lock(status: SeenLock, who: Holder, seconds: float, run_state: str) -> s
     if status.pause:
         text += f". The lock is paused by {status.pause.worker}"
     return text
+
+
+def as_step(answer: Answer, workflows: Sequence[tuple[SeenLock, str]]) -> Answer:
+    """Add the workflows that the run is a step of, each with what became of it."""
+    text = answer.text
+    for status, finding in workflows:
+        if who := status.holder:
+            text += f". It is a step of the workflow of task {who.task_id}, which has held "
+            text += f"{short(status.key)} for {span(age(who.since))}. {finding}"
+    more = {**answer.more, "step_of": [as_data(status) for status, _ in workflows]}
+    return Answer(answer.state, text, more)
+
+
+def step_not_found(step: Step, can_read_queues: bool) -> Answer:
+    """The answer for a run that only the store knows, as a step."""
+    if step.worker:
+        text = f"It has started on {step.worker}, which does not confirm that it still runs"
+    elif can_read_queues:
+        text = "It was published, but no queue and no worker that answers has its message"
+    else:
+        text = "It was published, and no worker that answers has it. It may wait in the broker"
+    return Answer("step", text, {"task": step.task_name, "worker": step.worker or None})
 
 
 def message_is_lost(status: SeenLock) -> str:
@@ -116,6 +147,11 @@ def with_outlook(answer: Answer, status: SeenLock, ahead: int | None = None) -> 
 
 def ended(state: str, value: Any) -> Answer:
     """The answer for a run whose result has this final state and this value."""
+    is_ours = isinstance(value, (LockHeldError, LeaseLostError))
+    if is_ours and (step := _OF_STEP.search(str(value))):
+        if state == states.REVOKED:
+            return Answer("skipped", f"It was dropped, because {step[1]}", {"holder": None})
+        return Answer("ended", f"It has failed, because {step[1]}", {"result": state})
     if isinstance(value, LockHeldError):
         outcome = "It was skipped" if state == states.REVOKED else "It has failed"
         why = f", because {whom(value.holder)} had its lock" if value.holder else ""
@@ -124,6 +160,8 @@ def ended(state: str, value: Any) -> Answer:
         for policy in POLICIES.values():
             if because := policy.explain_ending(value):
                 why = f", because {because}"
+        if why.startswith(", because it was interrupted"):  # its body has run, unlike a skipped one
+            outcome, why = "It", why.removeprefix(", because it")
         reason = re.search(r" \(([^()]*)\)$", value.message)  # "... (the policy's reason)"
         why += f": {reason[1]}" if reason else ""
         more = {"holder": value.holder and vars(value.holder)}

@@ -22,9 +22,11 @@ from ..obstacles import in_a_circle, who_has
 from ..output import age, as_data, short
 from ..queues import Message, Queues
 from ..views import SeenLock, look_at, look_at_all, with_limits
+from ..workflows import workflows_with_step
 from .answers import (
     Answer,
     Fetched,
+    as_step,
     ended,
     has_lock,
     in_backlog,
@@ -32,6 +34,7 @@ from .answers import (
     message_is_lost,
     not_found,
     queued,
+    step_not_found,
     with_outlook,
 )
 from .in_line import LineSearch
@@ -52,6 +55,8 @@ class Search:
         self._in_line = LineSearch(app, run, self.in_results)
         #: The run's messages in the broker; ``None`` until that has been read.
         self._messages: list[Message] | None = None
+        #: The locks that the last look at the store has found.
+        self._found: list[SeenLock] = []
 
     def answer(self) -> Answer | None:
         """What became of the run; ``None`` if it is nowhere to be found."""
@@ -62,7 +67,18 @@ class Search:
             # read again, so that all other answers are newer than its answer.
             time.sleep(LOOK_AGAIN_AFTER)
             answer = self._look()
-        return answer
+        return self._with_workflows(answer)
+
+    def _with_workflows(self, answer: Answer | None) -> Answer | None:
+        """Add the workflows that the run is a step of. The store also knows a step that is lost."""
+        steps = workflows_with_step(self._locks, self._found, self._run.is_meant)
+        # The last step of self.replace() has the id of the first run, and so has a retry.
+        steps = [e for e in steps if e[0].holder and e[0].holder.task_id != self._run.task_id]
+        if not steps:
+            return answer
+        answer = answer or step_not_found(steps[0][1], self._can_read_queues())
+        run_states = RunStates(self._app, [status for status, _ in steps], self._run.seconds)
+        return as_step(answer, [(status, run_states.said_of(status)) for status, _ in steps])
 
     def _look(self) -> Answer | None:
         return self.in_store() or self.in_results() or self.at_workers() or self.in_queue()
@@ -125,11 +141,12 @@ class Search:
 
     def in_store(self) -> Answer | None:
         """Look for the run in the lock store: it may hold a lock, or wait in line."""
-        found = look_at_all(self._locks)
+        found = self._found = look_at_all(self._locks)
         self._run.ids_in_store = [holder.task_id for each in found for holder in each.holders]
         by_state = {
             holder.state: (each.about(holder), holder)
-            for each in found
+            # A first run's retry has an inner lock too, but its workflow says more.
+            for each in sorted(found, key=lambda each: bool(each.workflows))
             for holder in each.holders
             if self._run.is_meant(holder.task_id)
         }
@@ -144,14 +161,15 @@ class Search:
         """The answer for a run that has a lock: held, handed over, reserved or kept for it."""
         seconds = age(who.since)  # before the workers take their time to answer
         (status,) = with_limits(self._locks, [status])
-        run_state = RunStates(self._app, [status], self._run.seconds).of(status)
-        text = has_lock(status, who, seconds, run_state)
+        run_states = RunStates(self._app, [status], self._run.seconds)
+        run_state, flow = run_states.of(status), status.workflow
+        text = has_lock(status, who, seconds, run_states.said_of(status))
         fetched = self._fetched() if who.state in ("reserved", "kept") else None
         if fetched:
             if parked := self._if_parked(fetched):
                 return parked
             text += f". {fetched.text}"
-        elif who.state in ("reserved", "kept") or run_state in (DEAD, SILENT):
+        elif who.state in ("reserved", "kept") or (run_state in (DEAD, SILENT) and not flow):
             text += self._on_message(status)
         more = {
             "lock": as_data(status),

@@ -1,0 +1,102 @@
+"""Whether a workflow is alive, and which workflow a run is a step of.
+
+The store knows which steps run, because they send heartbeats. Of a queued step it only knows that
+it was published, so its message has to be looked for.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+from ..inspection import Locks
+from ..locking.stores.workflows import Step
+from ..messages.broker import has_quorum_queues
+from ..worker.backlog.survey import queues_of, waiting_in_backlogs
+from ..worker.remote_command import COMMAND
+from .common import ask_workers
+from .queues import Queues
+from .views import SeenLock, with_limits
+
+#: A queued step was found; a worker has one and does not say so; one may be where nobody can look.
+WAITS, FETCHED, MAY_WAIT = "waits", "fetched", "may wait"
+#: For how many workflows the broker is searched, because each makes that search slower for Redis.
+MOST_SEARCHED = 10
+#: How many steps of a workflow are read at once. That takes Redis about a ms.
+READ_AT_ONCE = 2000
+
+
+def find_queued_steps(
+    app: Any, idle: Sequence[SeenLock], seconds: float
+) -> Iterator[tuple[SeenLock, str, str]]:
+    """Yield those of the workflows that have a queued step, or may have: a state, and a sentence.
+
+    Queues come before workers, because a message that moves meanwhile goes that way.
+
+    Raises:
+        CeleryCommandException: The broker is down.
+    """
+    queues, flows = Queues(app), [each.workflow for each in idle if each.workflow]
+    tasks = {step.task_name for each in flows for step in each.queued_steps}
+    counts = {name: queues.count(name) for name in {*queues.names(), *queues_of(app, tasks)}}
+    answers = ask_workers(app, COMMAND, seconds, workflows=True)
+    at = {token: worker for worker, each in answers.items() for token in each.get("workflows", ())}
+    consumed = {name for each in answers.values() for name in each.get("queues", ())}
+    counts.update((name, queues.count(name)) for name in consumed - counts.keys())
+    places = [f"the queue {name}" for name in sorted(counts) if counts[name]]
+    missing = [each.fencing_token for each in flows if each.fencing_token not in at]
+    is_readable = queues.can_be_read()
+    # The header of each step has the fencing token of its workflow.
+    fetched = queues.unacked_with(map(str, missing[:MOST_SEARCHED]))
+    if not is_readable and missing and waiting_in_backlogs(app, counts):
+        places.append("a backlog")
+    for each, flow in zip(idle, flows, strict=True):
+        token, more = flow.fencing_token, []
+        if is_readable and token in missing[MOST_SEARCHED:]:
+            more.append("a backlog")
+        if has_quorum_queues(app) and _has_delayed_step(app, each):
+            more.append("RabbitMQ for a countdown")
+        if token in at:
+            yield each, WAITS, f"A step waits on {at[token]} for its time, its lock or a slot"
+        elif fetched.get(str(token)):
+            yield each, WAITS, "A step waits for its own lock, in a backlog"
+        elif str(token) in fetched:
+            text = "A worker has fetched a step, and does not report it. If that worker is dead, "
+            yield (
+                each,
+                FETCHED,
+                f"{text}the step comes again within the visibility_timeout",
+            )
+        elif places or more:
+            yield each, MAY_WAIT, f"Its steps may wait in {', or in '.join([*places, *more])}"
+
+
+def _has_delayed_step(app: Any, status: SeenLock) -> bool:
+    """Whether the lock lasts for longer than it would if all its steps were due."""
+    (status,) = with_limits(Locks(app), [status])
+    patience = min((each.lock_reservation_ttl for each in status.tasks), default=0.0)
+    return bool(status.holder and (status.holder.ttl_left or 0.0) > patience)
+
+
+def workflows_with_step(
+    locks: Locks, found: Sequence[SeenLock], is_meant: Callable[[str], bool]
+) -> list[tuple[SeenLock, Step]]:
+    """The workflows among these locks that have a step with such a task id, the innermost first."""
+    sizes = {
+        each.key: max(max(flow.running, flow.queued) for flow in each.workflows)
+        for each in found
+        if each.workflows
+    }
+    steps: dict[tuple[str, int], Step] = {}
+    # From the end, because the steps that start meanwhile move all others towards the front.
+    for first in reversed(range(0, max(sizes.values(), default=0), READ_AT_ONCE)):
+        keys = [key for key, size in sizes.items() if size > first]
+        for key, flows in zip(keys, locks.workflows(keys, first, READ_AT_ONCE), strict=True):
+            for flow in flows:
+                for step in (*flow.queued_steps, *flow.running_steps):  # with acks_late, it is both
+                    if is_meant(step.task_id):
+                        steps[key, flow.fencing_token] = step
+    rows = (one for each in found if each.key in sizes for one in each.per_holder())
+    by_name = {(each.key, each.workflow.fencing_token): each for each in rows if each.workflow}
+    names = sorted(steps.keys() & by_name.keys(), key=lambda name: -name[1])
+    return [(by_name[name], steps[name]) for name in names]
