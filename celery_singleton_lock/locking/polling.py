@@ -39,7 +39,8 @@ class Poller(Generic[Item]):
         self._store, self._ask = store, ask
         #: Item → its lock key, its interval, and when it is due.
         self._items: dict[Item, tuple[str, float, float]] = {}
-        self._mutex, self._bell = new_mutex(), Bell()
+        self._mutex = new_mutex()
+        self._bell = Bell()
         self._is_running, self._wakes_at = False, 0.0
 
     def add(self, item: Item, key: str, every: float) -> None:
@@ -60,8 +61,7 @@ class Poller(Generic[Item]):
 
     def ask_now(self, key: str) -> bool:
         """For tests: ask about the items of one lock at once. False if it has none."""
-        with self._mutex:
-            items = [item for item, (its_key, _, _) in self._items.items() if its_key == key]
+        items = [item for item, (its_key, _, _) in self._items.copy().items() if its_key == key]
         self._ask(items)
         return bool(items)
 
@@ -93,16 +93,14 @@ class Poller(Generic[Item]):
         now = time.monotonic()
         by_server: dict[str, list[Item]] = {}
         with self._mutex:
-            if any(due <= now for _, _, due in self._items.values()):
-                soon = {
-                    item: (key, every, now + every)
-                    for item, (key, every, due) in self._items.items()
-                    if due - every / 2 <= now
-                }
-                self._items.update(soon)
-            else:
-                soon = {}
-        for item, (key, _, _) in soon.items():
+            is_any_due = any(due <= now for _, _, due in self._items.values())
+            soon = tuple(
+                (item, (key, every, now + every))
+                for item, (key, every, due) in self._items.items()
+                if is_any_due and due - every / 2 <= now
+            )
+            self._items.update(soon)
+        for item, (key, _, _) in soon:
             by_server.setdefault(self._store.server_of(key), []).append(item)
         return list(by_server.values())
 

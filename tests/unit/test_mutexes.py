@@ -19,6 +19,8 @@ from celery_singleton_lock import LockEvent, lock, lock_acquired, lock_refused, 
 from celery_singleton_lock.app.background import BackgroundJobs
 from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.body.abort import Abort
+from celery_singleton_lock.features.workflow.members import Member
+from celery_singleton_lock.locking.polling import Poller
 from celery_singleton_lock.locking.renewal import LeaseRenewer
 from celery_singleton_lock.locking.store_lease import StoreLease
 from celery_singleton_lock.locking.stores.base import (
@@ -30,6 +32,7 @@ from celery_singleton_lock.locking.stores.base import (
     Place,
 )
 from celery_singleton_lock.locking.stores.memory import MemoryStore
+from celery_singleton_lock.locking.stores.workflows import Workflow
 from celery_singleton_lock.messages.headers import Waiting
 from celery_singleton_lock.mutexes import Bell
 from celery_singleton_lock.worker import forks
@@ -224,11 +227,37 @@ def blocking_forks():
     return lambda: (operation, forks._gate())
 
 
+def polling():
+    poller = Poller(MemoryStore(), print)
+    poller._is_running = True  # so that it starts no thread
+
+    def operation():
+        poller.add("item", KEY, DEADLINE)
+        poller.remove("item")
+
+    return lambda: (operation, poller)
+
+
+def ending_a_step():
+    app = Celery("steps", set_as_current=False, broker="memory://")
+    app.conf.task_always_eager = True
+    AppLocks.of(app).store._sweep_at = inf
+    flow = Workflow(KEY, "flow-us", "task", "ours", 0, 0, 10.0, 10.0)
+
+    def prepare():
+        member = Member(app, flow, "step")
+        return partial(member.end, "end"), member
+
+    return prepare
+
+
 #: Where a mutex is, and what takes it.
 OPERATIONS = {
     ("app/background.py", "_starting"): running_in_background,
     ("worker/forks.py", "_mutex"): blocking_forks,
     ("manual_lock.py", "_leaving"): locking_manually,
+    ("features/workflow/members.py", "_mutex"): ending_a_step,
+    ("locking/polling.py", "_mutex"): polling,
     ("locking/renewal.py", "_mutex"): renewing,
     ("locking/store_lease.py", "_release_mutex"): leasing,
     ("locking/stores/memory/__init__.py", "_mutex"): storing,

@@ -38,7 +38,7 @@ from ...options.policies import Conflict
 from ...options.registry import Feature
 from ...options.signatures import first_name
 from .header import HEADER, inner_key, sent_in
-from .members import Member, acting_as, current_members, set_current
+from .members import Member, acting_as, all_members, set_current
 from .publishing import watch_publishes
 from .request import as_first_run, new_workflow
 from .steps import end_step
@@ -111,7 +111,7 @@ class WorkflowScope(Feature, RunHooks, ConflictHooks):
         flow = flow._replace(fencing_token=lease.fencing_token, since_us=round(lease.since * 1e6))
         member, its_run = Member(run.task.app, flow), weakref.ref(run)
         lease.give_back = partial(_leave, member, weakref.proxy(lease))
-        set_current([*current_members(), member])
+        set_current([*all_members(), member])
         # Its own lease renews the lock. This reports what it has published so far.
         member.renew_until(lambda: its_run() is None)
 
@@ -135,7 +135,7 @@ def _leave(
 
 
 def _is_inner(key: str) -> bool:
-    return any(inner_key(each.workflow) == key for each in current_members())
+    return any(inner_key(each.workflow) == key for each in all_members())
 
 
 class _StepHooks(AppHooks):
@@ -145,7 +145,7 @@ class _StepHooks(AppHooks):
         self._app = app
 
     def key_here(self, key: str) -> str:
-        flows = (each.workflow for each in current_members())
+        flows = (each.workflow for each in all_members())
         return next((inner_key(each) for each in flows if each.key == key), key)
 
     def is_inner_key(self, key: str) -> bool:

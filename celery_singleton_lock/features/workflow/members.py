@@ -40,10 +40,14 @@ INTERRUPTED_WITHIN = 1.0
 _current: ContextVar[Sequence[Member]] = ContextVar("members", default=())
 
 
-def current_members() -> list[Member]:
+def all_members() -> list[Member]:
     """The parts that the calling code has in workflows, the outermost first."""
-    members = _current.get()
-    return [each for each in members if not each.is_over and not is_outside_workflow()]
+    return [each for each in _current.get() if not each.is_over]
+
+
+def current_members() -> list[Member]:
+    """Those of them whose workflows get what it publishes: see ``outside_workflow()``."""
+    return [each for each in all_members() if each.began_outside or not is_outside_workflow()]
 
 
 def set_current(members: Sequence[Member]) -> None:
@@ -74,6 +78,7 @@ class Member:
     Attributes:
         published: Name of each message that the store does not know of yet, and when it is due.
         is_over: Whether it has ended, so that what it publishes from now on is no step.
+        began_outside: Whether it is an eager first run in a block of ``outside_workflow()``.
         abort: Stops its body.
     """
 
@@ -82,7 +87,7 @@ class Member:
     ) -> None:
         self.app, self.workflow, self.locks = app, workflow, AppLocks.of(app)
         self.published: list[tuple[str, float]] = []
-        self.is_over = False
+        self.is_over, self.began_outside = False, is_outside_workflow()
         self.abort: Abort | None = None
         self._report = Report(workflow, "renew", execution, step, worker=worker)
         self._store = cast(KeepsWorkflows, self.locks.store)

@@ -13,6 +13,7 @@ import math
 import time
 from collections import defaultdict
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import Any, TypeVar, cast
 
 from ...app.locks import AppLocks
@@ -43,15 +44,19 @@ class Waits:
         self._locks, self._thread = locks, Poller[None](locks.store, lambda _: self.look())
         #: Seconds between two reads of a backlog's list.
         self._every = math.inf
+        #: Seconds that a list outlives its last reader: the longest ``lock_reservation_ttl``.
+        self._lives = 0.0
         #: Workflows whose steps have passed through this worker after a long wait.
         self._passing: set[Workflow] = set()
         #: Lock keys, each with a workflow to list, because its step may be in that lock's backlog.
         self._moved: set[tuple[str, Workflow]] = set()
+        self._will_list = False
         #: Workflow, or lock key of a backlog → before when it need not be reported, or read.
         self._not_before: dict[Workflow | str, float] = {}
 
     def start(self, patience: float) -> None:
         """Look often enough for workflows with this ``lock_reservation_ttl``."""
+        self._lives = max(self._lives, patience)
         if patience * REPORTED_AFTER < self._every:
             self._every = patience * REPORTED_AFTER
             self._thread.add(None, "", min(self._every / 2, LOOK_EVERY))
@@ -61,6 +66,15 @@ class Waits:
         self._passing.update(_overdue(sent))
         if backlog_key:
             self._moved.update((backlog_key, each) for each in sent.workflows)
+            if not self._will_list:
+                self._will_list = True
+                self._locks.background.run(self._list_at_once)
+
+    def _list_at_once(self) -> None:
+        """Not only at the next look: if this worker is gone by then, no other knows the step."""
+        self._will_list = False
+        with suppress(StoreError):  # the next look tries again
+            self._list_moved()
 
     def look(self) -> None:
         """Report the workflows that are due."""
@@ -111,9 +125,9 @@ class Waits:
 
     def _report_listed(self, key: str, front: int) -> None:
         """Report the workflows in the list of a lock, unless another worker has just done so."""
-        prefix, first, lives = self._locks.address.key_prefix, -1, self._every / REPORTED_AFTER
+        prefix, first = self._locks.address.key_prefix, -1
         while True:
-            removed, *page = self._run(key, lives, front=front, first=first)
+            removed, *page = self._run(key, self._lives, front=front, first=first)
             self._report(filter(None, (workflow_in(json.loads(each), prefix) for each in page)))
             if removed + len(page) < AT_ONCE:
                 return
@@ -129,7 +143,7 @@ class Waits:
             front_us=str(front),
             first=first,
             count=AT_ONCE,
-            turn_ms=max(1, round(self._every * 1000)),
+            turn_ms=max(1, round(min(self._every, lives) * 1000)),
             lives_ms=max(1, round(lives * 1000)),
         )
 
@@ -141,8 +155,12 @@ def _overdue(sent: Sent) -> list[Workflow]:
 
 
 def _drained(items: set[Item]) -> list[Item]:
-    """Take all out of a set to which another thread may add meanwhile."""
-    return [items.pop() for _ in range(len(items))]
+    """Take all out of a set that other threads may change meanwhile."""
+    taken = []
+    with suppress(KeyError):
+        for _ in range(len(items)):
+            taken.append(items.pop())
+    return taken
 
 
 # --- in the store ---
