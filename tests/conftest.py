@@ -39,11 +39,14 @@ COUNTS = {
     "parked_restarts": (1, 5),
     "parked_runs": (120, 5000),
     "rerun_kills": (6, 20),
+    "reservation_ttls": (1.5, 6),
     "rerun_publishes": (300, 1000),
     "rerun_rounds": (1, 50),
     "calls_one_after_another": (100, 1000),
     "times_each_takes_one_lock": (200, 10_000),
     "worker_kills": (2, 20),
+    "workflow_steps": (2000, 100_000),
+    "workflows_of_tenants": (60, 1000),
 }
 
 MARKERS = [

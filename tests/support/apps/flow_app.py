@@ -1,0 +1,120 @@
+"""An app with a workflow task for each policy. A test makes one like its workers' app, to send.
+
+The first runs of one label have one lock. Settings of its own, beside those of :mod:`line_tasks`:
+
+- ``never_looks``: the worker is gone before its first look at the waiting steps.
+- ``is_earlier``: for an earlier release, the same tasks lock only their own run.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import time
+from contextlib import AbstractContextManager
+from functools import partial
+from typing import Any
+
+from celery import Celery
+
+import celery_singleton_lock
+from broker_tasks import queues_of
+from celery_singleton_lock import SingletonTask
+from celery_singleton_lock.signals import lease_lost, lock_acquired, lock_refused, lock_released
+from history import Run
+from present import or_wait
+from waiting import SHORT_TTL
+from worker_app import ENVIRONMENT_VARIABLE, _wait_at_gate, history
+
+#: ``lock_min_hold_from_start``, the period of ``lock_rate``, and a back-off.
+SECONDS = 3.0
+RERUN = {"acks_late": True, "reject_on_worker_lost": True}
+#: Workflow task → its options.
+WORKFLOWS = {
+    "skip": {"on_conflict": "skip"},
+    "fail": {"on_conflict": "fail"},
+    "wait": {"on_conflict": "wait"},
+    "by_callable": {"on_conflict": lambda conflict: "wait"},
+    "join": {"on_conflict": or_wait("join")},
+    "rerun": {"on_conflict": "rerun", **RERUN},
+    "debounce": {"on_conflict": or_wait("debounce"), **RERUN},
+    "two": {"on_conflict": "wait", "lock_limit": 2},
+    "two_by_callable": {"on_conflict": "wait", "lock_limit": lambda *args, **kwargs: 2},
+    "paced": {"on_conflict": "wait", "lock_limit": 2, "lock_rate": f"1/{SECONDS:g}s"},
+    "hourly": {"on_conflict": "wait", "lock_min_hold_from_start": SECONDS},
+    "impatient": {"on_conflict": "wait", "lock_reservation_ttl": SHORT_TTL, "lock_ttl": SHORT_TTL},
+    "aborting": {"on_conflict": "wait", "on_lease_lost": "abort", "lock_ttl": SHORT_TTL},
+}
+
+
+def _recorded(task: Any, label: str) -> AbstractContextManager[None]:
+    request = task.request
+    run = Run(task.name, request.id, label, os.getpid(), request.retries, 0, time.monotonic())
+    return history().recorded(run)
+
+
+def _first_run(self: Any, label: str, steps: Any = None, first: str = "") -> Any:
+    """Replaces itself with ``steps``, after what ``first`` says. Any other text is a gate."""
+    with _recorded(self, f"{label}-first"):
+        if first == "retry" and not self.request.retries:
+            raise self.retry(countdown=1)
+        if first == "back off" and not self.request.retries:
+            raise self.back_off(SECONDS)
+        if first == "call outside":  # its lock is its own there too, and its steps stay its steps
+            with celery_singleton_lock.outside_workflow(), self.lock(label):
+                self.apply((f"{label}-other",))
+        elif first not in ("", "retry", "back off"):
+            _wait_at_gate(first)
+    return self.replace(self.app.signature(steps)) if steps else "no steps"
+
+
+def _step(self: Any, label: str, gate: str = "", seconds: float = 0.0, **_: Any) -> str:
+    """Runs until its gate is opened, if it has one."""
+    with _recorded(self, label):
+        time.sleep(seconds)
+        if gate:
+            _wait_at_gate(gate)
+    return label
+
+
+@lock_acquired.connect
+@lock_refused.connect
+@lock_released.connect
+@lease_lost.connect
+def _note_signal(signal: Any, event: Any, **_: Any) -> None:
+    if event.task_name.startswith("flow.") and ENVIRONMENT_VARIABLE in os.environ:
+        label, now = f"{event.task_id}-{signal.name}", time.monotonic()
+        run = Run(event.task_name, event.task_id, label, os.getpid(), 0, event.fencing_token, now)
+        with history().recorded(run):
+            pass
+
+
+def add_tasks(app: Celery) -> Celery:
+    """Give an app its queue and its tasks."""
+    if "broker_kind" in app.conf:
+        app.conf.task_queues = queues_of(app.conf.broker_kind, app.conf.broker_name)
+    task = partial(app.task, bind=True, shared=False)
+    is_earlier = app.conf.get("is_earlier")
+    first_run = partial(task, base=SingletonTask, lock_name="worker_app.flow", lock_args="label")
+    for name in ("skip", "wait") if is_earlier else WORKFLOWS:
+        scope = "one_running" if is_earlier else "workflow"
+        first_run(name=f"flow.{name}", lock_scope=scope, **WORKFLOWS[name])(_first_run)
+
+    task(name="flow.plain")(_step)
+    task(name="flow.plain_late", acks_late=True)(_step)
+    locked = partial(task, base=SingletonTask, on_conflict="wait", lock_args="label")
+    locked(name="flow.locked", lock_name="worker_app.step")(_step)
+    locked(name="flow.locked_late", lock_name="worker_app.step", acks_late=True)(_step)
+    if not is_earlier:
+        locked(name="flow.three", lock_name="worker_app.total", lock_args=(), lock_limit=3)(_step)
+    return app
+
+
+settings = json.loads(os.environ.get(ENVIRONMENT_VARIABLE, "{}"))
+app = add_tasks(Celery("flow_app", set_as_current=False, changes=settings))
+if ENVIRONMENT_VARIABLE in os.environ and not settings.get("is_earlier"):
+    import line_tasks  # noqa: F401 -- for its settings, and its command "parked"
+if settings.get("never_looks"):
+    from celery_singleton_lock.features.workflow.waiting import Waits
+
+    Waits.look = lambda _: None

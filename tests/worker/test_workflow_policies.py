@@ -1,0 +1,262 @@
+"""Policies, limits and the other options treat a whole workflow as they treat a single run."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+
+import pytest
+from celery import Celery, group
+from celery.beat import ScheduleEntry, Scheduler
+
+from asking import command
+from flow_app import SECONDS
+from flows import Flows, outcome
+from timeline import most_at_once
+from worker_app import history as history_of_bodies
+from worker_app import open_gate
+
+SLOTS = 4
+
+
+@pytest.fixture(scope="module")
+def shared(app, settings, launch, close_app):
+    with ExitStack() as stack:
+
+        def new_app(**changed):
+            stack.callback(
+                close_app, made := Celery(set_as_current=False, changes=settings | changed)
+            )
+            return made
+
+        flows = Flows("redis", settings["broker_url"], new_app, launch, history_of_bodies())
+        flows.worker = flows.start(SLOTS)
+        stack.callback(flows.worker.teardown)
+        yield flows
+
+
+@pytest.fixture
+def flows(shared, new_log):
+    new_log(shared.worker)
+    shared.app.set_current()
+    return shared
+
+
+def two_steps(flows, label, gate=""):
+    return flows.plain.si(label) | flows.plain.si(label, gate)
+
+
+def begin(flows, history, task, label):
+    """A workflow whose last step runs until the gate of its label is opened."""
+    result = task.delay(label, two_steps(flows, label, label))
+    history.wait_for_starts(label, count=2)
+    return result
+
+
+# --- policies ---
+
+
+@pytest.mark.parametrize(
+    ("policy", "error"), [("skip", "DuplicateTaskError"), ("fail", "LockHeldError")]
+)
+def test_a_call_during_a_later_step_is_a_duplicate(flows, history, label, policy, error):
+    workflow = begin(flows, history, task := getattr(flows, policy), label)
+
+    assert outcome(task.delay(label)) == error
+
+    open_gate(label)
+    assert outcome(workflow) == label
+    assert outcome(task.delay(label)) == "no steps"
+
+
+@pytest.mark.parametrize("policy", ["wait", "by_callable", "rerun", "debounce"])
+def test_a_call_that_waits_starts_after_the_last_step(flows, history, label, policy):
+    workflow = begin(flows, history, task := getattr(flows, policy), label)
+    flows.signals(second := task.delay(label), "lock_refused")
+
+    open_gate(label)
+
+    assert [outcome(workflow), outcome(second)] == [label, "no steps"]
+    assert history.runs(f"{label}-first")[1].start > history.runs(label)[1].end
+
+
+@pytest.mark.parametrize("policy", ["rerun", "debounce"])
+def test_only_the_newest_of_the_calls_during_a_workflow_follows_it(flows, history, label, policy):
+    workflow = begin(flows, history, task := getattr(flows, policy), label)
+    flows.signals(older := task.delay(label), "lock_refused")
+    newest = task.apply_async((label, two_steps(flows, label)), countdown=0.5)
+    assert outcome(older) == "DuplicateTaskError"
+
+    open_gate(label)
+
+    assert [outcome(workflow), outcome(newest)] == [label, label]
+    assert most_at_once(history.runs(label, f"{label}-first")) == 1
+
+
+@pytest.mark.feature("join")
+def test_a_call_that_joins_gets_the_result_of_the_last_step(flows, history, label):
+    workflow = flows.join.delay(label, steps := two_steps(flows, label, label))
+    history.wait_for_starts(label, count=2)
+    joined = flows.join.delay(label, steps)
+    flows.signals(joined, "lock_refused")
+
+    open_gate(label)
+
+    assert [outcome(workflow), outcome(joined)] == [label, label]
+    assert len(history.runs(f"{label}-first")) == 1
+
+
+def test_beat_skips_its_calls_while_the_workflow_of_an_earlier_one_lasts(flows, history, label):
+    scheduler, args = Scheduler(flows.app, lazy=True), (label, two_steps(flows, label, label))
+    entry = ScheduleEntry("nightly", flows.skip.name, schedule=1, args=args, app=flows.app)
+    first = scheduler.apply_async(entry)
+    history.wait_for_starts(label, count=2)
+
+    assert outcome(scheduler.apply_async(entry)) == "DuplicateTaskError"
+
+    open_gate(label)
+    assert outcome(first) == label
+    assert outcome(scheduler.apply_async(entry)) == label
+
+
+# --- limits, rates and times ---
+
+
+@pytest.mark.parametrize("name", ["two", "two_by_callable"])
+def test_a_limit_counts_workflows(flows, history, label, name):
+    steps = two_steps(flows, label, label)
+    workflows = [getattr(flows, name).delay(label, steps) for _ in range(5)]
+    history.wait_for_starts(label, count=4)
+    flows.wait_until_all_wait(3, flows.worker)
+
+    assert len(history.runs(f"{label}-first")) == len(flows.holders(label)) == 2
+
+    open_gate(label)
+    assert list(map(outcome, workflows)) == [label] * 5
+    assert most_at_once(history.runs(label, f"{label}-first")) == 2
+
+
+@pytest.mark.parametrize("name", ["paced", "hourly"])
+def test_a_rate_and_a_minimum_hold_count_from_the_first_run(flows, history, label, name):
+    task = getattr(flows, name)
+    workflows = [task.delay(label, two_steps(flows, label)) for _ in range(2)]
+
+    assert list(map(outcome, workflows)) == [label] * 2
+
+    first, second = (flows.signals(each, "lock_acquired")[0] for each in workflows)
+    assert abs(second.fencing_token - first.fencing_token) >= 0.99 * SECONDS * 1e6  # Redis' clock
+
+
+@pytest.mark.parametrize(
+    ("name", "first"), [("skip", "retry"), ("wait", "back off"), ("paced", "back off")]
+)
+def test_a_first_run_keeps_the_lock_for_its_retry(flows, history, label, name, first):
+    workflow = getattr(flows, name).delay(label, two_steps(flows, label), first)
+    history.wait_for_starts(f"{label}-first")
+    second = flows.wait.delay(label)
+
+    assert [outcome(workflow), outcome(second)] == [label, "no steps"]
+
+    runs = history.runs(f"{label}-first")
+    assert [(run.task_id, run.retries) for run in runs[:2]] == [(workflow.id, 0), (workflow.id, 1)]
+    assert runs[2].start > history.runs(label)[1].end
+
+
+def test_outside_workflow_changes_nothing_for_locks_and_for_later_steps(flows, history, label):
+    workflow = flows.skip.delay(label, flows.plain.si(label, label), "call outside")
+
+    flows.wait_for_steps(label, running=1, queued=0)
+
+    open_gate(label)
+    assert outcome(workflow) == label
+
+
+@pytest.mark.long
+def test_a_limit_for_each_tenant_and_one_in_total_both_hold(flows, history, label, given):
+    count = given.workflows_of_tenants
+    tenants = [f"{label}-{n}" for n in range(count // 20 + 1)][:50]
+    calls = [tenants[n * len(tenants) // count] for n in range(count)]
+    workflows = [flows.two.delay(each, flows.three.si(each, label, 0.01)) for each in calls]
+
+    # Three bodies have three of the four slots, and all other calls wait without one.
+    history.wait_for_starts(*tenants, count=3)
+    flows.wait_until_all_wait(count - 3, flows.worker)
+    assert outcome(flows.plain.delay(label)) == label
+    assert [len(flows.holders(each)) for each in tenants] == [2] * len(tenants)
+    open_gate(label)
+
+    assert list(map(outcome, workflows)) == calls
+    assert most_at_once(history.runs(*tenants)) == 3
+    assert max(most_at_once(history.runs(each, f"{each}-first")) for each in tenants) == 2
+
+
+def test_the_last_step_sends_lock_released_once(flows, history, label):
+    parts = group(flows.plain.si(label, label) for _ in range(10))
+    workflow = flows.wait.delay(label, parts | flows.plain.si(label))
+    history.wait_for_starts(label)
+    open_gate(label)
+
+    (released,) = flows.signals(workflow, "lock_released")
+
+    assert outcome(flows.wait.delay(label)) == "no steps"
+    assert flows.signals(workflow, "lock_released") == [released]
+    assert released.start > history.runs(label)[10].end
+
+
+# --- a workflow loses its lock ---
+
+
+def force_release(flows, label):
+    (holder,) = flows.locks.holders(key := flows.key(label))
+    assert flows.locks.force_release(key, holder)
+
+
+@pytest.mark.parametrize("name", ["wait", "two"])
+@pytest.mark.parametrize("during", ["the first run", "a step"])
+def test_no_step_starts_after_a_forced_release(flows, history, label, new_label, name, during):
+    errback, gate = new_label(), label if during == "the first run" else ""
+    steps = flows.plain.si(label, label) | flows.plain.si(label)
+    steps.link_error(flows.plain.si(errback))
+    workflow = getattr(flows, name).delay(label, steps, gate)
+    history.wait_for_starts(f"{label}-first" if gate else label)
+
+    force_release(flows, label)
+    open_gate(label)
+
+    assert outcome(workflow) == "LeaseLostError"
+    history.wait_for_ends(errback)
+    assert len(history.runs(label)) == (0 if gate else 1)
+    assert not flows.holders(label)
+
+
+def test_a_running_step_is_aborted_if_its_workflow_asks_for_that(flows, history, label):
+    workflow = begin(flows, history, flows.aborting, label)
+
+    force_release(flows, label)
+
+    assert outcome(workflow) == "LeaseLostError"
+    assert len(flows.signals(workflow, "lease_lost")) == 1
+
+
+@pytest.mark.matrix
+def test_a_late_step_takes_the_lock_back_unless_a_newer_workflow_has_had_it(
+    flows, history, new_label
+):
+    late, overtaken, errback, queue = (new_label() for _ in range(4))
+    workflows = []
+    for label in late, overtaken:
+        steps = flows.plain.si(label, label).set(queue=queue) | flows.plain.si(label)
+        steps.link_error(flows.plain.si(errback))
+        workflows.append(flows.impatient.delay(label, steps))
+        flows.wait_for_steps(label)
+    flows.wait_until_free(late, overtaken)
+    assert outcome(flows.wait.delay(overtaken)) == "no steps"
+    flows.wait_until_free(overtaken)
+
+    command(flows.app, flows.worker.hostname(), "add_consumer", queue=queue)
+
+    history.wait_for_starts(late)
+    assert flows.holders(late) == [workflows[0].id]
+    open_gate(late)
+    assert list(map(outcome, workflows)) == [late, "LeaseLostError"]
+    history.wait_for_ends(errback)
+    assert not history.runs(overtaken)
