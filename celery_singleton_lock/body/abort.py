@@ -13,6 +13,9 @@ a greenlet                thrown where the body waits: it does so whenever anoth
 
 A call that holds the GIL is stopped by none of them. A body that catches the error goes on. One
 that has returned, and whose result is being stored, is left alone.
+
+A lost lease stops the body wherever it is. An interruption is routine, and the body still has its
+lock, so it waits while the body is in a call that must not be cut short: see ``_is_delicate``.
 """
 
 from __future__ import annotations
@@ -21,6 +24,7 @@ import ctypes
 import signal
 import sys
 import threading
+import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import suppress
@@ -31,6 +35,10 @@ from ..errors import LeaseLostError
 from ..mutexes import new_mutex
 
 _SIGNAL = getattr(signal, "SIGUSR1", None)  # Windows has none
+#: So often, and after so many seconds each, an interruption is tried again before its caller does.
+_TRIES, _PAUSE = 100, 0.01
+#: Functions of Celery, and of this package, that publish messages, run tasks or send signals.
+_DELICATE = frozenset({"apply", "apply_async", "replace", "retry", "send", "send_task"})
 
 
 class Abort(ABC):
@@ -63,10 +71,26 @@ class Abort(ABC):
 
     def fire(self, error: type[LeaseLostError] = LeaseLostError) -> None:
         """Stop the body, from any thread. If it has not begun yet, a later call can stop it."""
+        if self._try(error) and error is not LeaseLostError:
+            name = "singleton-interrupting"
+            threading.Thread(target=self._insist, args=(error,), name=name, daemon=True).start()
+
+    def _try(self, error: type[LeaseLostError]) -> bool:
+        """Raise the error if the body can take it now. False if there is nothing left to do."""
         with self._mutex:
-            if not (self.is_fired or self._is_over):
-                self.is_fired, self._error = True, error
-                self._raise_in_body()
+            if self.is_fired or self._is_over:
+                return False
+            self.is_fired, self._error = True, error
+            self._raise_in_body()
+            return True
+
+    def _insist(self, error: type[LeaseLostError]) -> None:
+        """Try often, because a body that publishes in a loop is rarely between two publishes."""
+        for _ in range(_TRIES):
+            time.sleep(_PAUSE)
+            if self._is_over:
+                return
+            self._try(error)
 
     def disarm(self) -> None:
         """Prevent any later abort. Call this when the body is over, in its thread or greenlet."""
@@ -80,8 +104,10 @@ class Abort(ABC):
                 continue
 
     def _is_in_body(self, frame: FrameType | None) -> bool:
-        """Whether the body is on the call stack of ``frame``. Assumed if its code is unknown."""
+        """Whether the error may be raised in ``frame``. Assumed if the body's code is unknown."""
         while self._body is not None and frame is not None and frame.f_code is not self._body:
+            if self._error is not LeaseLostError and _is_delicate(frame):
+                return False
             frame = frame.f_back
         return frame is not None
 
@@ -183,6 +209,19 @@ class _GreenletAbort(Abort):
         self.is_fired = not self._is_over and self._is_in_body(self._greenlet.gr_frame)
         if self.is_fired:
             self._greenlet.throw(self._error)
+
+
+def _is_delicate(frame: FrameType) -> bool:
+    """Whether an error in this function would get lost, or leave damage behind.
+
+    Finalizers, log handlers, Celery's signals and eager runs swallow it, so the body would go on. A
+    publish may leave half a message in a connection that later runs use. And ``retry()`` turns the
+    error into ``Reject``, after which no caller gets an answer.
+    """
+    name, package = frame.f_code.co_name, str(frame.f_globals.get("__name__")).partition(".")[0]
+    if package in ("celery", __name__.partition(".")[0]) and name in _DELICATE:
+        return True
+    return package == "logging" or name == "__del__"
 
 
 def _current_greenlet() -> Any:

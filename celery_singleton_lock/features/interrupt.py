@@ -19,6 +19,7 @@ from functools import partial
 from typing import Any, cast
 
 from celery.signals import task_postrun
+from celery.worker import state as worker_state
 
 from ..app.locks import AppLocks
 from ..body.abort import Abort
@@ -47,6 +48,9 @@ logger = logger_of(__name__)
 
 #: Seconds between two looks of a running body's process at the note.
 LOOK_EVERY = 1.0
+#: µs by which a call's time may be ahead before a worker takes the time of arrival instead. It
+#: knows the store's clock only roughly, so without this, it could swap two calls.
+_TOLERANCE_US = 1_000_000
 #: The attribute of a run that has its :class:`_Watch`.
 _WATCH = "interrupt_watch"
 
@@ -99,7 +103,8 @@ class Interrupt(Rerun, ReceiveHooks, ConflictHooks):
         # the time that it gets a slot, newer calls may have come.
         locks, sent = AppLocks.of(request.app), request.request_dict
         now_us = int((time.time() + locks.clock_ahead) * 1_000_000)
-        sent[GENERATION] = min(generation_in(sent) or now_us, now_us)
+        if not 0 < generation_in(sent) < now_us + _TOLERANCE_US:
+            sent[GENERATION] = now_us
         if request.waiting.place or request.expires is not None:
             return
         if request.waiting.requeues and request.waiting.away_since is None:
@@ -119,7 +124,10 @@ class Interrupt(Rerun, ReceiveHooks, ConflictHooks):
     def before_acquire(self, run: Run) -> None:
         run.headers[GENERATION] = generation_in(run.headers) or time.time_ns() // 1000
         call = _call_of_run(run)
-        if newer := ask(run, partial(call.ask, "asked" if run.may_expire else "received")):
+        noted = ask(run, partial(call.ask, "asked" if run.may_expire else "received"))
+        if newer := call.newer_in(noted):
+            if run.waiting.requeues:  # it was the newest once, so the lock may be kept for it
+                run.locks.cancel(run.key, run.id)
             ConflictHandler(run).end(Acquisition(False, newer, is_superseded=True), Outdated())
 
     def decide(self, conflict: Conflict) -> Outcome:
@@ -143,6 +151,8 @@ class Interrupt(Rerun, ReceiveHooks, ConflictHooks):
     def explain_ending(self, error: LockHeldError) -> str:
         if error.holder and " was interrupted by " in error.message:
             return f"it was interrupted by the newer task {error.holder.task_id}"
+        if error.holder and " is wanted by the newer " in error.message:  # see Outdated
+            return f"it was skipped for the newer task {error.holder.task_id}"
         return ""
 
 
@@ -160,10 +170,10 @@ class _Call:
     def note_key(self) -> str:
         return f"{beside(self.key, 'called')}:{self.options.task_name}"
 
-    def ask(self, event: str) -> Holder | None:
-        """Note that the call was "received" or "revoked", or nothing. Returns a newer call."""
+    def ask(self, event: str) -> Any:
+        """Note that the call was "received" or "revoked", or nothing. Returns the note before."""
         task_id, worker, pid, _ = self.claimant
-        noted = cast(RunsOperations, self.locks.store).run_operation(
+        return cast(RunsOperations, self.locks.store).run_operation(
             NEWEST_CALL,
             self.note_key,
             event=event,
@@ -173,11 +183,14 @@ class _Call:
             own_pid=pid,
             lives_ms=round(NEWEST_LIVES * 1000),
         )
-        return self.newer_in(noted)
+
+    def is_in(self, noted: Any) -> bool:
+        """Whether the note names this call. A redelivered copy of ``send_task`` looks newer."""
+        return bool(noted and noted[0] == self.claimant.task_id)
 
     def newer_in(self, noted: Any) -> Holder | None:
         """The call in an answer of the script, if that is newer than this one."""
-        if not noted or int(noted[3]) <= self.generation:
+        if not noted or self.is_in(noted) or int(noted[3]) <= self.generation:
             return None
         return Holder(noted[0], noted[1], int(noted[2]), int(noted[3]) / 1_000_000, 0)
 
@@ -203,11 +216,13 @@ def _note_if_due(its_request: weakref.ref[Any]) -> None:
     """In a thread of the main process: have the running body stop for this call."""
     request = its_request()
     if request is None or request.time_start is not None or request.acknowledged:
-        return  # its run has noted it, or it was revoked
+        return  # its run has noted it, or it was dropped
+    if request.id in worker_state.revoked:
+        return
     with suppress(StoreError):  # its run notes it too, once it has a slot
         hooks = request.lock_options.hooks(ReceiveHooks)
         call = None if any(each.gives_way(request) for each in hooks) else _call_of_request(request)
-        if call and not call.ask("received"):
+        if call and not (call.newer_in(noted := call.ask("received")) or call.is_in(noted)):
             call.stop_workflow()
 
 
