@@ -23,7 +23,7 @@ WITH_WORKERS = Path(__file__).with_name("worker")
 #: On prefork a test is played everywhere, on these pools by the matrix, with each Celery.
 OTHER_POOLS = frozenset({"threads", "gevent", "eventlet", "solo"})
 #: Modules of ``features/`` that no other one needs. See support/apps/present.py.
-REMOVABLE = ("debounce", "join")
+REMOVABLE = ("debounce", "interrupt", "join")
 collect_ignore_glob = [f"*/test_{name}.py" for name in REMOVABLE if not has_feature(name)]
 
 #: What there is more of in the long forms: how much as a rule, and how much there.
@@ -34,6 +34,7 @@ COUNTS = {
     "deploys": (1, 10),
     "failovers": (1, 50),
     "in_backlog": (240, 3000),
+    "interrupting_bursts": (2, 50),
     "parked_at_once": (1000, 10_000),
     "parked_kills": (1, 20),
     "parked_restarts": (1, 5),

@@ -16,7 +16,7 @@ ROOT = Path(__file__).parents[2]
 
 
 @pytest.mark.matrix
-@pytest.mark.parametrize("name", ["debounce", "join"])
+@pytest.mark.parametrize("name", ["debounce", "interrupt", "join"])
 def test_the_unit_tests_pass_without(tmp_path, name):
     # Given the package without the module, and without its two lines in the list of features
     package = tmp_path / "celery_singleton_lock"

@@ -1,0 +1,379 @@
+"""Which call stops which, from the publish through the main process to the body."""
+
+from __future__ import annotations
+
+import logging
+import signal
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import ContextVar
+from uuid import uuid4
+
+import pytest
+from celery import Celery, states
+from celery.app.trace import build_tracer
+from celery.signals import before_task_publish
+from celery.worker import state as worker_state
+
+from celery_singleton_lock import (
+    ConfigurationError,
+    DuplicateTaskError,
+    LeaseLostError,
+    SingletonTask,
+    StoreError,
+)
+from celery_singleton_lock.app.locks import AppLocks
+from celery_singleton_lock.features import interrupt
+from celery_singleton_lock.messages.headers import GENERATION
+from celery_singleton_lock.testing import fresh_locks, held, lose, store_away
+from messages import Hands
+from waiting import DEADLINE, wait_until
+
+tenant = ContextVar("tenant", default="public")
+
+OPTIONS = {
+    "base": SingletonTask,
+    "on_conflict": "interrupt",
+    "lock_args": (),
+    "acks_late": True,
+    "reject_on_worker_lost": True,
+    "shared": False,
+}
+
+
+class Render:
+    """A task whose body is a function of the test, and a worker that does only what it is told."""
+
+    def __init__(self, app, name="render", **options):
+        self.app, self.ran, self.hands, self.bodies = app, [], Hands(app), {}
+
+        @app.task(name=name, bind=True, **{**OPTIONS, **options})
+        def render(task, number):
+            self.ran.append(number)
+            return self.bodies.pop(number, int)()
+
+        self.task = app.tasks[name]
+
+    def call(self, number, **options):
+        self.task.apply_async((number,), **options)
+        return self.receive()
+
+    def receive(self, message=None):
+        request = self.hands.request(message or self.hands.receive())
+        self.finish_background_jobs()
+        return request
+
+    def redeliver(self, request):
+        request.message.delivery_info["redelivered"] = True
+        return self.receive(request.message)
+
+    def finish_background_jobs(self):
+        assert AppLocks.of(self.app).background.run(int).wait(DEADLINE)
+
+    def run(self, request, body=None):
+        """Returns what the caller sees."""
+        self.bodies.update({request.args[0]: body} if body else {})
+        trace = build_tracer(self.task.name, self.task, app=self.app)
+        trace(request.id, request.args, {}, {**request.request_dict, **request._payload[2]})
+        return self.task.AsyncResult(request.id)
+
+    def look(self):
+        """Do what the watching thread does each second. In a body, this may raise."""
+        thread = AppLocks.of(self.app).part(interrupt._watching_thread)
+        key = self.task.lock(0).key
+        with ThreadPoolExecutor(1) as elsewhere:
+            assert elsewhere.submit(thread.ask_now, key).result()
+
+    def meanwhile(self, event):
+        """A body during which this happens."""
+        return lambda: (event(), self.look(), "finished")[-1]
+
+
+@pytest.fixture(autouse=True)
+def as_in_a_child(monkeypatch):
+    """Celery has a handler for soft time limits there. No test may leave another one behind."""
+    monkeypatch.setattr(interrupt, "LOOK_EVERY", DEADLINE)
+    before = signal.signal(signal.SIGUSR1, handler := lambda *_: pytest.fail("a soft time limit"))
+    yield
+    assert signal.signal(signal.SIGUSR1, before) is handler
+
+
+@pytest.fixture
+def app():
+    app = Celery("shop", broker="memory://", backend="cache+memory://", set_as_current=False)
+    app.conf.update(singleton_store_url="memory://", task_default_queue=uuid4().hex)
+    yield app
+    app.close()
+
+
+@pytest.fixture
+def options():
+    return {}
+
+
+@pytest.fixture
+def render(app, options):
+    render = Render(app, **options)
+    yield render
+    render.hands.close()
+
+
+def in_us(seconds):
+    return {"headers": {GENERATION: round((time.time() + seconds) * 1_000_000)}}
+
+
+def spin():
+    wait_until(lambda: False, "the body is interrupted")
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{}, {"lock_args": lambda number: tenant.get()}, {"on_lease_lost": "abort"}],
+    ids=["by name", "by a callable", "beside abort"],
+)
+@pytest.mark.parametrize("ahead_by", [0, 3600], ids=["on time", "the first caller is ahead"])
+def test_the_newest_call_stops_the_running_one_and_skips_those_between(render, ahead_by):
+    calls = []
+    body = render.meanwhile(lambda: calls.extend([render.call(2), render.call(3)]))
+
+    first = render.run(render.call(1, **in_us(ahead_by)), body)
+    second, third = map(render.run, calls)
+
+    assert render.ran == [1, 3]
+    assert [each.state for each in (first, second, third)] == ["REVOKED", "REVOKED", "SUCCESS"]
+    assert first.result.holder.task_id == second.result.holder.task_id == third.id
+    policy = render.task._singleton_options.policy
+    assert all(third.id in policy.explain_ending(each.result) for each in (first, second))
+
+
+def test_a_worker_whose_clock_is_a_little_behind_does_not_swap_calls(render):
+    older = render.call(1)
+    AppLocks.of(render.app).clock_ahead = -0.5
+    newest = render.call(2)
+
+    assert [render.run(each).state for each in (older, newest)] == ["REVOKED", "SUCCESS"]
+
+
+def revoked_on_arrival(render):
+    worker_state.revoked.add(task_id := uuid4().hex)
+    render.call(2, task_id=task_id)
+
+
+def revoked_later(render):
+    render.call(2).give_up()
+    render.finish_background_jobs()
+
+
+def of_another_tenant(render):
+    before = tenant.set("acme")
+    render.task.delay(2)
+    tenant.reset(before)  # the main process knows no tenant
+    render.receive()
+
+
+@pytest.mark.parametrize("options", [{"lock_args": lambda number: tenant.get()}], ids=[""])
+@pytest.mark.parametrize(
+    "event",
+    [
+        pytest.param(lambda render: render.run(render.call(2, expires=600)), id="may expire"),
+        pytest.param(lambda render: render.call(2, retries=1, **in_us(-60)), id="older retry"),
+        pytest.param(
+            lambda render: render.redeliver(render.call(2, **in_us(-60))), id="older copy"
+        ),
+        revoked_on_arrival,
+        revoked_later,
+        of_another_tenant,
+    ],
+)
+def test_some_calls_stop_nothing(render, event):
+    assert render.run(render.call(1), render.meanwhile(lambda: event(render))).result == "finished"
+
+
+def test_a_redelivered_copy_of_a_call_by_name_does_not_stop_its_own_run(render):
+    """It looks newer each time. A body that outlasts the visibility timeout would never finish."""
+    render.app.send_task("render", (1,))
+    first = render.receive()
+
+    assert render.run(first, render.meanwhile(lambda: render.redeliver(first))).result == "finished"
+
+
+@pytest.mark.parametrize("options", [{"lock_name": "video"}], ids=[""])
+def test_another_task_with_the_same_lock_waits(render):
+    other = Render(render.app, "preview", lock_name="video")
+    other.hands.close()
+    other.hands = render.hands
+
+    body = render.meanwhile(lambda: other.call(2))
+
+    assert render.run(render.call(1), body).result == "finished"
+
+
+def test_a_body_that_catches_the_error_finishes_and_is_not_stopped_again(render):
+    def body():
+        with pytest.raises(LeaseLostError):
+            render.meanwhile(lambda: render.call(2))()
+        return render.meanwhile(lambda: render.call(3))()
+
+    assert render.run(render.call(1), body).result == "finished"
+
+
+@pytest.mark.parametrize("options", [{"lock_on_retry": "release"}, {"lock_on_retry": "hold"}])
+def test_the_retry_of_an_interrupted_body_neither_delays_nor_follows_the_newest_call(render):
+    calls = []
+
+    def body():
+        try:
+            render.meanwhile(lambda: calls.append(render.call(2)))()
+        except LeaseLostError as error:
+            raise render.task.retry(exc=error, countdown=0) from None
+
+    assert render.run(render.call(1), body).state == states.RETRY
+    retry = render.receive()
+    if not render.run(calls[0]).successful():  # it has freed the lock that was held for the retry
+        assert render.run(render.receive()).successful()
+
+    assert render.run(retry).state == states.REVOKED
+    assert render.ran == [1, 2]
+    assert render.task.holder(0) is None
+
+
+def test_no_lock_is_kept_for_a_call_that_was_the_newest_once(render):
+    with held(render.task.lock(0)):
+        render.run(render.call(1))
+        requeued = render.receive()
+    render.call(2)
+
+    assert render.run(requeued).state == states.REVOKED
+    assert render.task.holder(0) is None
+
+
+def log(render, event):
+    handler = logging.Handler()
+    handler.emit = lambda record: event()
+    logger = logging.Logger("of the body")
+    logger.addHandler(handler)
+    logger.error("a line")
+
+
+def publish(render, event):
+    def receiver(**_):
+        before_task_publish.disconnect(receiver)
+        event()
+
+    before_task_publish.connect(receiver)
+    render.app.send_task("elsewhere", queue="elsewhere")
+
+
+def run_eagerly(render, event):
+    render.app.task(name="plain", shared=False)(event).apply()
+
+
+def finalize(render, event):
+    class Result:
+        def __del__(self):
+            event()
+
+    Result()
+
+
+@pytest.mark.parametrize("call", [log, publish, run_eagerly, finalize])
+def test_the_error_waits_until_the_body_has_left_a_call_that_would_swallow_it(render, call):
+    steps = []
+
+    def event():
+        steps.append(render.meanwhile(lambda: render.call(2))())
+
+    def body():
+        call(render, event)
+        spin()
+
+    assert render.run(render.call(1), body).state == states.REVOKED
+    assert steps == ["finished"]
+
+
+def test_a_manual_lock_of_an_interrupted_body_is_released(render):
+    other = Render(render.app, "preview")
+    other.hands.close()
+
+    def body():
+        with other.task.lock(0):
+            render.meanwhile(lambda: render.call(2))()
+
+    assert render.run(render.call(1), body).state == states.REVOKED
+    assert other.task.holder(0) is None
+
+
+@pytest.mark.parametrize("options", [{"on_lease_lost": "abort"}], ids=[""])
+def test_a_lost_lease_still_fails_the_run(render):
+    result = render.run(render.call(1), lambda: lose(render.task.lock(0)))
+
+    assert (result.state, type(result.result)) == (states.FAILURE, LeaseLostError)
+
+
+def test_a_body_goes_on_while_the_store_is_down(render):
+    def body():
+        with store_away(render.app), pytest.raises(StoreError):
+            render.meanwhile(lambda: render.call(2))()
+
+    assert render.run(render.call(1), body).successful()
+
+
+@pytest.mark.feature("debounce")
+@pytest.mark.parametrize("options", [{"lock_debounce": 60}], ids=[""])
+def test_a_debounced_call_stops_nothing_if_it_gives_way(render):
+    timers = []
+    render.hands.timer = type("Timer", (), {"call_after": lambda _, __, job: timers.append(job)})()
+
+    def body():
+        calls = [render.call(2), render.call(3)]
+        for call, is_due in zip(calls, timers, strict=True):
+            render.ran.append(call.args[0])
+            is_due()
+            render.finish_background_jobs()
+            render.look()
+
+    assert render.run(render.call(1, countdown=0), body).state == states.REVOKED
+    assert render.ran == [1, 2, 3]
+
+
+def test_an_eager_run_is_interrupted_by_one_of_another_thread(render):
+    with fresh_locks(render.app, longest_wait=DEADLINE), ThreadPoolExecutor(1) as elsewhere:
+        newest = []
+
+        def body():
+            newest.append(elsewhere.submit(render.task.apply, (2,)))
+            wait_until(render.look, "the body is interrupted")
+
+        render.bodies[1] = body
+        first = render.task.apply((1,))
+
+        assert isinstance(first.result, DuplicateTaskError)
+        assert first.holder.task_id == newest[0].result().id
+        assert newest[0].result().successful()
+
+
+def encode(video, quality): ...
+
+
+@pytest.mark.parametrize(
+    "wrong",
+    [
+        {"lock_limit": 2},
+        {"lock_limit": lambda video, quality: 1},
+        {"lock_rate": "1/s", "lock_limit": 1},
+        {"lock_scope": "one_in_total"},
+        {"lock_scope": "one_queued_one_running"},
+        {"lock_min_hold_from_start": 5},
+    ],
+    ids=lambda wrong: next(iter(wrong)),
+)
+def test_options_that_contradict_it_are_errors(app, wrong):
+    with pytest.raises(ConfigurationError, match=next(iter(wrong))) as raised:
+        app.task(lazy=False, **{**OPTIONS, **wrong})(encode)
+
+    assert "interrupt" in str(raised.value)
+
+
+def test_a_task_with_parameters_is_reminded_of_lock_args(app):
+    with pytest.warns(UserWarning, match='lock_args="video"'):
+        app.task(lazy=False, **{**OPTIONS, "lock_args": None})(encode)

@@ -1,0 +1,412 @@
+"""The newest call stops the running one, waits for its clean-up, and starts."""
+
+from __future__ import annotations
+
+import os
+import time
+from contextlib import suppress
+from functools import cache, partial
+from itertools import cycle, pairwise
+
+import pytest
+from celery import chord, states, uuid
+from celery.exceptions import ChordError
+
+import interrupt_tasks as tasks
+from asking import command
+from celery_singleton_lock import DuplicateTaskError
+from fleets import ClusterFleet
+from interrupt_tasks import noted
+from one_queue import DEAF
+from patience import patient
+from rabbitmq_server import CONFIRMING
+from released import RELEASES
+from waiting import DEADLINE, wait_until
+from wiretap import wiretap
+from worker_app import add, open_gate
+
+POOLS = ["prefork", "threads", "gevent", "eventlet"]
+TASKS = {"include": [tasks.__name__]}
+
+
+@pytest.fixture(scope="module")
+def workers(launch):
+    """Starts each kind of worker once for this file."""
+    launched = []
+
+    @cache
+    def workers(pool, slots):
+        launched.append(launch(pool, pool, slots, **TASKS))
+        return launched[-1]
+
+    yield workers
+    for each in launched:
+        each.teardown()
+
+
+@pytest.fixture
+def pool():
+    return "prefork"
+
+
+@pytest.fixture
+def slots():
+    """With one, the running body has the last free slot."""
+    return 1
+
+
+@pytest.fixture
+def worker(workers, new_log, pool, slots):
+    new_log(worker := workers(pool, slots))
+    return worker
+
+
+def sender(task, label, worker):
+    return lambda *args, **options: task.apply_async(
+        (label, *args), queue=worker.worker_queue, **options
+    )
+
+
+def wait_for_start(history, label, task_id):
+    wait_until(lambda: task_id in [run.task_id for run in history.runs(label)], "it has started")
+
+
+def running(history, label, call):
+    wait_for_start(history, label, call.id)
+    return call
+
+
+def finish(call):
+    open_gate(call.id)
+    assert call.get(timeout=DEADLINE) == call.id
+
+
+def revoked_for(call):
+    """The error of a call that was interrupted or skipped."""
+    with pytest.raises(DuplicateTaskError) as raised:
+        call.get(timeout=DEADLINE)
+    assert call.state == states.REVOKED
+    return raised.value
+
+
+def assert_no_overlap(runs):
+    assert all(before.end <= after.start for before, after in pairwise(runs))
+
+
+def run_bursts(send, history, label, bursts):
+    """Returns the seconds that each burst took from its first arrival to stop the running body."""
+    newest, seconds = running(history, label, send()), []
+    for _ in range(bursts):
+        calls = [newest, *(send() for _ in range(3))]
+        newest = running(history, label, calls[-1])
+        for number, call in enumerate(calls[:-1]):
+            assert revoked_for(call).holder.task_id in [each.id for each in calls[number + 1 :]]
+        assert noted(calls[0].id, "cleaned up")
+        received = min(filter(None, (noted(each.id, "received") for each in calls[1:])))
+        seconds.append(noted(calls[0].id, "stopped") - received)
+    finish(newest)
+    assert_no_overlap(history.runs(label))
+    return seconds
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("pool", POOLS)
+@pytest.mark.parametrize(("slots", "task"), [(4, "render"), (1, "render"), (1, "acked_early")])
+def test_of_each_burst_the_newest_call_runs(worker, slots, task, history, label, given, pool):
+    """Older calls that are queued are skipped, and the threads pool can stop a body too.
+
+    https://github.com/hatchet-dev/hatchet/pull/1127, https://github.com/celery/celery/issues/8147
+    """
+    bursts = given.interrupting_bursts
+
+    seconds = run_bursts(sender(getattr(tasks, task), label, worker), history, label, bursts)
+
+    print(f"{pool}, {slots} slots, {task}: stopped after {max(seconds):.2f} s at most")
+    assert len({run.pid for run in history.runs(label)}) <= slots  # no child was replaced
+    assert "exited with" not in worker.logs()
+    if bursts >= 50:  # the long form has its machine to itself
+        assert max(seconds) < 2.0
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize("setup", ["two workers", "rabbitmq", "cluster"])
+def test_bursts_in_other_setups(request, setup, app, launch_worker, history, label):
+    """For the cluster, see https://github.com/inngest/inngest/pull/2625."""
+    settings, options = dict(TASKS), {}
+    if setup == "rabbitmq":
+        url = request.getfixturevalue("rabbitmq").url
+        settings.update(DEAF, broker_url=url)
+        options["connection"] = app.connection(url, transport_options=CONFIRMING)
+        request.addfinalizer(options["connection"].close)
+    elif setup == "cluster":
+        request.addfinalizer((cluster := ClusterFleet()).stop)
+        settings["singleton_store_url"] = cluster.url()
+    team = [launch_worker(concurrency=1, **settings) for _ in range(1 + (setup == "two workers"))]
+    assert all(each.ready() for each in team)
+
+    for task in (tasks.render, tasks.pipeline):
+        senders = cycle([sender(task, label, each) for each in team])
+        run_bursts(lambda senders=senders: next(senders)(**options), history, label, bursts=2)
+
+
+def drain(connection):
+    with suppress(TimeoutError):
+        connection.drain_events(timeout=0.1)
+
+
+def test_an_interrupted_run_is_revoked_and_all_its_callers_get_an_answer(
+    app, worker, history, label
+):
+    queue, revoked = worker.worker_queue, []
+    first = (
+        tasks.render.s(label).set(queue=queue).on_error(tasks.errback.si(label).set(queue=queue))
+    )
+    first_id = first.freeze().id
+    last = (first | add.si(1, 1)).delay()
+    wait_for_start(history, label, first_id)
+
+    with app.connection_for_read() as connection:
+        receiver = app.events.Receiver(
+            connection, {"task-revoked": lambda e: revoked.append(e["uuid"])}
+        )
+        with receiver.consumer_context(wakeup=False) as (listening, _, _):
+            drain(listening)  # the first one subscribes
+            part = tasks.render.s(label).set(queue=queue)
+            part_id = part.freeze().id
+            body = chord([part], add.si(1, 1)).delay()
+            wait_for_start(history, label, part_id)
+            wait_until(lambda: drain(listening) or first_id in revoked, "monitors see it")
+    finish(sender(tasks.render, label, worker)())
+
+    assert revoked_for(app.AsyncResult(first_id)).holder.task_id == part_id
+    assert revoked_for(app.AsyncResult(last.id)).holder.task_id == part_id
+    assert isinstance(app.AsyncResult(body.id).get(DEADLINE, propagate=False), ChordError)
+    assert not noted(label, "errback")
+    assert not any(run.retries for run in history.runs(label))  # despite autoretry_for
+    assert f"[{first_id}] was interrupted by" in worker.logs()
+
+
+@pytest.mark.parametrize(
+    ("pool", "task", "changed"),
+    [
+        ("solo", "render", {}),
+        ("prefork", "render", {"worker_prefetch_multiplier": 1}),
+        ("threads", "blocks", {}),
+        ("gevent", "render", {}),
+    ],
+    ids=["solo", "no prefetch left", "a blocking call on threads", "a full pool of greenlets"],
+)
+def test_where_a_body_cannot_be_stopped_the_newest_call_runs_after_it(
+    start_worker, pool, task, changed, history, label
+):
+    worker = start_worker(pool=pool, concurrency=1, **TASKS, **changed)
+    send = sender(getattr(tasks, task), label, worker)
+    first = running(history, label, send())
+    if pool == "gevent":  # the worker receives nothing until this call has a slot
+        add.apply_async((1, 1), queue=worker.worker_queue)
+
+    newest = send()
+    time.sleep(2)  # twice as long as it would take
+    assert not noted(first.id, "stopped")
+    open_gate(label)
+    tasks.unblock(label)
+    wait_for_start(history, label, newest.id)
+    tasks.unblock(label)
+
+    newest.get(timeout=DEADLINE)
+    assert_no_overlap(history.runs(label))
+
+
+@pytest.mark.parametrize("pool", ["prefork", "gevent", "eventlet"])
+def test_a_body_that_waits_for_a_subprocess_ends_it_in_finally(worker, label):
+    send = sender(tasks.encodes, label, worker)
+    first = send()
+    pid = int(wait_until(partial(noted, first.id, "pid"), "the subprocess has started"))
+
+    newest = send()
+    revoked_for(first)
+
+    with pytest.raises(ProcessLookupError):
+        os.kill(pid, 0)
+    os.kill(int(wait_until(partial(noted, newest.id, "pid"), "the next one has started")), 15)
+    newest.get(timeout=DEADLINE)
+
+
+@pytest.mark.parametrize(
+    ("pool", "task"),
+    [
+        ("prefork", "guarded"),
+        ("prefork", "publishes"),
+        ("threads", "publishes"),
+    ],
+)
+def test_other_bodies_and_options(worker, task, history, label, redis_server):
+    run_bursts(sender(getattr(tasks, task), label, worker), history, label, bursts=1)
+
+    with redis_server.client() as client:
+        client.delete(f"unread-{label}")
+
+
+@pytest.mark.feature("debounce")
+def test_a_steady_stream_of_debounced_calls_interrupts_by_its_max_wait(worker, history, label):
+    send = sender(tasks.debounced, label, worker)
+    calls = [running(history, label, send(countdown=0))]
+
+    def call_and_look():
+        time.sleep(0.2)
+        calls.append(send())
+        return calls[0].ready()
+
+    wait_until(call_and_look, "the body has stopped")
+
+    revoked_for(calls[0])
+    finish(calls[-1])
+    assert_no_overlap(history.runs(label))
+
+
+def test_a_soft_time_limit_still_works_in_a_child_that_was_interrupted(worker, history, label):
+    send = sender(tasks.guarded, label, worker)
+    first = running(history, label, send())
+
+    assert send(soft_time_limit=1).get(timeout=DEADLINE) == "too slow"
+    revoked_for(first)
+
+
+def test_a_call_interrupts_when_it_is_due_unless_it_was_revoked(app, worker, history, label):
+    send = sender(tasks.render, label, worker)
+    first, revoked_id = running(history, label, send()), uuid()
+    command(app, worker.hostname(), "revoke", task_id=revoked_id)
+
+    send(task_id=revoked_id)
+    sent_at, newest = time.monotonic(), send(countdown=2)
+
+    assert revoked_for(first).holder.task_id == newest.id
+    assert noted(first.id, "stopped") >= sent_at + 2
+    finish(newest)
+
+
+def test_a_call_by_name_interrupts_too(app, worker, history, label):
+    send = partial(app.send_task, tasks.render.name, (label,), queue=worker.worker_queue)
+
+    run_bursts(send, history, label, bursts=1)
+
+
+@pytest.mark.matrix
+def test_a_worker_of_an_earlier_release_finishes_its_run_under_rerun(
+    start_worker, unpacked, worker, history, label
+):
+    old = start_worker(release=unpacked[RELEASES[-1]], include=["interrupt_before"])
+    first = running(history, label, sender(tasks.render, label, old)())
+
+    older, newest = [sender(tasks.render, label, each)() for each in (old, worker)]
+    wait_until(partial(noted, newest.id, "received"), "the newest call has arrived")
+    revoked_for(older)
+
+    finish(first)
+    finish(newest)
+    assert_no_overlap(history.runs(label))
+
+
+@pytest.mark.matrix
+def test_the_newest_call_interrupts_after_an_outage(start_worker, private_server, history, label):
+    worker = start_worker(**TASKS, singleton_store_url=patient(private_server.url()))
+    send = sender(tasks.render, label, worker)
+    first = running(history, label, send())
+
+    private_server.kill()
+    newest = send()
+    wait_until(lambda: worker.logs().count(f"[{newest.id}] received") > 1, "it was requeued")
+    assert not first.ready()
+    private_server.restart()
+
+    assert revoked_for(first).holder.task_id == newest.id
+    finish(newest)
+
+
+def test_a_run_costs_four_round_trips_at_most_and_one_for_each_second(
+    start_worker, private_server, label
+):
+    worker = start_worker(concurrency=1, **TASKS, singleton_store_url=patient(private_server.url()))
+    send = sender(tasks.render, label, worker)
+    open_gate(label)
+
+    def run(client):
+        send(countdown=0.1).get(timeout=DEADLINE)
+        wait_until(lambda: not client.exists(tasks.render.lock(label).key), "it is released")
+
+    with private_server.client() as client:
+        run(client)  # the child connects, and loads its scripts
+    began = time.monotonic()
+    with wiretap(private_server) as tap:
+        for _ in range(5):
+            run(tap.client)
+
+    scripts = [each.words for each in tap.commands if each.words[0] == "EVALSHA"]
+    looks = sum("asked" in words for words in scripts)
+    assert 3 * 5 <= len(scripts) - looks <= 4 * 5  # the main process skips a call that has started
+    assert looks <= time.monotonic() - began
+
+
+# --- with lock_scope="workflow" ---
+
+
+@pytest.mark.parametrize(
+    ("pool", "slots", "shape"),
+    [
+        ("prefork", 1, "chain"),
+        ("prefork", 1, "chord"),
+        ("prefork", 4, "chord"),
+        ("threads", 1, "chord"),
+        ("gevent", 1, "chain"),
+        ("eventlet", 4, "chord"),
+    ],
+)
+def test_running_steps_stop_and_queued_ones_are_dropped(app, worker, slots, shape, history, label):
+    send, ids = sender(tasks.pipeline, label, worker), [uuid(), uuid()]
+    first = send(shape, ids)
+    started = history.wait_for_starts(label, count=min(slots, 2))
+
+    newest = running(history, label, send())
+
+    *steps, last = history.runs(label)
+    assert [run.task_id for run in steps] == [run.task_id for run in started]
+    assert all(noted(run.task_id, "cleaned up") and run.end <= last.start for run in steps)
+    finish(newest)
+    for each in ids:
+        revoked_for(app.AsyncResult(each))
+    with pytest.raises((ChordError, DuplicateTaskError)):
+        first.get(timeout=DEADLINE)
+
+
+def test_a_step_with_a_countdown_keeps_no_newer_call_waiting(worker, label):
+    send = sender(tasks.pipeline, label, worker)
+    send("countdown", [uuid()]).get(timeout=DEADLINE)
+
+    finish(send())
+
+
+def test_a_waiting_retry_of_an_interrupted_workflow_never_runs(app, worker, history, label):
+    """See https://github.com/hatchet-dev/hatchet/issues/4900."""
+    send, step = sender(tasks.pipeline, label, worker), app.AsyncResult(uuid())
+    send("retry", [step.id])
+    wait_until(lambda: step.state == states.RETRY, "the retry is in a queue that nobody reads")
+
+    finish(newest := send())
+    command(app, worker.hostname(), "add_consumer", queue=f"unread-{label}")
+
+    revoked_for(step)
+    assert [run.task_id for run in history.runs(label)] == [newest.id]
+
+
+@pytest.mark.parametrize("slots", [4])
+def test_a_workflow_that_schedules_itself_does_not_interrupt_itself(app, worker, history, label):
+    step, successor = app.AsyncResult(uuid()), app.AsyncResult(uuid())
+    sender(tasks.pipeline, label, worker)("itself", [step.id, successor.id])
+    running(history, label, step)
+
+    received = f"[{successor.id}] received"
+    wait_until(lambda: worker.logs().count(received) > 4, "the successor has waited for a while")
+
+    finish(step)
+    finish(successor)
+    assert_no_overlap(history.runs(label))
