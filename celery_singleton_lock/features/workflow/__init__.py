@@ -14,11 +14,12 @@ makes it a step, and so does each message of a step. So nothing here has to unde
 from __future__ import annotations
 
 import weakref
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
-from functools import partial
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, nullcontext, suppress
+from functools import partial, wraps
 from typing import Any
 
+from celery.result import allow_join_result
 from celery.signals import task_postrun, task_unknown, worker_process_init
 
 from ...app.hooks import AppHooks, add_hooks
@@ -80,6 +81,7 @@ class WorkflowScope(Feature, RunHooks, ConflictHooks):
 
     def on_bound(self, task_class: Any, app: Any) -> None:
         wrap(task_class)
+        task_class.on_replace = _joining_if_eager(task_class.on_replace)
         add_hooks(app, vars(app).setdefault("_singleton_step_hooks", _StepHooks(app)))
         app.steps["worker"].add(WrappingStep)
         watch_publishes()
@@ -114,6 +116,17 @@ class WorkflowScope(Feature, RunHooks, ConflictHooks):
         set_current([*all_members(), member])
         # Its own lease renews the lock. This reports what it has published so far.
         member.renew_until(lambda: its_run() is None)
+
+
+def _joining_if_eager(on_replace: Callable[..., Any]) -> Callable[..., Any]:
+    """Celery runs an eager replacement in place, and would forbid its own ``get()`` for that."""
+
+    @wraps(on_replace)
+    def replace(task: Any, signature: Any) -> Any:
+        with allow_join_result() if task.request.is_eager else nullcontext():
+            return on_replace(task, signature)
+
+    return replace
 
 
 def _leave(
