@@ -449,6 +449,8 @@ def test_who_may_do_nothing_but_lock_may_have_locks_confirmed(redis_server, clie
         assert not store.renew(KEY, "b", 60.0)
         assert store.renew(KEY, "a", 60.0)
         assert store.release(KEY, "a")
+        answers = store.report_steps([Report(FLOW, each, "b") for each in ("start", "end", "end")])
+        assert [each.state for each in answers] == ["held", "ended", "lost"]
 
         store.close()
     client.execute_command("ACL", "DELUSER", "limited")

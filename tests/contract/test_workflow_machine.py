@@ -1,0 +1,121 @@
+"""Whatever happens to workflows: none overlaps with another, none loses or outlasts its lock."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from hashlib import sha1
+
+import pytest
+from hypothesis import HealthCheck, Phase, settings
+from hypothesis.stateful import run_state_machine_as_test
+
+from celery_singleton_lock.locking.stores import redis as redis_store
+from celery_singleton_lock.locking.stores import store_from_url
+from celery_singleton_lock.locking.stores.memory import MemoryStore
+from fake_clock import FakeClock
+from patience import patient
+from stopped_time import StoppedTime
+from workflow_machine import WorkflowMachine, WorkflowTwins
+
+pytestmark = pytest.mark.long
+
+#: How many orders of events the short form tries on Redis.
+EXAMPLES = 100
+#: What step.lua has, what a faulty script has instead, and how the machine notices.
+MUTANTS = {
+    "a slow publisher counts a step that has ended": (
+        'not redis.call("ZSCORE", flow.seen, each[1])',
+        "true",
+        "the lock stays",
+    ),
+    "the first run keeps its owner token": (
+        '"owner_token", own_token .. "+"',
+        '"owner_token", own_token',
+        "the lock stays|a queued step has no lock",
+    ),
+    "a renewal brings back a step that has ended": (
+        " and not was_running",
+        " and false",
+        "the lock stays|an ended step was renewed",
+    ),
+    "a late step takes the lock back after a newer workflow": (
+        "0) <= tonumber(own_fencing)",
+        "0) >= 0",
+        "after a newer workflow",
+    ),
+    "a late step ignores a pause": (" or find_pause() then", " then", "a paused lock"),
+    "a late step ignores the limit": (
+        '"guard" and seats().has_room(limit, 1))\n  end\n  return entry',
+        '"guard")\n  end\n  return entry',
+        "overlap|waits for a free",
+    ),
+    "a step of a stopped workflow starts": (
+        'event == "start" and stopped',
+        "false",
+        "without a word|wrong answer",
+    ),
+    "the started steps never expire": (
+        'redis.call("PEXPIRE", flow.seen, lives_ms)',
+        "",
+        "never expires",
+    ),
+}
+
+
+@pytest.fixture
+def run_machine(pytestconfig):
+    def run_machine(new_machine, examples, **more):
+        examples *= 30 if pytestconfig.getoption("long") else 1
+        chosen = settings(max_examples=examples, suppress_health_check=list(HealthCheck), **more)
+        run_state_machine_as_test(new_machine, settings=chosen)
+
+    return run_machine
+
+
+@pytest.fixture
+def clock(private_server, monkeypatch):
+    with private_server.client(decode_responses=False, socket_timeout=30) as client:
+        clock = StoppedTime(client)
+        clock.govern(redis_store, monkeypatch)
+        yield clock
+
+
+@pytest.fixture
+def store(private_server):
+    with closing(store_from_url(patient(private_server.url()), "the test")) as store:
+        yield store
+
+
+def test_workflows_in_memory_keep_their_promises(run_machine):
+    def new_machine():
+        clock = FakeClock()
+        store = MemoryStore(clock)
+        return WorkflowMachine(store, clock, store.lose_data)
+
+    run_machine(new_machine, 100)
+
+
+def test_workflows_in_redis_keep_their_promises_and_get_the_same_answers(run_machine, store, clock):
+    def new_machine():
+        clock.start_again()
+        twins = WorkflowTwins(store, clock)
+        return WorkflowMachine(twins, clock, twins.lose_data)
+
+    run_machine(new_machine, EXAMPLES)
+
+
+@pytest.mark.parametrize("fault", MUTANTS)
+def test_the_machine_finds_a_fault_in_the_script(run_machine, store, clock, monkeypatch, fault):
+    def new_machine():
+        clock.start_again()
+        return WorkflowMachine(store, clock, clock.client.flushdb)
+
+    right, wrong, complaint = MUTANTS[fault]
+    assert redis_store.STEP.source.count(right) == 1
+    source = redis_store.STEP.source.replace(right, wrong)
+    mutant = redis_store.STEP._replace(source=source, sha=sha1(source.encode()).hexdigest())
+    monkeypatch.setattr(redis_store, "STEP", mutant)
+    once = {"derandomize": True, "phases": [Phase.generate], "report_multiple_bugs": False}
+
+    with pytest.raises(AssertionError, match=complaint):
+        run_machine(new_machine, EXAMPLES, **once)
