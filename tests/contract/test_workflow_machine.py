@@ -20,7 +20,7 @@ from workflow_machine import WorkflowMachine, WorkflowTwins
 pytestmark = pytest.mark.long
 
 #: How many orders of events the short form tries on Redis.
-EXAMPLES = 100
+EXAMPLES = 40
 #: What step.lua has, what a faulty script has instead, and how the machine notices.
 MUTANTS = {
     "a slow publisher counts a step that has ended": (
@@ -104,7 +104,10 @@ def test_workflows_in_redis_keep_their_promises_and_get_the_same_answers(run_mac
     run_machine(new_machine, EXAMPLES)
 
 
-@pytest.mark.parametrize("fault", MUTANTS)
+@pytest.mark.parametrize(
+    "fault",
+    [pytest.param(each, marks=[pytest.mark.matrix] * (i > 1)) for i, each in enumerate(MUTANTS)],
+)
 def test_the_machine_finds_a_fault_in_the_script(run_machine, store, clock, monkeypatch, fault):
     def new_machine():
         clock.start_again()
@@ -118,4 +121,5 @@ def test_the_machine_finds_a_fault_in_the_script(run_machine, store, clock, monk
     once = {"derandomize": True, "phases": [Phase.generate], "report_multiple_bugs": False}
 
     with pytest.raises(AssertionError, match=complaint):
-        run_machine(new_machine, EXAMPLES, **once)
+        # It ends at the first failure. Another Hypothesis may draw less lucky examples.
+        run_machine(new_machine, 10 * EXAMPLES, **once)

@@ -60,7 +60,7 @@ def test_people_see_the_running_and_the_queued_steps_page_by_page(store, token):
     assert store.workflows([KEY]) == [[(flow.fencing_token, True, False, None, 0, 0, (), ())]]
 
     send(store, flow, "leave", publishes="aµcd")
-    send(store, flow, "start", "a")
+    send(store, flow, "start", "a", again_for=2 * HOUR)  # as with acks_late
 
     _, (shown,) = store.workflows([OTHER_KEY, KEY], count=2)
     assert (shown.is_first_run_on, shown.running, shown.queued) == (False, 1, 3)

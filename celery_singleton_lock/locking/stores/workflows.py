@@ -136,8 +136,7 @@ class WorkflowStatus(NamedTuple):
         idle_for: Seconds since one of its steps last started, ended, or was known to run or wait;
             ``None`` if none was reported yet.
         running: How many steps run.
-        queued: How many steps are to come, including those that wait for a lock of their own. A
-            running step with ``acks_late`` counts here too, because it may be delivered again.
+        queued: How many steps are to come, including those that wait for a lock of their own.
         running_steps: Some of the running steps.
         queued_steps: Some of the queued steps, those first that are due first.
     """
@@ -169,7 +168,11 @@ class KeepsWorkflows(LockStore):
     def workflows(
         self, keys: Sequence[str], first: int = 0, count: int = 5
     ) -> list[list[WorkflowStatus]]:
-        """The workflows that have each of these locks, with ``count`` steps from ``first`` on."""
+        """The workflows that have each of these locks, with ``count`` steps from ``first`` on.
+
+        A running step with ``acks_late`` leaves a gap among the queued ones. So to see all, go on
+        until ``first`` has reached the sum of both counts.
+        """
 
 
 def step_name(message_id: str, task_name: str, task_id: str) -> str:

@@ -21,13 +21,19 @@ from celery_singleton_lock.locking.stores.base import (
     LockRequest,
     Place,
 )
-from celery_singleton_lock.locking.stores.workflows import REMEMBERED_FOR, Report, Workflow
+from celery_singleton_lock.locking.stores.workflows import (
+    REMEMBERED_FOR,
+    Report,
+    Workflow,
+    execution_name,
+)
 from seats_machine import BEAT, KEY, TICK, anybody, flags, one_of
 from twins import Twins
 
 #: Seconds. None is a multiple of a beat, so nothing expires just now.
 TTL, PATIENCE, COUNTDOWN = 1.0, 3.0, 2.0
 
+kinds = st.sampled_from(["whole", "seats", "interrupt", "minimum"])
 countdowns = st.lists(st.sampled_from([0.0, 0.0, COUNTDOWN]), max_size=2)
 with_runs = precondition(lambda self: self.runs)
 with_messages = precondition(lambda self: self.broker)
@@ -87,11 +93,13 @@ class WorkflowMachine(RuleBasedStateMachine):
 
     # What runs do
 
-    @initialize(kind=st.sampled_from(["whole", "seats", "interrupt", "minimum"]), due=countdowns)
-    def begin(self, kind, due):
+    @initialize(kind=kinds, due=countdowns, has_quick_step=flags)
+    def begin(self, kind, due, has_quick_step):
         self.kind, self.limit = kind, 2 if kind == "seats" else 1
         self.call()
         self.publish(0, [0.0, *due])
+        if has_quick_step:
+            self.run_a_step(0, due)
 
     @rule()
     def call(self):
@@ -116,7 +124,9 @@ class WorkflowMachine(RuleBasedStateMachine):
     @rule(which=anybody, acks_late=flags, is_answer_lost=flags)
     def start(self, which, acks_late=False, is_answer_lost=False):
         flow, step = self.broker.pop(which % len(self.broker))
-        run = Run(flow, step, f"run-{next(self.numbers)}", PATIENCE * acks_late)
+        run = Run(
+            flow, step, execution_name(str(next(self.numbers)), "w", step), PATIENCE * acks_late
+        )
         if is_answer_lost:
             self.send(run.report("start"))
         if self.send(run.report("start")) == "held":
@@ -132,6 +142,9 @@ class WorkflowMachine(RuleBasedStateMachine):
             self.broker.append((run.flow, run.step))
         event = "leave" if not run.step else "put_off" if comes_again else "end"
         (self.on_the_way.append if is_late else self.send)(run.report(event))
+        if run.step and not is_late:  # its end has overtaken a renewal
+            renewal = run.report("renew")._replace(published=())
+            assert self.send(renewal) == "lost", "an ended step was renewed"
 
     @with_messages
     @rule(which=anybody, due=countdowns)
@@ -174,23 +187,18 @@ class WorkflowMachine(RuleBasedStateMachine):
             self.flows[report.workflow.fencing_token].excuse()
         self.send(report)
 
-    @with_runs
-    @rule(which=anybody)
-    def end_overtakes_a_renewal(self, which):
-        renewal = one_of(self.runs, which).report("renew")
-        self.end(which)
-        assert self.send(renewal) == "lost" or not renewal.execution, "an ended step was renewed"
-
     @with_messages
-    @rule(which=anybody, calls=st.sampled_from([2, 1, 0]), have_ended=flags)
-    def queue_lags_while_other_workflows_come(self, which, calls, have_ended):
+    @rule(which=anybody, meanwhile=st.sampled_from(["others run", "others ran", "pause", ""]))
+    def queue_lags(self, which, meanwhile):
         self.end_all_runs()
         self.stall(8)
-        for _ in range(calls):
+        for _ in range(self.limit * meanwhile.startswith("others")):
             self.call()
-        if have_ended:
+        if meanwhile == "others ran":
             self.end_all_runs()
             self.stall(3)
+        elif meanwhile == "pause":
+            self.pause_or_resume()
         self.start(which)
 
     @with_holders

@@ -184,6 +184,8 @@ class Workflows:
 
     def _status(self, entry: Entry, first: int, count: int) -> WorkflowStatus:
         steps = self._steps_of(entry.made_for)
+        # These are queued only in case they come again.
+        of_running = steps.queued.keys() & {name.rsplit("\t", 2)[0] for name in steps.running}
         shown = (
             heapq.nsmallest(first + count, zip(each.values(), each, strict=True))[first:]
             for each in (steps.running, steps.queued)
@@ -194,8 +196,8 @@ class Workflows:
             bool(steps.stopped),
             None if steps.active_at is None else self._clock() - steps.active_at,
             len(steps.running),
-            len(steps.queued),
-            *(tuple(step_in(name) for _, name in each) for each in shown),
+            len(steps.queued) - len(of_running),
+            *(tuple(step_in(name) for _, name in each if name not in of_running) for each in shown),
         )
 
     def grow_older(self, seconds: float) -> None:

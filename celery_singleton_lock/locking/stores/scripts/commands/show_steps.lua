@@ -17,13 +17,24 @@ for _, key in ipairs(keys) do
   local flow = workflow_of(owner_token)
   if flow then
     local active_ms = redis.call("GET", flow.active)
-    local lapsed = #redis.call("ZRANGE", flow.running, "-inf", string.format("%.0f", now_ms), "BYSCORE")
+    local running = redis.call("ZRANGE", flow.running, string.format("(%.0f", now_ms), "+inf", "BYSCORE")
+    local queued, is_running, shown_running, shown_queued = redis.call("ZCARD", flow.queued), {}, {}, {}
+    for rank, execution in ipairs(running) do
+      local step = string.match(execution, "^(.*)\t.*\t") or ""  -- see execution_name() in workflows.py
+      if not is_running[step] and redis.call("ZSCORE", flow.queued, step) then
+        is_running[step], queued = true, queued - 1  -- it is queued only in case it comes again
+      end
+      if rank > tonumber(first) and rank <= last + 1 then
+        shown_running[#shown_running + 1] = execution
+      end
+    end
+    for _, step in ipairs(redis.call("ZRANGE", flow.queued, first, last)) do
+      shown_queued[#shown_queued + 1] = not is_running[step] and step or nil
+    end
     found[#found + 1] = {
       fencing_token, owner_token == flow.token and 1 or 0, redis.call("GET", flow.stopped) or "",
       active_ms and math.max(0, now_ms - active_ms) or -1,
-      redis.call("ZCARD", flow.running) - lapsed, redis.call("ZCARD", flow.queued),
-      redis.call("ZRANGE", flow.running, lapsed + first, lapsed + last),
-      redis.call("ZRANGE", flow.queued, first, last),
+      #running, queued, shown_running, shown_queued,
     }
   end
 end
