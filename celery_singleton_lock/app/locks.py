@@ -18,10 +18,12 @@ from ..errors import ConfigurationError, StoreError
 from ..escaping import known_as, logger_of
 from ..locking.child_lease import ChildLease, RunInChild
 from ..locking.keys import bucket_keys, probe_key
+from ..locking.polling import Poller
 from ..locking.renewal import LeaseRenewer
 from ..locking.store_lease import StoreLease
 from ..locking.stores.base import Claim, LockStore, Place, limit_in
 from ..locking.stores.terms import UNLIMITED
+from ..locking.stores.workflows import KeepsWorkflows
 from ..options.lock_options import LockOptions
 from ..options.registry import Feature
 from ..signals import lease_lost, lock_acquired, lock_released
@@ -197,9 +199,18 @@ class AppLocks:
         """Free a lock although it is held here, and have its holder notice: for tests.
 
         Returns:
-            Whether it was held here.
+            Whether it was held here, or by a workflow.
         """
-        return self._renewer.take_away(key)
+        store, is_of_workflow = self.store, False
+        if isinstance(store, KeepsWorkflows):  # by force, or the next step would take it back
+            numbers = {each.fencing_token for each in store.workflows([key])[0]}
+            for holder, _ in store.seats([key])[0]:
+                if holder.fencing_token in numbers:
+                    is_of_workflow |= store.force_release(key, holder)
+        for part in list(self._parts.values()) if is_of_workflow else ():
+            if isinstance(part, Poller):
+                part.ask_now(key)
+        return self._renewer.take_away(key) or is_of_workflow
 
     def renew_no_more(self, lease: ChildLease) -> None:
         """Stop renewing a child's lease at once, because its body has ended."""

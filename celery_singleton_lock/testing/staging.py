@@ -146,10 +146,10 @@ def lose(lock: Lock) -> None:
 
     The lock is free then. The run notices as in production: ``self.lease.check()`` raises, the
     signal ``lease_lost`` is sent, and ``on_lease_lost="abort"`` stops the body. If several runs of
-    this process have the lock, all lose it.
+    this process have the lock, all lose it. A workflow loses it for good, so its queued steps fail.
 
     Raises:
-        AssertionError: No run in this process holds the lock.
+        AssertionError: No run in this process holds the lock, and no workflow.
     """
     # In another thread, as in production: the error that stops a body is raised in the body's own.
     with ThreadPoolExecutor(1) as elsewhere:
@@ -167,7 +167,8 @@ def let_time_pass(app: Any, seconds: float | timedelta) -> None:
 
     Minimum times to hold a lock end then, and so do reservations, pauses and the periods of rates.
     Runs that are in progress keep their locks. Eager calls that are debounced or have backed off
-    run when they are due.
+    run when they are due. A workflow without a running step loses its lock once its queued steps
+    are overdue by ``lock_reservation_ttl``.
 
     Raises:
         ConfigurationError: The locks do not live in memory.
