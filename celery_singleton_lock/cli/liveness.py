@@ -119,7 +119,7 @@ class RunStates:
         if flow.running and has_heartbeat:
             return RUNS
         first = self._of_run(status) if flow.is_first_run_on else GONE
-        return RUNS if first == RUNS or (first != GONE and has_heartbeat) else DEAD
+        return first if first == RUNS or (first != GONE and has_heartbeat) else DEAD
 
     def _of_run(self, status: SeenLock) -> str:
         """As :meth:`of`, for an ordinary run, or the first run of a workflow."""
@@ -141,7 +141,7 @@ class RunStates:
         run_state, flow = self.of(status), status.workflow
         if not (flow and status.holder):
             return said_of(run_state, status)
-        parts = [said_of_steps(flow)]
+        parts, name = [said_of_steps(flow)], (status.key, status.holder)
         if flow.is_first_run_on:
             began = f"Its first run began on {status.holder.worker} (pid {status.holder.pid})"
             parts.insert(0, f"{began}, and has not reported its end")
@@ -149,12 +149,14 @@ class RunStates:
             parts.append("A newer call has interrupted it, so no further step starts")
         if not (flow.running or flow.queued):
             parts.append(said_of(run_state, status))
+        elif run_state == SILENT:
+            parts.append("The worker of its first run does not answer")
         elif run_state != RUNS:
             dead = "It looks dead: nothing in it sends a heartbeat"
             dead += ", and no queued step was found in the broker or on a worker" * bool(
                 flow.queued
             )
-            parts.append(self._findings.get((status.key, status.holder), (DEAD, dead))[1])
+            parts.append(self._findings.get(name, (DEAD, dead * (run_state == DEAD)))[1])
             if run_state != WAITS:  # else a worker keeps the lock for that step
                 parts.append(
                     f"It has been idle for {span(flow.idle_for or 0.0)}, and its lock ends in "

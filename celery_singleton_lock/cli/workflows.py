@@ -83,7 +83,7 @@ def workflows_with_step(
 ) -> list[tuple[SeenLock, Step]]:
     """The workflows among these locks that have a step with such a task id, the innermost first."""
     sizes = {
-        each.key: max(max(flow.running, flow.queued) for flow in each.workflows)
+        each.key: max(flow.running + flow.queued for flow in each.workflows)
         for each in found
         if each.workflows
     }
@@ -93,7 +93,7 @@ def workflows_with_step(
         keys = [key for key, size in sizes.items() if size > first]
         for key, flows in zip(keys, locks.workflows(keys, first, READ_AT_ONCE), strict=True):
             for flow in flows:
-                for step in (*flow.queued_steps, *flow.running_steps):  # with acks_late, it is both
+                for step in (*flow.queued_steps, *flow.running_steps):
                     if is_meant(step.task_id):
                         steps[key, flow.fencing_token] = step
     rows = (one for each in found if each.key in sizes for one in each.per_holder())
