@@ -126,6 +126,7 @@ def test_workflows_run_one_by_one_through_a_failover(flows_on, kind, history, la
         flows.wait_until_free(label)
     assert history.runs(f"{label}-first")[1].start > history.runs(label)[60].end
     assert most_at_once(history.runs(label)) == 1
+    assert "Traceback" not in worker.logs()
 
 
 @pytest.mark.matrix
@@ -169,7 +170,7 @@ def test_the_first_run_and_each_step_cost_two_round_trips(flows_on, private_serv
 
 @pytest.mark.long
 def test_a_step_of_a_huge_workflow_costs_redis_as_much_as_one_of_ten(
-    new_app, private_server, given, record_property
+    new_app, private_server, given
 ):
     store = AppLocks.of(new_app(singleton_store_url=patient(private_server.url()))).store
 
@@ -187,7 +188,6 @@ def test_a_step_of_a_huge_workflow_costs_redis_as_much_as_one_of_ten(
                 store.report_steps([Report(flow, each, name, name) for each in ("start", "end")])
             stats = client.info("commandstats")
         assert store.report_steps([Report(flow, "end", step=names[-1])])[0].state == "ended"
-        record_property(f"us per step of {count}", stats["cmdstat_evalsha"]["usec"] / count)
         return sum(each["calls"] for name, each in stats.items() if "config" not in name) / count
 
     assert commands_per_step(10) == pytest.approx(commands_per_step(given.workflow_steps), abs=1)

@@ -65,6 +65,7 @@ def test_a_call_during_a_later_step_is_a_duplicate(flows, history, label, policy
 
     open_gate(label)
     assert outcome(workflow) == label
+    flows.wait_until_free(label)
     assert outcome(task.delay(label)) == "no steps"
 
 
@@ -115,6 +116,7 @@ def test_beat_skips_its_calls_while_the_workflow_of_an_earlier_one_lasts(flows, 
 
     open_gate(label)
     assert outcome(first) == label
+    flows.wait_until_free(label)
     assert outcome(scheduler.apply_async(entry)) == label
 
 

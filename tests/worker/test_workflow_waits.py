@@ -66,10 +66,10 @@ def test_a_step_in_a_line_a_pause_or_a_backlog_keeps_its_workflow(flows, new_lab
 @pytest.mark.parametrize(
     ("flows", "how"),
     [
-        ("redis", "stopped"),
+        pytest.param("redis", "stopped", marks=pytest.mark.only_long),
         ("redis", "killed"),
-        ("direct", "killed"),
-        pytest.param("direct", "stopped", marks=pytest.mark.only_long),
+        pytest.param("direct", "killed", marks=pytest.mark.only_long),
+        ("direct", "stopped"),
         pytest.param("quorum", "killed", marks=[*RABBITMQ[1].marks, pytest.mark.only_long]),
     ],
     indirect=["flows"],
@@ -103,7 +103,7 @@ def test_a_step_in_a_backlog_keeps_its_workflow_when_the_worker_that_moved_it_is
     flows.wait_until_free(label)
 
 
-@pytest.mark.matrix
+@pytest.mark.only_long
 def test_two_workers_keep_hundreds_of_workflows_whose_steps_are_in_one_backlog(flows, label):
     workers = flows.start(), flows.start(pool="threads")
     flows.locks.pause(key := flows.locked.lock(label).key, 10 * DEADLINE)
@@ -136,6 +136,7 @@ def test_discarding_a_step_ends_its_workflow(flows, label, new_label, history):
     flows.locks.resume(key)
 
 
+@pytest.mark.matrix
 def test_a_purged_step_frees_the_lock_at_its_deadline_but_a_slow_queue_does_not(
     flows, new_label, history
 ):
