@@ -54,13 +54,20 @@ class Shop:
             with task.lock():
                 return check()
 
+        @app.task(name="manual", shared=False)
+        def manual():
+            with self.nightly.lock():
+                return self.same.apply().result
+
         def replace(task, canvas=None):
             return task.replace(app.signature(canvas))
 
         options = {"bind": True, "shared": False, **WORKFLOW}
         self.nightly = app.task(name="nightly", **options)(replace)
         self.aborting = app.task(name="aborting", on_lease_lost="abort", **options)(replace)
-        self.check, self.pause, self.same = check.si(), pause.si(), same.si()
+        self.check, self.pause = check.si(), pause.si()
+        #: Steps that want the lock of their workflow.
+        self.same, self.manual = same.si(), manual.si()
 
     def until_paused(self):
         return self.paused.get(timeout=DEADLINE)
@@ -92,8 +99,7 @@ def value(result):
 
 
 def test_a_workflow_has_its_lock_to_the_last_step_however_long_they_run(shop):
-    nightly, canvas = shop.nightly, shop.pause | group(shop.check, shop.same) | shop.check
-    assert shop.same.type.lock().key == nightly.lock().key
+    nightly, canvas = shop.nightly, shop.pause | group(shop.check, shop.check) | shop.check
     first = nightly.delay(canvas)
     may_end = shop.until_paused()
 
@@ -103,6 +109,14 @@ def test_a_workflow_has_its_lock_to_the_last_step_however_long_they_run(shop):
 
     assert value(first) == "held"
     assert_free(nightly.lock(), DEADLINE)
+
+
+@pytest.mark.parametrize("step", ["same", "manual"])
+def test_a_step_may_want_the_lock_of_its_workflow(shop, step):
+    assert shop.same.type.lock().key == shop.nightly.lock().key
+
+    assert value(shop.nightly.delay(getattr(shop, step))) == "held"
+    assert_free(shop.nightly.lock(), DEADLINE)
 
 
 def test_a_step_that_loses_the_lock_goes_on_but_the_next_one_fails(shop):

@@ -1,0 +1,322 @@
+"""``lock_scope="workflow"`` without a worker: what binds, eager runs, the test kit, bad headers."""
+
+from __future__ import annotations
+
+import math
+import warnings
+
+import pytest
+from celery import Celery, chord, group, states
+
+from celery_singleton_lock import (
+    ConfigurationError,
+    LeaseLostError,
+    LockHeldError,
+    SingletonTask,
+    StoreError,
+    outside_workflow,
+)
+from celery_singleton_lock.app.locks import AppLocks
+from celery_singleton_lock.features.workflow.header import HEADER, MOST_NESTED, sent_in
+from celery_singleton_lock.locking.stores.workflows import Workflow
+from celery_singleton_lock.testing import (
+    assert_duplicate,
+    assert_free,
+    fresh_locks,
+    held,
+    let_time_pass,
+    lose,
+    store_away,
+)
+from hearing import hearing
+
+WORKFLOW = {"lock_scope": "workflow", "lock_args": (), "on_conflict": "skip"}
+HOUR = 3600
+
+
+@pytest.fixture
+def app():
+    app = Celery("shop", broker="memory://", backend="cache+memory://", set_as_current=False)
+    app.conf.task_always_eager = True
+    with fresh_locks(app, longest_wait=0):
+        yield app
+    app.close()
+
+
+def new_task(app, body=lambda self, day=0: day, name="nightly", **options):
+    options = {"base": SingletonTask, "bind": True, "shared": False, "lazy": False, **options}
+    body.__name__ = name  # Celery cannot make a task of a function called "<lambda>"
+    return app.task(name=name, **options)(body)
+
+
+@pytest.fixture
+def step(app):
+    """A plain task that returns whether the lock of ``nightly`` is held."""
+
+    @app.task(name="step", shared=False, lazy=False)
+    def step(*earlier):
+        return all(earlier) and app.tasks["nightly"].holder().state == "held"
+
+    return step
+
+
+def steps_of(task):
+    """How many steps each workflow with the task's lock has queued."""
+    return [each.queued for each in AppLocks.of(task.app).store.workflows([task.lock().key])[0]]
+
+
+# --- the options ---
+
+
+def needs(feature, options):
+    return pytest.param(options, marks=pytest.mark.feature(feature))
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        *({"on_conflict": each} for each in ("skip", "fail", "wait", lambda conflict: "skip")),
+        needs("join", {"on_conflict": "join"}),
+        needs("rerun", {"on_conflict": "rerun"}),
+        needs("interrupt", {"on_conflict": "interrupt"}),
+        needs("debounce", {"on_conflict": "debounce"}),
+        needs("debounce", {"on_conflict": "debounce", "lock_debounce": 5}),
+        {"lock_limit": 3},
+        needs("callable_limits", {"lock_limit": lambda day=0: 3}),
+        needs("rate_limit", {"lock_limit": math.inf, "lock_rate": "1/h"}),
+        {"lock_min_hold_from_start": 60},
+        {"lock_on_retry": "hold"},
+    ],
+    ids=lambda options: " ".join(getattr(each, "__name__", str(each)) for each in options.values()),
+)
+def test_a_workflow_runs_under_its_lock_with(app, step, options):
+    late = {"acks_late": True, "reject_on_worker_lost": True}
+    nightly = new_task(app, lambda self, day=0: step(), **{**WORKFLOW, **late, **options})
+
+    assert nightly.delay().get() is True
+
+    let_time_pass(app, 60)
+    assert_free(nightly.lock())
+
+
+@pytest.mark.parametrize(
+    ("options", "error"),
+    [
+        ({"lock_args": None}, r'(?s)needs lock_args.*Monday.*With lock_args="day"'),
+        ({"lock_scope": "workflows"}, "(?i)did you mean '?workflow"),
+        ({"on_conflict": None}, "on_conflict"),
+        ({"on_conflict": "rerun", "lock_limit": 2}, "needs one run at a time"),
+        ({"on_conflict": "interrupt", "lock_limit": 2}, "needs one run at a time"),
+        ({"on_conflict": "interrupt", "lock_rate": "1/h", "lock_limit": 1}, "cannot be combined"),
+        ({"on_conflict": "interrupt", "lock_min_hold_from_start": 1}, "keep the newest call"),
+    ],
+)
+def test_options_that_cannot_work_are_refused(app, options, error):
+    with pytest.raises(ConfigurationError, match=error):
+        new_task(app, **{**WORKFLOW, **options})
+
+
+def test_a_task_without_parameters_needs_no_lock_args(app):
+    assert new_task(app, lambda self: 7, lock_scope="workflow").delay().get() == 7
+
+
+def test_only_the_tasks_own_lock_on_retry_gets_a_warning(app):
+    app.conf.singleton_lock_on_retry = "release"
+    with warnings.catch_warnings():
+        warnings.simplefilter("error")
+        assert new_task(app, **WORKFLOW).lock_on_retry == "hold"
+
+    with pytest.warns(UserWarning, match="keeps its lock for each retry"):
+        new_task(app, name="other", **WORKFLOW, lock_on_retry="release")
+
+
+def test_a_store_that_cannot_count_steps_is_refused(app, monkeypatch):
+    monkeypatch.setattr(AppLocks.of(app).store, "knows_workflows", False)
+
+    with pytest.raises(ConfigurationError, match="knows_workflows = True"):
+        new_task(app, **WORKFLOW).delay().get()
+
+
+# --- eager runs ---
+
+BODIES = {
+    "replace": lambda self, step: self.replace(step.si()),
+    "replace by a chain": lambda self, step: self.replace(step.si() | step.s()),
+    "replace by a chord": lambda self, step: self.replace(
+        step.si() | group(step.si(), step.si()) | step.s()
+    ),
+    "chord": lambda self, step: chord([step.si(), step.si()], step.s()).delay().result,
+    "delay": lambda self, step: step.delay().result,
+    "retry": lambda self, step: step() if self.request.retries else self.retry(countdown=60),
+}
+
+
+@pytest.mark.parametrize("limit", [1, 2])
+@pytest.mark.parametrize("body", BODIES)
+def test_an_eager_workflow_has_the_lock_in_each_step_and_then_releases_it(app, step, body, limit):
+    nightly = new_task(app, lambda self: BODIES[body](self, step), **WORKFLOW, lock_limit=limit)
+
+    with hearing(app) as emitted:
+        assert nightly.delay().get() is True
+
+    assert_free(nightly.lock())
+    attempts = 2 if body == "retry" else 1
+    assert [each.name for each in emitted] == ["lock_acquired", "lock_released"] * attempts
+
+
+def test_an_eager_step_that_fails_ends_the_workflow(app):
+    fail = new_task(app, lambda self: 1 / 0, name="fail")
+    nightly = new_task(app, lambda self: self.replace(fail.si()), **WORKFLOW)
+
+    assert nightly.delay().state == states.FAILURE
+    assert_free(nightly.lock())
+    assert_free(fail.lock())
+
+
+@pytest.mark.parametrize("scope", ["one_running", "workflow"])
+def test_an_eager_step_may_want_the_lock_of_its_workflow(app, step, scope):
+    def take_it(self):
+        with self.lock():
+            return step()
+
+    same = new_task(
+        app, take_it, name="same", lock_name="nightly", **{**WORKFLOW, "lock_scope": scope}
+    )
+    nightly = new_task(app, lambda self: self.replace(same.si() | same.si()), **WORKFLOW)
+
+    assert same.lock().key == nightly.lock().key
+    assert nightly.delay().get() is True
+    assert_free(nightly.lock())
+
+
+# --- the test kit ---
+
+
+@pytest.fixture
+def publishing(app, step):
+    """``apply()`` runs its first run. Its step stays in the broker, and is due in an hour."""
+    app.conf.update(task_always_eager=False, task_default_queue="of_workflows")
+    body = lambda self: step.apply_async(countdown=HOUR).id  # noqa: E731
+    yield new_task(app, body, **WORKFLOW, lock_reservation_ttl=2 * HOUR)
+    app.control.purge()
+
+
+def test_a_call_is_a_duplicate_of_a_held_lock(app):
+    nightly = new_task(app, **WORKFLOW)
+
+    with held(nightly.lock()) as holder:
+        assert_duplicate(nightly.delay(), of=holder)
+
+    assert_free(nightly.lock())
+
+
+def test_a_queued_step_keeps_the_lock_until_it_counts_as_lost(app, publishing):
+    first = publishing.apply()
+
+    let_time_pass(app, 2.9 * HOUR)
+    assert_duplicate(publishing.apply(), of=first)
+    with pytest.raises(LockHeldError), held(publishing.lock()):
+        pass
+    with pytest.raises(AssertionError, match=first.id):
+        assert_free(publishing.lock(), timeout=0)
+
+    let_time_pass(app, 0.2 * HOUR)
+    assert_free(publishing.lock(), timeout=0)
+
+
+def test_a_first_run_keeps_its_lock_while_time_passes(app, step):
+    nightly = new_task(app, lambda self: let_time_pass(app, 100 * HOUR) or step(), **WORKFLOW)
+
+    assert nightly.delay().get() is True
+
+
+@pytest.mark.parametrize("on_lease_lost", ["warn", "abort"])
+def test_a_first_run_that_loses_its_lock_notices(app, on_lease_lost):
+    def body(self):
+        lose(self.lock())
+        assert on_lease_lost == "warn"
+        self.lease.check()
+
+    nightly = new_task(app, body, **WORKFLOW, on_lease_lost=on_lease_lost)
+
+    with hearing(app) as emitted:
+        assert isinstance(nightly.delay().result, LeaseLostError)
+
+    assert [each.name for each in emitted] == ["lock_acquired", "lease_lost"]
+    assert_free(nightly.lock())
+
+
+def test_a_workflow_with_only_queued_steps_can_lose_its_lock(publishing):
+    publishing.apply()
+
+    lose(publishing.lock())
+
+    assert_free(publishing.lock(), timeout=0)
+    with pytest.raises(AssertionError, match="cannot be lost"):
+        lose(publishing.lock())
+
+
+def test_an_eager_workflow_does_not_run_while_the_store_is_down(app):
+    nightly = new_task(app, **WORKFLOW)
+
+    with store_away(app), pytest.raises(StoreError):
+        nightly.delay().get()
+
+    assert nightly.delay(7).get() == 7
+
+
+@pytest.mark.parametrize(("is_outside", "queued"), [(False, [2]), (True, [1])])
+def test_a_workflow_that_a_body_applies_has_its_own_steps(
+    app, step, publishing, is_outside, queued
+):
+    def body(self):
+        (outside_workflow()(publishing.apply) if is_outside else publishing.apply)()
+        step.delay()
+
+    outer = new_task(app, body, name="outer", **WORKFLOW, lock_reservation_ttl=2 * HOUR)
+
+    outer.apply().get()
+
+    assert (steps_of(outer), steps_of(publishing)) == (queued, [1])
+
+
+# --- the header ---
+
+
+@pytest.fixture
+def flow(app):
+    return Workflow(new_task(app, **WORKFLOW).lock().key, "flow-a", "nightly", "id", 7, 7, 30.0, 60)
+
+
+def test_a_header_of_a_later_release_may_have_more_fields(flow):
+    assert sent_in({HEADER: ["step", [*flow, "more"]]}, "singleton:") == ("step", (flow,))
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        *({"key": each} for each in (7, "", "singleton:", "singleton:{7}:fencing", "celery")),
+        *({"owner_token": each} for each in (None, "", "*", "of another run")),
+        *({"task_id": each} for each in (None, ["id"], "x" * 5000, "\ud800")),
+        *({"fencing_token": each} for each in (-1, 2**53, 7.0, "7", True)),
+        *({"ttl": each} for each in (0, -1, math.inf, math.nan, "30")),
+        *({"patience": each} for each in (-1, 1e30, None)),
+        {"min_hold": math.inf},
+        {"generation": -1},
+        {"aborts": 1},
+    ],
+    ids=lambda change: ascii(change)[:40],
+)
+def test_a_header_with_a_wrong_field_is_ignored(flow, change, caplog):
+    header = ["step", [*flow], [*flow._replace(**change)]]
+
+    assert sent_in({HEADER: header}, "singleton:") is None
+    assert "cannot read it" in caplog.text
+
+
+def test_a_header_of_another_form_or_of_another_app_is_ignored(flow):
+    forms = ["", 7, {}, [], ["step"], ["step", None], ["", flow], [7, flow], ["step", flow[:-1]]]
+    too_deep = ["step", *[flow] * (MOST_NESTED + 1)]
+
+    assert [each for each in [*forms, too_deep] if sent_in({HEADER: each}, "singleton:")] == []
+    assert [each for each in ("other:", "single") if sent_in({HEADER: ["a", flow]}, each)] == []
