@@ -34,7 +34,9 @@ def watch_publishes() -> None:
     after_task_publish.connect(_count)
 
 
-def _mark_as_step(sender: str, body: Any, headers: MutableMapping[str, Any], **_: Any) -> None:
+def _mark_as_step(
+    sender: str, body: Any, headers: MutableMapping[str, Any], properties: dict[str, Any], **_: Any
+) -> None:
     """Celery's signal: give the message the header of a step, if its publisher is in a workflow."""
     call = body if isinstance(body, Mapping) else headers  # the body, with protocol 1
     if _is_next_poll(sender, call):
@@ -67,6 +69,9 @@ def _mark_as_step(sender: str, body: Any, headers: MutableMapping[str, Any], **_
     if workflows:
         step = step_name(new_message_id(), sender, known_as(call["id"]))
         headers[HEADER] = Sent(step, tuple(workflows)).as_header()
+        # For ``expires``. RabbitMQ would drop the message unseen, so the workflow would wait for it
+        # until lock_reservation_ttl. A worker drops it too, and ends the step.
+        properties.pop("expiration", None)
 
 
 def _is_next_poll(sender: str, call: Mapping[str, Any]) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import weakref
 from collections.abc import Mapping
 from contextlib import suppress
@@ -181,7 +182,16 @@ class _Step:
         if isinstance(retval, Requeued):
             if member in self._asked:
                 member.end_or_log("put_off", member.workflow.patience)
-        elif state in (None, states.REJECTED):
+        elif state == states.REJECTED or (state is None and not self._is_last_word()):
             member.end_or_log("put_off", self._again_for(member))
         elif not (self._is_poll and state == states.RETRY):
             member.end_or_log("end")
+
+    def _is_last_word(self) -> bool:
+        """Whether the error that leaves Celery's tracer now ends the step, and nobody learns of it.
+
+        That is so in a thread if Celery cannot store a failure, or if an errback raises.
+        """
+        run = self._run
+        is_error = isinstance(sys.exc_info()[1], (Exception, SystemExit))  # not a killed greenlet
+        return is_error and not (run.locks.runs_in_children or run.task.acks_late)

@@ -35,12 +35,12 @@ class WrappingStep(bootsteps.StartStopStep):
         _wrap_all(worker.app)
 
 
-def wrap_in_spawned_child(**_: Any) -> None:
+def wrap_in_spawned_child(sender: str | None = None, **_: Any) -> None:
     """Celery's ``worker_process_init``. A child that was not forked has imported the tasks anew."""
     app = current_app
     if WrappingStep in app.steps["worker"] and _wrap_all(app):
         for name, task in app.tasks.items():
-            task.__trace__ = build_tracer(name, task, app.loader, app=task.app)
+            task.__trace__ = build_tracer(name, task, app.loader, hostname=sender, app=task.app)
 
 
 def _wrap_all(app: Any) -> bool:
@@ -55,8 +55,26 @@ def wrap(task_class: Any) -> None:
     """Have the runs of a task class start and end as steps, if their messages say so."""
     if _IS_WRAPPED not in vars(task_class):
         setattr(task_class, _IS_WRAPPED, True)
-        task_class.before_start = _starting_steps(task_class.before_start)
-        task_class.start_strategy = _receiving_steps(task_class, task_class.start_strategy)
+        task_class.before_start = _starting_steps(_unwrapped(task_class, "before_start"))
+        start_strategy = _unwrapped(task_class, "start_strategy")
+        task_class.start_strategy = _receiving_steps(task_class, start_strategy)
+
+
+def _unwrapped(task_class: Any, name: str) -> Callable[..., Any]:
+    """A function that calls what ``task.<name>`` would be if the class was not wrapped.
+
+    That may be a static method. If it is inherited, a subclass may put a mixin before it.
+    """
+    own: Any = vars(task_class).get(name)
+
+    @wraps(getattr(task_class, name))
+    def call(task: Any, *args: Any, **kwargs: Any) -> Any:
+        if own is None:
+            return getattr(super(task_class, task), name)(*args, **kwargs)
+        method = own.__get__(task, type(task)) if hasattr(own, "__get__") else own
+        return method(*args, **kwargs)
+
+    return call
 
 
 def _starting_steps(before_start: Callable[..., Any]) -> Callable[..., Any]:
