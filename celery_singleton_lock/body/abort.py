@@ -37,8 +37,8 @@ from ..mutexes import new_mutex
 _SIGNAL = getattr(signal, "SIGUSR1", None)  # Windows has none
 #: So often, and after so many seconds each, an interruption is tried again before its caller does.
 _TRIES, _PAUSE = 100, 0.01
-#: Functions of Celery, and of this package, that publish messages, run tasks or send signals.
-_DELICATE = frozenset({"apply", "apply_async", "replace", "retry", "send", "send_task"})
+#: Functions of Celery, and of this package, that publish, store states, run tasks or send signals.
+_DELICATE = {"apply", "apply_async", "replace", "retry", "send", "send_task", "update_state"}
 
 
 class Abort(ABC):

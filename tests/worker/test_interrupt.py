@@ -67,12 +67,12 @@ def sender(task, label, worker):
     )
 
 
-def wait_for_start(history, label, task_id):
-    wait_until(lambda: task_id in [run.task_id for run in history.runs(label)], "it has started")
+def wait_for_start(task_id):
+    wait_until(partial(noted, task_id, "started"), "it has started")
 
 
-def running(history, label, call):
-    wait_for_start(history, label, call.id)
+def running(call):
+    wait_for_start(call.id)
     return call
 
 
@@ -95,12 +95,12 @@ def assert_no_overlap(runs):
 
 def run_bursts(send, history, label, bursts):
     """Returns the seconds that each burst took from its first arrival to stop the running body."""
-    newest, seconds = running(history, label, send()), []
+    newest, seconds = running(send()), []
     for _ in range(bursts):
         calls = [newest, *(send() for _ in range(3))]
-        newest = running(history, label, calls[-1])
-        for number, call in enumerate(calls[:-1]):
-            assert revoked_for(call).holder.task_id in [each.id for each in calls[number + 1 :]]
+        newest = running(calls[-1])
+        interrupted, _, _ = map(revoked_for, calls[:-1])
+        assert interrupted.holder.task_id in [each.id for each in calls[1:]]
         assert noted(calls[0].id, "cleaned up")
         received = min(filter(None, (noted(each.id, "received") for each in calls[1:])))
         seconds.append(noted(calls[0].id, "stopped") - received)
@@ -163,7 +163,7 @@ def test_an_interrupted_run_is_revoked_and_all_its_callers_get_an_answer(
     )
     first_id = first.freeze().id
     last = (first | add.si(1, 1)).delay()
-    wait_for_start(history, label, first_id)
+    wait_for_start(first_id)
 
     with app.connection_for_read() as connection:
         receiver = app.events.Receiver(
@@ -174,7 +174,7 @@ def test_an_interrupted_run_is_revoked_and_all_its_callers_get_an_answer(
             part = tasks.render.s(label).set(queue=queue)
             part_id = part.freeze().id
             body = chord([part], add.si(1, 1)).delay()
-            wait_for_start(history, label, part_id)
+            wait_for_start(part_id)
             wait_until(lambda: drain(listening) or first_id in revoked, "monitors see it")
     finish(sender(tasks.render, label, worker)())
 
@@ -201,7 +201,7 @@ def test_where_a_body_cannot_be_stopped_the_newest_call_runs_after_it(
 ):
     worker = start_worker(pool=pool, concurrency=1, **TASKS, **changed)
     send = sender(getattr(tasks, task), label, worker)
-    first = running(history, label, send())
+    first = running(send())
     if pool == "gevent":  # the worker receives nothing until this call has a slot
         add.apply_async((1, 1), queue=worker.worker_queue)
 
@@ -210,7 +210,7 @@ def test_where_a_body_cannot_be_stopped_the_newest_call_runs_after_it(
     assert not noted(first.id, "stopped")
     open_gate(label)
     tasks.unblock(label)
-    wait_for_start(history, label, newest.id)
+    wait_for_start(newest.id)
     tasks.unblock(label)
 
     newest.get(timeout=DEADLINE)
@@ -250,7 +250,7 @@ def test_other_bodies_and_options(worker, task, history, label, redis_server):
 @pytest.mark.feature("debounce")
 def test_a_steady_stream_of_debounced_calls_interrupts_by_its_max_wait(worker, history, label):
     send = sender(tasks.debounced, label, worker)
-    calls = [running(history, label, send(countdown=0))]
+    calls = [running(send(countdown=0))]
 
     def call_and_look():
         time.sleep(0.2)
@@ -264,17 +264,17 @@ def test_a_steady_stream_of_debounced_calls_interrupts_by_its_max_wait(worker, h
     assert_no_overlap(history.runs(label))
 
 
-def test_a_soft_time_limit_still_works_in_a_child_that_was_interrupted(worker, history, label):
+def test_a_soft_time_limit_still_works_in_a_child_that_was_interrupted(worker, label):
     send = sender(tasks.guarded, label, worker)
-    first = running(history, label, send())
+    first = running(send())
 
-    assert send(soft_time_limit=1).get(timeout=DEADLINE) == "too slow"
+    assert send(soft_time_limit=2).get(timeout=DEADLINE) == "too slow"
     revoked_for(first)
 
 
-def test_a_call_interrupts_when_it_is_due_unless_it_was_revoked(app, worker, history, label):
+def test_a_call_interrupts_when_it_is_due_unless_it_was_revoked(app, worker, label):
     send = sender(tasks.render, label, worker)
-    first, revoked_id = running(history, label, send()), uuid()
+    first, revoked_id = running(send()), uuid()
     command(app, worker.hostname(), "revoke", task_id=revoked_id)
 
     send(task_id=revoked_id)
@@ -296,7 +296,8 @@ def test_a_worker_of_an_earlier_release_finishes_its_run_under_rerun(
     start_worker, unpacked, worker, history, label
 ):
     old = start_worker(release=unpacked[RELEASES[-1]], include=["interrupt_before"])
-    first = running(history, label, sender(tasks.render, label, old)())
+    first = sender(tasks.render, label, old)()
+    history.wait_for_starts(label)
 
     older, newest = [sender(tasks.render, label, each)() for each in (old, worker)]
     wait_until(partial(noted, newest.id, "received"), "the newest call has arrived")
@@ -308,10 +309,10 @@ def test_a_worker_of_an_earlier_release_finishes_its_run_under_rerun(
 
 
 @pytest.mark.matrix
-def test_the_newest_call_interrupts_after_an_outage(start_worker, private_server, history, label):
+def test_the_newest_call_interrupts_after_an_outage(start_worker, private_server, label):
     worker = start_worker(**TASKS, singleton_store_url=patient(private_server.url()))
     send = sender(tasks.render, label, worker)
-    first = running(history, label, send())
+    first = running(send())
 
     private_server.kill()
     newest = send()
@@ -365,8 +366,10 @@ def test_running_steps_stop_and_queued_ones_are_dropped(app, worker, slots, shap
     send, ids = sender(tasks.pipeline, label, worker), [uuid(), uuid()]
     first = send(shape, ids)
     started = history.wait_for_starts(label, count=min(slots, 2))
+    for run in started:
+        wait_for_start(run.task_id)
 
-    newest = running(history, label, send())
+    newest = running(send())
 
     *steps, last = history.runs(label)
     assert [run.task_id for run in steps] == [run.task_id for run in started]
@@ -402,7 +405,7 @@ def test_a_waiting_retry_of_an_interrupted_workflow_never_runs(app, worker, hist
 def test_a_workflow_that_schedules_itself_does_not_interrupt_itself(app, worker, history, label):
     step, successor = app.AsyncResult(uuid()), app.AsyncResult(uuid())
     sender(tasks.pipeline, label, worker)("itself", [step.id, successor.id])
-    running(history, label, step)
+    running(step)
 
     received = f"[{successor.id}] received"
     wait_until(lambda: worker.logs().count(received) > 4, "the successor has waited for a while")

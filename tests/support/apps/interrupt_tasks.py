@@ -11,7 +11,9 @@ import time
 import warnings
 from contextlib import contextmanager
 from functools import partial
+from typing import Any
 
+import redis
 from celery import chord
 from celery.exceptions import SoftTimeLimitExceeded
 from celery.signals import task_received
@@ -27,9 +29,9 @@ interrupting = partial(
 )
 
 
-def note(task_id: str, what: str, value: float | None = None) -> None:
+def note(task_id: str, what: str, value: float | None = None, client: Any = None) -> None:
     """Write down when something first happened to a call, or another number about it."""
-    client, key = _client(os.getpid()), f"worker_app:notes:{task_id}"
+    client, key = client or _client(os.getpid()), f"worker_app:notes:{task_id}"
     client.hsetnx(key, what, time.monotonic() if value is None else value)
     client.expire(key, KEPT_FOR)
 
@@ -47,12 +49,16 @@ def _note_arrival(request, **_):
 
 @contextmanager
 def _working(self, label):
-    """Record a body, with a clean-up that takes long enough for another body to overlap it."""
+    """Record a body, with a clean-up that takes long enough for another body to overlap it.
+
+    The body gets a client of its own, because the error may leave a reply unread in its connection.
+    """
     request = self.request
     run = Run(self.name, request.id, label, os.getpid(), request.retries, 0, time.monotonic())
-    with history().recorded(run):
+    with history().recorded(run), redis.Redis.from_url(self.app.conf.history_url) as client:
         try:
-            yield
+            note(request.id, "started", client=client)
+            yield client
         except LeaseLostError:
             note(request.id, "stopped")
             time.sleep(0.1)
@@ -61,9 +67,9 @@ def _working(self, label):
 
 
 def _work(self, label, between=lambda: time.sleep(0.02)):
-    with _working(self, label):
+    with _working(self, label) as client:
         deadline, gates = time.monotonic() + LONGEST_HOLD, (_gate(label), _gate(self.request.id))
-        while time.monotonic() < deadline and not _client(os.getpid()).exists(*gates):
+        while time.monotonic() < deadline and not client.exists(*gates):
             between()
     return self.request.id
 
@@ -96,8 +102,8 @@ def guarded(self, label):
 @interrupting
 def blocks(self, label):
     """Waits in one call, in which Python executes nothing."""
-    with _working(self, label):
-        _client(os.getpid()).blpop([_gate(f"blocked:{label}")], LONGEST_HOLD)
+    with _working(self, label) as client:
+        client.blpop([_gate(f"blocked:{label}")], LONGEST_HOLD)
 
 
 def unblock(label: str) -> None:
