@@ -32,6 +32,7 @@ COUNTS = {
     "child_kills": (10, 200),
     "counted_kills": (2, 200),
     "deploys": (1, 10),
+    "endings_per_shape": (2, 17),
     "failovers": (1, 50),
     "in_backlog": (240, 3000),
     "interrupting_bursts": (2, 50),
