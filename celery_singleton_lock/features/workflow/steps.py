@@ -9,6 +9,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, NoReturn
 
+from billiard.process import current_process
 from celery import states
 
 from ...app.events import about
@@ -192,6 +193,6 @@ class _Step:
 
         That is so in a thread if Celery cannot store a failure, or if an errback raises.
         """
-        run = self._run
+        is_in_child = hasattr(current_process(), "index")  # its pool reports the error
         is_error = isinstance(sys.exc_info()[1], (Exception, SystemExit))  # not a killed greenlet
-        return is_error and not (run.locks.runs_in_children or run.task.acks_late)
+        return is_error and not (is_in_child or self._run.task.acks_late)
