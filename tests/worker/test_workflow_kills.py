@@ -18,7 +18,7 @@ from shape_tasks import first, step
 from waiting import DEADLINE, SHORT_TTL, wait_until
 from workflow_stage import staged
 
-pytestmark = [pytest.mark.matrix, pytest.mark.long, pytest.mark.by_version]
+pytestmark = [pytest.mark.matrix, pytest.mark.long]
 
 LABELS = ("a", "b", "c", "d", "e")
 #: Workflows of each label that are published and have no answer: one runs, and one waits.
@@ -79,7 +79,7 @@ def overlapping(notes):
             yield note, during
 
 
-@pytest.mark.parametrize("is_late", [True, False], ids=["acks_late", "early"])
+@pytest.mark.parametrize("is_late", [True, pytest.param(False, marks=pytest.mark.only_long)])
 def test_whatever_is_killed_no_two_workflows_overlap_and_no_lock_stays(
     given, launch_worker, kill_settings, broker, is_late
 ):
