@@ -16,9 +16,9 @@ class AppHooks:
         """The lock to take if the calling code asks for ``key``: that, or an inner lock of it."""
         return key
 
-    def is_inner_key(self, key: str) -> bool:  # noqa: ARG002
-        """Whether :meth:`key_here` returns this in place of another key. Its limit is 1."""
-        return False
+    def outer_key(self, key: str) -> str:
+        """The key in whose place :meth:`key_here` returns this one; else ``key`` itself."""
+        return key
 
     def on_move(self, message: Any, key: str) -> None:
         """A call that waits for the lock ``key`` returns to the broker. Must not block."""
@@ -46,6 +46,8 @@ def key_here(app: Any, key: str) -> str:
     return key
 
 
-def is_inner_key(app: Any, key: str) -> bool:
-    """See :meth:`AppHooks.is_inner_key`."""
-    return any(hooks.is_inner_key(key) for hooks in hooks_of(app))
+def outer_key(app: Any, key: str) -> str:
+    """See :meth:`AppHooks.outer_key`."""
+    for hooks in hooks_of(app):
+        key = hooks.outer_key(key)
+    return key

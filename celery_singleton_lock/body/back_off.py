@@ -12,6 +12,7 @@ from email.utils import parsedate_to_datetime
 from numbers import Real
 from typing import Any
 
+from ..app.hooks import outer_key
 from ..errors import ConfigurationError, StoreError
 from ..escaping import logger_of
 from ..locking.stores.limits import ChangesLimits
@@ -60,16 +61,17 @@ def _pause(run: Run, seconds: float) -> None:
             "singleton_store_url to a Redis"
         )
     paused_by = f"{run.claimant().worker}: task {run.id} backs off"
+    key = outer_key(run.task.app, run.key)  # the retry of a first run has an inner lock
     try:
-        store.back_off(run.key, paused_by, os.getpid(), seconds)
+        store.back_off(key, paused_by, os.getpid(), seconds)
     except StoreError as error:  # the retry goes ahead, or the call would be lost
-        logger.warning("%s; other runs of %s do not back off", error, run.key, extra=run.fields)
+        logger.warning("%s; other runs of %s do not back off", error, key, extra=run.fields)
     else:
         logger.info(
             "Task %s[%s] backs off: no run of %s starts for %g s",
             run.task.name,
             run.id,
-            run.key,
+            key,
             seconds,
             extra=run.fields,
         )

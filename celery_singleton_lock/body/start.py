@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import Any
 
 from ..app.context import enter
-from ..app.hooks import is_inner_key, key_here
+from ..app.hooks import key_here, outer_key
 from ..app.locks import AppLocks
 from ..callers.results import end_succeeded_copy
 from ..errors import StoreError
@@ -133,7 +133,7 @@ def _lock_request(run: Run, args: Sequence[Any], kwargs: Mapping[str, Any]) -> L
     if not owner_token:  # an eager run. A worker has checked the store when it started
         run.locks.check_store(options)
         terms = options.terms_in(run.headers) or PLAIN
-        is_inner = run.is_key_pinned and is_inner_key(run.task.app, key)
+        is_inner = run.is_key_pinned and outer_key(run.task.app, key) != key
         owner_token = new_owner_token(terms.alone() if is_inner else terms)
     if options.may_be_kept:
         message = _message_id(run) or owner_token

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple, cast
 
 from celery.utils.time import maybe_iso8601, maybe_make_aware
 
+from ..app.context import is_outside_workflow
 from ..app.events import about, emit
 from ..app.hooks import key_here
 from ..app.locks import AppLocks
@@ -190,7 +191,8 @@ def _reserve_and_send(
     locks, options = AppLocks.of(task.app), call.options
     if not locks.store.is_shared_between_processes:
         return send()  # a worker in another process could never free the reservation
-    key = reserved_key(options, key_here(task.app, locks.address.key_prefix + call.key))
+    key = locks.address.key_prefix + call.key
+    key = reserved_key(options, key if is_outside_workflow() else key_here(task.app, key))
     claimant = _publisher(task, call, message)
     headers = {**(message.get("headers") or {}), RESERVED: key}
     try:

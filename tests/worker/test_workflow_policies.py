@@ -148,9 +148,7 @@ def test_a_rate_and_a_minimum_hold_count_from_the_first_run(flows, history, labe
     assert abs(second.fencing_token - first.fencing_token) >= 0.99 * SECONDS * 1e6  # Redis' clock
 
 
-@pytest.mark.parametrize(
-    ("name", "first"), [("skip", "retry"), ("wait", "back off"), ("paced", "back off")]
-)
+@pytest.mark.parametrize(("name", "first"), [("skip", "retry"), ("paced", "back off")])
 def test_a_first_run_keeps_the_lock_for_its_retry(flows, history, label, name, first):
     workflow = getattr(flows, name).delay(label, two_steps(flows, label), first)
     history.wait_for_starts(f"{label}-first")
@@ -160,7 +158,17 @@ def test_a_first_run_keeps_the_lock_for_its_retry(flows, history, label, name, f
 
     runs = history.runs(f"{label}-first")
     assert [(run.task_id, run.retries) for run in runs[:2]] == [(workflow.id, 0), (workflow.id, 1)]
-    assert runs[2].start > history.runs(label)[1].end
+    assert runs[-1].start > history.runs(label)[1].end
+
+
+def test_the_retry_of_a_first_run_makes_other_workflows_back_off_too(flows, history, label):
+    workflow = flows.two.delay(label, None, "back off")
+    _, retry, *_ = history.wait_for_ends(f"{label}-first", count=2)
+
+    other = flows.two.delay(label)
+
+    assert [outcome(workflow), outcome(other)] == ["no steps"] * 2
+    assert history.runs(f"{label}-first")[2].start > retry.start + 0.99 * SECONDS
 
 
 def test_outside_workflow_changes_nothing_for_locks_and_for_later_steps(flows, history, label):

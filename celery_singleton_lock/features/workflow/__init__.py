@@ -161,8 +161,9 @@ class _StepHooks(AppHooks):
         flows = (each.workflow for each in all_members())
         return next((inner_key(each) for each in flows if each.key == key), key)
 
-    def is_inner_key(self, key: str) -> bool:
-        return _is_inner(key)
+    def outer_key(self, key: str) -> str:
+        flows = (each.workflow for each in all_members())
+        return next((each.key for each in flows if inner_key(each) == key), key)
 
     def on_move(self, message: Any, key: str) -> None:
         locks = AppLocks.of(self._app)

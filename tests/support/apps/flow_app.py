@@ -58,8 +58,8 @@ def _first_run(self: Any, label: str, steps: Any = None, first: str = "") -> Any
     with _recorded(self, f"{label}-first"):
         if first == "retry" and not self.request.retries:
             raise self.retry(countdown=1)
-        if first == "back off" and not self.request.retries:
-            raise self.back_off(SECONDS)
+        if first == "back off" and self.request.retries < 2:
+            raise self.back_off(SECONDS if self.request.retries else 0.1)
         if first == "call outside":  # its lock is its own there too, and its steps stay its steps
             with celery_singleton_lock.outside_workflow(), self.lock(label):
                 self.apply((f"{label}-other",))
