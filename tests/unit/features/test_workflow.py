@@ -77,13 +77,13 @@ def needs(feature, options):
     [
         *({"on_conflict": each} for each in ("skip", "fail", "wait", lambda conflict: "skip")),
         needs("join", {"on_conflict": "join"}),
-        needs("rerun", {"on_conflict": "rerun"}),
+        {"on_conflict": "rerun"},
         needs("interrupt", {"on_conflict": "interrupt"}),
         needs("debounce", {"on_conflict": "debounce"}),
         needs("debounce", {"on_conflict": "debounce", "lock_debounce": 5}),
         {"lock_limit": 3},
-        needs("callable_limits", {"lock_limit": lambda day=0: 3}),
-        needs("rate_limit", {"lock_limit": math.inf, "lock_rate": "1/h"}),
+        {"lock_limit": lambda day=0: 3},
+        {"lock_limit": math.inf, "lock_rate": "1/h"},
         {"lock_min_hold_from_start": 60},
         {"lock_on_retry": "hold"},
     ],
@@ -100,20 +100,20 @@ def test_a_workflow_runs_under_its_lock_with(app, step, options):
 
 
 @pytest.mark.parametrize(
-    ("options", "error"),
+    ("policy", "options", "error"),
     [
-        ({"lock_args": None}, r'(?s)needs lock_args.*Monday.*With lock_args="day"'),
-        ({"lock_scope": "workflows"}, "(?i)did you mean '?workflow"),
-        ({"on_conflict": None}, "on_conflict"),
-        ({"on_conflict": "rerun", "lock_limit": 2}, "needs one run at a time"),
-        ({"on_conflict": "interrupt", "lock_limit": 2}, "needs one run at a time"),
-        ({"on_conflict": "interrupt", "lock_rate": "1/h", "lock_limit": 1}, "cannot be combined"),
-        ({"on_conflict": "interrupt", "lock_min_hold_from_start": 1}, "keep the newest call"),
+        ("skip", {"lock_args": None}, r'(?s)needs lock_args.*Monday.*With lock_args="day"'),
+        ("skip", {"lock_scope": "workflows"}, "(?i)did you mean '?workflow"),
+        (None, {}, "on_conflict"),
+        ("rerun", {"lock_limit": 2}, "needs one run at a time"),
+        ("interrupt", {"lock_limit": 2}, "needs one run at a time"),
+        ("interrupt", {"lock_rate": "1/h", "lock_limit": 1}, "cannot be combined"),
+        ("interrupt", {"lock_min_hold_from_start": 1}, "keep the newest call"),
     ],
 )
-def test_options_that_cannot_work_are_refused(app, options, error):
+def test_options_that_cannot_work_are_refused(app, policy, options, error):
     with pytest.raises(ConfigurationError, match=error):
-        new_task(app, **{**WORKFLOW, **options})
+        new_task(app, **{**WORKFLOW, "on_conflict": policy, **options})
 
 
 def test_a_task_without_parameters_needs_no_lock_args(app):
