@@ -147,7 +147,9 @@ def test_it_does_so_on_pools_without_children(given, launch_worker, pool):
         # Celery's solo worker does not survive an errback that raises.
         endings = [each for each in WITHOUT_CHILDREN if (pool, each) != ("solo", "errback-raises")]
         cells = sample(endings, given.endings_per_shape // 2)
-        cells += product(("chain", "chord"), ("hard", "terminated") * (pool == "gevent"))
+        if pool == "gevent":  # it has time limits, and a newer Celery can terminate a greenlet
+            kills = ("hard", "terminated") if celery.VERSION >= (5, 7) else ("hard",)
+            cells += product(("chain", "chord"), kills)
         check(stage, [*cells, (FIRST_RUN, "error"), (FIRST_RUN, "retry")])
 
 
