@@ -36,6 +36,12 @@ def body():
     """Does nothing."""
 
 
+@pytest.fixture(autouse=True)
+def _empty_queues(monkeypatch):
+    """The broker in memory is shared with other tests, and any message might be a step."""
+    monkeypatch.setattr(Queues, "count", lambda *_: 0)
+
+
 @pytest.fixture
 def passed():
     """Seconds by which the store's clock is ahead."""
