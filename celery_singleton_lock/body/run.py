@@ -72,6 +72,7 @@ class Run:
         shared: Empty, or one value that a feature has the run return without calling its body.
         is_started: Whether the run has gone to take its lock.
         is_in_body: Whether its body runs now.
+        state: STARTED until it ends, then how it has ended; ``None`` if Celery does not say.
         stays_until: Until when the run waits in its slot, by the monotonic clock, because no queue
             takes it.
     """
@@ -84,6 +85,7 @@ class Run:
     own_lease: StoreLease
     shared: tuple[Any, ...] = ()
     is_in_body = False
+    state: str | None = states.STARTED
     stays_until = 0.0
 
     is_started = False
@@ -198,6 +200,7 @@ class Run:
         """
         if self._has_left and RESERVED not in self.headers:
             return  # after_return has ended the run, and this is task_postrun
+        self.state = state
         has_succeeded = state == states.SUCCESS  # then no copy of the message may run
         try:
             self.release(has_succeeded)

@@ -24,7 +24,6 @@ A_WORKFLOW_TASK = """
 @app.task(base=SingletonTask, lock_scope="workflow")
 def nightly(): ...
 """
-WITH_WORKFLOWS = pytest.param(True, marks=pytest.mark.feature("workflow"))
 
 
 class Caller(Reader):
@@ -57,7 +56,7 @@ def caller(tmp_path):
 
 
 @pytest.mark.by_version
-@pytest.mark.parametrize("has_workflows", [False, WITH_WORKFLOWS])
+@pytest.mark.parametrize("has_workflows", [False, True])
 def test_the_newest_call_stops_all_others_and_runs_to_its_end(caller, has_workflows):
     caller.saves("replace-the-running-run.md", folder=LAST_RECIPES)
     if has_workflows:
@@ -72,7 +71,7 @@ def test_the_newest_call_stops_all_others_and_runs_to_its_end(caller, has_workfl
 
 
 @pytest.mark.by_version
-@pytest.mark.parametrize("has_workflows", [False, WITH_WORKFLOWS])
+@pytest.mark.parametrize("has_workflows", [False, True])
 @pytest.mark.parametrize("limit", [1, 2])
 def test_a_chain_has_its_lock_to_its_end_whichever_step_fails_or_retries(
     caller, tmp_path, limit, has_workflows
@@ -86,7 +85,7 @@ def test_a_chain_has_its_lock_to_its_end_whichever_step_fails_or_retries(
     caller.runs("chains_in_a_burst(7)", "groups_and_chords_are_refused()")
 
 
-@pytest.mark.parametrize("has_workflows", [False, WITH_WORKFLOWS])
+@pytest.mark.parametrize("has_workflows", [False, True])
 @pytest.mark.parametrize("page", ["lock-a-workflow.md", "replace-the-running-run.md"])
 def test_the_first_version_of_a_recipe_still_does_what_its_page_said(caller, page, has_workflows):
     for block in blocks(FIRST_RECIPES / page):

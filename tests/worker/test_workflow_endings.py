@@ -29,8 +29,6 @@ NEVER_STARTS = ("revoked", "expired")
 MAY_NOT_START = (*NEVER_STARTS, "soft", "hard")
 NEEDS_CHILD = ("soft", "hard", "exit", "killed", "killed-late", "killed-retried", "terminated")
 WITHOUT_CHILDREN = [each for each in KNOWN if each not in NEEDS_CHILD]
-#: A first run releases its lock after these, and only then does Celery call its errbacks.
-ERRBACKS_COME_LATER = ("reject", "exit")
 OF_FIRST_RUN = [(FIRST_RUN, each) for each in KNOWN if each not in NEVER_STARTS]
 
 
@@ -60,7 +58,7 @@ def begin(stage, label, shape, ending):
 def fault_of(stage, label, shape, ending, log):
     notes = stage.notes(label)
     # If an errback raises, Celery reports the failure again after the step's end.
-    if ending == "errback-raises" or (shape == FIRST_RUN and ending in ERRBACKS_COME_LATER):
+    if ending == "errback-raises":
         notes = [each for each in notes if each.name not in ("errback", "alarm")]
     names = [each.name for each in notes]
     if "second" not in names:
@@ -149,7 +147,7 @@ def test_it_does_so_on_pools_without_children(given, launch_worker, pool):
         cells = sample(endings, given.endings_per_shape // 2)
         if pool == "gevent":  # it has time limits, and a newer Celery can terminate a greenlet
             kills = ("hard", "terminated") if celery.VERSION >= (5, 7) else ("hard",)
-            cells += product(("chain", "chord"), kills)
+            cells += product(("chain", "chord", FIRST_RUN), kills)
         check(stage, [*cells, (FIRST_RUN, "error"), (FIRST_RUN, "retry")])
 
 

@@ -19,6 +19,7 @@ from contextlib import contextmanager, nullcontext, suppress
 from functools import partial, wraps
 from typing import Any
 
+from celery import states
 from celery.result import allow_join_result
 from celery.signals import task_postrun, task_unknown, worker_process_init
 
@@ -41,7 +42,7 @@ from ...options.signatures import first_name
 from .header import HEADER, inner_key, sent_in
 from .members import Member, acting_as, all_members, set_current
 from .publishing import watch_publishes
-from .request import as_first_run, new_workflow
+from .request import as_first_run, may_publish_later, new_workflow, placeholder
 from .steps import end_step
 from .waiting import Waits
 from .wrapping import WrappingStep, wrap, wrap_in_spawned_child
@@ -112,7 +113,7 @@ class WorkflowScope(Feature, RunHooks, ConflictHooks):
         flow = new_workflow(run.options, lease.claim, run.id, {GENERATION: lease.generation})
         flow = flow._replace(fencing_token=lease.fencing_token, since_us=round(lease.since * 1e6))
         member, its_run = Member(run.task.app, flow), weakref.ref(run)
-        lease.give_back = partial(_leave, member, weakref.proxy(lease))
+        lease.give_back = partial(_leave, member, its_run, weakref.proxy(lease))
         set_current([*all_members(), member])
         # Its own lease renews the lock. This reports what it has published so far.
         member.renew_until(lambda: its_run() is None)
@@ -131,6 +132,7 @@ def _joining_if_eager(on_replace: Callable[..., Any]) -> Callable[..., Any]:
 
 def _leave(
     member: Member,
+    its_run: weakref.ref[Run],
     lease: StoreLease,
     key: str,
     owner_token: str,
@@ -139,6 +141,13 @@ def _leave(
     mark: Mark | None,
 ) -> bool:
     """The release of a first run, after which its steps have the lock."""
+    run, flow = its_run(), member.workflow
+    is_unfinished = run and not run.is_eager and run.state in (None, states.REJECTED)
+    if run and is_unfinished and may_publish_later(run.task, run.task.request):
+        with suppress(StoreError):  # the worker's main process ends it, or its lease does
+            Member(
+                member.app, flow._replace(fencing_token=0), "", placeholder(flow, "child")
+            ).start()
     state = member.end("leave", mark=mark).state
     if state == "lost":
         return lease.store.release(key, owner_token, at_least_for, may_wait, mark)

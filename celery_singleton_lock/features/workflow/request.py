@@ -17,7 +17,7 @@ from ...app.locks import AppLocks
 from ...errors import StoreError
 from ...escaping import known_as
 from ...locking.stores.base import Claim, Mark
-from ...locking.stores.workflows import OF_WORKFLOW, Workflow, execution_name
+from ...locking.stores.workflows import OF_WORKFLOW, Workflow, execution_name, step_name
 from ...messages.copies import redelivered_within
 from ...messages.headers import generation_in
 from ...options.lock_options import LockOptions, is_enabled
@@ -51,6 +51,16 @@ def as_first_run(owner_token: str) -> str:
     """The owner token with the mark of a first run before its secret."""
     limit, dot, secret = owner_token.rpartition(".")
     return f"{limit}{dot}{OF_WORKFLOW}{secret}"
+
+
+def may_publish_later(task: Any, request: Any) -> bool:
+    """Whether the main process may publish errbacks or a retry after a run has ended."""
+    return bool(request.errbacks or request.chord or getattr(task, "retry_on_worker_lost", None))
+
+
+def placeholder(flow: Workflow, of: str) -> str:
+    """Names an execution that keeps the lock of a first run until then. ``of`` is who adds it."""
+    return execution_name(of, "", step_name("", flow.task_name, flow.task_id))
 
 
 class StepRequest(SingletonRequest):
@@ -163,7 +173,7 @@ class StepRequest(SingletonRequest):
         is_dying = bool(is_killed and locks.runs_in_children and pid)
         is_dead = is_dying and is_process_gone(pid)
         members = self._members(has_execution=is_dead)  # a body that lives keeps the lock
-        own = self._join_own_workflow(locks) if is_dying else []
+        own = self._join_own_workflow(locks, is_killed) if self.time_start else []
         self._is_ending = self._was_ended = True
         try:
             with acting_as([*members, *(each for each in own if each.workflow.fencing_token)]):
@@ -188,27 +198,24 @@ class StepRequest(SingletonRequest):
         for flow in self.sent.workflows:
             Member(self.app, flow, execution=execution).end_or_log("end")
 
-    # --- its first run is killed ---
+    # --- its first run is killed or rejected ---
 
-    def _own_workflow(self, claim: Claim | None) -> Workflow | None:
+    def _own_workflow(self, claim: Claim | None, is_killed: bool) -> Workflow | None:
         if not (claim and self.lock_options and OF_WORKFLOW in claim.owner_token):
             return None
         flow = new_workflow(self.lock_options, claim, known_as(self.id), self.request_dict)
-        return flow._replace(min_hold=0.0)  # a kill ends that
+        return flow._replace(min_hold=0.0) if is_killed else flow
 
-    def _join_own_workflow(self, locks: AppLocks) -> list[Member]:
-        """Keep the lock while Celery publishes the errbacks or the retry of a killed first run.
+    def _join_own_workflow(self, locks: AppLocks, is_killed: bool) -> list[Member]:
+        """Keep the lock while Celery publishes the errbacks or the retry of a first run.
 
         They are steps only if the store answers at once, because this process must not wait.
         """
-        may_publish = (
-            self.errbacks or self.chord or getattr(self.task, "retry_on_worker_lost", None)
-        )
-        flow = self._own_workflow(self.lock_claim(locks)) if may_publish else None
+        claim = self.lock_claim(locks) if may_publish_later(self.task, self) else None
+        flow = self._own_workflow(claim, is_killed)
         if flow is None:
             return []
-        execution = execution_name(flow.owner_token, self.hostname, f"\t{self.name}\t{self.id}")
-        member = Member(self.app, flow, execution=execution, worker=self.hostname)
+        member = Member(self.app, flow, execution=placeholder(flow, "main"))
 
         def join() -> None:
             with suppress(StoreError):
@@ -216,10 +223,13 @@ class StepRequest(SingletonRequest):
                 member.workflow = flow._replace(fencing_token=fencing_token, since_us=since_us)
 
         locks.background.run_first(join)
-        return [member]
+        return [member, Member(self.app, flow, execution=placeholder(flow, "child"))]
 
     def release_in_store(self, claim: Claim, mark: Mark | None) -> bool:
         """The steps of a killed first run keep the lock, as far as the store knows them."""
-        flow = self._own_workflow(claim)
-        state = Member(self.app, flow).end("leave", mark=mark).state if flow else "lost"
+        flow = self._own_workflow(claim, is_killed=True)
+        if flow is None:
+            return super().release_in_store(claim, mark)
+        member = Member(self.app, flow, execution=placeholder(flow, "child"))
+        state = member.end("leave", mark=mark).state
         return super().release_in_store(claim, mark) if state == "lost" else state == "ended"

@@ -25,7 +25,6 @@ from celery_singleton_lock.worker.startup_warnings import on_tasks
 from cli_of_one_app import HERE, THERE
 
 pytestmark = [
-    pytest.mark.feature("workflow"),
     pytest.mark.filterwarnings("ignore:.*its newest update is lost"),
 ]
 TTL = 3000.0
