@@ -79,9 +79,10 @@ def shop_and_worker(request):
     app.conf.update(singleton_store_url="memory://", task_default_queue=f"kit {request.param}")
     app.conf.broker_transport_options = {"polling_interval": 0.01}
     shop, root = request.param == "before the worker" and Shop(app), logging.getLogger()
-    level = root.level
+    level, handlers = root.level, root.handlers[:]
     with start_worker(app, pool="threads", concurrency=3, perform_ping_check=False) as worker:
         root.setLevel(level)  # other tests want to see warnings
+        root.handlers[:] = handlers  # the worker's would print each error that a test expects
         if not shop:
             shop = Shop(app)
             worker.reload()

@@ -77,16 +77,17 @@ def _step(self: Any, label: str, gate: str = "", seconds: float = 0.0, **_: Any)
     return label
 
 
-@lock_acquired.connect
-@lock_refused.connect
-@lock_released.connect
-@lease_lost.connect
 def _note_signal(signal: Any, event: Any, **_: Any) -> None:
-    if event.task_name.startswith("flow.") and ENVIRONMENT_VARIABLE in os.environ:
+    if event.task_name.startswith("flow."):
         label, now = f"{event.task_id}-{signal.name}", time.monotonic()
         run = Run(event.task_name, event.task_id, label, os.getpid(), 0, event.fencing_token, now)
         with history().recorded(run):
             pass
+
+
+if ENVIRONMENT_VARIABLE in os.environ:  # other tests expect these signals to have no receiver
+    for each in (lock_acquired, lock_refused, lock_released, lease_lost):
+        each.connect(_note_signal)
 
 
 def add_tasks(app: Celery) -> Celery:

@@ -25,7 +25,7 @@ from waiting import DEADLINE
 from worker_app import LONGEST_HOLD, _client, _gate, add, by_label, history, task
 
 interrupting = partial(
-    by_label, on_conflict="interrupt", acks_late=True, reject_on_worker_lost=True
+    by_label, on_conflict="interrupt", acks_late=True, reject_on_worker_lost=True, shared=False
 )
 
 
