@@ -16,6 +16,10 @@ class AppHooks:
         """The lock to take if the calling code asks for ``key``: that, or an inner lock of it."""
         return key
 
+    def key_for(self, message: Any, key: str) -> str:  # noqa: ARG002
+        """As :meth:`key_here`, for the run of a message that a worker has received."""
+        return key
+
     def outer_key(self, key: str) -> str:
         """The key in whose place :meth:`key_here` returns this one; else ``key`` itself."""
         return key
@@ -43,6 +47,13 @@ def key_here(app: Any, key: str) -> str:
     """See :meth:`AppHooks.key_here`."""
     for hooks in hooks_of(app):
         key = hooks.key_here(key)
+    return key
+
+
+def key_for(app: Any, message: Any, key: str) -> str:
+    """See :meth:`AppHooks.key_for`."""
+    for hooks in hooks_of(app):
+        key = hooks.key_for(message, key)
     return key
 
 

@@ -121,6 +121,7 @@ def _find_key(run: Run, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         return
     run.key = prefix + pinned if pinned else options.key(prefix, args, kwargs)
     if delivery.owner_token:
+        run.key = key_here(run.task.app, run.key)
         run.locks.child_keys.write(delivery.owner_token, run.key)
 
 

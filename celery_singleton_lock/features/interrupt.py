@@ -35,7 +35,7 @@ from ..locking.polling import Poller
 from ..locking.stores.base import NEWEST_LIVES, Acquisition, Claimant
 from ..locking.stores.operations import Operation, Record, RunsOperations
 from ..locking.stores.workflows import KeepsWorkflows
-from ..messages.headers import GENERATION, generation_in
+from ..messages.headers import AFTER, GENERATION, generation_in
 from ..options.lock_options import LockOptions
 from ..options.policies import SHORTEST_DELAY, Conflict, Outcome, Requeue, Superseded
 from ..options.registry import Feature
@@ -165,6 +165,8 @@ class _Call:
     key: str
     generation: int
     claimant: Claimant
+    #: The task id of the workflow that has published it, which it must not interrupt; else empty.
+    after: str
 
     @property
     def note_key(self) -> str:
@@ -181,6 +183,7 @@ class _Call:
             own_task_id=task_id,
             own_worker=worker,
             own_pid=pid,
+            own_after=self.after,
             lives_ms=round(NEWEST_LIVES * 1000),
         )
 
@@ -202,14 +205,20 @@ class _Call:
 
 
 def _call_of_run(run: Run) -> _Call:
-    return _Call(run.locks, run.options, run.key, generation_in(run.headers), run.claimant())
+    generation, after = generation_in(run.headers), _after_in(run.headers)
+    return _Call(run.locks, run.options, run.key, generation, run.claimant(), after)
 
 
 def _call_of_request(request: Any) -> _Call | None:
     key, generation = key_in_main_process(request), generation_in(request.request_dict)
     claimant = Claimant(known_as(request.id), request.hostname, os.getpid())
-    locks = AppLocks.of(request.app)
-    return _Call(locks, request.lock_options, key, generation, claimant) if key else None
+    locks, after = AppLocks.of(request.app), _after_in(request.request_dict)
+    return _Call(locks, request.lock_options, key, generation, claimant, after) if key else None
+
+
+def _after_in(headers: Mapping[str, Any]) -> str:
+    after = headers.get(AFTER)
+    return after if isinstance(after, str) and after.isprintable() else ""
 
 
 def _note_if_due(its_request: weakref.ref[Any]) -> None:
@@ -222,7 +231,9 @@ def _note_if_due(its_request: weakref.ref[Any]) -> None:
     with suppress(StoreError):  # its run notes it too, once it has a slot
         hooks = request.lock_options.hooks(ReceiveHooks)
         call = None if any(each.gives_way(request) for each in hooks) else _call_of_request(request)
-        if call and not (call.newer_in(noted := call.ask("received")) or call.is_in(noted)):
+        noted = call and call.ask("received")
+        # A workflow's own call must not stop it, and only its run sees who has the lock.
+        if call and not (call.newer_in(noted) or call.is_in(noted) or call.after):
             call.stop_workflow()
 
 
@@ -231,8 +242,11 @@ def _clear_the_way(run: Run, conflict: Conflict) -> None:
     holder = conflict.holder
     if not conflict.is_newest or conflict.is_paused or run.may_expire or not holder.fencing_token:
         return
+    call = _call_of_run(run)
+    if holder.task_id == call.after:
+        return
     if not conflict.is_holder_queued:
-        ask(run, _call_of_run(run).stop_workflow)
+        ask(run, call.stop_workflow)
     elif run.options.lock_name == run.task.name:  # else it may be kept for another task's retry
         run.locks.cancel(run.key, holder.task_id)
 
@@ -254,7 +268,7 @@ def _watching_thread(locks: AppLocks) -> Poller[_Watch]:
         for watch, noted in zip(watches, answers, strict=True):
             if watch.run() is None:  # a signal has kept Celery from calling task_postrun
                 thread.remove(watch)
-            elif newer := watch.call.newer_in(noted):
+            elif (newer := watch.call.newer_in(noted)) and noted[4] != watch.call.claimant.task_id:
                 watch.newer = newer
                 watch.abort.fire(Interrupted)
 
@@ -283,22 +297,23 @@ _LUA = """
 -- Note the newest call of a task for one lock, or forget it, or only read it.
 --
 -- USES  clock
--- KEYS  note            hash. task_id, worker, pid, generation: of the newest call
+-- KEYS  note            hash. task_id, worker, pid, generation, after: of the newest call
 -- ARGV  event           what has become of the call: "received", "revoked", or "asked" for nothing
 -- ARGV  own_generation  when the call was published, in µs
 -- ARGV  own_task_id     task id of the call
 -- ARGV  own_worker      worker that has the call
 -- ARGV  own_pid         pid of the asking process
+-- ARGV  own_after       task id of the workflow that has published the call, or ""
 -- ARGV  lives_ms        ms that the call is remembered
--- Returns  {task id, worker, pid, generation} of the call that was noted before; else nil
-local noted = redis.call("HMGET", note, "task_id", "worker", "pid", "generation")
+-- Returns  {task id, worker, pid, generation, after} of the call that was noted before; else nil
+local noted = redis.call("HMGET", note, "task_id", "worker", "pid", "generation", "after")
 local now_us = now_in_us()
 -- A time that is still to come does not count: the server's clock has stepped back since.
 local newest, own = tonumber(noted[4] or 0), math.min(tonumber(own_generation), now_us)
 newest = newest <= now_us and newest or 0
 if event == "received" and own > newest then
   redis.call("HSET", note, "task_id", own_task_id, "worker", own_worker, "pid", own_pid,
-    "generation", string.format("%.0f", own))
+    "generation", string.format("%.0f", own), "after", own_after)
   redis.call("PEXPIRE", note, lives_ms)
 elseif event == "revoked" and noted[1] == own_task_id then
   redis.call("DEL", note)
@@ -312,6 +327,7 @@ _ONLY_ASKING: Mapping[str, Any] = {
     "own_task_id": "",
     "own_worker": "",
     "own_pid": 0,
+    "own_after": "",
     "lives_ms": 0,
 }
 
@@ -321,7 +337,13 @@ def _in_memory(note: Record, now_ms: int, event: str, own_generation: int, **arg
     noted = note.value if note.value and note.value[3] <= now_us else None
     own = min(own_generation, now_us)
     if event == "received" and own > (noted[3] if noted else 0):
-        note.value = args["own_task_id"], args["own_worker"], args["own_pid"], own
+        note.value = (
+            args["own_task_id"],
+            args["own_worker"],
+            args["own_pid"],
+            own,
+            args["own_after"],
+        )
         note.expires_at_ms = now_ms + args["lives_ms"]
     elif event == "revoked" and noted and noted[0] == args["own_task_id"]:
         note.value = None

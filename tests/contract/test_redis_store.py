@@ -251,7 +251,7 @@ UPDATE, RESERVED = (
     Reserved("singleton:{7}:queued:1:report:42", 9.0),
 )
 HOLDER = Holder("a", "b", 1, 2.0, 3)
-FLOW = Workflow(KEY, "flow-a", "shop.buy", "a", 3, 2_000_000, 60.0, 60.0)
+FLOW = Workflow(KEY, "flow-a", "shop.buy", "a", 3, 2_000_000, 60.0, 60.0, generation=1)
 #: Script → a question for which the store has to give it all that its header names.
 ASKED = {
     redis_store.ACQUIRE: lambda store: store.acquire(

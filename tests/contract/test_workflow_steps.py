@@ -88,6 +88,17 @@ def test_reports_about_several_locks_are_answered_in_their_order(store):
     assert [each.state for each in store.report_steps(reports)] == ["held", "ended", "lost"]
 
 
+def test_a_workflow_can_be_interrupted_after_its_grant_is_forgotten(store):
+    """The store remembers a grant for an hour, and a nightly pipeline may take longer."""
+    flow = begin(store)._replace(generation=5)
+    send(store, flow, "leave", publishes="a")
+
+    assert not store.stop_steps(KEY, "nightly", 5, LOCK_TTL)
+    assert not store.stop_steps(KEY, "another task", 6, LOCK_TTL)
+    assert store.stop_steps(KEY, "nightly", 6, LOCK_TTL)
+    assert store.holder(KEY) is None
+
+
 def test_an_interrupted_workflow_keeps_its_lock_only_for_the_steps_that_run(store):
     flow = begin(store, generation=Generation("nightly", 5))
     send(store, flow, "leave", publishes="ab")

@@ -403,13 +403,19 @@ def test_a_waiting_retry_of_an_interrupted_workflow_never_runs(app, worker, hist
 
 @pytest.mark.parametrize("slots", [4])
 def test_a_workflow_that_schedules_itself_does_not_interrupt_itself(app, worker, history, label):
-    step, successor = app.AsyncResult(uuid()), app.AsyncResult(uuid())
-    sender(tasks.pipeline, label, worker)("itself", [step.id, successor.id])
+    """If it does so several times, only the newest of these calls runs, as of any others."""
+    step, *older, successor = (app.AsyncResult(uuid()) for _ in range(4))
+    ids = [each.id for each in (step, *older, successor)]
+    first = sender(tasks.pipeline, label, worker)("itself", ids)
     running(step)
 
     received = f"[{successor.id}] received"
-    wait_until(lambda: worker.logs().count(received) > 4, "the successor has waited for a while")
+    wait_until(lambda: worker.logs().count(received) > 12, "the successor has waited for a while")
 
+    assert [noted(each.id, "stopped") for each in (first, step)] == [0.0, 0.0]
+    finish(first)
     finish(step)
     finish(successor)
-    assert_no_overlap(history.runs(label))
+    assert [each.state for each in older] == ["REVOKED"] * 2
+    ended_at = max(run.end for run in history.runs(label) if run.task_id != successor.id)
+    assert noted(successor.id, "started") >= ended_at

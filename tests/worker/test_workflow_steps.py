@@ -171,6 +171,20 @@ def test_steps_that_need_the_lock_of_their_workflow_get_it_one_at_a_time(stage, 
     stage.wait_until_free(label)
 
 
+@pytest.mark.parametrize("name", ["same", "same_by_callable"])
+def test_they_get_it_even_if_their_publisher_does_not_know_their_task(stage, label, name):
+    calls = (tasks.by_name.si(name, label, "same", 0.1) for _ in range(3))
+
+    task_id = stage.send(first.si(label, "first", group(calls)))
+
+    stage.wait_for(label, "same", is_start=False, count=3)
+    notes = [each for each in stage.notes(label) if each.name == "same"]
+    assert [(each.is_start, each.holders) for each in notes] == [
+        (is_start, [task_id]) for is_start in [True, False] * 3
+    ]
+    stage.wait_until_free(label)
+
+
 def test_a_step_that_has_started_keeps_the_lock_of_a_first_run_that_is_killed(stage, label):
     task_id = stage.send(tasks.first_with_pause.si(label, gated(label)))
     stage.wait_for(label, "gated")

@@ -170,6 +170,10 @@ class _StepHooks(AppHooks):
         flows = (each.workflow for each in all_members())
         return next((inner_key(each) for each in flows if each.key == key), key)
 
+    def key_for(self, message: Any, key: str) -> str:
+        sent = sent_in(message.headers, AppLocks.of(self._app).address.key_prefix)
+        return sent.key_for(key) if sent else key
+
     def outer_key(self, key: str) -> str:
         flows = (each.workflow for each in all_members())
         return next((each.key for each in flows if inner_key(each) == key), key)

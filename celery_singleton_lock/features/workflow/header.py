@@ -36,6 +36,10 @@ class Sent(NamedTuple):
     step: str
     workflows: tuple[Workflow, ...]
 
+    def key_for(self, key: str) -> str:
+        """The lock that the step takes if it wants ``key``. Its publisher may not know its task."""
+        return next((inner_key(each) for each in self.workflows if each.key == key), key)
+
     def as_header(self) -> list[Any]:
         """The value of the header."""
         return [self.step, *map(list, self.workflows)]

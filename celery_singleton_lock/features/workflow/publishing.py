@@ -15,7 +15,7 @@ from ...escaping import known_as, logger_of
 from ...locking.keys import name_and_digest
 from ...locking.stores.workflows import Workflow, step_name
 from ...messages.delivery import new_message_id
-from ...messages.headers import AFTER, GENERATION, PINNED_KEY
+from ...messages.headers import AFTER, PINNED_KEY
 from ...options.limits import LONGEST
 from ...options.lock_options import LockOptions
 from ...publishing.reservations import seconds_until
@@ -54,8 +54,6 @@ def _mark_as_step(
             continue
         workflows.remove(flow)  # this is the next workflow, and no step
         headers[AFTER] = flow.task_id
-        if flow.generation:  # it must interrupt neither this workflow nor a call that came later
-            headers[GENERATION] = flow.generation
     if len(workflows) > MOST_NESTED:
         outermost = workflows.pop(0)
         logger.warning(

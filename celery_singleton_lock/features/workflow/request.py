@@ -87,7 +87,10 @@ class StepRequest(SingletonRequest):
 
     def _key_of_message(self) -> str | None:
         key = super()._key_of_message()
-        if key and self.sent and key in map(inner_key, self.sent.workflows):
+        if not (key and self.sent):
+            return key
+        key = self.sent.key_for(key)
+        if key in map(inner_key, self.sent.workflows):
             self._is_inner, self.terms = True, self.terms.alone()
         return key
 

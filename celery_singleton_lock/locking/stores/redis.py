@@ -500,6 +500,8 @@ def _of_report(report: Report) -> dict[str, Value]:
         "step": report.step,
         "again_ms": _ms_or_0(report.again_for),
     }
+    if flow.generation:
+        named["own_call"] = f"{flow.generation} {flow.task_name}"
     if report.published:
         pairs = [(name, round(due_in * 1000)) for name, due_in in report.published]
         named["published"] = json.dumps(pairs)

@@ -19,7 +19,7 @@ from typing import Any
 
 from celery.worker import state
 
-from ...app.hooks import hooks_of
+from ...app.hooks import hooks_of, key_for
 from ...app.locks import AppLocks
 from ...errors import SingletonError
 from ...locking.stores.base import Place
@@ -135,7 +135,7 @@ class Overflow:
             elif callable(options.lock_args):
                 return None
             else:
-                key = options.key(prefix, args, kwargs)
+                key = key_for(consumer.app, message, options.key(prefix, args, kwargs))
         except Exception:  # another task, or an error that Celery or the run is about to report
             return None
         delivery = Delivery.seen_by(consumer, message, "", key, can_be_parked=True)

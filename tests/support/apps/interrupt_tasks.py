@@ -158,6 +158,8 @@ def pipeline(self, label, shape="", ids=()):
     elif shape == "retry":
         step.apply_async((label, True), task_id=ids[0])
     elif shape == "itself":
-        self.apply_async((label,), task_id=ids[1])
+        for each in ids[1:]:
+            self.apply_async((label,), task_id=each)
         steps[0].delay()
+        return _work(self, label)
     return None

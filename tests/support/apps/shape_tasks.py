@@ -13,6 +13,7 @@ import sys
 import time
 from functools import lru_cache, partial
 from typing import Any, NamedTuple
+from unittest.mock import patch
 
 import redis
 from celery import Celery, Task, chain, chord, group, signature
@@ -116,6 +117,17 @@ first_of_two = workflow(name="first_of_two", lock_limit=2)(_first)
 first_or_skip = workflow(name="first_or_skip", on_conflict="skip")(_first)
 #: A workflow with another lock, for each name.
 inner = workflow(name="inner", lock_name=f"{LOCK}.inner", lock_args=("label", "name"))(_first)
+
+
+same_by_callable = locked(name="same_by_callable", lock_args=lambda label, *_, **__: label)(_step)
+
+
+@task(name="by_name")
+def by_name(self, name, *args):
+    """Publishes a call as a process does that has not imported its task."""
+    with patch.dict(app.tasks):
+        del app.tasks[name]
+        app.send_task(name, args)
 
 
 @task(name="manual")

@@ -40,6 +40,8 @@ class _Steps:
     #: What its steps are answered, once it was stopped.
     stopped: State | None = None
     active_at: float | None = None
+    #: Its generation and task name, if a newer call may interrupt it.
+    call: tuple[int, str] | None = None
     #: When the queued steps are forgotten, and when the rest is.
     queued_until: float = 0.0
     until: float = 0.0
@@ -114,6 +116,7 @@ class Workflows:
             self._history.marks[report.mark.key] = now + report.mark.seconds
         if self._prolong(key, entry, steps, flow.ttl * is_first_run_on, flow.patience):
             steps.active_at, steps.until = now, max(steps.until, entry.expires_at + flow.patience)
+            steps.call = (flow.generation, flow.task_name) if flow.generation else steps.call
             entry.owner_token = token if is_first_run_on else f"{token}+"
             entry.hold *= event == "renew"
             return Answer(steps.stopped or "held", *numbers)
@@ -159,11 +162,13 @@ class Workflows:
     def interrupt(self, key: str, task_name: str, generation: int, ttl: float) -> bool:
         """Interrupt the lock's workflow, if it is of this task and older than ``generation``."""
         entry, newest = self._entries.lock(key), self._history.newest.get((key, task_name))
-        if entry is None or newest is None or OF_WORKFLOW not in entry.owner_token:
+        if entry is None or OF_WORKFLOW not in entry.owner_token:
             return False
         steps = self._steps_of(entry.made_for)
-        is_older = newest[1].fencing_token == entry.holder.fencing_token and newest[0] < generation
-        if steps.stopped or not is_older:
+        call = steps.call
+        if not call and newest and newest[1].fencing_token == entry.holder.fencing_token:
+            call = newest[0], task_name  # it has reported nothing yet
+        if steps.stopped or not (call and call[1] == task_name and call[0] < generation):
             return False
         steps.stop("interrupted", self._clock())
         if not self._prolong(key, entry, steps, ttl * (entry.owner_token == entry.made_for), 0.0):

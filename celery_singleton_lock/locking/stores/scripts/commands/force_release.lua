@@ -20,7 +20,7 @@ for _, key in ipairs(keys) do
     local flow = workflow_of(entry.owner_token)
     pass_on(entry)
     if flow then  -- or its next step would take the lock back
-      redis.call("DEL", flow.running, flow.active)
+      redis.call("DEL", flow.running, flow.active, flow.call)
       stop(flow, "lost", now_in_us() / 1000)
     end
     return 1

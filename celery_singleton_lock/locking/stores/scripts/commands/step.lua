@@ -17,6 +17,7 @@
 -- ARGV  execution      names this execution of the step, or ""
 -- ARGV  step           names the step's message, or ""
 -- ARGV  again_ms       ms for which the broker may deliver that message again, or 0
+-- ARGV  [own_call]     if a newer call may interrupt the workflow: its generation and task name
 -- ARGV  [published]    JSON: for each message that was published, its name and the ms until it is due
 -- ARGV  [mark_ms]      ms that the mark lives
 -- ARGV  [is_marked]    see release.lua
@@ -128,6 +129,9 @@ if left_ms then
   local lives_ms = string.format("%.0f", left_ms + patience_ms)
   redis.call("SET", flow.active, in_ms(0), "PX", lives_ms)
   redis.call("PEXPIRE", flow.seen, lives_ms)
+  if own_call then
+    redis.call("SET", flow.call, own_call, "PX", lives_ms)
+  end
   return answer(stopped or "held", entry)
 end
 local keep_ms = tonumber(entry.hold_ms or 0)

@@ -11,12 +11,17 @@
 --
 -- USES  clock entry pass_on steps steps_expiry
 
-local entry, packed = read_entry(lock), redis.call("HGET", newest, task_name)
-local flow, run = workflow_of(entry.owner_token), packed and cjson.decode(packed)
+local entry = read_entry(lock)
+local flow = workflow_of(entry.owner_token)
 if not flow or redis.call("EXISTS", flow.stopped) == 1 then
   return 0
-elseif not run or run.fencing_token ~= entry.fencing_token
-  or tonumber(run.generation) >= tonumber(generation) then
+end
+local its_generation, its_task = string.match(redis.call("GET", flow.call) or "", "^(%d+) (.*)")
+if not its_generation then  -- it has reported nothing yet, so the grant is still remembered
+  local run = cjson.decode(redis.call("HGET", newest, task_name) or "{}")
+  its_generation, its_task = run.generation, run.fencing_token == entry.fencing_token and task_name
+end
+if its_task ~= task_name or tonumber(its_generation) >= tonumber(generation) then
   return 0
 end
 local now_ms = math.floor(now_in_us() / 1000)

@@ -10,6 +10,7 @@
 -- <line>:flow:<token>:seen     sorted set: the steps that have started, by that time in ms. Half a
 --                              ms more says that the step has ended for good
 -- <line>:flow:<token>:active   string: the time in ms of the workflow's last event
+-- <line>:flow:<token>:call     string: "<generation> <task name>", if a newer call may interrupt it
 -- <line>:flow:<token>:stopped  string: what its steps are answered from now on: "interrupted" by a
 --                              newer call, or "lost" because an operator has released the lock
 -- <line>:flow:last             string: the fencing token of the lock's newest workflow
@@ -25,7 +26,7 @@ local function workflow_of(owner_token)
   local name = line .. ":flow:" .. token
   return {
     token = token, running = name .. ":running", queued = name .. ":queued", seen = name .. ":seen",
-    active = name .. ":active", stopped = name .. ":stopped",
+    active = name .. ":active", call = name .. ":call", stopped = name .. ":stopped",
   }
 end
 

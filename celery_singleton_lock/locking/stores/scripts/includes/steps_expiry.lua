@@ -15,7 +15,7 @@ local function prolong(entry, flow, now_ms, at_least_ms, patience_ms)
     left_ms = math.max(left_ms, queued_ms - now_ms, patience_ms)
   end
   if left_ms <= 0 then
-    redis.call("DEL", flow.running, flow.seen, flow.active)
+    redis.call("DEL", flow.running, flow.seen, flow.active, flow.call)
     return nil
   end
   left_ms = math.max(left_ms, 100)  -- see keep.lua
