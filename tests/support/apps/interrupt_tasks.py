@@ -8,7 +8,6 @@ from __future__ import annotations
 import os
 import subprocess
 import time
-import warnings
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
@@ -25,7 +24,7 @@ from waiting import DEADLINE
 from worker_app import LONGEST_HOLD, _client, _gate, add, by_label, history, task
 
 interrupting = partial(
-    by_label, on_conflict="interrupt", acks_late=True, reject_on_worker_lost=True, shared=False
+    by_label, on_conflict="interrupt", acks_late=True, reject_on_worker_lost=True
 )
 
 
@@ -85,9 +84,8 @@ def _render(name, **options):
 render = _render("render", autoretry_for=(Exception,))
 if has_feature("debounce"):
     debounced = _render("debounced", lock_debounce=0.5, lock_debounce_max_wait=2)
-with warnings.catch_warnings():
-    warnings.filterwarnings("ignore", ".*its newest update is lost")
-    acked_early = _render("acked_early", acks_late=False)
+acked_early = _render("acked_early")
+acked_early.acks_late = False  # as an option, it would warn in whichever test finalizes the app
 
 
 @interrupting(on_lease_lost="abort", soft_time_limit=DEADLINE)
