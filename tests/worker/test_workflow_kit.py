@@ -78,6 +78,7 @@ def shop_and_worker(request):
     app = Celery("shop", set_as_current=False, broker="memory://", backend="cache+memory://")
     app.conf.update(singleton_store_url="memory://", task_default_queue=f"kit {request.param}")
     app.conf.broker_transport_options = {"polling_interval": 0.01}
+    app.conf.broker_connection_retry_on_startup = True  # or Celery 5.4 warns
     shop, root = request.param == "before the worker" and Shop(app), logging.getLogger()
     level, handlers = root.level, root.handlers[:]
     with start_worker(app, pool="threads", concurrency=3, perform_ping_check=False) as worker:
