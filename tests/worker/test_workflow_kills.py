@@ -100,7 +100,8 @@ def test_whatever_is_killed_no_two_workflows_overlap_and_no_lock_stays(
             while time.monotonic() < due:
                 killer.supervise()
                 go_on()
-            killer.carry_out(kill, go_on)
+            # A worker can be killed only while it waits for a message, so let the queue run dry.
+            killer.carry_out(kill, load.look if kill.target == "worker" else go_on)
         wait_until(killer.is_idle, "every message is acknowledged", 3 * DEADLINE)
         wait_until(lambda: not stage.left_in_store(), "no lock is left")
         load.look()
