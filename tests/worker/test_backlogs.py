@@ -468,8 +468,14 @@ def test_an_added_worker_gets_the_runs_that_only_wait_for_a_slot(
         if after == "an outage":
             store.process.kill()
         sent = [line.send(task, label, tenant)[0] for tenant in tenants]
+
+        def has_read_all():
+            """If its slots are often full, it moves the last calls to a backlog without logging."""
+            logs = first.logs()
+            return sum(each in logs for each in sent) + line.in_backlogs() >= len(sent)
+
         if after != "nothing":
-            wait_until(lambda: all(each in first.logs() for each in sent), "it has read all")
+            wait_until(has_read_all, "it has read all")
         if after == "a deploy":
             line.stop(first)
             all_locks.resume(one)
