@@ -20,6 +20,7 @@ from kombu import Exchange, Queue
 from kombu.common import Broadcast
 
 from celery_singleton_lock import SingletonTask
+from dying import kill_own_process
 from present import or_wait
 from waiting import SHORT_TTL
 from worker_app import ENVIRONMENT_VARIABLE, _recorded, _wait_at_gate
@@ -95,7 +96,7 @@ def _kill_process(self: Any, label: str, is_deadly: bool = False) -> None:
     with _recorded(self, label):
         time.sleep(0.1)
         if is_deadly:
-            os.kill(os.getpid(), signal.SIGKILL)
+            kill_own_process()
 
 
 def _task(name: str, body: Callable[..., Any] = _run, **options: Any) -> Any:

@@ -19,6 +19,7 @@ from celery.exceptions import Ignore, Reject, SoftTimeLimitExceeded
 
 import green_signals  # noqa: F401 - acts in each worker that has these tasks
 from celery_singleton_lock import SingletonTask
+from dying import kill_own_process, wait_until_accepted
 from history import KEPT_FOR
 from waiting import SHORT_TTL
 from worker_app import _client, _recorded, _wait_at_gate, history, hold_the_gil, locked_task
@@ -192,7 +193,7 @@ def _hold_the_gil(self: Any, label: str) -> None:
 
 
 def _kill(number: int, self: Any, label: str) -> None:
-    os.kill(os.getpid(), number)
+    kill_own_process(number)
     _wait_at_gate(label)  # SIGTERM comes between two instructions
 
 
@@ -202,7 +203,13 @@ def _kill_once(number: int, self: Any, label: str) -> None:
 
 
 def _crash(self: Any, label: str) -> None:
+    wait_until_accepted()
     ctypes.string_at(0)
+
+
+def _exit(self: Any, label: str) -> None:
+    wait_until_accepted()
+    os._exit(1)
 
 
 def _sleep(seconds: float, self: Any, label: str) -> None:
@@ -229,7 +236,7 @@ ACTIONS = {
     "KeyboardInterrupt": partial(_raise, KeyboardInterrupt),
     "MemoryError": partial(_raise, MemoryError),
     "return what cannot be stored": lambda self, label: object(),
-    "exit": lambda self, label: os._exit(1),
+    "exit": _exit,
     "crash": _crash,
     "kill itself": partial(_kill, signal.SIGKILL),
     "kill itself, once": partial(_kill_once, signal.SIGKILL),

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import math
 import os
-import signal
 import time
 
 import celery_singleton_lock
 from celery_singleton_lock import SingletonTask
+from dying import kill_own_process
 from worker_app import LONGEST_HOLD, _client, _gate, _recorded, app, by_label, history
 
 #: Earlier releases refuse ``math.inf``, and do not know that calls over a rate wait by default.
@@ -50,7 +50,7 @@ def _call(self, label, then=""):
         if then == "hang":
             time.sleep(LONGEST_HOLD)
     if then == "kill" and is_first:
-        os.kill(os.getpid(), signal.SIGKILL)
+        kill_own_process()
     if then == "raise":
         raise ValueError(label)
     if then == "retry" and is_first:

@@ -8,7 +8,6 @@ from __future__ import annotations
 import json
 import logging
 import os
-import signal
 import sys
 import time
 from functools import lru_cache, partial
@@ -23,6 +22,7 @@ from celery.worker.strategy import default as default_strategy
 
 from celery_singleton_lock import SingletonTask, lock, outside_workflow
 from celery_singleton_lock.app import background
+from dying import kill_own_process
 from waiting import DEADLINE
 from worker_app import ENVIRONMENT_VARIABLE, LONGEST_HOLD
 
@@ -240,7 +240,7 @@ def _meet(self, label, ending):
     if ending == "retry" and is_first_time:
         raise self.retry(countdown=0.3)
     if ending.startswith("killed") and is_first_time:
-        os.kill(os.getpid(), signal.SIGKILL)
+        kill_own_process()
     if ending == "exit":
         sys.exit(1)
     if ending == "ignore":

@@ -26,6 +26,7 @@ from celery.signals import task_prerun
 from celery.worker.request import Request
 
 from celery_singleton_lock import Conflict, SingletonTask
+from dying import kill_own_process
 from history import KEPT_FOR, History, Run
 from present import or_wait
 from waiting import DEADLINE, SHORT_TTL
@@ -372,7 +373,7 @@ def die_once(self, label):
     is_first = not history().runs(label)
     with _recorded(self, label):
         if is_first:
-            os.kill(os.getpid(), signal.SIGKILL)
+            kill_own_process()
         return label
 
 
