@@ -262,7 +262,7 @@ class RedisStore(RunsOperations, ChangesLimits, KeepsWorkflows):
     def run_operations(self, operation: Operation, keys: Sequence[str], **args: Value) -> list[Any]:
         script, client = script_of(operation.lua), self._client
         calls = [client.script_call(script, key, {script.keys[0]: key, **args}) for key in keys]
-        return client.run_in_order(calls)
+        return client.run_many(calls)
 
     def report_steps(self, reports: Sequence[Report]) -> list[Answer]:
         client = self._client
@@ -271,7 +271,7 @@ class RedisStore(RunsOperations, ChangesLimits, KeepsWorkflows):
             (state, *numbers), is_asked_twice = client.ask(self._connections.run, calls[0])
             is_released = is_asked_twice and state == "lost"  # as in release()
             return [Answer("ended" if is_released else state, *map(int, numbers))]
-        answers = client.run_in_order(calls)
+        answers = client.run_many(calls)
         return [Answer(state, int(token), int(since_us)) for state, token, since_us in answers]
 
     def stop_steps(self, key: str, task_name: str, generation: int, ttl: float) -> bool:

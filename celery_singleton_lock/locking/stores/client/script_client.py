@@ -57,35 +57,21 @@ class ScriptClient:
         return self.ask(self._route.run, self.script_call(script, key, named))[0]
 
     def run_many(self, calls: Sequence[ScriptCall]) -> list[Any]:
-        """The answers to these script calls, in any order. One round trip to each server."""
-        by_server, found = defaultdict(list), []
-        for call in calls:
-            by_server[self._route.server_of(str(call.values[0]))].append(call)
-        errors: list[StoreError] = []
-        for together in by_server.values():  # ask all servers, even if one does not answer
-            try:
-                found += self.ask(self._route.run_many, together)
-            except StoreError as error:
-                errors.append(error)
-        refused = [each for each in found if isinstance(each, RedisError)]
-        errors += [self._error(each, is_unsent=False) for each in refused]
-        if errors:
-            raise errors[0]
-        return found
-
-    def run_in_order(self, calls: Sequence[ScriptCall]) -> list[Any]:
         """The answers to these script calls, in their order. One round trip to each server."""
-        if len(calls) == 1:
-            return [self.ask(self._route.run, calls[0])[0]]
         by_server, found = defaultdict(list), dict[int, Any]()
         for index, call in enumerate(calls):
             by_server[self._route.server_of(str(call.values[0]))].append(index)
-        for indexes in by_server.values():
-            answers = self.ask(self._route.run_many, [calls[index] for index in indexes])
-            found.update(zip(indexes, answers, strict=True))
-        for answer in found.values():
-            if isinstance(answer, RedisError):
-                raise self._error(answer, is_unsent=False)
+        errors: list[StoreError] = []
+        for indexes in by_server.values():  # ask all servers, even if one does not answer
+            try:
+                answers = self.ask(self._route.run_many, [calls[index] for index in indexes])
+                found.update(zip(indexes, answers, strict=True))
+            except StoreError as error:
+                errors.append(error)
+        refused = [each for each in found.values() if isinstance(each, RedisError)]
+        errors += [self._error(each, is_unsent=False) for each in refused]
+        if errors:
+            raise errors[0]
         return [found[index] for index in range(len(calls))]
 
     def run_each(
