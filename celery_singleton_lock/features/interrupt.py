@@ -247,7 +247,7 @@ def _clear_the_way(run: Run, conflict: Conflict) -> None:
         return
     if not conflict.is_holder_queued:
         ask(run, call.stop_workflow)
-    elif run.options.lock_name == run.task.name:  # else it may be kept for another task's retry
+    elif conflict.is_same_call:  # else it is kept for another task: see call_fingerprint()
         run.locks.cancel(run.key, holder.task_id)
 
 

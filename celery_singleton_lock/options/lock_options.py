@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import cached_property
+from hashlib import blake2b
 from typing import Any, TypeVar
 
 from ..errors import ConfigurationError, KeyDerivationError
@@ -173,12 +174,15 @@ class LockOptions:
         """The text that describes a call to the store: flags, then a digest, as in "-~<digest>".
 
         "-" means that the result is not stored, and "~" that the message may expire. The digest
-        covers all arguments, and is only added if other runs compare calls.
+        covers all arguments, and is only added if other runs compare calls. Under "interrupt", it
+        covers only the task.
 
         ``key`` is the lock key if it was derived from these arguments, else empty. It may contain
         the digest already, which saves time.
         """
         flags = UNSTORED * is_ignored + UNSURE * may_expire
+        if self.policy.interrupts:  # a newer call replaces any call of its task, but of no other
+            return flags + blake2b(self.task_name.encode(), digest_size=20).hexdigest()
         if not self.compares_calls:
             return flags
         if key and self.lock_args is None and self.lock_name == self.task_name:

@@ -217,7 +217,14 @@ def test_a_body_that_catches_the_error_finishes_and_is_not_stopped_again(render)
     assert render.run(render.call(1), body).result == "finished"
 
 
-@pytest.mark.parametrize("options", [{"lock_on_retry": "release"}, {"lock_on_retry": "hold"}])
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"lock_on_retry": "release"},
+        {"lock_on_retry": "hold"},
+        {"lock_on_retry": "hold", "lock_name": "videos"},
+    ],
+)
 def test_the_retry_of_an_interrupted_body_neither_delays_nor_follows_the_newest_call(render):
     calls = []
 
@@ -235,6 +242,24 @@ def test_the_retry_of_an_interrupted_body_neither_delays_nor_follows_the_newest_
     assert render.run(retry).state == states.REVOKED
     assert render.ran == [1, 2]
     assert render.task.holder(0) is None
+
+
+@pytest.mark.parametrize("options", [{"lock_name": "render"}, {"lock_name": "videos"}])
+def test_a_lock_that_is_kept_for_the_retry_of_another_task_stays(render, options):
+    other = Render(render.app, "preview", lock_on_retry="hold", **options)
+    render.hands.close()
+    render.hands = other.hands
+
+    def body():
+        raise other.task.retry(countdown=0)
+
+    retrying = other.run(other.call(1), body)
+    other.receive()
+
+    render.run(render.call(2))
+
+    assert render.ran == []
+    assert render.task.holder(0).task_id == retrying.id
 
 
 def test_no_lock_is_kept_for_a_call_that_was_the_newest_once(render):
