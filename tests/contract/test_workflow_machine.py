@@ -104,6 +104,27 @@ def test_workflows_in_redis_keep_their_promises_and_get_the_same_answers(run_mac
     run_machine(new_machine, EXAMPLES)
 
 
+@pytest.mark.parametrize("event", ["renew", "end", "start"])
+def test_both_stores_hand_an_expired_seat_over_when_they_refuse_a_step(store, clock, event):
+    twins = WorkflowTwins(store, clock)
+    machine = WorkflowMachine(twins, clock, twins.lose_data)
+    machine.begin("seats", [], has_quick_step=False)
+    refused = machine.runs[0]
+    machine.force_release(0)
+    for _ in range(3):
+        machine.call()
+    machine.kill(1)
+    machine.runs.remove(refused)
+    while len(machine.holders) == 2:
+        machine.all_look()
+        machine.renew(machine.runs[0])
+        machine.stall(1)
+
+    assert machine.send(refused.report(event)) == "lost"
+
+    assert sorted(each.state for each, _ in machine.seats()) == ["handed_over", "held"]
+
+
 @pytest.mark.parametrize(
     "fault",
     [pytest.param(each, marks=[pytest.mark.matrix] * (i > 1)) for i, each in enumerate(MUTANTS)],

@@ -98,14 +98,14 @@ class Workflows:
         flow, event, now = report.workflow, report.event, self._clock()
         key, token, steps = flow.key, flow.owner_token, self._steps_of(flow.owner_token)
         if event == "start" and steps.stopped:
-            return Answer(steps.stopped)
+            return self._refuse(flow, steps.stopped)
         entry = self._entries.held_by(key, token) or self._entries.held_by(key, f"{token}+")
         is_first_run_on = entry is not None and entry.owner_token == token and event != "leave"
         if entry is None and event == "start":
             entry = self._take_back(flow, report.worker)
         is_over = event == "renew" and report.execution and report.execution not in steps.running
         if entry is None or is_over:
-            return Answer("lost")
+            return self._refuse(flow, "lost")
         numbers = entry.holder.fencing_token, round(entry.holder.since * 1_000_000)
         if event == "wait" and not steps.queued:
             return Answer("held", *numbers)
@@ -126,6 +126,11 @@ class Workflows:
         else:
             self._hand_over.free(key, entry)
         return Answer("ended", *numbers)
+
+    def _refuse(self, flow: Workflow, why: State) -> Answer:
+        if seats_in(flow.owner_token):  # its seat may have expired, so that another run can have it
+            self._hand_over.settle_seats(flow.key)
+        return Answer(why)
 
     def _take_back(self, flow: Workflow, worker: str) -> Entry | None:
         """Give a workflow the lock that it has lost, if it may have that."""
