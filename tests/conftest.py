@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import weakref
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
@@ -7,6 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 from hypothesis import HealthCheck, settings
+from redis import Connection
 
 import released
 from ports import ReservedPort
@@ -161,3 +163,22 @@ def _needs(item: pytest.Item, feature: str) -> bool:
 def _is_on_other_pool(item: pytest.Item) -> bool:
     played = item.callspec.params.values() if hasattr(item, "callspec") else ()
     return any(isinstance(value, str) and value in OTHER_POOLS for value in played)
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _redis_closes_its_sockets_first() -> Iterator[None]:
+    """redis-py closes a connection that is collected, as those are that kombu and Celery leave.
+
+    But the garbage collector may come to its socket first. Python's warning that this was not
+    closed would then fail whichever test is running.
+    """
+    connect = Connection._connect
+
+    def connect_for_life(connection: Connection) -> object:
+        sock = connect(connection)
+        weakref.finalize(connection, sock.close).atexit = False
+        return sock
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Connection, "_connect", connect_for_life)
+        yield
