@@ -395,7 +395,8 @@ class WorkflowMachine(RuleBasedStateMachine):
         if state != "lost":
             flow.active_at = self.clock()
             flow.has_left |= report.event == "leave"
-            self.newest = max(self.newest, flow.header.fencing_token * (report.event != "wait"))
+            if report.event != "wait" and (report.event, state) != ("start", "interrupted"):
+                self.newest = max(self.newest, flow.header.fencing_token)
         return state
 
     def renew(self, run):

@@ -115,7 +115,8 @@ class Workflows:
         if report.mark and (report.mark.is_needed or entry.has_seen_copy or seats_in(token)):
             self._history.marks[report.mark.key] = now + report.mark.seconds
         if self._prolong(key, entry, steps, flow.ttl * is_first_run_on, flow.patience):
-            steps.active_at, steps.until = now, max(steps.until, entry.expires_at + flow.patience)
+            steps.active_at, until = now, entry.expires_at + flow.patience
+            steps.until = max(steps.until, until) if steps.stopped else until
             steps.call = (flow.generation, flow.task_name) if flow.generation else steps.call
             entry.owner_token = token if is_first_run_on else f"{token}+"
             entry.hold *= event == "renew"
