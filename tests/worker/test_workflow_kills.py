@@ -5,6 +5,7 @@ The short form runs in the matrix, the long one by ``tox run -e long``.
 
 from __future__ import annotations
 
+import re
 import time
 from itertools import count
 
@@ -33,12 +34,12 @@ class Workflows:
         self._stage, self._seeds = stage, count(seed * 10_000)
         self.open, self.answered = {}, 0
 
-    def top_up(self, is_late):
-        """Without late acknowledgement, a call may never be answered, so it goes by the locks."""
+    def top_up(self):
+        """A call may never be answered, so a free lock gets a new call however many are open."""
         self.look()
         for label in LABELS:
             waiting = [*self.open.values()].count(label)
-            if waiting < OPEN or not (is_late or self._stage.holders(label)):
+            if waiting < OPEN or not self._stage.holders(label):
                 steps = canvas(RandomCanvas.of(next(self._seeds)), label)
                 self.open[self._stage.send(first.si(label, "first", steps))] = label
 
@@ -79,6 +80,17 @@ def overlapping(notes):
             yield note, during
 
 
+def stalled_by_celery(stage):
+    """The first calls of workflows in which a child died just after it had stored a step's result.
+
+    Celery 5.7 acknowledges such a step. If the child had not yet told the step's chord, nobody
+    does, so the chord never ends. That is the same without a lock.
+    """
+    acknowledged = re.findall(r"\[(\S+)\] succeeded before the worker was lost", stage.logs())
+    notes = (each for label in LABELS for each in stage.notes(label))
+    return {each.root_id for each in notes if each.task_id in acknowledged}
+
+
 @pytest.mark.parametrize("is_late", [True, pytest.param(False, marks=pytest.mark.only_long)])
 def test_whatever_is_killed_no_two_workflows_overlap_and_no_lock_stays(
     given, launch_worker, kill_settings, broker, is_late
@@ -92,7 +104,7 @@ def test_whatever_is_killed_no_two_workflows_overlap_and_no_lock_stays(
         killer = Killer(stage.start(2), broker, load)
 
         def go_on():
-            load.top_up(is_late)
+            load.top_up()
             time.sleep(0.05)
 
         for kill in plan(given.seed, given.child_kills, given.worker_kills):
@@ -108,7 +120,6 @@ def test_whatever_is_killed_no_two_workflows_overlap_and_no_lock_stays(
 
         print(f"{load.answered} workflows, {len(killer.kills)} kills, {len(load.open)} unanswered")
         assert [found for label in LABELS for found in overlapping(stage.notes(label))] == []
-        # Celery 5.7 acknowledges such a step, even if its chord has not counted it yet.
-        excused = stage.logs().count("succeeded before the worker was lost")
-        assert not is_late or len(load.open) <= excused, load.open
+        if is_late:
+            assert load.open.keys() <= stalled_by_celery(stage)
         assert load.answered > len(LABELS)

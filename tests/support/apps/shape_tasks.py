@@ -58,6 +58,8 @@ class Note(NamedTuple):
         holders: The task ids that had the label's lock at that time.
         workflow: The owner token of its outermost workflow, if it is a step.
         pid: Its process.
+        task_id: Of its call.
+        root_id: The task id of the call that began its canvas.
     """
 
     name: str
@@ -65,6 +67,8 @@ class Note(NamedTuple):
     holders: list[str]
     workflow: str | None
     pid: int
+    task_id: str
+    root_id: str | None
 
 
 @lru_cache
@@ -75,9 +79,10 @@ def _client(pid: int) -> redis.Redis:
 def work(self: Any, label: str, name: str, seconds: float = 0.0) -> None:
     """Take so many seconds, or until the gate of this name is opened."""
     client, header = _client(os.getpid()), (self.request.headers or {}).get("singleton_workflow")
+    ids = self.request.id, self.request.root_id
     for is_start in (True, False):
         holders = [each.task_id for each in lock(app, LOCK, label).holders()]
-        note = Note(name, is_start, holders, header and header[1][1], os.getpid())
+        note = Note(name, is_start, holders, header and header[1][1], os.getpid(), *ids)
         client.rpush(f"notes:{label}", json.dumps(note))
         until = time.monotonic() + seconds * is_start
         while time.monotonic() < until and not client.exists(f"gate:{label}:{name}"):
