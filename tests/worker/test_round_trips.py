@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from celery import Celery
 
+import fault_proxy
 import plan_tasks
 import rate_tasks
 from celery_singleton_lock import DuplicateTaskError, SingletonTask, lock
@@ -14,8 +15,8 @@ from waiting import DEADLINE, wait_until
 from wiretap import wiretap
 from worker_app import LOCK_KEYS, hold, hold_in_line, open_gate, run, run_in_line
 
-#: What a new connection sends in one packet.
-GREETING = ("HELLO", "INFO")
+#: What a new connection sends first: redis-py's commands, which differ between versions, and ours.
+GREETING = {*fault_proxy.GREETING, "INFO"}
 #: What a library sends may differ between its versions.
 pytestmark = pytest.mark.by_version
 
@@ -54,9 +55,8 @@ def test_a_run_costs_two_round_trips(warm_worker, private_server, new_label):
             wait_until(lambda: not tap.client.keys(LOCK_KEYS), "the lock is released")
 
     # A second slot may begin before the first has read that its lock is free: then it connects.
-    asked = names(tap)
-    assert asked.count("HELLO") <= 1
-    assert [name for name in asked if name not in GREETING] == ["EVALSHA"] * 2 * 20
+    assert len({each.port for each in tap.commands if each.words[0] in GREETING}) <= 1
+    assert [name for name in names(tap) if name not in GREETING] == ["EVALSHA"] * 2 * 20
 
 
 def test_a_run_with_a_rate_or_a_callable_limit_costs_two_round_trips(
