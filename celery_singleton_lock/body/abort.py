@@ -21,6 +21,7 @@ lock, so it waits while the body is in a call that must not be cut short: see ``
 from __future__ import annotations
 
 import ctypes
+import gc
 import signal
 import sys
 import threading
@@ -162,7 +163,7 @@ class _ThreadAbort(Abort):
         self._thread = threading.get_ident()
 
     def _raise_in_body(self) -> None:
-        self.is_fired = self._is_in_body(sys._current_frames().get(self._thread))
+        self.is_fired = self._is_in_body(_frame_of(self._thread))
         if self.is_fired:
             self._set(ctypes.py_object(self._error))
 
@@ -209,6 +210,21 @@ class _GreenletAbort(Abort):
         self.is_fired = not self._is_over and self._is_in_body(self._greenlet.gr_frame)
         if self.is_fired:
             self._greenlet.throw(self._error)
+
+
+def _frame_of(thread: int) -> FrameType | None:
+    """What a thread is running now.
+
+    Early releases of Python 3.11 can collect garbage while they hold the lock on their list of
+    threads. Freeing a ``threading.local`` needs that lock too, so the whole process would hang.
+    """
+    was_enabled = gc.isenabled()
+    try:
+        gc.disable()
+        return sys._current_frames().get(thread)
+    finally:
+        if was_enabled:
+            gc.enable()
 
 
 def _is_delicate(frame: FrameType) -> bool:
