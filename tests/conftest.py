@@ -1,5 +1,6 @@
 from __future__ import annotations
 
+import os
 import weakref
 from collections import Counter
 from collections.abc import Iterator
@@ -11,10 +12,12 @@ from hypothesis import HealthCheck, settings
 from redis import Connection
 
 import released
+from no_cloud import without_cloud
 from ports import ReservedPort
 from present import has_feature
 from redis_server import RedisServer
-from servers import redis_or_skip
+from servers import redis_or_skip, sqs_or_skip
+from sqs_server import SqsServer
 
 pytest_plugins = ["run_summary"]
 
@@ -120,6 +123,13 @@ def private_server() -> Iterator[RedisServer]:
 
 
 @pytest.fixture(scope="session")
+def sqs() -> Iterator[SqsServer]:
+    """An emulator of Amazon SQS that all tests of one process share."""
+    with sqs_or_skip() as server:
+        yield server
+
+
+@pytest.fixture(scope="session")
 def nowhere() -> Iterator[str]:
     """A host and a port where nobody answers: the port is ours, and no server is started there."""
     port = ReservedPort()
@@ -130,6 +140,12 @@ def nowhere() -> Iterator[str]:
 def pytest_configure(config: pytest.Config) -> None:
     for marker in MARKERS:
         config.addinivalue_line("markers", marker)
+    # Not in a fixture, because importing a test module could make a client already.
+    closed = ReservedPort()
+    config.add_cleanup(closed.release)
+    environment = without_cloud(os.environ, f"127.0.0.1:{closed.number}")
+    os.environ.clear()
+    os.environ.update(environment)
 
 
 @pytest.hookimpl(tryfirst=True)  # before pytest selects by marker

@@ -5,12 +5,14 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
+from importlib.util import find_spec
 from typing import NoReturn
 
 import pytest
 
 from rabbitmq_server import RabbitmqServer, RabbitmqServerNotFound
 from redis_server import RedisServer, RedisServerNotFound
+from sqs_server import SqsServer
 from waiting import wait_until
 
 #: What a Redis user needs who may do nothing but lock. docs/operations/redis-settings.md has the
@@ -49,6 +51,13 @@ def rabbitmq_or_skip() -> RabbitmqServer:
         return RabbitmqServer()
     except RabbitmqServerNotFound as error:
         missing(str(error))
+
+
+def sqs_or_skip() -> SqsServer:
+    """A private emulator, or :func:`missing`."""
+    if not all(map(find_spec, ("boto3", "moto", "pycurl"))):
+        missing("The emulator of SQS is not installed: pip install --group sqs")
+    return SqsServer()
 
 
 def missing(reason: str) -> NoReturn:

@@ -5,18 +5,11 @@ from __future__ import annotations
 import os
 import re
 import signal
-import socket
-import subprocess
-import sys
-from importlib.util import find_spec
 
 import kombu
 import pytest
 
 from celery_singleton_lock import Locks
-from ports import ReservedPort
-from redis_server import END_WITH_PARENT
-from servers import missing
 from waiting import DEADLINE, wait_until
 from worker_app import hold_late, open_gate, run_in_line_late
 
@@ -24,56 +17,12 @@ from worker_app import hold_late, open_gate, run_in_line_late
 pytestmark = pytest.mark.matrix
 
 
-@pytest.fixture(scope="module")
-def sqs_settings():
-    """Starts the emulator. No process of these tests can find AWS, or credentials for it."""
-    if not all(map(find_spec, ("boto3", "moto", "pycurl"))):
-        missing("The emulator of SQS is not installed: pip install --group sqs")
-    port = ReservedPort()
-    environment = {
-        "AWS_ACCESS_KEY_ID": "fake",
-        "AWS_SECRET_ACCESS_KEY": "fake",
-        "AWS_EC2_METADATA_DISABLED": "true",
-        "AWS_ENDPOINT_URL": f"http://127.0.0.1:{port.number}",
-        "AWS_CONFIG_FILE": os.devnull,
-        "AWS_SHARED_CREDENTIALS_FILE": os.devnull,
-        "no_proxy": "127.0.0.1",
-    }
-
-    def is_listening():
-        assert server.poll() is None, "moto has ended"
-        with socket.socket() as probe:
-            return probe.connect_ex(("127.0.0.1", port.number)) == 0
-
-    with pytest.MonkeyPatch.context() as monkeypatch:
-        monkeypatch.delenv("AWS_PROFILE", raising=False)
-        for name, value in environment.items():
-            monkeypatch.setenv(name, value)
-        command = [sys.executable, "-m", "moto.server", "-H", "127.0.0.1", "-p", str(port.number)]
-        server = subprocess.Popen(command, stderr=subprocess.DEVNULL, preexec_fn=END_WITH_PARENT)
-        try:
-            wait_until(is_listening, "moto listens")
-            yield {
-                "broker_url": f"sqs://fake:fake@127.0.0.1:{port.number}",
-                "broker_transport_options": {
-                    "region": "us-east-1",
-                    "is_secure": False,
-                    "wait_time_seconds": 1,
-                    "polling_interval": 0.2,
-                },
-            }
-        finally:
-            server.kill()
-            server.wait()
-            port.release()
-
-
 @pytest.fixture
-def start(sqs_settings, start_worker, new_app):
+def start(sqs, start_worker, new_app):
     """Starts a worker on a new queue, and returns it with an app that sends there."""
 
     def start(queue):
-        settings = {**sqs_settings, "task_default_queue": queue}
+        settings = sqs.settings(queue)
         return start_worker(**settings), new_app(**settings)
 
     return start
