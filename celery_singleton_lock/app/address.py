@@ -11,7 +11,7 @@ from ..errors import ConfigurationError, StoreError
 from ..escaping import logger_of
 from ..locking.keys import probe_key
 from ..locking.stores import store_from_url, tidied
-from ..locking.stores.base import LockStore
+from ..locking.stores.base import LockStore, WrongSpellingError
 from ..locking.stores.memory import MemoryStore
 from ..options.names import in_own_words, own_words
 from ..options.parsing import key_prefix
@@ -109,13 +109,16 @@ def _from_celery(app: Any) -> StoreAddress | None:
     if (value := _confirmation(app)) is not None:
         address = address._replace(confirmed_by=confirmed_by(value))
     prefix = key_prefix(app, found.key_prefix, f"The global_keyprefix of {found.setting}")
-    return StoreAddress(partial(_store_at, address), prefix, found.setting)
+    return StoreAddress(partial(_store_at, address, found.setting), prefix, found.setting)
 
 
-def _store_at(address: Any) -> LockStore:
+def _store_at(address: Any, setting: str) -> LockStore:
     from ..locking.stores.redis import RedisStore
 
-    return RedisStore(address)
+    try:
+        return RedisStore(address)
+    except WrongSpellingError as error:  # older Celery leaves a credential_provider unchecked
+        raise ConfigurationError(f"The setting {setting} {error}") from None
 
 
 def _confirmation(app: Any) -> int | str | None:

@@ -12,6 +12,7 @@ from redis.exceptions import RedisError
 
 from ..errors import ConfigurationError, StoreError
 from ..internals import redis_options_of, sentinel_pool_of
+from ..locking.stores.client.refusals import hide_arguments
 from ..locking.stores.client.urls import SENTINEL, RedisAddress
 
 #: Seconds that the broker has to answer. Only a live connection shows its address.
@@ -80,17 +81,27 @@ def _of_broker(app: Any) -> CeleryRedis | None:
             # Each host once, because kombu waits two seconds before it tries a host again.
             connection.ensure_connection(max_retries=max(0, len(connection.alt) - 1))
             channel = connection.channel()  # only a live one knows its options
-        except (RedisError, OSError, OperationalError) as error:
-            reason = str(error).rstrip(".")
-            raise StoreError(
-                f"The broker {connection.as_uri()}, which is to keep the locks, did not answer: "
-                f"{reason}. See that a Redis answers at broker_url, or set singleton_store_url"
-            ) from error
-        if is_sentinel:
-            address = _found_by_sentinel(channel.pool)
-        else:
-            address = RedisAddress(_taken_over(redis_options_of(channel)))
+            if is_sentinel:
+                address = _found_by_sentinel(channel.pool)
+            else:
+                address = RedisAddress(_taken_over(redis_options_of(channel)))
+        except Exception as error:
+            if getattr(connection, "credential_provider", None):  # older kombu has none
+                # The provider can raise anything, and the text of its error may quote a token.
+                reason = f"{type(error).__name__}, from Redis or from its credential_provider"
+                raise _no_answer(connection, reason) from None
+            if not isinstance(error, (RedisError, OSError, OperationalError)):
+                raise
+            hide_arguments(error)
+            raise _no_answer(connection, str(error).rstrip(".")) from error
         return CeleryRedis(address, channel.global_keyprefix, "broker_url")
+
+
+def _no_answer(connection: Any, reason: str) -> StoreError:
+    return StoreError(
+        f"The broker {connection.as_uri()}, which is to keep the locks, did not answer: "
+        f"{reason}. See that a Redis answers at broker_url, or set singleton_store_url"
+    )
 
 
 def _found_by_sentinel(pool: Any) -> RedisAddress:

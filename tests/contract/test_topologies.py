@@ -244,10 +244,8 @@ def test_replicas_of_unequal_priority_are_a_concern_unless_all_confirm(new_store
     with SentinelFleet(priorities=(100, 10)) as fleet:
         (concern,) = new_store(fleet.url()).concerns()
         assert "replica-priority (10, 100)" in concern
-        (concern,) = new_store(f"{fleet.url()}?confirm=0").concerns()
-        assert "a failover may free locks" in concern
-        for enough in ("all", "2"):
-            assert new_store(f"{fleet.url()}?confirm={enough}").concerns() == []
+        for chosen in ("all", "2", "0"):
+            assert new_store(f"{fleet.url()}?confirm={chosen}").concerns() == []
 
 
 def test_a_lock_that_no_replica_had_heard_of_is_restored_after_the_failover(sentinel, new_store):

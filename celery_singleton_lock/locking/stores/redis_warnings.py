@@ -28,15 +28,12 @@ def eviction_warnings(client: ScriptClient) -> list[str]:
 
 
 def failover_warnings(endpoint: Endpoint) -> list[str]:
-    """A warning if a failover may promote a replica that lacks a lock; else an empty list."""
-    if not endpoint.can_fail_over:
-        return []
-    if not endpoint.confirmed_by:
-        return [
-            f"The lock store {endpoint} has no replica confirm a lock (confirm=0), so a failover "
-            "may free locks that are held. Set confirm to 1, or to all"
-        ]
-    if endpoint.sentinels is None or endpoint.confirmed_by == ALL_REPLICAS:
+    """A warning if a failover may promote a replica that lacks a lock; else an empty list.
+
+    There is none for ``confirm=0``. It is never the default where a replica can take over, so the
+    user has chosen it, and on some services nothing else works.
+    """
+    if endpoint.sentinels is None or endpoint.confirmed_by in (0, ALL_REPLICAS):
         return []
     try:
         priorities = endpoint.sentinels.priorities()

@@ -8,7 +8,8 @@ A connection is closed after any error, and after a signal in the middle of a co
 next command could read the answer to the last one.
 
 The server may have closed a connection while it was not in use. A command that fails for that
-reason is sent again, once, over a new connection.
+reason is sent again, once, over a new connection. So is one that is refused because the token of
+its connection has expired: the new connection logs in with a new token.
 
 Where replicas have to confirm a lock, WAIT follows the script in the same packet.
 """
@@ -23,11 +24,12 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
+from redis.exceptions import AuthenticationError, NoScriptError, RedisError, ResponseError
 from redis.exceptions import ConnectionError as RedisConnectionError
-from redis.exceptions import NoScriptError, RedisError, ResponseError
 
 from ..base import ALL_REPLICAS
 from ..scripts import Script
+from .refusals import WITHOUT_CONFIRMATION
 from .resp import Value, exchange, packed
 
 #: Seconds. A connection that was not in use for longer is checked before it is used again.
@@ -111,7 +113,7 @@ class Route(ABC):
     def await_item(self, name: str, seconds: float) -> Any:
         """The answer to BLPOP, which may take longer than the time limit of a command.
 
-        It is never sent twice: after a broken connection, the caller may have missed an item.
+        It is not sent again after a broken connection, because the caller may have missed an item.
 
         Raises:
             NotConnectedError, RedisError, OSError: See :meth:`run`.
@@ -230,7 +232,12 @@ class Connections(Route):
 
     def await_item(self, name: str, seconds: float) -> Any:
         """Wait in BLPOP, and give up if another thread finds that the server has failed."""
-        connection = self._used_before() or self._connected()
+        if connection := self._used_before():
+            with suppress(AuthenticationError):  # its token has expired, so nothing was popped
+                return self._await_over(connection, name, seconds)
+        return self._await_over(self._connected(), name, seconds)
+
+    def _await_over(self, connection: Any, name: str, seconds: float) -> Any:
         era, until = self._era, time.monotonic() + seconds
         try:
             self._close_spares()
@@ -299,27 +306,31 @@ class Connections(Route):
             self._on_unconfirmed()
             raise NotConfirmedError(
                 f"has too few replicas: {confirmed_by} of {needed} have confirmed the "
-                "lock, so a failover could free it"
+                "lock, so a failover could free it. Bring its replicas back. If it is meant to "
+                f"have none, {WITHOUT_CONFIRMATION}"
             )
 
     def _ask(self, questions: Sequence[bytes]) -> tuple[list[Any], bool]:
-        """Send packed commands in one pipeline, and once more if a reused connection is broken.
+        """Send packed commands in one pipeline, and once more if a reused connection fails.
 
         Returns:
-            The answers, or errors in their place, and whether the commands were sent twice.
+            The answers, or errors in their place, and whether the commands may have run twice.
 
         Raises:
             NotConnectedError: No connection could be opened, and nothing was sent.
         """
         connection, era = self._used_before(), self._era
+        is_asked_again = connection is not None
         if connection is not None:
             try:
                 return self._ask_over(connection, era, questions), False
+            except AuthenticationError:
+                # Its token has expired. In a pipeline, the first commands may have run before that.
+                is_asked_again = len(questions) > 1
             except RedisConnectionError as error:
                 if type(error) is not RedisConnectionError:
-                    # A subclass can be the server's answer: it is loading, or refuses us.
+                    # A subclass can be the server's answer: it is loading, or has too many clients.
                     raise
-        is_asked_again = connection is not None
         try:
             connection = self._connected()
         except Exception as error:

@@ -12,6 +12,7 @@ from redis.retry import Retry
 
 from .cluster import ClusterRoute
 from .connections import Connections, Route
+from .credentials import with_guarded_provider
 from .sentinel import PrimaryBySentinel
 from .url_hints import advice_on, check_tls
 from .urls import CLUSTER, SENTINEL, RedisAddress
@@ -63,11 +64,13 @@ class Endpoint:
     """
 
     def __init__(self, address: RedisAddress) -> None:
-        kwargs = dict(address.connection_kwargs)
+        kwargs = with_guarded_provider(address.connection_kwargs)
         connection_class = kwargs.pop("connection_class", redis.Connection)
         if issubclass(connection_class, redis.Connection):
             kwargs.setdefault("socket_connect_timeout", COMMAND_TIMEOUT)
         kwargs.setdefault("socket_timeout", COMMAND_TIMEOUT)
+        # redis-py 8 would choose 3, which some proxies lack, and in which Kvrocks sends a bad nil.
+        kwargs.setdefault("protocol", 2)
         kwargs.update(_AS_SENT_ONCE)
         is_tls = issubclass(connection_class, redis.SSLConnection)
         check_tls(kwargs, is_tls)
@@ -104,7 +107,13 @@ class Endpoint:
 def _to_sentinel(kwargs: Mapping[str, Any], host: str, port: int) -> Callable[[], Any]:
     """A function that makes a connection to the Sentinel at ``host`` and ``port``."""
     limits = {"socket_timeout": SENTINEL_TIMEOUT, "socket_connect_timeout": SENTINEL_TIMEOUT}
-    kwargs = {**limits, **kwargs, **_AS_SENT_ONCE, "host": host, "port": port}
+    kwargs = {
+        **limits,
+        **with_guarded_provider(kwargs),
+        **_AS_SENT_ONCE,
+        "host": host,
+        "port": port,
+    }
     return partial(kwargs.pop("connection_class", redis.Connection), **kwargs)
 
 

@@ -2,6 +2,11 @@
 
 redis-py's packer and parser would take a good part of a lock's CPU. Its parser still reads all
 other answers: errors, tables, answers that arrive in pieces, and everything over TLS.
+
+Reading beside the parser is only safe because the server pushes nothing: the parser could have read
+half of a push, and the rest would look like the next answer. Protocol 2, the default, has no
+pushes. For protocol 3, :mod:`.endpoint` turns maintenance notices off, and client-side caching
+needs redis-py's pool, which is not used.
 """
 
 from __future__ import annotations
@@ -65,7 +70,7 @@ def exchange(connection: Any, questions: Sequence[bytes]) -> list[Any]:
     sock = socket_of(connection)
     if len(questions) > 1 or type(sock) is not socket.socket or connection.health_check_interval:
         connection.send_packed_command(_joined(questions))
-        return [answer_or_error(connection) for _ in questions]
+        return [answer_or_error(connection, each) for each in questions]
     connection.send_packed_command(questions, False)  # False: no health check
     try:
         data = sock.recv(SHORT, _PEEK)  # leaves the bytes where the parser can read them
@@ -76,7 +81,7 @@ def exchange(connection: Any, questions: Sequence[bytes]) -> list[Any]:
         if isinstance(error, socket.timeout):
             raise RedisTimeoutError("Timeout reading from socket") from error
         raise RedisConnectionError(f"Error while reading from socket: {error}") from error
-    return [answer_or_error(connection) if answer is None else answer]
+    return [answer_or_error(connection, questions[0]) if answer is None else answer]
 
 
 def short_answer(data: bytes) -> int | str | list[str] | None:
@@ -94,13 +99,17 @@ def short_answer(data: bytes) -> int | str | list[str] | None:
     return None
 
 
-def answer_or_error(connection: Any) -> Any:
-    """Read one reply. An error reply is returned instead of raised, except for READONLY."""
+def answer_or_error(connection: Any, question: bytes) -> Any:
+    """Read one reply. An error reply is returned instead of raised, except for READONLY.
+
+    The error gets the attribute ``question``, because its text may not say what was refused.
+    """
     try:
         return connection.read_response()
     except ResponseError as error:
         if _is_of_a_replica(error):
             raise  # the server is no primary any more, so the caller has to look for the new one
+        error.question = question  # type: ignore[attr-defined]
         return error
 
 

@@ -13,12 +13,17 @@ from ..base import ANNOUNCED_WITHIN
 from ..scripts import Arrange, Script
 from .cluster import refusal_of_cluster
 from .connections import UNFIT, NotConfirmedError, NotConnectedError, ScriptCall, UnfitServerError
+from .credentials import NoCredentialsError
 from .endpoint import Endpoint
+from .refusals import advice_on_refusal, hide_arguments
 from .resp import Value
 
 #: :meth:`ScriptClient.run_each` sends so many script calls at once. Between two such steps, Redis
 #: can serve other clients.
 ASKED_AT_ONCE = 50
+
+#: Errors of our own, whose text is complete.
+_EXPLAINED = (UnfitServerError, NotConfirmedError, NoCredentialsError)
 
 T = TypeVar("T")
 
@@ -120,16 +125,19 @@ class ScriptClient:
 
         ``is_unsent`` means that the command certainly has not reached Redis.
         """
+        hide_arguments(error)
         reason = str(error).rstrip(".")
         kind = refusal_of_cluster(error)
         is_refused = isinstance(error, (ResponseError, AuthenticationError))
         if kind in ("MOVED", "ASK") and not self.endpoint.is_cluster:
             # The check at connecting has missed this: our user may not be allowed to send HELLO.
             reason = UNFIT["cluster"]
-        elif not isinstance(error, (UnfitServerError, NotConfirmedError)):  # their text is complete
+        elif not isinstance(error, _EXPLAINED):
             if kind and kind not in reason:  # redis-py has cut the word out of the text
                 reason = f"{kind} {reason}"
-            reason += self.endpoint.advice_on(reason)
+            scripts = [each[0] for each in list(self._prepared.values())]
+            advice = advice_on_refusal(error, scripts) if isinstance(error, ResponseError) else ""
+            reason += advice or self.endpoint.advice_on(reason)
             reason = f"{'refused' if is_refused else 'did not answer'}: {reason}"
         return StoreError(f"The lock store {self.endpoint} {reason}", is_unsent, is_refused)
 

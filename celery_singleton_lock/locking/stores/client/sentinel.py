@@ -9,6 +9,7 @@ from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import RedisError
 
 from .connections import as_mapping
+from .refusals import hide_arguments
 from .resp import packed
 
 
@@ -72,6 +73,7 @@ class PrimaryBySentinel:
                 connection.send_packed_command([packed(("SENTINEL", question, self._name))])
                 answer = connection.read_response()
             except (RedisError, OSError) as error:
+                hide_arguments(error)
                 reasons.append(f"{connection.host}:{connection.port}: {error}")
                 continue
             finally:

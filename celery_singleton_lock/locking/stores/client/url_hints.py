@@ -70,6 +70,8 @@ def advice_on(refusal: str, connection_kwargs: Mapping[str, Any], is_tls: bool) 
     """Advice on the address, to append to the error text ``refusal``; empty if there is none."""
     text = refusal.lower()
     if not connection_kwargs.get("password") and any(each in text for each in _WANTS_PASSWORD):
+        if connection_kwargs.get("credential_provider"):
+            return ". Check that its credential_provider returns the right user and a fresh token"
         if connection_kwargs.get("username"):
             return (
                 ". Its address has a user and no password. Write a colon before the password: "
@@ -79,7 +81,21 @@ def advice_on(refusal: str, connection_kwargs: Mapping[str, Any], is_tls: bool) 
     if "max number of clients" in text:
         return ". Raise its maxclients, or set its timeout so that it closes idle connections"
     if "certificate_verify_failed" in text:
-        return ". Name the authority that has signed its certificate with ?ssl_ca_certs=FILE"
+        return _advice_on_certificate(text)
     if is_tls and any(each in text for each in _SPEAKS_NO_TLS):
         return ". If it speaks no TLS at that port, write redis:// in place of rediss://"
     return ""
+
+
+def _advice_on_certificate(text: str) -> str:
+    if "mismatch" in text:
+        return (
+            ". Its certificate is for another host name. Use that name in the address, or write "
+            "?ssl_check_hostname=false to check only who has signed it"
+        )
+    if "has expired" in text or "not yet valid" in text:
+        return ". Renew its certificate, or correct the clock of this machine"
+    return (
+        ". Name the authority that has signed its certificate with ?ssl_ca_certs=FILE. If it is "
+        "self-signed and you cannot get that file, ?ssl_cert_reqs=none turns the check off"
+    )

@@ -14,6 +14,7 @@ Options go into the query. All options of redis-py's connections are allowed, an
 
 - ``confirm``: how many replicas have to confirm a lock before it counts, or ``all`` for every
   connected replica. Default: 1 for Sentinel and clusters, 0 for one server.
+- ``credential_provider``: the path of a class that supplies tokens; see :mod:`.credentials`.
 - ``sentinel_password``, ``sentinel_username``: how to log in to the Sentinels themselves.
 """
 
