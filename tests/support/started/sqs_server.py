@@ -6,13 +6,19 @@ import json
 import socket
 import subprocess
 import sys
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
 from typing import Any
+from urllib.request import urlopen
 
 from ports import ReservedPort
 from redis_server import END_WITH_PARENT
 from waiting import wait_until
 
 REGION = "us-east-1"
+PROGRAM = Path(__file__).with_name("sqs_emulator.py")
 
 
 class SqsServer:
@@ -20,7 +26,8 @@ class SqsServer:
 
     Attributes:
         endpoint: Its URL.
-        client: A boto3 client for it.
+        caller_url: A broker URL for it, whose requests are neither counted nor denied.
+        client: A boto3 client, of which the same is true.
     """
 
     def __init__(self) -> None:
@@ -28,14 +35,14 @@ class SqsServer:
 
         self._port = ReservedPort()
         self.endpoint = f"http://127.0.0.1:{self._port.number}"
-        self.client = boto3.client("sqs", REGION, endpoint_url=self.endpoint)
+        self.caller_url = f"sqs://tests:fake@127.0.0.1:{self._port.number}"
+        self.client = boto3.Session("tests", "fake").client(
+            "sqs", REGION, endpoint_url=self.endpoint
+        )
 
     def __enter__(self) -> SqsServer:
-        port = str(self._port.number)
-        command = [sys.executable, "-m", "moto.server", "-H", "127.0.0.1", "-p", port]
-        self._process = subprocess.Popen(
-            command, stderr=subprocess.DEVNULL, preexec_fn=END_WITH_PARENT
-        )
+        command = [sys.executable, str(PROGRAM), str(self._port.number)]
+        self._process = subprocess.Popen(command, preexec_fn=END_WITH_PARENT)
         wait_until(self._is_listening, "moto listens")
         return self
 
@@ -103,6 +110,27 @@ class SqsServer:
     def dead_letters(self, queue: str) -> int:
         """How many messages the redrive policy of a queue has moved away, if it has one."""
         return self.count(f"dead-{queue}") if f"dead-{queue}" in self.queues() else 0
+
+    def requests(self, queue: str) -> Counter[str]:
+        """How often Celery has requested each action on a queue, such as ``"SendMessage"``."""
+        return Counter(self._control(queue))
+
+    @contextmanager
+    def denying(self, action: str, queue: str) -> Iterator[None]:
+        """A block in which Celery lacks the permission for one action on a queue."""
+        self._control(f"{queue}?deny={action}")
+        try:
+            yield
+        finally:
+            self._control(f"{queue}?deny=")
+
+    def end_visibility_timeout(self, queue: str) -> None:
+        """Deliver all messages again that are in flight now."""
+        self._control(f"{queue}?expire")
+
+    def _control(self, path: str) -> dict[str, int]:
+        with urlopen(f"{self.endpoint}/tests/{path}") as answer:
+            return json.load(answer)
 
     def _attributes(self, queue: str) -> dict[str, str]:
         answer = self.client.get_queue_attributes(QueueUrl=self.url(queue), AttributeNames=["All"])
