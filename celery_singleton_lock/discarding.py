@@ -1,12 +1,13 @@
 """Ends the calls that wait for a lock, wherever they are, so that they never run.
 
 This process ends those in backlogs, so no worker has to be running. Each worker ends those that it
-has parked. A call gets its result before its message is deleted, so if this process is interrupted,
-no caller is left waiting.
+has parked, which needs remote control. A call gets its result before its message is deleted, so if
+this process is interrupted, no caller is left waiting.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from typing import Any, NamedTuple
@@ -20,14 +21,14 @@ from .app.task_pauses import TaskPauses
 from .callers.canvas import DISCARDED, fail_after_discarded
 from .errors import ConfigurationError, StoreError
 from .escaping import plain
-from .internals import answers_to, context_of
+from .internals import context_of
 from .locking.keys import covers, name_and_digest
 from .locking.stores.base import Place
 from .messages.headers import reserved_in
 from .worker.backlog import broker_of
 from .worker.backlog.broker import MOVED_AT_ONCE, Backlog, Call
 from .worker.backlog.survey import backlogs_in, queues_of
-from .worker.remote_command import COMMAND
+from .worker.remote_command import COMMAND, broadcast, may_use_broker, why_no_remote_control
 
 #: How often backlogs and workers are emptied at most. A call that is on its way from one to the
 #: other is found the next time, but a steady stream of new calls must not keep this from ending.
@@ -46,6 +47,7 @@ class Found(NamedTuple):
         polling: How many runs ask for the lock themselves, from a slot or from their queue.
         silent_workers: Workers that have parked runs, and do not answer.
         earlier_workers: Workers that have parked runs, and run a release that cannot end them.
+        without_remote_control: Worker → how many runs it has parked, if no worker can be asked.
     """
 
     in_backlogs: int
@@ -54,6 +56,7 @@ class Found(NamedTuple):
     polling: int
     silent_workers: list[str]
     earlier_workers: list[str]
+    without_remote_control: dict[str, int]
 
     @property
     def total(self) -> int:
@@ -66,7 +69,7 @@ class Discard:
 
     Args:
         app: The app.
-        connection: An open connection to its broker.
+        connection: A connection to its broker, which is open if commands may use that.
         key: A lock key. Its digest is ``*`` for all locks of its name.
         seconds: How long workers have to answer.
     """
@@ -87,15 +90,8 @@ class Discard:
 
     def _ask(self, workers: set[str] | None, seconds: float, up_to: int = 0) -> dict[str, Any]:
         """Ask these workers, or all, what they have parked, after they have ended ``up_to``."""
-        if workers is not None and not workers:
-            return {}
-        inspect = self._app.control.inspect(
-            workers and sorted(workers),
-            timeout=seconds,
-            connection=self._connection,
-            limit=workers and len(workers),
-        )
-        return answers_to(inspect, COMMAND, waiting_for=self._key, discard_up_to=up_to)
+        question = {"waiting_for": self._key, "discard_up_to": up_to}
+        return broadcast(self._app, self._connection, COMMAND, seconds, workers, question)
 
     def _backlogs(self) -> dict[Backlog, int]:
         found = backlogs_in(self._app, self._broker, self._queues)
@@ -108,12 +104,18 @@ class Discard:
         tasks = TaskPauses(self._app).tasks_of(name_and_digest(self._key)[0])
         queues = {*queues_of(self._app, (each.task_name for each in tasks))}
         queues.update(backlog.queue for backlog in backlogs)
-        lengths = {queue: self._broker.length(queue) for queue in sorted(queues)}
+        counted = sorted(queues) if may_use_broker(self._app) else []
+        lengths = {queue: self._broker.length(queue) for queue in counted}
         store = self._locks.store
         statuses = store.statuses(self._locks.address.key_prefix)
         keys = [each.key for each in statuses if each.waiting and covers(self._key, each.key)]
         waiters = [each for line in store.lines(keys) for each in line if each.task_id]
-        others = {each.worker for each in waiters if each.state == "parked"} - answers.keys()
+        in_store = Counter[str]()
+        for each in waiters:
+            if each.state == "parked":
+                in_store[each.worker] += 1 + each.behind
+        can_ask = not why_no_remote_control(self._app)
+        others = in_store.keys() - answers.keys() if can_ask else set()
         return Found(
             in_backlogs=sum(backlogs.values()),
             parked=parked,
@@ -121,6 +123,7 @@ class Discard:
             polling=sum(each.state != "parked" for each in waiters),
             silent_workers=sorted(others - self._earlier),
             earlier_workers=sorted(others & self._earlier),
+            without_remote_control={} if can_ask else dict(sorted(in_store.items())),
         )
 
     def run(self) -> Iterator[int]:
@@ -200,6 +203,16 @@ class Discard:
         if reserved := reserved_in(message.headers):
             self._locks.cancel(reserved, request.id, at_least_for)
         self._locks.cancel(call.backlog.key, request.id, at_least_for, Place(call.waiting.place))
+
+
+def said_of_unreachable(app: Any, left: Found) -> str:
+    """Why calls on workers without remote control stay, and what to do; empty if there are none."""
+    places = ", ".join(f"{n} on {worker}" for worker, n in left.without_remote_control.items())
+    return places and plain(
+        f"Cannot discard the calls that wait on workers ({places}), because "
+        f"{why_no_remote_control(app)}. To delete them, stop those workers, which requeues the "
+        "calls, and run 'celery purge', which also deletes the queued calls of all other tasks"
+    )
 
 
 def refuse_if_shared(app: Any, lock_name: str) -> None:

@@ -16,7 +16,7 @@ from celery import Task
 from .app.locks import AppLocks
 from .app.overrides import Overrides, check_can_override, check_lifts_no_rate
 from .app.task_pauses import MARKER, TaskPauses, is_lock, task_pauses_in
-from .discarding import Discard, refuse_if_shared
+from .discarding import Discard, refuse_if_shared, said_of_unreachable
 from .errors import ConfigurationError, Holder
 from .escaping import bare, logger_of, plain
 from .locking.keys import is_wildcard, name_and_digest, wildcard_keys
@@ -27,6 +27,7 @@ from .locking.stores.workflows import KeepsWorkflows, WorkflowStatus
 from .options.limits import limit_of, rates_of
 from .options.lock_options import seconds_of
 from .worker.backlog.survey import has_broker, impatient_connection, waiting_in_backlogs
+from .worker.remote_command import may_use_broker
 
 logger = logger_of(__name__)
 
@@ -272,7 +273,8 @@ class Locks:
             timeout: Seconds to wait for workers. One that does not answer keeps its calls.
 
         Raises:
-            ConfigurationError: The name is unknown or shared, or this app cannot read a call.
+            ConfigurationError: The name is unknown or shared, or this app cannot read a call. Or
+                calls wait, and all of them on workers without remote control.
             StoreError: The lock store or the result backend does not answer.
             kombu.exceptions.OperationalError: The broker is down.
         """
@@ -283,10 +285,14 @@ class Locks:
         if not has_broker(self._app):
             return 0
         with impatient_connection(self._app) as connection:
-            connection.ensure_connection(max_retries=0)
+            if may_use_broker(self._app):
+                connection.ensure_connection(max_retries=0)
             with closing(Discard(self._app, connection, key, timeout)) as waiting:
                 count, left = sum(waiting.run()), waiting.find()
-        if workers := ", ".join(left.silent_workers + left.earlier_workers):
+        if left.without_remote_control and not count:
+            raise ConfigurationError(said_of_unreachable(self._app, left))
+        staying = *left.silent_workers, *left.earlier_workers, *left.without_remote_control
+        if workers := ", ".join(staying):
             logger.warning("Could not discard the calls that wait on %s", workers)
         return count
 

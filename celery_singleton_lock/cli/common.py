@@ -15,8 +15,9 @@ from kombu.exceptions import OperationalError
 from ..app.locks import AppLocks
 from ..errors import ConfigurationError, Holder, StoreError
 from ..escaping import plain
-from ..internals import answers_to
 from ..options.names import in_own_words
+from ..worker.remote_command import broadcast, may_use_broker, why_no_remote_control
+from .output import NOT_CHECKED, confirm
 
 #: Exit codes beside 0, and 2 of click for a wrong usage.
 NO = 1
@@ -54,7 +55,19 @@ more_queues = click.option(
 
 
 class Verb(CeleryCommand):
-    """A subcommand of ``celery singleton``, which reports expected errors without a traceback."""
+    """A subcommand of ``celery singleton``, which reports expected errors without a traceback.
+
+    Args:
+        needs_workers: What only workers can tell this command.
+        needs_queues: What only the broker can tell it. If either cannot be asked, the command says
+            so after its output, or in its JSON.
+    """
+
+    def __init__(
+        self, *args: Any, needs_workers: str = "", needs_queues: str = "", **kwargs: Any
+    ) -> None:
+        super().__init__(*args, **kwargs)
+        self._needs_workers, self._needs_queues = needs_workers, needs_queues
 
     def invoke(self, ctx: click.Context) -> Any:
         """Import the app's tasks and run the command; turn our errors into a line and exit code."""
@@ -66,7 +79,7 @@ class Verb(CeleryCommand):
                     "No other process sees the locks of this app, because they live in its memory. "
                     f"Set {in_own_words(app, 'singleton_store_url')} to a Redis"
                 )
-            return super().invoke(ctx)
+            return self._invoke_and_name_gaps(ctx)
         except StoreError as error:
             message = in_own_words(app, str(error))
             raise CeleryCommandException(message, exit_code=UNAVAILABLE) from error
@@ -74,6 +87,23 @@ class Verb(CeleryCommand):
             if not ctx.find_root().params.get("app"):
                 raise click.UsageError("Give the app: celery -A proj singleton ...") from error
             raise CeleryCommandException(str(error), exit_code=NO) from error
+
+    def _invoke_and_name_gaps(self, ctx: click.Context) -> Any:
+        app, gaps = ctx.obj.app, []
+        if self._needs_workers and (cause := why_no_remote_control(app)):
+            gaps.append(f"Not checked, because {cause}: {self._needs_workers}")
+        if self._needs_queues and not may_use_broker(app):
+            cause = "a look at a queue of this broker could create it"
+            gaps.append(f"Not checked, because {cause}: {self._needs_queues}")
+        ctx.meta[NOT_CHECKED] = gaps
+        exit_code = 0
+        try:
+            super().invoke(ctx)
+        except click.exceptions.Exit as end:
+            exit_code = end.exit_code
+        if not ctx.params.get("is_json"):
+            confirm(ctx, *gaps)
+        ctx.exit(exit_code)
 
 
 def end_with_no(*lines: str) -> CeleryCommandException:
@@ -84,6 +114,8 @@ def end_with_no(*lines: str) -> CeleryCommandException:
 @contextmanager
 def connected(app: Any) -> Iterator[Any]:
     """Yield a connection to the broker. Retries only once, so that a command fails fast.
+
+    It stays closed if commands have to leave this broker alone.
 
     Raises:
         CeleryCommandException: The broker is down, or refuses us.
@@ -97,7 +129,8 @@ def connected(app: Any) -> Iterator[Any]:
             *(each for each in of_transport if each is not KeyError),
         )
         try:
-            connection.ensure_connection(max_retries=1, interval_start=0)
+            if may_use_broker(app):
+                connection.ensure_connection(max_retries=1, interval_start=0)
             yield connection
         except errors as error:
             is_down = isinstance(error, (OperationalError, OSError))
@@ -112,6 +145,8 @@ def ask_workers(
 ) -> dict[str, Any]:
     """What workers answer to a command, by node name; those that do not answer are left out.
 
+    Without remote control, that is all of them.
+
     Args:
         app: The app.
         command: The name of an ``inspect`` command: one of Celery's, or ours.
@@ -122,14 +157,10 @@ def ask_workers(
     Raises:
         CeleryCommandException: The broker is down.
     """
-    asked = sorted(set(workers)) if workers is not None else None
-    if asked == []:
-        return {}
+    if (workers is not None and not workers) or why_no_remote_control(app):
+        return {}  # also if the broker is down
     with connected(app) as connection:
-        inspect = app.control.inspect(
-            asked, timeout=seconds, connection=connection, limit=asked and len(asked)
-        )
-        return answers_to(inspect, command, **arguments)
+        return broadcast(app, connection, command, seconds, workers, arguments)
 
 
 def arguments_of(app: Any, holders: Iterable[Holder | None], seconds: float) -> dict[str, str]:

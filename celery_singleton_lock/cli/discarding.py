@@ -10,14 +10,14 @@ from typing import Any
 import click
 from celery.bin.base import CeleryOption
 
-from ..discarding import Discard, Found, refuse_if_shared
+from ..discarding import Discard, Found, refuse_if_shared, said_of_unreachable
 from ..errors import ConfigurationError
 from ..escaping import plain
 from ..locking.keys import is_wildcard, name_and_digest
 from ..worker.backlog import broker_of
 from ..worker.backlog.broker import MOVED_AT_ONCE, Backlog, Broker
 from ..worker.backlog.survey import backlogs_in
-from ..worker.remote_command import COMMAND
+from ..worker.remote_command import COMMAND, why_no_remote_control
 from .calls import call_options, key_of_call
 from .common import NO, Verb, as_json, ask_workers, connected, end_with_no, more_queues, timeout
 from .lookup import key_or_wildcard, names_meant, sharing
@@ -27,7 +27,11 @@ from .output import confirm, is_in_queue, say, say_json, short
 PROGRESS_EVERY = 2.0
 
 
-@click.command(cls=Verb)
+@click.command(
+    cls=Verb,
+    needs_workers="calls that workers have fetched, and that are not in line yet",
+    needs_queues="calls that are still in their queue",
+)
 @click.argument("lock", metavar="TASK_OR_LOCK")
 @click.argument("arguments", nargs=-1)
 @call_options
@@ -59,12 +63,14 @@ def discard(
     what = f"any lock of {name}" if is_wildcard(key) else short(key)
     with connected(app) as connection, closing(Discard(app, connection, key, timeout)) as waiting:
         found, ended = waiting.find(), 0
+        if found.without_remote_control and not (found.total or is_json):
+            raise end_with_no(said_of_unreachable(app, found))
         places = [f"{count} on {worker}" for worker, count in sorted(found.parked.items())]
         places += [f"{found.in_backlogs} in backlogs"] if found.in_backlogs else []
         lines = [f"Calls that wait for {what}: {found.total}"]
         lines[0] += f" ({', '.join(places)})" if places else ""
         if not (yes and (is_json or ctx.obj.quiet)):
-            for line in (*lines, *sharing(app, name), *_out_of_reach(found)):
+            for line in (*lines, *sharing(app, name), *_out_of_reach(app, found)):
                 click.echo(plain(line), err=is_json)
         if found.total:
             if not yes:
@@ -77,7 +83,8 @@ def discard(
         confirm(ctx, f"Discarded {ended}")
         if found.total:
             say(ctx, f"{found.total} more have begun to wait meanwhile. Run this again to end them")
-    if found.total or found.polling or found.silent_workers or found.earlier_workers:
+    on_workers = found.silent_workers or found.earlier_workers or found.without_remote_control
+    if found.total or found.polling or on_workers:
         ctx.exit(NO)
 
 
@@ -95,19 +102,25 @@ def _key(app: Any, typed: str) -> str:
     return key
 
 
-def _out_of_reach(found: Found) -> Iterator[str]:
+def _out_of_reach(app: Any, found: Found) -> Iterator[str]:
     """A line for each place where calls may wait that cannot be discarded."""
     for queue, count in found.in_queues.items():
         yield f"Out of reach: any calls among the {count} messages still in the queue {queue}"
     if found.polling:
-        yield f"Out of reach: {found.polling} that poll for the lock. Revoke those by their ids"
+        cause = why_no_remote_control(app)
+        remedy = (
+            f"Nobody can revoke those, because {cause}" if cause else "Revoke those by their ids"
+        )
+        yield f"Out of reach: {found.polling} that poll for the lock. {remedy}"
+    if found.without_remote_control:
+        yield said_of_unreachable(app, found)
     for worker in found.silent_workers:
         yield f"Out of reach: the calls on {worker}, which does not answer. Try a longer --timeout"
     for worker in found.earlier_workers:
         yield f"Out of reach: the calls on {worker}, which runs an earlier release. Upgrade it"
 
 
-@click.command(cls=Verb)
+@click.command(cls=Verb, needs_workers="whether workers of this release are still running")
 @more_queues
 @timeout
 @click.pass_context
@@ -127,7 +140,7 @@ def requeue(ctx: click.Context, /, timeout: float, **_: Any) -> None:
         if workers or backlogs_in(app, broker):
             raise end_with_no(
                 f"Workers of this release move waiting calls back to backlogs: "
-                f"{', '.join(workers) or 'one that does not answer'}. Stop them, and run this again"
+                f"{', '.join(workers) or 'one of unknown name'}. Stop them, and run this again"
             )
 
 

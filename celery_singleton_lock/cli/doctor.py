@@ -28,6 +28,7 @@ from .fleet import (
     pools_of,
     unread_queues,
 )
+from .liveness import DEAD, RunStates
 from .lookup import MOST_NAMED
 from .output import as_data, said_of_overrides, said_of_task, say, say_json, task_pause_as_data
 from .queues import Queues
@@ -47,7 +48,12 @@ _COLUMNS = (
 )
 
 
-@click.command(cls=Verb)
+@click.command(
+    cls=Verb,
+    needs_workers="whether workers are running, and their settings, options, tasks and queues. "
+    "The settings of this process were checked in their place",
+    needs_queues="whether the broker can be reached, and has the app's queues",
+)
 @as_json
 @timeout
 @click.pass_context
@@ -105,6 +111,8 @@ def doctor(ctx: click.Context, /, is_json: bool, timeout: float, **_: Any) -> No
 def _concerns(app: Any, fleet: Fleet) -> Iterator[str]:
     """All warnings of ``doctor``, one line each: about workers, queues, settings and the store."""
     yield from differences(fleet)
+    if not fleet.was_asked:
+        yield from _on_missed_renewals(app, fleet)
     routes = {task.name: queue_of(app, task.name) for task in tasks_that_lock(app)}
     consumed = {name for names in fleet.queues.values() for name in names}
     queues = Queues(app)
@@ -114,6 +122,18 @@ def _concerns(app: Any, fleet: Fleet) -> Iterator[str]:
     if not fleet.setups:  # no worker has sent its warnings, so run its checks in this process
         yield from on_setup(_NoWorker(app))
         yield from AppLocks.of(app).store.concerns()
+
+
+def _on_missed_renewals(app: Any, fleet: Fleet) -> Iterator[str]:
+    """Warn of workers whose runs do not renew their locks. Nothing else shows that one has died."""
+    rows = [one for each in fleet.locks for one in each.per_holder()]
+    states = RunStates(app, rows, 0.0)
+    dead = (e for e in rows if e.holder and e.holder.task_id and states.of(e) == DEAD)
+    if workers := sorted({worker for each in dead for worker in each.workers}):
+        yield (
+            f"{', '.join(workers)} has locks, and does not renew them. It is dead, or a body "
+            "blocks its process. 'singleton list --state dead' shows the locks"
+        )
 
 
 def _time_limit(app: Any, setup: Setup, pool: Pool) -> float | None:
@@ -185,7 +205,8 @@ def _say_setup(ctx: click.Context, fleet: Fleet) -> None:
     versions = ", ".join(f"{name} {fleet.here['versions'][name]}" for name in PACKAGES)
     say(ctx, f"{versions}, Python {fleet.here['versions']['python']}")
     say(ctx, f"Locks live in {fleet.here['locks']}")
-    say(ctx, f"Workers that answer: {', '.join(fleet.tasks) or 'none'}")
+    if fleet.was_asked:
+        say(ctx, f"Workers that answer: {', '.join(fleet.tasks) or 'none'}")
     rows = [
         (
             worker,

@@ -19,7 +19,7 @@ from ..locking.keys import probe_key
 from ..locking.stores.base import Claimant, LockRequest
 from ..worker.diagnostics import setup_of
 from ..worker.pools import Pool, name_of, pool_named
-from ..worker.remote_command import COMMAND
+from ..worker.remote_command import COMMAND, why_no_remote_control
 from .common import ask_workers
 from .views import SeenLock, survey, with_seats
 
@@ -48,6 +48,7 @@ class Fleet(NamedTuple):
         paused: The pauses of whole tasks.
         locks: The locks in use, and one with the digest ``*`` for each task with an override.
         without_setup: Workers that answer, but whose release reports no settings.
+        was_asked: False without remote control, where it means nothing that no worker answers.
     """
 
     here: Setup
@@ -58,6 +59,7 @@ class Fleet(NamedTuple):
     paused: Sequence[TaskPause] = ()
     locks: Sequence[SeenLock] = ()
     without_setup: Sequence[str] = ()
+    was_asked: bool = True
 
     def unaware_of(self, feature: str) -> list[str]:
         """The workers whose release lacks this option, or "overrides"."""
@@ -97,6 +99,7 @@ def ask_fleet(app: Any, seconds: float) -> Fleet:
         paused,
         [*limited_tasks, *found],
         sorted(answers.keys() - setups.keys()),
+        was_asked=not why_no_remote_control(app),
     )
 
 
@@ -116,7 +119,9 @@ def workers_with(app: Any, lock_name: str, seconds: float) -> list[str]:
 
 
 def setups_unless_down(app: Any, name: str, seconds: float) -> dict[str, Setup] | None:
-    """The settings of the workers that take locks of this name; ``None`` without the broker."""
+    """The settings of the workers that take locks of this name; ``None`` if none can be asked."""
+    if why_no_remote_control(app):
+        return None
     answers: list[dict[str, Setup]] = []
 
     def ask() -> None:
@@ -128,6 +133,12 @@ def setups_unless_down(app: Any, name: str, seconds: float) -> dict[str, Setup] 
     thread.start()
     thread.join(2 * seconds + CONNECTS_IN)
     return answers[0] if answers else None
+
+
+def no_worker_checked(app: Any, what: str) -> str:
+    """The line for a pause or an override if :func:`setups_unless_down` could ask nobody."""
+    cause = why_no_remote_control(app) or "the broker does not answer"
+    return f"The {what} is in place, but {cause}, so no worker was checked"
 
 
 def pools_of(app: Any, setups: Mapping[str, Setup], seconds: float) -> dict[str, Pool]:
@@ -182,8 +193,11 @@ def _workers_of(locks: Locks, found: Sequence[SeenLock]) -> set[str]:
 def why_locks_may_be_elsewhere(app: Any, seconds: float) -> list[str]:
     """Why a lock that is not found here may be held all the same, one line each.
 
-    Nothing if a worker answers, and stores its locks where this process looks.
+    Nothing if a worker answers, and stores its locks where this process looks. Nor without remote
+    control, where the command names this among what it has not checked.
     """
+    if why_no_remote_control(app):
+        return []
     try:
         fleet = ask_fleet(app, seconds)
     except CeleryCommandException as error:
@@ -207,7 +221,8 @@ def differences(fleet: Fleet) -> Iterator[str]:
     yield from _on_clocks(fleet)
     yield from _on_timeouts(fleet)
     yield from _on_results(fleet)
-    yield from _on_silence(fleet)
+    if fleet.was_asked:
+        yield from _on_silence(fleet)
 
 
 def _on_stores(fleet: Fleet) -> Iterator[str]:

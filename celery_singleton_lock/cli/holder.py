@@ -26,7 +26,11 @@ from .waiters import said_of_waiters, waiters_of
 from .waits import said_of_last
 
 
-@click.command(cls=Verb)
+@click.command(
+    cls=Verb,
+    needs_workers="what workers run or hold back, and whether they use this lock store. "
+    "Holders are judged by their renewals",
+)
 @click.argument("task")
 @click.argument("arguments", nargs=-1)
 @call_options

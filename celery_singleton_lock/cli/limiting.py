@@ -24,7 +24,7 @@ from ..options.lock_options import LockOptions
 from ..options.signatures import first_name
 from .calls import call_options, key_of_call
 from .common import Verb, end_with_no, timeout
-from .fleet import setups_unless_down
+from .fleet import no_worker_checked, setups_unless_down
 from .lookup import MOST_NAMED, key_or_wildcard, sharing
 from .output import amount, confirm, is_in_queue, said_of_overrides, short, until
 from .parsing import duration, value_of
@@ -260,7 +260,7 @@ def _on_workers(app: Any, name: str, seconds: float) -> Iterator[str]:
     """A line if a worker would ignore the override, or if that is unknown."""
     setups = setups_unless_down(app, name, seconds)
     if setups is None:
-        yield "The override is in place, but the broker does not answer, so no worker was checked"
+        yield no_worker_checked(app, "override")
     elif older := sorted(
         w for w, each in setups.items() if "overrides" not in each.get("knows", ())
     ):

@@ -75,7 +75,12 @@ class _State(click.Choice):  # type: ignore[type-arg]
         return super().convert(spelled, param, ctx)
 
 
-@click.command("list", cls=Verb)
+@click.command(
+    "list",
+    cls=Verb,
+    needs_workers="what workers run, with which arguments, and whether they use this lock store. "
+    "Holders are judged by their renewals",
+)
 @click.option("--task", cls=CeleryOption, help="Only locks of this task, or of this lock name.")
 @click.option("--worker", cls=CeleryOption, help="Only locks whose holder is on this worker.")
 @click.option("--state", cls=CeleryOption, type=_State(STATES), help="Only locks in it.")

@@ -14,6 +14,7 @@ from ..inspection import Locks
 from ..locking.keys import name_and_digest
 from ..locking.stores.workflows import WorkflowStatus
 from ..options.parsing import named_lock_options
+from ..worker.remote_command import why_no_remote_control
 from ..worker.startup_warnings import tasks_that_lock
 from .common import ask_workers
 from .output import as_data, said_of_steps, span
@@ -23,6 +24,8 @@ from .workflows import WAITS, find_queued_steps
 #: What may be known of a run: it is alive; its worker is dead; its worker does not answer, and may
 #: be busy or dead; its worker answers and does not run it; nobody can be asked.
 RUNS, DEAD, SILENT, GONE, UNKNOWN = "runs", "dead", "silent", "gone", "unknown"
+#: Workers have no remote control, and the run has missed no renewal of its lock.
+RENEWS = "renews"
 #: A lock is renewed after a third of its ttl. If less than this part is left, a renewal was missed.
 RENEWED = 0.55
 #: Seconds between two looks at a lock whose worker does not answer.
@@ -52,7 +55,7 @@ class RunStates:
         workers, ids = [each.worker for each in asked], [each.task_id for each in asked]
         self._answers: dict[str, Any] = {}
         self._revoked: dict[str, Any] = {}
-        self._has_asked = True
+        self._has_asked, self._can_ask = True, not why_no_remote_control(app)
         if ids:
             try:
                 self._answers = ask_workers(app, "query_task", seconds, workers, ids=ids)
@@ -104,8 +107,8 @@ class RunStates:
         """Whether the lock's holder still runs; empty unless the lock's state is ``"held"``.
 
         If its worker has answered: ``RUNS`` or ``GONE``. Otherwise ``DEAD`` if a renewal was
-        missed, else ``SILENT``, or ``UNKNOWN`` if no worker could be asked. A workflow in
-        which nothing runs has a state of :mod:`.workflows`, or is ``DEAD``.
+        missed, else ``SILENT``, or ``UNKNOWN`` if the broker is down, or ``RENEWS`` without remote
+        control. A workflow in which nothing runs has a state of :mod:`.workflows`, or is ``DEAD``.
         """
         flow = status.workflow
         if flow is None:
@@ -134,6 +137,8 @@ class RunStates:
             return GONE if self._is_denied(holder) and not has_survived else RUNS
         if self._has_missed(status):
             return DEAD
+        if not self._can_ask:
+            return RENEWS
         return SILENT if self._has_asked else UNKNOWN
 
     def said_of(self, status: SeenLock) -> str:
@@ -151,7 +156,7 @@ class RunStates:
             parts.append(said_of(run_state, status))
         elif run_state == SILENT:
             parts.append("The worker of its first run does not answer")
-        elif run_state != RUNS:
+        elif run_state not in (RUNS, RENEWS):
             dead = "It looks dead: nothing in it sends a heartbeat"
             dead += ", and no queued step was found in the broker or on a worker" * bool(
                 flow.queued
@@ -165,17 +170,20 @@ class RunStates:
         return ". ".join(filter(None, parts))
 
     def watched(self, status: SeenLock, look: Callable[[], SeenLock]) -> str:
-        """The state of the holder's run. While its worker is silent, poll the lock for up to a ttl.
+        """The state of the holder's run. Unless its worker tells, poll the lock for up to a ttl.
 
         A renewal then means ``RUNS``, and a missed one ``DEAD``. Empty if the run has the lock no
         longer.
+
+        Without remote control, nothing would correct a ttl that is longer here than on the worker.
+        So this takes the time that the lock has left for its ttl, which is never too long.
 
         Args:
             status: The lock.
             look: Returns the lock by now, with the same ``holder`` if that still has it.
         """
-        give_up_at = time.monotonic() + _left(status)
-        while (run_state := self.of(status)) == SILENT and time.monotonic() < give_up_at:
+        give_up_at = time.monotonic() + _left(status) * (1 if self._can_ask else 1 - RENEWED)
+        while (self.of(status) == SILENT or not self._can_ask) and time.monotonic() < give_up_at:
             time.sleep(LOOK_EVERY)
             latest = look()
             if latest.holder != status.holder:
@@ -183,7 +191,7 @@ class RunStates:
             if _left(latest) > _left(status):
                 return RUNS
             status = latest
-        return run_state
+        return self.of(status) if self._can_ask else DEAD
 
     def _has_missed(self, status: SeenLock) -> bool:
         """Whether a renewal of the lock is overdue; false if no task here gives its ttl.
@@ -214,7 +222,7 @@ def _left(status: SeenLock) -> float:
 
 def is_alive(run_state: str) -> bool | None:
     """Whether the run is alive, for programs; ``None`` if that is unknown, or there is no run."""
-    return {RUNS: True, WAITS: True, DEAD: False, GONE: False}.get(run_state)
+    return {RUNS: True, RENEWS: True, WAITS: True, DEAD: False, GONE: False}.get(run_state)
 
 
 def said_of(run_state: str, status: SeenLock) -> str:

@@ -24,6 +24,8 @@ from .views import SeenLock
 SHOWN = 8
 #: How many of a workflow's running steps a sentence names, and of its queued ones.
 NAMED = 3
+#: Where a command's context, and its JSON, have what it could not check.
+NOT_CHECKED = "not_checked"
 _UNITS = {"d": 86400, "h": 3600, "m": 60, "s": 1}
 
 
@@ -233,5 +235,8 @@ def say_guess(ctx: click.Context, typed: str, meant: str) -> None:
 
 
 def say_json(ctx: click.Context, found: Any) -> None:
-    """Print one JSON document, and nothing else."""
+    """Print one JSON document, and nothing else. A list names what was not checked per entry."""
+    if gaps := ctx.meta.get(NOT_CHECKED):
+        more = {NOT_CHECKED: gaps}
+        found = [each | more for each in found] if isinstance(found, list) else found | more
     ctx.obj.echo(json.dumps(found, indent=2))

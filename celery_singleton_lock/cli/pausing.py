@@ -14,7 +14,7 @@ from ..errors import ConfigurationError, Holder
 from ..inspection import Locks
 from ..locking.keys import is_wildcard, name_and_digest
 from .common import Verb, end_with_no, timeout
-from .fleet import Setup, setups_unless_down
+from .fleet import Setup, no_worker_checked, setups_unless_down
 from .lookup import key_or_wildcard, sharing
 from .output import confirm, is_in_queue, paused_by, short, span, whose
 from .parsing import duration
@@ -106,7 +106,7 @@ def _not_stopped(app: Any, name: str, seconds: float) -> Iterator[str]:
     if any(each.workflows for each in found):
         yield "A workflow that has begun still starts all its remaining steps"
     if setups is None:
-        yield "The pause is in place, but the broker does not answer, so no worker was checked"
+        yield no_worker_checked(app, "pause")
         return
     # Two releases call themselves 0.1.0, so go by what a worker says that it can do.
     older = sorted(worker for worker in setups if "pauses_hand_overs" not in setups[worker])

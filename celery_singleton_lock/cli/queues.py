@@ -1,6 +1,7 @@
 """Messages that no worker runs yet, as the broker has them.
 
-Only Redis can list them. RabbitMQ only reports how many there are.
+Only Redis can list them. RabbitMQ only reports how many there are. Most other brokers are not even
+asked for that: see ``may_use_broker``.
 """
 
 from __future__ import annotations
@@ -8,7 +9,6 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 from kombu.utils.encoding import bytes_to_str
@@ -18,6 +18,7 @@ from ..messages.broker import redis_client
 from ..worker.backlog.redis import Redis
 from ..worker.backlog.survey import known_queues
 from ..worker.brokers.redis_restore import RETURNS_AFTER, list_of
+from ..worker.remote_command import may_use_broker
 from .common import connected
 
 #: How many messages one command reads from Redis, so that other clients have their turn in between.
@@ -57,22 +58,25 @@ class Queues:
 
     def names(self) -> list[str]:
         """The queues that the app knows, those of its singleton tasks, and all that a Redis has."""
-        with self._channel() as channel:
-            bound = _bound(channel) if _is_redis(channel) else ()
+        with connected(self._app) as connection:
+            bound = _bound(connection.default_channel) if _is_redis(connection) else ()
             return list(dict.fromkeys(filter(None, (*known_queues(self._app), *bound))))
 
     def count(self, name: str) -> int:
-        """How many messages wait in a queue; 0 if the queue does not exist."""
-        with self._channel() as channel:
+        """How many messages wait in a queue; 0 if the queue does not exist, or nobody can tell."""
+        if not may_use_broker(self._app):
+            return 0
+        with connected(self._app) as connection:
+            channel = connection.default_channel
             try:
                 return int(channel.queue_declare(name, passive=True).message_count)
-            except channel.connection.client.channel_errors:
+            except connection.channel_errors:
                 return 0
 
     def can_be_read(self) -> bool:
         """Whether the broker is Redis, the only one whose messages can be listed."""
-        with self._channel() as channel:
-            return _is_redis(channel)
+        with connected(self._app) as connection:
+            return _is_redis(connection)
 
     def find(
         self, is_meant: Callable[[str], bool], starts: Sequence[str], names: Iterable[str]
@@ -85,9 +89,9 @@ class Queues:
             names: The queues to read.
         """
         with connected(self._app) as connection:
-            channel = connection.default_channel
-            if not _is_redis(channel):
+            if not _is_redis(connection):
                 return []
+            channel = connection.default_channel
             queued = [each for each in _queued(channel, names, starts) if is_meant(each.task_id)]
             return [*queued, *_unacked(Redis(self._app, connection), channel, is_meant, starts)]
 
@@ -95,7 +99,7 @@ class Queues:
         """The texts that an unacknowledged message has, each with whether that is in a backlog."""
         missing, found = set(texts), dict[str, bool]()
         with connected(self._app) as connection:
-            if not _is_redis(connection.default_channel):
+            if not _is_redis(connection):
                 return {}
             broker = Redis(self._app, connection)
             while missing:  # one of 100,000 messages is enough, so begin again without its text
@@ -107,14 +111,9 @@ class Queues:
                 missing.remove(text)
         return found
 
-    @contextmanager
-    def _channel(self) -> Iterator[Any]:
-        with connected(self._app) as connection:
-            yield connection.default_channel
 
-
-def _is_redis(channel: Any) -> bool:
-    return bool(channel.connection.client.transport.driver_type == "redis")
+def _is_redis(connection: Any) -> bool:
+    return bool(connection.transport.driver_type == "redis")
 
 
 def _bound(channel: Any) -> Iterator[str]:

@@ -12,9 +12,10 @@ from celery.exceptions import CeleryCommandException
 from ..errors import Holder
 from ..escaping import plain
 from ..inspection import Locks
+from ..worker.remote_command import why_no_remote_control
 from .common import Verb, end_with_no, timeout
 from .fleet import ask_setups, pools_of
-from .liveness import RUNS, SILENT, UNKNOWN, RunStates, is_alive, said_of
+from .liveness import RENEWS, RUNS, SILENT, UNKNOWN, RunStates, is_alive, said_of
 from .lookup import held_by, holder_of
 from .output import confirm, has_been, say, short, whom, whose
 from .views import SeenLock, look_at
@@ -97,23 +98,28 @@ def _may_still_run(
     """Whether to treat the holder as still running, and a sentence that explains it.
 
     True also if no worker can be asked, unless a renewal was missed. The holder's worker has
-    ``seconds`` to answer. If it does not and ``may_wait`` is set, watch the lock for up to a ttl
-    to see whether it is renewed. The command ends if the holder has it no longer by then.
+    ``seconds`` to answer. If it does not or cannot, and ``may_wait`` is set, watch the lock for up
+    to a ttl to see whether it is renewed. The command ends if the holder has it no longer by then.
     """
     app, holder = ctx.obj.app, status.holder
     if holder is None or holder.state != "held":
         return False, "No body runs. If its run still comes, it takes the lock like any other"
     run_states = RunStates(app, [status], seconds)
     run_state = run_states.of(status)
-    if run_state == SILENT and may_wait:
-        ctx.obj.error(f"{plain(holder.worker)} does not answer. Looking whether it renews the lock")
+    cause = why_no_remote_control(app) if holder.task_id else ""
+    if (run_state == SILENT or cause) and may_wait:
+        fact = "cannot be asked" if cause else "does not answer"
+        because = f", because {cause}" if cause else ""
+        ctx.obj.error(f"{plain(holder.worker)} {fact}{because}. Looking whether it renews the lock")
         run_state = run_states.watched(
             status, lambda: look_at(Locks(app), status.key).about(holder)
         )
         if not run_state:
             raise _too_late(Locks(app), status)
         if run_state == RUNS:
-            return True, "Its worker does not answer, but renews the lock, so its run goes on"
+            return True, f"Its worker {fact}, but renews the lock, so its run goes on"
+    if run_state == RENEWS:
+        return True, "It has missed no renewal of the lock, so it may still run"
     if run_state == UNKNOWN and holder.task_id:
         return True, "The broker does not answer, so no worker can tell whether it still runs"
     if run_state == UNKNOWN:

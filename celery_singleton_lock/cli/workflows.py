@@ -13,7 +13,7 @@ from ..inspection import Locks
 from ..locking.stores.workflows import Step
 from ..messages.broker import has_quorum_queues
 from ..worker.backlog.survey import queues_of, waiting_in_backlogs
-from ..worker.remote_command import COMMAND
+from ..worker.remote_command import COMMAND, why_no_remote_control
 from .common import ask_workers
 from .queues import Queues
 from .views import SeenLock, with_limits
@@ -50,6 +50,7 @@ def find_queued_steps(
     fetched = queues.unacked_with(map(str, missing[:MOST_SEARCHED]))
     if not is_readable and missing and waiting_in_backlogs(app, counts):
         places.append("a backlog")
+    can_ask = not why_no_remote_control(app)
     for each, flow in zip(idle, flows, strict=True):
         token, more = flow.fencing_token, []
         if is_readable and token in missing[MOST_SEARCHED:]:
@@ -60,6 +61,8 @@ def find_queued_steps(
             yield each, WAITS, f"A step waits on {at[token]} for its time, its lock or a slot"
         elif fetched.get(str(token)):
             yield each, WAITS, "A step waits for its own lock, in a backlog"
+        elif not can_ask:
+            yield each, MAY_WAIT, "Its steps may wait in the broker, or on a worker"
         elif str(token) in fetched:
             text = "A worker has fetched a step, and does not report it. If that worker is dead, "
             yield (

@@ -1,4 +1,4 @@
-"""What a worker answers when ``celery singleton`` asks it.
+"""Whether ``celery singleton`` can ask workers, how it does, and what they answer.
 
 The store knows only the first of the runs that a worker has parked for a lock. And only the worker
 knows what its settings really are.
@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import socket
 import time
+from collections.abc import Iterable
 from typing import Any
 
 from ..callers.canvas import DISCARDED, fail_after_discarded
 from ..escaping import known_as
-from ..internals import context_of
+from ..internals import answers_to, context_of
 from ..locking.keys import covers
 from .diagnostics import setup_of
 from .received import all_received, bodies_of, parents_of, request_of
@@ -23,6 +24,53 @@ from .waiting.parking import parking_of
 COMMAND = "singleton_parked"
 #: Seconds for which one command may block the main loop to discard runs.
 DISCARDS_FOR = 0.2
+
+
+def why_no_remote_control(app: Any) -> str:
+    """Why the app's workers listen to no commands, as part of a sentence; empty if they listen.
+
+    These are the two conditions on which a Celery worker starts its remote control.
+    """
+    with app.connection_for_read() as connection:  # does not connect
+        if not connection.supports_exchange_type("fanout"):
+            return (
+                f"Celery has no remote control on this broker ({connection.transport.driver_type})"
+            )
+    is_on = app.conf.worker_enable_remote_control
+    return "" if is_on else "remote control is off (worker_enable_remote_control)"
+
+
+def may_use_broker(app: Any) -> bool:
+    """Whether commands may connect to the broker, and count the messages in its queues.
+
+    Only Redis and RabbitMQ count without side effects. On other brokers, kombu creates a queue that
+    it is asked about, and even connecting creates tables or needs permission to list the queues. So
+    those are left alone, unless remote control needs queues of its own there anyway.
+    """
+    with app.connection_for_write() as connection:  # does not connect
+        driver = connection.transport.driver_type
+    return driver in ("redis", "amqp") or not why_no_remote_control(app)
+
+
+def broadcast(
+    app: Any,
+    connection: Any,
+    command: str,
+    seconds: float,
+    workers: Iterable[str] | None,
+    arguments: dict[str, Any],
+) -> dict[str, Any]:
+    """Send an ``inspect`` command to these workers, or to all. Returns their answers by node name.
+
+    Without remote control nothing is sent, because the question would create a queue for answers.
+    """
+    asked = None if workers is None else sorted(set(workers))
+    if asked == [] or why_no_remote_control(app):
+        return {}
+    inspect = app.control.inspect(
+        asked, timeout=seconds, connection=connection, limit=asked and len(asked)
+    )
+    return answers_to(inspect, command, **arguments)
 
 
 def add_remote_command() -> None:

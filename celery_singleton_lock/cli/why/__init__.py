@@ -26,7 +26,12 @@ from .search import Search
 from .wanted import WantedRun
 
 
-@click.command(cls=Verb)
+@click.command(
+    cls=Verb,
+    needs_workers="what workers run, have fetched or hold back, and which queues they consume. "
+    "Holders are judged by their renewals",
+    needs_queues="the messages in the queues",
+)
 @click.argument("task_id")
 @as_json
 @timeout

@@ -105,9 +105,11 @@ def as_step(answer: Answer, workflows: Sequence[tuple[SeenLock, str]]) -> Answer
     return Answer(answer.state, text, more)
 
 
-def step_not_found(step: Step, can_read_queues: bool) -> Answer:
+def step_not_found(step: Step, can_read_queues: bool, can_ask: bool) -> Answer:
     """The answer for a run that only the store knows, as a step."""
-    if step.worker:
+    if not can_ask:
+        text = f"It has started on {step.worker}" if step.worker else "It was published"
+    elif step.worker:
         text = f"It has started on {step.worker}, which does not confirm that it still runs"
     elif can_read_queues:
         text = "It was published, but no queue and no worker that answers has its message"
@@ -170,38 +172,42 @@ def ended(state: str, value: Any) -> Answer:
     return Answer("ended", f"It has ended: {state}{raised}", {"result": state})
 
 
-def queued(message: Message, readers: dict[str, list[str]]) -> Answer:
-    """The answer for a run whose message is in the broker. ``readers``: queue → its workers."""
-    more = {**message._asdict(), "read_by": readers.get(message.queue, [])}
+def queued(message: Message, read_by: list[str] | None) -> Answer:
+    """The answer for a run whose message is in the broker.
+
+    ``read_by`` are the workers that consume its queue; ``None`` if no worker can be asked.
+    """
+    more = {**message._asdict(), "read_by": read_by or []}
     if message.due_in is not None:
+        fact = "has not acknowledged it" if read_by is None else "none that answers knows it"
         return Answer(
             "unacknowledged",
-            "A worker has fetched its message, and none that answers knows it. If that one is "
+            f"A worker has fetched its message, and {fact}. If that one is "
             f"dead, the broker delivers the message again in {span(message.due_in)}",
             more,
         )
     ahead = message.ahead or "no"
     text = f"It waits in the queue {message.queue}, behind {ahead} other messages"
-    if readers.get(message.queue):
-        text += f". {', '.join(readers[message.queue])} will fetch it"
-    else:
+    if read_by:
+        text += f". {', '.join(read_by)} will fetch it"
+    elif read_by is not None:
         text += f". No worker consumes that queue. Start one with --queues {message.queue}"
     return Answer("queued", text, more)
 
 
 def in_backlog(
-    message: Message, status: SeenLock, who_has: str, readers: dict[str, list[str]]
+    message: Message, status: SeenLock, who_has: str, read_by: list[str] | None
 ) -> Answer:
     """The answer for a run in a backlog. ``who_has`` says who holds its lock, or has paused it."""
-    queue, ahead, read_by = message.queue, message.ahead or 0, readers.get(message.queue, [])
+    queue, ahead = message.queue, message.ahead or 0
     text = (
         f"It waits for {short(status.key)} in a backlog of the queue {queue}, behind "
         f"{ahead or 'no'} other calls there. {counted(status.waiting)} in all"
     )
     text += f". {who_has}" if who_has else ""
-    if not read_by:
+    if read_by == []:
         text += f". No worker consumes that queue. Start one with --queues {queue}"
-    more = {"queue": queue, "ahead": ahead, "read_by": read_by, "lock": as_data(status)}
+    more = {"queue": queue, "ahead": ahead, "read_by": read_by or [], "lock": as_data(status)}
     return Answer("backlog", text, more)
 
 
@@ -215,6 +221,19 @@ def not_found(is_whole_id: bool) -> Answer:
     if not is_whole_id:
         text += ". Of a run that has ended, the whole id is needed"
     return Answer("unknown", text, {})
+
+
+def not_in_store(can_read_queues: bool, is_whole_id: bool) -> Answer:
+    """The answer for a run that was not found, if no worker can be asked."""
+    if can_read_queues:
+        text = "No lock, line, result or queue knows it. It may run without a lock"
+    else:
+        text = (
+            "No lock, line or result knows it. It may wait in the broker, or on a worker: for a "
+            "slot, for its time, or far back in a line. It may also run without a lock"
+        )
+    text += ", have ended without a result, or was never published"
+    return Answer("unknown", text if is_whole_id else f"{text}. Try its whole id", {})
 
 
 def maybe_queued(unread: dict[str, Any], backlogs: Counter[str]) -> Answer:

@@ -69,6 +69,8 @@ class LineSearch:
         parked = [each for each in places if each.state == "parked"]
         if not parked:
             return self._as_waiter(status, line, places[0])
+        if not self._run.can_ask:  # an earlier place may be that of a dead worker
+            return self._as_waiter(status, line, places[-1])
         task_id = self._run.task_id
         ask = partial(self._run.ask, task_id=task_id)
         listed = [each.worker for each in parked]

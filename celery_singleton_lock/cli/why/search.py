@@ -33,6 +33,7 @@ from .answers import (
     maybe_queued,
     message_is_lost,
     not_found,
+    not_in_store,
     queued,
     step_not_found,
     with_outlook,
@@ -76,7 +77,7 @@ class Search:
         steps = [e for e in steps if e[0].holder and e[0].holder.task_id != self._run.task_id]
         if not steps:
             return answer
-        answer = answer or step_not_found(steps[0][1], self._can_read_queues())
+        answer = answer or step_not_found(steps[0][1], self._can_read_queues(), self._run.can_ask)
         run_states = RunStates(self._app, [status for status, _ in steps], self._run.seconds)
         return as_step(answer, [(status, run_states.said_of(status)) for status, _ in steps])
 
@@ -130,9 +131,12 @@ class Search:
 
     def nowhere(self) -> Answer:
         """The answer if the run was not found: where it is not, and what may have become of it."""
+        is_whole_id = len(self._run.ids[-1]) >= LENGTH_OF_UUID
+        if not self._run.can_ask:
+            return not_in_store(self._can_read_queues(), is_whole_id)
         readers, names = self._queues()
         if self._can_read_queues():
-            return not_found(is_whole_id=len(self._run.ids[-1]) >= LENGTH_OF_UUID)
+            return not_found(is_whole_id)
         queues = Queues(self._app)
         unread = {each: queues.count(each) for each in names if each not in readers}
         return maybe_queued(unread, waiting_in_backlogs(self._app, names))
@@ -286,12 +290,15 @@ class Search:
         if self._messages is None:
             self._messages = Queues(self._app).find(self._run.is_meant, self._run.ids, names)
         message = next(iter(self._messages), None)
-        if message and message.backlog_of:
+        if message is None:
+            return None
+        read_by = readers.get(message.queue, []) if self._run.can_ask else None
+        if message.backlog_of:
             status = look_at(self._locks, message.backlog_of)
-            answer = in_backlog(message, status, who_has(status), readers)
+            answer = in_backlog(message, status, who_has(status), read_by)
             ahead = (message.ahead or 0) + sum(1 + w.behind for w in self._locks.line(status.key))
-            return with_outlook(answer, status, ahead if readers.get(message.queue) else None)
-        return None if message is None else queued(message, readers)
+            return with_outlook(answer, status, None if read_by == [] else ahead)
+        return queued(message, read_by)
 
     def _queues(self) -> tuple[dict[str, list[str]], list[str]]:
         """Queue → the workers that consume it; and all queues that are known."""

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from ...errors import Holder
-from ...worker.remote_command import COMMAND
+from ...worker.remote_command import COMMAND, why_no_remote_control
 from ..common import ask_workers
 
 
@@ -21,6 +21,8 @@ class WantedRun:
 
     def __init__(self, app: Any, ids: Sequence[str], seconds: float) -> None:
         self._app, self.ids, self.seconds = app, ids, seconds
+        #: False without remote control, where it means nothing that no worker answers.
+        self.can_ask = not why_no_remote_control(app)
         #: The spelling that was found. Until then, the one that is most likely the id.
         self.task_id = ids[-1]
         #: The task ids of holders and waiting runs that the last look at the store came across.
