@@ -22,6 +22,7 @@ PRIVATE: dict[str, tuple[str, ...]] = {
     "celery.worker.strategy": ("_eta_timer_entry",),
     "kombu.messaging:Consumer": ("_active_tags", "_basic_consume", "_queues", "_receive_callback"),
     "kombu.transport.redis:Channel": ("_brpop_read", "_connparams", "_in_poll", "_q_for_pri"),
+    "kombu.transport.SQS:Channel": ("_queue_cache",),
     "kombu.transport.virtual.base:Channel": ("_get_message_priority",),
     "kombu.transport.virtual.base:Message": ("_raw",),
     "redis.connection:AbstractConnection": ("_sock",),
@@ -136,6 +137,11 @@ def finish_fetch(channel: Any) -> None:
     if channel._in_poll:
         with suppress(Empty):
             channel._brpop_read()
+
+
+def sqs_url_of(channel: Any, queue_name: str) -> str | None:
+    """The URL of an SQS queue; ``None`` if there is none. Each public way would create it."""
+    return channel._queue_cache.get(channel.canonical_queue_name(queue_name))  # type: ignore[no-any-return]
 
 
 def consumer_tags_of(consumer: Any) -> dict[str, str]:

@@ -1,8 +1,9 @@
 """A run that kills its worker each time fails, when its queue would have dropped its message.
 
-A quorum queue counts how often a message is redelivered, and has a limit for that. A run that is
-requeued while it waits for its lock is a new message, of which the queue knows nothing. So the lock
-store counts how often a redelivered run starts, which costs such a run a round trip.
+A quorum queue counts how often a message is redelivered, and has a limit for that. So has an SQS
+queue with a redrive policy. A run that is requeued while it waits for its lock is a new message, of
+which the queue knows nothing. So the lock store counts how often a redelivered run starts, which
+costs such a run a round trip.
 """
 
 from __future__ import annotations
@@ -19,6 +20,8 @@ from ..options.registry import Feature
 
 #: Seconds that a start is remembered: longer than any supervisor waits before it starts a worker.
 REMEMBERED_FOR = 86_400.0
+#: Seconds that a rejected message may take to come again, on top of its visibility timeout.
+AFTER_REJECTION = 30.0
 
 
 class DeliveryLimit(Feature, RunHooks):
@@ -34,6 +37,12 @@ class DeliveryLimit(Feature, RunHooks):
             starts = run.locks.store.count_start(name, delivery.owner_token, REMEMBERED_FOR)
         if starts <= delivery.limit:  # the start at the first delivery is not counted
             return
+        if delivery.visibility_timeout:
+            # SQS delivers a rejected message until it dead-letters it. Forget the count soon after
+            # that, so that the run starts if somebody fixes the task, and moves the message back.
+            with suppress(StoreError):
+                seconds = 2 * delivery.visibility_timeout + AFTER_REJECTION
+                run.locks.store.count_start(name, delivery.owner_token, seconds)
         error = DeliveryLimitError(
             f"The worker of {task.name}[{run.id}] has died each time that it ran, and the delivery "
             f"limit of its queue is {delivery.limit}"

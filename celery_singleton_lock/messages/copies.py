@@ -40,16 +40,17 @@ def mark_for(
     is_old = time.monotonic() - delivery.received_at > LONG_AGO
     has_moved = waiting.is_redelivered or waiting.requeues > 0
     is_needed = bool(task.acks_late or has_moved or is_old)
-    seconds = redelivered_within(task.app)
+    seconds = redelivered_within(task.app, delivery)
     if delivery.is_amqp and waiting.is_redelivered and waiting.place:
         seconds = max(seconds, LONGEST_IN_BACKLOG + MARGIN)  # a killed worker may have left a copy
     return Mark(message_key(key, "done", delivery.message_digest(task_id)), seconds, is_needed)
 
 
-def redelivered_within(app: Any) -> float:
+def redelivered_within(app: Any, delivery: Delivery) -> float:
     """Seconds within which the broker delivers a message again that was not acknowledged."""
+    told = visibility_timeout_in(setting(app, "broker_transport_options"))
     # Much longer times break the arithmetic of servers.
-    return min(visibility_timeout_in(setting(app, "broker_transport_options")), LONGEST) + MARGIN
+    return min(max(told, delivery.visibility_timeout), LONGEST) + MARGIN
 
 
 def has_a_copy_succeeded(task: Any, task_id: str, delivery: Delivery) -> bool:

@@ -27,8 +27,9 @@ DELIVERY = "singleton_delivery"
 
 #: What :func:`new_message_id` makes.
 _OWN_ID = re.compile("([0-9a-f]{14})[0-9a-f]{18}")
-#: The attribute of a message that has its queue, and when it was first received. If the main
-#: process receives it once more, its consumer tag may not lead to the queue any more.
+#: The attribute of a message that has its queue, when it was first received, and the fields of
+#: :func:`note_queue`. If the main process receives it once more, its consumer tag may not lead to
+#: the queue any more.
 _FIRST = "singleton_first"
 #: The attribute of an app that has its worker's consumer.
 _CONSUMER = "_singleton_consumer"
@@ -61,12 +62,14 @@ class Delivery(NamedTuple):
             unacknowledged message, so that its queue continues to count how often it comes back.
         has_died: Whether the run's process has died on this worker, and the run comes again for
             that.
+        visibility_timeout: Seconds after which its queue delivers it again, if the queue has said
+            so; else 0.
         body: The body as it was sent, still encoded. If the message has protocol 1: decoded, as the
             three parts that a body of protocol 2 has.
         content_type: The content type of the body.
         content_encoding: The encoding of the body.
         headers: The headers as they were sent.
-        properties: The properties as they were sent.
+        properties: The properties to send it with again. As a rule, those that it came with.
     """
 
     owner_token: str
@@ -84,6 +87,7 @@ class Delivery(NamedTuple):
     limit: int | None = None
     counted_for: float = 0.0
     has_died: bool = False
+    visibility_timeout: float = 0.0
     body: Any = None
     content_type: str | None = None
     content_encoding: str | None = None
@@ -109,14 +113,14 @@ class Delivery(NamedTuple):
         info, properties = message.delivery_info or {}, message.properties or {}
         first = getattr(message, _FIRST, None)  # a local redelivery comes here again
         if first is None:
-            first = queue_of(consumer, info), time.monotonic()
+            first = queue_of(consumer, info), time.monotonic(), None
             setattr(message, _FIRST, first)
-        queue, received_at = first
+        queue, received_at, noted = first
         is_amqp = info.get("consumer_tag") is not None
         name, can_requeue, is_alone, lets_park, limit = source_of(consumer, queue, is_amqp)
         message_id = message_id_in(properties) if name else ""
         can_be_parked = can_be_parked and lets_park
-        was_woken, counted_for, has_died = False, 0.0, False
+        was_woken, counted_for, has_died, visibility_timeout = False, 0.0, False, 0.0
         # By position, because Python is slow to match so many keywords.
         origin = name, is_amqp, can_requeue, is_alone, message_id, received_at
         waiting = (
@@ -127,8 +131,10 @@ class Delivery(NamedTuple):
             limit,
             counted_for,
             has_died,
+            visibility_timeout,
         )
-        return cls._make((owner_token, key, *origin, *waiting, *sent, properties))
+        delivery = cls._make((owner_token, key, *origin, *waiting, *sent, properties))
+        return delivery._replace(**noted) if noted else delivery
 
     @property
     def counted_returns(self) -> int:
@@ -187,9 +193,17 @@ def published_in(message_id: str) -> float:
     return int(match[1], 16) / 1_000_000 if match else 0.0
 
 
-def note_queue(message: Any, queue: Any) -> None:
-    """Have a message count as one from ``queue``, although it was received from elsewhere."""
-    setattr(message, _FIRST, (queue, time.monotonic()))
+def note_queue(message: Any, queue: Any, **fields: Any) -> None:
+    """Have a message count as one from ``queue``, whatever it says of where it came from.
+
+    ``fields`` are those of its :class:`Delivery` that only the module of its broker knows.
+    """
+    setattr(message, _FIRST, (queue, time.monotonic(), fields))
+
+
+def noted_fields(message: Any) -> dict[str, Any]:
+    """The ``fields`` that :func:`note_queue` was given for a message, if any."""
+    return getattr(message, _FIRST, (None,))[-1] or {}
 
 
 def note_consumer(app: Any, consumer: Any) -> None:

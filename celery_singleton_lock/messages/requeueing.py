@@ -28,7 +28,6 @@ from kombu.serialization import registry
 
 from ..app.events import about
 from ..escaping import known_as, logger_of
-from . import sqs
 from .broker import RETURNS, written_together
 from .delivery import Delivery
 from .headers import HEADER, Waiting, next_headers
@@ -46,8 +45,7 @@ _UNTRIED = "_singleton_untried"
 #: run's own queue.
 DELAY_QUEUE = "singleton-delay"
 
-#: Properties that kombu makes anew, that are given to it in another way, or that apply to one
-#: publish only.
+#: Properties that kombu makes anew, or that are given to it in another way.
 _NOT_REPEATED = frozenset(
     (
         "application_headers",
@@ -57,7 +55,6 @@ _NOT_REPEATED = frozenset(
         "delivery_info",
         "delivery_tag",
         "expiration",
-        *sqs.OF_ONE_PUBLISH,
     )
 )
 #: Headers that kombu and RabbitMQ write anew: how the body is compressed, and how often the message

@@ -24,7 +24,6 @@ from ..locking.child_lease import ChildLease
 from ..locking.store_lease import new_owner_token
 from ..locking.stores.base import Claim, Mark, Place
 from ..locking.stores.terms import PLAIN
-from ..messages import sqs
 from ..messages.broker import RETURNS
 from ..messages.delivery import DELIVERY, Delivery, consumer_of
 from ..messages.headers import HEADER, PINNED_KEY, TERMS, Waiting, pinned_key_in, reserved_in
@@ -92,6 +91,8 @@ class SingletonRequest(Request):
     may_overlap = False
     #: Whether the run was given to the pool, which may not have a slot for it yet.
     is_in_pool = False
+    #: Whether it has ended, was requeued, or will never start.
+    has_left_pool = False
     #: Whether the run was requeued from its slot without its lock.
     was_refused = False
 
@@ -107,7 +108,6 @@ class SingletonRequest(Request):
             cls.execute_using_pool = _unless_requeued(cls.execute_using_pool)
 
     def __init__(self, message: Any, *args: Any, **kwargs: Any) -> None:
-        sqs.note_redelivery(message.delivery_info)  # before Celery copies that flag for the run
         super().__init__(message, *args, **kwargs)
         note_received(self)
         headers = kwargs.get("headers")
@@ -330,6 +330,7 @@ class SingletonRequest(Request):
 
     def _leave_pool(self, is_refused: bool = False) -> None:
         """Notify the parking that the run has left its slot. A second call does no harm."""
+        self.has_left_pool = True
         parking = parking_of(self._its_consumer)
         if parking and (is_refused or parking.is_in_use) and self._delivery.key:
             if is_refused:

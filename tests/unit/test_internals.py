@@ -18,6 +18,8 @@ def test_the_installed_release_has_what_we_use(where, name):
     if celery.VERSION[:2] < SINCE.get(name, (0, 0)):
         pytest.skip(f"Celery {celery.__version__} does not have {name}, and we do without")
     module, _, owner = where.partition(":")
+    if module.endswith(".SQS"):
+        pytest.importorskip("boto3", reason="Only the dependency group sqs has boto3")
     found = importlib.import_module(module)
     source = inspect.getsource(getattr(found, owner) if owner else found)
 

@@ -191,7 +191,7 @@ class StepRequest(SingletonRequest):
 
     def _end(self, members: list[Member], comes_again: bool) -> None:
         for member in members:
-            again_for = max(member.workflow.patience, redelivered_within(self.app))
+            again_for = max(member.workflow.patience, redelivered_within(self.app, self.delivery))
             member.end_or_log("put_off" if comes_again else "end", again_for)
 
     def _end_execution(self) -> None:

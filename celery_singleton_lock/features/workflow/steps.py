@@ -129,7 +129,8 @@ class _Step:
 
     def _again_for(self, member: Member) -> float:
         """Seconds for which the workflow waits if the broker has to deliver this message again."""
-        return max(member.workflow.patience, redelivered_within(self._run.task.app))
+        run = self._run
+        return max(member.workflow.patience, redelivered_within(run.task.app, run.delivery))
 
     def _refuse(self, refusals: Mapping[Member, str]) -> NoReturn:
         """End the run without its body. Its errbacks are no steps of these workflows."""

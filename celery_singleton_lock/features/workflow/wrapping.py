@@ -19,6 +19,7 @@ from ...app.locks import AppLocks
 from ...errors import LeaseLostError
 from ...options.lock_options import is_enabled
 from ...worker.request import combined_request
+from ...worker.waiting.parking import parking_of
 from .header import HEADER
 from .request import StepRequest
 from .steps import start_step
@@ -98,7 +99,7 @@ def _receiving_steps(task_class: Any, start_strategy: Callable[..., Any]) -> Cal
         if type(task) is not task_class or not is_enabled(app):
             return make()  # the wrapper of its own class has called this one
         if not hasattr(task_class, "_singleton_options"):
-            return _by_header(task, make)
+            return _by_header(task, consumer, make)
         task_class.Request = _with_steps(combined_request(task_class))
         if (options := task._singleton_options) and options.outlives_its_run:
             AppLocks.of(app).part(Waits).start(options.lock_reservation_ttl)
@@ -109,7 +110,7 @@ def _receiving_steps(task_class: Any, start_strategy: Callable[..., Any]) -> Cal
     return start
 
 
-def _by_header(task: Any, make: Callable[[], Any]) -> Callable[..., Any]:
+def _by_header(task: Any, consumer: Any, make: Callable[[], Any]) -> Callable[..., Any]:
     """A strategy for a plain task, under which only steps get our request."""
     for_others, own = make(), vars(task).get("Request")
     task.Request = _with_steps(symbol_by_name(task.Request))  # type: ignore[no-untyped-call]
@@ -120,8 +121,11 @@ def _by_header(task: Any, make: Callable[[], Any]) -> Callable[..., Any]:
         vars(task).update({"Request": own} if own else {})
 
     def receive(message: Any, *args: Any, **kwargs: Any) -> Any:
-        is_step = message.headers and message.headers.get(HEADER) is not None
-        return (for_steps if is_step else for_others)(message, *args, **kwargs)
+        if not message.headers or message.headers.get(HEADER) is None:
+            return for_others(message, *args, **kwargs)
+        if parking := parking_of(consumer):
+            parking.broker.on_message(message)
+        return for_steps(message, *args, **kwargs)
 
     return receive
 

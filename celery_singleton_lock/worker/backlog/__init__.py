@@ -7,6 +7,7 @@ survive. If no worker looks after a backlog, as after a rollback, its calls retu
 
 - ``broker``: what all brokers can do. One that has no module here has no backlogs.
 - ``redis``, ``rabbitmq``: how these two store a backlog.
+- ``sqs``: has no backlogs, but rules of its own for the messages that wait in a worker.
 - ``mover``, ``fetcher``: how calls leave a worker, and come back. ``waiting.overflow`` decides
   which runs leave. ``jobs`` keeps their calls to the broker from blocking the main loop.
 - ``stopping``: what becomes of them in a warm shutdown, and when a worker leaves a queue.
@@ -20,9 +21,10 @@ from typing import Any
 from .broker import Broker
 from .rabbitmq import RabbitMQ
 from .redis import Redis
+from .sqs import SQS
 
 
 def broker_of(app: Any, connection: Any) -> Broker:
     """The backlogs in the broker of this kombu connection, which has to be open."""
-    kind = next((each for each in (Redis, RabbitMQ) if each.fits(connection)), Broker)
+    kind = next((each for each in (Redis, RabbitMQ, SQS) if each.fits(connection)), Broker)
     return kind(app, connection)

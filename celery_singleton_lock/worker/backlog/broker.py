@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from hashlib import blake2b
 from typing import Any, NamedTuple
 
-from ...messages.delivery import Delivery, message_id_in, new_message_id
+from ...messages.delivery import Delivery, message_id_in, new_message_id, noted_fields
 from ...messages.headers import HEADER, NEVER, Waiting
 from ...messages.requeueing import send
 
@@ -38,16 +38,20 @@ class Call(NamedTuple):
         message: kombu's message.
         backlog: Its queue and its lock, whether or not they have a backlog.
         waiting: Its place in line, and how long it has waited. That goes into its next message.
+        is_due: Whether its eta has passed, if it has one.
     """
 
     message: Any
     backlog: Backlog
     waiting: Waiting
+    is_due: bool = True
 
     @property
     def new_headers(self) -> dict[str, Any]:
-        """The headers that change when the call is moved. If it had an eta, that has passed."""
-        return {} if self.waiting is NEVER else {"eta": None, HEADER: self.waiting.as_header()}
+        """The headers that change when the call is moved."""
+        if self.waiting is NEVER:
+            return {}
+        return {**({"eta": None} if self.is_due else {}), HEADER: self.waiting.as_header()}
 
     def as_redelivered(self) -> Call:
         """The call with a header that says that there may be a copy of its message."""
@@ -66,7 +70,7 @@ class Call(NamedTuple):
             content_type=message.content_type,
             content_encoding=message.content_encoding,
             headers=message.headers,
-            properties=message.properties,
+            properties=noted_fields(message).get("properties", message.properties),
         )
 
 
@@ -101,6 +105,10 @@ class Broker:
         self._app, self._connection = app, connection
 
     # --- in any process ---
+
+    def concerns(self, queues: Collection[str]) -> Iterator[str]:
+        """Warnings about how these queues are set up in the broker, one line each."""
+        return iter(())
 
     def counts(self, queues: Collection[str]) -> dict[Backlog, int]:
         """The backlogs of these queues, and how many calls each has. Some may be empty."""
@@ -175,6 +183,17 @@ class Broker:
     def start(self, consumer: Any, will_fetch: bool) -> None:
         """Work for Celery's consumer, which does not consume yet."""
         self._consumer = consumer
+
+    def on_message(self, message: Any) -> Call | None:
+        """Prepare a message for Celery. Returns its call if it has to be sent anew first."""
+        return None
+
+    def on_request(self, request: Any) -> None:
+        """Note that Celery has made a request of a message."""
+
+    def may_park(self, message: Any) -> bool:
+        """Whether a message may be parked as it is. If not, its run sends it anew from a slot."""
+        return True
 
     def allows_backlogs(self, queue: str) -> bool:
         """Whether a backlog of this queue would be as durable as the queue."""

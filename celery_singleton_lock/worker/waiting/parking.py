@@ -102,6 +102,7 @@ class Parking:
             fetched = min(fetched, max(1, room // 4))
             most = min(most, room - fetched)
         self._mover = Mover(consumer, self._wakeups.call, fetched)
+        self.broker = self._mover.broker
         self.overflow = Overflow(
             consumer,
             locks,
@@ -129,7 +130,7 @@ class Parking:
     def leave_queue(self, queue: str, cancel: Callable[[], None]) -> None:
         """Stop consuming a queue by ``cancel``, and hand back the runs that came from there."""
         with self._mover.jobs.undisturbed:
-            self._mover.broker.finish_receiving()
+            self.broker.finish_receiving()
             cancel()
             leave_queue(self._mover, queue, self.overflow.take_all(queue))
 
@@ -161,6 +162,9 @@ class Parking:
 
     def diverts(self, message: Any) -> bool:
         """Whether a message goes back to the broker before Celery reads it: see ``Overflow``."""
+        if call := self.broker.on_message(message):
+            self._mover.move([call], "queue")
+            return True
         if not self.overflow.divert(message):
             return False
         warn_of_priority(message.headers["task"], message)
@@ -174,6 +178,7 @@ class Parking:
         ``number`` is the run's place in line: its arrival, in µs by the store's clock.
         ``can_be_parked`` is whether this process may park it until its lock is free.
         """
+        self.broker.on_request(request)
         came_at = time.time()
         if request.delivery_info.get("redelivered") and not request.eta:
             came_at = self._first_arrival(request, key, came_at)
@@ -212,6 +217,8 @@ class Parking:
         is_fetched = fetched_from(request.message) is not None
         if delivery.is_to_be_sent_anew and request.delivery_info["redelivered"] and not is_fetched:
             return False  # if its lock is held, the run itself sends its message anew
+        if not self.broker.may_park(request.message):
+            return False
         with self._mutex:
             is_new, terms = not request.waiting.place, request.terms
             if is_new and (request.may_have_its_lock or not self._is_contended(key, terms)):
@@ -361,7 +368,7 @@ class Parking:
         request = waiter.request
         self._leave_line(waiter, goes_to_pool=True)
         if was_woken and fetched_from(request.message):  # its ack may come much later
-            self._mover.broker.forget(request.message)
+            self.broker.forget(request.message)
         if request not in self._in_pool.polling:
             self._in_pool.add(waiter.key, request, is_heir)
         request.prepare_for_pool(was_woken)

@@ -92,7 +92,8 @@ class WaitTimers:
 
     def _longest_stay(self, request: Any) -> float:
         """Seconds for which the run may be parked at most, even if its lock is still held."""
-        limit = visibility_timeout_in(self._consumer.connection.transport_options)
+        options = self._consumer.connection.transport_options
+        limit = request.delivery.visibility_timeout or visibility_timeout_in(options)
         if self._is_amqp:
             limit = ack_timeout_of(self._consumer)
         # At the limit, the broker would deliver the message again.

@@ -118,7 +118,7 @@ class WaitReporter:
 class Mover:
     """As the package's, with a broker that takes nothing back."""
 
-    can_send_back, backlogs, broker = False, (), Broker
+    can_send_back, backlogs, broker = False, (), Broker(None, None)
 
     def __init__(self, *_: Any) -> None:
         self.takes = self.renew = lambda *_: False

@@ -154,19 +154,6 @@ def test_a_body_is_sent_as_it_came(app, task, hands, serializer, compression):
     assert hands.request(second).args in (["ä" * 500], ("ä" * 500,))
 
 
-@pytest.mark.parametrize("name", ["MessageDeduplicationId", "DelaySeconds", "delay_seconds"])
-def test_a_property_of_one_publish_to_sqs_is_not_repeated(task, hands, name):
-    task.apply_async((1, 2), MessageGroupId="orders", **{name: 5})
-    first = hands.receive()
-    assert name in first.properties
-
-    hands.requeue(first)
-
-    properties = hands.receive().properties
-    assert name not in properties
-    assert properties["MessageGroupId"] == "orders"
-
-
 def test_a_message_of_the_older_protocol_is_requeued_too(app, task, hands):
     app.conf.task_protocol = 1
     task.apply_async((1,), {"sku": "anvil"}, headers={"mine": 1}, retries=2, task_id="its id")

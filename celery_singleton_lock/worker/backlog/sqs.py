@@ -1,0 +1,311 @@
+"""All that a worker does differently if its broker is Amazon SQS.
+
+- **The visibility timeout belongs to the queue**, and is only 30 s by default. So the worker asks
+  the queue for it, and a thread extends it for each message whose run waits or runs here. Otherwise
+  SQS would deliver copies, and its redrive policy would move the message to the dead-letter queue.
+- **Each delivery counts against the redrive policy**, also the one after a deploy. So a redelivered
+  run that has to wait is sent anew, which resets that count.
+- **In a FIFO queue, a message that is in a worker holds up its message group.** So a run that has
+  to wait is sent anew, in a group of its own.
+
+SQS has no backlogs: each would be a real queue, which few workers are allowed to create.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+import threading
+import time
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from ...escaping import logger_of
+from ...internals import sqs_url_of
+from ...messages.delivery import note_queue, noted_fields
+from ...messages.headers import HEADER, NEVER
+from ...messages.requeueing import RequeueError
+from ..forks import without_forks
+from .broker import Backlog, Broker, Call
+
+logger = logger_of(__name__)
+
+#: Seconds; the visibility timeout of a queue that was created without one.
+DEFAULT_TIMEOUT = 30
+#: Seconds after a delivery beyond which SQS does not extend a visibility timeout.
+LONGEST_IN_FLIGHT = 12 * 3600
+#: How many messages SQS extends in one request.
+BATCH = 10
+#: An extension lasts one second for so many messages in the worker, if that is longer than the
+#: queue's timeout. So a worker sends about nine requests per second, however many runs wait.
+MESSAGES_PER_SECOND = 30
+#: A redrive policy has to allow so many deliveries: the first, and one after each of two workers
+#: that stop in a rolling deploy.
+FEWEST_RECEIVES = 3
+#: How the name of a message group begins that has only one message.
+OWN_GROUP = "singleton-"
+#: Properties that apply to one publish, so a requeued message must not have them. A FIFO queue
+#: accepts a message whose deduplication id it has seen in the last five minutes, and never delivers
+#: it. A delay has been served already.
+_OF_ONE_PUBLISH = ("MessageDeduplicationId", "DelaySeconds", "delay_seconds", "delivery_info")
+
+
+class Attributes(NamedTuple):
+    """What SQS says of a queue. ``max_receives`` is 0 if it has no redrive policy."""
+
+    visibility_timeout: int
+    max_receives: int = 0
+
+
+@dataclass
+class _InFlight:
+    """A message that is in this worker. Times are by the monotonic clock."""
+
+    message: Any
+    queue: str
+    attributes: Attributes
+    received_at: float
+    #: When SQS delivers it again, and when to extend that next.
+    expires_at: float
+    extend_at: float
+    #: Whether it holds up its message group, or counts against the redrive policy.
+    is_to_be_sent_anew: bool
+    request: Any = None
+
+
+class SQS(Broker):
+    """Amazon SQS, with standard and FIFO queues."""
+
+    def __init__(self, app: Any, connection: Any) -> None:
+        super().__init__(app, connection)
+        self._channel = connection.default_channel
+        self._attributes: dict[str, Attributes] = {}
+        #: ``id()`` of a message → its entry. Only the thread removes entries.
+        self._in_flight: dict[int, _InFlight] = {}
+        self._is_stopping = self._is_refused = False
+
+    @staticmethod
+    def fits(connection: Any) -> bool:
+        """Whether the broker is SQS."""
+        return bool(connection.transport.driver_type == "sqs")
+
+    # --- what the queues are like ---
+
+    def concerns(self, queues: Collection[str]) -> Iterator[str]:
+        for queue in queues:
+            if 0 < (most := self._attributes_of(queue).max_receives) < FEWEST_RECEIVES:
+                yield (
+                    f"The redrive policy of the queue {queue} has a maxReceiveCount of {most}. "
+                    "If workers stop or are killed, runs that wait for their lock can end in the "
+                    f"dead-letter queue. Set it to {FEWEST_RECEIVES} or more"
+                )
+
+    def _attributes_of(self, queue: str) -> Attributes:
+        """Ask SQS, once. The option ``visibility_timeout`` is for queues that kombu creates."""
+        if queue not in self._attributes:
+            told = self._channel.transport_options.get("visibility_timeout")
+            found = {"VisibilityTimeout": told or DEFAULT_TIMEOUT}
+            if url := sqs_url_of(self._channel, queue):
+                names = ["VisibilityTimeout", "RedrivePolicy"]
+                try:
+                    ask = self._client_for(queue).get_queue_attributes
+                    found.update(ask(QueueUrl=url, AttributeNames=names)["Attributes"])
+                except Exception as error:  # whatever boto3 raises
+                    logger.warning(
+                        "Could not read the attributes of the queue %s, so its visibility timeout "
+                        "is taken to be %s s: %s. Allow sqs:GetQueueAttributes",
+                        *(queue, found["VisibilityTimeout"], error),
+                    )
+            policy = json.loads(str(found.get("RedrivePolicy") or "{}"))
+            timeout = max(1, int(float(found["VisibilityTimeout"])))
+            self._attributes[queue] = Attributes(timeout, int(policy.get("maxReceiveCount", 0)))
+        return self._attributes[queue]
+
+    def _client_for(self, queue: str) -> Any:
+        """boto3's client. Each of the ``predefined_queues`` may have its own credentials."""
+        return self._channel.sqs(queue=self._channel.canonical_queue_name(queue))
+
+    # --- a message comes ---
+
+    def start(self, consumer: Any, will_fetch: bool) -> None:
+        super().start(consumer, will_fetch)
+        for line in self.concerns([queue.name for queue in consumer.task_consumer.queues]):
+            self._warn_once(line)
+        # Not Celery's timer, which stands still in a warm shutdown, and while a solo pool is busy.
+        threading.Thread(target=self._run, name="singleton-sqs", daemon=True).start()
+
+    def _warn_once(self, line: str) -> None:
+        warned = vars(self._consumer).setdefault("singleton_sqs_warnings", set())
+        if line not in warned:
+            warned.add(line)
+            logger.warning("%s", line)
+
+    def on_message(self, message: Any) -> Call | None:
+        info, queue = message.delivery_info, self._queue_of(message)
+        if queue is None or noted_fields(message):  # the worker has redelivered it itself
+            return None
+        count = (info["sqs_message"].get("Attributes") or {}).get("ApproximateReceiveCount")
+        if count is None:
+            self._warn_once(
+                "SQS does not say how often it has delivered a message, so a redelivered run may "
+                "be skipped, or end in the dead-letter queue. Upgrade kombu"
+            )
+        is_redelivered = info.setdefault("redelivered", int(count or 1) > 1)
+        # The delivery tag would not do as an id, because each delivery has another one.
+        message.properties.setdefault("message_id", info["sqs_message"]["MessageId"])
+        timeout, max_receives = attributes = self._attributes_of(queue.name)
+        note_queue(
+            message,
+            queue,
+            limit=max_receives - 1 if max_receives else None,
+            visibility_timeout=timeout,
+            properties=_next_properties(message, queue.name),
+        )
+        group, now = str(message.properties.get("MessageGroupId")), time.monotonic()
+        blocks_group = _is_fifo(queue.name) and not group.startswith(OWN_GROUP)
+        is_to_be_sent_anew = blocks_group or bool(is_redelivered and max_receives)
+        times = now, now + timeout, now + timeout / 3
+        entry = _InFlight(message, queue.name, attributes, *times, is_to_be_sent_anew)
+        self._in_flight[id(message)] = entry
+        if not (blocks_group and self._has_to_see_newer_calls(message)):
+            return None
+        call = Call(message, Backlog(queue.name, ""), NEVER, is_due=False)
+        return call.as_redelivered() if is_redelivered else call
+
+    def _queue_of(self, message: Any) -> Any:
+        """The queue that a message came from. Its routing key may name another one, or none."""
+        url, queues = message.delivery_info.get("sqs_queue"), self._consumer.task_consumer.queues
+        return next((q for q in queues if url and sqs_url_of(self._channel, q.name) == url), None)
+
+    def _has_to_see_newer_calls(self, message: Any) -> bool:
+        """Whether a newer call is to replace this one, and could not come while it is here."""
+        headers = message.headers
+        task = self._app.tasks.get(headers.get("task"))  # protocol 1 is not debounced
+        options = getattr(task, "_singleton_options", None)
+        if options is None or HEADER in headers:  # an older release has requeued it
+            return False
+        is_debounced = options.policy.needs_delayed_calls and headers.get("eta")
+        return bool(is_debounced or (options.policy.interrupts and task.acks_late))
+
+    def on_request(self, request: Any) -> None:
+        if entry := self._in_flight.get(id(request.message)):
+            entry.request = request
+
+    def may_park(self, message: Any) -> bool:
+        entry = self._in_flight.get(id(message))
+        if entry is None or not entry.is_to_be_sent_anew:
+            return True
+        entry.is_to_be_sent_anew = False  # if the queue refuses that, it has to wait as it is
+        return False
+
+    # --- it stays ---
+
+    def renew(self, message: Any) -> bool:
+        """Whether the thread has extended the timeout. If it could not, the run is sent anew."""
+        entry = self._in_flight.get(id(message))
+        left = entry.expires_at - time.monotonic() if entry else 0.0
+        return entry is not None and left > entry.attributes.visibility_timeout / 2
+
+    def _run(self) -> None:
+        """The thread's loop. When kombu closes the channel, it returns all messages to SQS."""
+        while not self._channel.closed:
+            timeouts = [each.visibility_timeout for each in list(self._attributes.values())]
+            time.sleep(min([12, *timeouts]) / 12)
+            for queue, entries in self._to_extend().items():
+                entries.sort(key=lambda entry: entry.extend_at)
+                for first in range(0, len(entries), BATCH):
+                    if entries[first].extend_at <= time.monotonic():  # the others just fill it up
+                        self._extend(queue, entries[first : first + BATCH])
+
+    def _to_extend(self) -> dict[str, list[_InFlight]]:
+        """Queue → the messages whose runs still wait or run here. Forgets those that have left."""
+        found, now = defaultdict(list), time.monotonic()
+        for key, entry in self._in_flight.copy().items():
+            request = entry.request
+            # Celery leaves the message of a failed run to SQS if it is not to acknowledge failures.
+            has_ended = request is None or request.has_left_pool
+            if entry.message.acknowledged or (has_ended and entry.expires_at < now):
+                del self._in_flight[key]
+            elif not has_ended and (request.is_in_pool or not self._is_stopping):
+                found[entry.queue].append(entry)
+        return found
+
+    def _extend(self, queue: str, entries: list[_InFlight]) -> None:
+        """Keep SQS from delivering up to ten messages of a queue again, for one more timeout."""
+        timeout, now = entries[0].attributes.visibility_timeout, time.monotonic()
+        seconds = max(timeout, len(self._in_flight) // MESSAGES_PER_SECOND)
+        batch, lasts = [], []
+        for index, entry in enumerate(entries):
+            entry.extend_at = now + timeout / 6  # another try, if this one fails
+            left = int(entry.received_at + LONGEST_IN_FLIGHT - 60 - now)
+            lasts.append(min(seconds, left))
+            if left > 0 and not entry.message.acknowledged:
+                handle = {"Id": str(index), "ReceiptHandle": entry.message.delivery_tag}
+                batch.append({**handle, "VisibilityTimeout": lasts[index]})
+        if not batch or self._channel.closed:
+            return
+        try:
+            with without_forks():
+                extend = self._client_for(queue).change_message_visibility_batch
+                answer = extend(QueueUrl=sqs_url_of(self._channel, queue), Entries=batch)
+        except Exception as error:  # whatever boto3 raises
+            if not self._is_refused:
+                logger.warning(
+                    "Could not extend the visibility timeout of messages from the queue %s: %s. "
+                    "SQS may deliver copies after %d s, and waiting runs are sent anew before "
+                    "that. Check that the worker may use sqs:ChangeMessageVisibility",
+                    *(queue, error, timeout),
+                )
+            self._is_refused = True
+            return
+        self._is_refused = False
+        # The others were deleted meanwhile, or have been delivered to another worker.
+        for index in (int(each["Id"]) for each in answer.get("Successful", ())):
+            entries[index].expires_at = now + lasts[index]
+            entries[index].extend_at = now + max(timeout, lasts[index]) / 3
+
+    # --- the worker stops ---
+
+    def stop_consuming(self) -> None:
+        self._is_stopping = True
+        super().stop_consuming()
+
+    def hand_back(self, calls: Sequence[Call]) -> None:
+        """Have SQS deliver the calls again. If that would dead-letter them, send them anew."""
+        at_limit = [c for c in calls if self._attributes_of(c.backlog.queue).max_receives == 1]
+        if at_limit:
+            # This worker's last long poll is still open, and nothing would read what it receives.
+            time.sleep(self._channel.wait_time_seconds)
+            with suppress(RequeueError):  # it was logged
+                for call in at_limit:
+                    self.send_back([call])
+                    self.settle([call])
+        super().hand_back([call for call in calls if not call.message.acknowledged])
+
+
+def _is_fifo(queue: str) -> bool:
+    return queue.endswith(".fifo")
+
+
+def _next_properties(message: Any, queue: str) -> dict[str, Any]:
+    """The properties with which a message is sent, if its run is requeued."""
+    received = message.delivery_info["sqs_message"]
+    properties = {n: v for n, v in message.properties.items() if n not in _OF_ONE_PUBLISH}
+    if _is_fifo(queue):
+        properties["MessageGroupId"] = OWN_GROUP + received["MessageId"]
+    # kombu takes these out of the message, and has those that fetch_message_attributes names.
+    if attributes := received.get("MessageAttributes"):
+        properties["message_attributes"] = {n: _as_sent(each) for n, each in attributes.items()}
+    return properties
+
+
+def _as_sent(attribute: Mapping[str, Any]) -> dict[str, Any]:
+    """A received message attribute, as boto3 takes it. kombu's event loop leaves bytes encoded."""
+    kind, value = attribute["DataType"], attribute.get("BinaryValue")
+    if value is None:
+        return {"DataType": kind, "StringValue": attribute["StringValue"]}
+    value = base64.b64decode(value) if isinstance(value, str) else value
+    return {"DataType": kind, "BinaryValue": value}
