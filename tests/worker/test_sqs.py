@@ -1,47 +1,111 @@
-"""Real workers whose broker is moto, an emulator of Amazon SQS, on a loopback port."""
+"""What only Amazon SQS has: timeouts and redrive policies of queues, groups, message attributes.
+
+The workers are real, and their broker is an emulator on a loopback port.
+"""
 
 from __future__ import annotations
 
+import base64
 import os
 import re
 import signal
 
-import kombu
 import pytest
 
-from celery_singleton_lock import Locks
+import sqs_tasks
+from celery_singleton_lock import DeliveryLimitError, Locks
+from sqs_tasks import describe_message, fail_at_gate, leave_to_sqs
 from waiting import DEADLINE, wait_until
-from worker_app import hold_late, open_gate, run_in_line_late
+from worker_app import add, hold_late, open_gate, run_in_line, run_in_line_late
 
-#: Only the job that runs these has to install the dependency group "sqs".
+#: Only some jobs install the dependency group "sqs".
 pytestmark = pytest.mark.matrix
+
+EXTEND = "ChangeMessageVisibilityBatch"
+#: A visibility timeout that a test can outwait, and that a busy machine can keep.
+TIMEOUT = 9
 
 
 @pytest.fixture
 def start(sqs, start_worker, new_app):
-    """Starts a worker on a new queue, and returns it with an app that sends there."""
+    """Starts a worker on a queue. Returns it, and a function that calls a task there by name."""
 
-    def start(queue):
-        settings = sqs.settings(queue)
-        return start_worker(**settings), new_app(**settings)
+    def start(queue, pool="prefork", **options):
+        settings = sqs.settings(queue, **options)
+        worker, sender = (
+            start_worker(app_module="sqs_tasks", pool=pool, **settings),
+            new_app(**settings),
+        )
+
+        def send(task, *args, **options):
+            return sender.send_task(task.name, args, **options)
+
+        send.app = sender
+        return worker, send
 
     return start
 
 
-def test_a_run_with_a_deduplication_id_is_not_lost_when_it_has_to_wait(start, label):
-    worker, sender = start(f"{label}.fifo")
-    with run_in_line_late.lock(label):
-        ids = {"MessageGroupId": "orders", "MessageDeduplicationId": "order-1"}
-        result = sender.send_task(run_in_line_late.name, (label,), **ids)
-        worker.wait_for_log(f"[{result.id}] goes back to the queue")
+def wait_until_parked(task, label, count):
+    def parked():
+        line = Locks(task.app).line(task.lock(label).key)
+        return sum(each.state == "parked" for each in line) >= count
+
+    wait_until(parked, f"{count} runs are parked")
+
+
+# --- the queue's visibility timeout ---
+
+
+@pytest.mark.parametrize("pool", ["prefork", "solo", "gevent"])
+def test_sqs_delivers_no_copy_of_a_run_that_waits_or_runs(sqs, start, history, label, pool):
+    # Given a queue that dead-letters a message instead of delivering it again
+    queue = sqs.create(label, TIMEOUT, max_receives=1)
+    _, send = start(queue, pool, predefined=True)
+    results = [send(fail_at_gate, label, countdown=TIMEOUT + 3)]
+    results += [send(fail_at_gate, label) for _ in range(1 if pool == "solo" else 3)]
+
+    wait_until(lambda: sqs.requests(queue)[EXTEND] >= 5, "the timeout would have ended")
+    open_gate(label)
+
+    wait_until(lambda: not sqs.count(queue), "all have run")
+    assert sorted(run.task_id for run in history.runs(label)) == sorted(r.id for r in results)
+    assert sqs.dead_letters(queue) == 0
+
+
+def test_a_waiting_run_is_sent_anew_if_its_timeout_cannot_be_extended(sqs, start, history, label):
+    queue = sqs.create(label, 2 * TIMEOUT, max_receives=1)
+    worker, send = start(queue)
+    with sqs.denying(EXTEND, queue), run_in_line.lock(label):
+        result = send(run_in_line, label)
+        wait_until(lambda: sqs.requests(queue)["DeleteMessage"] >= 3, "it was sent anew twice")
 
     assert result.get(timeout=DEADLINE) == label
+    assert (len(history.runs(label)), sqs.dead_letters(queue)) == (1, 0)
+    assert worker.logs().count("Could not extend the visibility timeout") == 1
 
 
-@pytest.mark.skipif(kombu.VERSION < (5, 5), reason="This kombu does not get the receive count")
+def test_a_copy_of_a_message_without_an_id_does_not_run(sqs, start, history, label):
+    worker, send = start(label)
+    result = send(hold_late, label)  # unlike delay(), send_task() gives it no message_id
+    history.wait_for_starts(label)
+
+    sqs.end_visibility_timeout(label)
+    worker.wait_for_log(f"[{result.id}] goes back to the queue")
+    open_gate(label)
+
+    wait_until(lambda: not sqs.count(label), "the copy is gone")
+    worker.kill("SIGTERM")
+    worker.container.wait_for_exit()
+    assert len(history.runs(label)) == 1
+
+
+# --- redelivery, and the redrive policy ---
+
+
 def test_a_redelivered_run_waits_for_its_lock_and_a_new_one_is_skipped(start, history, label):
-    worker, sender = start(label)
-    result = sender.send_task(hold_late.name, (label,))
+    worker, send = start(label)
+    result = send(hold_late, label)
     (first,) = history.wait_for_starts(label)
 
     # The worker stands still, so that the message cannot come again before the lock is taken.
@@ -51,7 +115,7 @@ def test_a_redelivered_run_waits_for_its_lock_and_a_new_one_is_skipped(start, hi
     Locks(hold_late.app).force_release(lock.key, hold_late.holder(label))
     with lock:
         worker.kill("SIGCONT")
-        new = sender.send_task(hold_late.name, (label,))
+        new = send(hold_late, label)
         worker.wait_for_log(f"[{new.id}] skipped")
         wait_until(
             lambda: re.search(rf"{result.id}. (skipped|goes back)", worker.logs()), "it came again"
@@ -59,3 +123,132 @@ def test_a_redelivered_run_waits_for_its_lock_and_a_new_one_is_skipped(start, hi
     open_gate(label)
 
     assert result.get(timeout=DEADLINE) == label
+
+
+@pytest.mark.parametrize(
+    ("kind", "max_receives", "stop"),
+    [("", 1, "SIGTERM"), (".fifo", 1, "SIGTERM"), ("", 2, "SIGTERM"), (".fifo", 2, "SIGKILL")],
+)
+def test_waiting_runs_outlast_more_workers_than_their_redrive_policy_allows(
+    sqs, start, history, label, kind, max_receives, stop
+):
+    queue = sqs.create(label + kind, max_receives=max_receives)
+    worker, send = start(queue)
+    assert f"has a maxReceiveCount of {max_receives}" in worker.logs()
+
+    def count(text):
+        return worker.logs().rpartition("Connected to")[2].count(text)
+
+    with run_in_line.lock(label):
+        results = [send(run_in_line, label) for _ in range(3)]
+        for earlier_workers in range(max_receives):
+            if earlier_workers:
+                wait_until(lambda: count("] received") == 6, "all were sent anew")
+            wait_until_parked(run_in_line, label, 3)
+            worker.kill(stop)
+            worker.container.wait_for_exit()
+            if stop == "SIGKILL":
+                sqs.end_visibility_timeout(queue)
+            worker.container.start()
+            worker.ready()
+        assert sqs.dead_letters(queue) == 0
+
+    assert [each.get(timeout=DEADLINE) for each in results] == 3 * [label]
+    assert len(history.runs(label)) == 3
+
+
+def test_a_failure_that_is_not_acknowledged_ends_in_the_dead_letter_queue(
+    sqs, start, history, label
+):
+    queue = sqs.create(label, 3, max_receives=3)
+    _, send = start(queue)
+
+    send(leave_to_sqs, label)
+
+    wait_until(lambda: sqs.dead_letters(queue), "SQS has given up")
+    assert len(history.runs(label)) <= 3
+
+
+@pytest.mark.feature("delivery_limit")
+def test_a_run_that_kills_its_process_is_dead_lettered_although_waiting_resets_its_count(
+    sqs, start, history, label
+):
+    queue = sqs.create(label, max_receives=2)
+    worker, send = start(queue)
+    result, lock = send(hold_late, label), hold_late.lock(label)
+
+    for count in (1, 2):  # each time that it comes again, somebody else has its lock
+        victim = history.wait_for_starts(label, count=count)[-1]
+        worker.kill("SIGSTOP")
+        os.kill(victim.pid, signal.SIGKILL)
+        Locks(hold_late.app).force_release(lock.key, hold_late.holder(label))
+        with hold_late.lock(label):
+            worker.kill("SIGCONT")
+            wait_until(lambda n=count: worker.logs().count("] goes back") >= n, "it is requeued")
+
+    with pytest.raises(DeliveryLimitError):
+        result.get(timeout=DEADLINE)
+    wait_until(lambda: sqs.end_visibility_timeout(queue) or sqs.dead_letters(queue), "SQS gives up")
+    assert len(history.runs(label)) == 2
+
+
+# --- FIFO groups ---
+
+
+def test_a_run_that_waits_does_not_hold_up_its_message_group(start, history, label):
+    _, send = start(f"{label}.fifo")
+    with run_in_line_late.lock(label):
+        results = []
+        for count in (1, 2, 3):  # the later ones find that runs wait for this lock already
+            results.append(send(run_in_line_late, label, MessageGroupId="orders"))
+            wait_until_parked(run_in_line_late, label, count)
+
+        assert send(add, 1, 2, MessageGroupId="orders").get(timeout=DEADLINE) == 3
+
+    assert [run.task_id for run in history.wait_for_ends(label, count=3)] == [r.id for r in results]
+
+
+@pytest.mark.feature("debounce")
+def test_calls_in_one_message_group_are_debounced(start, history, label):
+    queue = f"{label}.fifo"
+    worker, send = start(queue)
+    results = []
+    with send.app.connection_for_write() as connection:
+        for _ in range(3):  # one by one, or SQS would deliver them together
+            results.append(
+                sqs_tasks.debounced.apply_async([label], queue=queue, connection=connection)
+            )
+            worker.wait_for_log(f"[{results[-1].id}] received")
+
+    assert results[-1].get(timeout=DEADLINE) == label
+    assert [run.task_id for run in history.runs(label)] == [results[-1].id]
+
+
+# --- what a requeued message keeps ---
+
+
+@pytest.mark.parametrize(
+    ("kind", "pool", "sent", "kept"),
+    [
+        ("", "prefork", {"DelaySeconds": 1}, []),
+        ("", "gevent", {"MessageGroupId": "tenant"}, ["MessageGroupId"]),
+        (".fifo", "threads", {"MessageDeduplicationId": "order-1"}, ["MessageGroupId"]),
+    ],
+)
+def test_a_requeued_message_keeps_its_attributes_but_not_its_delay_or_deduplication_id(
+    start, label, kind, pool, sent, kept
+):
+    fetched = {"MessageAttributeNames": ["tenant", "proof"]}
+    worker, send = start(label + kind, pool, fetch_message_attributes=fetched)
+    attributes = {
+        "tenant": {"DataType": "String", "StringValue": "ünï"},
+        "proof": {"DataType": "Binary", "BinaryValue": b"\x00\xff"},
+    }
+    with describe_message.lock(label):
+        result = send(describe_message, label, message_attributes=attributes, **sent)
+        worker.wait_for_log(f"[{result.id}] goes back to the queue")
+
+    properties, received = result.get(timeout=DEADLINE)
+    assert list(properties) == kept
+    assert received["tenant"] == "ünï"
+    assert received["proof"] in (b"\x00\xff", base64.b64encode(b"\x00\xff").decode())

@@ -1,0 +1,45 @@
+"""Tasks for the tests of what only Amazon SQS has; see worker_app."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from present import has_feature
+from worker_app import _recorded, _wait_at_gate, app, by_label  # noqa: F401 - workers need `app`
+
+waiting = partial(by_label, on_conflict="wait")
+
+
+@waiting(acks_late=True)
+def fail_at_gate(self, label):
+    """Fails when its gate is open. A failure leaves no mark, so each copy would run too."""
+    with _recorded(self, label):
+        _wait_at_gate(label)
+        raise ValueError(label)
+
+
+@waiting(acks_late=True, acks_on_failure_or_timeout=False)
+def leave_to_sqs(self, label):
+    """Fails, and is not acknowledged: the usual way to use a dead-letter queue."""
+    with _recorded(self, label):
+        raise ValueError(label)
+
+
+@waiting
+def describe_message(self, label):
+    """Returns the properties of its message, and the message attributes that SQS has for it."""
+    properties = self.request.properties
+    received = properties["delivery_info"]["sqs_message"]
+    attributes = {
+        name: each.get("StringValue") or each["BinaryValue"]
+        for name, each in received.get("MessageAttributes", {}).items()
+    }
+    return {name: value for name, value in properties.items() if name[0].isupper()}, attributes
+
+
+if has_feature("debounce"):
+
+    @by_label(lock_debounce=8, acks_late=True, reject_on_worker_lost=True)
+    def debounced(self, label):
+        with _recorded(self, label):
+            return label
