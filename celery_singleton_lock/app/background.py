@@ -9,8 +9,8 @@ import threading
 import time
 from collections.abc import Callable
 
-from ..errors import StoreError
 from ..escaping import logger_of
+from ..locking.stores.refusals import Refusals
 from ..mutexes import Bell, new_mutex
 
 logger = logger_of(__name__)
@@ -35,6 +35,9 @@ class BackgroundJobs:
         self._starting = new_mutex()
         self._pid: int | None = None
         self._is_prompt = True  # whether jobs end fast enough for run_first() to wait
+        self._refusals = Refusals(
+            "a lock that is kept for a run which was revoked or has died stays until it expires"
+        )
 
     def run(self, job: Job) -> Bell:
         """Queue ``job`` for the background thread. The returned bell rings once it has run."""
@@ -70,11 +73,15 @@ class BackgroundJobs:
             job, done = self._jobs.get()
             began = time.monotonic()
             try:
-                job()
-            except StoreError as error:
-                logger.warning("%s, so it was not told what became of a run", error)
+                with self._refusals.logged(_name_of(job)):
+                    job()
             except Exception:
                 logger.exception("The lock store was not told what became of a run")
             done.ring()
             if time.monotonic() - began < LONGEST_WAIT:
                 self._is_prompt = True
+
+
+def _name_of(job: Job) -> str:
+    """Tells one kind of job from another, because the store may refuse only some."""
+    return getattr(getattr(job, "func", job), "__qualname__", "")

@@ -6,7 +6,7 @@ import os
 import threading
 import time
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from typing import Any, TypeVar
@@ -17,11 +17,12 @@ from celery.worker import state as worker_state
 from ..errors import ConfigurationError, StoreError
 from ..escaping import known_as, logger_of
 from ..locking.child_lease import ChildLease, RunInChild
-from ..locking.keys import bucket_keys, probe_key
 from ..locking.polling import Poller
 from ..locking.renewal import LeaseRenewer
 from ..locking.store_lease import StoreLease
 from ..locking.stores.base import Claim, LockStore, Place, limit_in
+from ..locking.stores.refusals import Refusals
+from ..locking.stores.rehearsal import rehearse
 from ..locking.stores.terms import UNLIMITED
 from ..locking.stores.workflows import KeepsWorkflows
 from ..options.lock_options import LockOptions
@@ -70,6 +71,7 @@ class AppLocks:
         #: Seconds by which the store's clock is ahead, once :meth:`check` has asked.
         self.clock_ahead = 0.0
         self._parts: dict[object, Any] = {}
+        self._refusals: dict[str, Refusals] = {}
 
     @classmethod
     def of(cls, app: Any) -> AppLocks:
@@ -108,6 +110,11 @@ class AppLocks:
     def part(self, make: Callable[[AppLocks], Part]) -> Part:
         """What a feature has once in this process, such as a thread; made at first use."""
         return self._parts.get(make) or self._parts.setdefault(make, make(self))  # type: ignore[no-any-return]
+
+    def refusals(self, meanwhile: str) -> Refusals:
+        """The log for errors of the store that no caller gets, and that have this consequence."""
+        known = self._refusals
+        return known.get(meanwhile) or known.setdefault(meanwhile, Refusals(meanwhile))
 
     def enclosing_lease(
         self, key: str, limit: float | Callable[..., float] = 1
@@ -164,22 +171,24 @@ class AppLocks:
     def __str__(self) -> str:
         return f"{self.store} (from {self.address.origin})"
 
-    def check(self) -> None:
-        """Test that the store can keep locks, and set ``clock_ahead``.
+    def check(self, tasks: Iterable[LockOptions] = ()) -> None:
+        """Test that the store can keep locks, also those of these tasks, and set ``clock_ahead``.
 
         Raises:
             StoreError: It cannot; the message says which setting led there.
             ConfigurationError: A newer release keeps locks there.
         """
+        locks = ((options.lock_name, _key_kinds(options)) for options in tasks)
         try:
             if self.address.stands_in_for:  # the error of the Redis that memory has replaced
                 raise self.address.stands_in_for
-            self.store.agree(bucket_keys(self.address.key_prefix))
-            self.clock_ahead = self.store.check(probe_key(self.address.key_prefix))
+            self.clock_ahead = rehearse(self.store, self.address.key_prefix, locks)
         except StoreError as error:
+            remedy = "fix what it names" if error.is_refused else "see that a Redis answers there"
             raise StoreError(
-                f"{error}. Its address is from {self.address.origin}: see that a Redis answers "
-                "there, or set singleton_store_url to another one"
+                f"{error}. Its address is from {self.address.origin}: {remedy}, or set "
+                "singleton_store_url to another one",
+                is_refused=error.is_refused,
             ) from error
 
     def is_stopping(self) -> bool:
@@ -235,6 +244,12 @@ class AppLocks:
             return lease.release(has_succeeded)
         finally:
             self._renewer.forget(lease)
+
+
+def _key_kinds(options: LockOptions) -> list[str]:
+    """The kinds of keys that a task needs beside its locks. Any task can be paused: "first"."""
+    queued = ["queued"] if options.lock_scope == "one_queued_one_running" else []
+    return ["first", *queued]
 
 
 class Hold:

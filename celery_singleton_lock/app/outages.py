@@ -7,6 +7,7 @@ import time
 from ..errors import StoreError
 from ..escaping import logger_of
 from ..locking.stores.base import LockStore
+from ..locking.stores.refusals import cause_of
 from ..signals import OutageEvent, outage_began, outage_ended
 
 logger = logger_of(__name__)
@@ -29,6 +30,7 @@ class Outages:
         self.unanswered = ""
         self._without_answer: set[str] = set()  # "runs", "leases", or both
         self._began = 0.0, ""  # when the outage began, and its first error
+        self._logged_causes: set[str] = set()
         #: Until when eager runs need not ask the store again, and why.
         self.remembered: tuple[float, str] | None = None
 
@@ -38,16 +40,19 @@ class Outages:
         """Log and signal that the store does not answer, once per outage.
 
         The log line names ``key``, in case the data under it causes the error. ``meanwhile`` says
-        what happens to runs during the outage.
+        what happens to runs during the outage. An error with a new cause is logged too, because it
+        needs another remedy.
         """
-        if not self.unanswered:
-            self.unanswered = key
+        if (cause := cause_of(error)) not in self._logged_causes:
+            self._logged_causes.add(cause)
             logger.warning(
                 "%s. Until it keeps locks again, %s. The first lock asked for is %s",
                 error,
                 meanwhile,
                 key,
             )
+        if not self.unanswered:
+            self.unanswered = key
             self.record("runs", error)
 
     def record_success(self, key: str) -> None:
@@ -57,6 +62,7 @@ class Outages:
         """
         if self.unanswered and self._store.is_same_server(self.unanswered, key):
             self.unanswered, self.remembered = "", None
+            self._logged_causes.clear()
             logger.info("The lock store %s answers again", self._store)
             self.record("runs", None)
 

@@ -13,6 +13,7 @@ from ..errors import StoreError
 from ..escaping import logger_of
 from ..mutexes import Bell, new_mutex
 from .stores.base import LockStore
+from .stores.refusals import Refusals
 
 logger = logger_of(__name__)
 
@@ -33,10 +34,16 @@ class Poller(Generic[Item]):
     Args:
         store: Where the items' locks live.
         ask: Gets items whose locks are on one server. It may raise ``StoreError``.
+        meanwhile: What does not work while it does so, for the log.
     """
 
-    def __init__(self, store: LockStore, ask: Callable[[list[Item]], None]) -> None:
-        self._store, self._ask = store, ask
+    def __init__(
+        self,
+        store: LockStore,
+        ask: Callable[[list[Item]], None],
+        meanwhile: str = "workflows may lose their locks, and runs are not interrupted",
+    ) -> None:
+        self._store, self._ask, self._refusals = store, ask, Refusals(meanwhile)
         #: Item → its lock key, its interval, and when it is due.
         self._items: dict[Item, tuple[str, float, float]] = {}
         self._mutex = new_mutex()
@@ -68,11 +75,13 @@ class Poller(Generic[Item]):
     def _run(self) -> None:
         pid = os.getpid()
         while os.getpid() == pid and self._sleep():  # a forked child may have a copy of a greenlet
-            for items in self._take_due():
+            for due in self._take_due():
+                items, keys = list(due), due.values()
                 try:
                     self._ask(items)
+                    self._refusals.note_success(*keys)
                 except StoreError as error:
-                    logger.debug("%s; it is asked again in a moment", error)
+                    self._refusals.log(error, *keys)
                     self._hurry(items)
                 except Exception:  # if this thread ended, the leases of all steps would expire
                     logger.exception("Asking the lock store failed, and is tried again")
@@ -88,10 +97,10 @@ class Poller(Generic[Item]):
             self._is_running = has_rung or first is not None or bool(self._items)
             return self._is_running
 
-    def _take_due(self) -> list[list[Item]]:
-        """The items to ask about now, by server. If one is due, those due soon come with it."""
+    def _take_due(self) -> list[dict[Item, str]]:
+        """The items that are due, with their keys, by server. Those due soon come with them."""
         now = time.monotonic()
-        by_server: dict[str, list[Item]] = {}
+        by_server: dict[str, dict[Item, str]] = {}
         with self._mutex:
             is_any_due = any(due <= now for _, _, due in self._items.values())
             soon = tuple(
@@ -101,7 +110,7 @@ class Poller(Generic[Item]):
             )
             self._items.update(soon)
         for item, (key, _, _) in soon:
-            by_server.setdefault(self._store.server_of(key), []).append(item)
+            by_server.setdefault(self._store.server_of(key), {})[item] = key
         return list(by_server.values())
 
     def _hurry(self, items: list[Item]) -> None:

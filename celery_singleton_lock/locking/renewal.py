@@ -23,6 +23,7 @@ from ..mutexes import new_mutex
 from .child_lease import ChildLease
 from .store_lease import StoreLease
 from .stores.base import LockStore
+from .stores.refusals import Refusals
 
 logger = logger_of(__name__)
 
@@ -92,6 +93,8 @@ class LeaseRenewer:
         #: During an outage, a lease whose renewal got no answer. Its store is asked until it
         #: answers, even if the lease's run has ended.
         self._unanswered: RenewableLease | None = None
+        self._refusals = Refusals("leases cannot be renewed, and may expire")
+        self._is_silence_logged = False
 
     def start(self) -> None:
         """Start the thread early, so that a run need not wait for that when it gets its lock."""
@@ -238,6 +241,7 @@ class LeaseRenewer:
             else:
                 self._report_lost(renewal)
         if is_all_answered:
+            self._refusals.note_success(*(renewal.lease.key for renewal in due))
             self._note_answer(store, due[0].lease.key)
 
     def _look_for_the_store(self, lease: RenewableLease) -> None:
@@ -251,7 +255,8 @@ class LeaseRenewer:
         down = self._unanswered
         if down is None or down.store is not store or not store.is_same_server(down.key, key):
             return
-        self._unanswered = None
+        self._unanswered, self._is_silence_logged = None, False
+        self._refusals.note_success()
         logger.info("The lock store %s answers again; leases are renewed", store)
         self._on_outage(None)
 
@@ -270,15 +275,22 @@ class LeaseRenewer:
     def _put_off(self, due: list[_Renewal], error: Exception, asked_at: float) -> None:
         """After a failed renewal, schedule another try, or report an expired lease as lost.
 
-        Only the first ``StoreError`` of an outage is logged and passed to ``on_outage``.
+        Only the first ``StoreError`` of an outage is passed to ``on_outage``. Each cause is logged
+        once, because each needs another remedy.
         """
         if not isinstance(error, StoreError):
             # A bug here or in the store. Log it, and continue renewing the leases.
             logger.error("Renewing %d leases failed", len(due), exc_info=error)
-        elif not self._unanswered:
-            self._unanswered = due[0].lease
-            logger.warning("%s. Leases cannot be renewed until it answers, and may expire", error)
-            self._on_outage(error)
+        else:
+            if error.is_refused:
+                self._refusals.log(error, *(renewal.lease.key for renewal in due))
+            elif not self._is_silence_logged:
+                self._is_silence_logged = True
+                line = "%s. Leases cannot be renewed until it answers, and may expire"
+                logger.warning(line, error)
+            if not self._unanswered:
+                self._unanswered = due[0].lease
+                self._on_outage(error)
         for renewal in due:
             if asked_at >= renewal.lease.expires_at:
                 self._report_lost(renewal)

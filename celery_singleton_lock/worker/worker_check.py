@@ -50,10 +50,13 @@ class StoreCheck(bootsteps.StartStopStep):
                     "singleton_store_url to a Redis, or use --pool threads or solo",
                     exit_code=1,
                 )
-            for task in worker.app.tasks.values():
-                if options := getattr(task, "_singleton_checked", None):
-                    locks.check_store(options)
-            locks.check()
+            checked = (
+                getattr(task, "_singleton_checked", None) for task in worker.app.tasks.values()
+            )
+            tasks = list(filter(None, checked))
+            for options in tasks:
+                locks.check_store(options)
+            locks.check(tasks)
             concerns = locks.store.concerns()
         except SingletonError as error:
             raise _refusal(error) from error

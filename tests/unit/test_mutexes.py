@@ -32,6 +32,7 @@ from celery_singleton_lock.locking.stores.base import (
     Place,
 )
 from celery_singleton_lock.locking.stores.memory import MemoryStore
+from celery_singleton_lock.locking.stores.refusals import Refusals
 from celery_singleton_lock.locking.stores.workflows import Workflow
 from celery_singleton_lock.messages.headers import Waiting
 from celery_singleton_lock.mutexes import Bell
@@ -238,6 +239,16 @@ def polling():
     return lambda: (operation, poller)
 
 
+def logging_refusals():
+    refusals = Refusals("nothing works")
+
+    def operation():
+        refusals._is_new(ValueError(), KEY)
+        refusals.note_success(KEY)
+
+    return lambda: (operation, refusals)
+
+
 def ending_a_step():
     app = Celery("steps", set_as_current=False, broker="memory://")
     app.conf.task_always_eager = True
@@ -261,6 +272,7 @@ OPERATIONS = {
     ("locking/renewal.py", "_mutex"): renewing,
     ("locking/store_lease.py", "_release_mutex"): leasing,
     ("locking/stores/memory/__init__.py", "_mutex"): storing,
+    ("locking/stores/refusals.py", "_mutex"): logging_refusals,
     ("prometheus.py", "_counting"): counting,
     ("body/abort.py", "_mutex"): aborting,
     ("worker/waiting/dozes.py", "_mutex"): dozing,

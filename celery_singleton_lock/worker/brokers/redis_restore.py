@@ -30,14 +30,12 @@ from typing import Any
 from celery import bootsteps
 from kombu.transport import virtual
 
-from ...escaping import logger_of
 from ...internals import finish_fetch
+from ...locking.stores.refusals import Refusals
 from ...messages.broker import redis_client
 from ...mutexes import Bell, new_mutex
 from ...options.lock_options import is_enabled
 from ..forks import without_forks
-
-logger = logger_of(__name__)
 
 #: Seconds after which an entry that was not renewed counts as that of a dead worker. By then, the
 #: worker's locks have expired too, as a rule.
@@ -107,6 +105,10 @@ class EarlyReturn:
         self._mutex, self._writing = new_mutex(), new_mutex()
         self._renewed_at = time.monotonic()
         self._is_over, self._end = False, Bell()
+        self._refusals = Refusals(
+            "the calls that wait in a worker may be delivered twice, and if it dies, they may "
+            "return only after the visibility_timeout"
+        )
         self.connect()
         # Not Celery's timer: in the solo pool that stands still while a body runs, and the other
         # workers would take this one for dead.
@@ -166,7 +168,7 @@ class EarlyReturn:
                     self._look(renews_all=looks % RENEW_ALL_EVERY == 0 and not is_last)
                 looks += 1
             except Exception as error:  # whatever the broker's client raises
-                logger.debug("The waiting messages were not listed in the broker: %r", error)
+                self._refusals.log(error, "list")
             if not is_last:
                 self._end.wait(LOOK_EVERY)
 
@@ -214,6 +216,7 @@ class EarlyReturn:
         for entered, removed in zip_longest(_in_parts(new) or [[]], _in_parts(gone), fillvalue=()):
             args: list[Any] = [LIST_LIVES, RETURNS_AFTER, len(entered), *entered, *removed]
             lapsed_until = update([self._list], args)
+        self._refusals.note_success("list")
         return lapsed_until
 
     def _restore_messages(self, latest: float) -> None:
@@ -239,8 +242,9 @@ class EarlyReturn:
                 if is_ours and delivered_at and abs(now - delivered_at) > RETURNS_AFTER / 3:
                     channel.qos.restore_by_tag(_text(tag))
         except Exception as error:
-            logger.debug("The messages of a dead worker come again later: %r", error)
+            self._refusals.log(error, "restore")
             return
+        self._refusals.note_success("restore")
         if len(lapsed) == RESTORED_AT_ONCE:
             self._consumer.timer.call_after(LOOK_EVERY / 10, self._restore_messages, (latest,))
 
@@ -267,7 +271,7 @@ class EarlyReturn:
                 if count % RESTORED_AT_ONCE == 0 or count == len(left):
                     self._write(renews_all=False)  # now: later, the entry may be another worker's
         except Exception as error:
-            logger.debug("The waiting messages come again when their entries lapse: %r", error)
+            self._refusals.log(error, "restore")
             self.disconnect()
 
     def close(self) -> None:

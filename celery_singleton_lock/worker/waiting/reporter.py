@@ -16,7 +16,6 @@ import threading
 import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from functools import partial
 
 from ...app.locks import AppLocks
@@ -24,6 +23,7 @@ from ...errors import StoreError
 from ...escaping import logger_of
 from ...locking.store_lease import HEARTBEAT_INTERVAL
 from ...locking.stores.base import PLACE_LIVES, ROUSED, Doze, Parked, ParkedRun
+from ...locking.stores.refusals import REMEDY, Refusals
 from ...mutexes import new_mutex
 from .dozes import EARLY, Dozes
 
@@ -38,8 +38,6 @@ LISTEN_FOR = 1.0
 DEAF_FOR = 0.25
 #: Seconds. A report that takes longer to fail has found a silent server, and not a refusal.
 REFUSED_WITHIN = 0.1
-#: Seconds without a refusal by the store, after which the next one is logged as a warning again.
-WARNS_AGAIN_AFTER = 60.0
 #: For how many locks a process remembers when their last pause or outage has ended.
 REMEMBERED = 10_000
 
@@ -95,7 +93,11 @@ class WaitReporter:
         #: Lock key → when the store has last granted a doze, if it has had no report since.
         self._dozed_at: dict[str, float] = {}
         self._needs_watchdog = is_solo
-        self._refused_at = -math.inf
+        self._refusals = Refusals(
+            "runs that wait in this worker are not started when their lock is free",
+            f"{REMEDY}. If this Redis was split into shards, restart the worker",
+        )
+        self._refused_dozes = Refusals("runs that wait in this worker cost the store more work")
 
     def report(self, *keys: str) -> None:
         """Have a thread report to the store which runs wait for these locks now."""
@@ -143,7 +145,12 @@ class WaitReporter:
         """
         with self._mutex:
             self._unreported = set()  # a pending report comes too early to cover later ones
-        self._background.run(partial(self._store.decline, key, owner_token))
+
+        def decline() -> None:
+            with self._refusals.logged(key):
+                self._store.decline(key, owner_token)
+
+        self._background.run(decline)
 
     def close(self) -> None:
         """Report to the store that no run waits here any more, and end the listeners."""
@@ -195,8 +202,9 @@ class WaitReporter:
                 out_of_reach = {key: asked_at for key, doze in dozes.items() if doze.is_paused}
             else:
                 out_of_reach = dict.fromkeys(self._store.park(parked) or (), asked_at)
+            self._refusals.note_success(*dozed_at)
         except StoreError as error:
-            self._log(error)
+            self._refusals.log(error, *dozed_at)
             is_silent = time.monotonic() - asked_at > REFUSED_WITHIN
             out_of_reach = dozed_at if is_silent else dict.fromkeys(dozed_at, asked_at)
         for key in dozed_at:
@@ -213,24 +221,6 @@ class WaitReporter:
                 if len(self._back_at) > REMEMBERED:
                     del self._back_at[next(iter(self._back_at))]
                 self._out_of_reach[key] = self.out_of_reach_for(key), None
-
-    def _log(self, error: StoreError) -> None:
-        """Log that the store has not taken a report, or does not let this process listen.
-
-        A refusal is a warning, once. Unlike an outage, it may not end by itself, and may concern
-        nothing else: then runs would wait beside a free lock, and no other line would say why.
-        """
-        is_new = error.is_refused and time.monotonic() - self._refused_at > WARNS_AGAIN_AFTER
-        if error.is_refused:
-            self._refused_at = time.monotonic()
-        if is_new:
-            logger.warning(
-                "%s. While it refuses, runs that wait in this worker are not started when their "
-                "lock is free. If this Redis was split into shards, restart the worker",
-                error,
-            )
-        else:
-            logger.debug("%s; those who are held back wait until it does", error)
 
     def _listen_for(self, key: str) -> None:
         """If runs wait here for this lock, listen for the store to hand it to one of them.
@@ -264,7 +254,7 @@ class WaitReporter:
         keys, self._dozed_at = self._dozed_at, {}
         for key in keys:
             self.dozes.end(key)
-        with suppress(StoreError):
+        with self._refusals.logged(*keys):
             self._store.park([Parked(key, self._process_name, self._worker, 0, ()) for key in keys])
 
     def _listen(self, box: str) -> None:
@@ -278,9 +268,10 @@ class WaitReporter:
                 while not self._is_over and (wakeup := self._store.await_call(box, seconds)):
                     self._handle_wakeup(*wakeup)
                     seconds = LISTEN_FOR
+                self._refusals.note_success(box)
             except Exception as error:
                 if isinstance(error, StoreError):
-                    self._log(error)
+                    self._refusals.log(error, box)
                 else:
                     logger.exception("A run was not called; its lock goes to the next in line")
                 for key in self._keys(box):  # a wake-up may be lost, or the store has restarted
@@ -322,11 +313,22 @@ class WaitReporter:
         """In a thread: have the store repeat dozes, and report the runs where it does not."""
         asked_at, unreported = time.monotonic(), set(keys)
         dozes = {key: doze for key in keys if (doze := self.dozes.of(key))}
-        with suppress(StoreError):  # the report gets the same error
+        failure = None
+        try:
             for key, seconds in self._store.doze_on(self._process_name, dozes).items():
                 self.dozes.repeat(key, asked_at, seconds)
                 self._dozed_at[key] = asked_at
                 unreported.remove(key)
+            self._refused_dozes.note_success(*dozes)
+        except StoreError as error:
+            failure = error
         for key in unreported:
             self.dozes.end(key)
         self.report(*unreported)
+        if failure:
+            self._background.run(partial(self._log_refused_dozes, failure, keys))
+
+    def _log_refused_dozes(self, error: StoreError, keys: Sequence[str]) -> None:
+        """In a thread, after the report that took their place. If it failed too, it was logged."""
+        if not any(map(self.is_out_of_reach, keys)):
+            self._refused_dozes.log(error, *keys)

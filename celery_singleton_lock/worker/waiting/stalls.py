@@ -22,13 +22,12 @@ from ...app.events import LONG_WAIT, warn_of_circle
 from ...app.locks import AppLocks
 from ...app.orphans import KeptLock, is_orphaned
 from ...errors import Holder, StoreError
-from ...escaping import known_as, logger_of
+from ...escaping import known_as
+from ...locking.stores.refusals import Refusals
 from ...messages.headers import AFTER
 from ..forks import without_forks
 from ..received import bodies_of, parents_of
 from .dozes import Dozes
-
-logger = logger_of(__name__)
 
 #: How many locks are looked at in one go. Each may cost a round trip.
 MOST = 20
@@ -55,6 +54,7 @@ class StallCheck:
         self._doubted: dict[str, str] = {}
         #: Waiting runs for which the warning was logged.
         self._warned: weakref.WeakSet[Any] = weakref.WeakSet()
+        self._refusals = Refusals("this worker cannot find out whether runs wait in vain")
 
     @property
     def is_due(self) -> bool:
@@ -92,10 +92,12 @@ class StallCheck:
                 doze = self._dozes.of(key)
                 if doze and not (doze.holder and self._waiting_in_vain(key, doze.holder, requests)):
                     continue
-                if holder := self._locks.store.status(key).holder:
+                holder = self._locks.store.status(key).holder
+                self._refusals.note_success(key)
+                if holder:
                     self._judge(key, holder, requests)
         except StoreError as error:
-            logger.debug("%s; long waits are looked at later", error)
+            self._refusals.log(error, key)
         finally:
             self._is_looking = False
 

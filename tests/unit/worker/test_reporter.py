@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from types import SimpleNamespace
-from unittest.mock import Mock
 
 import pytest
 
@@ -135,22 +134,3 @@ def test_only_a_silent_store_may_have_been_down_for_a_whole_doze(
     reporter.report(KEY)
 
     assert reporter.out_of_reach_for(KEY) == down_for
-
-
-@pytest.mark.parametrize(("is_refused", "warnings"), [(True, 2), (False, 0)])
-def test_each_spell_of_refusals_is_one_warning_and_an_outage_is_none(
-    monkeypatch, caplog, is_refused, warnings
-):
-    store, clock = MemoryStore(), FakeClock()
-    store.park = store.park_and_doze = Mock(side_effect=StoreError("No", is_refused=is_refused))
-    monkeypatch.setattr(
-        reporter_module, "time", SimpleNamespace(monotonic=clock, sleep=lambda _: None)
-    )
-    locks = SimpleNamespace(store=store, background=SimpleNamespace(run=lambda job: job()))
-    reporter = reporter_module.WaitReporter(locks, "here", lambda _: ((), False, 0), print)
-
-    for part in (0.9, 0.9, 0.9, 1.1, 0.9):
-        clock.advance(part * reporter_module.WARNS_AGAIN_AFTER)
-        reporter.report(KEY)
-
-    assert [each.levelname for each in caplog.records].count("WARNING") == warnings

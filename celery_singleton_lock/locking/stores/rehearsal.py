@@ -1,0 +1,128 @@
+"""What a starting worker tries, so that it finds out now what the store would refuse later.
+
+:meth:`LockStore.check` takes and releases one lock. But many commands and keys are needed only
+when runs wait, or for one feature, which may be days after the start.
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import suppress
+
+from ...errors import StoreError
+from ..keys import beside, bucket_and_line, bucket_keys, lock_key, message_key, probe_key
+from .base import Claimant, LockRequest, LockStore, Parked, ParkedRun
+from .operations import Operation, RunsOperations
+
+_EACH_COMMAND = """
+-- Send each command that other scripts send. Scripts are not rolled back, so DEL is tried first,
+-- and follows each write.
+--
+-- KEYS  scratch  a key that nothing else uses
+redis.call("DEL", scratch)
+redis.call("TIME")
+redis.call("EXISTS", scratch)
+redis.call("PEXPIRE", scratch, 1)
+redis.call("PTTL", scratch)
+redis.call("GET", scratch)
+redis.call("MGET", scratch)
+redis.call("HGET", scratch, "a")
+redis.call("HMGET", scratch, "a")
+redis.call("ZCARD", scratch)
+redis.call("ZRANGE", scratch, 0, 0)
+redis.call("ZSCORE", scratch, "a")
+redis.call("ZREM", scratch, "a")
+redis.call("SET", scratch, 1)
+redis.call("DEL", scratch)
+redis.call("INCR", scratch)
+redis.call("DEL", scratch)
+redis.call("HSET", scratch, "a", 1)
+redis.call("DEL", scratch)
+redis.call("LPUSH", scratch, "a")
+redis.call("DEL", scratch)
+redis.call("ZADD", scratch, 0, "a")
+return redis.call("DEL", scratch)
+"""
+_ONE_KEY = """
+-- Do nothing with a key. Redis refuses the script unless the user may read and write that key.
+--
+-- KEYS  wanted  the key
+return wanted
+"""
+_DELETE = """
+-- Delete a key.
+--
+-- KEYS  left  the key
+return redis.call("DEL", left)
+"""
+EACH_COMMAND, ONE_KEY, DELETE = (
+    Operation(lua, lambda *_: 0) for lua in (_EACH_COMMAND, _ONE_KEY, _DELETE)
+)
+
+
+def rehearse(store: LockStore, prefix: str, locks: Iterable[tuple[str, Collection[str]]]) -> float:
+    """Try each kind of command and key. Returns what :meth:`LockStore.check` does.
+
+    Args:
+        store: Any store. Commands and keys are tried one by one only in ours.
+        prefix: The app's key prefix.
+        locks: Lock names, each with the kinds of keys that it has beside its lock and its line.
+
+    Raises:
+        StoreError: The store is down, or has refused something.
+        ConfigurationError: A newer release keeps locks there.
+    """
+    buckets, key = bucket_keys(prefix), probe_key(prefix)
+    ours = store if isinstance(store, RunsOperations) else None
+    wanted = sorted({each for name, kinds in locks for each in _keys_of(prefix, name, kinds)})
+    line = bucket_and_line(key)[1]
+    try:
+        store.agree(buckets)
+        if ours:
+            # On each server of a cluster, because each has permissions of its own.
+            for bucket in {ours.server_of(each): each for each in buckets}.values():
+                ours.run_operation(EACH_COMMAND, bucket + key.partition("}:")[2])
+            ours.run_operations(ONE_KEY, wanted)
+        ahead = store.check(key)
+        _park_one_run(store, key)
+        if ours:
+            ours.run_operation(DELETE, f"{line}:served")  # all else has left with the last run
+    except StoreError as error:
+        if ours and error.is_refused and "key" in str(error):  # Redis may not say which
+            counters = (bucket_and_line(each)[0] for each in buckets)
+            _name_refused_key(ours, (*counters, key, line, ours.box_of("check", key), *wanted))
+        raise
+    return ahead
+
+
+def _keys_of(prefix: str, lock_name: str, kinds: Collection[str]) -> Iterator[str]:
+    """One key of each kind that a lock of this name can have."""
+    key = lock_key(prefix, lock_name, ())
+    line = bucket_and_line(key)[1]
+    yield from (key, line, f"{line}:queue", message_key(key, "done", "0"))
+    yield from (beside(key, kind) for kind in kinds)
+
+
+def _name_refused_key(store: RunsOperations, keys: Iterable[str]) -> None:
+    for key in keys:
+        try:
+            store.run_operation(ONE_KEY, key)
+        except StoreError as error:
+            message = f"{error}. This worker needs keys such as {key}"
+            raise StoreError(message, is_refused=error.is_refused) from error
+
+
+def _park_one_run(store: LockStore, key: str) -> None:
+    """Park a run behind a holder of the unused lock ``key``, and have the lock handed to it."""
+    holder, waiter, process = (secrets.token_hex(16) for _ in range(3))
+    nobody = Parked(key, process, "check", os.getpid(), ())
+    store.acquire(LockRequest(key, holder, 10.0, Claimant("", "check", os.getpid())))
+    with suppress(NotImplementedError):  # a user's store, for tasks that never wait
+        store.park([nobody._replace(runs=(ParkedRun(1, waiter, "check"),))])
+        store.release(key, holder)
+        store.await_call(store.box_of(process, key), 1.0)
+        store.park([nobody])
+        store.decline(key, waiter)
+    store.release(key, holder)
