@@ -73,7 +73,7 @@ class BackgroundJobs:
             job, done = self._jobs.get()
             began = time.monotonic()
             try:
-                with self._refusals.logged(_name_of(job)):
+                with self._refusals.logged(name_of(job)):
                     job()
             except Exception:
                 logger.exception("The lock store was not told what became of a run")
@@ -82,6 +82,6 @@ class BackgroundJobs:
                 self._is_prompt = True
 
 
-def _name_of(job: Job) -> str:
+def name_of(job: Job) -> str:
     """Tells one kind of job from another, because the store may refuse only some."""
     return getattr(getattr(job, "func", job), "__qualname__", "")

@@ -30,8 +30,8 @@ REMEMBERED = 1000
 
 REMEDY = "Fix what the error names, such as a missing permission or a lack of memory"
 
-#: What differs between two errors with one cause: the place in a script, keys and numbers.
-_DETAILS = re.compile(r" script: .*|\S*[\d{]\S*")
+#: What differs between two errors with one cause: a script's digest and line, keys and numbers.
+_DETAILS = re.compile(r" ?\S*[\d{]\S*")
 #: Where redis-py and Redis quote a command's arguments, which may be those of a task.
 _ARGUMENTS = re.compile(r"^Command # .* caused error: |, with args beginning with.*", re.DOTALL)
 
@@ -89,7 +89,7 @@ class Refusals:
         elif _is_refusal(error):
             logger.warning("%s. While it refuses, %s. %s", text, self._meanwhile, self._remedy)
         else:
-            line = "%s. Until it answers, %s. Check that it is up and can be reached"
+            line = "%s. While this lasts, %s. Check that server and the connection to it"
             logger.warning(line, text, self._meanwhile)
 
     def _is_new(self, error: Exception, *subjects: Hashable) -> bool:

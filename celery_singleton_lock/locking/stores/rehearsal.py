@@ -7,6 +7,7 @@ when runs wait, or for one feature, which may be days after the start.
 from __future__ import annotations
 
 import os
+import re
 import secrets
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
@@ -90,7 +91,7 @@ def rehearse(store: LockStore, prefix: str, locks: Iterable[tuple[str, Collectio
         if ours:
             ours.run_operation(DELETE, f"{line}:served")  # all else has left with the last run
     except StoreError as error:
-        if ours and error.is_refused and "key" in str(error):  # Redis may not say which
+        if ours and error.is_refused and re.search(r"\bkeys?\b", str(error)):
             counters = (bucket_and_line(each)[0] for each in buckets)
             _name_refused_key(ours, (*counters, key, line, ours.box_of("check", key), *wanted))
         raise
@@ -106,6 +107,7 @@ def _keys_of(prefix: str, lock_name: str, kinds: Collection[str]) -> Iterator[st
 
 
 def _name_refused_key(store: RunsOperations, keys: Iterable[str]) -> None:
+    """Raise an error that names the first key that is refused, because Redis may not name it."""
     for key in keys:
         try:
             store.run_operation(ONE_KEY, key)

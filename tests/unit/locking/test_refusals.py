@@ -26,7 +26,9 @@ from waiting import DEADLINE, wait_until
 KEY = "singleton:{7}:1:report:42"
 ERRORS = {
     "denied": StoreError("refused: no ZADD script: f00, on @user_script:7", is_refused=True),
-    "denied_elsewhere": StoreError("refused: no ZADD script: bad, on line 9", is_refused=True),
+    "denied_elsewhere": StoreError(
+        "refused: no ZADD script: 0ba, on @user_script:9", is_refused=True
+    ),
     "full": StoreError("refused: OOM", is_refused=True),
     "down": StoreError("did not answer"),
     "ok": None,
