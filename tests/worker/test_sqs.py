@@ -61,11 +61,13 @@ def wait_until_parked(task, label, count):
 def test_sqs_delivers_no_copy_of_a_run_that_waits_or_runs(sqs, start, history, label, pool):
     # Given a queue that dead-letters a message instead of delivering it again
     queue = sqs.create(label, TIMEOUT, max_receives=1)
-    _, send = start(queue, pool, predefined=True)
+    worker, send = start(queue, pool, predefined=True)
     results = [send(fail_at_gate, label, countdown=TIMEOUT + 3)]
+    worker.wait_for_log("] received")
     results += [send(fail_at_gate, label) for _ in range(1 if pool == "solo" else 3)]
 
     wait_until(lambda: sqs.requests(queue)[EXTEND] >= 5, "the timeout would have ended")
+    assert not sqs.client.receive_message(QueueUrl=sqs.url(queue)).get("Messages")
     open_gate(label)
 
     wait_until(lambda: not sqs.count(queue), "all have run")
@@ -87,7 +89,8 @@ def test_a_waiting_run_is_sent_anew_if_its_timeout_cannot_be_extended(sqs, start
 
 def test_a_copy_of_a_message_without_an_id_does_not_run(sqs, start, history, label):
     worker, send = start(label)
-    result = send(hold_late, label)  # unlike delay(), send_task() gives it no message_id
+    # Unlike delay(), send_task() gives it no message_id. A stored result would stop the copy, too.
+    result = send(hold_late, label, ignore_result=True)
     history.wait_for_starts(label)
 
     sqs.end_visibility_timeout(label)

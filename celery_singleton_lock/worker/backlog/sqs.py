@@ -141,7 +141,7 @@ class SQS(Broker):
         warned = vars(self._consumer).setdefault("singleton_sqs_warnings", set())
         if line not in warned:
             warned.add(line)
-            logger.warning("%s", line)
+            logger.warning(line)
 
     def on_message(self, message: Any) -> Call | None:
         info, queue = message.delivery_info, self._queue_of(message)
