@@ -8,6 +8,7 @@ from typing import Any
 
 from celery import states
 from celery.backends.base import DisabledBackend
+from celery.backends.rpc import RPCBackend
 from celery.exceptions import CeleryCommandException
 
 from ...errors import Holder, KeyDerivationError
@@ -198,7 +199,8 @@ class Search:
 
     def in_results(self) -> Answer | None:
         """Look for a stored result of the run."""
-        if isinstance(self._app.backend, DisabledBackend):
+        # rpc:// sends a result only to its caller, and a look for it would declare a queue.
+        if isinstance(self._app.backend, (DisabledBackend, RPCBackend)):
             return None
         for task_id in self._run.ids:
             answer = self._in_result(task_id)
