@@ -26,7 +26,7 @@ from .locking.keys import covers, name_and_digest
 from .locking.stores.base import Place
 from .messages.headers import reserved_in
 from .worker.backlog import broker_of
-from .worker.backlog.broker import MOVED_AT_ONCE, Backlog, Call
+from .worker.backlog.broker import MOVED_AT_ONCE, Backlog, Broker, Call
 from .worker.backlog.survey import backlogs_in, queues_of
 from .worker.remote_command import COMMAND, broadcast, may_use_broker, why_no_remote_control
 
@@ -76,7 +76,7 @@ class Discard:
 
     def __init__(self, app: Any, connection: Any, key: str, seconds: float) -> None:
         self._app, self._connection, self._key, self._seconds = app, connection, key, seconds
-        self._locks, self._broker = AppLocks.of(app), broker_of(app, connection)
+        self._locks, self._broker = AppLocks.of(app), broker_for_commands(app, connection)
         self._accept = prepare_accept_content(app.conf.accept_content)  # type: ignore[no-untyped-call]
         answers = self._ask(None, seconds)
         self._workers = {worker for worker in answers if "parked" in answers[worker]}
@@ -203,6 +203,11 @@ class Discard:
         if reserved := reserved_in(message.headers):
             self._locks.cancel(reserved, request.id, at_least_for)
         self._locks.cancel(call.backlog.key, request.id, at_least_for, Place(call.waiting.place))
+
+
+def broker_for_commands(app: Any, connection: Any) -> Broker:
+    """The backlogs in this broker. One that commands leave alone has none, and is not opened."""
+    return broker_of(app, connection) if may_use_broker(app) else Broker(app, connection)
 
 
 def said_of_unreachable(app: Any, left: Found) -> str:

@@ -10,11 +10,10 @@ from typing import Any
 import click
 from celery.bin.base import CeleryOption
 
-from ..discarding import Discard, Found, refuse_if_shared, said_of_unreachable
+from ..discarding import Discard, Found, broker_for_commands, refuse_if_shared, said_of_unreachable
 from ..errors import ConfigurationError
 from ..escaping import plain
 from ..locking.keys import is_wildcard, name_and_digest
-from ..worker.backlog import broker_of
 from ..worker.backlog.broker import MOVED_AT_ONCE, Backlog, Broker
 from ..worker.backlog.survey import backlogs_in
 from ..worker.remote_command import COMMAND, why_no_remote_control
@@ -133,7 +132,7 @@ def requeue(ctx: click.Context, /, timeout: float, **_: Any) -> None:
     answers = ask_workers(app, COMMAND, timeout, waiting_for="-")  # any key will do
     workers = sorted(worker for worker in answers if "queues" in answers[worker])
     queues = [name for worker in workers for name in answers[worker]["queues"]]
-    with connected(app) as connection, closing(broker_of(app, connection)) as broker:
+    with connected(app) as connection, closing(broker_for_commands(app, connection)) as broker:
         counts = backlogs_in(app, broker, queues)
         moved = _with_progress(ctx, "Requeued", _moves(broker, counts), sum(counts.values()))
         confirm(ctx, f"Requeued {moved}")

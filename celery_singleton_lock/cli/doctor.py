@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import sys
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
+from logging.handlers import BufferingHandler
 from typing import Any
 
 import click
@@ -14,7 +16,8 @@ from ..escaping import plain
 from ..inspection import Locks
 from ..locking.keys import is_wildcard, name_and_digest
 from ..options.names import in_own_words
-from ..worker.backlog.survey import queue_of
+from ..worker.backlog import sqs
+from ..worker.backlog.survey import known_queues, queue_of
 from ..worker.diagnostics import PACKAGES
 from ..worker.pools import Pool
 from ..worker.startup_warnings import on_missing_time_limits, on_setup, tasks_that_lock
@@ -30,7 +33,15 @@ from .fleet import (
 )
 from .liveness import DEAD, RunStates
 from .lookup import MOST_NAMED
-from .output import as_data, said_of_overrides, said_of_task, say, say_json, task_pause_as_data
+from .output import (
+    NOT_CHECKED,
+    as_data,
+    said_of_overrides,
+    said_of_task,
+    say,
+    say_json,
+    task_pause_as_data,
+)
 from .queues import Queues
 from .tables import Column, say_table
 from .views import SeenLock, with_limits
@@ -52,7 +63,7 @@ _COLUMNS = (
     cls=Verb,
     needs_workers="whether workers are running, and their settings, options, tasks and queues. "
     "The settings of this process were checked in their place",
-    needs_queues="whether the broker can be reached, and has the app's queues",
+    needs_queues="whether the app's queues exist, and how long they are",
 )
 @as_json
 @timeout
@@ -77,6 +88,7 @@ def doctor(ctx: click.Context, /, is_json: bool, timeout: float, **_: Any) -> No
     fleet = fleet._replace(setups={**fleet.setups, **corrected})
     lines = (*_concerns(app, fleet), *_on_time_limits(app, fleet, pools))
     concerns = [in_own_words(app, each) for each in lines]
+    concerns += _on_sqs(app, ctx.meta[NOT_CHECKED])
     concerns += _on_pauses(app, fleet)
     overridden = [
         each
@@ -122,6 +134,27 @@ def _concerns(app: Any, fleet: Fleet) -> Iterator[str]:
     if not fleet.setups:  # no worker has sent its warnings, so run its checks in this process
         yield from on_setup(_NoWorker(app))
         yield from AppLocks.of(app).store.concerns()
+
+
+def _on_sqs(app: Any, not_checked: list[str]) -> list[str]:
+    """What a starting worker says about its SQS queues, whose attributes can be read harmlessly.
+
+    An operator may lack the permissions of a worker. That is no problem of the fleet, so it is
+    only added to ``not_checked``.
+    """
+    found, refusals = list[str](), BufferingHandler(sys.maxsize)
+    sqs.logger.addHandler(refusals)  # a worker only logs a queue that it cannot read
+    try:
+        with app.connection_for_read() as connection:
+            if sqs.SQS.fits(connection):
+                connection.ensure_connection(max_retries=0)
+                found += sqs.SQS(app, connection).concerns(known_queues(app))
+    except Exception as error:  # noqa: BLE001 - whatever boto3 raises
+        not_checked.append(f"Not checked: the redrive policies of the queues. SQS failed: {error}")
+    finally:
+        sqs.logger.removeHandler(refusals)
+    not_checked += [each.getMessage() for each in refusals.buffer]
+    return found
 
 
 def _on_missed_renewals(app: Any, fleet: Fleet) -> Iterator[str]:

@@ -41,7 +41,7 @@ def why_no_remote_control(app: Any) -> str:
 
 
 def may_use_broker(app: Any) -> bool:
-    """Whether commands may connect to the broker, and count the messages in its queues.
+    """Whether commands may look for calls in the broker, and count the messages in its queues.
 
     Only Redis and RabbitMQ count without side effects. On other brokers, kombu creates a queue that
     it is asked about, and even connecting creates tables or needs permission to list the queues. So

@@ -78,7 +78,7 @@ def on_sqs(request, name, suffix="", predefined=False):
     # Only the requests of the commands are counted.
     own = {"broker_url": settings["broker_url"]}
     yield {**settings, "broker_url": sqs.caller_url}, own
-    assert (sqs.queues(), sqs.requests(queue)) == (before, {})
+    assert (sqs.queues(), {*sqs.requests(queue)}) == (before, {"GetQueueAttributes"})  # by doctor
 
 
 def on_sqlalchemy(request, _):
@@ -266,6 +266,28 @@ def test_discard_ends_the_calls_in_a_backlog_and_names_those_that_stay(fleet, hi
     count = sum(each.state == "REVOKED" for each in results)
     assert (code, f"Discarded {count}\n" in text, "Cannot discard" in text) == (1, True, True), text
     assert 0 < count < len(results)
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize("trouble", ["none", "denied", "invalid queue"])
+def test_doctor_reads_the_redrive_policy_or_says_why_it_could_not(sqs, new_app, trouble):
+    name = sqs.create(f"unasked-{uuid4().hex[:12]}", max_receives=1)
+    # kombu refuses to connect if a FIFO queue has the name of a standard one.
+    invalid = {"predefined_queues": {name: {"url": sqs.url(f"{name}.fifo")}}}
+    settings = sqs.settings(name, **invalid if trouble == "invalid queue" else {})
+    fleet = Fleet(name, settings, {}, new_app, None)
+
+    with sqs.denying("GetQueueAttributes" if trouble == "denied" else "", name):
+        code, text = fleet.run("doctor --json")
+        others = [fleet.run(each)[0] for each in ("discard flow.locked --yes", "requeue", "list")]
+
+    where, said = {
+        "none": ("concerns", "maxReceiveCount of 1"),
+        "denied": ("not_checked", "Allow sqs:GetQueueAttributes"),
+        "invalid queue": ("not_checked", "SQS failed"),
+    }[trouble]
+    assert (code, others) == (where == "concerns", [0, 0, 0])
+    assert said in json.loads(text)[where][-1]
 
 
 def test_why_declares_no_queue_to_look_for_an_rpc_result(fleet, broker_server):
