@@ -115,7 +115,7 @@ def test_each_process_of_a_prefork_worker_has_connections_of_its_own(
 
     pids_by_port = defaultdict(set)
     for command in lock_commands(tap, "worker_app.label"):
-        if ":fencing" in command.words[4]:  # acquire; its process id is the fifth argument
+        if ":fencing" in "".join(command.words[4:5]):  # acquire; its pid is the fifth argument
             pids_by_port[command.port].add(int(command.words[3 + int(command.words[2]) + 4]))
     ports_of_main = {each.port for each in lock_commands(tap, ":check:")}
     assert len(ports_of_main) == 1
