@@ -415,6 +415,11 @@ class RedisStore(RunsOperations, ChangesLimits, KeepsWorkflows):
         differently, so after any refusal the report is tried again within one slot.
         """
         ahead = super().check(key)
+        # These two are otherwise sent only when Redis lacks a script, as after its next restart.
+        self._client.ask(self._connections.command, "EVAL", "return 1", 1, key)
+        self._client.ask(self._connections.command, "SCRIPT", "LOAD", RENEW.source)
+        if self._endpoint.confirmed_by:
+            self.renew(key, "nobody", 1.0)  # only a call that fails needs PERSIST: replication.lua
         # Two lists, because one of them may lie in the slot of the key by chance.
         reports = [Parked(key, mailbox, "check", 0, ()) for mailbox in ("check-1", "check-2")]
         try:

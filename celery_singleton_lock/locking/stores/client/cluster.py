@@ -70,14 +70,15 @@ class ClusterRoute(Route):
     def command(self, name: str, *words: Value) -> Any:
         """Send a plain command to the node that has its key, and return the answer.
 
-        The key is the first of several words, as in ``BLPOP key 1``. A command with fewer words,
-        such as ``INFO memory``, counts as having no key and goes to any node.
+        The key is the first of several words, as in ``BLPOP key 1``, or the third of EVAL. A
+        command with fewer words, such as ``INFO memory``, has no key and goes to any node.
         """
 
         def command(node: Connections, is_moving: bool) -> Any:
             return node.command(name, *words, is_moving=is_moving)
 
-        return self._ask(str(words[0]) if len(words) > 1 else "", command)
+        key = words[2 if name == "EVAL" else 0] if len(words) > 1 else ""
+        return self._ask(str(key), command)
 
     def await_item(self, name: str, seconds: float) -> Any:
         """Wait in BLPOP on the node that has this list; only briefly while its slot moves."""

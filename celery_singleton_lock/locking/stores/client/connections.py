@@ -103,7 +103,7 @@ class Route(ABC):
 
     @abstractmethod
     def command(self, name: str, *words: Value) -> Any:
-        """The answer to a plain command. If it has a key, that is the first word.
+        """The answer to a plain command. If it has a key, that is the first word, except in EVAL.
 
         Raises:
             NotConnectedError, RedisError, OSError: See :meth:`run`.
