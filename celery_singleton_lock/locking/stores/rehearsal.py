@@ -52,15 +52,7 @@ _ONE_KEY = """
 -- KEYS  wanted  the key
 return wanted
 """
-_DELETE = """
--- Delete a key.
---
--- KEYS  left  the key
-return redis.call("DEL", left)
-"""
-EACH_COMMAND, ONE_KEY, DELETE = (
-    Operation(lua, lambda *_: 0) for lua in (_EACH_COMMAND, _ONE_KEY, _DELETE)
-)
+EACH_COMMAND, ONE_KEY = (Operation(lua, lambda *_: 0) for lua in (_EACH_COMMAND, _ONE_KEY))
 
 
 def rehearse(store: LockStore, prefix: str, locks: Iterable[tuple[str, Collection[str]]]) -> float:
@@ -88,8 +80,6 @@ def rehearse(store: LockStore, prefix: str, locks: Iterable[tuple[str, Collectio
             ours.run_operations(ONE_KEY, wanted)
         ahead = store.check(key)
         _park_one_run(store, key)
-        if ours:
-            ours.run_operation(DELETE, f"{line}:served")  # all else has left with the last run
     except StoreError as error:
         if ours and error.is_refused and re.search(r"\bkeys?\b", str(error)):
             counters = (bucket_and_line(each)[0] for each in buckets)
