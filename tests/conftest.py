@@ -41,6 +41,7 @@ COUNTS = {
     "endings_per_shape": (2, 17),
     "failovers": (1, 50),
     "in_backlog": (240, 3000),
+    "in_line_on_sqs": (500, 1000),
     "interrupting_bursts": (2, 50),
     "parked_at_once": (1000, 10_000),
     "parked_kills": (1, 20),
@@ -64,6 +65,7 @@ MARKERS = [
     "long: has a long form, which `tox run -e long` plays",
     "only_long: is played there alone",
     "feature(*names): needs these modules of features/, and is not in their own test files",
+    "sqs: needs the emulator of Amazon SQS, so `tox run` leaves it out",
     "worker: is in tests/worker",
     "promised(when, where): holds a cell of the table in docs/operations/choose-a-redis.md",
 ]
@@ -157,6 +159,9 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         if item.path.is_relative_to(WITH_WORKERS):
             item.add_marker("worker")
+        if "sqs" in item.fixturenames or item.get_closest_marker("sqs"):
+            item.add_marker("sqs")
+            item.add_marker("matrix")
         for name in REMOVABLE:
             if _needs(item, name) and not has_feature(name):
                 item.add_marker(pytest.mark.skip(f"features/{name}.py was deleted"))

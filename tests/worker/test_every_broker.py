@@ -6,6 +6,7 @@ The table is in ``brokers.py``, and in ``brokers.md``.
 from __future__ import annotations
 
 import re
+import time
 from collections import Counter
 from functools import partial
 from uuid import uuid4
@@ -16,7 +17,19 @@ import pytest
 from amqp.exceptions import NotFound
 
 import broker_tasks
-from brokers import BROKERS, LIST, MISHAPS, REDIS_BROADCAST, TWO_QUEUES
+from brokers import (
+    BROKERS,
+    FIFO,
+    FIFO_GROUPS,
+    LIST,
+    MAX_RECEIVES,
+    MISHAPS,
+    PREDEFINED,
+    REDIS_BROADCAST,
+    REDRIVE,
+    SHORT_VISIBILITY,
+    TWO_QUEUES,
+)
 from lock_watch import executes
 from patience import patient
 from rabbitmq_server import CONFIRMING, GivenRabbitmq
@@ -64,7 +77,9 @@ def fleets(request, launch, sender):
     def fleet_of(broker):
         if broker.kind == "quorum" and celery.VERSION < (5, 5):
             pytest.skip("Celery 5.4 cannot consume from quorum queues")
-        if broker not in fleets:
+        if broker not in fleets and broker.server == "sqs":
+            fleets[broker] = SqsFleet(broker, request.getfixturevalue("sqs"), launch, sender)
+        elif broker not in fleets:
             is_rabbitmq = broker.server == "rabbitmq"
             server = request.getfixturevalue("rabbitmq" if is_rabbitmq else "redis_broker")
             url = server.url if is_rabbitmq else server.url()
@@ -96,6 +111,7 @@ class Fleet:
         self.name = f"{broker.kind}-{uuid4().hex[:8]}"
         self._launch = launch
         self._sender = sender
+        self._settings = {"broker_url": url}
         self._all = []
         self.workers = []
 
@@ -130,10 +146,9 @@ class Fleet:
             app_module=broker_tasks.__name__,
             include=None,
             singleton_store_url=self._sender.conf.singleton_store_url,
-            broker_url=self.url,
             broker_kind=self.broker.kind,
             broker_name=self.name,
-            task_default_queue=self.queues[n % len(self.queues)],
+            **{**self._settings, "task_default_queue": self.queues[n % len(self.queues)]},
         )
         self._all.append(worker)
         return worker
@@ -174,6 +189,10 @@ class Fleet:
                     f"{each.id} waits",
                 )
 
+    def runs_other_tasks(self):
+        """Wait until a task without a lock has run, which is behind all that was sent."""
+        wait_until(self._publish(broker_tasks.answer, ()).ready, "a task without a lock has run")
+
     def is_at_rest(self, results):
         """Whether no worker that lives has any of these calls, and no queue has a message."""
         alive = [each for each in self.workers if each.container.status == "running"]
@@ -212,6 +231,37 @@ class Fleet:
             worker.teardown()
 
 
+class SqsFleet(Fleet):
+    """The same on Amazon SQS."""
+
+    def __init__(self, broker, sqs, launch, sender):
+        super().__init__(broker, sqs.caller_url, sqs, launch, sender)
+        if broker in (FIFO, FIFO_GROUPS):
+            self.name += ".fifo"
+        elif broker is PREDEFINED:
+            sqs.create(self.name)
+        elif broker is REDRIVE:
+            sqs.create(self.name, SHORT_VISIBILITY, MAX_RECEIVES)
+        self._settings = sqs.settings(self.name, predefined=broker is PREDEFINED)
+        options = self._settings["broker_transport_options"]
+        self._connection = sender.connection(self.url, transport_options=options)
+
+    def _publish(self, task, args, **options):
+        if self.broker is FIFO_GROUPS:
+            options.update(MessageGroupId=uuid4().hex, MessageDeduplicationId=uuid4().hex)
+        route = broker_tasks.route_of(self.broker.kind, self.name)
+        return task.apply_async(args, connection=self._connection, **route, **options)
+
+    def messages_left(self):
+        """How many are in the queue, also in flight."""
+        assert not self.server.dead_letters(self.name)
+        return self.server.count(self.name)
+
+    def end_visibility_timeout(self):
+        """Now is late enough for messages that nobody has acknowledged to come again."""
+        self.server.end_visibility_timeout(self.name)
+
+
 def _messages(connection, queue):
     try:
         with connection.channel() as channel:
@@ -228,6 +278,7 @@ def play_wait(fleet, history, label, store):
     history.wait_for_starts(label)
     others = [fleet.send(broker_tasks.wait, label) for _ in range(2)]
     fleet.wait_for_waiting(*others)
+    fleet.runs_other_tasks()
     open_gate(label)
     return [first, *others]
 
@@ -245,9 +296,11 @@ def play_rerun(fleet, history, label, store):
     first = fleet.send(broker_tasks.rerun, label)
     history.wait_for_starts(label)
     second = fleet.send(broker_tasks.rerun, label, 2)
-    fleet.wait_for_waiting(second)
+    if fleet.broker is not FIFO:
+        fleet.wait_for_waiting(second)
     third = fleet.send(broker_tasks.rerun, label, 3)
-    fleet.wait_for_waiting(third)
+    if fleet.broker is not FIFO:
+        fleet.wait_for_waiting(third)
     open_gate(label)
     return [first, second, third]
 
@@ -272,13 +325,14 @@ def play_killed(fleet, history, label, store):
     second = fleet.send(broker_tasks.wait_late, label)
     wait_until(
         lambda: (
-            fleet.count(WAITS, second)
+            fleet.broker is FIFO  # it is behind the dead run's message
+            or fleet.count(WAITS, second)
             or second.id in {each.task_id for each in history.runs(label)}
         ),
         "it waits, or the lock of the dead run was over",
     )
     open_gate(label)
-    if fleet.broker is LIST:
+    if fleet.broker is LIST or fleet.broker.server == "sqs":
         fleet.end_visibility_timeout()
     if fleet.broker in (TWO_QUEUES, LIST):
         fleet.start()
@@ -313,6 +367,25 @@ def play_refused(trouble, fleet, history, label, store):
     return [first, *others]
 
 
+def play_denied(fleet, history, label, store):
+    with fleet.server.denying("SendMessage", fleet.name):
+        results = play_wait(fleet, history, label, store)
+        wait_until(lambda: all(each.ready() for each in results), "they run all the same")
+    fleet.end()  # for 30 s these workers would not try to requeue a run
+    return results
+
+
+def play_long_wait(fleet, history, label, store):
+    open_gate(label)
+    with broker_tasks.wait.lock(label):
+        results = [fleet.send(task, label) for task in (broker_tasks.wait, broker_tasks.fail)]
+        fleet.wait_for_waiting(*results)
+        time.sleep(SHORT_VISIBILITY * (MAX_RECEIVES + 0.5))
+        for worker in fleet.workers:
+            worker.container.restart()
+    return results
+
+
 def play_shutdown(fleet, history, label, store):
     first = fleet.send(broker_tasks.wait, label)
     history.wait_for_starts(label)
@@ -329,6 +402,8 @@ def play_shutdown(fleet, history, label, store):
     fleet.start()
     for worker in stopped:
         worker.container.wait_for_exit()
+    if fleet.broker.server == "sqs" and not fleet.count("received", second, workers=fleet.workers):
+        fleet.end_visibility_timeout()
     return [first, second]
 
 
@@ -340,6 +415,8 @@ PLAYS = {
     "the lock Redis is away": play_store_away,
     "memory is short": partial(play_refused, "memory is short"),
     "the queue is full": partial(play_refused, "the queue is full"),
+    "workers may not send": play_denied,
+    "a long wait": play_long_wait,
     "a worker is killed": play_killed,
     "a warm shutdown": play_shutdown,
 }
@@ -354,7 +431,12 @@ MOST_DELIVERIES = 30
 @pytest.mark.parametrize(
     ("broker", "mishap"),
     [
-        pytest.param(broker, mishap, id=f"{broker.name}-{mishap.name}".replace(" ", "_"))
+        pytest.param(
+            broker,
+            mishap,
+            id=f"{broker.name}-{mishap.name}".replace(" ", "_"),
+            marks=[pytest.mark.sqs] if broker.server == "sqs" else [],
+        )
         for broker in BROKERS
         for mishap in MISHAPS
         if broker.name in mishap.outcomes
@@ -379,6 +461,8 @@ def test_what_becomes_of_runs_that_cannot_start_at_once(
     expected = Counter(dict(zip(ids, outcome.bodies, strict=True)))
     most = Counter(dict(zip(ids, outcome.most_bodies or outcome.bodies, strict=True)))
     published = fleet.copies * len(results)
+    # With a short visibility timeout, workers publish waiting runs again in time.
+    is_counted = mishap.name in COUNTED and broker is not REDRIVE
 
     def bodies():
         return Counter(run.task_id for run in history.runs(label) if run.is_over)
@@ -390,7 +474,7 @@ def test_what_becomes_of_runs_that_cannot_start_at_once(
         return published + fleet.count(GOES_BACK, *results)
 
     wait_until(lambda: bodies() >= expected, f"{outcome.bodies} bodies have ended")
-    if mishap.name in COUNTED:
+    if is_counted:
         wait_until(lambda: received() >= sent(), "all that was sent is delivered")
     wait_until(lambda: fleet.is_at_rest(results), "all that was delivered is done with")
     for each, state in zip(results, outcome.states, strict=True):
@@ -400,7 +484,7 @@ def test_what_becomes_of_runs_that_cannot_start_at_once(
     assert overlaps([run for run in history.runs(label) if run.is_over]) == 0
 
     # And what goes back is one message, which does not multiply
-    if mishap.name in COUNTED:
+    if is_counted:
         assert received() == sent()
     else:
         assert received() <= published * MOST_DELIVERIES

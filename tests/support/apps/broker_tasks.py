@@ -84,6 +84,11 @@ def _run_twice(self: Any, label: str, is_to_retry: bool = False) -> Any:
     return self.request.id
 
 
+def _fail(self: Any, label: str) -> None:
+    """The same, but it ends with an error."""
+    raise ValueError(_run(self, label))
+
+
 def _kill_worker(self: Any, label: str) -> None:
     """As the kernel does when memory is short: nobody is asked, the whole worker is gone."""
     with _recorded(self, label):
@@ -107,6 +112,7 @@ def _task(name: str, body: Callable[..., Any] = _run, **options: Any) -> Any:
 
 wait = _task("wait", on_conflict="wait")
 wait_late = _task("wait_late", on_conflict="wait", acks_late=True, lock_ttl=SHORT_TTL)
+fail = _task("fail", _fail, on_conflict="wait", lock_name="broker_tasks.wait")
 kill = _task("kill", _kill_worker, on_conflict="wait", acks_late=True, lock_ttl=3.0)
 kill_process = _task(
     "kill_process", _kill_process, on_conflict="wait", acks_late=True, reject_on_worker_lost=True

@@ -73,5 +73,7 @@ def serve(request):
 
 if __name__ == "__main__":
     SQSBackend.receive_message = receive
+    # For this check, moto counts the whole queue several times for each message that it delivers.
+    SQSBackend.is_message_valid_based_on_retention_period = lambda *_: True
     logging.getLogger("werkzeug").setLevel(logging.ERROR)
     run_simple("127.0.0.1", int(sys.argv[1]), serve, threaded=True)

@@ -17,8 +17,8 @@ class Broker:
 
     Attributes:
         name: For people.
-        server: ``"rabbitmq"`` or ``"redis"``.
-        kind: Of its queues; see ``broker_tasks.queues_of``.
+        server: ``"rabbitmq"``, ``"redis"`` or ``"sqs"``.
+        kind: Of its queues. ``broker_tasks.queues_of`` takes those of SQS for ``"direct"``.
         explanation: Of the queues, for people.
     """
 
@@ -94,7 +94,38 @@ REDIS_BROADCAST = Broker(
     "broadcast",
     "pub/sub: nothing is kept for a worker, so a run waits in its slot",
 )
-BROKERS = [CLASSIC, QUORUM, RABBITMQ_BROADCAST, TWO_QUEUES, LIST, REDIS_BROADCAST]
+STANDARD = Broker(
+    "SQS, standard queue", "sqs", "standard", "Celery creates it; both workers share it"
+)
+FIFO = Broker(
+    "SQS, FIFO queue",
+    "sqs",
+    "fifo",
+    "all calls are in one message group, so a late-acknowledged run blocks those behind it",
+)
+FIFO_GROUPS = Broker(
+    "SQS, FIFO with groups",
+    "sqs",
+    "groups",
+    "each call has its own `MessageGroupId` and `MessageDeduplicationId`",
+)
+PREDEFINED = Broker(
+    "SQS, predefined queue",
+    "sqs",
+    "predefined",
+    "it is in `predefined_queues`, so workers can neither create nor use another one",
+)
+#: The visibility timeout of the next queue in seconds, and its ``maxReceiveCount``.
+SHORT_VISIBILITY, MAX_RECEIVES = 9, 3
+REDRIVE = Broker(
+    "SQS, redrive policy",
+    "sqs",
+    "redrive",
+    f"created outside Celery, with a visibility timeout of {SHORT_VISIBILITY} s and a "
+    f"`maxReceiveCount` of {MAX_RECEIVES}, which are in no setting of the app",
+)
+SQS = [STANDARD, FIFO, FIFO_GROUPS, PREDEFINED, REDRIVE]
+BROKERS = [CLASSIC, QUORUM, RABBITMQ_BROADCAST, TWO_QUEUES, LIST, REDIS_BROADCAST, *SQS]
 
 
 def _by_broker(shared: Outcome, copied: Outcome, **others: Outcome) -> Mapping[str, Outcome]:
@@ -105,6 +136,10 @@ def _by_broker(shared: Outcome, copied: Outcome, **others: Outcome) -> Mapping[s
 
 def _on_rabbitmq(outcomes: Mapping[str, Outcome]) -> Mapping[str, Outcome]:
     return {each.name: outcomes[each.name] for each in BROKERS if each.server == "rabbitmq"}
+
+
+def _on_sqs(outcome: Outcome) -> Mapping[str, Outcome]:
+    return {each.name: outcome for each in SQS}
 
 
 def _succeed(text: str, *bodies: int) -> Outcome:
@@ -142,6 +177,14 @@ MISHAPS = [
                 [1, 0, 2],
                 ["SUCCESS", "REVOKED", "SUCCESS"],
             ),
+            **{
+                FIFO.name: Outcome(
+                    "the newest runs last; the one between may run too, because SQS held both back",
+                    [1, 0, 1],
+                    ["SUCCESS", "REVOKED or SUCCESS", "SUCCESS"],
+                    most_bodies=[1, 1, 1],
+                )
+            },
         ),
     ),
     Mishap(
@@ -172,6 +215,21 @@ MISHAPS = [
         ),
     ),
     Mishap(
+        "workers may not send",
+        "Workers lack the permission `sqs:SendMessage` while two calls find a third one's lock.",
+        _on_sqs(_succeed(EACH_ONCE, 1, 1, 1)),
+    ),
+    Mishap(
+        "a long wait",
+        "Two calls wait for longer than the visibility timeout times `maxReceiveCount`. Then both "
+        "workers restart. The second call raises, so no stored success stops a copy of it.",
+        {
+            REDRIVE.name: Outcome(
+                "each call runs once, and none is dead-lettered", [1, 1], ["SUCCESS", "FAILURE"]
+            )
+        },
+    ),
+    Mishap(
         "a worker is killed",
         "The worker of a run that is acknowledged late is killed, and another call comes.",
         _by_broker(
@@ -181,6 +239,13 @@ MISHAPS = [
                 LIST.name: _succeed("the same, after the visibility timeout", 1, 1),
                 TWO_QUEUES.name: _succeed(
                     "each runs once per worker, when one consumes that queue again", 2, 2
+                ),
+                **_on_sqs(
+                    _succeed(
+                        "the dead run comes again after the visibility timeout; each succeeds once",
+                        1,
+                        1,
+                    )
                 ),
             },
         ),
@@ -204,6 +269,14 @@ MISHAPS = [
                     "runs that wait end as REVOKED, and their arguments are logged",
                     [1, 0],
                     ["SUCCESS", "REVOKED"],
+                ),
+                **_on_sqs(
+                    _succeed(
+                        "the run ends first; the other runs after the restart, or after the "
+                        "visibility timeout if a stopping worker's last poll has taken it",
+                        1,
+                        1,
+                    )
                 ),
             },
         ),

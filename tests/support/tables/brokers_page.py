@@ -23,7 +23,8 @@ OUTRO = """\
 ## How it is tested
 
 A test plays all {count} cases with two real workers. The broker is a Redis, or a real RabbitMQ:
-3.10, 4.0 and 4.3, each with all of its cases. The locks have a Redis of their own.
+3.10, 4.0 and 4.3, each with all of its cases. Amazon SQS is emulated by moto; no test has run
+against AWS. The locks have a Redis of their own.
 
 This page is written by
 `python tests/support/tables/brokers_page.py > tests/support/tables/brokers.md`.
