@@ -381,8 +381,10 @@ def play_long_wait(fleet, history, label, store):
         results = [fleet.send(task, label) for task in (broker_tasks.wait, broker_tasks.fail)]
         fleet.wait_for_waiting(*results)
         time.sleep(SHORT_VISIBILITY * (MAX_RECEIVES + 0.5))
-        for worker in fleet.workers:
-            worker.container.restart()
+        for worker in [*fleet.workers]:
+            worker.container.kill("SIGTERM")
+            worker.container.wait_for_exit()
+            fleet.start()
     return results
 
 
