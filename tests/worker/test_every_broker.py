@@ -259,7 +259,8 @@ class SqsFleet(Fleet):
 
     def end_visibility_timeout(self):
         """Now is late enough for messages that nobody has acknowledged to come again."""
-        self.server.end_visibility_timeout(self.name)
+        if self.broker is not REDRIVE:  # its timeout is short enough to wait for
+            self.server.end_visibility_timeout(self.name)
 
 
 def _messages(connection, queue):

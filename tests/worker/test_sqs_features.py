@@ -248,3 +248,7 @@ def test_each_call_of_a_long_line_runs_once(
     print(f"{count} calls, {seconds:.0f} s, idle for {idle:.1f} s, requests of workers: {requests}")
     assert Counter(run.task_id for run in runs) == Counter(each.id for each in calls)
     assert most_at_once(runs) <= line_tasks.six.lock_limit
+    # Each message that the caller or a worker has sent was deleted once, so none had a copy.
+    assert requests["DeleteMessage"] == count + 1 + requests["SendMessage"]
+    if not settings:  # only a full worker sends calls round their queue until it has room
+        assert requests["SendMessage"] <= 5 * count
