@@ -216,7 +216,7 @@ def test_a_newer_call_interrupts_the_running_one(team, history, label):
 
 
 @pytest.mark.parametrize(
-    ("suffix", "timeout", "settings"),
+    ("suffix", "timeout", "changed"),
     [
         pytest.param("", 1800, {}, id="standard", marks=pytest.mark.long),
         pytest.param(".fifo", 1800, {}, id="fifo", marks=pytest.mark.only_long),
@@ -225,10 +225,10 @@ def test_a_newer_call_interrupts_the_running_one(team, history, label):
     ],
 )
 def test_each_call_of_a_long_line_runs_once(
-    sqs, new_app, launch_worker, history, label, given, suffix, timeout, settings
+    sqs, new_app, launch_worker, history, label, given, suffix, timeout, changed
 ):
     queue, count = sqs.create(label + suffix, timeout, max_receives=3), given.in_line_on_sqs
-    team = SqsTeam(sqs, queue, new_app, launch_worker, app_module="line_tasks", **settings)
+    team = SqsTeam(sqs, queue, new_app, launch_worker, app_module="line_tasks", **changed)
 
     began = time.monotonic()
     with line_tasks.one.lock(label):
@@ -250,5 +250,5 @@ def test_each_call_of_a_long_line_runs_once(
     assert most_at_once(runs) <= line_tasks.six.lock_limit
     # Each message that the caller or a worker has sent was deleted once, so none had a copy.
     assert requests["DeleteMessage"] == count + 1 + requests["SendMessage"]
-    if not settings:  # only a full worker sends calls round their queue until it has room
+    if not changed:  # only a full worker sends calls round their queue until it has room
         assert requests["SendMessage"] <= 5 * count
