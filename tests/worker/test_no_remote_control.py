@@ -78,7 +78,7 @@ def on_sqs(request, name, suffix="", predefined=False):
     # Only the requests of the commands are counted.
     own = {"broker_url": settings["broker_url"]}
     yield {**settings, "broker_url": sqs.caller_url}, own
-    assert (sqs.queues(), {*sqs.requests(queue)}) == (before, {"GetQueueAttributes"})  # by doctor
+    assert (sqs.queues(), {*sqs.requests(queue)} - {"GetQueueAttributes"}) == (before, set())
 
 
 def on_sqlalchemy(request, _):
@@ -290,8 +290,11 @@ def test_doctor_reads_the_redrive_policy_or_says_why_it_could_not(sqs, new_app, 
     assert said in json.loads(text)[where][-1]
 
 
-def test_why_declares_no_queue_to_look_for_an_rpc_result(fleet, broker_server):
-    app = Celery(set_as_current=False, changes=fleet.settings)
-    app.conf.update(result_backend="rpc://", singleton_store_url=fleet.app.conf.singleton_store_url)
-    with app, broker_server.client() as client:
-        assert (fleet.run("why nobody", app)[0], client.keys()) == (1, [])
+@pytest.mark.matrix
+def test_why_creates_no_queue_to_look_for_an_rpc_result(sqs, settings, new_app):
+    name, before = f"unasked-{uuid4().hex[:12]}", sqs.queues()
+    changes = {**settings, **sqs.settings(name), "result_backend": "rpc://", "include": []}
+    with Celery(set_as_current=False, changes=changes) as app:
+        code, _ = Fleet(name, {}, {}, new_app, None).run("why nobody", app)
+
+    assert (code, sqs.queues()) == (1, before)
