@@ -249,7 +249,7 @@ class AppLocks:
 def _key_kinds(options: LockOptions) -> list[str]:
     """The kinds of keys that a task needs beside its locks. Any task can be paused: "first"."""
     queued = ["queued"] if options.lock_scope == "one_queued_one_running" else []
-    return ["first", *queued]
+    return ["first", *queued, *(kind for each in options.hooks(Feature) for kind in each.key_kinds)]
 
 
 class Hold:

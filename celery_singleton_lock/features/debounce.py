@@ -13,7 +13,6 @@ import math
 import os
 import time
 from collections.abc import Mapping
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -24,7 +23,7 @@ from ..app.locks import AppLocks
 from ..body.conflict import ConflictHandler
 from ..body.run import Run
 from ..body.store_access import ask
-from ..errors import ConfigurationError, Holder, LockHeldError, StoreError
+from ..errors import ConfigurationError, Holder, LockHeldError
 from ..escaping import known_as, logger_of
 from ..locking.keys import beside
 from ..locking.stores.base import NEWEST_LIVES, Acquisition, Claimant, DelayedCall
@@ -62,6 +61,7 @@ class Debounce(Rerun, ReceiveHooks):
     """Notes each delayed call in the store, and skips it if a newer one is due soon."""
 
     name = "debounce"
+    key_kinds = ("newest", "burst")
     needs_delayed_calls = may_be_debounced = True
     remark_on_delay = "It is debounced, so it may give way to a newer call"
 
@@ -208,7 +208,7 @@ def _note_in_background(request: Any, is_revoked: bool) -> None:
     def note() -> None:
         call = _delayed_call(task, key, claimant, delivery.headers)
         if call and (call.countdown or is_revoked):  # a run that comes again is no new call
-            with suppress(StoreError):  # without the note, older calls run too
+            with locks.refusals("calls are not debounced, so older ones run too").logged(key):
                 locks.store.note_delayed(call, is_revoked)
 
     locks.background.run(note)

@@ -8,12 +8,10 @@ costs such a run a round trip.
 
 from __future__ import annotations
 
-from contextlib import suppress
-
 from ..body.run import Run
 from ..body.start import RunHooks
 from ..callers.canvas import fail_downstream
-from ..errors import DeliveryLimitError, StoreError
+from ..errors import DeliveryLimitError
 from ..locking.keys import message_key
 from ..locking.stores.operations import Operation, Record, RunsOperations, store_method
 from ..options.registry import Feature
@@ -27,20 +25,22 @@ AFTER_REJECTION = 30.0
 class DeliveryLimit(Feature, RunHooks):
     """Every task has this feature, because the limit belongs to its queue."""
 
+    key_kinds = ("starts",)
+
     def after_acquire(self, run: Run) -> None:
         delivery, task = run.delivery, run.task
         if not run.waiting.is_redelivered or delivery.limit is None or not task.acks_late:
             return
         name = message_key(run.key, "starts", delivery.message_digest(run.id))
-        starts = 0
-        with suppress(StoreError):
+        starts, refusals = 0, run.locks.refusals("the delivery limit of a queue does not apply")
+        with refusals.logged():
             starts = run.locks.store.count_start(name, delivery.owner_token, REMEMBERED_FOR)
         if starts <= delivery.limit:  # the start at the first delivery is not counted
             return
         if delivery.visibility_timeout:
             # SQS delivers a rejected message until it dead-letters it. Forget the count soon after
             # that, so that the run starts if somebody fixes the task, and moves the message back.
-            with suppress(StoreError):
+            with refusals.logged():
                 seconds = 2 * delivery.visibility_timeout + AFTER_REJECTION
                 run.locks.store.count_start(name, delivery.owner_token, seconds)
         error = DeliveryLimitError(

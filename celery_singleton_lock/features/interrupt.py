@@ -13,7 +13,6 @@ import os
 import time
 import weakref
 from collections.abc import Mapping
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, cast
@@ -28,7 +27,7 @@ from ..body.run import Run
 from ..body.store_access import ask
 from ..callers.canvas import end_as_skipped
 from ..callers.results import DuplicateTaskError, Interrupted
-from ..errors import ConfigurationError, Holder, LockHeldError, StoreError
+from ..errors import ConfigurationError, Holder, LockHeldError
 from ..escaping import known_as, logger_of
 from ..locking.keys import beside
 from ..locking.polling import Poller
@@ -65,6 +64,7 @@ class Interrupt(Rerun, ReceiveHooks, ConflictHooks):
     """Stops the running body when a newer call comes, and skips the calls in between."""
 
     name = "interrupt"
+    key_kinds = ("newest", "called")
     store_flags = ("knows_operations",)
     interrupts = may_be_debounced = True
 
@@ -221,6 +221,9 @@ def _after_in(headers: Mapping[str, Any]) -> str:
     return after if isinstance(after, str) and after.isprintable() else ""
 
 
+_NOT_AT_ONCE = "a newer call interrupts a run only when it has a worker process of its own"
+
+
 def _note_if_due(its_request: weakref.ref[Any]) -> None:
     """In a thread of the main process: have the running body stop for this call."""
     request = its_request()
@@ -228,7 +231,7 @@ def _note_if_due(its_request: weakref.ref[Any]) -> None:
         return  # its run has noted it, or it was dropped
     if request.id in worker_state.revoked:
         return
-    with suppress(StoreError):  # its run notes it too, once it has a slot
+    with AppLocks.of(request.app).refusals(_NOT_AT_ONCE).logged():
         hooks = request.lock_options.hooks(ReceiveHooks)
         call = None if any(each.gives_way(request) for each in hooks) else _call_of_request(request)
         noted = call and call.ask("received")
@@ -272,7 +275,7 @@ def _watching_thread(locks: AppLocks) -> Poller[_Watch]:
                 watch.newer = newer
                 watch.abort.fire(Interrupted)
 
-    thread = Poller(locks.store, look)
+    thread = Poller(locks.store, look, "newer calls do not interrupt the runs in this worker")
     return thread
 
 

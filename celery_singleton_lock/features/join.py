@@ -30,7 +30,7 @@ from ..body.start import RunHooks
 from ..body.store_access import ask
 from ..callers.canvas import fail_downstream
 from ..callers.result_backend import StoredOutcome, readers_of_results, stored_outcome
-from ..errors import LockHeldError, StoreError
+from ..errors import LockHeldError
 from ..escaping import logger_of
 from ..locking.keys import beside
 from ..locking.stores.base import LockRequest
@@ -59,6 +59,7 @@ class Join(Feature, Policy, ConflictHooks, RunHooks):
 
     name = "join"
     awaits_outcomes = True
+    key_kinds = ("instead",)
     why_one_holder = "a duplicate shares the outcome of that run"
 
     def why_unusable(self, task_class: Any, app: Any) -> str:
@@ -196,11 +197,10 @@ def _outcome_with_lock(run: Run) -> StoredOutcome | None:
         """Try to become the stand-in for ``task_id``. If another run is, return its id, else ""."""
         key = _stand_in_key(run.key, task_id)
         request = LockRequest(key, own_request.owner_token, STAND_IN_LIVES, own_request.claimant)
-        try:
+        with run.locks.refusals("several joined calls may run if the first one fails").logged():
             answer = run.locks.store.acquire(request)
-        except StoreError:
-            return ""  # one body too many is better than none
-        return "" if answer.is_acquired else answer.holder.task_id
+            return "" if answer.is_acquired else answer.holder.task_id
+        return ""  # one body too many is better than none
 
     outcome = _outcome_of(run, stand_in_for)
     return outcome if outcome.is_sharable else None

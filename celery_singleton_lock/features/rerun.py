@@ -34,6 +34,7 @@ class Rerun(Feature, Policy, PublishHooks, RunHooks):
     """One further run is enough, with the newest arguments: the others end at once."""
 
     name = "rerun"
+    key_kinds: tuple[str, ...] = ("newest",)
     is_for_the_newest = True
     why_one_holder = "an older call could end after the newest one"
 

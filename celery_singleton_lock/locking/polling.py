@@ -41,7 +41,7 @@ class Poller(Generic[Item]):
         self,
         store: LockStore,
         ask: Callable[[list[Item]], None],
-        meanwhile: str = "workflows may lose their locks, and runs are not interrupted",
+        meanwhile: str = "this worker misses changes to its locks",
     ) -> None:
         self._store, self._ask, self._refusals = store, ask, Refusals(meanwhile)
         #: Item → its lock key, its interval, and when it is due.

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 from celery import Celery
 
@@ -9,12 +11,26 @@ from celery_singleton_lock import SingletonTask, StoreError
 from celery_singleton_lock.app.locks import AppLocks
 from patience import patient
 from servers import LEAST_PRIVILEGES, redis_or_skip
-from store_commands import COMMANDS
+from store_commands import COMMANDS, PACKAGE
 
 #: Kind of key → the options of a task that needs it.
 KINDS = {
-    **{kind: {} for kind in ("1", "check", "fencing", "line", "calls", "done", "first")},
+    **{kind: {} for kind in ("1", "check", "fencing", "line", "calls", "done", "first", "starts")},
     "queued": {"lock_scope": "one_queued_one_running"},
+    "newest": {"on_conflict": "rerun"},
+    "instead": {"on_conflict": "join"},
+    "burst": {"on_conflict": "debounce"},
+    "called": {"on_conflict": "interrupt"},
+    "waiting": {"lock_scope": "workflow", "on_conflict": "wait"},
+}
+#: Kind of key → the feature that has it.
+FEATURES = {
+    "starts": "delivery_limit",
+    "newest": "rerun",
+    "instead": "join",
+    "burst": "debounce",
+    "called": "interrupt",
+    "waiting": "workflow",
 }
 
 
@@ -29,10 +45,12 @@ def check(server, *rules, **options):
     with server.client() as client:
         client.flushall()
         client.execute_command("ACL", "SETUSER", "locks", "reset", "on", ">pw", *rules)
-    app = Celery(set_as_current=False, backend="cache+memory://")
+    app = Celery(set_as_current=False, backend=server.url(1))
     app.conf.singleton_store_url = patient(server.url().replace("//", "//locks:pw@"))
 
-    @app.task(base=SingletonTask, shared=False, **options)
+    @app.task(
+        base=SingletonTask, shared=False, acks_late=True, reject_on_worker_lost=True, **options
+    )
     def report():
         pass
 
@@ -80,7 +98,19 @@ def test_a_command_that_the_server_lacks_is_named(command):
         assert left_in(server, for_ever=True) == []
 
 
-@pytest.mark.parametrize("kind", KINDS)
+def test_each_kind_of_key_that_the_scripts_list_is_tried_here():
+    page = (PACKAGE / "locking" / "stores" / "scripts" / "README.md").read_text("utf-8")
+
+    assert {*re.findall(r"`singleton:(?:\{23\}:)?([a-z]+)", page), "1", "check"} == KINDS.keys()
+
+
+def marked(kind):
+    return pytest.param(
+        kind, marks=[pytest.mark.feature(FEATURES[kind])] if kind in FEATURES else []
+    )
+
+
+@pytest.mark.parametrize("kind", [marked(kind) for kind in KINDS])
 def test_a_kind_of_key_that_is_left_out_is_named_if_a_task_needs_it(server, kind):
     others = only(*KINDS.keys() - {kind})
 

@@ -7,6 +7,7 @@ from collections import Counter
 
 import pytest
 
+import rerun_tasks
 from patience import patient
 from store_commands import COMMANDS
 from waiting import DEADLINE, wait_until
@@ -14,6 +15,13 @@ from worker_app import hold_in_line, open_gate, run_in_line
 
 #: Rules of an ACL that take something away.
 DENIALS = [*(f"-{each}" for each in COMMANDS), "resetkeys ~singleton:{*", "resetkeys"]
+FLOWS = {"app_module": "flow_app", "include": None}
+
+
+def once(worker, consequence):
+    """Wait until work with this consequence was refused three times, with one warning."""
+    wait_until(lambda: worker.logs().count(consequence) >= 3, "it was refused three times")
+    return sum(consequence in each for each in warnings_of(worker)) == 1
 
 
 def set_rules(server, rules):
@@ -81,3 +89,79 @@ def test_what_is_denied_while_runs_wait_is_one_warning_and_they_start_afterwards
 
     assert [each.get(timeout=DEADLINE) for each in results] == [label] * 4
     assert set(Counter(warnings_of(worker)).values()) <= {1}
+
+
+@pytest.mark.matrix
+def test_a_refusal_that_comes_back_is_a_warning_again(start_worker, private_server, history, label):
+    worker = start_worker(pool="threads", singleton_store_url=patient(private_server.url()))
+    hold_in_line.apply_async((label,), queue=worker.worker_queue)
+    history.wait_for_starts(label)
+    run_in_line.apply_async((label,), queue=worker.worker_queue)
+
+    with private_server.client() as client:
+        for count in (1, 2):
+            set_rules(private_server, "")
+            wait_until(lambda: client.keys("*:line:*:????????????????*"), "the worker is in line")
+            wait_until(lambda: client.info()["blocked_clients"], "it listens")
+            set_rules(private_server, "-zadd")
+            client.delete(*client.keys("*:line:*"))
+            client.client_kill_filter(_type="normal")
+            wait_until(lambda n=count: len(warnings_of(worker)) == n, "it has warned")
+    set_rules(private_server, "")
+
+
+def _debounce(app, queue, label):
+    for number in range(3):
+        rerun_tasks.debounced.apply_async((label, number), queue=queue, countdown=3600)
+
+
+def _interrupt(app, queue, label):
+    app.send_task("interrupt_tasks.render", (label,), queue=queue)
+
+
+def _run_a_workflow(app, queue, label):
+    step = {"task": "flow.plain", "args": (label, label), "options": {"queue": queue}}
+    app.send_task("flow.aborting", (label, step), queue=queue)
+
+
+def _row(feature, *row):
+    return pytest.param(*row, marks=pytest.mark.feature(feature), id=feature)
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize(
+    ("tasks", "start", "consequence"),
+    [
+        _row("debounce", {}, _debounce, "calls are not debounced"),
+        _row("interrupt", {"include": ["interrupt_tasks"]}, _interrupt, "do not interrupt"),
+        _row("workflow", FLOWS, _run_a_workflow, "while their steps run"),
+    ],
+)
+def test_a_feature_says_once_what_does_not_work(
+    start_worker, private_server, app, history, label, tasks, start, consequence
+):
+    worker = start_worker(
+        pool="threads", singleton_store_url=patient(private_server.url()), **tasks
+    )
+    if tasks:  # its thread works for a running body
+        start(app, worker.worker_queue, label)
+        history.wait_for_starts(label)
+
+    set_rules(private_server, "-evalsha")
+    if not tasks:
+        start(app, worker.worker_queue, label)
+
+    assert once(worker, consequence)
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize(
+    ("command", "consequence"),
+    [("zcount", "after the visibility_timeout"), ("hgetall", "calls in a long line")],
+)
+def test_a_redis_broker_that_refuses_is_one_warning(
+    start_worker, private_server, command, consequence
+):
+    set_rules(private_server, f"-{command}")
+
+    assert once(start_worker(pool="threads", broker_url=private_server.url()), consequence)

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, nullcontext
 from functools import partial, wraps
 from typing import Any
 
@@ -29,7 +29,7 @@ from ...body.conflict import ConflictHooks
 from ...body.run import Run
 from ...body.start import RunHooks
 from ...body.store_access import ask
-from ...errors import ConfigurationError, StoreError
+from ...errors import ConfigurationError
 from ...locking.store_lease import StoreLease
 from ...locking.stores.base import LockRequest, Mark
 from ...locking.stores.workflows import OF_WORKFLOW
@@ -40,7 +40,7 @@ from ...options.policies import Conflict
 from ...options.registry import Feature
 from ...options.signatures import first_name
 from .header import HEADER, inner_key, sent_in
-from .members import Member, acting_as, all_members, set_current
+from .members import ENDS_EARLY, ENDS_LATE, Member, acting_as, all_members, set_current
 from .publishing import watch_publishes
 from .request import as_first_run, may_publish_later, new_workflow, placeholder
 from .steps import end_step
@@ -52,6 +52,7 @@ class WorkflowScope(Feature, RunHooks, ConflictHooks):
     """For the tasks whose runs begin a workflow."""
 
     scope = "workflow"
+    key_kinds = ("waiting",)
     store_flags = ("knows_workflows",)
 
     def defaults(self, task_class: Any) -> Mapping[str, Any]:
@@ -144,7 +145,7 @@ def _leave(
     run, flow = its_run(), member.workflow
     is_unfinished = run and not run.is_eager and run.state in (None, states.REJECTED)
     if run and is_unfinished and may_publish_later(run.task, run.task.request):
-        with suppress(StoreError):  # the worker's main process ends it, or its lease does
+        with member.locks.refusals(ENDS_EARLY).logged():  # the main process or its lease ends it
             Member(
                 member.app, flow._replace(fencing_token=0), "", placeholder(flow, "child")
             ).start()
@@ -189,7 +190,7 @@ class _StepHooks(AppHooks):
         with acting_as(members):
             yield
         for member in members:
-            with suppress(StoreError):  # the call has its result, so it must not stay
+            with member.locks.refusals(ENDS_LATE).logged():  # the call has its result
                 member.end("end")
 
 

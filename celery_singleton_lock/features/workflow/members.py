@@ -34,6 +34,10 @@ from ...worker.forks import without_forks
 
 logger = logger_of(__name__)
 
+#: What follows if the store does not learn of a step's start, or of its end.
+ENDS_EARLY = "a workflow's lock may be released before the errbacks or the retry of its first run"
+ENDS_LATE = "a discarded workflow keeps its lock until it expires"
+
 #: Seconds between two renewals of a step that a newer call may interrupt.
 INTERRUPTED_WITHIN = 1.0
 
@@ -242,7 +246,8 @@ class Member:
 
 def renewal_thread(locks: AppLocks) -> Poller[Member]:
     """Make the thread that renews the members of one process. Get it by ``locks.part()``."""
-    return Poller(locks.store, partial(_renew, cast(KeepsWorkflows, locks.store)))
+    renew = partial(_renew, cast(KeepsWorkflows, locks.store))
+    return Poller(locks.store, renew, "workflows may lose their locks while their steps run")
 
 
 def _renew(store: KeepsWorkflows, members: list[Member]) -> None:

@@ -6,7 +6,7 @@ That process publishes the errbacks after such an ending, so it has to end the s
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import cached_property, partial
 from typing import Any
 
@@ -14,7 +14,6 @@ from billiard.einfo import ExceptionWithTraceback
 from celery.exceptions import Ignore, Reject, Retry
 
 from ...app.locks import AppLocks
-from ...errors import StoreError
 from ...escaping import known_as
 from ...locking.stores.base import Claim, Mark
 from ...locking.stores.workflows import OF_WORKFLOW, Workflow, execution_name, step_name
@@ -24,7 +23,7 @@ from ...options.lock_options import LockOptions, is_enabled
 from ...worker.dead_child import is_process_gone, when_gone
 from ...worker.request import SingletonRequest
 from .header import CHORD_UNLOCK, HEADER, Sent, inner_key, sent_in
-from .members import Member, acting_as
+from .members import ENDS_EARLY, Member, acting_as
 from .waiting import Waits
 
 
@@ -221,7 +220,7 @@ class StepRequest(SingletonRequest):
         member = Member(self.app, flow, execution=placeholder(flow, "main"))
 
         def join() -> None:
-            with suppress(StoreError):
+            with locks.refusals(ENDS_EARLY).logged():
                 _, fencing_token, since_us = member.start()
                 member.workflow = flow._replace(fencing_token=fencing_token, since_us=since_us)
 

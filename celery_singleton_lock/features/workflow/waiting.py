@@ -41,7 +41,9 @@ class Waits:
     """Reports the workflows of waiting steps from a worker's main process, in a thread."""
 
     def __init__(self, locks: AppLocks) -> None:
-        self._locks, self._thread = locks, Poller[None](locks.store, lambda _: self.look())
+        self._locks = locks
+        meanwhile = "workflows may lose their locks while their steps wait"
+        self._thread = Poller[None](locks.store, lambda _: self.look(), meanwhile)
         #: Seconds between two reads of a backlog's list.
         self._every = math.inf
         #: Seconds that a list outlives its last reader: the longest ``lock_reservation_ttl``.
@@ -73,7 +75,7 @@ class Waits:
     def _list_at_once(self) -> None:
         """Not only at the next look: if this worker is gone by then, no other knows the step."""
         self._will_list = False
-        with suppress(StoreError):  # the next look tries again
+        with suppress(StoreError):  # the next look tries again, and logs it
             self._list_moved()
 
     def look(self) -> None:

@@ -7,15 +7,12 @@ from collections.abc import Callable, Collection
 from functools import partial
 from typing import Any
 
-from ...escaping import logger_of
 from ...locking.keys import name_and_digest
 from ...locking.stores.terms import UNLIMITED
 from ..brokers.prefetch import slots_of
 from ..startup_warnings import tasks_that_lock
 from .broker import Backlog
 from .jobs import BLOCKS_FOR, BrokerJobs
-
-logger = logger_of(__name__)
 
 #: Seconds from the start of a run to the fetch of another, which must not delay that start.
 NEXT_FETCH_AFTER = 0.002
@@ -88,8 +85,9 @@ class Fetcher:
             try:
                 if time.monotonic() > give_up_at or fetch(backlog, most, again):
                     again()
+                self._jobs.refusals.note_success(backlog)
             except Exception as error:  # the next look tries again
-                logger.debug("Could not fetch from a backlog: %r", error)
+                self._jobs.refusals.log(error, backlog)
         # Celery has dropped the calls that were revoked or had expired. Only their acknowledgements
         # make room for the next ones.
         self._jobs.wake_loop()

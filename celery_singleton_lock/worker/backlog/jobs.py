@@ -9,7 +9,8 @@ from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any
 
-from ...app.background import BackgroundJobs
+from ...app.background import BackgroundJobs, name_of
+from ...locking.stores.refusals import Refusals
 from ...mutexes import new_mutex
 from ..forks import without_forks
 from . import broker_of
@@ -27,6 +28,7 @@ class BrokerJobs:
 
     Attributes:
         broker: The backlogs in that broker.
+        refusals: Logs the errors of that broker.
         is_over: Whether the connection is gone. No timer fires then, and no answer is passed on.
         undisturbed: Keeps all jobs and timers out of a ``with`` block. With gevent and eventlet,
             each timer is a greenlet, so it would run while the main loop waits for Redis, and the
@@ -38,6 +40,9 @@ class BrokerJobs:
     def __init__(self, consumer: Any, in_loop: Callable[[Callable[[], None]], None]) -> None:
         self._consumer, self._in_loop = consumer, in_loop
         self.broker = broker_of(consumer.app, consumer.connection)
+        self.refusals = Refusals(
+            "calls in a long line for a lock may be delayed, or lose their order"
+        )
         self.is_over = False
         # A broker with a thread lets nobody else wait for an answer.
         self.undisturbed: AbstractContextManager[Any] = (
@@ -71,7 +76,10 @@ class BrokerJobs:
         def run() -> None:
             try:
                 self._results.append(partial(then, job()))
+                self.refusals.note_success(name_of(job))
             except Exception as error:  # whatever the broker's client raises
+                if not isinstance(error, TimeoutError):  # many workers may want to read the list
+                    self.refusals.log(error, name_of(job))
                 self._results.append(partial(else_, error))
                 self.broker.close()
 

@@ -205,10 +205,13 @@ class Mover:
     def renew(self, message: Any) -> bool:
         """See :meth:`Broker.renew`."""
         try:
-            return self.broker.renew(message)
+            is_renewed = self.broker.renew(message)
         except Exception as error:
+            self.jobs.refusals.log(error, "renew")
             self._note_refusal("queue", error)
             return False
+        self.jobs.refusals.note_success("renew")
+        return is_renewed
 
     def if_empty(self, queues: Collection[str], then: Callable[[list[str]], None]) -> None:
         """Call ``then`` with those of the queues in which no message waits, if that is known."""

@@ -24,14 +24,15 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Any
 
 from kombu.transport import virtual
 from kombu.utils import json as kombu_json
+from redis.exceptions import ResponseError
 
 from ...internals import deliver, finish_fetch, list_for, lists_of, payload_of, queue_named
+from ...locking.stores.refusals import Refusals
 from ...messages.broker import redis_client
 from ...messages.delivery import note_queue
 from ...messages.headers import NEVER, Waiting
@@ -218,6 +219,7 @@ class Redis(Broker):
         self._keys = [self._unacked, self._index, list_of(channel), self._order, self._backlogs]
         #: The messages that count against the window of each backlog.
         self._fetched: dict[Backlog, list[Any]] = {}
+        self._refused_sweeps = Refusals("calls move to their backlog more slowly")
 
     @staticmethod
     def fits(connection: Any) -> bool:
@@ -346,12 +348,17 @@ class Redis(Broker):
         # Several times as fast as to receive each message, which takes three round trips.
         name, channel = self._list_for(last), self._channel
         accept, found = last.message.accept, []
-        with suppress(Exception):  # what fails here stays in its queue, and comes the usual way
+        try:
             texts: Any = self._client.lrange(name, -MOVED_AT_ONCE, -1)
             for text in reversed(texts):
                 if call := as_call(channel.Message(loads(text), channel=channel, accept=accept)):
                     found.append((call, text))
             self._add(found, name)
+            self._refused_sweeps.note_success()
+        except ResponseError as error:
+            self._refused_sweeps.log(error)
+        except Exception:  # what fails here stays in its queue, and comes the usual way
+            return
 
     def settle(self, calls: Sequence[Call]) -> None:
         for message in (call.message for call in calls):

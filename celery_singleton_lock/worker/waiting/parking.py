@@ -140,7 +140,7 @@ class Parking:
             with self._mover.jobs.undisturbed:
                 hand_back_all(self._mover, self.overflow.take_all)
         except Exception as error:  # the broker delivers them again all the same
-            logger.debug("Could not hand back the parked runs: %r", error)
+            self._mover.jobs.refusals.log(error)
 
     def close(self) -> None:
         """Forget all parked runs. The broker delivers them again."""
