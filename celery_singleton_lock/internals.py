@@ -24,6 +24,7 @@ PRIVATE: dict[str, tuple[str, ...]] = {
     "kombu.transport.redis:Channel": ("_brpop_read", "_connparams", "_in_poll", "_q_for_pri"),
     "kombu.transport.SQS:Channel": ("_queue_cache",),
     "kombu.transport.virtual.base:Channel": ("_get_message_priority",),
+    "kombu.transport.virtual.base:AbstractChannel": ("_put",),
     "kombu.transport.virtual.base:Message": ("_raw",),
     "redis.connection:AbstractConnection": ("_sock",),
 }
@@ -101,6 +102,19 @@ def sentinel_pool_of(backend: Any) -> Any:
 
 
 # --- kombu ---------------------------------------------------------------------------------------
+
+
+#: The method with which each of kombu's virtual transports writes a message to one queue. All that
+#: is public either names the queue as the routing key, or may reach several queues.
+PUT = "_put"
+
+
+def open_pulls_of(transport: Any) -> list[Any]:
+    """The futures of a Pub/Sub transport's requests for messages, which outlive its consumer.
+
+    Not in :data:`PRIVATE`, because the tests do not install Google's libraries.
+    """
+    return list(getattr(transport, "_get_bulk_future_to_queue", ()))
 
 
 def redis_options_of(channel: Any) -> dict[str, Any]:

@@ -52,6 +52,7 @@ from .worker.brokers.redis_restore import EarlyReturnStep
 from .worker.dead_child import DeadChildrenStep
 from .worker.local_redelivery import LocalRedeliveryStep
 from .worker.monitoring import Monitoring
+from .worker.other_brokers import HandBackStep
 from .worker.remote_command import add_remote_command
 from .worker.request import combined_request
 from .worker.revokes import install_revoke_hooks
@@ -206,7 +207,9 @@ class SingletonTask(Task):
         throws = cls.throws if isinstance(cls.throws, (tuple, list)) else (cls.throws,)
         cls.throws = (*(each for each in throws if each is not LockHeldError), LockHeldError)
         app.steps["worker"].update((StoreCheck, Monitoring, DeadChildrenStep))
-        app.steps["consumer"].update((EarlyReturnStep, ParkingStep, LocalRedeliveryStep))
+        app.steps["consumer"].update(
+            (EarlyReturnStep, ParkingStep, LocalRedeliveryStep, HandBackStep)
+        )
 
     @property
     def _singleton_options(self) -> LockOptions | None:

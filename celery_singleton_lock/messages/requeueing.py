@@ -28,6 +28,7 @@ from kombu.serialization import registry
 
 from ..app.events import about
 from ..escaping import known_as, logger_of
+from . import other_brokers
 from .broker import RETURNS, written_together
 from .delivery import Delivery
 from .headers import HEADER, Waiting, next_headers
@@ -204,14 +205,16 @@ def _is_own_delay(death: Any) -> bool:
 
 @contextmanager
 def _producer(app: Any, is_amqp: bool) -> Iterator[Producer]:
-    """A producer. With AMQP, it waits until the broker confirms that it has the message."""
+    """A producer. On AMQP and Kafka, it waits until the broker confirms that it has the message."""
+    options: dict[str, Any] = {"confirm_publish": True, "on_blocked": raise_blocked}
     if not is_amqp:
         with app.producer_or_acquire() as producer:
-            yield producer
-        return
+            if not other_brokers.is_untested(producer.connection):
+                yield producer
+                return
+            options = other_brokers.options_for_requeueing(producer.connection, LONGEST_PUBLISH)
     # The app's own connections may not wait for that, so these are others. kombu keeps a pool of
     # them, and renews it in a forked child.
-    options = {"confirm_publish": True, "on_blocked": raise_blocked}
     connection = app.connection(transport_options=options)
     with pools.producers[connection].acquire(block=True) as producer:
         try:
@@ -235,6 +238,11 @@ def _publish(app: Any, producer: Producer, delivery: Delivery, headers: dict[str
         "retry": True,
         "retry_policy": {**app.conf.task_publish_retry_policy, "max_retries": 1},
     }
+    if other_brokers.is_untested(producer.connection):
+        # Not by publish(retry=True): a second try has another channel, which has to confirm too.
+        publish = producer.connection.ensure(producer, _publish_confirmed, max_retries=1)
+        publish(app, producer, delivery, headers)
+        return
     if delivery.is_amqp:
         _send_nothing(producer, retry_options)  # a probe, which raises during a RabbitMQ alarm
         retry_options = {}
@@ -242,6 +250,16 @@ def _publish(app: Any, producer: Producer, delivery: Delivery, headers: dict[str
         _publish_once(producer, delivery, headers, {"timeout": LONGEST_PUBLISH, **retry_options})
     if returned:  # no queue of that name exists
         raise RequeueError("it is gone")
+
+
+def _publish_confirmed(
+    app: Any, producer: Producer, delivery: Delivery, headers: dict[str, Any]
+) -> None:
+    """Publish on an untested broker, and declare the queue first, as Celery does for each call."""
+    # A child does not know a queue that was added after its fork, and must not guess its bindings.
+    queue = app.amqp.queues.get(delivery.queue)
+    with other_brokers.confirmed(producer.channel, delivery.properties, LONGEST_PUBLISH):
+        _publish_once(producer, delivery, headers, {"declare": [queue] if queue else []})
 
 
 def _publish_once(

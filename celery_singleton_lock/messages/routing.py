@@ -12,6 +12,7 @@ from kombu.common import Broadcast
 
 from ..internals import consumer_tags_of
 from .broker import delivery_limit, has_one_active_consumer
+from .other_brokers import can_address_one_queue
 
 #: Exchanges that send each message to one of their queues.
 _TO_ONE = frozenset(("x-consistent-hash", "x-modulus-hash", "x-random"))
@@ -96,10 +97,14 @@ def source_of(consumer: Any, queue: Any, is_amqp: bool) -> Source:
     # Without AMQP, a broadcast is not stored in queues, so a message that is sent to one queue
     # alone reaches no worker.
     can_requeue = is_amqp or not is_for_all
+    is_shared = _is_shared(queue, queues, is_amqp)
+    connection = getattr(consumer, "connection", None)
+    if is_shared and connection and not can_address_one_queue(connection):
+        can_requeue = False  # each requeue would put one more copy into the other queues
     source = Source(
         queue.name,
         can_requeue,
-        is_alone=not (is_for_all or _is_shared(queue, queues, is_amqp)),
+        is_alone=not (is_for_all or is_shared),
         # Only this worker gets such a queue's messages. If parked ones used up its prefetch
         # quota, the one that they wait for, such as the holder's retry, could not come.
         can_be_parked=can_requeue and not has_one_active_consumer(queue),

@@ -11,6 +11,7 @@ from celery.app import routes
 
 from ..internals import is_of_package
 from ..messages.broker import has_one_active_consumer, has_quorum_queues, visibility_timeout_in
+from ..messages.other_brokers import is_untested
 from ..options.lock_options import LockOptions
 from ..options.lookalikes import warnings_of_idle_options
 from ..options.names import in_own_words
@@ -51,6 +52,7 @@ def _on_tasks(worker: Any, names: Names) -> Iterator[str]:
         yield from on_missing_time_limits(pool, tasks, app.amqp.queues.consume_from, names)
     with app.connection_for_read() as connection:  # does not connect
         transport = connection.transport.driver_type
+        yield from _on_untested_broker(connection)
     yield from _on_waiting(app, tasks, transport == "amqp", names)
     if transport == "amqp":
         yield from _on_delayed_delivery(app, tasks, names)
@@ -60,6 +62,19 @@ def _on_tasks(worker: Any, names: Names) -> Iterator[str]:
     yield from _on_shared_rates(tasks, names)
     yield from _on_interrupts(worker, pool, tasks, names)
     yield from warnings_of_idle_options(app, tasks, names)
+
+
+def _on_untested_broker(connection: Any) -> Iterator[str]:
+    """Say what an untested broker means. Its URL may have a secret, so name its transport."""
+    if is_untested(connection):
+        yield (
+            f"The broker {type(connection.transport).__module__.removeprefix('kombu.transport.')} "
+            "is untested with celery-singleton-lock. Locks hold as on any broker, but runs that "
+            "wait for a lock stay in the worker's memory. If the worker is killed, this broker may "
+            "lose them, even with acks_late, and a run that it delivers again may be skipped or "
+            "run twice. Stop workers with SIGTERM, which requeues waiting runs, or use RabbitMQ, "
+            "Redis or Amazon SQS"
+        )
 
 
 def _on_interrupts(worker: Any, pool: Pool, tasks: Sequence[Any], names: Names) -> Iterator[str]:
