@@ -108,6 +108,11 @@ class Mover:
         """Whether a call can go to its queue now."""
         return time.monotonic() >= self._not_before["queue"]
 
+    @property
+    def leaving(self) -> int:
+        """How many calls wait to be sent to their queue."""
+        return len(self._leaving["queue"])
+
     def move(self, calls: Sequence[Call], way: Way) -> None:
         """Move calls to the broker, now or in a moment."""
         for backlog in {call.backlog for call in calls}:
