@@ -29,7 +29,10 @@ Names = Callable[[Sequence[Any]], str]
 
 def on_tasks(worker: Any) -> Iterator[str]:
     """Warnings for the log of a worker that is about to start, one line each."""
-    lines = _on_tasks(worker, partial(_names, most=NAMED))
+    lines = list(_on_tasks(worker, partial(_names, most=NAMED)))
+    # Not for ``doctor``, which would then always fail, although there may be nothing to correct.
+    with worker.app.connection_for_read() as connection:  # does not connect
+        lines += _on_untested_broker(connection)
     return (in_own_words(worker.app, line) for line in lines)
 
 
@@ -52,7 +55,6 @@ def _on_tasks(worker: Any, names: Names) -> Iterator[str]:
         yield from on_missing_time_limits(pool, tasks, app.amqp.queues.consume_from, names)
     with app.connection_for_read() as connection:  # does not connect
         transport = connection.transport.driver_type
-        yield from _on_untested_broker(connection)
     yield from _on_waiting(app, tasks, transport == "amqp", names)
     if transport == "amqp":
         yield from _on_delayed_delivery(app, tasks, names)

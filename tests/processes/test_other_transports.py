@@ -185,7 +185,6 @@ def test_a_parked_run_goes_by_the_lock_duration_of_azure_service_bus(new_scene):
     assert scene.hands.request(scene.hands.receive()).delivery.visibility_timeout == 60
 
 
-@pytest.mark.parametrize("warnings_of", [on_tasks, on_setup])
 @pytest.mark.parametrize(
     ("url", "name"),
     [
@@ -195,13 +194,14 @@ def test_a_parked_run_goes_by_the_lock_duration_of_azure_service_bus(new_scene):
         *((f"{each}://localhost:1", None) for each in ("redis", "rediss", "sentinel")),
     ],
 )
-def test_a_worker_says_once_that_its_broker_is_untested(warnings_of, url, name):
+def test_a_worker_says_once_that_its_broker_is_untested(url, name):
     app = Celery("tests", set_as_current=False, broker=url)
     worker = SimpleNamespace(app=app, pool_cls=prefork.TaskPool, time_limit=60, soft_time_limit=0)
 
-    lines = list(warnings_of(worker))
+    lines = list(on_tasks(worker))
 
     assert [each.partition(" is untested")[0] for each in lines] == [f"The broker {name}"] * bool(
         name
     )
     assert "secret" not in str(lines)
+    assert not list(on_setup(worker))  # doctor would exit with 1 for ever

@@ -89,8 +89,8 @@ def test_a_waiting_run_is_sent_anew_if_its_timeout_cannot_be_extended(sqs, start
 
 def test_a_copy_of_a_message_without_an_id_does_not_run(sqs, start, history, label):
     worker, send = start(label)
-    # Unlike delay(), send_task() gives it no message_id. A stored result would stop the copy, too.
-    result = send(hold_late, label, ignore_result=True)
+    # Unlike delay(), send_task() gives it no message_id.
+    result = send(sqs_tasks.hold_without_result, label, ignore_result=True)
     history.wait_for_starts(label)
 
     sqs.end_visibility_timeout(label)

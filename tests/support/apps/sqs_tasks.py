@@ -25,6 +25,13 @@ def leave_to_sqs(self, label):
         raise ValueError(label)
 
 
+@by_label(acks_late=True, ignore_result=True)
+def hold_without_result(self, label):
+    """A stored result would keep a copy from running, too."""
+    with _recorded(self, label):
+        _wait_at_gate(label)
+
+
 @waiting
 def describe_message(self, label):
     """Returns the properties of its message, and the message attributes that SQS has for it."""
