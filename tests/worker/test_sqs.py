@@ -94,12 +94,10 @@ def test_a_copy_of_a_message_without_an_id_does_not_run(sqs, start, history, lab
     history.wait_for_starts(label)
 
     sqs.end_visibility_timeout(label)
-    worker.wait_for_log(f"[{result.id}] goes back to the queue")
+    wait_until(lambda: worker.logs().count(f"[{result.id}] received") == 3, "the copy waits")
     open_gate(label)
 
     wait_until(lambda: not sqs.count(label), "the copy is gone")
-    worker.kill("SIGTERM")
-    worker.container.wait_for_exit()
     assert len(history.runs(label)) == 1
 
 
