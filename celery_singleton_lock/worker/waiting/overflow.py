@@ -235,15 +235,13 @@ class Overflow:
 
     def _send_back(self, keys: Collection[str], queues: Collection[str]) -> None:
         with self._mutex:
-            waiters = [w for w in self._sharable(keys) if w.request.delivery.queue in queues]
+            waiters = sorted(w for w in self._sharable(keys) if w.request.delivery.queue in queues)
             if not self._mover.has_backlogs:
                 # Such a line may have thousands of runs. They leave one by one, and the worker can
                 # neither start them nor receive others meanwhile. So it keeps the first ones.
-                kept, room = (
-                    self._consumer.initial_prefetch_count,
-                    LONGEST_LINE - self._mover.leaving,
-                )
-                waiters = sorted(waiters)[kept : kept + max(0, room)]
+                kept = self._consumer.initial_prefetch_count
+                room = LONGEST_LINE - self._mover.leaving
+                waiters = waiters[kept : kept + max(0, room)]
             calls = self._take(waiters)
         self._mover.move(calls, "queue")
 
