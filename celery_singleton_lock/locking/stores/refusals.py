@@ -13,8 +13,6 @@ from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 
-from redis.exceptions import AuthenticationError, ResponseError
-
 from ...errors import StoreError
 from ...escaping import logger_of
 from ...mutexes import new_mutex
@@ -86,7 +84,7 @@ class Refusals:
         text = _text_of(error)
         if not self._is_new(error, *subjects):
             logger.debug("%s; %s", text, self._meanwhile)
-        elif _is_refusal(error):
+        elif is_refusal(error):
             logger.warning("%s. While it refuses, %s. %s", text, self._meanwhile, self._remedy)
         else:
             line = "%s. While this lasts, %s. Check that server and the connection to it"
@@ -94,7 +92,7 @@ class Refusals:
 
     def _is_new(self, error: Exception, *subjects: Hashable) -> bool:
         """Note a failure, and return whether it is time to warn of it."""
-        now, is_refusal = self._clock(), _is_refusal(error)
+        now, is_refused = self._clock(), is_refusal(error)
         cause = cause_of(error)
         with self._mutex:
             trouble = self._troubles.setdefault(cause, _Trouble(now))
@@ -108,7 +106,7 @@ class Refusals:
                 trouble.failing.update(subjects)
             # A refusal that is back within moments has to last first. Otherwise work that fails
             # and succeeds in turn, as when memory is nearly full, would warn every time.
-            is_due = (is_refusal and pause >= LASTING) or now - trouble.began_at >= LASTING
+            is_due = (is_refused and pause >= LASTING) or now - trouble.began_at >= LASTING
             is_new = is_due and not trouble.is_logged
             trouble.is_logged |= is_due
             return is_new
@@ -123,12 +121,16 @@ class Refusals:
 
 def cause_of(error: Exception) -> str:
     """A text that is the same for errors with the same remedy. It is empty for any outage."""
-    return _DETAILS.sub("", _text_of(error)) if _is_refusal(error) else ""
+    return _DETAILS.sub("", _text_of(error)) if is_refusal(error) else ""
 
 
-def _is_refusal(error: Exception) -> bool:
+def is_refusal(error: Exception) -> bool:
+    """Whether a server has answered and refused, as opposed to being down."""
     if isinstance(error, StoreError):
         return error.is_refused
+    # Imported here, because it takes longer than all else that a publisher imports of us.
+    from redis.exceptions import AuthenticationError, ResponseError
+
     return isinstance(error, (ResponseError, AuthenticationError))
 
 
@@ -136,4 +138,4 @@ def _text_of(error: Exception) -> str:
     if isinstance(error, StoreError):
         return str(error)
     reason = _ARGUMENTS.sub("", str(error)).rstrip(".") or type(error).__name__
-    return f"The broker {'refused' if _is_refusal(error) else 'failed'}: {reason}"
+    return f"The broker {'refused' if is_refusal(error) else 'failed'}: {reason}"

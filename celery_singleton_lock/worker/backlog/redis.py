@@ -29,10 +29,9 @@ from typing import Any
 
 from kombu.transport import virtual
 from kombu.utils import json as kombu_json
-from redis.exceptions import ResponseError
 
 from ...internals import deliver, finish_fetch, list_for, lists_of, payload_of, queue_named
-from ...locking.stores.refusals import Refusals
+from ...locking.stores.refusals import Refusals, is_refusal
 from ...messages.broker import redis_client
 from ...messages.delivery import note_queue
 from ...messages.headers import NEVER, Waiting
@@ -355,10 +354,9 @@ class Redis(Broker):
                     found.append((call, text))
             self._add(found, name)
             self._refused_sweeps.note_success()
-        except ResponseError as error:
-            self._refused_sweeps.log(error)
-        except Exception:  # what fails here stays in its queue, and comes the usual way
-            return
+        except Exception as error:  # what fails here stays in its queue, and comes the usual way
+            if is_refusal(error):
+                self._refused_sweeps.log(error)
 
     def settle(self, calls: Sequence[Call]) -> None:
         for message in (call.message for call in calls):

@@ -69,8 +69,6 @@ class Endpoint:
         if issubclass(connection_class, redis.Connection):
             kwargs.setdefault("socket_connect_timeout", COMMAND_TIMEOUT)
         kwargs.setdefault("socket_timeout", COMMAND_TIMEOUT)
-        # redis-py 8 would choose 3, which some proxies lack, and in which Kvrocks sends a bad nil.
-        kwargs.setdefault("protocol", 2)
         kwargs.update(_AS_SENT_ONCE)
         is_tls = issubclass(connection_class, redis.SSLConnection)
         check_tls(kwargs, is_tls)
