@@ -4,8 +4,8 @@ redis-py's packer and parser would take a good part of a lock's CPU. Its parser 
 other answers: errors, tables, answers that arrive in pieces, and everything over TLS.
 
 Reading beside the parser is only safe because the server pushes nothing: the parser could have read
-half of a push, and the rest would look like the next answer. Protocol 2, the default, has no
-pushes. For protocol 3, :mod:`.endpoint` turns maintenance notices off, and client-side caching
+half of a push, and the rest would look like the next answer. Protocol 2 has no pushes.
+For protocol 3, :mod:`.endpoint` turns maintenance notices off, and client-side caching
 needs redis-py's pool, which is not used.
 """
 
