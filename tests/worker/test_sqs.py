@@ -10,6 +10,7 @@ import os
 import re
 import signal
 
+import kombu
 import pytest
 
 import sqs_tasks
@@ -228,6 +229,7 @@ def test_calls_in_one_message_group_are_debounced(start, history, label):
 # --- what a requeued message keeps ---
 
 
+@pytest.mark.skipif(kombu.VERSION < (5, 6), reason="This kombu fetches no message attributes")
 @pytest.mark.parametrize(
     ("kind", "pool", "sent", "kept"),
     [
