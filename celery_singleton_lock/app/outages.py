@@ -40,10 +40,11 @@ class Outages:
         """Log and signal that the store does not answer, once per outage.
 
         The log line names ``key``, in case the data under it causes the error. ``meanwhile`` says
-        what happens to runs during the outage. An error with a new cause is logged too, because it
-        needs another remedy.
+        what happens to runs during the outage. A refusal with a new cause is logged too, because
+        it needs another remedy.
         """
-        if (cause := cause_of(error)) not in self._logged_causes:
+        cause = cause_of(error)  # empty unless it is a refusal
+        if not self.unanswered or (cause and cause not in self._logged_causes):
             self._logged_causes.add(cause)
             logger.warning(
                 "%s. Until it keeps locks again, %s. The first lock asked for is %s",

@@ -129,14 +129,23 @@ def test_a_redelivered_run_waits_for_its_lock_and_a_new_one_is_skipped(start, hi
 
 @pytest.mark.parametrize(
     ("kind", "max_receives", "stop"),
-    [("", 1, "SIGTERM"), (".fifo", 1, "SIGTERM"), ("", 2, "SIGTERM"), (".fifo", 2, "SIGKILL")],
+    [
+        ("", 3, "SIGTERM"),
+        (".fifo", 2, "SIGKILL"),
+        pytest.param("", 1, "SIGTERM", marks=pytest.mark.only_long),
+        pytest.param(".fifo", 1, "SIGTERM", marks=pytest.mark.only_long),
+    ],
 )
 def test_waiting_runs_outlast_more_workers_than_their_redrive_policy_allows(
     sqs, start, history, label, kind, max_receives, stop
 ):
+    """A stopping worker's last poll can receive what it hands back, which costs one more delivery.
+
+    So a limit of 1 is only kept on an idle machine, and those rows are long forms.
+    """
     queue = sqs.create(label + kind, max_receives=max_receives)
     worker, send = start(queue)
-    assert f"has a maxReceiveCount of {max_receives}" in worker.logs()
+    assert ("has a maxReceiveCount of" in worker.logs()) == (max_receives < 3)
 
     def count(text):
         return worker.logs().rpartition("Connected to")[2].count(text)

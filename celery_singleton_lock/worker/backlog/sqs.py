@@ -42,8 +42,8 @@ BATCH = 10
 #: An extension lasts one second for so many messages in the worker, if that is longer than the
 #: queue's timeout. So a worker sends about nine requests per second, however many runs wait.
 MESSAGES_PER_SECOND = 30
-#: A redrive policy has to allow so many deliveries: the first, and one after each of two workers
-#: that stop in a rolling deploy.
+#: A redrive policy has to allow so many deliveries: the first, one to the last poll of a worker
+#: that stops, and one to the next worker.
 FEWEST_RECEIVES = 3
 #: How the name of a message group begins that has only one message.
 OWN_GROUP = "singleton-"
