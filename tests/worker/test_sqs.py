@@ -158,8 +158,7 @@ def test_waiting_runs_outlast_more_workers_than_their_redrive_policy_allows(
             wait_until_parked(run_in_line, label, 3)
             worker.kill(stop)
             worker.container.wait_for_exit()
-            if stop == "SIGKILL":
-                sqs.end_visibility_timeout(queue)
+            sqs.end_visibility_timeout(queue)  # also after SIGTERM, for what its last poll has got
             worker.container.start()
             worker.ready()
         assert sqs.dead_letters(queue) == 0
