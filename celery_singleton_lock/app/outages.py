@@ -7,7 +7,6 @@ import time
 from ..errors import StoreError
 from ..escaping import logger_of
 from ..locking.stores.base import LockStore
-from ..locking.stores.refusals import cause_of
 from ..signals import OutageEvent, outage_began, outage_ended
 
 logger = logger_of(__name__)
@@ -30,7 +29,6 @@ class Outages:
         self.unanswered = ""
         self._without_answer: set[str] = set()  # "runs", "leases", or both
         self._began = 0.0, ""  # when the outage began, and its first error
-        self._logged_causes: set[str] = set()
         #: Until when eager runs need not ask the store again, and why.
         self.remembered: tuple[float, str] | None = None
 
@@ -40,20 +38,16 @@ class Outages:
         """Log and signal that the store does not answer, once per outage.
 
         The log line names ``key``, in case the data under it causes the error. ``meanwhile`` says
-        what happens to runs during the outage. A refusal with a new cause is logged too, because
-        it needs another remedy.
+        what happens to runs during the outage.
         """
-        cause = cause_of(error)  # empty unless it is a refusal
-        if not self.unanswered or (cause and cause not in self._logged_causes):
-            self._logged_causes.add(cause)
+        if not self.unanswered:
+            self.unanswered = key
             logger.warning(
                 "%s. Until it keeps locks again, %s. The first lock asked for is %s",
                 error,
                 meanwhile,
                 key,
             )
-        if not self.unanswered:
-            self.unanswered = key
             self.record("runs", error)
 
     def record_success(self, key: str) -> None:
@@ -63,7 +57,6 @@ class Outages:
         """
         if self.unanswered and self._store.is_same_server(self.unanswered, key):
             self.unanswered, self.remembered = "", None
-            self._logged_causes.clear()
             logger.info("The lock store %s answers again", self._store)
             self.record("runs", None)
 

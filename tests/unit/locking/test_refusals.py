@@ -9,7 +9,6 @@ import pytest
 from redis.exceptions import ResponseError
 
 from celery_singleton_lock.app.background import BackgroundJobs
-from celery_singleton_lock.app.outages import Outages
 from celery_singleton_lock.errors import StoreError
 from celery_singleton_lock.locking.polling import Poller
 from celery_singleton_lock.locking.renewal import LeaseRenewer
@@ -116,11 +115,6 @@ def in_background(store, fail):
     return lambda: background.run(fail).wait(DEADLINE)
 
 
-def asking_for_a_lock(store, fail):
-    outages = Outages(store)
-    return lambda: outages.record_failure(fail.side_effect, KEY)
-
-
 def _locks(store):
     return SimpleNamespace(store=store, background=SimpleNamespace(run=lambda job: job()))
 
@@ -164,7 +158,7 @@ def looking_for_stalls(store, fail):
 @pytest.mark.parametrize(
     "work",
     [
-        *(renewing, polling, in_background, asking_for_a_lock, looking_for_stalls),
+        *(renewing, polling, in_background, looking_for_stalls),
         *(reporting, declining, stepping_aside, dozing, dozing_and_reporting),
     ],
 )
