@@ -52,6 +52,12 @@ def held(label, tenant=0):
         yield
 
 
+def wait_until_first(task_id, label):
+    """A worker reports a parked run to the store a moment later. Until then, others are ahead."""
+    in_store = partial(locks(one.app).line, one.lock(label).key)
+    wait_until(lambda: [each.task_id for each in in_store()[:1]] == [task_id], "it is the first")
+
+
 def assert_in_order(line, sent, started):
     """Each call has run once: on Redis in order, and on RabbitMQ nearly.
 
@@ -107,6 +113,7 @@ def test_a_call_does_not_go_to_its_backlog_while_later_ones_are_being_fetched(li
         requeued = Waiting().at_conflict(Place(1, 0)).as_header()
         sent[:0] = line.send(one, label, headers={HEADER: requeued})
         line.wait_until_all_wait(len(sent), worker)
+        wait_until_first(sent[0], label)
 
     assert_in_order(line, sent, line.starts(label, len(sent)))
 
@@ -553,7 +560,7 @@ def test_the_order_survives_a_wait_beyond_the_brokers_timeout(line, label):
 
 
 @on_each_broker
-def test_a_redelivered_call_returns_to_the_nearer_end_of_its_line(line, label, app):
+def test_a_redelivered_call_returns_to_the_nearer_end_of_its_line(line, label):
     """The first call was parked on a worker that died. A late one was on its way to a worker."""
     # Like the package's own message ids, which begin with the time of the call in µs.
     ids = [f"{int(time.time() * 1e6) + n:014x}{uuid4().hex[:18]}" for n in range(300)]
@@ -569,8 +576,7 @@ def test_a_redelivered_call_returns_to_the_nearer_end_of_its_line(line, label, a
             message.requeue()
 
         line.wait_until_all_wait(300, worker)
-        in_store = partial(locks(app).line, one.lock(label).key)
-        wait_until(lambda: first in [each.task_id for each in in_store()], "it is reported")
+        wait_until_first(first, label)
 
     started = line.starts(label, 300)
     assert sorted(started) == sorted([first, *sent, late])

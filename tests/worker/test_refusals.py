@@ -92,9 +92,7 @@ def test_what_is_denied_while_runs_wait_is_one_warning_and_they_start_afterwards
 
 
 @pytest.mark.matrix
-@pytest.mark.only_long
 def test_a_refusal_that_comes_back_is_a_warning_again(start_worker, private_server, history, label):
-    """A long form, because it fails in some runs, and the cause is not known yet."""
     worker = start_worker(pool="threads", singleton_store_url=patient(private_server.url()))
     hold_in_line.apply_async((label,), queue=worker.worker_queue)
     history.wait_for_starts(label)
@@ -103,7 +101,8 @@ def test_a_refusal_that_comes_back_is_a_warning_again(start_worker, private_serv
     with private_server.client() as client:
         for count in (1, 2):
             set_rules(private_server, "")
-            wait_until(lambda: client.keys("*:line:*:????????????????*"), "the worker is in line")
+            # Only the sorted set shows a success. A refused script leaves what it wrote before.
+            wait_until(lambda: list(client.scan_iter("*:line:*", _type="zset")), "it is in line")
             wait_until(lambda: client.info()["blocked_clients"], "it listens")
             set_rules(private_server, "-zadd")
             client.delete(*client.keys("*:line:*"))
