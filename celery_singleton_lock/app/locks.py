@@ -154,6 +154,11 @@ class AppLocks:
                 "out lock_limit, or set singleton_store_url to a Redis"
             )
 
+    def decline(self, key: str, owner_token: str) -> None:
+        """Pass on a lock that may have been handed to a run which ends without its body."""
+        with self.refusals("the next run in line starts two seconds late").logged(key):
+            self.store.decline(key, owner_token)
+
     def prepare_to_hold(self) -> None:
         """Start the renewal thread while a run waits, so that it is ready when the lock comes."""
         self._renewer.start()
@@ -184,7 +189,8 @@ class AppLocks:
                 raise self.address.stands_in_for
             self.clock_ahead = rehearse(self.store, self.address.key_prefix, locks)
         except StoreError as error:
-            remedy = "fix what it names" if error.is_refused else "see that a Redis answers there"
+            is_down = "did not answer" in str(error)  # other errors name their remedy
+            remedy = "see that a Redis answers there" if is_down else "fix what it names"
             raise StoreError(
                 f"{error}. Its address is from {self.address.origin}: {remedy}, or set "
                 "singleton_store_url to another one",

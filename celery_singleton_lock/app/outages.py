@@ -7,9 +7,12 @@ import time
 from ..errors import StoreError
 from ..escaping import logger_of
 from ..locking.stores.base import LockStore
+from ..locking.stores.refusals import Refusals, cause_of
 from ..signals import OutageEvent, outage_began, outage_ended
 
 logger = logger_of(__name__)
+
+NO_LOCKS = "runs cannot get their locks"
 
 
 class Outages:
@@ -29,6 +32,8 @@ class Outages:
         self.unanswered = ""
         self._without_answer: set[str] = set()  # "runs", "leases", or both
         self._began = 0.0, ""  # when the outage began, and its first error
+        self._first_cause = ""
+        self._later_refusals = Refusals(NO_LOCKS)
         #: Until when eager runs need not ask the store again, and why.
         self.remembered: tuple[float, str] | None = None
 
@@ -38,10 +43,12 @@ class Outages:
         """Log and signal that the store does not answer, once per outage.
 
         The log line names ``key``, in case the data under it causes the error. ``meanwhile`` says
-        what happens to runs during the outage.
+        what happens to runs during the outage. If the store then refuses for another reason, that
+        is logged too, because it needs another remedy.
         """
         if not self.unanswered:
-            self.unanswered = key
+            self.unanswered, self._first_cause = key, cause_of(error)
+            self._later_refusals = Refusals(NO_LOCKS)
             logger.warning(
                 "%s. Until it keeps locks again, %s. The first lock asked for is %s",
                 error,
@@ -49,6 +56,8 @@ class Outages:
                 key,
             )
             self.record("runs", error)
+        elif error.is_refused and cause_of(error) != self._first_cause:
+            self._later_refusals.log(error)
 
     def record_success(self, key: str) -> None:
         """Note that the store has answered for ``key``. If that ends an outage, log and signal it.

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
@@ -217,6 +216,5 @@ def _end_if_a_copy_has_succeeded(run: Run, has_lock: bool) -> None:
     if has_lock:
         run.release(has_succeeded=False)
     elif delivery.key and run.waiting.place:  # the lock may have been handed to it
-        with suppress(StoreError):
-            run.locks.store.decline(delivery.key, delivery.owner_token)
+        run.locks.decline(delivery.key, delivery.owner_token)
     end_succeeded_copy(run.task)

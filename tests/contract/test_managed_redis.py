@@ -20,8 +20,9 @@ from celery_singleton_lock.app.address import find_store
 from celery_singleton_lock.errors import ConfigurationError, StoreError
 from celery_singleton_lock.locking.keys import probe_key
 from celery_singleton_lock.locking.stores import store_from_url
-from celery_singleton_lock.locking.stores.base import Claim, Claimant, LockRequest
+from celery_singleton_lock.locking.stores.base import Claim, Claimant, LockRequest, Mark
 from celery_singleton_lock.locking.stores.rehearsal import rehearse
+from celery_singleton_lock.locking.stores.terms import Terms
 from fault_proxy import FaultProxy
 from pages import ROOT
 from ports import TO_BUS, ReservedPort
@@ -254,6 +255,24 @@ def test_a_blocked_command_is_named_with_its_remedy(
     name = rf"(\w+ or )*{command.upper()}\b"
     remedy = rf"offer {name}.*Enable" if is_removed else rf"run {name}.*SETUSER .*\+{command}\b"
     assert re.search(remedy, str(error)), error
+
+
+@pytest.mark.parametrize("may_wait", [False, True])
+@pytest.mark.parametrize("owner", ["a", Terms(2).token("a")])
+def test_a_refused_success_mark_is_one_warning_and_the_lock_is_released(
+    server, client, new_store, fetch, caplog, owner, may_wait
+):
+    store, mark = new_store(f"{server.url()}?{OPTION}"), Mark(f"{KEY}:done", 60, is_needed=True)
+    for _ in range(2):
+        client.execute_command("ACL", "SETUSER", "app", "+set")
+        store.acquire(REQUEST._replace(owner_token=owner))
+        client.execute_command("ACL", "SETUSER", "app", "-set")
+
+        assert store.release(KEY, owner, may_wait=may_wait, mark=mark)
+
+    assert not client.exists(KEY, mark.key)
+    (warning,) = (each.getMessage() for each in caplog.records if each.levelname == "WARNING")
+    assert re.search("refused to SET .*:done: .*may run again", warning)
 
 
 @pytest.mark.parametrize("command", ["eval", "script", "persist"])

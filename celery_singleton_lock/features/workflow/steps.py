@@ -5,7 +5,6 @@ from __future__ import annotations
 import sys
 import weakref
 from collections.abc import Mapping
-from contextlib import suppress
 from functools import partial
 from typing import Any, NoReturn
 
@@ -138,8 +137,7 @@ class _Step:
         self._members = [each for each in self._members if each not in refusals]
         set_current(self._members)
         if key := run.delivery.key:  # its own lock may have been handed to it, or be kept for it
-            with suppress(StoreError):
-                run.locks.store.decline(key, run.delivery.owner_token)
+            run.locks.decline(key, run.delivery.owner_token)
             place = Place(run.waiting.place) if run.waiting.place else None
             run.locks.cancel(key, run.id, task.lock_min_hold_from_start, place)
         if has_succeeded(task, run.id, published_in(self._sent.step.partition("\t")[0])):

@@ -40,6 +40,7 @@ from .client.urls import RedisAddress, read_url
 from .limits import ChangesLimits, Kind, Limits, Override, kind_of
 from .operations import Operation, RunsOperations
 from .redis_warnings import eviction_warnings, failover_warnings
+from .refusals import Refusals
 from .replies import acquisition_in, doze_in, reservation_in
 from .scripts import load_script, script_of
 from .scripts.constants import FIRST_DOZE
@@ -88,6 +89,7 @@ class RedisStore(RunsOperations, ChangesLimits, KeepsWorkflows):
         self._client, self._connections = ScriptClient(self._endpoint), self._endpoint.route
         #: Whether all keys of a script have to lie in one slot; see :meth:`check`.
         self._has_slots = self._endpoint.is_cluster
+        self._refused_marks = Refusals("a redelivered copy of a run that succeeded may run again")
 
     @classmethod
     def from_url(cls, url: str) -> RedisStore:
@@ -251,6 +253,9 @@ class RedisStore(RunsOperations, ChangesLimits, KeepsWorkflows):
             named["may_wait"] = "1"
         call = self._client.script_call(RELEASE, key, named)
         is_ours, is_asked_twice = self._client.ask(self._connections.run, call)
+        if mark and isinstance(is_ours, str):  # the lock is released, so this is not raised
+            reason = f"The lock store {self} refused to SET {mark.key}: {is_ours.rstrip('.')}"
+            self._refused_marks.log(StoreError(reason, is_refused=True))
         # If the call was sent twice, the first one may have released the lock, but its answer was
         # lost. Then the second one finds the lock gone.
         return bool(is_ours or is_asked_twice)

@@ -8,7 +8,10 @@ from unittest.mock import Mock
 import pytest
 from redis.exceptions import ResponseError
 
+from celery_singleton_lock.app.address import StoreAddress
 from celery_singleton_lock.app.background import BackgroundJobs
+from celery_singleton_lock.app.locks import AppLocks
+from celery_singleton_lock.app.outages import Outages
 from celery_singleton_lock.errors import StoreError
 from celery_singleton_lock.locking.polling import Poller
 from celery_singleton_lock.locking.renewal import LeaseRenewer
@@ -115,6 +118,17 @@ def in_background(store, fail):
     return lambda: background.run(fail).wait(DEADLINE)
 
 
+def asking_for_a_lock(store, fail):
+    outages = Outages(store)
+    return lambda: outages.record_failure(fail.side_effect, KEY)
+
+
+def ending_without_a_body(store, fail):
+    locks = AppLocks(StoreAddress(lambda: store, "", "a test"), Mock(), Mock())
+    store.decline = fail
+    return lambda: locks.decline(KEY, "token")
+
+
 def _locks(store):
     return SimpleNamespace(store=store, background=SimpleNamespace(run=lambda job: job()))
 
@@ -159,6 +173,7 @@ def looking_for_stalls(store, fail):
     "work",
     [
         *(renewing, polling, in_background, looking_for_stalls),
+        *(asking_for_a_lock, ending_without_a_body),
         *(reporting, declining, stepping_aside, dozing, dozing_and_reporting),
     ],
 )

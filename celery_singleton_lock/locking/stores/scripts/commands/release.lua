@@ -13,7 +13,8 @@
 --                      message asked for the lock during the run
 -- ARGV  [at_least_ms]  minimum ms to keep the lock, counted from when it was taken
 -- ARGV  [may_wait]     1 if the caller may be waiting in line, which it leaves then
--- Returns  1 released, 0 not ours any more (expired, or another run holds it)
+-- Returns  1 released, 0 not ours any more (expired, or another run holds it), or the text of an
+--          error: released, but Redis has refused the mark
 
 -- The fast path: no other run waits for the lock or has asked for it. A script that changes this
 -- for a lock sets the lock's field others.
@@ -23,14 +24,14 @@ if not (at_least_ms or may_wait) then
   if owner_token == own_token and (others or "") == "" then
     redis.call("DEL", lock)
     if is_marked then
-      redis.pcall("SET", mark, 1, "PX", mark_ms)  -- after DEL: see the end of this script
+      return redis.pcall("SET", mark, 1, "PX", mark_ms).err or 1  -- after DEL: see the end
     end
     return 1
   end
 -- USES  leave_at_once
   if owner_token == "*" and (packed_next or "") == "" and leave_at_once() then
     if mark then
-      redis.pcall("SET", mark, 1, "PX", mark_ms)  -- always for a seat: see the end of this script
+      return redis.pcall("SET", mark, 1, "PX", mark_ms).err or 1  -- always for a seat: see the end
     end
     return 1
   end
@@ -68,6 +69,7 @@ end
 if mark and (is_marked or wants_seat or (is_holder and entry.met ~= "")) then
   -- SET comes after the lock is freed. When memory is short, Redis refuses commands that need more
   -- of it, but only until the script has written something.
-  redis.pcall("SET", mark, 1, "PX", mark_ms)
+  local refusal = redis.pcall("SET", mark, 1, "PX", mark_ms).err
+  return is_ours and (refusal or 1) or 0
 end
 return is_ours and 1 or 0
