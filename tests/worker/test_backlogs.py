@@ -562,8 +562,10 @@ def test_the_order_survives_a_wait_beyond_the_brokers_timeout(line, label):
 @on_each_broker
 def test_a_redelivered_call_returns_to_the_nearer_end_of_its_line(line, label):
     """The first call was parked on a worker that died. A late one was on its way to a worker."""
-    # Like the package's own message ids, which begin with the time of the call in µs.
-    ids = [f"{int(time.time() * 1e6) + n:014x}{uuid4().hex[:18]}" for n in range(300)]
+    # Like the package's own message ids, which begin with the time of the call in µs. The clock is
+    # read once, or a pause before the last ids would move the middle past the late call.
+    now = int(time.time() * 1e6)
+    ids = [f"{now + n:014x}{uuid4().hex[:18]}" for n in range(300)]
     with held(label), line.app.connection() as connection:
         first, late = (line.send(one, label, message_id=ids.pop(n))[0] for n in (0, -10))
         take = partial(Queue(line.name)(connection).get, no_ack=False)
