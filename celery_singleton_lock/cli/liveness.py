@@ -184,7 +184,7 @@ class RunStates:
         """
         give_up_at = time.monotonic() + _left(status) * (1 if self._can_ask else 1 - RENEWED)
         while (self.of(status) == SILENT or not self._can_ask) and time.monotonic() < give_up_at:
-            time.sleep(LOOK_EVERY)
+            time.sleep(min(LOOK_EVERY, _left(status) / 20))  # or a short ttl hides its renewals
             latest = look()
             if latest.holder != status.holder:
                 return ""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shlex
-from typing import Any
+from typing import Any, cast
 
 import click
 from celery.bin.base import CeleryOption
@@ -54,7 +54,7 @@ def release(
     status = status.about(holder)
     flow = status.workflow
     if flow:
-        may_still_run, explanation = _may_go_on(ctx, status, timeout)
+        may_still_run, explanation = _may_go_on(ctx, status, timeout, may_wait=not force)
     else:
         may_still_run, explanation = _may_still_run(ctx, status, timeout, may_wait=not force)
     if may_still_run and not force:
@@ -80,12 +80,22 @@ def _too_late(locks: Locks, status: SeenLock) -> CeleryCommandException:
     return end_with_no(f"{short(key)} {what} meanwhile, so nothing was released")
 
 
-def _may_go_on(ctx: click.Context, status: SeenLock, seconds: float) -> tuple[bool, str]:
-    """Whether to treat a workflow as alive, and sentences that explain it."""
+def _may_go_on(
+    ctx: click.Context, status: SeenLock, seconds: float, may_wait: bool
+) -> tuple[bool, str]:
+    """Whether to treat a workflow as alive, and sentences that explain it.
+
+    Without remote control, it may only look dead because this process has another ``lock_ttl``
+    than its workers. So its lock is watched, unless a queued step has prolonged that.
+    """
     run_states = RunStates(ctx.obj.app, [status], seconds)
-    text = run_states.said_of(status)
+    text, cause = run_states.said_of(status), why_no_remote_control(ctx.obj.app)
     if is_alive(run_states.of(status)) is False:
-        return False, text
+        if not (may_wait and cause) or (status.workflow and status.workflow.queued):
+            return False, text
+        if _watch(ctx, run_states, status, f"Workers cannot be asked, because {cause}") != RUNS:
+            return False, text
+        text = "It renews its lock, so it goes on"
     return True, (
         f"{text}. If you release it with --force, its remaining steps will fail, and what runs now "
         "is not stopped, so it may overlap with the next workflow"
@@ -110,12 +120,7 @@ def _may_still_run(
     if (run_state == SILENT or cause) and may_wait:
         fact = "cannot be asked" if cause else "does not answer"
         because = f", because {cause}" if cause else ""
-        ctx.obj.error(f"{plain(holder.worker)} {fact}{because}. Looking whether it renews the lock")
-        run_state = run_states.watched(
-            status, lambda: look_at(Locks(app), status.key).about(holder)
-        )
-        if not run_state:
-            raise _too_late(Locks(app), status)
+        run_state = _watch(ctx, run_states, status, f"{plain(holder.worker)} {fact}{because}")
         if run_state == RUNS:
             return True, f"Its worker {fact}, but renews the lock, so its run goes on"
     if run_state == RENEWS:
@@ -130,6 +135,16 @@ def _may_still_run(
     if run_state != RUNS:
         return False, said_of(run_state, status)
     return True, "It still runs, so a second run would start beside it"
+
+
+def _watch(ctx: click.Context, run_states: RunStates, status: SeenLock, why: str) -> str:
+    """The state of a holder by its renewals. The command ends if it has the lock no longer."""
+    locks, holder = Locks(ctx.obj.app), cast(Holder, status.holder)
+    ctx.obj.error(f"{why}. Looking whether it renews the lock")
+    run_state = run_states.watched(status, lambda: look_at(locks, status.key).about(holder))
+    if not run_state:
+        raise _too_late(locks, status)
+    return run_state
 
 
 def _how_to_end(ctx: click.Context, holder: Holder, seconds: float) -> list[str]:
