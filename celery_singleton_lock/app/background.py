@@ -9,6 +9,7 @@ import threading
 import time
 from collections.abc import Callable
 
+from ..errors import StoreError
 from ..escaping import logger_of
 from ..locking.stores.refusals import Refusals
 from ..mutexes import Bell, new_mutex
@@ -73,8 +74,13 @@ class BackgroundJobs:
             job, done = self._jobs.get()
             began = time.monotonic()
             try:
-                with self._refusals.logged(name_of(job)):
-                    job()
+                job()
+                self._refusals.note_success(name_of(job))
+            except StoreError as error:
+                if error.is_refused:
+                    self._refusals.log(error, name_of(job))
+                else:  # at once, because no job is tried again
+                    logger.warning("%s, so it was not told what became of a run", error)
             except Exception:
                 logger.exception("The lock store was not told what became of a run")
             done.ring()

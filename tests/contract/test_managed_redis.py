@@ -181,6 +181,17 @@ def test_a_provider_that_fails_is_an_outage_until_it_works_again(
         use(store)
 
 
+@pytest.mark.matrix
+def test_the_check_finds_that_a_user_could_not_follow_a_moving_slot(
+    cluster_servers, new_store, fetch
+):
+    for each in cluster_servers.primaries:
+        accept_only(TOKEN, each)
+        each.execute_command("ACL", "SETUSER", "app", "-asking")
+
+    assert "+asking" in str(error_of(new_store(cluster_servers.url + OPTION).check, PROBE))
+
+
 @pytest.mark.skipif(not hasattr(Connection(), "credential_provider"), reason="needs a newer Celery")
 @pytest.mark.parametrize("setting", ["broker_url", "result_backend"])
 def test_a_provider_of_celery_that_raises_is_an_outage_too(server, client, fetch, setting):

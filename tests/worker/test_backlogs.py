@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from contextlib import contextmanager
 from datetime import datetime, timedelta, timezone
@@ -372,6 +373,7 @@ def test_without_the_permission_for_a_backlog_the_surplus_goes_round_the_queue(
 
         goes_round_slowly(line, worker, label)
     assert "ACCESS_REFUSED" in worker.logs()
+    assert not re.search("The broker (failed|refused)", worker.logs())
 
 
 @pytest.mark.matrix

@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import lru_cache
 from typing import Any
 
-from redis.exceptions import RedisError
+from redis.exceptions import NoPermissionError, RedisError
 
 from ...errors import ConfigurationError, Holder, StoreError
 from ..keys import beside, wake_key, wakeups_key
@@ -425,6 +425,8 @@ class RedisStore(RunsOperations, ChangesLimits, KeepsWorkflows):
         self._client.ask(self._connections.command, "SCRIPT", "LOAD", RENEW.source)
         if self._endpoint.confirmed_by:
             self.renew(key, "nobody", 1.0)  # only a call that fails needs PERSIST: replication.lua
+        if self._endpoint.is_cluster:
+            self._check_asking()
         # Two lists, because one of them may lie in the slot of the key by chance.
         reports = [Parked(key, mailbox, "check", 0, ()) for mailbox in ("check-1", "check-2")]
         try:
@@ -435,6 +437,14 @@ class RedisStore(RunsOperations, ChangesLimits, KeepsWorkflows):
             self._has_slots = True
             self.park(reports)
         return ahead
+
+    def _check_asking(self) -> None:
+        """ASKING is sent only while a slot moves. A server that lacks it never asks for it."""
+        try:
+            self._client.ask(lambda: self._connections.to_each_server()[0].command("ASKING"))
+        except StoreError as error:
+            if isinstance(error.__cause__, NoPermissionError):
+                raise
 
     def agree(self, keys: Sequence[str]) -> None:
         """Record our protocol version in the buckets of these keys; raise if one has a newer one.

@@ -26,6 +26,9 @@ FORGOTTEN_AFTER = 600.0
 #: For how many subjects an error is remembered.
 REMEMBERED = 1000
 
+#: AMQP's reply code for a missing permission.
+ACCESS_REFUSED = 403
+
 REMEDY = "Fix what the error names, such as a missing permission or a lack of memory"
 
 #: What differs between two errors with one cause: a script's digest and line, keys and numbers.
@@ -131,7 +134,12 @@ def is_refusal(error: Exception) -> bool:
     # Imported here, because it takes longer than all else that a publisher imports of us.
     from redis.exceptions import AuthenticationError, ResponseError
 
-    return isinstance(error, (ResponseError, AuthenticationError))
+    return isinstance(error, (ResponseError, AuthenticationError)) or is_denied_by_amqp(error)
+
+
+def is_denied_by_amqp(error: Exception) -> bool:
+    """Whether RabbitMQ has answered ACCESS_REFUSED."""
+    return getattr(error, "reply_code", None) == ACCESS_REFUSED
 
 
 def _text_of(error: Exception) -> str:

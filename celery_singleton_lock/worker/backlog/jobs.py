@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any
 
 from ...app.background import BackgroundJobs, name_of
-from ...locking.stores.refusals import Refusals
+from ...locking.stores.refusals import Refusals, is_denied_by_amqp
 from ...mutexes import new_mutex
 from ..forks import without_forks
 from . import broker_of
@@ -78,7 +78,9 @@ class BrokerJobs:
                 self._results.append(partial(then, job()))
                 self.refusals.note_success(name_of(job))
             except Exception as error:  # whatever the broker's client raises
-                if not isinstance(error, TimeoutError):  # many workers may want to read the list
+                # Many workers may want to read the list of backlogs. And a user need not be allowed
+                # to have any: the mover warns of that when a line gets long.
+                if not (isinstance(error, TimeoutError) or is_denied_by_amqp(error)):
                     self.refusals.log(error, name_of(job))
                 self._results.append(partial(else_, error))
                 self.broker.close()
