@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import sys
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from logging.handlers import BufferingHandler
 from typing import Any
 
 import click
@@ -45,6 +43,9 @@ from .output import (
 from .queues import Queues
 from .tables import Column, say_table
 from .views import SeenLock, with_limits
+
+#: Seconds that SQS has for an answer at least. It is further away than the workers.
+SQS_ANSWERS_IN = 5.0
 
 _COLUMNS = (
     Column("WORKER", least=12),
@@ -88,7 +89,10 @@ def doctor(ctx: click.Context, /, is_json: bool, timeout: float, **_: Any) -> No
     fleet = fleet._replace(setups={**fleet.setups, **corrected})
     lines = (*_concerns(app, fleet), *_on_time_limits(app, fleet, pools))
     concerns = [in_own_words(app, each) for each in lines]
-    concerns += _on_sqs(app, ctx.meta[NOT_CHECKED])
+    # An operator may lack the permissions of a worker, which is no problem of the fleet.
+    on_sqs, unread = sqs.check_queues(app, known_queues(app), max(timeout, SQS_ANSWERS_IN))
+    concerns += on_sqs
+    ctx.meta[NOT_CHECKED] += unread
     concerns += _on_pauses(app, fleet)
     overridden = [
         each
@@ -134,27 +138,6 @@ def _concerns(app: Any, fleet: Fleet) -> Iterator[str]:
     if not fleet.setups:  # no worker has sent its warnings, so run its checks in this process
         yield from on_setup(_NoWorker(app))
         yield from AppLocks.of(app).store.concerns()
-
-
-def _on_sqs(app: Any, not_checked: list[str]) -> list[str]:
-    """What a starting worker says about its SQS queues, whose attributes can be read harmlessly.
-
-    An operator may lack the permissions of a worker. That is no problem of the fleet, so it is
-    only added to ``not_checked``.
-    """
-    found, refusals = list[str](), BufferingHandler(sys.maxsize)
-    sqs.logger.addHandler(refusals)  # a worker only logs a queue that it cannot read
-    try:
-        with app.connection_for_read() as connection:
-            if sqs.SQS.fits(connection):
-                connection.ensure_connection(max_retries=0)
-                found += sqs.SQS(app, connection).concerns(known_queues(app))
-    except Exception as error:  # noqa: BLE001 - whatever boto3 raises
-        not_checked.append(f"Not checked: the redrive policies of the queues. SQS failed: {error}")
-    finally:
-        sqs.logger.removeHandler(refusals)
-    not_checked += [each.getMessage() for each in refusals.buffer]
-    return found
 
 
 def _on_missed_renewals(app: Any, fleet: Fleet) -> Iterator[str]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import shlex
+import socket
 import time
 from contextlib import closing
 from functools import partial
@@ -235,11 +236,18 @@ def test_each_command_tells_the_living_from_the_dead_by_their_renewals(fleet, hi
 
 
 def test_release_watches_the_renewals_and_does_not_trust_its_own_ttl(fleet, history):
-    worker = fleet.start()
+    worker, label = fleet.start(), fleet.label
     fleet.fill_line(history, 0)
-    mistaken = fleet.new_app(singleton_lock_ttl=10 * SHORT_TTL)
-    code, text = fleet.run("release holder --yes", mistaken)
-    assert (code, "renews the lock" in text) == (1, True)
+    fleet.send("flow.wait", f"first-{label}", None, label, task_id="of-first")
+    step = fleet.caller.signature("flow.plain", (f"step-{label}", label), immutable=True)
+    fleet.send("flow.wait", f"running-{label}", step, task_id="of-running")
+    history.wait_for_starts(f"first-{label}-first", f"step-{label}", count=2)
+
+    for holder, factor in ("holder", 10), ("of-first", 10), ("of-running", 0.1):
+        mistaken = fleet.new_app(singleton_lock_ttl=max(1, factor * SHORT_TTL))
+        time.sleep(0.5)  # longer than the shortest of these ttls allows between two renewals
+        code, text = fleet.run(f"release {holder} --yes", mistaken)
+        assert (code, "goes on" in text or "--force" in text) == (1, True), text
 
     worker.kill()
     code, text = fleet.run("release holder --yes")
@@ -288,6 +296,21 @@ def test_doctor_reads_the_redrive_policy_or_says_why_it_could_not(sqs, new_app, 
     }[trouble]
     assert (code, others) == (where == "concerns", [0, 0, 0])
     assert said in json.loads(text)[where][-1]
+
+
+@pytest.mark.matrix
+@pytest.mark.parametrize("predefined", [False, True])
+def test_doctor_does_not_wait_for_an_sqs_that_is_silent(sqs, new_app, predefined):
+    name = sqs.create(f"unasked-{uuid4().hex[:12]}")
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        url = f"sqs://a:b@127.0.0.1:{silent.getsockname()[1]}"
+        fleet = Fleet(name, sqs.settings(name, predefined), {"broker_url": url}, new_app, None)
+        began = time.monotonic()
+
+        code, text = fleet.run("doctor --json")
+
+    assert time.monotonic() - began < 60, "boto3 waits a minute for each of several tries"
+    assert (code, "timeout" in json.loads(text)["not_checked"][-1]) == (0, True)
 
 
 @pytest.mark.matrix

@@ -9,6 +9,7 @@ import base64
 import os
 import re
 import signal
+from functools import partial
 
 import kombu
 import pytest
@@ -88,6 +89,25 @@ def test_a_waiting_run_is_sent_anew_if_its_timeout_cannot_be_extended(sqs, start
     assert worker.logs().count("Could not extend the visibility timeout") == 1
 
 
+@pytest.mark.parametrize("pool", ["solo", "gevent"])
+def test_a_worker_that_stops_reading_has_received_nothing_that_it_does_not_extend(
+    sqs, start_worker, new_app, history, label, new_label, pool
+):
+    settings = sqs.settings(sqs.create(label, TIMEOUT, max_receives=1))
+    labels = [label, *(new_label() for _ in range(3))]
+    for each in labels:
+        new_app(**settings).send_task(fail_at_gate.name, [each])
+    start_worker(app_module="sqs_tasks", pool=pool, concurrency=1, **settings)
+
+    wait_until(lambda: sqs.requests(label)[EXTEND] >= 5, "the timeout would have ended")
+    for each in labels:
+        open_gate(each)
+
+    wait_until(lambda: not sqs.count(label), "all have run")
+    assert (len(history.runs(*labels)), sqs.dead_letters(label)) == (4, 0)
+    assert sqs.requests(label)["ReceiveMessage"] >= 3, "they did not come together"
+
+
 def test_a_copy_of_a_message_without_an_id_does_not_run(sqs, start, history, label):
     worker, send = start(label)
     # Unlike delay(), send_task() gives it no message_id.
@@ -165,6 +185,27 @@ def test_waiting_runs_outlast_more_workers_than_their_redrive_policy_allows(
 
     assert [each.get(timeout=DEADLINE) for each in results] == 3 * [label]
     assert len(history.runs(label)) == 3
+
+
+def test_a_redelivered_run_is_sent_anew_although_no_slot_is_free(
+    sqs, start_worker, new_app, history, label
+):
+    """Otherwise each deploy would count, until the run is dead-lettered without having started."""
+    settings = sqs.settings(sqs.create(label, max_receives=3))
+    send = partial(new_app(**settings).send_task, fail_at_gate.name, [label])
+    for _ in range(3):
+        send()
+    received = 0
+    while received < 3:  # as by a worker that was killed
+        received += len(sqs.client.receive_message(QueueUrl=sqs.url(label)).get("Messages", ()))
+    send()
+    start_worker(app_module="sqs_tasks", concurrency=1, **settings)
+    history.wait_for_starts(label)
+
+    sqs.end_visibility_timeout(label)
+
+    wait_until(lambda: sqs.requests(label)["DeleteMessage"] >= 3, "they were sent anew")
+    open_gate(label)
 
 
 def test_a_failure_that_is_not_acknowledged_ends_in_the_dead_letter_queue(

@@ -191,8 +191,8 @@ class Broker:
     def on_request(self, request: Any) -> None:
         """Note that Celery has made a request of a message."""
 
-    def may_park(self, message: Any) -> bool:
-        """Whether a message may be parked as it is. If not, its run sends it anew from a slot."""
+    def may_stay(self, message: Any) -> bool:
+        """Whether the message of a parked run may stay as it is. If not, it is sent anew."""
         return True
 
     def allows_backlogs(self, queue: str) -> bool:

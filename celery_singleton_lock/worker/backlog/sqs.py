@@ -23,11 +23,15 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
+from celery.concurrency import solo
+from celery.worker import state
+
 from ...escaping import logger_of
 from ...internals import sqs_url_of
 from ...messages.delivery import note_queue, noted_fields
 from ...messages.headers import HEADER, NEVER
 from ...messages.requeueing import RequeueError
+from ..brokers.prefetch import slots_of
 from ..forks import without_forks
 from .broker import Backlog, Broker, Call
 
@@ -82,6 +86,8 @@ class SQS(Broker):
     def __init__(self, app: Any, connection: Any) -> None:
         super().__init__(app, connection)
         self._channel = connection.default_channel
+        #: For each queue whose attributes could not be read, a sentence that says so.
+        self.unread: list[str] = []
         self._attributes: dict[str, Attributes] = {}
         #: ``id()`` of a message → its entry. Only the thread removes entries.
         self._in_flight: dict[int, _InFlight] = {}
@@ -114,11 +120,12 @@ class SQS(Broker):
                     ask = self._client_for(queue).get_queue_attributes
                     found.update(ask(QueueUrl=url, AttributeNames=names)["Attributes"])
                 except Exception as error:  # whatever boto3 raises
-                    logger.warning(
-                        "Could not read the attributes of the queue %s, so its visibility timeout "
-                        "is taken to be %s s: %s. Allow sqs:GetQueueAttributes",
-                        *(queue, found["VisibilityTimeout"], error),
+                    self.unread.append(
+                        f"Could not read the attributes of the queue {queue}, so its visibility "
+                        f"timeout is taken to be {found['VisibilityTimeout']} s: {error}. Allow "
+                        "sqs:GetQueueAttributes"
                     )
+                    logger.warning(self.unread[-1])
             policy = json.loads(str(found.get("RedrivePolicy") or "{}"))
             timeout = max(1, int(float(found["VisibilityTimeout"])))
             self._attributes[queue] = Attributes(timeout, int(policy.get("maxReceiveCount", 0)))
@@ -134,8 +141,25 @@ class SQS(Broker):
         super().start(consumer, will_fetch)
         for line in self.concerns([queue.name for queue in consumer.task_consumer.queues]):
             self._warn_once(line)
+        if isinstance(consumer.pool, solo.TaskPool) or consumer.pool.is_green:
+            self._receive_only_for_free_slots()
         # Not Celery's timer, which stands still in a warm shutdown, and while a solo pool is busy.
         threading.Thread(target=self._run, name="singleton-sqs", daemon=True).start()
+
+    def _receive_only_for_free_slots(self) -> None:
+        """For pools whose worker stops reading while they are full.
+
+        kombu receives up to ten messages at once, and passes them on one by one. Nothing would
+        extend the timeout of those that it still has when the worker stops reading.
+        """
+        qos = self._channel.qos
+        allowed = qos.can_consume_max_estimate
+
+        def estimate() -> int:
+            free, most = slots_of(self._consumer) - len(state.reserved_requests), allowed()
+            return free if most is None else min(free, most)  # kombu asks for one at least
+
+        qos.can_consume_max_estimate = estimate
 
     def _warn_once(self, line: str) -> None:
         warned = vars(self._consumer).setdefault("singleton_sqs_warnings", set())
@@ -194,7 +218,7 @@ class SQS(Broker):
         if entry := self._in_flight.get(id(request.message)):
             entry.request = request
 
-    def may_park(self, message: Any) -> bool:
+    def may_stay(self, message: Any) -> bool:
         entry = self._in_flight.get(id(message))
         if entry is None or not entry.is_to_be_sent_anew:
             return True
@@ -284,6 +308,24 @@ class SQS(Broker):
                     self.send_back([call])
                     self.settle([call])
         super().hand_back([call for call in calls if not call.message.acknowledged])
+
+
+def check_queues(app: Any, queues: Collection[str], seconds: float) -> tuple[list[str], list[str]]:
+    """What a starting worker would warn of, and what could not be checked. Empty for other brokers.
+
+    SQS has ``seconds`` for each answer. By default, boto3 would keep trying for minutes.
+    """
+    try:
+        with app.connection_for_read() as connection:
+            if not SQS.fits(connection):
+                return [], []
+            options, once = connection.transport_options, {"total_max_attempts": 1}
+            hurry = {"connect_timeout": seconds, "read_timeout": seconds, "retries": once}
+            options["client-config"] = {**options.get("client-config", {}), **hurry}
+            broker = SQS(app, connection.ensure_connection(max_retries=0))
+            return list(broker.concerns(queues)), broker.unread
+    except Exception as error:  # whatever boto3 raises
+        return [], [f"Not checked: the redrive policies of the queues. SQS failed: {error}"]
 
 
 def _is_fifo(queue: str) -> bool:
