@@ -9,6 +9,7 @@ import base64
 import os
 import re
 import signal
+import time
 from functools import partial
 
 import kombu
@@ -16,9 +17,10 @@ import pytest
 
 import sqs_tasks
 from celery_singleton_lock import DeliveryLimitError, Locks
-from sqs_tasks import describe_message, fail_at_gate, leave_to_sqs
+from celery_singleton_lock.worker.waiting.overflow import LONGEST_LINE
+from sqs_tasks import describe_message, fail_at_gate, hold_one_of_six, leave_to_sqs
 from waiting import DEADLINE, wait_until
-from worker_app import add, hold_late, open_gate, run_in_line, run_in_line_late
+from worker_app import add, hold_in_line, hold_late, open_gate, run_in_line, run_in_line_late
 
 #: Only some jobs install the dependency group "sqs".
 pytestmark = pytest.mark.matrix
@@ -86,7 +88,7 @@ def test_a_waiting_run_is_sent_anew_if_its_timeout_cannot_be_extended(sqs, start
 
     assert result.get(timeout=DEADLINE) == label
     assert (len(history.runs(label)), sqs.dead_letters(queue)) == (1, 0)
-    assert worker.logs().count("Could not extend the visibility timeout") == 1
+    assert worker.logs().count("Allow sqs:ChangeMessageVisibility") == 1
 
 
 @pytest.mark.parametrize("pool", ["solo", "gevent"])
@@ -122,6 +124,28 @@ def test_a_copy_of_a_message_without_an_id_does_not_run(sqs, start, history, lab
     assert len(history.runs(label)) == 1
 
 
+@pytest.mark.by_version  # each kombu polls, and returns messages, in its own way
+def test_the_last_poll_of_a_stopping_worker_does_not_get_what_it_hands_back(
+    sqs, start, history, label
+):
+    # Given a worker that always has a poll open, and whose body keeps it from ending
+    worker, send = start(sqs.create(label), wait_time_seconds=3, polling_interval=0)
+    results = [send(hold_in_line, label)]
+    history.wait_for_starts(label)
+    results += [send(run_in_line, label) for _ in range(12)]
+    wait_until(lambda: worker.logs().count("] waits in line") == 12, "more than one batch waits")
+
+    worker.kill("SIGTERM")
+    other, _ = start(label)
+
+    wait_until(lambda: other.logs().count("] received") >= 12, "they come before their timeout")
+    open_gate(label)
+    worker.container.wait_for_exit()
+    assert [each.get(timeout=DEADLINE) for each in results] == 13 * [label]
+    # kombu has not returned them once more, which would take them from the other worker.
+    assert (len(history.runs(label)), sqs.requests(label)["ChangeMessageVisibility"]) == (13, 0)
+
+
 # --- redelivery, and the redrive policy ---
 
 
@@ -149,23 +173,14 @@ def test_a_redelivered_run_waits_for_its_lock_and_a_new_one_is_skipped(start, hi
 
 @pytest.mark.parametrize(
     ("kind", "max_receives", "stop"),
-    [
-        ("", 3, "SIGTERM"),
-        (".fifo", 2, "SIGKILL"),
-        pytest.param("", 1, "SIGTERM", marks=pytest.mark.only_long),
-        pytest.param(".fifo", 1, "SIGTERM", marks=pytest.mark.only_long),
-    ],
+    [("", 1, "SIGTERM"), (".fifo", 1, "SIGTERM"), ("", 2, "SIGTERM"), (".fifo", 2, "SIGKILL")],
 )
 def test_waiting_runs_outlast_more_workers_than_their_redrive_policy_allows(
     sqs, start, history, label, kind, max_receives, stop
 ):
-    """A stopping worker's last poll can receive what it hands back, which costs one more delivery.
-
-    So a limit of 1 is only kept on an idle machine, and those rows are long forms.
-    """
     queue = sqs.create(label + kind, max_receives=max_receives)
     worker, send = start(queue)
-    assert ("has a maxReceiveCount of" in worker.logs()) == (max_receives < 3)
+    assert f"has a maxReceiveCount of {max_receives}" in worker.logs()
 
     def count(text):
         return worker.logs().rpartition("Connected to")[2].count(text)
@@ -176,9 +191,11 @@ def test_waiting_runs_outlast_more_workers_than_their_redrive_policy_allows(
             if earlier_workers:
                 wait_until(lambda: count("] received") == 6, "all were sent anew")
             wait_until_parked(run_in_line, label, 3)
+            wait_until(lambda: sqs.count(queue) == 3, "their earlier messages are deleted")
             worker.kill(stop)
             worker.container.wait_for_exit()
-            sqs.end_visibility_timeout(queue)  # also after SIGTERM, for what its last poll has got
+            if stop == "SIGKILL":
+                sqs.end_visibility_timeout(queue)
             worker.container.start()
             worker.ready()
         assert sqs.dead_letters(queue) == 0
@@ -273,6 +290,36 @@ def test_calls_in_one_message_group_are_debounced(start, history, label):
 
     assert results[-1].get(timeout=DEADLINE) == label
     assert [run.task_id for run in history.runs(label)] == [results[-1].id]
+
+
+# --- long lines ---
+
+
+def test_a_busy_worker_keeps_most_of_a_long_line(sqs, start, history, label):
+    """Runs leave one by one. If all of them did, the worker could start none for a long time."""
+    _, send = start(label)
+    count, key = 4 * LONGEST_LINE, hold_in_line.lock(label).key
+    locks = Locks(hold_in_line.app)
+    with hold_in_line.lock(label):
+        results = [send(hold_one_of_six, label) for _ in range(count)]
+        wait_until(lambda: locks.status(key).waiting == count, "all wait")
+        before = sqs.requests(label)["SendMessage"]
+
+    def sent():
+        return sqs.requests(label)["SendMessage"] - before
+
+    def has_stopped_sending():
+        so_far = sent()
+        time.sleep(1)  # on a busy machine this may count too few, but never too many
+        return LONGEST_LINE <= so_far == sent()
+
+    wait_until(has_stopped_sending, "it lacks slots, and has given runs to other workers")
+    assert sent() < 2 * LONGEST_LINE
+    open_gate(label)
+
+    wait_until(lambda: not sqs.count(label), "all have started")
+    runs = history.wait_for_ends(label, count=count)
+    assert sorted(run.task_id for run in runs) == sorted(each.id for each in results)
 
 
 # --- what a requeued message keeps ---

@@ -26,11 +26,14 @@ from typing import Any, NamedTuple
 from celery.concurrency import solo
 from celery.worker import state
 
+from ...errors import StoreError
 from ...escaping import logger_of
 from ...internals import sqs_url_of
+from ...locking.stores.refusals import Refusals
 from ...messages.delivery import note_queue, noted_fields
 from ...messages.headers import HEADER, NEVER
 from ...messages.requeueing import RequeueError
+from ...mutexes import new_mutex
 from ..brokers.prefetch import slots_of
 from ..forks import without_forks
 from .broker import Backlog, Broker, Call
@@ -46,8 +49,10 @@ BATCH = 10
 #: An extension lasts one second for so many messages in the worker, if that is longer than the
 #: queue's timeout. So a worker sends about nine requests per second, however many runs wait.
 MESSAGES_PER_SECOND = 30
-#: A redrive policy has to allow so many deliveries: the first, one to the last poll of a worker
-#: that stops, and one to the next worker.
+#: Seconds that a long poll may outlast its ``wait_time_seconds``, because it reached SQS late.
+POLL_MARGIN = 3
+#: A redrive policy has to allow so many deliveries: one to a worker that stops or is killed, one
+#: to the next, and one in between to the last poll of another worker that stops, as in a deploy.
 FEWEST_RECEIVES = 3
 #: How the name of a message group begins that has only one message.
 OWN_GROUP = "singleton-"
@@ -89,9 +94,15 @@ class SQS(Broker):
         #: For each queue whose attributes could not be read, a sentence that says so.
         self.unread: list[str] = []
         self._attributes: dict[str, Attributes] = {}
-        #: ``id()`` of a message → its entry. Only the thread removes entries.
+        #: ``id()`` of a message → its entry.
         self._in_flight: dict[int, _InFlight] = {}
-        self._is_stopping = self._is_refused = False
+        #: Keeps the thread from extending a message after it was handed back.
+        self._mutex = new_mutex()
+        self._is_stopping = False
+        self._refusals = Refusals(
+            "SQS may deliver copies of messages, and waiting runs are sent anew before that",
+            "Allow sqs:ChangeMessageVisibility",
+        )
 
     @staticmethod
     def fits(connection: Any) -> bool:
@@ -242,7 +253,8 @@ class SQS(Broker):
                 entries.sort(key=lambda entry: entry.extend_at)
                 for first in range(0, len(entries), BATCH):
                     if entries[first].extend_at <= time.monotonic():  # the others just fill it up
-                        self._extend(queue, entries[first : first + BATCH])
+                        with self._mutex:
+                            self._extend(queue, entries[first : first + BATCH])
 
     def _to_extend(self) -> dict[str, list[_InFlight]]:
         """Queue → the messages whose runs still wait or run here. Forgets those that have left."""
@@ -252,7 +264,7 @@ class SQS(Broker):
             # Celery leaves the message of a failed run to SQS if it is not to acknowledge failures.
             has_ended = request is None or request.has_left_pool
             if entry.message.acknowledged or (has_ended and entry.expires_at < now):
-                del self._in_flight[key]
+                self._in_flight.pop(key, None)
             elif not has_ended and (request.is_in_pool or not self._is_stopping):
                 found[entry.queue].append(entry)
         return found
@@ -261,35 +273,43 @@ class SQS(Broker):
         """Keep SQS from delivering up to ten messages of a queue again, for one more timeout."""
         timeout, now = entries[0].attributes.visibility_timeout, time.monotonic()
         seconds = max(timeout, len(self._in_flight) // MESSAGES_PER_SECOND)
-        batch, lasts = [], []
-        for index, entry in enumerate(entries):
+        lasts = {}
+        for entry in entries:
             entry.extend_at = now + timeout / 6  # another try, if this one fails
             left = int(entry.received_at + LONGEST_IN_FLIGHT - 60 - now)
-            lasts.append(min(seconds, left))
-            if left > 0 and not entry.message.acknowledged:
-                handle = {"Id": str(index), "ReceiptHandle": entry.message.delivery_tag}
-                batch.append({**handle, "VisibilityTimeout": lasts[index]})
-        if not batch or self._channel.closed:
-            return
+            if left > 0 and id(entry.message) in self._in_flight and not entry.message.acknowledged:
+                lasts[entry.message.delivery_tag] = min(seconds, left)
+        extended = self._hide(queue, lasts)
+        for entry in entries:
+            if (handle := entry.message.delivery_tag) in extended:
+                entry.expires_at = now + lasts[handle]
+                entry.extend_at = now + max(timeout, lasts[handle]) / 3
+
+    def _hide(self, queue: str, seconds: Mapping[str, int]) -> list[str]:
+        """Set the visibility timeouts of up to ten messages, given by their receipt handles.
+
+        Returns:
+            The handles that SQS has accepted. It refuses those of messages that were deleted
+            meanwhile, or delivered to another worker.
+        """
+        handles = list(seconds)
+        if not handles or self._channel.closed:
+            return []
+        batch = [
+            {"Id": str(index), "ReceiptHandle": handle, "VisibilityTimeout": seconds[handle]}
+            for index, handle in enumerate(handles)
+        ]
         try:
             with without_forks():
-                extend = self._client_for(queue).change_message_visibility_batch
-                answer = extend(QueueUrl=sqs_url_of(self._channel, queue), Entries=batch)
-        except Exception as error:  # whatever boto3 raises
-            if not self._is_refused:
-                logger.warning(
-                    "Could not extend the visibility timeout of messages from the queue %s: %s. "
-                    "SQS may deliver copies after %d s, and waiting runs are sent anew before "
-                    "that. Check that the worker may use sqs:ChangeMessageVisibility",
-                    *(queue, error, timeout),
-                )
-            self._is_refused = True
-            return
-        self._is_refused = False
-        # The others were deleted meanwhile, or have been delivered to another worker.
-        for index in (int(each["Id"]) for each in answer.get("Successful", ())):
-            entries[index].expires_at = now + lasts[index]
-            entries[index].extend_at = now + max(timeout, lasts[index]) / 3
+                change = self._client_for(queue).change_message_visibility_batch
+                answer = change(QueueUrl=sqs_url_of(self._channel, queue), Entries=batch)
+        except Exception as error:  # whatever boto3 raises; it has a response if SQS has answered
+            text = f"Could not change the visibility timeout of messages from {queue}: {error}"
+            is_refused = bool(getattr(error, "response", None))
+            self._refusals.log(StoreError(text, is_refused=is_refused), queue)
+            return []
+        self._refusals.note_success(queue)
+        return [handles[int(each["Id"])] for each in answer.get("Successful", ())]
 
     # --- the worker stops ---
 
@@ -298,16 +318,30 @@ class SQS(Broker):
         super().stop_consuming()
 
     def hand_back(self, calls: Sequence[Call]) -> None:
-        """Have SQS deliver the calls again. If that would dead-letter them, send them anew."""
-        at_limit = [c for c in calls if self._attributes_of(c.backlog.queue).max_receives == 1]
-        if at_limit:
-            # This worker's last long poll is still open, and nothing would read what it receives.
-            time.sleep(self._channel.wait_time_seconds)
+        """Have SQS deliver the calls again, once this worker's last long poll has ended.
+
+        Nothing reads that poll any more. What it received would use up a delivery, and come again
+        only after a whole visibility timeout.
+        """
+        seconds = int(self._channel.wait_time_seconds) + POLL_MARGIN
+        handles, at_limit = defaultdict(list), []
+        for call in calls:
+            if self._attributes_of(call.backlog.queue).max_receives == 1:
+                at_limit.append(call)
+                continue
+            handles[call.backlog.queue].append(call.message.delivery_tag)
+            self._channel.qos.ack(call.message.delivery_tag)  # or kombu would return it once more
+            with self._mutex:
+                self._in_flight.pop(id(call.message), None)
+        for queue, each in handles.items():
+            for first in range(0, len(each), BATCH):
+                self._hide(queue, dict.fromkeys(each[first : first + BATCH], seconds))
+        if at_limit:  # SQS would dead-letter these, so they are sent anew
+            time.sleep(seconds)  # a FIFO queue cannot delay a single message
             with suppress(RequeueError):  # it was logged
                 for call in at_limit:
                     self.send_back([call])
                     self.settle([call])
-        super().hand_back([call for call in calls if not call.message.acknowledged])
 
 
 def check_queues(app: Any, queues: Collection[str], seconds: float) -> tuple[list[str], list[str]]:

@@ -32,6 +32,13 @@ def hold_without_result(self, label):
         _wait_at_gate(label)
 
 
+@waiting(lock_limit=6)
+def hold_one_of_six(self, label):
+    """Its lock has room for more runs than a worker has slots."""
+    with _recorded(self, label):
+        _wait_at_gate(label)
+
+
 @waiting
 def describe_message(self, label):
     """Returns the properties of its message, and the message attributes that SQS has for it."""
