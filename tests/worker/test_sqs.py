@@ -251,8 +251,9 @@ def test_a_run_that_kills_its_process_is_dead_lettered_although_waiting_resets_i
         os.kill(victim.pid, signal.SIGKILL)
         Locks(hold_late.app).force_release(lock.key, hold_late.holder(label))
         with hold_late.lock(label):
+            deleted = sqs.requests(queue)["DeleteMessage"]
             worker.kill("SIGCONT")
-            wait_until(lambda n=count: worker.logs().count("] goes back") >= n, "it is requeued")
+            wait_until(lambda n=deleted: sqs.requests(queue)["DeleteMessage"] > n, "it is requeued")
 
     with pytest.raises(DeliveryLimitError):
         result.get(timeout=DEADLINE)

@@ -131,12 +131,13 @@ class SQS(Broker):
                     ask = self._client_for(queue).get_queue_attributes
                     found.update(ask(QueueUrl=url, AttributeNames=names)["Attributes"])
                 except Exception as error:  # whatever boto3 raises
-                    self.unread.append(
-                        f"Could not read the attributes of the queue {queue}, so its visibility "
-                        f"timeout is taken to be {found['VisibilityTimeout']} s: {error}. Allow "
-                        "sqs:GetQueueAttributes"
+                    line = (
+                        "Could not read the attributes of the queue %s, so its visibility timeout "
+                        "is taken to be %s s: %s. Allow sqs:GetQueueAttributes"
                     )
-                    logger.warning(self.unread[-1])
+                    log_args = queue, found["VisibilityTimeout"], error
+                    logger.warning(line, *log_args)
+                    self.unread.append(line % log_args)
             policy = json.loads(str(found.get("RedrivePolicy") or "{}"))
             timeout = max(1, int(float(found["VisibilityTimeout"])))
             self._attributes[queue] = Attributes(timeout, int(policy.get("maxReceiveCount", 0)))
