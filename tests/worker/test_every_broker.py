@@ -43,7 +43,7 @@ pytestmark = [pytest.mark.table, pytest.mark.by_version]
 
 WAITS = "(?:goes back to the queue|waits in the queue for|waits in line)"
 GOES_BACK = "(?:goes back to the queue|waits in the queue for)"
-HAS_ENDED = "(?:succeeded in|ignored|raised|rejected)"
+HAS_ENDED = "(?:succeeded in|ignored|raised|rejected|is sent anew)"
 
 
 @pytest.fixture(scope="session")  # an app looks its store up once

@@ -191,9 +191,13 @@ class Broker:
     def on_request(self, request: Any) -> None:
         """Note that Celery has made a request of a message."""
 
-    def may_stay(self, message: Any) -> bool:
-        """Whether the message of a parked run may stay as it is. If not, it is sent anew."""
+    def may_park(self, message: Any) -> bool:
+        """Whether a message may be parked as it is. If not, its run sends it anew from a slot."""
         return True
+
+    def is_near_limit(self, message: Any) -> bool:
+        """Whether a few more deliveries would dead-letter a message that was just parked."""
+        return False
 
     def allows_backlogs(self, queue: str) -> bool:
         """Whether a backlog of this queue would be as durable as the queue."""

@@ -80,8 +80,9 @@ class _InFlight:
     #: When SQS delivers it again, and when to extend that next.
     expires_at: float
     extend_at: float
-    #: Whether it holds up its message group, or counts against the redrive policy.
-    is_to_be_sent_anew: bool
+    #: Reasons to send it anew. Each is acted on once, because the queue may refuse that.
+    blocks_group: bool
+    is_near_limit: bool
     request: Any = None
 
 
@@ -202,9 +203,9 @@ class SQS(Broker):
         )
         group, now = str(message.properties.get("MessageGroupId")), time.monotonic()
         blocks_group = _is_fifo(queue.name) and not group.startswith(OWN_GROUP)
-        is_to_be_sent_anew = blocks_group or bool(is_redelivered and max_receives)
+        is_near_limit = bool(is_redelivered and max_receives)
         times = now, now + timeout, now + timeout / 3
-        entry = _InFlight(message, queue.name, attributes, *times, is_to_be_sent_anew)
+        entry = _InFlight(message, queue.name, attributes, *times, blocks_group, is_near_limit)
         self._in_flight[id(message)] = entry
         if not (blocks_group and self._has_to_see_newer_calls(message)):
             return None
@@ -230,12 +231,19 @@ class SQS(Broker):
         if entry := self._in_flight.get(id(request.message)):
             entry.request = request
 
-    def may_stay(self, message: Any) -> bool:
+    def may_park(self, message: Any) -> bool:
         entry = self._in_flight.get(id(message))
-        if entry is None or not entry.is_to_be_sent_anew:
+        if entry is None or not entry.blocks_group or entry.is_near_limit:
             return True
-        entry.is_to_be_sent_anew = False  # if the queue refuses that, it has to wait as it is
+        entry.blocks_group = False
         return False
+
+    def is_near_limit(self, message: Any) -> bool:
+        entry = self._in_flight.get(id(message))
+        if entry is None or not entry.is_near_limit:
+            return False
+        entry.is_near_limit = False
+        return True
 
     # --- it stays ---
 

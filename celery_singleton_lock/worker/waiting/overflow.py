@@ -22,6 +22,7 @@ from celery.worker import state
 from ...app.hooks import hooks_of, key_for
 from ...app.locks import AppLocks
 from ...errors import SingletonError
+from ...escaping import logger_of
 from ...locking.stores.base import Place
 from ...messages.delivery import Delivery, message_id_in, published_in
 from ...messages.headers import RESERVED, Waiting, pinned_key_in
@@ -29,6 +30,8 @@ from ..backlog.broker import Backlog, Call, fetched_from
 from ..backlog.mover import Mover, Way
 from .intake import Intake
 from .parked_runs import ParkedRuns, Waiter
+
+logger = logger_of(__name__)
 
 #: How many runs of one lock a worker takes from a queue before the others go to a backlog. No other
 #: worker can start these, so they are few.
@@ -269,6 +272,7 @@ class Overflow:
             return False
         with self._mutex:
             calls = self._take([waiter] if waiter.owner_token in self._parked.by_token else [])
+        logger.debug("Task %s[%s] is sent anew", waiter.request.name, waiter.request.id)
         if is_fetched:
             self._mover.broker.hand_back(calls)  # to the front of its backlog
         else:

@@ -217,6 +217,8 @@ class Parking:
         is_fetched = fetched_from(request.message) is not None
         if delivery.is_to_be_sent_anew and request.delivery_info["redelivered"] and not is_fetched:
             return False  # if its lock is held, the run itself sends its message anew
+        if not self.broker.may_park(request.message):
+            return False
         with self._mutex:
             is_new, terms = not request.waiting.place, request.terms
             if is_new and (request.may_have_its_lock or not self._is_contended(key, terms)):
@@ -228,7 +230,8 @@ class Parking:
                 self._contended.add(key)
             self._park(request, key)
             waiter = self._parked.by_token[delivery.owner_token]
-        if not self.broker.may_stay(request.message) and self.overflow.send_anew(waiter):
+        # Not from a slot: a busy worker may have none until it stops, and each stop would count.
+        if self.broker.is_near_limit(request.message) and self.overflow.send_anew(waiter):
             return True
         # Keep the earliest runs. If one of them had to poll, the lock would wait for it.
         is_new = is_new and not request.delivery_info["redelivered"]
