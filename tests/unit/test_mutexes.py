@@ -37,6 +37,7 @@ from celery_singleton_lock.locking.stores.workflows import Workflow
 from celery_singleton_lock.messages.headers import Waiting
 from celery_singleton_lock.mutexes import Bell
 from celery_singleton_lock.worker import forks
+from celery_singleton_lock.worker.backlog.sqs import SQS, Attributes
 from celery_singleton_lock.worker.waiting.dozes import Dozes
 from celery_singleton_lock.worker.waiting.reporter import WaitReporter
 from fake_clock import FakeClock
@@ -89,6 +90,20 @@ def renewing():
             renewer.forget(lease)
 
         return operation, renewer
+
+    return prepare
+
+
+def handing_back():
+    """Only this takes the mutex of SQS in the main thread, where signals come up."""
+    qos, message = SimpleNamespace(ack=str), SimpleNamespace(delivery_tag="handle")
+    channel = SimpleNamespace(wait_time_seconds=1, closed=True, qos=qos)
+    call = SimpleNamespace(message=message, backlog=SimpleNamespace(queue="jobs"))
+
+    def prepare():
+        broker = SQS(None, SimpleNamespace(default_channel=channel))
+        broker._attributes["jobs"] = Attributes(30)
+        return partial(broker.hand_back, [call]), broker
 
     return prepare
 
@@ -275,6 +290,7 @@ OPERATIONS = {
     ("locking/stores/refusals.py", "_mutex"): logging_refusals,
     ("prometheus.py", "_counting"): counting,
     ("body/abort.py", "_mutex"): aborting,
+    ("worker/backlog/sqs.py", "_mutex"): handing_back,
     ("worker/waiting/dozes.py", "_mutex"): dozing,
     ("worker/waiting/reporter.py", "_mutex"): reporting,
     ("worker/waiting/parking.py", "_mutex"): parking,
