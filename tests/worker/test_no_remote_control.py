@@ -243,11 +243,15 @@ def test_release_watches_the_renewals_and_does_not_trust_its_own_ttl(fleet, hist
     fleet.send("flow.wait", f"running-{label}", step, task_id="of-running")
     history.wait_for_starts(f"first-{label}-first", f"step-{label}", count=2)
 
-    for holder, factor in ("holder", 10), ("of-first", 10), ("of-running", 0.1):
+    for holder, factor, said in (
+        ("holder", 10, "renews the lock, so its run goes on"),
+        ("of-first", 10, "It renews its lock"),
+        ("of-running", 0.1, "its remaining steps will fail"),
+    ):
         mistaken = fleet.new_app(singleton_lock_ttl=max(1, factor * SHORT_TTL))
         time.sleep(0.5)  # longer than the shortest of these ttls allows between two renewals
         code, text = fleet.run(f"release {holder} --yes", mistaken)
-        assert (code, "goes on" in text or "--force" in text) == (1, True), text
+        assert (code, said in text) == (1, True), text
 
     worker.kill()
     code, text = fleet.run("release holder --yes")
