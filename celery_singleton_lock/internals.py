@@ -26,6 +26,7 @@ PRIVATE: dict[str, tuple[str, ...]] = {
     "kombu.transport.virtual.base:Channel": ("_get_message_priority",),
     "kombu.transport.virtual.base:AbstractChannel": ("_put",),
     "kombu.transport.virtual.base:Message": ("_raw",),
+    "kombu.transport.virtual.base:QoS": ("_delivered",),
     "redis.connection:AbstractConnection": ("_sock",),
 }
 #: Name that older releases lack → the first release of Celery that has it.
@@ -151,6 +152,14 @@ def finish_fetch(channel: Any) -> None:
     if channel._in_poll:
         with suppress(Empty):
             channel._brpop_read()
+
+
+def unrestored(channel: Any) -> list[Any]:
+    """The messages that a closed Redis channel has failed to restore. It does not report them.
+
+    Some may have been acknowledged since, and some restored before it failed.
+    """
+    return list(channel.qos._delivered.values())
 
 
 def sqs_url_of(channel: Any, queue_name: str) -> str | None:

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 from kombu import Connection, Consumer, Queue
+from redis.exceptions import NoPermissionError
 
 from celery_singleton_lock.worker.brokers import redis_restore as early_return
 from celery_singleton_lock.worker.brokers.redis_restore import EarlyReturn
@@ -323,6 +324,91 @@ def test_messages_that_a_worker_could_not_requeue_come_back_by_their_entries(
         sweep(new_worker())
 
         assert (client.llen(QUEUE), noted(client)) == (2, {})
+
+
+def lose_connection(worker, client, can_restore=False):
+    """What Celery does: it closes the channel, which has kombu try to restore its messages."""
+    if not can_restore:
+        client.execute_command("ACL", "SETUSER", "default", "-watch")
+    with suppress(NoPermissionError):
+        worker.task_consumer.channel.close()
+    client.execute_command("ACL", "SETUSER", "default", "+watch")
+    worker.early.disconnect()
+
+
+def reconnect(worker):
+    worker.task_consumer = Consumer(worker.connection.channel())
+    worker.early.connect()
+
+
+@pytest.mark.usefixtures("without_thread")
+@pytest.mark.parametrize("prefix", ["", "shop:"])
+def test_a_worker_that_is_back_restores_what_kombu_could_not_in_its_order(
+    private_server, new_worker, deliver, prefix
+):
+    # Given messages without entries: one has ended, one has started, and the others wait
+    worker = new_worker(prefix)
+    deliver(worker, 250)
+    ended, started = worker.fetched[:2]
+    ended.message.ack()
+    worker.early.forget(ended)
+    worker.early.forget(started)
+    with private_server.client() as client:
+        lose_connection(worker, client)
+        worker.early.disconnect()  # Celery stops its steps after each failure to start them
+
+        reconnect(worker)
+        worker.loop()
+
+        assert (client.llen(prefix + QUEUE), client.hlen(prefix + "unacked")) == (249, 0)
+    other = new_worker(prefix)
+    fetch(other, 249)
+    assert [each.message.payload["number"] for each in other.fetched] == list(range(1, 250))
+
+
+@pytest.mark.usefixtures("without_thread")
+@pytest.mark.parametrize("restored_by", ["kombu", "its entry"])
+def test_a_worker_that_is_back_takes_no_message_from_another_worker(
+    private_server, new_worker, deliver, restored_by
+):
+    worker, other = new_worker(), new_worker()
+    deliver(worker, 1)
+    worker.early._look(renews_all=True)
+    with private_server.client() as client:
+        lose_connection(worker, client, can_restore=restored_by == "kombu")
+        let_entries_lapse(client)
+        sweep(other)
+        fetch(other, 1)
+        if restored_by == "kombu":  # so soon that clocks cannot tell who got it last
+            client.zincrby("unacked_index", -5, other.fetched[0].message.delivery_tag)
+
+        reconnect(worker)
+        worker.loop()
+
+        assert (client.llen(QUEUE), client.hlen("unacked")) == (0, 1)
+
+
+@pytest.mark.usefixtures("without_thread")
+def test_a_worker_that_is_back_tries_until_the_broker_lets_it_and_leaves_plain_tasks_alone(
+    private_server, new_worker, deliver, monkeypatch
+):
+    worker = new_worker()
+    deliver(worker, 1)
+    monkeypatch.setattr(worker.early, "note_received", lambda _: None)  # as for a plain task
+    deliver(worker, 2)
+    with private_server.client() as client:
+        lose_connection(worker, client)
+        client.execute_command("ACL", "SETUSER", "default", "-watch")
+        later = []
+        worker.timer.call_after = lambda _, call, args: later.append(call)
+        reconnect(worker)
+        worker.loop()
+        client.execute_command("ACL", "SETUSER", "default", "+watch")
+        before = client.llen(QUEUE)
+
+        later.pop()()
+
+        assert (client.llen(QUEUE) - before, client.hlen("unacked"), later) == (1, 1, [])
 
 
 @pytest.mark.usefixtures("without_thread")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Callable
-from contextlib import suppress
 from datetime import datetime, timedelta, timezone
 from typing import Any, NamedTuple
 
@@ -166,28 +165,23 @@ def locks_down(launch, own_server, new_proxy):
 
 
 @pytest.fixture(scope="module")
-def worker_of_one_redis(launch, own_server, new_proxy):
-    """A worker of one process, whose locks and messages are in one Redis."""
-    site = Site(own_server, new_proxy(), new_proxy())
-    worker = launch(
-        name="all-away",
-        pool="threads",
-        singleton_store_url=site.store.url(2),
-        broker_url=site.broker.url(0),
-    )
-    return site, worker
+def patient(launch, own_server, new_proxy):
+    """The same, but it does not take a busy machine for another failure of its store."""
+    site = Site(own_server, new_proxy())
+    url = site.store.url(2) + f"?socket_timeout={DEADLINE / 4:g}"
+    return site, launch(name="patient", concurrency=PROCESSES, singleton_store_url=url)
 
 
 @pytest.fixture
-def all_down(worker_of_one_redis):
-    """The same, with no message of an earlier test in its hands.
+def all_down(start_worker, own_server, new_proxy):
+    """A worker of one process, whose locks and messages are in one Redis.
 
-    It would not survive the loss of its broker: a message that it is about to reject ends it.
+    Each test has its own, because a worker remembers for half a minute that its queue has failed.
     """
-    site, worker = worker_of_one_redis
-    with suppress(AssertionError):  # an old kombu leaves one there for good
-        wait_until(lambda: not site.client().hlen("unacked"), "all is acknowledged", timeout=3)
-    site.client().delete("unacked", "unacked_index")
+    site = Site(own_server, new_proxy(), new_proxy())
+    worker = start_worker(
+        pool="threads", singleton_store_url=site.store.url(2), broker_url=site.broker.url(0)
+    )
     return site, worker
 
 
@@ -202,9 +196,9 @@ def has_nothing_left(worker, site, log):
 
 @pytest.mark.parametrize("fault", FAULTS)
 def test_runs_that_hit_a_failure_of_the_store_are_requeued_until_it_is_over(
-    locks_down, new_log, history, new_label, fault
+    request, new_log, history, new_label, fault
 ):
-    site, worker = locks_down
+    site, worker = request.getfixturevalue("locks_down" if fault == "silent" else "patient")
     log = new_log(worker)
     labels = [new_label() for _ in range(6)]
     site.fail(FAULTS[fault])
@@ -334,6 +328,32 @@ def test_copies_of_one_message_that_hit_a_failure_do_not_overlap(
     assert overlaps(runs) == 0
     # Late acknowledgement is "at least once": the copy that is not marked as one may come second.
     assert len(runs) in (1, 2)
+
+
+def test_a_run_comes_again_if_the_broker_was_down_when_kombu_tried_to_restore_it(
+    app, all_down, new_log, history, label
+):
+    # Given a late acknowledged run that a full Redis gives no lock, and does not take back
+    site, worker = all_down
+    log = new_log(worker)
+    site.store.freeze()
+    with app.connection(site.server.url()) as connection:
+        result = run_late.apply_async((label,), queue=worker.worker_queue, connection=connection)
+    wait_until(lambda: site.store.held, "it has asked")
+    site.fail(FAULTS["out of memory"])
+    try:
+        wait_until(lambda: "ignored" in log(), "it has left its slot")
+
+        # When the worker loses its connection, as it does if that Redis is restarted
+        site.fail(FAULTS["reset"])
+        wait_until(lambda: "Cannot connect" in log(), "kombu has given up")
+    finally:
+        site.recover(FAULTS["out of memory"])
+
+    assert result.get(timeout=DEADLINE) == label, "long before the visibility_timeout"
+    site.wait_for_acknowledgement(worker.worker_queue, result.id)
+    wait_until(lambda: not site.locks(), "no lock is left")
+    assert len(history.runs(label)) == 1
 
 
 def test_a_run_whose_grant_got_lost_gets_the_same_lock_when_it_asks_again(

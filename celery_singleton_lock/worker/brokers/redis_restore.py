@@ -15,6 +15,9 @@ An entry is a delivery tag, which stays the same when the message is delivered a
 that a worker leaves behind, as after a lost connection, could take the message from the next
 worker. To prevent that, whoever receives a redelivered message renews or removes its entry.
 
+A worker that loses its connection has kombu restore its messages, which fails if the broker is
+still down. Not all of them have an entry then, so the worker restores them when it is back.
+
 If a worker was not dead, but stood still for as long, its messages are delivered twice. A second
 copy does not run if the first one has succeeded, because that has left a mark in the lock store.
 """
@@ -30,7 +33,7 @@ from typing import Any
 from celery import bootsteps
 from kombu.transport import virtual
 
-from ...internals import finish_fetch
+from ...internals import finish_fetch, unrestored
 from ...locking.stores.refusals import Refusals
 from ...messages.broker import redis_client
 from ...mutexes import Bell, new_mutex
@@ -103,6 +106,8 @@ class EarlyReturn:
         self._gone: set[str] = set()
         #: The first guards these three. The second keeps the writes to the list in order.
         self._mutex, self._writing = new_mutex(), new_mutex()
+        #: The messages of lost connections that are yet to be restored, each with when it was lost.
+        self._dropped: list[tuple[Any, float]] = []
         self._renewed_at = time.monotonic()
         self._is_over, self._end = False, Bell()
         self._refusals = Refusals(
@@ -129,19 +134,26 @@ class EarlyReturn:
         """Use the connection that the consumer has now."""
         self._channel = self._consumer.task_consumer.channel
         self._client, self._list = redis_client(self._channel), list_of(self._channel)
+        if self._dropped:
+            self._consumer.call_soon(self._restore_dropped)
 
     def disconnect(self) -> None:
         """Let this worker's entries lapse, because it cannot reach the broker.
 
-        Celery drops the waiting runs then. If kombu could not requeue their messages, the entries
-        bring them back, so they are not removed.
+        Celery drops the waiting runs then. If neither kombu nor this worker can restore their
+        messages, the entries bring them back, so they are not removed.
         """
+        if self._channel is not None:
+            # A plain task that still runs has no lock that would keep a second copy from running.
+            ours = [each for each in unrestored(self._channel) if hasattr(each, "is_singleton")]
+            self._dropped += [(each, time.time()) for each in ours]
         with self._mutex:
             self._channel, self._waiting, self._new = None, {}, set()
 
     def note_received(self, request: Any, is_listed: bool = False) -> None:
         """Have the next look enter a message that has just come. It may have an entry already."""
         tag = request.message.delivery_tag
+        request.message.is_singleton = True
         with self._mutex:
             self._waiting[tag] = request
             self._new.add(tag)
@@ -248,6 +260,30 @@ class EarlyReturn:
         if len(lapsed) == RESTORED_AT_ONCE:
             self._consumer.timer.call_after(LOOK_EVERY / 10, self._restore_messages, (latest,))
 
+    def _restore_dropped(self) -> None:
+        """Restore what kombu could not when a connection was lost. Runs in the main loop."""
+        channel = self._channel
+        if channel is None or self.is_stopping:
+            return
+        index = channel.global_keyprefix + channel.unacked_index_key
+        try:
+            # From the last one, because each goes to the front of its queue.
+            for message, lost_at in reversed(self._dropped[-RESTORED_AT_ONCE:]):
+                if not message.acknowledged:
+                    # If it was delivered since, its entry has lapsed, and another worker has it.
+                    delivered_at: Any = self._client.zscore(index, message.delivery_tag)
+                    if delivered_at and delivered_at <= lost_at:
+                        channel.qos.restore_by_tag(message.delivery_tag)
+                    _disown(message)
+                self._dropped.pop()
+        except Exception as error:
+            self._refusals.log(error, "restore")
+            self._consumer.timer.call_after(LOOK_EVERY, self._restore_dropped, ())
+            return
+        self._refusals.note_success("restore")
+        if self._dropped:
+            self._consumer.timer.call_after(LOOK_EVERY / 10, self._restore_dropped, ())
+
     def requeue(self, has_pool_stopped: bool) -> None:
         """Requeue the messages that wait here, because the worker stops.
 
@@ -265,8 +301,7 @@ class EarlyReturn:
             for count, request in enumerate(reversed(left), 1):  # each to the front of its queue
                 if not request.acknowledged:
                     channel.qos.restore_by_tag(request.message.delivery_tag)
-                    # Only in this process, so that kombu does not restore it again when it closes.
-                    virtual.QoS.ack(channel.qos, request.message.delivery_tag)  # type: ignore[no-untyped-call]
+                    _disown(request.message)
                 self.forget(request)
                 if count % RESTORED_AT_ONCE == 0 or count == len(left):
                     self._write(renews_all=False)  # now: later, the entry may be another worker's
@@ -315,6 +350,11 @@ class EarlyReturnStep(bootsteps.StartStopStep):
 def early_return_of(consumer: Any) -> EarlyReturn | None:
     """The :class:`EarlyReturn` of this consumer; ``None`` if it has none."""
     return getattr(consumer, "singleton_early_return", None)
+
+
+def _disown(message: Any) -> None:
+    """Acknowledge a message in this process only, so that kombu does not restore it later."""
+    virtual.QoS.ack(message.channel.qos, message.delivery_tag)  # type: ignore[no-untyped-call]
 
 
 def _in_parts(tags: Collection[str]) -> list[list[str]]:
