@@ -34,6 +34,9 @@ pytestmark = [
 OFF = {"worker_enable_remote_control": False}
 #: More calls than the store lists for one worker.
 WAITING = REPORTED + 2
+#: When one lock of a killed worker first looks dead, another may have only a fifth of its ttl left.
+#: That has to last for several commands on a busy machine.
+LONGER_TTL = 5 * SHORT_TTL
 #: What must not be said about a healthy fleet.
 DOUBT = re.compile(r"silent|(is|looks|,) dead(?!, the)|not answer|that answers|No worker|is lost")
 
@@ -147,6 +150,11 @@ class Fleet:
         self.app = self.new_app()
         self.key = self.app.tasks["flow.locked"].lock(name).key
 
+    def use_ttl(self, seconds):
+        """For the commands, and for workers that start from now on."""
+        self.settings["singleton_lock_ttl"] = seconds
+        self.app = self.new_app(singleton_lock_ttl=seconds)
+
     def new_app(self, **settings):
         """An app for the commands, without the tasks that share a lock name with those in use."""
         app = add_tasks(self._new_app(**settings))
@@ -193,6 +201,7 @@ def fleet(request, new_app, start_worker):
 def test_each_command_tells_the_living_from_the_dead_by_their_renewals(fleet, history):
     # Given a run with a line behind it, and workflows whose first run or step runs, or whose step
     # waits for its countdown
+    fleet.use_ttl(LONGER_TTL)
     worker, label = fleet.start(), fleet.label
     fleet.fill_line(history, WAITING)
     fleet.send("flow.wait", f"first-{label}", None, label, task_id="of-first")
@@ -211,7 +220,7 @@ def test_each_command_tells_the_living_from_the_dead_by_their_renewals(fleet, hi
         "key": fleet.key,
         "waiter": locks(fleet.app).line(fleet.key)[0].task_id,
     }
-    time.sleep(SHORT_TTL / 2)  # by now, whatever is not renewed looks dead
+    time.sleep(LONGER_TTL / 2)  # by now, whatever is not renewed looks dead
 
     # Then no command doubts them, and each says what it has not checked
     for command, code, in_text, in_json in COMMANDS:
