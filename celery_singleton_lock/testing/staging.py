@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from contextvars import Context
 from copy import copy
 from dataclasses import replace
 from datetime import timedelta
+from queue import SimpleQueue
 from typing import Any, NoReturn, cast
 from unittest.mock import patch
 
@@ -152,9 +153,16 @@ def lose(lock: Lock) -> None:
         AssertionError: No run in this process holds the lock, and no workflow.
     """
     # In another thread, as in production: the error that stops a body is raised in the body's own.
+    # It can be raised in any Python code, and would leave the locks of ``threading`` broken. So the
+    # other thread gets its key only when this one has nothing left to do but to wait, in C.
+    locks = AppLocks.of(lock.app)
+    key: SimpleQueue[str] = SimpleQueue()
+    done: SimpleQueue[Future[bool]] = SimpleQueue()
     with ThreadPoolExecutor(1) as elsewhere:
-        is_lost = elsewhere.submit(AppLocks.of(lock.app).take_away, lock.key).result()
-    if not is_lost:
+        elsewhere.submit(lambda: locks.take_away(key.get())).add_done_callback(done.put)
+        key.put(lock.key)
+        is_lost = done.get()
+    if not is_lost.result():
         raise AssertionError(f"{lock.key} cannot be lost, because no run in this process holds it")
 
 

@@ -53,6 +53,7 @@ OTHERS = {
     ("app/background.py", "SimpleQueue"): "its methods are C",
     ("app/locks.py", "Lock"): "is taken once, and nobody waits for it",
     ("locking/renewal.py", "Condition"): "only the renewal thread waits; signals come up elsewhere",
+    ("testing/staging.py", "SimpleQueue"): "its methods are C",
 }
 SHARED = {
     *("Barrier", "BoundedSemaphore", "Condition", "Event", "Lock", "RLock", "Semaphore"),

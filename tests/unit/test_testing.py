@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import math
+import threading
+import time
 from datetime import timedelta
 from itertools import pairwise
 
@@ -163,6 +165,26 @@ def test_a_body_that_is_to_be_stopped_then_is_stopped(app):
 
     with pytest.raises(LeaseLostError):
         pay.delay(7).get()
+
+
+def test_the_error_is_not_raised_while_lose_is_still_starting_its_thread(app, monkeypatch):
+    """On a busy machine it was, and ``threading`` made a ``KeyError`` or ``RuntimeError`` of it."""
+    start, has_started = threading.Thread.start, []
+
+    def start_slowly(thread):
+        start(thread)
+        time.sleep(0.2)
+        has_started.append(thread)
+
+    def body(self, order_id):
+        monkeypatch.setattr(threading.Thread, "start", start_slowly)
+        lose(self.lock(order_id))
+
+    pay = new_task(app, body, bind=True, on_lease_lost="abort")
+
+    with pytest.raises(LeaseLostError):
+        pay.delay(7).get()
+    assert has_started
 
 
 def test_what_nobody_holds_cannot_be_lost(app):
