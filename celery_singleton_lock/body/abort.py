@@ -14,8 +14,9 @@ a greenlet                thrown where the body waits: it does so whenever anoth
 A call that holds the GIL is stopped by none of them. A body that catches the error goes on. One
 that has returned, and whose result is being stored, is left alone.
 
-A lost lease stops the body wherever it is. An interruption is routine, and the body still has its
-lock, so it waits while the body is in a call that must not be cut short: see ``_is_delicate``.
+The error waits while the body is in a call that would swallow it: see ``_would_swallow``. An
+interruption is routine, and the body still has its lock, so it also waits during calls that must
+not be cut short: see ``_is_delicate``.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import suppress
+from itertools import count
 from types import CodeType, FrameType
 from typing import Any
 
@@ -38,8 +40,9 @@ from ..mutexes import new_mutex
 _SIGNAL = getattr(signal, "SIGUSR1", None)  # Windows has none
 #: So often, and after so many seconds each, an interruption is tried again before its caller does.
 _TRIES, _PAUSE = 100, 0.01
-#: Functions of Celery, and of this package, that publish, store states, run tasks or send signals.
-_DELICATE = {"apply", "apply_async", "replace", "retry", "send", "send_task", "update_state"}
+_PACKAGES = {"celery", __name__.partition(".")[0]}
+#: Functions of these packages that publish, store states or run tasks.
+_DELICATE = {"apply", "apply_async", "replace", "retry", "send_task", "update_state"}
 
 
 class Abort(ABC):
@@ -71,9 +74,9 @@ class Abort(ABC):
         return _ThreadAbort(body)
 
     def fire(self, error: type[LeaseLostError] = LeaseLostError) -> None:
-        """Stop the body, from any thread. If it has not begun yet, a later call can stop it."""
-        if self._try(error) and error is not LeaseLostError:
-            name = "singleton-interrupting"
+        """Stop the body, from any thread. If it cannot take the error yet, keep trying."""
+        if self._try(error):
+            name = "singleton-stopping"
             threading.Thread(target=self._insist, args=(error,), name=name, daemon=True).start()
 
     def _try(self, error: type[LeaseLostError]) -> bool:
@@ -86,8 +89,11 @@ class Abort(ABC):
             return True
 
     def _insist(self, error: type[LeaseLostError]) -> None:
-        """Try often, because a body that publishes in a loop is rarely between two publishes."""
-        for _ in range(_TRIES):
+        """Try often, because a body that logs or publishes in a loop is rarely between two calls.
+
+        The loss of a lease is reported only once, so that is tried until the body is over.
+        """
+        for _ in count() if error is LeaseLostError else range(_TRIES):
             time.sleep(_PAUSE)
             if self._is_over:
                 return
@@ -107,7 +113,7 @@ class Abort(ABC):
     def _is_in_body(self, frame: FrameType | None) -> bool:
         """Whether the error may be raised in ``frame``. Assumed if the body's code is unknown."""
         while self._body is not None and frame is not None and frame.f_code is not self._body:
-            if self._error is not LeaseLostError and _is_delicate(frame):
+            if _would_swallow(frame) or (self._error is not LeaseLostError and _is_delicate(frame)):
                 return False
             frame = frame.f_back
         return frame is not None
@@ -227,17 +233,23 @@ def _frame_of(thread: int) -> FrameType | None:
             gc.enable()
 
 
-def _is_delicate(frame: FrameType) -> bool:
-    """Whether an error in this function would get lost, or leave damage behind.
+def _would_swallow(frame: FrameType) -> bool:
+    """Whether this is a finalizer, or logs, or sends a Celery signal: the body would go on."""
+    name, package = frame.f_code.co_name, _package_of(frame)
+    return name == "__del__" or package == "logging" or (name == "send" and package in _PACKAGES)
 
-    Finalizers, log handlers, Celery's signals and eager runs swallow it, so the body would go on. A
-    publish may leave half a message in a connection that later runs use. And ``retry()`` turns the
-    error into ``Reject``, after which no caller gets an answer.
+
+def _is_delicate(frame: FrameType) -> bool:
+    """Whether an error in this function would leave damage behind, or stop another task.
+
+    A publish may leave half a message in a connection that later runs use. ``retry()`` turns the
+    error into ``Reject``, after which no caller gets an answer. An eager run fails with it.
     """
-    name, package = frame.f_code.co_name, str(frame.f_globals.get("__name__")).partition(".")[0]
-    if package in ("celery", __name__.partition(".")[0]) and name in _DELICATE:
-        return True
-    return package == "logging" or name == "__del__"
+    return frame.f_code.co_name in _DELICATE and _package_of(frame) in _PACKAGES
+
+
+def _package_of(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__")).partition(".")[0]
 
 
 def _current_greenlet() -> Any:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import signal
 import subprocess
 import sys
@@ -10,9 +11,11 @@ from concurrent.futures import ThreadPoolExecutor
 from importlib.util import find_spec
 from pathlib import Path
 from threading import Event, Thread, Timer
+from types import SimpleNamespace
 
 import pytest
 from celery.exceptions import SoftTimeLimitExceeded
+from celery.utils.dispatch import Signal
 
 import waiting
 from celery_singleton_lock.body.abort import Abort
@@ -165,6 +168,48 @@ def test_a_body_in_another_thread_is_stopped_and_only_that_one():
         assert threads.submit(lambda: is_stopped(Abort.for_current_thread(), spin)).result()
         may_end.set()
         assert other.result() == "ended"
+
+
+def log(event):
+    handler = logging.StreamHandler(SimpleNamespace(write=lambda line: event()))
+    logger = logging.Logger("of the body")
+    logger.addHandler(handler)
+    logger.error("a line")
+
+
+def send_a_signal(event):
+    sent = Signal(name="sent")
+    sent.connect(lambda **_: event(), weak=False)
+    sent.send(sender=None)
+
+
+def finalize(event):
+    class Result:
+        def __del__(self):
+            event()
+
+    Result()
+
+
+@pytest.mark.parametrize("is_main", [True, False])
+@pytest.mark.parametrize("call", [log, send_a_signal, finalize])
+def test_a_body_is_stopped_after_a_call_that_would_swallow_the_error(
+    soft_time_limit, monkeypatch, call, is_main
+):
+    monkeypatch.setattr("celery_singleton_lock.body.abort._TRIES", 0)  # the call outlasts them
+
+    def body(abort):
+        call(lambda: fire_from_elsewhere(abort).join())
+        spin()
+
+    def run():
+        abort = Abort.for_current_thread(body.__code__)
+        with pytest.raises(LeaseLostError):
+            body(abort)
+        abort.disarm()
+
+    with ThreadPoolExecutor(1) as other:
+        run() if is_main else other.submit(run).result()
 
 
 def test_it_comes_up_once(soft_time_limit):
