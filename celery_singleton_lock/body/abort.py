@@ -57,6 +57,7 @@ class Abort(ABC):
         self._body = body
         self._error = LeaseLostError
         self._is_over = False
+        self._tries_until_over = False
         #: Whether the error was raised in the body, or is about to be.
         self.is_fired = False
         self._mutex = new_mutex()
@@ -75,7 +76,8 @@ class Abort(ABC):
 
     def fire(self, error: type[LeaseLostError] = LeaseLostError) -> None:
         """Stop the body, from any thread. If it cannot take the error yet, keep trying."""
-        if self._try(error):
+        if self._try(error) and not self._tries_until_over:
+            self._tries_until_over = error is LeaseLostError
             name = "singleton-stopping"
             threading.Thread(target=self._insist, args=(error,), name=name, daemon=True).start()
 
@@ -91,7 +93,7 @@ class Abort(ABC):
     def _insist(self, error: type[LeaseLostError]) -> None:
         """Try often, because a body that logs or publishes in a loop is rarely between two calls.
 
-        The loss of a lease is reported only once, so that is tried until the body is over.
+        The loss of a lease may be reported only once, so that is tried until the body is over.
         """
         for _ in count() if error is LeaseLostError else range(_TRIES):
             time.sleep(_PAUSE)

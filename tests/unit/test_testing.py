@@ -169,12 +169,12 @@ def test_a_body_that_is_to_be_stopped_then_is_stopped(app):
 
 def test_the_error_is_not_raised_while_lose_is_still_starting_its_thread(app, monkeypatch):
     """On a busy machine it was, and ``threading`` made a ``KeyError`` or ``RuntimeError`` of it."""
-    start, has_started = threading.Thread.start, []
+    start, undisturbed = threading.Thread.start, []
 
     def start_slowly(thread):
         start(thread)
         time.sleep(0.2)
-        has_started.append(thread)
+        undisturbed.append(threading.current_thread())
 
     def body(self, order_id):
         monkeypatch.setattr(threading.Thread, "start", start_slowly)
@@ -184,7 +184,7 @@ def test_the_error_is_not_raised_while_lose_is_still_starting_its_thread(app, mo
 
     with pytest.raises(LeaseLostError):
         pay.delay(7).get()
-    assert has_started
+    assert threading.current_thread() in undisturbed
 
 
 def test_what_nobody_holds_cannot_be_lost(app):

@@ -6,6 +6,7 @@ import logging
 import signal
 import subprocess
 import sys
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from importlib.util import find_spec
@@ -210,6 +211,18 @@ def test_a_body_is_stopped_after_a_call_that_would_swallow_the_error(
 
     with ThreadPoolExecutor(1) as other:
         run() if is_main else other.submit(run).result()
+
+
+def test_a_loss_that_is_reported_again_starts_no_further_thread():
+    """The step of a workflow reports it at each renewal."""
+    abort, before = Abort.for_current_thread(spin.__code__), set(threading.enumerate())
+
+    for _ in range(5):
+        abort.fire()  # this thread is not in the body, so the error has to wait
+    new = [each.name for each in set(threading.enumerate()) - before]
+    abort.disarm()
+
+    assert new.count("singleton-stopping") == 1
 
 
 def test_it_comes_up_once(soft_time_limit):
