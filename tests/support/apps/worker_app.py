@@ -28,6 +28,7 @@ from celery.worker.request import Request
 from celery_singleton_lock import Conflict, SingletonTask
 from dying import kill_own_process
 from history import KEPT_FOR, History, Run
+from old_hangs import prevent_old_hangs
 from present import or_wait
 from waiting import DEADLINE, SHORT_TTL
 
@@ -41,6 +42,7 @@ LOCK_KEYS = "singleton:{*}:1:worker_app.*"
 LONGEST_HOLD = 6 * DEADLINE
 
 logging.getLogger("celery_singleton_lock").setLevel(logging.DEBUG)  # Celery's own: INFO
+prevent_old_hangs()
 
 app = Celery("worker_app", backend="cache+memory://")  # join asks for one, also at collection
 app.conf.update(json.loads(os.environ.get(ENVIRONMENT_VARIABLE, "{}")))
