@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from celery import bootsteps
+from celery.worker.consumer.tasks import Tasks
 
 import celery_singleton_lock
 from celery_singleton_lock import SingletonTask
@@ -123,15 +124,23 @@ if hasattr(LockStore, "note_delayed"):
     by_label(name="deploy_tasks.debounce", on_conflict=or_wait("debounce"), **late)(_note)
 
 
-class TellsOfItsEnd(bootsteps.StartStopStep):
-    """Says when a worker that stops has ended its event loop: it receives nothing from then on."""
+class AnnouncesItsStop(bootsteps.Step):
+    """Prints a line once a worker that stops has cancelled its consumer, while runs still go on.
 
-    requires = ("celery.worker.consumer.tasks:Tasks",)
+    It wraps Celery's step, because steps that depend on that one stop earlier. RabbitMQ still
+    delivers messages then.
+    """
 
-    def stop(self, consumer):
-        """Before the connection is closed, and while runs go on."""
-        print(RECEIVES_NO_MORE, flush=True)
+    def create(self, consumer):
+        """Called once, when the worker starts."""
+        cancel = Tasks.stop
+
+        def cancel_and_announce(step, consumer):
+            cancel(step, consumer)
+            print(RECEIVES_NO_MORE, flush=True)
+
+        Tasks.stop = cancel_and_announce
 
 
-turn.app.steps["consumer"].add(TellsOfItsEnd)
+turn.app.steps["consumer"].add(AnnouncesItsStop)
 print(f"The package is {PACKAGE}", flush=True)

@@ -33,9 +33,10 @@ from worker_app import open_gate
 LONGEST = 3 * DEADLINE
 
 
-def requeue(app: Celery, queue: str) -> None:
+def requeue(app: Celery, queue: str, **transport_options: Any) -> None:
     """The step before a rollback: move all calls from the backlogs of a queue back into it."""
-    with app.connection_for_write() as connection, closing(broker_of(app, connection)) as broker:
+    connection = app.connection_for_write(transport_options=transport_options)
+    with connection, closing(broker_of(app, connection)) as broker:
         for backlog in broker.counts([queue]):
             while broker.requeue(backlog):
                 pass

@@ -17,10 +17,11 @@ from celery.bin.base import CLIContext
 from click.testing import CliRunner
 from pytest_celery import CeleryTestWorker
 
+from backlog_accidents import requeue
 from callers import Caller, Published
 from celery_singleton_lock.cli import singleton
 from crowds import RabbitmqQueue
-from deploy_tasks import LIMIT, RECEIVES_NO_MORE, packages_of, way_to
+from deploy_tasks import LIMIT, PACKAGE, RECEIVES_NO_MORE, packages_of, way_to
 from history import History, Run
 from random_kills import Broker, Killer, Load, children_of, suspended
 from released import Release
@@ -469,6 +470,11 @@ class Deploy:
         doomed = self.open_scene()
         open_gate(label, *scene.labels.values())
         self.wait(lambda: second.container.status == "exited", f"{second.hostname()} has ended")
+        if package != PACKAGE:
+            # The manual's step for a rollback. A busy worker may have moved calls to a backlog,
+            # from which the earlier releases do not fetch.
+            options = self._broker.options(second.container.name)
+            requeue(self._app, self._app.conf.task_default_queue, **options)
         ours = {call.task_id for calls in scene.calls.values() for call in calls}
         self.wait(lambda: not ours & self.undone(), "all calls have their answers")
         return doomed
