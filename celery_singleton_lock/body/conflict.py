@@ -197,7 +197,9 @@ class ConflictHandler:
         held = [seat.holder for seat in seats if seat.holder.state == "held"]
         if any(map(self._is_body_over, held[-MOST_LOOKED_AT:])):
             return answer, True
-        if len(seats) < limit_in(run.own_lease.request.owner_token):  # a holder may have left since
+        # A holder may have left since the refusal. Then its seat is free, or was handed to us.
+        taken = sum(seat.holder.task_id != run.id for seat in seats)
+        if taken < limit_in(run.own_lease.request.owner_token):
             answer = acquire(run, answer.place)
         return answer, False
 

@@ -259,9 +259,14 @@ def test_a_run_costs_two_round_trips_also_beside_another(
 # --- a run never loses to itself (R5) ---
 
 
-def test_calls_and_steps_one_after_the_other_all_get_the_last_seat(pair, seat, label):
+@pytest.mark.parametrize(
+    "task",
+    [tasks.leave_slowly, tasks.look_slowly],
+    ids=["as usual", "the seat is handed over before the run looks"],
+)
+def test_calls_and_steps_one_after_the_other_all_get_the_last_seat(pair, seat, label, task):
     holders = seat(tasks.skip, *pair, count=LIMIT - 1)
-    steps = [tasks.leave_slowly.si(label).set(queue=each.worker_queue) for each in pair * 2]
+    steps = [task.si(label).set(queue=each.worker_queue) for each in pair * 2]
 
     assert [step.delay().get(timeout=DEADLINE) for step in steps] == [label] * 4
     assert chain(steps).delay().get(timeout=DEADLINE) == label

@@ -9,9 +9,11 @@ from __future__ import annotations
 import os
 import time
 from functools import partial
+from unittest.mock import patch
 
 from celery.worker.control import inspect_command
 
+from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.worker.waiting.parking import parking_of
 from worker_app import LONGEST_HOLD, SlowToLeave, _client, _gate, _recorded, app, by_label
 
@@ -65,6 +67,27 @@ single_starts = periodic(name="limit_tasks.single_starts", lock_limit=1)(_start_
 
 @limited(base=SlowToLeave, on_conflict="skip")
 def leave_slowly(self, label):
+    with _recorded(self, label):
+        return label
+
+
+class SlowToLook(SlowToLeave):
+    """From its second look at the seats on, it is so slow that a leaving holder has left."""
+
+    def before_start(self, *args):
+        store, delays = AppLocks.of(self.app).store, iter([0.0])
+        seats = store.seats
+
+        def seats_after_a_delay(*keys):
+            time.sleep(next(delays, 0.3))
+            return seats(*keys)
+
+        with patch.object(store, "seats", seats_after_a_delay):
+            super().before_start(*args)
+
+
+@limited(base=SlowToLook, on_conflict="skip")
+def look_slowly(self, label):
     with _recorded(self, label):
         return label
 
