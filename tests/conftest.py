@@ -20,7 +20,7 @@ from redis_server import RedisServer, RedisServerNotFound, server_binary
 from servers import redis_or_skip, sqs_or_skip
 from sqs_server import SqsServer
 
-pytest_plugins = ["run_summary"]
+pytest_plugins = ["garbage_collection", "run_summary"]
 
 #: Of the tables in a file `tox run` plays every eleventh row, beginning with the first.
 SAMPLED = 11
