@@ -24,9 +24,9 @@ PUBLIC = {
 QUESTIONS = {
     "per customer": "how-to/lock-per-customer.md",
     "does not run": "operations/runbook.md",
-    "redis has died": "operations/redis-is-away.md",
+    "redis has died": "operations/redis-is-down.md",
     "go back": "operations/upgrade.md",
-    "two locks": "how-to/lock-by-hand.md",
+    "two locks": "how-to/manual-locks.md",
     "rate limit": "how-to/rate-limits.md",
     "debounce": "how-to/debounce-and-throttle.md",
     "test your tasks": "how-to/test-your-tasks.md",

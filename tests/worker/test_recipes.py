@@ -97,13 +97,13 @@ def test_the_first_version_of_a_recipe_still_does_what_its_page_said(caller, pag
 @pytest.mark.feature("interrupt")
 @pytest.mark.parametrize("pool", ["prefork", "threads"])
 def test_an_interrupted_body_ends_the_children_of_its_subprocess(caller, pool):
-    caller.saves("replace-the-running-run.md")
+    caller.saves("cancel-the-running-task.md")
     caller.starts_workers(pool)
     caller.runs("interrupt_a_shell_script()")
 
 
 def test_runs_that_need_two_locks_neither_overlap_nor_deadlock(caller):
-    caller.saves("lock-by-hand.md")
+    caller.saves("manual-locks.md")
     caller.starts_workers()
     caller.runs("opposite_moves_in_a_burst()")
 
@@ -118,5 +118,5 @@ def test_exactly_five_runs_of_each_burst_wait_and_the_others_fail(caller):
 def test_only_staff_see_the_locks_and_nobody_can_change_them(caller, web):
     if web == "django":
         caller.does(Block("sh", "django-admin startproject project .", 0, None, False))
-    caller.saves("admin-page.md", "on_call.py", f"{web}_locks.py")
+    caller.saves("admin-page.md", "on_call.py", f"{web}_locks.py", folder=LAST_RECIPES)
     caller.runs(f"look_at_the_locks(with_{web}())", of="recipe_visits")

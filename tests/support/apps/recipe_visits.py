@@ -1,4 +1,4 @@
-"""Visits to the views of ``docs/how-to/admin-page.md``, for ``test_recipes.py``.
+"""Visits to the views of ``releases/recipes/admin-page.md``, for ``test_recipes.py``.
 
 Each framework has a function ``visit(method, who)``, which returns status and text.
 """
