@@ -18,7 +18,7 @@ from celery.bin.celery import celery
 from click import Context, Group
 from packaging.requirements import Requirement
 
-from pages import ROOT, Block
+from pages import ROOT, Block, blocks
 from redis_server import RedisServer, server_binary
 from servers import missing
 from waiting import DEADLINE, wait_until
@@ -29,6 +29,10 @@ if sys.version_info >= (3, 11):
 else:
     import tomli as tomllib
 
+#: Only the tutorial shows how to set up the app. Other pages add to its ``shop.py``.
+_TUTORIAL_APP = next(
+    block for block in blocks(ROOT / "docs" / "tutorial" / "first-lock.md") if block.name
+)
 #: A command that goes on until it is stopped: a reader opens another terminal.
 _WORKER = re.compile(r"celery (-A \w+ worker\b.*)")
 #: One that ends, and needs no shell.
@@ -66,7 +70,10 @@ class Reader:
         """
         text = block.text.replace("localhost:6379", f"localhost:{self._server.port}")
         if block.is_addition:
-            text = (self._folder / str(block.name)).read_text("utf-8") + text
+            file = self._folder / str(block.name)
+            if file.name == _TUTORIAL_APP.name and not file.exists():
+                self.does(_TUTORIAL_APP)
+            text = file.read_text("utf-8") + text
         run_block = {
             "": self._sh,
             "console": self._console,
