@@ -54,9 +54,10 @@ def test_a_user_of_redis_needs_the_rights_that_the_tests_have():
 def test_each_promise_about_the_servers_of_locks_has_a_test():
     """A cell of the table and a mark ``promised`` on a test name each other."""
     page = (ROOT / "docs" / "operations" / "choose-a-redis.md").read_text("utf-8")
+    section = page.partition("## What each set-up guarantees")[2]
     header, _, *rows = [
         [cell.strip() for cell in line.strip("|").split("|")]
-        for line in page.partition("## What each promises")[2].partition("\n\n")[2].splitlines()
+        for line in section.splitlines()
         if line.startswith("|")
     ][:7]
     promised = {
