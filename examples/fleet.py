@@ -87,7 +87,9 @@ class Fleet:
         while missing:
             self.check()
             if time.monotonic() > deadline:
-                raise FleetError(f"{', '.join(sorted(missing))}: not ready in {READY_WITHIN:g} s")
+                raise FleetError(
+                    f"{', '.join(sorted(missing))}: not ready after {READY_WITHIN:g} s"
+                )
             # The answer comes as soon as all have answered; the limit is for those that start.
             for reply in self._app.control.ping(destination=sorted(missing), timeout=0.5):
                 missing -= set(reply)
@@ -103,7 +105,9 @@ class Fleet:
         for member in self._members:
             if member.process.poll() is not None:
                 code = member.process.returncode
-                raise FleetError(f"{member.name} ended with {code}. Its log ends:\n{_tail(member)}")
+                raise FleetError(
+                    f"{member.name} exited with code {code}. End of its log:\n{_tail(member)}"
+                )
 
     def stop(self, *names: str, within: float = STOPPED_WITHIN) -> None:
         """End the named processes, or all: bodies may finish, what takes too long is killed."""
@@ -186,7 +190,7 @@ def _own_keys(url: str, prefix: str) -> Iterator[None]:
     try:
         client = redis.Redis.from_url(url)
     except ValueError as error:
-        raise FleetError(f"The URL of the Redis server makes no sense: {error}") from None
+        raise FleetError(f"The Redis URL is invalid: {error}") from None
     with client:
         client.ping()
         try:

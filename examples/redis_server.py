@@ -142,7 +142,7 @@ class RedisServer:
         )
         if not _answers(self.process, self.port):
             self.stop()
-            raise RuntimeError(f"Redis does not start. Try it by hand: {shlex.join(command)}")
+            raise RuntimeError(f"Redis did not start. To see why, run: {shlex.join(command)}")
 
 
 def server_binary() -> str:

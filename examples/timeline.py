@@ -137,15 +137,15 @@ def picture_folder(text: str) -> Path:
     folder = Path(text)
     there = next(path for path in (folder, *folder.absolute().parents) if path.exists())
     if not there.is_dir() or not os.access(there, os.W_OK):
-        raise argparse.ArgumentTypeError(f"{there} is no folder that can be written to")
+        raise argparse.ArgumentTypeError(f"{there} is not a writable folder")
     return folder
 
 
 def draw(path: Path, title: str, panels: Sequence[Panel], seconds: float) -> None:
     """Write the timeline as a PNG: panels below each other, one row per slot.
 
-    A body is green while it runs alone, and red once another one has joined it. The time in which
-    two or more run is shaded red.
+    A run is solid green while it is alone, and hatched red from when another one overlaps it. The
+    time in which two or more run is shaded.
 
     Args:
         path: The file.
@@ -187,7 +187,7 @@ def _draw_standstills(axis: Axes, panel: Panel) -> None:
         axis.axvspan(start - panel.begin, end - panel.begin, color=STILL, lw=0)
         middle = (start + end) / 2 - panel.begin
         row = (len(panel.slots) - 1) / 2
-        axis.text(middle, row, "standstill", ha="center", va="center", color=INK, fontsize=10)
+        axis.text(middle, row, "stalled", ha="center", va="center", color=INK, fontsize=10)
 
 
 def _draw_bodies(axis: Axes, panel: Panel) -> None:
@@ -198,19 +198,17 @@ def _draw_bodies(axis: Axes, panel: Panel) -> None:
         row = panel.slots.index((body.worker, body.slot))
         met = (max(start, body.start) for start, stop in crowds if stop > body.start)
         alone_until = min(next(met, body.end), body.end)
-        axis.barh(
-            [row, row],
-            [alone_until - body.start, body.end - alone_until],
-            left=[body.start - panel.begin, alone_until - panel.begin],
-            height=0.76,
-            color=[ALONE, TOGETHER],
-            edgecolor="white",  # keeps bodies apart that follow each other
-            lw=0.4,
-        )
+        for start, end, style in (
+            (body.start, alone_until, _ALONE),
+            (alone_until, body.end, _OVERLAPPING),
+        ):
+            if end > start:
+                axis.barh(row, end - start, left=start - panel.begin, height=0.76, **style)
         if body.end - body.start >= BODY_FROM:
             middle = (body.start + body.end) / 2 - panel.begin
             text = f"takes {body.end - body.start:.1f} s"
-            axis.text(middle, row, text, ha="center", va="center", color="white", fontsize=9)
+            backing = {"facecolor": "white", "lw": 0, "pad": 1}
+            axis.text(middle, row, text, ha="center", va="center", fontsize=8, bbox=backing)
         if body.was_killed:
             axis.plot(body.end - panel.begin, row, **_KILLED)
 
@@ -225,6 +223,9 @@ def _draw_below(axis: Axes, panel: Panel) -> None:
 
 
 _KILLED = {"marker": "X", "color": INK, "mec": "white", "ms": 11, "ls": "none", "zorder": 4}
+# The white edge separates consecutive runs.
+_ALONE = {"facecolor": ALONE, "edgecolor": "white", "lw": 0.4}
+_OVERLAPPING = {"facecolor": "white", "edgecolor": TOGETHER, "hatch": "/////", "lw": 0.6}
 _FIRED = {"marker": "^", "color": INK, "ms": 5, "ls": "none"}
 _ERRAND = {"marker": "o", "color": ERRAND, "ms": 5, "lw": 2.5, "clip_on": False}
 
@@ -246,8 +247,8 @@ def _dress(axis: Axes, panel: Panel) -> None:
 def _labels(slots: Sequence[tuple[str, int]]) -> list[str]:
     workers = sorted({worker for worker, _ in slots})
     if len(workers) == 1:
-        return [f"slot {slot + 1}" for _, slot in slots]
-    return [f"worker {workers.index(worker) + 1}, slot {slot + 1}" for worker, slot in slots]
+        return [f"process {slot + 1}" for _, slot in slots]
+    return [f"worker {workers.index(worker) + 1}, process {slot + 1}" for worker, slot in slots]
 
 
 def _add_legend(figure: Figure, panels: Sequence[Panel]) -> None:
@@ -256,14 +257,14 @@ def _add_legend(figure: Figure, panels: Sequence[Panel]) -> None:
 
     entries: list[Any] = [
         Patch(color=ALONE, label="runs alone"),
-        Patch(color=TOGETHER, label="run together"),
+        Patch(**_OVERLAPPING, label="overlaps another run"),
     ]
     if any(body.was_killed for panel in panels for body in panel.bodies):
         entries.append(Line2D([], [], **_KILLED, label="process killed"))
     if any(panel.errands for panel in panels):
-        entries.append(Line2D([], [], **_ERRAND, label="waits for a slot"))
+        entries.append(Line2D([], [], **_ERRAND, label="waits for a free process"))
     if any(panel.fired for panel in panels):
-        entries.append(Line2D([], [], **_FIRED, label="fires"))
+        entries.append(Line2D([], [], **_FIRED, label="beat sends the task"))
     figure.legend(
         handles=entries, loc="outside lower center", ncols=len(entries), frameon=False, fontsize=10
     )

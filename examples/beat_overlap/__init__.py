@@ -1,1 +1,1 @@
-"""A beat that fires faster than its task ends, with and without SingletonTask."""
+"""A periodic task that takes longer than its interval, with and without SingletonTask."""

@@ -10,14 +10,13 @@ from fleet import end_if_asked, note_signals
 from timeline import picture_folder
 
 DESCRIPTION = """\
-A real celery beat fires every second a task that takes almost three. Compares a plain task, whose
-copies overlap, with SingletonTask, whose never do; then lets the workers be away for a while, and
-shows what waits for them, with and without "expires".
+Run a real celery beat that sends a task every second, although the task takes almost three seconds.
+Without a lock the runs overlap, and with SingletonTask they do not. The second part keeps the
+workers down for a while, and shows what happens to the queued calls, with and without "expires".
 """
 EPILOG = """\
-The last line of the output is one JSON object. The exit code is 0 when no two runs of
-SingletonTask overlapped. With SINGLETON_REDIS_URL set, that Redis is used; otherwise a private
-server is started.
+The last line of the output is JSON. Exits with 0 if no two runs of SingletonTask overlapped. Starts
+its own Redis server, unless SINGLETON_REDIS_URL is set.
 """
 
 
@@ -25,8 +24,8 @@ def main() -> int:
     """Run the command; returns the exit code."""
     arguments = _parser().parse_args()
     note_signals()
-    # Not at the top: --help and wrong options are answered without Celery, and from here on
-    # Ctrl-C ends the program in good order.
+    # Imported late, so that --help and usage errors need no Celery, and Ctrl-C during the import
+    # exits cleanly.
     from .comparison import compare
 
     code = compare(arguments.seconds, arguments.away, arguments.output)
@@ -41,21 +40,21 @@ def _parser() -> argparse.ArgumentParser:
         type=_seconds(4),
         default=12.0,
         metavar="N",
-        help="how long beat fires in the first part (%(default)g)",
+        help="how long beat runs in the first part (default: %(default)g)",
     )
     parser.add_argument(
         "--away",
         type=_seconds(0),
         default=5.0,
         metavar="N",
-        help="how long the workers are away in the second part; 0 leaves it out (%(default)g)",
+        help="seconds of worker downtime in the second part; 0 skips it (default: %(default)g)",
     )
     parser.add_argument(
         "--output",
         type=picture_folder,
         default="results",
         metavar="FOLDER",
-        help="where the pictures go (./%(default)s)",
+        help="where to save the timelines (default: ./%(default)s)",
     )
     return parser
 

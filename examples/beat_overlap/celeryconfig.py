@@ -8,8 +8,8 @@ import os
 
 from .ways import PARTS
 
-# Begins every key and channel in Redis, so that nobody else on a shared server is met. The locks
-# are in the broker's Redis, where no other place is set, and begin with it too.
+# The prefix of every key and channel, so that nothing collides on a shared Redis. The locks default
+# to the broker's Redis, and get this prefix too.
 _prefix = os.environ.get("BEAT_OVERLAP_KEY_PREFIX", "beat-overlap:")
 
 broker_url = os.environ.get("BEAT_OVERLAP_URL", "redis://localhost:6379/0")
@@ -19,5 +19,5 @@ beat_schedule = {
     way.queue: way.entry() for way in PARTS[os.environ.get("BEAT_OVERLAP_PART", "overlap")]
 }
 task_ignore_result = True
-# What waits, waits in the queue, where it is counted and where every worker can take it.
+# Leave waiting messages in the queue, where they are counted and any worker can take them.
 worker_prefetch_multiplier = 1

@@ -1,4 +1,4 @@
-"""The parts one after the other, and what is shown of them."""
+"""Runs the two parts of the example, and shows their results."""
 
 from __future__ import annotations
 
@@ -18,19 +18,19 @@ from .parts import StalledError, run_away, run_overlap
 from .report import draw_picture, faults, json_line
 from .ways import EVERY, TAKES
 
-OVERLAP = f"Every {EVERY:g} s beat fires a task that takes {TAKES:g} s"
-AWAY = "The same, while the workers are away for {:g} s"
+OVERLAP = f"Beat sends a task every {EVERY:g} s, and the task takes {TAKES:g} s"
+AWAY = "The same schedule, with the workers down for the first {:g} s"
 
 
 def compare(seconds: float, away: float, output: Path) -> int:
-    """Run the parts, show what came of them, and return the exit code."""
+    """Run the parts, show their results, and return the exit code."""
     console = Console()
     try:
         outcomes = _run_parts(console, seconds, away, output)
     except (FleetError, StalledError, RedisServerNotFound, redis.RedisError) as error:
         print(f"beat_overlap: {error}", file=sys.stderr)
         return 1
-    console.print(f"The timelines are in {output}", soft_wrap=True)
+    console.print(f"Saved the timelines in {output}", soft_wrap=True)
     broken = faults(outcomes)
     for fault in broken:
         print(f"beat_overlap: {fault}", file=sys.stderr)

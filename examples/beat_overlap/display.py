@@ -1,4 +1,4 @@
-"""What beat fired and what became of it, while it happens and in the end."""
+"""Shows how many calls beat has sent, and what happened to them."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ LINE_EVERY = 2.0
 
 
 class Display:
-    """The table of the running part: alive on a terminal, lines now and then anywhere else."""
+    """The table of the running part: live on a terminal, else a line every few seconds."""
 
     def __init__(self, console: Console, title: str) -> None:
         self._console = console
@@ -28,7 +28,7 @@ class Display:
         self._live = Live(console=console, auto_refresh=False)
 
     def show(self, outcomes: Sequence[Outcome]) -> None:
-        """What came of it by now."""
+        """Show the results so far."""
         if self._console.is_terminal:
             self._live.update(outcome_table(self._title, outcomes), refresh=True)
         elif time.monotonic() - self._last_line >= LINE_EVERY:
@@ -56,12 +56,12 @@ def outcome_table(title: str, outcomes: Sequence[Outcome]) -> Table:
     """One row per way; more than one at once is red."""
     table = Table(title=title, title_style="bold", box=box.SIMPLE_HEAD, collapse_padding=True)
     table.add_column("", no_wrap=True)
-    for heading in ("fired", "waiting", "ran", "skipped", "expired", "most\nat once"):
+    for heading in ("Sent", "Queued\nat start", "Ran", "Skipped", "Expired", "Most\nat once"):
         table.add_column(heading, justify="right")
     for outcome in outcomes:
         most = outcome.most_at_once
         table.add_row(
-            *(outcome.way.title, str(len(outcome.fired)), str(outcome.waiting)),
+            *(outcome.way.label, str(len(outcome.fired)), str(outcome.waiting)),
             *(str(len(outcome.bodies)), str(outcome.skipped), str(outcome.expired)),
             f"[bold red]{most}[/]" if most > 1 else f"[green]{most}[/]",
         )
@@ -70,6 +70,6 @@ def outcome_table(title: str, outcomes: Sequence[Outcome]) -> Table:
 
 def _in_words(outcome: Outcome) -> str:
     return (
-        f"  {outcome.way.title}: {len(outcome.fired)} fired, {len(outcome.bodies)} ran, "
+        f"  {outcome.way.label}: {len(outcome.fired)} sent, {len(outcome.bodies)} ran, "
         f"{outcome.skipped} skipped, {outcome.expired} expired"
     )

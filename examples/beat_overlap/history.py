@@ -1,4 +1,4 @@
-"""What became of all that beat fired."""
+"""Counts what happened to the calls that beat sent."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from .ways import Way
 
 @dataclass(frozen=True)
 class Outcome:
-    """What one way came to so far.
+    """The results of one schedule entry so far.
 
     Attributes:
         way: The way.

@@ -1,4 +1,4 @@
-"""The two parts: workers that are there all the time, and workers that were away for a while."""
+"""The two parts: with workers that are up all the time, and with workers that start late."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from .ways import EVERY, PARTS, Way
 
 #: Pool processes of each worker: enough for all copies that overlap while beat fires.
 SLOTS = 4
-#: Seconds that beat goes on firing after the workers are back.
+#: Seconds that beat keeps sending after the workers are back.
 BACK_FOR = 3 * EVERY
 #: Seconds between two looks, and seconds without news until nothing is waited for any longer.
 LOOK_EVERY = 0.1
@@ -26,7 +26,7 @@ class StalledError(RuntimeError):
 
 
 def run_overlap(fleet: Fleet, display: Display, seconds: float) -> list[Outcome]:
-    """Let beat fire for ``seconds`` while the workers are there."""
+    """Let beat fire for ``seconds`` while the workers are up."""
     part = _Part("overlap", fleet, display)
     part.start_workers()
     part.start_beat()
@@ -35,7 +35,7 @@ def run_overlap(fleet: Fleet, display: Display, seconds: float) -> list[Outcome]
 
 
 def run_away(fleet: Fleet, display: Display, seconds: float) -> list[Outcome]:
-    """Let beat fire for ``seconds`` while the workers are away, and see what they then find."""
+    """Let beat fire for ``seconds`` while the workers are down, and then start them."""
     part = _Part("away", fleet, display)
     part.start_beat()
     part.look_for(seconds - EVERY / 2)
@@ -73,7 +73,7 @@ class _Part:
             time.sleep(LOOK_EVERY)
 
     def finish(self) -> list[Outcome]:
-        """Let beat fire once more, wait for the last runs, and send the workers home."""
+        """Let beat fire once more, wait for the last runs, and stop the workers."""
         last = max(len(outcome.fired) for outcome in self.look()) + 1
         self._wait_until(lambda outcome: len(outcome.fired) >= last)
         self._fleet.stop("beat")  # it has time now: while it fires, a last one could go uncounted

@@ -1,4 +1,4 @@
-"""What the parts came to: the pictures, the line for scripts, the verdict."""
+"""Reports the results: as timelines and as JSON."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def draw_picture(path: Path, title: str, outcomes: Sequence[Outcome]) -> None:
     """A part as a timeline, one panel per way."""
     panels = [
         Panel(
-            title=outcome.way.title,
+            title=outcome.way.label,
             verdict=_verdict(outcome),
             is_good=outcome.most_at_once <= 1,
             bodies=outcome.bodies,
@@ -33,16 +33,16 @@ def json_line(outcomes: Sequence[Outcome]) -> str:
 
 
 def faults(outcomes: Sequence[Outcome]) -> list[str]:
-    """What SingletonTask promised and did not keep. A plain task promises nothing."""
+    """Describe each part in which runs of SingletonTask overlapped."""
     return [
-        f"{outcome.way.name}: {outcome.most_at_once} bodies at once"
+        f"{outcome.way.name}: {outcome.most_at_once} runs at once"
         for outcome in outcomes
         if outcome.way.task == "report" and outcome.most_at_once > 1
     ]
 
 
 def _verdict(outcome: Outcome) -> str:
-    counts = [f"{len(outcome.fired)} fired", f"{len(outcome.bodies)} ran"]
+    counts = [f"{len(outcome.fired)} sent", f"{len(outcome.bodies)} ran"]
     counts += [f"{outcome.skipped} skipped"] if outcome.skipped else []
     counts += [f"{outcome.expired} expired"] if outcome.expired else []
     if outcome.most_at_once > 1:

@@ -1,4 +1,4 @@
-"""A report that takes longer than the time from one firing to the next."""
+"""A report that takes longer than its interval."""
 
 from __future__ import annotations
 
@@ -21,18 +21,18 @@ app.config_from_object("beat_overlap.celeryconfig")
 
 @app.task(base=Task)
 def report_plain(way: str) -> None:
-    """Starts whenever beat says so."""
+    """Runs every time that beat sends it."""
     write_report(way)
 
 
 @app.task(base=SingletonTask)
 def report(way: str) -> None:
-    """Starts when beat says so, unless the one before is still at work: then it is skipped."""
+    """Skipped if the previous run is still in progress."""
     write_report(way)
 
 
 def write_report(way: str) -> None:
-    """What must not be done twice at the same time."""
+    """The work that must not overlap."""
     start = time.monotonic()
     time.sleep(TAKES)
     write_body(client(), key("ran", way), current_task.request.hostname, start)
@@ -43,7 +43,7 @@ def write_report(way: str) -> None:
 
 @beat_init.connect
 def count_in_beat(**_: Any) -> None:
-    """In beat alone: a worker that puts a run back into the queue publishes too."""
+    """Count only in beat, because a worker also publishes when it requeues a task."""
     after_task_publish.connect(count_fired)
 
 
@@ -55,8 +55,8 @@ def count_fired(body: Any, **_: Any) -> None:
 
 @lock_refused.connect
 def count_skipped(sender: Any, event: LockEvent, **_: Any) -> None:
-    """The plugin's signal, sent in the process where the run met the held lock."""
-    if event.outcome == "skip":  # other policies send it too, and the run goes on later
+    """The plugin's signal, sent in the process where the run found the lock held."""
+    if event.outcome == "skip":  # other policies send it too, and the run starts later
         client().rpush(key("skipped", sender.request.kwargs["way"]), event.task_id)
 
 
@@ -68,7 +68,7 @@ def count_expired(request: Any, expired: bool, **_: Any) -> None:
 
 
 def key(kind: str, way: str) -> str:
-    """Where is kept what of a way was ``fired``, ``ran``, was ``skipped`` or ``expired``."""
+    """The key of one record of a way: ``fired``, ``ran``, ``skipped`` or ``expired``."""
     return f"{app.conf.broker_transport_options['global_keyprefix']}{kind}:{way}"
 
 

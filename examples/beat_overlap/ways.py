@@ -1,4 +1,4 @@
-"""What beat fires, and how: the ways to compare."""
+"""The schedule entries that the example compares."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ class Way:
     """One entry of the schedule, with a queue and a worker of its own.
 
     Attributes:
-        title: What people call it.
+        title: The start of its name in JSON.
         queue: Its queue, its worker, and the argument by which its runs are told apart.
         task: What beat fires.
         expires: After so many seconds in the queue a message is too old to be run.
@@ -27,8 +27,13 @@ class Way:
     expires: float | None = None
 
     @property
+    def label(self) -> str:
+        """Its name in tables and timelines."""
+        return "No lock" if self.task == "report_plain" else self.title
+
+    @property
     def name(self) -> str:
-        """What scripts call it: in their line the parts stand side by side."""
+        """Its name in JSON, which has to be unique across both parts."""
         return f"{self.title}, away" if self in PARTS["away"] else self.title
 
     def entry(self) -> dict[str, Any]:

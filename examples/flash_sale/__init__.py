@@ -1,1 +1,1 @@
-"""Many buyers, few tickets, several workers: one sale, held three ways."""
+"""A ticket sale on real workers: without a lock, with a SETNX lock, and with SingletonTask."""

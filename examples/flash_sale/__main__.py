@@ -9,21 +9,22 @@ from collections.abc import Callable
 from fleet import end_if_asked, note_signals
 from timeline import picture_folder
 
-#: Seconds between a buyer's look at the stock and the purchase; visible in the picture.
+from .offer import EXPIRY, Offer
+
+#: Seconds between reading the stock and writing it; long enough to be visible in the timeline.
 THINK = 0.08
 CALM_THINK = 0.005
 
 WAYS = ("plain", "tutorial", "singleton")
 DESCRIPTION = """\
-Sell few tickets to many buyers, on real Celery workers, in three ways: with a plain task, with the
-lock that tutorials show, and with SingletonTask. At first nothing goes wrong. Then the same
-accidents happen to all. Shows in a table and a picture who sold too much, who stood still, and how
-long an unrelated task waited for a slot.
+Sell a few tickets to many buyers on real Celery workers, in three ways: without a lock (plain),
+with the Redis SETNX lock that many tutorials show (tutorial), and with SingletonTask (singleton).
+The first round has no failures. In the second, a worker process is killed and one purchase is slow.
+Prints a table and saves a chart that show which approach oversold.
 """
 EPILOG = """\
-The last line of the output is one JSON object. The exit code is 0 when SingletonTask sold exactly
-what there was, one buyer at a time. With SINGLETON_REDIS_URL set, that Redis is used; otherwise a
-private server is started.
+The last line of the output is JSON. Exits with 0 if SingletonTask sold exactly the available
+tickets, to one buyer at a time. Starts its own Redis server, unless SINGLETON_REDIS_URL is set.
 """
 
 
@@ -31,11 +32,10 @@ def main() -> int:
     """Run the command; returns the exit code."""
     arguments = _parser().parse_args()
     note_signals()
-    # Not at the top: --help and wrong options are answered without Celery, and from here on
-    # Ctrl-C ends the program in good order.
+    # Imported late, so that --help and usage errors need no Celery, and Ctrl-C during the import
+    # exits cleanly.
     from . import spin_lock
     from .comparison import compare
-    from .offer import Offer
 
     tickets, calm_buyers = arguments.tickets, arguments.calm_buyers
     code = compare(
@@ -58,51 +58,51 @@ def _parser() -> argparse.ArgumentParser:
         type=_whole_number(20, 10_000),
         default=40,
         metavar="N",
-        help="who want a ticket while things go wrong (%(default)s)",
+        help="buyers in the round with failures (default: %(default)s)",
     )
     add(
         "--calm-buyers",
         type=_whole_number(1, 1_000_000),
         default=100,
         metavar="N",
-        help="who want a ticket while nothing does (%(default)s)",
+        help="buyers in the round without failures (default: %(default)s)",
     )
     add(
         "--tickets",
         type=_whole_number(10, 10_000),
         default=10,
         metavar="N",
-        help="on sale (%(default)s)",
+        help="tickets available (default: %(default)s)",
     )
     add(
         "--expiry",
         type=_whole_number(1, 60),
-        default=5,
+        default=EXPIRY,
         metavar="SECONDS",
-        help="until the tutorial lock expires; tutorials say 10 to 30 (%(default)s)",
+        help="expiry of the SETNX lock; tutorials use 10 to 30 (default: %(default)s)",
     )
     add(
         *("--workers", "-w"),
         type=_whole_number(1, 16),
         default=2,
         metavar="N",
-        help="worker processes for each way (%(default)s)",
+        help="workers for each approach (default: %(default)s)",
     )
     add(
         *("--slots", "-c"),
         type=_whole_number(2, 32),
         default=2,
         metavar="N",
-        help="pool processes of each worker (%(default)s)",
+        help="concurrency of each worker (default: %(default)s)",
     )
     add(
         "--output",
         type=picture_folder,
         default="results",
         metavar="FOLDER",
-        help="where table and picture go (./%(default)s)",
+        help="where to save the table and the charts (default: ./%(default)s)",
     )
-    add("--only", choices=WAYS, help="run one way alone")
+    add("--only", choices=WAYS, help="run only this approach")
     return parser
 
 
@@ -113,7 +113,7 @@ def _whole_number(least: int, most: int) -> Callable[[str], int]:
             raise argparse.ArgumentTypeError(f"must be {least} to {most}, not {text}")
         return value
 
-    whole_number.__name__ = "whole number"  # argparse shows it where the text is none
+    whole_number.__name__ = "whole number"  # argparse shows this name if the text is not a number
     return whole_number
 
 

@@ -1,4 +1,4 @@
-"""The ways of selling side by side: first nothing goes wrong, then the same does for all."""
+"""Runs both rounds for each approach: first without failures, then with the same ones for all."""
 
 from __future__ import annotations
 
@@ -15,21 +15,21 @@ from redis_server import RedisServerNotFound
 from . import tasks
 from .offer import KILLED, SLOW, Offer
 from .progress import display
-from .report import draw_picture, faults, json_line, write_table
+from .report import draw_pictures, faults, json_line, write_table
 from .sale import Outcome, SaleStalledError, hold_sale
 
-CALM = "Nothing goes wrong: {0.buyers} buyers, one way after the other"
+CALM = "Round 1, without failures: {0.buyers} buyers, {0.tickets} tickets"
 ROUGH = """\
-The same accidents for all: {0.buyers} buyers, all ways at once
-  - The process of buyer {1} is killed while it sells.
-  - Buyer {2} takes {0.slow:g} s. The tutorial lock expires after {0.expiry} s.
-  - An unrelated task comes while the buyers wait."""
+Round 2, with the same failures for each approach: {0.buyers} buyers, {0.tickets} tickets
+  - The worker process that serves buyer {1} is killed.
+  - Buyer {2} takes {0.slow:g} s, but the SETNX lock expires after {0.expiry} s.
+  - An unrelated task is sent while the buyers are waiting."""
 
 
 def compare(
     ways: Sequence[str], calm: Offer, rough: Offer, workers: int, slots: int, output: Path
 ) -> int:
-    """Hold both sales in each way, show what came of them, and return the exit code."""
+    """Run both rounds for each approach, show the results, and return the exit code."""
     console = Console(highlight=False)
     try:
         outcomes = _hold_sales(console, ways, calm, rough, workers, slots)
@@ -37,9 +37,10 @@ def compare(
         print(f"flash_sale: {error}", file=sys.stderr)
         return 1
     write_table(console, output / "flash-sale.txt", outcomes)
-    draw_picture(output / "flash-sale.png", outcomes)
-    picture = (output / "flash-sale.png").resolve()
-    console.print(f"The picture is {picture}, and the table beside it", soft_wrap=True)
+    chart, timeline = output / "flash-sale.png", output / "flash-sale-timeline.png"
+    draw_pictures(chart, timeline, outcomes)
+    console.print(f"Chart:    {chart.resolve()}", soft_wrap=True)
+    console.print(f"Timeline: {timeline.resolve()}", soft_wrap=True)
     broken = faults(outcomes)
     for fault in broken:
         print(f"flash_sale: {fault}", file=sys.stderr)
@@ -51,7 +52,7 @@ def _hold_sales(
     console: Console, ways: Sequence[str], calm: Offer, rough: Offer, workers: int, slots: int
 ) -> list[Outcome]:
     with server_for("flash_sale") as prefix, Fleet(tasks.app, prefix.rstrip(":")) as fleet:
-        console.print(f"Starting {workers * len(ways)} workers with {slots} slots each …")
+        console.print(f"Starting {workers * len(ways)} workers with {slots} processes each …")
         for way in ways:
             for number in range(1, workers + 1):
                 fleet.start_worker(f"{way}{number}", slots, way)

@@ -1,12 +1,14 @@
-"""What is on sale, and what goes wrong meanwhile: the same for every way of selling it."""
+"""The parameters of a sale, and its failures. They are the same for every approach."""
 
 from __future__ import annotations
 
 from typing import NamedTuple
 
-#: Which body's process is killed, and which body is slow, in the order of their starts.
+#: The purchase whose process is killed, and the slow one, counted in the order in which they start.
 KILLED, SLOW = 3, 8
-#: How much longer than the tutorial lock lives the slow body takes.
+#: Seconds: SingletonTask's ``lock_ttl``, and by default the expiry of the SETNX lock too.
+EXPIRY = 5
+#: The slow purchase takes this many times the expiry of the SETNX lock.
 OVERRUN = 1.3
 
 
@@ -16,9 +18,9 @@ class Offer(NamedTuple):
     Attributes:
         buyers: How many want a ticket.
         tickets: How many there are.
-        think: Seconds between a buyer's look at the stock and the purchase.
-        expiry: Seconds until the tutorial lock expires.
-        has_accidents: Whether a process is killed, and a body is slow.
+        think: Seconds between reading the stock and writing it.
+        expiry: Seconds until the SETNX lock expires.
+        has_accidents: Whether a process is killed, and a purchase is slow.
     """
 
     buyers: int
@@ -29,5 +31,5 @@ class Offer(NamedTuple):
 
     @property
     def slow(self) -> float:
-        """Seconds that the slow body takes."""
+        """Seconds that the slow purchase takes."""
         return OVERRUN * self.expiry

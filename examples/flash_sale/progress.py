@@ -1,4 +1,4 @@
-"""How far a sale is: bars on a terminal, a line now and then anywhere else."""
+"""Shows progress: as bars on a terminal, and otherwise as a line every few seconds."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class Display(Protocol):
     """Shows how many buyers have been served."""
 
     def show(self, outcomes: Sequence[Outcome]) -> None:
-        """What each way has come to by now."""
+        """Show the progress of each approach."""
 
 
 @contextmanager
@@ -38,7 +38,7 @@ def display(console: Console, title: str) -> Iterator[Display]:
     if not console.is_terminal:
         yield _Lines()
         return
-    columns = (TextColumn("  {task.description:13}"), BarColumn(), MofNCompleteColumn())
+    columns = (TextColumn("  {task.description:16}"), BarColumn(), MofNCompleteColumn())
     # Drawn when we look, without a thread: workers may be started while it is shown.
     with Progress(*columns, TimeElapsedColumn(), console=console, auto_refresh=False) as bars:
         yield _Bars(bars)
@@ -51,9 +51,9 @@ class _Bars:
 
     def show(self, outcomes: Sequence[Outcome]) -> None:
         for outcome in outcomes:
-            if outcome.name not in self._rows:
-                self._rows[outcome.name] = self._bars.add_task(outcome.name)
-            row, total = self._rows[outcome.name], outcome.offer.buyers
+            if outcome.label not in self._rows:
+                self._rows[outcome.label] = self._bars.add_task(outcome.label)
+            row, total = self._rows[outcome.label], outcome.offer.buyers
             self._bars.update(row, completed=outcome.served, total=total)
         self._bars.refresh()
 
@@ -66,5 +66,5 @@ class _Lines:
         is_due = time.monotonic() - self._last_line >= LINE_EVERY
         if is_due or all(outcome.is_over for outcome in outcomes):
             self._last_line = time.monotonic()
-            served = (f"{each.name} {each.served} of {each.offer.buyers}" for each in outcomes)
-            print(f"  served: {', '.join(served)}", flush=True)
+            served = (f"{each.label} {each.served}/{each.offer.buyers}" for each in outcomes)
+            print(f"  Buyers served: {', '.join(served)}", flush=True)

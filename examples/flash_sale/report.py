@@ -1,4 +1,4 @@
-"""What the sales came to: the table, the picture, the line for scripts, the verdict."""
+"""Reports the results: as a table, as charts and as JSON."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from .sale import WAYS, Outcome
 
 
 def write_table(console: Console, path: Path, outcomes: Sequence[Outcome]) -> None:
-    """One row per way, on the console and in a file; what must not happen is red where it did."""
+    """Print one row for each approach, with wrong results in red, and save the table to a file."""
     table = _table(outcomes)
     console.print(table)
     path.parent.mkdir(parents=True, exist_ok=True)
@@ -28,34 +28,37 @@ def _table(outcomes: Sequence[Outcome]) -> Table:
     calm = {each.way: each for each in outcomes if not each.offer.has_accidents}
     rough = [each for each in outcomes if each.offer.has_accidents]
     tickets = rough[0].offer.tickets
-    table = Table(box=box.SIMPLE_HEAD, collapse_padding=True)
+    caption = "The first four columns are from round 2, with failures."
+    table = Table(box=box.SIMPLE_HEAD, collapse_padding=True, caption=caption)
     table.add_column("", no_wrap=True)
-    headings = ("nothing goes\nwrong", f"sold\nof {tickets}", "over-\nlaps")
-    for heading in (*headings, "longest\nstandstill", "unrelated\ntask waited"):
+    headings = ("Tickets\nsold", "Overlapping\npurchases", "Longest\nstall")
+    for heading in (*headings, "Unrelated\ntask waited", "Round 1\ntook"):
         table.add_column(heading, justify="right")
     for each in rough:
         table.add_row(
-            each.name,
-            f"{calm[each.way].seconds:.1f} s",
-            _alarm(each.sold, each.sold == tickets),
-            _alarm(each.overlaps, not each.overlaps),
+            each.label,
+            _alarm(f"{each.sold} of {tickets}", each.sold == tickets),
+            _alarm(str(each.overlaps), not each.overlaps),
             f"{each.standstill:.1f} s",
             f"{each.unrelated_waited:.1f} s",
+            f"{calm[each.way].seconds:.1f} s",
         )
     return table
 
 
-def draw_picture(path: Path, outcomes: Sequence[Outcome]) -> None:
-    """The sale with accidents as a timeline, one panel per way."""
+def draw_pictures(chart: Path, timeline: Path, outcomes: Sequence[Outcome]) -> None:
+    """Draw the round with failures: a bar chart of tickets sold, and a timeline of purchases."""
+    from .chart import draw_chart  # matplotlib is slow to import, so not before the sale
+
     rough = [each for each in outcomes if each.offer.has_accidents]
+    draw_chart(chart, rough)
     offer = rough[0].offer
     panels = [
         Panel(
-            title=each.name,
+            title=each.label,
             verdict=(
-                f"sold {each.sold} of {offer.tickets} · {each.overlaps} overlaps · "
-                f"standstill {each.standstill:.1f} s · "
-                f"unrelated task waited {each.unrelated_waited:.1f} s"
+                f"sold {each.sold} of {offer.tickets} tickets, "
+                f"{each.overlaps} overlapping purchases"
             ),
             is_good=_is_right(each),
             bodies=each.bodies,
@@ -64,8 +67,8 @@ def draw_picture(path: Path, outcomes: Sequence[Outcome]) -> None:
         )
         for each in rough
     ]
-    title = f"{offer.buyers} buyers, {offer.tickets} tickets, and the same accidents for all"
-    draw(path, title, panels, max(each.seconds for each in rough))
+    title = f"When each purchase ran: {offer.buyers} buyers, one killed process, one slow purchase"
+    draw(timeline, title, panels, max(each.seconds for each in rough))
 
 
 def json_line(outcomes: Sequence[Outcome]) -> str:
@@ -74,10 +77,10 @@ def json_line(outcomes: Sequence[Outcome]) -> str:
 
 
 def faults(outcomes: Sequence[Outcome]) -> list[str]:
-    """What SingletonTask promised and did not keep. The other ways promise nothing."""
+    """Describe each round in which SingletonTask failed. The others are expected to fail."""
     return [
         f"{each.name} sold {each.sold} of {each.offer.tickets} tickets, with {each.overlaps} "
-        "overlaps"
+        "overlapping purchases"
         for each in outcomes
         if each.name == WAYS["singleton"][0] and not _is_right(each)
     ]
@@ -88,5 +91,5 @@ def _is_right(outcome: Outcome) -> bool:
     return outcome.sold == min(offer.tickets, offer.buyers) and not outcome.overlaps
 
 
-def _alarm(count: int, is_good: bool) -> str:
-    return f"[green]{count}[/]" if is_good else f"[bold red]{count}[/]"
+def _alarm(text: str, is_good: bool) -> str:
+    return f"[green]{text}[/]" if is_good else f"[bold red]{text}[/]"

@@ -1,4 +1,4 @@
-"""A sale, held in several ways at once: publish all buyers, wait until each was served."""
+"""Runs a sale: sends a task for each buyer, and waits until all have been served."""
 
 from __future__ import annotations
 
@@ -15,14 +15,16 @@ from . import tasks
 from .offer import Offer
 from .progress import Display
 
-#: Option → what the way is called, and the task that runs it. Also the name of its queue.
+#: Value of ``--only``, which is also the queue → the approach's name in JSON, and its task.
 WAYS = {
     "plain": ("plain Task", tasks.buy_plain),
     "tutorial": ("tutorial lock", tasks.buy_with_spin_lock),
     "singleton": ("SingletonTask", tasks.buy),
 }
+#: What tables and charts call each approach.
+LABELS = {"plain": "No lock", "tutorial": "Redis SETNX lock", "singleton": "SingletonTask"}
 
-#: Seconds between two looks, and seconds without anyone being served until the sale is given up.
+#: Seconds between two polls, and seconds without progress after which the sale is aborted.
 LOOK_EVERY = 0.1
 STALLED_AFTER = 60.0
 
@@ -33,7 +35,7 @@ class SaleStalledError(RuntimeError):
 
 @dataclass(frozen=True)
 class Outcome:
-    """What one way of holding a sale has come to so far.
+    """The results of one approach so far.
 
     Attributes:
         way: The way, as the option calls it.
@@ -53,8 +55,13 @@ class Outcome:
 
     @property
     def name(self) -> str:
-        """What people call the way."""
+        """The approach's name in JSON."""
         return WAYS[self.way][0]
+
+    @property
+    def label(self) -> str:
+        """The approach's name in tables and charts."""
+        return LABELS[self.way]
 
     @property
     def served(self) -> int:
@@ -120,7 +127,7 @@ def hold_sale(ways: Sequence[str], offer: Offer, fleet: Fleet, display: Display)
         if outcomes != before:
             last_news = time.monotonic()
         elif time.monotonic() - last_news > STALLED_AFTER:
-            raise SaleStalledError(f"Nobody has been served for {STALLED_AFTER:g} seconds")
+            raise SaleStalledError(f"No buyer has been served for {STALLED_AFTER:g} seconds")
         time.sleep(LOOK_EVERY)
     return outcomes
 

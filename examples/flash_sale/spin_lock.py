@@ -1,11 +1,11 @@
-"""The lock that tutorials show, here to be compared with. Do not copy it.
+"""The SETNX lock that many tutorials show, for comparison. Do not copy it.
 
-It excludes, as long as nothing goes wrong:
+It works as long as nothing goes wrong, but:
 
-- killed between SETNX and EXPIRE, it locks the item for ever;
-- killed later, it locks the item until the ttl is over;
-- slower than the ttl, it lets a second run in, and then deletes the second run's lock;
-- and while it waits it asks the server a thousand times a second, and fills a worker slot.
+- if its process is killed between SETNX and EXPIRE, the item stays locked for ever;
+- if its process is killed later, the item stays locked until the TTL has passed;
+- if the work takes longer than the TTL, a second run starts, and the first deletes its lock;
+- a run that waits polls Redis a thousand times a second, and occupies a worker process.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ PAUSE = 0.001
 
 @contextmanager
 def spin_lock(client: redis.Redis, key: str, ttl: int = LOCK_TTL) -> Iterator[None]:
-    """Hold ``key`` for the ``with`` block; asks for it until it gets it."""
+    """Hold ``key`` for the ``with`` block, polling until it is free."""
     while not client.setnx(key, "held"):
         time.sleep(PAUSE)
     client.expire(key, ttl)

@@ -1,4 +1,4 @@
-"""The sale: one race in the body, the three tasks that run it, and one that is unrelated."""
+"""A purchase with a race condition, three tasks that run it, and an unrelated task."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from celery.signals import worker_process_init
 from celery_singleton_lock import SingletonTask
 from timeline import Errand, write_body
 
-from .offer import KILLED, SLOW, Offer
+from .offer import EXPIRY, KILLED, SLOW, Offer
 from .spin_lock import spin_lock
 
 app = Celery("flash_sale.tasks")
@@ -24,34 +24,34 @@ app.config_from_object("flash_sale.celeryconfig")
 
 @app.task(base=Task)
 def buy_plain(item: str, buyer: int, offer: Offer) -> None:
-    """Nothing keeps two buyers apart."""
+    """No lock, so purchases overlap."""
     sell_if_left(item, buyer, Offer(*offer))
 
 
 @app.task(base=Task)
 def buy_with_spin_lock(item: str, buyer: int, offer: Offer) -> None:
-    """One buyer per item at a time. The others wait in their slots and ask without end."""
+    """One buyer per item at a time. The others poll, each occupying a worker process."""
     offer = Offer(*offer)
     with spin_lock(client(), key("spin-lock", item), offer.expiry):
         sell_if_left(item, buyer, offer)
 
 
-@app.task(base=SingletonTask, lock_args="item", on_conflict="wait")
+@app.task(base=SingletonTask, lock_args="item", on_conflict="wait", lock_ttl=EXPIRY)
 def buy(item: str, buyer: int, offer: Offer) -> None:
-    """One buyer per item at a time. The others wait in line, and leave the slots to others."""
+    """One buyer per item at a time. The others wait in line, without using a worker process."""
     sell_if_left(item, buyer, Offer(*offer))
 
 
 @app.task(base=Task)
 def send_newsletter(item: str, published: float) -> None:
-    """Has nothing to do with the sale, and only wants a slot."""
+    """Unrelated to the sale. It only needs a free worker process."""
     client().rpush(key("errands", item), json.dumps(Errand(published, time.monotonic())))
 
 
 def sell_if_left(item: str, buyer: int, offer: Offer) -> None:
-    """Read the stock, think, write the stock: an honest race.
+    """Read the stock, wait, and write the stock, which is a race condition.
 
-    Any order of two runs is right as long as one is over before the other begins.
+    The order of two runs does not matter, as long as one finishes before the other starts.
     """
     start = time.monotonic()
     number = client().incr(key("begun", item)) if offer.has_accidents else 0
@@ -67,7 +67,7 @@ def sell_if_left(item: str, buyer: int, offer: Offer) -> None:
 
 
 def note(item: str, start: float, was_killed: bool = False) -> None:
-    """Write down a body, for the table and the picture."""
+    """Record a run, for the table and the charts."""
     worker = current_task.request.hostname
     write_body(client(), key("bodies", item), worker, start, was_killed)
 

@@ -1,1 +1,1 @@
-"""Locks that tutorials teach, each with the accident that it does not survive."""
+"""Common Redis lock recipes, each with the failure that breaks it."""

@@ -10,7 +10,7 @@ from fleet import note_signals
 def main() -> int:
     """Run the command; returns the exit code."""
     note_signals()
-    # Not at the top: from here on Ctrl-C ends the program in good order.
+    # Imported late, so that Ctrl-C during the import exits cleanly.
     from .report import show
 
     return show()

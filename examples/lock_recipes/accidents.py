@@ -1,4 +1,4 @@
-"""What happens to locks: each accident tells what came of it, as it was seen.
+"""The failures. Each function causes one, and reports what it observed.
 
 Processes are killed and stopped for real. Nothing here knows which lock it is dealing with.
 """
@@ -81,7 +81,7 @@ class Scene:
 
 
 def no_accident(scene: Scene, patience: float = 30.0) -> Outcome:
-    """The sale as it is told: 50 buyers in threads, 10 tickets."""
+    """The sale as tutorials show it: 50 buyers in threads, 10 tickets."""
     shop = Shop(scene.client, scene.name, TICKETS)
     with ThreadPoolExecutor(BUYERS) as threads:
         list(threads.map(lambda _: scene.lock().buy(shop, patience), range(BUYERS)))
@@ -98,7 +98,10 @@ def sold_out(scene: Scene) -> Outcome:
     scene.lock().buy(Shop(scene.client, scene.name, tickets=0), patience=1.0)
     is_free = scene.lock().acquire()
     return Outcome(
-        is_free, "the next buyer gets in" if is_free else "the next buyer waits for the expiry"
+        is_free,
+        "the next buyer gets the lock"
+        if is_free
+        else "the next buyer waits until the lock expires",
     )
 
 
@@ -117,14 +120,14 @@ def killed_halfway(scene: Scene) -> Outcome:
         first.do(_acquire_and_die)
     except EOFError:
         return _after_death(scene, second)
-    raise AssertionError("it lives on")
+    raise AssertionError("the process was not killed")
 
 
 def _after_death(scene: Scene, second: Buyer) -> Outcome:
     if scene.client.ttl(scene.name) == -1:  # Redis' word for a key that never expires
         return Outcome(False, "locked for ever")
     is_free = second.acquire(within=10 * TTL)
-    return Outcome(is_free, "free after the expiry" if is_free else "still locked")
+    return Outcome(is_free, "free once the lock expires" if is_free else "still locked")
 
 
 def _acquire_and_die(lock: Recipe) -> None:
@@ -194,7 +197,7 @@ def overrun(scene: Scene) -> Outcome:
         return _second_while_first_works(False)
     first.release()
     if third.acquire():
-        return Outcome(False, "two work at the same time, then a third joins")
+        return Outcome(False, "two holders at once, then a third")
     return _second_while_first_works(True)
 
 
@@ -206,7 +209,7 @@ def _takes_over(second: Buyer, scene: Scene) -> bool:
 
 
 def _second_while_first_works(is_in: bool) -> Outcome:
-    happened = "two work at the same time" if is_in else "one at a time"
+    happened = "two holders at once" if is_in else "one holder at a time"
     return Outcome(not is_in, happened)
 
 
@@ -226,19 +229,19 @@ def answer_lost(scene: Scene) -> Outcome:
 
 
 def paused(scene: Scene) -> Outcome:
-    """The process stands still for longer than the ttl, then extends its lock."""
+    """The process is paused for longer than the ttl, then extends its lock."""
     first, second = scene.buyer(), scene.buyer()
     first.acquire()
     first.pause()
     _takes_over(second, scene)
     first.resume()
     if first.do(methodcaller("extend")):
-        return Outcome(False, "extends another's lock and carries on")
-    return Outcome(True, "learns that it lost the lock")
+        return Outcome(False, "extends the new holder's lock and continues")
+    return Outcome(True, "detects that it lost the lock")
 
 
 def late_write(scene: Scene) -> Outcome:
-    """The process stands still for longer than the ttl, then writes what it has worked out."""
+    """The process is paused for longer than the ttl, then writes what it has worked out."""
     first, second = scene.buyer(), scene.buyer()
     with TemporaryDirectory() as folder:
         database = Path(folder, "shop.db")
@@ -252,8 +255,8 @@ def late_write(scene: Scene) -> Outcome:
         first.resume()
         is_written = first.do(_write, database, "the first")
     if is_written:
-        return Outcome(False, "its late write replaces a newer one")
-    return Outcome(True, "the database refuses its late write")
+        return Outcome(False, "its stale write overwrites a newer one")
+    return Outcome(True, "the database rejects its stale write")
 
 
 def _write(lock: Recipe, database: Path, buyer: str) -> bool:
@@ -267,7 +270,7 @@ def _write(lock: Recipe, database: Path, buyer: str) -> bool:
 
 
 def redlock_forgets(scene: Scene) -> Outcome:
-    """One of three servers restarts empty, and another one is away."""
+    """One of three servers restarts empty, and another one is down."""
     with ExitStack() as stack:
         servers = [stack.enter_context(RedisServer()) for _ in range(3)]
         at_once = Retry(NoBackoff(), 0)
@@ -300,7 +303,7 @@ def forgets(scene: Scene) -> Outcome:
 
 def _both_have_it(first: int, second: int) -> Outcome:
     if not second:
-        return Outcome(True, "one at a time")
+        return Outcome(True, "one holder at a time")
     if second > first:
-        return Outcome(True, "two at once, the newer with the higher number")
-    return Outcome(False, "two at once, the newer with the lower number")
+        return Outcome(True, "two holders; the newer has the higher fencing token")
+    return Outcome(False, "two holders; the newer has the lower fencing token")

@@ -14,7 +14,7 @@ from celery_singleton_lock import Lease, LockHeldError, StoreError, lock
 from .recipes import TTL, Recipe
 from .shop import Shop
 
-# It warns of each accident, which is what the table is for.
+# The package logs a warning for each failure, which the table already shows.
 logging.getLogger("celery_singleton_lock").setLevel(logging.CRITICAL)
 
 
@@ -53,7 +53,7 @@ class Ours(Recipe):
         return not self._lease.is_lost
 
     def buy(self, shop: Shop, patience: float) -> None:
-        # Who waits in vain gets an error, and cannot go in by mistake.
+        # A buyer who times out gets an error, and so cannot buy without the lock.
         with suppress(LockHeldError), lock(_app(self._port, patience), self.name):
             shop.sell(shop.look())
 

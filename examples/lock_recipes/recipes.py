@@ -1,6 +1,6 @@
 """Locks as tutorials teach them, each in a few lines. Do not copy them.
 
-What each does not survive is in ``accidents.py``.
+The failures that break them are in ``accidents.py``.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from .shop import Shop
 
 #: Seconds until a lock expires. Tutorials say 10 to 30; shorter here, so that you need not wait.
 TTL = 6
-#: Seconds between two tries of who waits, as in most tutorials.
+#: Seconds between two attempts to acquire, as in most tutorials.
 PAUSE = 0.001
 
 RELEASE = """
@@ -82,7 +82,7 @@ class SetnxAlone(Recipe):
 
 
 class SetnxThenExpire(Recipe):
-    """SETNX, and an expiry for the case that nobody comes to the end."""
+    """SETNX, and an expiry in case the holder never releases the lock."""
 
     def acquire(self) -> bool:
         if self.client.setnx(self.name, self.token):
@@ -91,7 +91,7 @@ class SetnxThenExpire(Recipe):
 
 
 class AnswerIgnored(SetnxThenExpire):
-    """``acquire`` says whether it has the lock, and nobody looks."""
+    """``acquire`` returns whether it got the lock, but the caller ignores that."""
 
     def buy(self, shop: Shop, patience: float) -> None:
         self.acquire_within(patience)
@@ -161,10 +161,10 @@ class ScriptedAcquire(ScriptedRelease):
 
 
 class Extendable(SetThenDelete):
-    """A lock object that can be extended by who needs more time."""
+    """A lock object that can be extended by a holder that needs more time."""
 
     def extend(self) -> bool:
-        """Begin the ttl anew; says whether there was a lock to extend."""
+        """Reset the TTL; returns whether there was a lock to extend."""
         return bool(self.client.expire(self.name, TTL))
 
 

@@ -1,4 +1,4 @@
-"""All accidents in one table."""
+"""Shows the results of all failures in one table."""
 
 from __future__ import annotations
 
@@ -18,15 +18,15 @@ from .table import ROWS, Result, results
 
 
 def show() -> int:
-    """Have the accidents happen and show what came of them; returns the exit code.
+    """Cause the failures and show the results; returns the exit code.
 
     It is 0 when our lock did no harm.
     """
     console = Console(highlight=False)
-    console.print("The same accident for each lock of a tutorial and for ours")
+    console.print("Testing each lock recipe, and this package's lock, against the same failure")
     found = []
     try:
-        for result in track(results(), "  at the same time", total=len(ROWS), console=console):
+        for result in track(results(), "  Running", total=len(ROWS), console=console):
             end_if_asked()
             found.append(result)
     except RedisServerNotFound as error:
@@ -39,7 +39,13 @@ def show() -> int:
 
 def _table(found: Sequence[Result]) -> Table:
     table = Table(box=box.SIMPLE_HEAD, show_lines=True)
-    for heading in ("recipe", "accident", "what happened", "our lock", "commands used"):
+    for heading in (
+        "Recipe",
+        "Failure",
+        "With the recipe",
+        "With this package",
+        "Recipe's commands",
+    ):
         table.add_column(heading)
     for each in found:
         colour = "green" if each.theirs.is_good else "red"

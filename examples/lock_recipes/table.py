@@ -1,4 +1,4 @@
-"""Which lock meets which accident, and what came of it, beside our lock under the same one."""
+"""Pairs each recipe with the failure that breaks it, and runs our lock through the same one."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def _redlock(client: redis.Redis, name: str) -> Any:
 
 
 class Row(NamedTuple):
-    """One recipe, and the accident that it does not survive.
+    """One recipe, and the failure that breaks it.
 
     Attributes:
         title: What the recipe does.
@@ -46,7 +46,7 @@ class Row(NamedTuple):
 
 ROWS = (
     Row(
-        "the tutorials' own sale",
+        "SETNX and EXPIRE, as in tutorials",
         recipes.SetnxThenExpire,
         "none: 50 buyers, 10 tickets",
         accidents.no_accident,
@@ -60,11 +60,11 @@ ROWS = (
     Row(
         "SETNX, then EXPIRE",
         recipes.SetnxThenExpire,
-        "the process is killed between the two",
+        "the process is killed between the two commands",
         accidents.killed_halfway,
     ),
     Row(
-        "acquire with a timeout, answer ignored",
+        "acquire with a timeout, result ignored",
         recipes.AnswerIgnored,
         "buyers time out",
         accidents.impatience,
@@ -76,33 +76,33 @@ ROWS = (
         accidents.sold_out,
     ),
     Row(
-        "SETNX with a timestamp, GETSET once it has passed",
+        "SETNX with a timestamp, GETSET after it expires",
         recipes.TimeStamps,
         "a machine's clock is a minute ahead",
         accidents.clock_ahead,
     ),
     Row(
-        "SETNX with a timestamp, GETSET once it has passed",
+        "SETNX with a timestamp, GETSET after it expires",
         recipes.TimeStamps,
-        "two clients see at once that it has passed",
+        "two clients find it expired at the same time",
         accidents.two_find_it_expired,
     ),
     Row(
         "SET NX EX, then DEL",
         recipes.SetThenDelete,
-        "the work outlasts the expiry",
+        "the work takes longer than the TTL",
         accidents.overrun,
     ),
     Row(
         "the same, released with WATCH and MULTI",
         recipes.WatchedRelease,
-        "the work outlasts the expiry",
+        "the work takes longer than the TTL",
         accidents.overrun,
     ),
     Row(
         "the same, released in Lua",
         recipes.ScriptedRelease,
-        "the work outlasts the expiry",
+        "the work takes longer than the TTL",
         accidents.overrun,
     ),
     Row(
@@ -114,7 +114,7 @@ ROWS = (
     Row(
         "a lock object with extend()",
         recipes.Extendable,
-        "the process is paused past the expiry",
+        "the process is paused for longer than the TTL",
         accidents.paused,
     ),
     Row(
@@ -126,7 +126,7 @@ ROWS = (
     Row(
         "Redlock on three servers",
         _redlock,
-        "a server restarts empty",
+        "a server restarts and loses its data",
         accidents.redlock_forgets,
         accidents.forgets,
     ),

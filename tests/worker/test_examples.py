@@ -102,7 +102,7 @@ def beat(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, dict[str, dict
 
 
 @pytest.mark.parametrize("name", ["plain Task", "tutorial lock", "SingletonTask"])
-def test_the_same_accidents_happen_to_all_and_every_buyer_is_served(sale, name):
+def test_the_same_failures_happen_to_all_and_every_buyer_is_served(sale, name):
     rough, calm = sale.runs[name, True], sale.runs[name, False]
 
     assert (rough["served"], rough["killed"]) == (20, 1)
@@ -130,15 +130,16 @@ def test_singleton_task_sells_what_there_is_whatever_happens(sale, has_accidents
     assert (singleton["sold"], singleton["overlaps"]) == (10, 0)
 
 
-def test_buyers_who_wait_for_singleton_task_leave_the_slots_to_others(sale):
+def test_buyers_who_wait_for_singleton_task_occupy_no_worker_process(sale):
     singleton, tutorial = sale.runs["SingletonTask", True], sale.runs["tutorial lock", True]
 
     assert singleton["unrelated_waited"] < tutorial["unrelated_waited"]
 
 
-def test_the_sale_leaves_a_table_and_a_picture_and_no_key(sale):
+def test_the_sale_saves_a_table_and_two_charts_and_leaves_no_key(sale):
     assert "SingletonTask" in (sale.folder / "flash-sale.txt").read_text("utf-8")
     assert (sale.folder / "flash-sale.png").read_bytes().startswith(PNG)
+    assert (sale.folder / "flash-sale-timeline.png").read_bytes().startswith(PNG)
     assert not sale.keys_left
 
 
@@ -186,7 +187,7 @@ def test_beat_leaves_pictures(beat, picture):
         ("flash_sale", "--buyers=0", "--buyers: must be 20 to"),
         ("flash_sale", "--buyers=many", "--buyers: invalid whole number value: 'many'"),
         ("flash_sale", "--only=luck", "--only: invalid choice: 'luck'"),
-        ("flash_sale", f"--output={__file__}", "is no folder that can be written to"),
+        ("flash_sale", f"--output={__file__}", "is not a writable folder"),
         ("beat_overlap", "--seconds=1", "--seconds: must be 4 to"),
         ("beat_overlap", "--away=soon", "--away: invalid number value: 'soon'"),
     ],
@@ -203,8 +204,8 @@ def test_wrong_input_is_refused_at_once(module, option, message, monkeypatch, ca
 @pytest.mark.parametrize(
     ("module", "options", "under_way"),
     [
-        ("flash_sale", ("--only=plain",), "served: plain Task"),
-        ("beat_overlap", ("--seconds=60",), "fired"),
+        ("flash_sale", ("--only=plain",), "Buyers served: No lock"),
+        ("beat_overlap", ("--seconds=60",), " sent, "),
     ],
 )
 def test_ctrl_c_ends_everything(module, options, under_way, tmp_path):
@@ -223,7 +224,7 @@ def test_ctrl_c_ends_everything(module, options, under_way, tmp_path):
     assert_gone(started)
 
 
-def test_each_recipe_has_an_accident_that_it_does_not_survive(recipes):
+def test_each_recipe_is_broken_by_its_failure(recipes):
     as_published, *others = recipes
 
     assert as_published["is_good"]["recipe"]
