@@ -36,13 +36,14 @@ def back_off(task: Any, retry_after: RetryAfter, max_wait: float | timedelta) ->
     if asked is None:
         asked = float(task.default_retry_delay or 0)
         logger.warning(
-            "Task %s[%s] got no Retry-After that it can read, so it uses default_retry_delay",
+            "Task %s[%s] called back_off() with a missing or invalid Retry-After value, so it "
+            "uses default_retry_delay instead",
             *log_args,
         )
     seconds = min(max(0.0, asked), longest)
     if asked > longest:
         logger.warning(
-            "Task %s[%s] was asked to back off for %g s, but its max_wait is %g s",
+            "Task %s[%s] was asked to back off for %g s, but is limited by its max_wait of %g s",
             *log_args,
             asked,
             longest,
@@ -57,18 +58,23 @@ def _pause(run: Run, seconds: float) -> None:
     store = run.locks.store
     if not isinstance(store, ChangesLimits):
         raise ConfigurationError(
-            f"back_off() needs a lock store with knows_overrides = True, which {store} is not. Set "
-            "singleton_store_url to a Redis"
+            f"back_off() needs a lock store with knows_overrides = True, and {store} does not "
+            "have that. Set singleton_store_url to a Redis URL"
         )
     paused_by = f"{run.claimant().worker}: task {run.id} backs off"
     key = outer_key(run.task.app, run.key)  # the retry of a first run has an inner lock
     try:
         store.back_off(key, paused_by, os.getpid(), seconds)
     except StoreError as error:  # the retry goes ahead, or the call would be lost
-        logger.warning("%s; other runs of %s do not back off", error, key, extra=run.fields)
+        logger.warning(
+            "%s. Could not pause %s, so other tasks that use this lock will not back off",
+            error,
+            key,
+            extra=run.fields,
+        )
     else:
         logger.info(
-            "Task %s[%s] backs off: no run of %s starts for %g s",
+            "Task %s[%s] is backing off: %s is paused for %g s",
             run.task.name,
             run.id,
             key,
@@ -94,8 +100,8 @@ def _seconds_in(retry_after: Any) -> float | None:
     if isinstance(retry_after, Real) and not isinstance(retry_after, bool):
         return None if math.isnan(seconds := float(retry_after)) else seconds
     raise ConfigurationError(
-        "back_off() takes seconds, or the text of a Retry-After header, not a "
-        f'{type(retry_after).__name__}. Write self.back_off(response.headers.get("Retry-After"))'
+        "back_off() takes a number of seconds or the value of a Retry-After header, not a "
+        f'{type(retry_after).__name__}. Use self.back_off(response.headers.get("Retry-After"))'
     )
 
 

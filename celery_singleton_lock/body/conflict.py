@@ -310,10 +310,10 @@ class ConflictHandler:
             # What a task may lack is needed only by runs that wait in a queue.
             reason = "" if run.is_eager else options.unusable_policies.get(name)
             if POLICIES[name].why_one_holder and options.lock_rate is not None:
-                reason = "it has a lock_rate"
+                reason = "that policy cannot be combined with lock_rate"
             elif POLICIES[name].why_one_holder and options.terms.seats:
                 limit = "a callable" if callable(options.lock_limit) else options.lock_limit
-                reason = f"its lock_limit is {limit}, and not 1"
+                reason = f"that policy needs lock_limit=1, and the task's lock_limit is {limit}"
             if reason:
                 raise ConfigurationError(
                     f"The on_conflict callable of task {run.task.name} returned {name!r}, but "

@@ -62,7 +62,7 @@ def try_requeue(run: Run, delay: float, waiting: Waiting, reason: SingletonError
         try:
             send(run.task.app, run.delivery, new_headers, is_last_try)
         except RequeueError as error:
-            line = "Task %s[%s] cannot go back: %s"
+            line = "Could not requeue task %s[%s]: %s"
             logger.debug(line, run.task.name, run.id, error, extra=run.fields)
             # The main process does nothing while the broker is down, so it cannot redeliver either.
             may_redeliver_locally &= not isinstance(error, BrokerDownError)

@@ -81,7 +81,11 @@ def _promise(run: Run, seconds: float) -> None:
         run.own_lease.hold(seconds)
     except StoreError as error:
         # Publish the retry all the same: it then waits for the lock like any run.
-        logger.warning("%s; %s is not held for a retry", error, run.key)
+        logger.warning(
+            "%s. Could not keep %s locked for the retry, so another task may acquire it first",
+            error,
+            run.key,
+        )
 
 
 @contextmanager
@@ -100,7 +104,11 @@ def _reserving(run: Run, call: Call, seconds: float) -> Iterator[None]:
         try:
             run.locks.store.reserve(key, claimant, ttl)
         except StoreError as error:
-            logger.warning("%s; nothing is reserved for a retry", error)
+            logger.warning(
+                "%s. Could not reserve the lock for the retry, so a duplicate may be published "
+                "before the retry runs",
+                error,
+            )
     try:
         with run.with_header(RESERVED, key):
             yield

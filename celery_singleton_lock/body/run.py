@@ -177,8 +177,8 @@ class Run:
             if abort:
                 abort.fire()
             logger.warning(
-                "Task %s[%s] lost its lease on %s (fencing token %d) before its end: "
-                "another run may have started",
+                "Task %s[%s] lost its lease on %s (fencing token %d) before it finished, so "
+                "another task may have acquired the lock",
                 task.name,
                 task_id,
                 key,
@@ -242,5 +242,10 @@ class Run:
             # Without a fencing token the run never got the lock, and the outage is logged already.
             level = logging.WARNING if lease.fencing_token else logging.DEBUG
             log_args = error, lease.key
-            logger.log(level, "%s; the lock %s expires by itself", *log_args, extra=self.fields)
+            logger.log(
+                level,
+                "%s. Could not release %s, so it will expire after its TTL",
+                *log_args,
+                extra=self.fields,
+            )
         self._is_released = True

@@ -169,7 +169,9 @@ def _take(run: Run) -> float:
             (run.task.name, run.id, waited, run.key),
             {**run.fields, "waited": waited},
         )
-        logger.info("Task %s[%s] has its lock after %.1f s: %s", *log_args, extra=fields)
+        logger.info(
+            "Task %s[%s] acquired its lock after waiting %.1f s: %s", *log_args, extra=fields
+        )
     run.headers.pop(HEADER, None)  # this wait is over: a later retry begins its own
     if RESERVED in run.headers:
         reserved = reserved_in(run.headers)

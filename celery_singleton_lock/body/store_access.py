@@ -138,7 +138,7 @@ def _fail_eager_run(run: Run, error: StoreError, seconds: float) -> NoReturn:
     With ``task_always_eager`` the error is cached for a while, so that a test suite fails fast.
     """
     outages, with_advice = run.locks.outages, with_eager_advice(error)
-    outages.record_failure(error, run.key, "eager runs fail")
+    outages.record_failure(error, run.key, "eager tasks fail")
     if run.task.app.conf.task_always_eager:
         outages.remember(with_advice, min(REMEMBERED_FOR * seconds, LONGEST_REMEMBERED))
     raise with_advice from error
@@ -147,7 +147,7 @@ def _fail_eager_run(run: Run, error: StoreError, seconds: float) -> NoReturn:
 def with_eager_advice(error: StoreError) -> StoreError:
     """A copy of the error whose message adds the settings that let tests run without Redis."""
     return StoreError(
-        f"{error}. Eager runs need their locks too: in tests, set singleton_store_url = "
-        "'memory://', or singleton_enabled = False",
+        f"{error}. Eager tasks need the lock store too. In tests, set singleton_store_url = "
+        "'memory://' or singleton_enabled = False",
         error.is_unsent,
     )

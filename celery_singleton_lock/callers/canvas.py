@@ -159,7 +159,9 @@ def _store(task: Any, step: _Downstream) -> None:
     try:
         task.backend.store_result(request.id, error, state, request=request)
     except Exception:
-        logger.exception("Could not store that %s will not run; others are told", request.id)
+        logger.exception(
+            "Could not record in the result backend that task %s will not run", request.id
+        )
 
 
 def _count_part(task: Any, step: _Downstream) -> None:
@@ -169,7 +171,9 @@ def _count_part(task: Any, step: _Downstream) -> None:
         try:
             task.backend.on_chord_part_return(request, state, error)
         except Exception:
-            logger.exception("Could not tell the chord of %s; others are told", request.id)
+            logger.exception(
+                "Could not notify the chord that its member %s will not run", request.id
+            )
 
 
 def _claim_chord_part(task: Any, part: Context) -> bool:

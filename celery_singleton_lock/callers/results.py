@@ -126,7 +126,7 @@ class Interrupted(LeaseLostError, Skipped):  # noqa: N818 -- Celery's Ignore has
     It is an ``Ignore``, so that ``autoretry_for`` lets it pass, and Celery calls no errback.
     """
 
-    def __init__(self, message: str = "A newer call has interrupted this run") -> None:
+    def __init__(self, message: str = "This task was interrupted by a newer call") -> None:
         super().__init__(message)
 
 
@@ -137,8 +137,10 @@ def end_succeeded_copy(task: Any) -> NoReturn:
         Ignore: Always. That copy has stored the result already, unless results are ignored.
     """
     fields = {"task_name": task.name, "task_id": task.request.id}
-    logger.info("Task %s[%s] has succeeded already: not run again", *fields.values(), extra=fields)
-    raise Ignore("a copy of its message has succeeded")
+    logger.info(
+        "Task %s[%s] has already succeeded, so it is not run again", *fields.values(), extra=fields
+    )
+    raise Ignore("another delivery of this message has already succeeded")
 
 
 class Requeued(Ignore):

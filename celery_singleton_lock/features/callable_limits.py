@@ -43,9 +43,10 @@ class CallableLimits(Feature, TermsHooks, PublishHooks, RunHooks):
         app = task_class.app
         if names and not (given(task_class, "on_conflict") or app.conf.get(_POLICY_SETTING)):
             raise ConfigurationError(
-                f"Task {options.task_name} has a callable as its {names[0]}, so it has to say what "
-                'becomes of a call over the limit. Write on_conflict="wait", or "skip" or "fail", '
-                f"on the task or as the setting {setting_name(app, _POLICY_SETTING)}"
+                f"Task {options.task_name} has a callable as its {names[0]}, so it needs "
+                "on_conflict to decide what happens to calls over the limit. Set "
+                'on_conflict="wait" (or "skip" or "fail") on the task, or use the setting '
+                f"{setting_name(app, _POLICY_SETTING)}"
             )
         return self if names else None
 
@@ -53,9 +54,9 @@ class CallableLimits(Feature, TermsHooks, PublishHooks, RunHooks):
         if options.lock_args is not None or len(options.signature.parameters) < 2:
             return []
         return [
-            f"Task {options.task_name} has a callable as its lock_limit, but no lock_args, so only "
-            "calls that are equal in all arguments share a limit. Write "
-            f'lock_args="{first_name(options.signature)}", or whichever arguments it is for'
+            f"Task {options.task_name} has a callable as its lock_limit, but no lock_args, so "
+            "only calls with identical arguments share a limit. Set lock_args to the arguments "
+            f'that the limit applies to, for example lock_args="{first_name(options.signature)}"'
         ]
 
     def terms_in(self, options: LockOptions, headers: Mapping[str, Any]) -> Terms | None:
@@ -112,7 +113,7 @@ class CallableLimits(Feature, TermsHooks, PublishHooks, RunHooks):
 
 def _checked(value: Any, option: str, options: LockOptions) -> Any:
     """What the callable of that option has returned, as a number of seats or as rates."""
-    origin = f"The value from the {option} callable of task {options.task_name}"
+    origin = f"The value returned by the {option} callable of task {options.task_name}"
     try:
         if value is None:  # a forgotten return, or a plan that is not in a dict
             raise ConfigurationError(f"{origin} is None")

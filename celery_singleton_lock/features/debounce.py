@@ -42,11 +42,16 @@ logger = logger_of(__name__)
 
 #: Why a call is not debounced, and the remedy.
 _NO_COUNTDOWN = (
-    "it has no countdown. Set lock_debounce=5 on the task, for example, or pass countdown=0 if the "
-    "call is to run at once"
+    "it has no countdown. Set lock_debounce on the task, for example lock_debounce=5, or pass "
+    "countdown=0 if the call should run immediately"
 )
-_SENT_BY_NAME = "it was sent by name, as with send_task. Import the task, and use its delay()"
-_EXPIRES = "it may expire, and so must not replace older calls. Leave out expires"
+_SENT_BY_NAME = (
+    "it was sent by name, for example with send_task(). Import the task and call its delay() "
+    "method instead"
+)
+_EXPIRES = (
+    "it could expire after replacing older calls, and then none of them would run. Remove expires"
+)
 #: Where a task remembers which of these this process has logged.
 _LOGGED = "_singleton_not_debounced"
 
@@ -63,7 +68,7 @@ class Debounce(Rerun, ReceiveHooks):
     name = "debounce"
     key_kinds = ("newest", "burst")
     needs_delayed_calls = may_be_debounced = True
-    remark_on_delay = "It is debounced, so it may give way to a newer call"
+    remark_on_delay = "It is debounced, so a newer call may replace it"
 
     def defaults(self, task_class: Any) -> Mapping[str, Any]:
         if given(task_class, "lock_debounce") is None:
@@ -125,7 +130,7 @@ class Debounce(Rerun, ReceiveHooks):
 
     def explain_ending(self, error: LockHeldError) -> str:
         if error.holder and " is left to the newer " in error.message:  # see Debounced
-            return f"it was debounced: it gave way to task {error.holder.task_id}"
+            return f"it was debounced: the newer task {error.holder.task_id} replaced it"
         return ""
 
 
@@ -144,19 +149,19 @@ def _check_combination(task_class: Any) -> None:
         "lock_scope": [each for each in SCOPES if each not in FROM_THE_PUBLISH],
     }
     for option, fitting, why in (
-        ("on_conflict", Debounce.name, "lock_debounce is a policy of its own"),
-        ("lock_scope", "one_running", "the newest call has to be published in order to run"),
-        ("lock_rate", None, "a rate is for tasks of which every call has to run"),
+        ("on_conflict", Debounce.name, "lock_debounce already decides what happens on a conflict"),
+        ("lock_scope", "one_running", "the newest call must be published, or it cannot run"),
+        ("lock_rate", None, "lock_rate is meant for tasks where every call has to run"),
         ("lock_limit", 1, Debounce.why_one_holder),
     ):
         value = given(task_class, option)
         if value not in (None, fitting, *others.get(option, ())):
             fact = f"a callable as {option}" if callable(value) else f"{option}={value!r}"
             # An option of a base class cannot be left out.
-            instead = f", or write {option}={fitting!r}" if fitting else ""
+            instead = f", or set {option}={fitting!r}" if fitting else ""
             raise ConfigurationError(
-                f"Task {task_class.name} has lock_debounce, which cannot be combined with {fact}: "
-                f"{why}. Leave out one of the two{instead}"
+                f"Task {task_class.name} has lock_debounce, which cannot be combined with {fact}, "
+                f"because {why}. Remove one of the two{instead}"
             )
 
 
@@ -167,11 +172,11 @@ def _check_lock_args(options: LockOptions) -> None:
         return
     lock_args = f'"{first}"' if (first := first_name(options.signature)) else "()"
     raise ConfigurationError(
-        f"Task {options.task_name} has lock_debounce, so it needs lock_args. Write:\n\n"
+        f"Task {options.task_name} has lock_debounce, so it needs lock_args. For example:\n\n"
         f"    lock_debounce={options.lock_debounce:g}, lock_args={lock_args}\n\n"
-        "A call replaces older ones that are equal in the arguments which lock_args names; with "
-        "lock_args=(), it replaces all. By default every argument counts, so a call with a changed "
-        "text would replace none."
+        "A call replaces older calls that have the same values for the arguments in lock_args. "
+        "With lock_args=(), it replaces all older calls. By default every argument is compared, "
+        "so a call with an edited text, for example, would replace nothing."
     )
 
 
@@ -182,14 +187,15 @@ def _check_max_wait(options: LockOptions) -> None:
     fact = f"lock_debounce_max_wait of task {options.task_name} is {max_wait:g} s"
     if options.on_conflict != Debounce.name and not countdown:
         raise ConfigurationError(
-            f"{fact}, but the task is not debounced. Add lock_debounce, or leave it out"
+            f"{fact}, but the task is not debounced. Add lock_debounce, or remove "
+            "lock_debounce_max_wait"
         )
     # In a steady stream, a call that is due has waited one countdown, and the newest needs another.
     if countdown and max_wait < 2 * countdown:
         raise ConfigurationError(
-            f"{fact}, but must be at least twice its lock_debounce of {countdown:g} s, or every "
-            f"call of a steady stream would run. Write lock_debounce_max_wait={4 * countdown:g}, "
-            "for example"
+            f"{fact}, but must be at least twice its lock_debounce of {countdown:g} s. Otherwise "
+            "every call in a steady stream of calls would run. For example, set "
+            f"lock_debounce_max_wait={4 * countdown:g}"
         )
 
 
@@ -208,7 +214,7 @@ def _note_in_background(request: Any, is_revoked: bool) -> None:
     def note() -> None:
         call = _delayed_call(task, key, claimant, delivery.headers)
         if call and (call.countdown or is_revoked):  # a run that comes again is no new call
-            with locks.refusals("calls are not debounced, so older ones run too").logged(key):
+            with locks.refusals("calls are not debounced, so older calls run too").logged(key):
                 locks.store.note_delayed(call, is_revoked)
 
     locks.background.run(note)

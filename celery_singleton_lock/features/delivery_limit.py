@@ -32,7 +32,7 @@ class DeliveryLimit(Feature, RunHooks):
         if not run.waiting.is_redelivered or delivery.limit is None or not task.acks_late:
             return
         name = message_key(run.key, "starts", delivery.message_digest(run.id))
-        starts, refusals = 0, run.locks.refusals("the delivery limit of a queue does not apply")
+        starts, refusals = 0, run.locks.refusals("the delivery limits of queues are not enforced")
         with refusals.logged():
             starts = run.locks.store.count_start(name, delivery.owner_token, REMEMBERED_FOR)
         if starts <= delivery.limit:  # the start at the first delivery is not counted
@@ -44,8 +44,8 @@ class DeliveryLimit(Feature, RunHooks):
                 seconds = 2 * delivery.visibility_timeout + AFTER_REJECTION
                 run.locks.store.count_start(name, delivery.owner_token, seconds)
         error = DeliveryLimitError(
-            f"The worker of {task.name}[{run.id}] has died each time that it ran, and the delivery "
-            f"limit of its queue is {delivery.limit}"
+            f"Task {task.name}[{run.id}] exceeded its queue's delivery limit of {delivery.limit}: "
+            "its worker crashed or was killed every time it ran"
         )
         fail_downstream(task, error)
         raise error

@@ -74,8 +74,8 @@ class Interrupt(Rerun, ReceiveHooks, ConflictHooks):
         if options.lock_min_hold_from_start:
             raise ConfigurationError(
                 f"Task {options.task_name} has on_conflict='interrupt', but its "
-                "lock_min_hold_from_start would keep the newest call from starting. Leave that "
-                "out. To have fewer runs, use lock_debounce"
+                "lock_min_hold_from_start would prevent the newest call from starting. Remove "
+                "lock_min_hold_from_start. To run the task less often, use lock_debounce"
             )
         return self
 
@@ -84,8 +84,9 @@ class Interrupt(Rerun, ReceiveHooks, ConflictHooks):
         if options.lock_args is None and len(options.signature.parameters) > 1:
             found.append(
                 f"Task {options.task_name} has on_conflict='interrupt', but no lock_args, so a "
-                "call interrupts only a run with the same arguments. Write "
-                f'lock_args="{first_name(options.signature)}", or whichever arguments it is for'
+                "call only interrupts a task with identical arguments. Set lock_args to the "
+                "arguments that identify the work, for example "
+                f'lock_args="{first_name(options.signature)}"'
             )
         return found
 
@@ -152,7 +153,7 @@ class Interrupt(Rerun, ReceiveHooks, ConflictHooks):
         if error.holder and " was interrupted by " in error.message:
             return f"it was interrupted by the newer task {error.holder.task_id}"
         if error.holder and " is wanted by the newer " in error.message:  # see Outdated
-            return f"it was skipped for the newer task {error.holder.task_id}"
+            return f"the newer task {error.holder.task_id} replaced it"
         return ""
 
 
@@ -221,7 +222,7 @@ def _after_in(headers: Mapping[str, Any]) -> str:
     return after if isinstance(after, str) and after.isprintable() else ""
 
 
-_NOT_AT_ONCE = "a newer call interrupts a run only when it has a worker process of its own"
+_NOT_AT_ONCE = "a newer call cannot interrupt a running task until a worker process is free for it"
 
 
 def _note_if_due(its_request: weakref.ref[Any]) -> None:
@@ -275,7 +276,7 @@ def _watching_thread(locks: AppLocks) -> Poller[_Watch]:
                 watch.newer = newer
                 watch.abort.fire(Interrupted)
 
-    thread = Poller(locks.store, look, "newer calls do not interrupt the runs in this worker")
+    thread = Poller(locks.store, look, "newer calls do not interrupt tasks running in this worker")
     return thread
 
 

@@ -51,7 +51,7 @@ class AwaitOutcome(Requeue):
     """The run is requeued, and waits in the queue for the outcome of the lock's holder."""
 
     name = "join"
-    log_line = "Task %s[%s] waits in the queue for the outcome of the same call: %s is %s"
+    log_line = "Task %s[%s] was requeued to wait for the result of an identical call: %s is %s"
 
 
 class Join(Feature, Policy, ConflictHooks, RunHooks):
@@ -60,22 +60,23 @@ class Join(Feature, Policy, ConflictHooks, RunHooks):
     name = "join"
     awaits_outcomes = True
     key_kinds = ("instead",)
-    why_one_holder = "a duplicate shares the outcome of that run"
+    why_one_holder = "a duplicate shares the result of the one task that is running"
 
     def why_unusable(self, task_class: Any, app: Any) -> str:
         if app.conf.task_always_eager:  # no run is requeued to wait for an outcome
             return ""
         if task_class.ignore_result:
             return (
-                "its results are ignored: set ignore_result=False on it, or choose another policy"
+                "the task ignores its results. Set ignore_result=False on the task, or choose "
+                "another policy"
             )
         readers = readers_of_results(task_class, app)
         if readers == "nobody":
-            return "there is no result backend: set result_backend, or choose another policy"
+            return "there is no result backend. Set result_backend, or choose another policy"
         if readers == "caller":
             return (
-                "with an rpc:// result backend only the caller can read an outcome: set "
-                "result_backend to another one, or choose another policy"
+                "only the caller can read a result from the rpc:// result backend. Set "
+                "result_backend to a different backend, or choose another policy"
             )
         return ""
 
@@ -178,7 +179,7 @@ def _wait_with_lock_free(run: Run, left: float) -> None:
     """Requeue the run for up to ``left`` seconds: the joined run's outcome may still come."""
     waiting = run.waiting
     countdown = min(requeue_delay(waiting.requeues), left)
-    line = "Task %s[%s] waits for the outcome of %s, although the lock is free"
+    line = "Task %s[%s] is still waiting for the result of task %s, although the lock is free"
     log_args = run.task.name, run.id, waiting.joined
     logger.debug(line, *log_args, extra=run.fields)  # the start of the wait was logged at INFO
     waiting = replace(waiting, free_for=waiting.free_for + countdown)
@@ -213,7 +214,7 @@ def _end_as(run: Run, outcome: StoredOutcome) -> None:
         Exception: The joined run's error. The tasks downstream of this run fail too.
     """
     log_args = run.task.name, run.id, run.waiting.joined
-    logger.info("Task %s[%s] ends with the outcome of %s", *log_args, extra=run.fields)
+    logger.info("Task %s[%s] finished with the result of task %s", *log_args, extra=run.fields)
     if outcome.state == states.FAILURE:
         fail_downstream(run.task, outcome.result)
         raise outcome.result

@@ -31,9 +31,9 @@ class RateLimit(Feature):
         _check_what_is_written_out(task_class, options)
         if options.lock_min_hold_from_start:
             raise ConfigurationError(
-                f"Task {options.task_name} has both lock_rate and lock_min_hold_from_start, which "
-                "are two ways to keep starts apart. Leave out lock_min_hold_from_start. For two "
-                'rates, write lock_rate=("10/s", "1000/h")'
+                f"Task {options.task_name} has both lock_rate and lock_min_hold_from_start, but "
+                "only one of them can limit how often it starts. Remove lock_min_hold_from_start. "
+                'To combine two rates, use lock_rate=("10/s", "1000/h")'
             )
         return self
 
@@ -44,19 +44,18 @@ def _check_what_is_written_out(task_class: Any, options: LockOptions) -> None:
     if options.lock_args is None:
         first = first_name(options.signature)
         missing["lock_args=()"] = (
-            "By default, calls with different arguments would each have a rate of their own. With "
-            "lock_args=(), all calls share one"
-            + (f'; with lock_args="{first}", each {first} has one.' if first else ".")
-        )
+            "By default, calls with different arguments would each get a separate rate limit. "
+            "With lock_args=(), all calls share one"
+        ) + (f'; with lock_args="{first}", there is one per {first}.' if first else ".")
     if given(task_class, "lock_limit") is None:
         missing["lock_limit=math.inf"] = (
-            "By default, only one run at a time would start. With lock_limit=math.inf, only the "
-            "rate counts; a number also limits how many run at once."
+            "By default, only one instance would run at a time. With lock_limit=math.inf, only "
+            "the rate is limited; use a number to limit concurrency as well."
         )
     if missing:
         rate = "" if callable(options.lock_rate) else f"lock_rate={options.lock_rate!r}, "
         names = " and ".join(each.partition("=")[0] for each in missing)
         raise ConfigurationError(
-            f"Task {options.task_name} has a lock_rate, so it needs {names}. Write:\n\n"
+            f"Task {options.task_name} has a lock_rate, so it needs {names}. For example:\n\n"
             f"    {rate}{', '.join(missing)}\n\n" + "\n".join(missing.values())
         )

@@ -36,15 +36,15 @@ class Rerun(Feature, Policy, PublishHooks, RunHooks):
     name = "rerun"
     key_kinds: tuple[str, ...] = ("newest",)
     is_for_the_newest = True
-    why_one_holder = "an older call could end after the newest one"
+    why_one_holder = "an older call could finish after the newest one"
 
     def warnings(self, task_class: Any, options: LockOptions) -> list[str]:
         if task_class.acks_late and task_class.reject_on_worker_lost:
             return []
         return [
-            f"Task {options.task_name} has on_conflict={self.name!r}, but its newest update is "
-            "lost if a worker dies with its message. Set acks_late=True and "
-            "reject_on_worker_lost=True to have the message delivered again"
+            f"Task {options.task_name} has on_conflict={self.name!r}, so its newest call must "
+            "run, but that call is lost if its worker crashes. Set acks_late=True and "
+            "reject_on_worker_lost=True so that the broker redelivers it"
         ]
 
     def on_publish(self, call: Call, headers: dict[str, Any]) -> None:

@@ -266,4 +266,8 @@ def next_headers(headers: Mapping[str, Any]) -> dict[str, Any]:
 
 def _log_unreadable(header: str) -> None:
     # Do not log the value. Another program may have put anything there.
-    logger.warning("Ignored the header %s of a message: this release cannot read it", header)
+    logger.warning(
+        "Ignored the message header %s, because this version of celery-singleton-lock cannot read "
+        "it. Check that all workers and callers run the same version",
+        header,
+    )

@@ -118,12 +118,12 @@ def send(app: Any, delivery: Delivery, new_headers: dict[str, Any], is_last: boo
             may still get there.
     """
     if not delivery.can_requeue:
-        raise RequeueError("a message that is sent to its queue alone does not reach it")
+        raise RequeueError("the broker cannot deliver a message to this task's queue alone")
     # Queue that has just refused a message → until when it is not tried, and what to raise.
     untried = vars(app).setdefault(_UNTRIED, {})
     until, error_class = untried.get(delivery.queue, (0.0, RequeueError))
     if until > time.monotonic() and not is_last:
-        raise error_class(f"the queue {delivery.queue} has just not taken another message")
+        raise error_class(f"a recent attempt to requeue to queue {delivery.queue} failed")
     try:
         with _producer(app, delivery.is_amqp) as producer:
             _publish(app, producer, delivery, {**_headers(delivery), **new_headers})
@@ -132,7 +132,7 @@ def send(app: Any, delivery: Delivery, new_headers: dict[str, Any], is_last: boo
     except Exception as error:  # each transport has its own errors, and none may fail the run
         error_class = RequeueError if _is_broker_up(app) else BrokerDownError
         untried[delivery.queue] = time.monotonic() + UNTRIED_FOR, error_class
-        logger.warning("The queue %s takes no run back: %r", delivery.queue, error)
+        logger.warning("Could not requeue a task to queue %s: %r", delivery.queue, error)
         raise error_class(str(error)) from error
 
 
@@ -156,7 +156,7 @@ def publish_together(
                 _publish_once(producer, delivery, {**_headers(delivery), **new_headers}, {})
         channel.tx_commit()
     if returned:
-        raise RequeueError("it is gone")
+        raise RequeueError("the queue no longer exists")
 
 
 def _is_broker_up(app: Any) -> bool:
@@ -249,7 +249,7 @@ def _publish(app: Any, producer: Producer, delivery: Delivery, headers: dict[str
     with _noting_returns(producer) as returned:
         _publish_once(producer, delivery, headers, {"timeout": LONGEST_PUBLISH, **retry_options})
     if returned:  # no queue of that name exists
-        raise RequeueError("it is gone")
+        raise RequeueError("the queue no longer exists")
 
 
 def _publish_confirmed(
@@ -340,8 +340,8 @@ def _seconds(expiration: Any) -> float | None:
 def log_lost_run(task_name: str, run: Any) -> None:
     """Log a lost run with all its arguments."""
     logger.error(
-        "Task %s[%s] is lost: it was acknowledged early, the broker does not take it back, and "
-        "the worker stops. args=%r kwargs=%r",
+        "Task %s[%s] is lost: the worker is stopping and could not requeue it, and its message "
+        "was already acknowledged. Send it again with args=%r kwargs=%r",
         task_name,
         run.id,
         run.args,

@@ -25,7 +25,7 @@ LONGEST_DELAY = 5.0
 #: Seconds that an eager run or a manual lock waits if there is no ``lock_wait_timeout``.
 LONGEST_WAIT = 60.0
 #: Why a run or a manual lock has waited for less than its ``lock_wait_timeout``.
-CUT_SHORT = "singleton_longest_wait, which is set for tests, allows no more"
+CUT_SHORT = "singleton_longest_wait, a setting for tests, does not allow a longer wait"
 
 
 @dataclass(frozen=True)
@@ -127,7 +127,7 @@ class Skip(Outcome):
 class Superseded(Skip):
     """The run is skipped, because a newer call of its task has had the lock."""
 
-    log_line = "Task %s[%s] skipped: %s was taken since by the newer %s"
+    log_line = "Task %s[%s] skipped: %s has since been acquired by the newer %s"
 
 
 @dataclass(frozen=True)
@@ -145,7 +145,7 @@ class Requeue(Outcome):
 
     countdown: float
     name = "wait"
-    log_line = "Task %s[%s] goes back to the queue: %s is %s"
+    log_line = "Task %s[%s] was requeued: %s is %s"
 
 
 @dataclass(frozen=True)
@@ -154,7 +154,7 @@ class Wait(Outcome):
 
     seconds: float
     name = "wait"
-    log_line = "Task %s[%s] waits in line: %s is %s"
+    log_line = "Task %s[%s] is waiting in line: %s is %s"
 
 
 #: A policy's name, or a callable that sees the conflict and returns one.
@@ -260,8 +260,8 @@ def policy_name(on_conflict: OnConflict, conflict: Conflict) -> str:
     name = on_conflict(conflict) if callable(on_conflict) else on_conflict
     if callable(on_conflict) and name not in names_for_callables():
         raise ConfigurationError(
-            f"The on_conflict callable of task {conflict.task_name} returned {name!r}; "
-            f"it must return one of {', '.join(map(repr, names_for_callables()))}"
+            f"The on_conflict callable of task {conflict.task_name} returned {name!r}, but it "
+            f"must return one of {', '.join(map(repr, names_for_callables()))}"
         )
     return name
 
@@ -300,15 +300,15 @@ def decide(policy: Policy, conflict: Conflict) -> Outcome:
         is_short = outcome.countdown < conflict.delay
         return Wait(outcome.countdown if is_short else LONGEST_DELAY)
     if conflict.is_with_itself or conflict.is_holder_queued:
-        return Fail("an eager run has no queue to go back to")
+        return Fail("an eager task cannot be requeued to wait for the lock")
     left = conflict.left(LONGEST_WAIT)
     return Wait(left) if left > 0 else _waited_too_long(conflict)
 
 
 def _waited_too_long(conflict: Conflict) -> Fail:
     is_cut_short = conflict.waited >= conflict.longest_wait
-    why = CUT_SHORT if is_cut_short else "its lock_wait_timeout is over"
-    return Fail(f"it has waited {conflict.waited:.1f} s, {why}")
+    why = CUT_SHORT if is_cut_short else "its lock_wait_timeout has expired"
+    return Fail(f"it gave up after waiting {conflict.waited:.1f} s, because {why}")
 
 
 def requeue_delay(requeues: int) -> float:

@@ -199,7 +199,9 @@ def _reserve_and_send(
         reservation = _reserve(task, locks, key, call, claimant, message)
     except StoreError as error:
         # Nothing is lost, because the run asks for the lock when it starts.
-        locks.outages.record_failure(error, key, "calls are published whatever is reserved")
+        locks.outages.record_failure(
+            error, key, "calls are published without checking for duplicates"
+        )
         return send(task_id=claimant.task_id, headers=headers)
     except BaseException:
         locks.cancel(key, claimant.task_id)
@@ -341,10 +343,10 @@ def _first_result(task: Any, options: LockOptions, key: str, holder: Holder) -> 
     emit(lock_refused, task, options, "", key, at="publish", holder=holder, outcome=outcome)
     if options.on_conflict == "fail":
         raise LockHeldError(
-            f"{task.name} is not published: its lock is {holder.how_held()}", holder
+            f"Task {task.name} was not published: its lock is {holder.how_held()}", holder
         )
     logger.info(
-        "Task %s is not published, because %s covers the call",
+        "Task %s was not published, because it is a duplicate of %s",
         task.name,
         holder,
         extra=about(task.name, "", key),

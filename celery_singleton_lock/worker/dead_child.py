@@ -84,7 +84,8 @@ def release_lock(request: Any, comes_again: bool) -> None:
             request.free_kept_locks()  # it died before it had its lock
     except StoreError as error:
         logger.warning(
-            "%s; the lock of %s, whose child died, expires by itself",
+            "%s. Could not release the lock of task %s after its pool process exited, so it "
+            "will expire after its TTL",
             error,
             request.id,
             extra=about(request.name, request.id, key),
@@ -127,7 +128,7 @@ def _announce_release(request: Any, locks: AppLocks, key: str, holder: Holder | 
     """Log the release, and send ``lock_released``, because the dead child cannot do so."""
     task, options, task_id = request.task, request.lock_options, known_as(request.id)
     logger.info(
-        "Released %s, because the child that ran %s[%s] died",
+        "Released %s, because the pool process running %s[%s] exited unexpectedly",
         key,
         request.name,
         task_id,

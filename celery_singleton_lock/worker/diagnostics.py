@@ -117,5 +117,5 @@ def _on_locks(app: Any, probe: str) -> dict[str, Any]:
             report["store_error"] = str(error)
 
     if not locks.background.run(look).wait(STORE_ANSWERS_IN):
-        report["store_error"] = f"The lock store {locks.store} did not answer in time"
+        report["store_error"] = f"The lock store {locks.store} did not respond in time"
     return dict(report)  # a copy, because the thread may still write to it

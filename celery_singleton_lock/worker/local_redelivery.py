@@ -119,7 +119,9 @@ class LocalRedelivery:
                 try:
                     _end(request, delivery.is_alone, error)
                 except Exception:  # the result backend may be down, too
-                    logger.exception("The callers of %s were not told", request.id)
+                    logger.exception(
+                        "Could not report the loss of task %s to its callers", request.id
+                    )
             tried.add(delivery.queue)
 
 
@@ -138,7 +140,7 @@ def _end(request: Any, is_alone: bool, error: RequeueError) -> None:
         request._announce_revoked(str(error), False, None, False)  # neither terminated nor expired
         return
     try:
-        raise WorkerLostError(f"Its worker stopped, and its queue did not take it back: {error}")
+        raise WorkerLostError(f"The worker stopped and could not requeue the task: {error}")
     except WorkerLostError:
         request.on_failure(ExceptionInfo())
 

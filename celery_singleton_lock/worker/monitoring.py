@@ -69,4 +69,4 @@ class Monitoring(bootsteps.StartStopStep):
             ):
                 dispatcher.send(kind, **fields)
         except Exception as error:
-            logger.debug("Monitors were not told of %s: %r", kind, error)
+            logger.debug("Could not send the monitoring event %s: %r", kind, error)

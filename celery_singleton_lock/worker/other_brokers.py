@@ -100,7 +100,7 @@ class HandBack:
             self._refusing.add(delivery.queue)
             logger.error(
                 "Task %s[%s] may be lost: it could not be requeued (%s), and this broker may not "
-                "deliver it again. If it does not run, call it again. args=%r kwargs=%r",
+                "redeliver it. If it does not run, send it again with args=%r kwargs=%r",
                 headers["task"],
                 headers["id"],
                 error,

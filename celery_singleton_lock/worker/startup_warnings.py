@@ -71,11 +71,11 @@ def _on_untested_broker(connection: Any) -> Iterator[str]:
     if is_untested(connection):
         yield (
             f"The broker {type(connection.transport).__module__.removeprefix('kombu.transport.')} "
-            "is untested with celery-singleton-lock. Locks hold as on any broker, but runs that "
-            "wait for a lock stay in the worker's memory. If the worker is killed, this broker may "
-            "lose them, even with acks_late, and a run that it delivers again may be skipped or "
-            "run twice. Stop workers with SIGTERM, which requeues waiting runs, or use RabbitMQ, "
-            "Redis or Amazon SQS"
+            "is untested with celery-singleton-lock. Locking works as on any other broker, but "
+            "tasks that are waiting for a lock stay in the worker's memory. If the worker is "
+            "killed, the broker may lose them, even with acks_late, and a task that it redelivers "
+            "may be skipped or run twice. Stop workers with SIGTERM, which requeues waiting "
+            "tasks, or use RabbitMQ, Redis or Amazon SQS"
         )
 
 
@@ -85,18 +85,21 @@ def _on_interrupts(worker: Any, pool: Pool, tasks: Sequence[Any], names: Names) 
     tasks = [task for task in tasks if task._singleton_options.policy.interrupts]
     tasks = [task for task in tasks if _routed_to(task) in (None, *queues)]
     if pool.name == "solo":
-        cause = "it has the solo pool. Start it with --pool prefork"
+        cause = "it uses the solo pool. Start the worker with --pool prefork"
     elif conf.get("worker_disable_prefetch"):
-        cause = "worker_disable_prefetch is set. Unset that"
+        cause = "worker_disable_prefetch is set. Remove that setting"
     elif getattr(worker, "prefetch_multiplier", conf.worker_prefetch_multiplier) == 1:
         tasks = [task for task in tasks if task.acks_late]
-        cause = "acks_late leaves it no prefetch. Start it with --prefetch-multiplier 2"
+        cause = (
+            "acks_late with a prefetch multiplier of 1 disables prefetching. Start the worker "
+            "with --prefetch-multiplier 2"
+        )
     else:
         return
     if tasks:
         yield (
-            f"A newer call may not interrupt {names(tasks)}: while all its slots are busy, this "
-            f"worker receives no calls, because {cause}"
+            f"A newer call may fail to interrupt {names(tasks)}: this worker receives no messages "
+            f"while it is fully busy, because {cause}"
         )
 
 
@@ -111,9 +114,9 @@ def _on_shared_rates(tasks: Sequence[Any], names: Names) -> Iterator[str]:
         if len(by_rate) > 1:
             each_has = (f"{names(each)}: {_rate_of(each[0])}" for each in by_rate.values())
             yield (
-                f"The tasks with the lock_name {lock_name} differ in their lock_rate "
-                f"({'; '.join(each_has)}). Each run is checked against its own rate, and runs "
-                "without one are not counted. Give them the same lock_rate"
+                f"The tasks that share the lock_name {lock_name} have different values for "
+                f"lock_rate ({'; '.join(each_has)}). Each task is checked against its own rate, "
+                "and tasks without a rate are not counted. Give them all the same lock_rate"
             )
 
 
@@ -127,16 +130,17 @@ def _on_bodies_without_lock(worker: Any, tasks: Sequence[Any], names: Names) -> 
     own = [task for task in tasks if task.Strategy != Task.Strategy]
     if own:
         yield (
-            f"The Strategy of {names(own)} is none of Celery's. If it does not call before_start, "
-            "as that of celery-batches does not, their bodies run without a lock. Take it in the "
-            'body: with lock(app, "NAME")'
+            f"A custom Strategy is set for {names(own)}. If it does not call before_start (the "
+            "one in celery-batches does not), the task runs without a lock. In that case, acquire "
+            "the lock in the task's code: "
+            'with lock(app, "NAME")'
         )
     pool = worker.pool_cls
     if tasks and isinstance(pool, type) and not is_of_package(pool, *POOLS):
         yield (
-            f"The pool {pool.__module__}.{pool.__qualname__} is none of Celery's. If it does not "
-            "call before_start, bodies run without a lock. See that self.lease.fencing_token is "
-            "above 0 in a body"
+            f"The pool {pool.__module__}.{pool.__qualname__} is not one of Celery's own. If it "
+            "does not call before_start, tasks run without a lock. To check, verify inside a task "
+            "that self.lease.fencing_token is greater than 0"
         )
 
 
@@ -155,19 +159,21 @@ def on_missing_time_limits(
     ]
     if not endless:
         return
-    fact = f"No time limit ends {(names or _names)(endless)}"
+    fact = f"No time limit applies to {(names or _names)(endless)}"
     if pool.has_time_limit:
-        soft = "" if pool.has_soft_time_limit else f". The {pool.name} pool ignores soft limits"
+        soft = (
+            "" if pool.has_soft_time_limit else f". The {pool.name} pool ignores soft time limits"
+        )
         yield (
-            f"{fact}, so a hung run would hold its lock for ever. "
-            f"Set task_time_limit, or the task's time_limit{soft}"
+            f"{fact}, so a task that hangs would hold its lock forever. Set task_time_limit, or "
+            f"time_limit on the task{soft}"
         )
         return
     cause = "is not known to enforce" if pool.has_time_limit is None else "does not enforce"
     yield (
-        f"{fact}, because the {pool.name} pool {cause} time_limit or soft_time_limit. A hung run "
-        "would hold its lock for ever. Start the worker with --pool prefork, or use task_routes to "
-        "send these tasks to one that has it"
+        f"{fact}, because the {pool.name} pool {cause} time_limit or soft_time_limit. A task that "
+        "hangs would hold its lock forever. Start the worker with --pool prefork, or use "
+        "task_routes to send these tasks to a prefork worker"
     )
 
 
@@ -188,8 +194,8 @@ def _on_waiting(app: Any, tasks: Sequence[Any], is_amqp: bool, names: Names) -> 
 
     def requeue_advice(waiting: Sequence[Any]) -> str:
         return (
-            f"Runs of {names(waiting)} that wait for their lock go back to the queue, and look "
-            "for it again every few seconds, because"
+            f"Calls of {names(waiting)} that have to wait for their lock are requeued and poll "
+            "for it every few seconds, because"
         )
 
     waiting = [task for task in tasks if _may_wait(task)]
@@ -198,20 +204,20 @@ def _on_waiting(app: Any, tasks: Sequence[Any], is_amqp: bool, names: Names) -> 
     ]
     if waiting and is_amqp and one_at_a_time:
         yield (
-            f"{requeue_advice(waiting)} of x-single-active-consumer of the queue "
-            f"{', '.join(one_at_a_time)}. In other queues they would start as soon as the lock is "
-            "free"
+            f"{requeue_advice(waiting)} x-single-active-consumer is set on queue "
+            f"{', '.join(one_at_a_time)}. In any other queue they would start as soon as the lock "
+            "is free"
         )
     limited = [task for task in waiting if task.rate_limit]
     if limited:
         yield (
-            f"{requeue_advice(limited)} of their rate_limit. Without it they would start as soon "
-            "as the lock is free"
+            f"{requeue_advice(limited)} they have a rate_limit. Without it they would start as "
+            "soon as the lock is free"
         )
     if waiting and (most := app.conf.get("worker_eta_task_limit")):
         yield (
-            f"{requeue_advice(waiting)} the worker may hold no more than {most} messages back. "
-            "Raise worker_eta_task_limit if more runs wait at a time"
+            f"{requeue_advice(waiting)} no more than {most} messages may wait in this worker. "
+            "Raise worker_eta_task_limit if you expect more to wait at the same time"
         )
 
 
@@ -227,8 +233,8 @@ def _on_delayed_delivery(app: Any, tasks: Sequence[Any], names: Names) -> Iterat
     late = [t for t in debounced if (_routed_to(t) or app.conf.task_default_queue) in by_broker]
     if late:
         yield (
-            f"Calls of {names(late)} are not debounced, because with quorum queues, Celery has "
-            "RabbitMQ hold each call back until it is due. Route them to a queue with a direct "
+            f"Calls of {names(late)} are not debounced, because with quorum queues, Celery leaves "
+            "each delayed call in RabbitMQ until it is due. Route them to a queue with a direct "
             "exchange"
         )
 
@@ -243,7 +249,9 @@ def _on_visibility(
     worker: Any, tasks: Sequence[Any], visibility: float, names: Names
 ) -> Iterator[str]:
     """Warn of time limits and retry delays above the Redis broker's visibility timeout."""
-    setting = f"The visibility_timeout of broker_transport_options, {visibility:g} s, is below the"
+    setting = (
+        f"The visibility_timeout in broker_transport_options ({visibility:g} s) is shorter than the"
+    )
     late = [
         task
         for task in tasks
@@ -251,15 +259,15 @@ def _on_visibility(
     ]
     if late:
         yield (
-            f"{setting} time limit of {names(late)}. The broker would deliver the message of a "
-            "live run again. Set it above the longest time limit"
+            f"{setting} time limit of {names(late)}, so the broker may redeliver a task that is "
+            "still running. Set visibility_timeout higher than your longest time limit"
         )
     delayed = [task for task in tasks if (task.default_retry_delay or 0) > visibility]
     if delayed:
         yield (
-            f"{setting} default_retry_delay of {names(delayed)}. The broker would deliver a "
-            "message that waits for its eta again. Set it above the longest delay, eta and "
-            "countdown included"
+            f"{setting} default_retry_delay of {names(delayed)}, so the broker would redeliver a "
+            "retry that is still waiting for its eta. Set visibility_timeout higher than your "
+            "longest retry delay, eta or countdown"
         )
 
 
@@ -278,8 +286,8 @@ def _on_losses(app: Any, names: Names) -> Iterator[str]:
     lost = [task for task in tasks if task.acks_late and not task.reject_on_worker_lost]
     if lost:
         yield (
-            f"A run of {names(lost)} is lost if its process is killed, although it "
-            "acknowledges late. Set task_reject_on_worker_lost"
+            f"A run of {names(lost)} is lost if its process is killed, even though acks_late is "
+            "set. Set task_reject_on_worker_lost = True"
         )
 
 
@@ -297,4 +305,6 @@ def _names(tasks: Sequence[Any], most: int | None = None) -> str:
     """The names of the first ``most`` tasks, and which command names the others."""
     named = ", ".join(task.name for task in tasks[:most])
     left = len(tasks) - (most or len(tasks))
-    return f"{named} and {left} more (celery singleton doctor names them)" if left > 0 else named
+    return (
+        f"{named} and {left} more (celery singleton doctor lists them all)" if left > 0 else named
+    )

@@ -32,7 +32,7 @@ class StoreCheck(bootsteps.StartStopStep):
             if isinstance(error, ConfigurationError):  # it was deferred when Celery bound the task
                 raise _refusal(error)
         if not is_enabled(worker.app):
-            logger.warning("singleton_enabled is False: no task of this app takes a lock")
+            logger.warning("singleton_enabled is False, so all tasks of this app run without locks")
             return False
         return True
 
@@ -46,8 +46,8 @@ class StoreCheck(bootsteps.StartStopStep):
             locks.runs_in_children = _has_child_processes(worker)
             if not locks.store.is_shared_between_processes and locks.runs_in_children:
                 raise CeleryCommandException(
-                    f"{locks} cannot lock across processes. Set "
-                    "singleton_store_url to a Redis, or use --pool threads or solo",
+                    f"{locks} cannot share locks between processes. Set singleton_store_url to a "
+                    "Redis URL, or start the worker with --pool threads or --pool solo",
                     exit_code=1,
                 )
             checked = (
@@ -62,7 +62,7 @@ class StoreCheck(bootsteps.StartStopStep):
             raise _refusal(error) from error
         locks.stop_flag.set(False)
         locks.store.close()  # the first children that are forked need not inherit a connection
-        logger.info("Singleton locks live in %s", locks)
+        logger.info("Singleton locks are stored in %s", locks)
         for line in (*startup_warnings.on_tasks(worker), *concerns):
             logger.warning(line)
 

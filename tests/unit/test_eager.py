@@ -194,7 +194,7 @@ def test_a_run_that_has_waited_too_long_fails_and_leaves_the_line(app, locks):
     locks.store.release(key, "theirs")
 
     assert result.state == states.FAILURE
-    with pytest.raises(LockHeldError, match="lock_wait_timeout is over"):
+    with pytest.raises(LockHeldError, match="lock_wait_timeout has expired"):
         result.get()
     assert locks.store.holder(key) is None
 
@@ -223,7 +223,7 @@ def test_an_eager_run_whose_store_is_down_fails(app, locks, store, caplog):
     with pytest.raises(StoreError, match=r"memory://.*singleton_enabled = False"):
         a_task(app, body).delay("anvil").get()
 
-    assert "eager runs fail" in caplog.text
+    assert "eager tasks fail" in caplog.text
     assert "queue" not in " ".join(caplog.messages)  # the text has tracebacks, with paths and code
 
 

@@ -118,8 +118,8 @@ def test_a_run_that_waits_emits_one_refusal_and_then_how_long_it_has_waited(
     assert (acquired.requeues, round(acquired.waited)) == (6, 7)
     assert released == replace(acquired, waited=0.0, requeues=0, held=released.held)
     waits, has_its_lock = own_lines()
-    assert "goes back to the queue" in waits.getMessage()
-    assert "has its lock after 7.0 s" in has_its_lock.getMessage()
+    assert "was requeued:" in waits.getMessage()
+    assert "acquired its lock after waiting 7.0 s" in has_its_lock.getMessage()
     assert (waits.task_name, waits.task_id, waits.lock_key) == ("buy", "mine", buyer.key)
 
 

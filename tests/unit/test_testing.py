@@ -136,7 +136,7 @@ def test_a_task_that_is_less_patient_has_its_own_option_in_the_error(app):
     with settings(app, singleton_longest_wait=600), held(pay.lock(7)):
         result = pay.delay(7)
 
-    with pytest.raises(LockHeldError, match="lock_wait_timeout is over"):
+    with pytest.raises(LockHeldError, match="lock_wait_timeout has expired"):
         result.get()
 
 

@@ -349,12 +349,12 @@ def goes_round_slowly(line, worker, label):
         line.runs_other_tasks()
 
         assert line.parked_on(worker) == 20
-        assert worker.logs().count("goes back to the queue") <= 20  # not through a slot
+        assert worker.logs().count("was requeued:") <= 20  # not through a slot
 
     started = line.starts(label, 80)
     assert started[:20] == sent[:20]
     assert sorted(started) == sorted(sent)
-    assert worker.logs().count("get no backlog in queue") == 1
+    assert worker.logs().count("Could not create a backlog") == 1
 
 
 def test_on_a_broker_without_backlogs_the_surplus_goes_round_the_queue(line, label):
@@ -382,13 +382,13 @@ def test_calls_that_a_backlog_refuses_stay_in_the_worker(line, label, troubled):
     worker = line.start()
     with held(label), troubled("backlogs are full"):
         sent = line.send(one, label, count=100)
-        worker.wait_for_log("get no backlog in queue")
+        worker.wait_for_log("Could not create a backlog")
         line.runs_other_tasks()
 
     assert {line.state_of(each) for each in sent} == {"SUCCESS"}
     line.wait_until_all_wait(0, worker)  # the backlog has taken some that it seemed to refuse
     assert sorted(line.starts(label, 100)) == sorted(sent)
-    assert worker.logs().count("get no backlog in queue") == 1
+    assert worker.logs().count("Could not create a backlog") == 1
 
 
 @on_rabbitmq
@@ -552,12 +552,12 @@ def test_the_order_survives_a_wait_beyond_the_brokers_timeout(line, label):
     with held(label):
         sent = line.send(one, label, count=120)
         line.wait_until_all_wait(120, worker)
-        in_slots = worker.logs().count("goes back to the queue")
+        in_slots = worker.logs().count("was requeued:")
 
         time.sleep(8)
 
         line.wait_until_all_wait(120, worker)
-        assert worker.logs().count("goes back to the queue") == in_slots
+        assert worker.logs().count("was requeued:") == in_slots
     assert_in_order(line, sent, line.starts(label, 120))
 
 

@@ -68,7 +68,8 @@ def test_whatever_a_message_waits_for_it_is_redelivered_soon_after_its_worker_is
                 "joined": send(share, shared),
             }
             for each in waiting.values():
-                dead.wait_for_log(f"[{each.id}] {'waits' if each is waiting['joined'] else 'goes'}")
+                how = " to wait for the result" if each is waiting["joined"] else ":"
+                dead.wait_for_log(f"[{each.id}] was requeued{how}")
             # and a body that fills the slot
             running = send(share_late, busy)
             history.wait_for_starts(busy)

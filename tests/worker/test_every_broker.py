@@ -41,9 +41,9 @@ from worker_app import open_gate
 
 pytestmark = [pytest.mark.table, pytest.mark.by_version]
 
-WAITS = "(?:goes back to the queue|waits in the queue for|waits in line)"
-GOES_BACK = "(?:goes back to the queue|waits in the queue for)"
-HAS_ENDED = "(?:succeeded in|ignored|raised|rejected|is sent anew)"
+WAITS = "(?:was requeued|is waiting in line)"
+GOES_BACK = "was requeued"
+HAS_ENDED = "(?:succeeded in|ignored|raised|rejected|is being requeued)"
 
 
 @pytest.fixture(scope="session")  # an app looks its store up once

@@ -24,7 +24,7 @@ def test_runs_that_wait_for_several_locks_start_when_these_are_free(
             hold_in_line.apply_async((label,), queue=queue)
         history.wait_for_starts(*labels, count=4)
         results = [run_in_line.apply_async((label,), queue=queue) for label in labels * 2]
-        wait_until(lambda: worker.logs().count("waits in line for") == 8, "all are parked")
+        wait_until(lambda: worker.logs().count("is waiting in line for") == 8, "all are parked")
 
         open_gate(*labels)
 

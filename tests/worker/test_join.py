@@ -25,7 +25,7 @@ from worker_app import (
 )
 
 #: What a worker logs of a run that has joined another one.
-JOINED = "waits in the queue for the outcome of the same call"
+JOINED = "was requeued to wait for the result of an identical call"
 
 
 @pytest.fixture
@@ -72,7 +72,7 @@ def test_a_duplicate_ends_with_the_value_of_the_holder(worker, history, label, l
     assert (duplicate.get(timeout=DEADLINE), holder.get()) == ("shared", "shared")
     assert duplicate.state == states.SUCCESS
     assert bodies(history, label) == {holder.id: 1}
-    assert f"[{duplicate.id}] ends with the outcome of {holder.id}" in log()
+    assert f"[{duplicate.id}] finished with the result of task {holder.id}" in log()
 
 
 def test_a_duplicate_ends_with_the_error_of_the_holder_and_all_callers_get_it(
@@ -123,7 +123,7 @@ def test_who_has_joined_fills_no_slot(worker, new_label, label, hold, join):
 
 def test_a_lock_that_is_held_manually_has_no_outcome(history, label, join):
     with share.lock(label):
-        duplicate = join(did="goes back to the queue")
+        duplicate = join(did="was requeued:")
         open_gate(label)
 
     assert duplicate.get(timeout=DEADLINE) == "shared"
@@ -132,7 +132,7 @@ def test_a_lock_that_is_held_manually_has_no_outcome(history, label, join):
 
 def test_another_call_under_the_same_lock_has_another_outcome(history, label, hold, join):
     holder = hold(share, "one")
-    other = join(share, "other", did="goes back to the queue")
+    other = join(share, "other", did="was requeued:")
 
     open_gate(label)
 

@@ -70,7 +70,8 @@ def send(task, label, *workers, count=1, **options):
 def line_up(task, label, *workers, count=1):
     """Send runs, and wait until each is parked."""
     results = send(task, label, *workers, count=count)
-    wait_until(lambda: ids(results) <= logged("waits in line", workers), "all wait")
+    in_line = "(?:is waiting|waits) in line"  # earlier releases log "waits"
+    wait_until(lambda: ids(results) <= logged(in_line, workers), "all wait")
     return results
 
 
@@ -160,7 +161,7 @@ def test_exactly_so_many_run_at_a_time_on_rabbitmq(new_queue, history, label, ne
 def test_a_callable_may_name_the_lock(pair, seat, history, label):
     holders = seat(tasks.by_callable, *pair)
     waiting = send(tasks.by_callable, label, *pair)
-    wait_until(lambda: ids(waiting) <= logged("waits in line for", pair), "it is parked")
+    wait_until(lambda: ids(waiting) <= logged("is waiting in line for", pair), "it is parked")
 
     end_one_by_one(history, label, holders + waiting)
 
@@ -284,10 +285,10 @@ def test_a_redelivered_copy_never_runs_beside_itself(app, pair, seat, history, l
         unacked = channel.client.hgetall(channel.unacked_key)
         (tag,) = (tag for tag, message in unacked.items() if first.id.encode() in message)
         channel.qos.restore_by_tag(tag)
-    wait_until(lambda: first.id in logged("goes back", pair), "the copy is refused")
+    wait_until(lambda: first.id in logged("was requeued:", pair), "the copy is refused")
     finish(label, [first, *holders])
 
-    wait_until(lambda: first.id in logged(".*succeeded already", pair), "the copy has ended")
+    wait_until(lambda: first.id in logged("has already succeeded", pair), "the copy has ended")
     assert len(history.runs(label)) == 1 + others
 
 
@@ -440,7 +441,7 @@ def test_a_hundred_run_at_a_time_while_ten_thousand_wait(start_worker, history, 
     workers = [start_worker(pool="threads", concurrency=64, **WITH_LIMITS) for _ in range(2)]
     with tasks.alone.lock(label):
         sent = ids(send(tasks.many, label, *workers, count=10_100, ignore_result=True))
-        wait_until(lambda: sent <= logged("waits in line", workers), "all wait", 5 * DEADLINE)
+        wait_until(lambda: sent <= logged("is waiting in line", workers), "all wait", 5 * DEADLINE)
 
     history.wait_for_starts(label, count=100)
     open_gate(label)

@@ -74,7 +74,7 @@ def test_a_run_that_its_queue_refuses_gets_its_lock(
 
         # Then its slot is free for others, and it runs as soon as the lock is
         assert plain.get(timeout=DEADLINE) == "done"
-        assert "takes no run back" in worker.logs()
+        assert "Could not requeue a task" in worker.logs()
         assert not waiter.ready()
         open_gate(labels[0])
         assert waiter.get(timeout=DEADLINE) == waiter.id

@@ -304,7 +304,7 @@ def test_doctor_reads_the_redrive_policy_or_says_why_it_could_not(sqs, new_app, 
 
     where, said = {
         "none": ("concerns", "maxReceiveCount of 1"),
-        "denied": ("not_checked", "Allow sqs:GetQueueAttributes"),
+        "denied": ("not_checked", "the permission sqs:GetQueueAttributes"),
         "invalid queue": ("not_checked", "SQS failed"),
     }[trouble]
     assert (code, others) == (where == "concerns", [0, 0, 0])

@@ -49,4 +49,4 @@ def test_runs_that_wait_for_their_lock_or_their_eta_outlive_a_warm_stop(
     successor.wait_for_log(f"[{delayed.id}] received")
     assert len(history.runs(label)) == 3
     assert worker.logs().count("is untested") == 1
-    assert "takes no run back" not in worker.logs()
+    assert "Could not requeue a task" not in worker.logs()

@@ -184,12 +184,12 @@ def test_who_waits_costs_little_memory_and_keeps_nobody_waiting(
 
     send(hold_in_line, label)
     send(run_in_line, label)
-    wait_until(lambda: "waits in line" in worker.logs(), "one waits")
+    wait_until(lambda: "is waiting in line" in worker.logs(), "one waits")
     before, memory = [ping() for _ in range(PINGS)], main.memory_full_info().uss
 
     # When many others want it: with the one above, the long form has all that a worker parks
     results = [send(run_in_line, label) for _ in range(given.parked_at_once - 1)]
-    log = f"[{results[-1].id}] waits in line"
+    log = f"[{results[-1].id}] is waiting in line"
     wait_until(lambda: log in worker.logs(), "all wait", timeout=4 * DEADLINE)
 
     # Then each costs little, and others run meanwhile

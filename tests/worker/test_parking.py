@@ -22,7 +22,7 @@ def waiting(shared_worker, start_worker, new_log, history, label):
             run_in_line.apply_async((label,), queue=worker.worker_queue) for _ in range(count)
         ]
         for each in results:
-            wait_until(lambda each=each: f"[{each.id}] waits in line" in log(), "it waits")
+            wait_until(lambda each=each: f"[{each.id}] is waiting in line" in log(), "it waits")
         return worker, results
 
     return waiting
@@ -55,7 +55,7 @@ def test_a_task_with_a_rate_limit_waits_in_its_queue(waiting, app, history, labe
     command(app, worker.hostname(), "rate_limit", task_name=run_in_line.name, rate_limit="100/s")
 
     second = run_in_line.apply_async((label,), queue=worker.worker_queue)
-    wait_until(lambda: f"[{second.id}] goes back to the queue" in worker.logs(), "it is requeued")
+    wait_until(lambda: f"[{second.id}] was requeued:" in worker.logs(), "it is requeued")
     open_gate(label)
 
     assert [each.get(timeout=DEADLINE) for each in (first, second)] == [label] * 2

@@ -61,7 +61,7 @@ def test_runs_that_kill_their_worker_end_as_their_queue_says(
     for each in sent:
         assert sum(run.task_id == each.id for run in runs) <= 4
         if each.ready():
-            with pytest.raises(DeliveryLimitError, match="delivery limit of its queue is 3"):
+            with pytest.raises(DeliveryLimitError, match="its queue's delivery limit of 3"):
                 each.get()
 
 

@@ -64,7 +64,7 @@ def test_who_waits_in_a_worker_that_is_killed_runs_elsewhere(new_queue, history,
     history.wait_for_starts(label)
     others = queue.send(broker_tasks.wait_late, label, count=50)
     logs = [worker.logs for worker in workers]
-    wait_until(lambda: sum(log().count("] waits in line") for log in logs) >= 50, "all wait")
+    wait_until(lambda: sum(log().count("] is waiting in line") for log in logs) >= 50, "all wait")
 
     workers[0].container.process.kill()
     open_gate(label)
@@ -89,7 +89,7 @@ def test_workers_that_die_again_and_again_cost_no_run_that_waits(new_queue, hist
     known = 0
 
     def parked():
-        return set(re.findall(r"\[([-\w]+)\] waits in line", worker.logs()[known:]))
+        return set(re.findall(r"\[([-\w]+)\] is waiting in line", worker.logs()[known:]))
 
     for _ in range(5):
         wait_until(lambda: len(parked()) == 20, "all are parked")

@@ -148,7 +148,7 @@ def test_a_store_in_memory_will_do_for_a_pool_of_threads(start_worker, label):
     worker = start_worker(pool="threads", singleton_store_url="memory://")
 
     assert run.apply_async((label,), queue=worker.worker_queue).get(timeout=DEADLINE) == label
-    assert "Singleton locks live in memory:// (from singleton_store_url)" in worker.logs()
+    assert "Singleton locks are stored in memory:// (from singleton_store_url)" in worker.logs()
 
 
 @pytest.fixture(scope="module")
@@ -231,7 +231,10 @@ def test_a_worker_whose_locks_are_switched_off_needs_no_store_and_runs_copies_si
 def test_a_worker_warns_of_what_will_cause_trouble(start_worker):
     worker = start_worker(pool="prefork")
 
-    assert "WARNING/MainProcess] No time limit ends conflict_tasks.duplicate_call" in worker.logs()
+    assert (
+        "WARNING/MainProcess] No time limit applies to conflict_tasks.duplicate_call"
+        in worker.logs()
+    )
 
 
 def test_a_worker_says_nothing_where_nothing_will_cause_trouble(start_worker):

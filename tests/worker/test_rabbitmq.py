@@ -26,7 +26,7 @@ from worker_app import count, die_once, hold, open_gate, return_message, run, ru
 
 pytestmark = pytest.mark.table
 
-BACK = "goes back to the queue"
+BACK = "was requeued:"
 
 
 @pytest.fixture
@@ -145,7 +145,7 @@ def test_runs_that_wait_for_a_lock_let_others_by_and_all_run_in_the_end(
     history.wait_for_starts(label)
     contenders = [send(worker, run_later, label, number) for number in range(10)]
     for each in contenders:
-        wait_until(lambda each=each: f"[{each.id}] waits in line" in worker.logs(), "it waits")
+        wait_until(lambda each=each: f"[{each.id}] is waiting in line" in worker.logs(), "it waits")
 
     # When other messages come, they are not starved
     other = new_label()
@@ -173,7 +173,7 @@ def test_a_requeued_message_says_what_it_said_before(
     reporting = send(
         worker, return_message, label, headers={"mine": 1}, priority=3, expires=expires
     )
-    wait_until(lambda: f"[{reporting.id}] waits in line" in worker.logs(), "it waits")
+    wait_until(lambda: f"[{reporting.id}] is waiting in line" in worker.logs(), "it waits")
     open_gate(label)
 
     headers, priority, expires_then = reporting.get(timeout=DEADLINE)
@@ -212,7 +212,7 @@ def test_a_run_that_outlives_its_connection_does_not_run_again(
 
     # Then it ends without running, since the first one has succeeded
     assert result.get(timeout=DEADLINE) == label
-    wait_until(lambda: "has succeeded already" in worker.logs(), "the copy has ended")
+    wait_until(lambda: "has already succeeded" in worker.logs(), "the copy has ended")
     assert len(history.runs(label)) == 1
     wait_for_empty_queue(worker)
 
@@ -230,7 +230,7 @@ def test_a_run_that_waits_while_the_connection_is_lost_blocks_no_others_later(
     def times(what):
         return [worker.logs().count(f"[{each.id}] {what}") for each in waiting]
 
-    wait_until(lambda: all(times("waits in line")), "all wait")
+    wait_until(lambda: all(times("is waiting in line")), "all wait")
     received = times("received")
     close_connections()
     # One of them goes to the pool: before Celery 5.7 perhaps behind the holder, until that ends.

@@ -217,7 +217,7 @@ def test_a_retry_keeps_its_lock_under_a_full_rate_beside_a_long_line(team, histo
     waiting = team.send(task, label, count=3 * LONGEST_LINE)
     team.wait_until_parked(task, label, len(waiting))
     open_gate(label)
-    team.wait_for_log(f"[{retried.id}] goes back")
+    team.wait_for_log(f"[{retried.id}] was requeued:")
 
     team.drain(task, label, [retried, *waiting])
 

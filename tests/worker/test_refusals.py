@@ -64,7 +64,9 @@ def test_what_is_denied_while_runs_wait_is_one_warning_and_they_start_afterwards
 
     def park_one_more():
         results.append(run_in_line.apply_async((label,), queue=worker.worker_queue))
-        wait_until(lambda: worker.logs().count("waits in line for") == len(results), "it is parked")
+        wait_until(
+            lambda: worker.logs().count("is waiting in line for") == len(results), "it is parked"
+        )
 
     def refused():
         return worker.logs().count(" refused: ")
@@ -135,7 +137,7 @@ def _row(feature, *row):
     [
         _row("debounce", {}, _debounce, "calls are not debounced"),
         _row("interrupt", {"include": ["interrupt_tasks"]}, _interrupt, "do not interrupt"),
-        _row("workflow", FLOWS, _run_a_workflow, "while their steps run"),
+        _row("workflow", FLOWS, _run_a_workflow, "while their steps are running"),
     ],
 )
 def test_a_feature_says_once_what_does_not_work(
@@ -158,7 +160,7 @@ def test_a_feature_says_once_what_does_not_work(
 @pytest.mark.matrix
 @pytest.mark.parametrize(
     ("command", "consequence"),
-    [("zcount", "after the visibility_timeout"), ("hgetall", "calls in a long line")],
+    [("zcount", "until the visibility_timeout"), ("hgetall", "calls in a long line")],
 )
 def test_a_redis_broker_that_refuses_is_one_warning(
     start_worker, private_server, command, consequence

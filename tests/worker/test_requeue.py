@@ -132,14 +132,14 @@ def test_a_worker_that_consumes_from_both_queues_runs_each_copy_once(
     worker.ready()
 
     results = send(app, rabbitmq, "topic", name, label, 2, history)
-    waits = "] waits in line"
+    waits = "] is waiting in line"
     wait_until(lambda: worker.logs().count(waits) >= 3, "three of the four copies wait")
     open_gate(label)
 
     runs = history.wait_for_ends(label, count=4)
     assert sorted(run.task_id for run in runs) == sorted(2 * [each.id for each in results])
     assert overlaps(runs) == 0
-    back = worker.logs().count("] goes back to the queue")
+    back = worker.logs().count("] was requeued:")
     assert worker.logs().count("] received") == 4 + back
 
 

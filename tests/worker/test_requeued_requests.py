@@ -48,7 +48,7 @@ def test_a_requeued_run_sees_the_request_that_it_would_have_seen_before(
     history.wait_for_starts(label)
     describe.AsyncResult(task_id).forget()
     result = describe.apply_async(**send)
-    wait_until(lambda: f"[{task_id}] waits in line" in worker.logs(), "it is back, and waits")
+    wait_until(lambda: f"[{task_id}] is waiting in line" in worker.logs(), "it is back, and waits")
     open_gate(label)
 
     assert result.get(timeout=DEADLINE) == described

@@ -34,7 +34,7 @@ def first(publish, history, label):
 
 
 def wait_for_requeue(worker, result):
-    wait_until(lambda: f"[{result.id}] goes back to the queue" in worker.logs(), "it was requeued")
+    wait_until(lambda: f"[{result.id}] was requeued:" in worker.logs(), "it was requeued")
 
 
 @pytest.mark.parametrize("worker", ["prefork", "threads", "gevent"], indirect=True)
@@ -65,7 +65,7 @@ def test_what_comes_late_although_it_is_older_does_not_undo_the_newer(publish, h
 
     late = publish(1, headers={GENERATION: an_hour_ago})
 
-    with pytest.raises(DuplicateTaskError, match="taken since by the newer") as caught:
+    with pytest.raises(DuplicateTaskError, match="since been acquired by the newer") as caught:
         late.get(timeout=DEADLINE)
     assert caught.value.holder.task_id == newer.id
     assert effect_of(label) == 2

@@ -138,11 +138,11 @@ def test_of_two_copies_of_a_message_that_wait_for_a_lock_one_runs(worker, histor
         run_later.apply_async(
             (label, 1), task_id=task_id, message_id=message_id, queue=worker.worker_queue
         )
-    wait_until(lambda: worker.logs().count(f"[{task_id}] waits in line") >= 2, "both wait")
+    wait_until(lambda: worker.logs().count(f"[{task_id}] is waiting in line") >= 2, "both wait")
 
     open_gate(label)
 
-    wait_until(lambda: f"[{task_id}] has succeeded already" in worker.logs(), "the copy has ended")
+    wait_until(lambda: f"[{task_id}] has already succeeded" in worker.logs(), "the copy has ended")
     assert [each.task_id for each in history.runs(label)] == [holder.id, task_id]
 
 
@@ -273,7 +273,7 @@ def test_a_retry_that_comes_too_late_for_its_promise_is_like_anyones(
     other = hold.apply_async((label,), queue=worker.worker_queue)
     history.wait_for_starts(label, count=2)
     os.kill(retrying.container.process.pid, signal.SIGCONT)
-    retrying.wait_for_log("goes back to the queue")
+    retrying.wait_for_log("was requeued:")
     open_gate(label)
 
     assert result.get(timeout=DEADLINE) == label

@@ -120,7 +120,7 @@ def test_what_waits_for_its_lock_stays_reserved(worker, publish, history, label)
     publish(hold_one_ahead)
     history.wait_for_starts(label)
     second = publish(hold_one_ahead)
-    wait_until(lambda: f"[{second.id}] waits in line" in worker.logs(), "it waits")
+    wait_until(lambda: f"[{second.id}] is waiting in line" in worker.logs(), "it waits")
 
     assert publish(hold_one_ahead).holder.task_id == second.id
 

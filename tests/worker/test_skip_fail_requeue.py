@@ -29,7 +29,7 @@ def holder(worker, history, label):
 
 
 def wait_for_requeue(worker, result):
-    wait_until(lambda: f"[{result.id}] waits in line" in worker.logs(), "the run was requeued")
+    wait_until(lambda: f"[{result.id}] is waiting in line" in worker.logs(), "the run was requeued")
 
 
 @pytest.fixture(params=["json", "pickle"])

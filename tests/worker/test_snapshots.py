@@ -74,7 +74,7 @@ def test_who_waits_in_line_does_not_wait_for_a_run_that_has_ended(
     save(private_server)
     history.wait_for_starts(label)
     second = task.apply_async((label,), task_id=f"own-{label}", **send)
-    worker.wait_for_log(f"[{second.id}] waits in line")
+    worker.wait_for_log(f"[{second.id}] is waiting in line")
 
     # When the first one ends, and Redis does not learn of it
     private_server.kill()

@@ -88,7 +88,7 @@ def test_a_waiting_run_is_sent_anew_if_its_timeout_cannot_be_extended(sqs, start
 
     assert result.get(timeout=DEADLINE) == label
     assert (len(history.runs(label)), sqs.dead_letters(queue)) == (1, 0)
-    assert worker.logs().count("Allow sqs:ChangeMessageVisibility") == 1
+    assert worker.logs().count("the permission sqs:ChangeMessageVisibility") == 1
 
 
 @pytest.mark.parametrize("pool", ["solo", "gevent"])
@@ -133,7 +133,9 @@ def test_the_last_poll_of_a_stopping_worker_does_not_get_what_it_hands_back(
     results = [send(hold_in_line, label)]
     history.wait_for_starts(label)
     results += [send(run_in_line, label) for _ in range(12)]
-    wait_until(lambda: worker.logs().count("] waits in line") == 12, "more than one batch waits")
+    wait_until(
+        lambda: worker.logs().count("] is waiting in line") == 12, "more than one batch waits"
+    )
 
     worker.kill("SIGTERM")
     other, _ = start(label)
@@ -164,7 +166,8 @@ def test_a_redelivered_run_waits_for_its_lock_and_a_new_one_is_skipped(start, hi
         new = send(hold_late, label)
         worker.wait_for_log(f"[{new.id}] skipped")
         wait_until(
-            lambda: re.search(rf"{result.id}. (skipped|goes back)", worker.logs()), "it came again"
+            lambda: re.search(rf"{result.id}. (skipped|was requeued:)", worker.logs()),
+            "it came again",
         )
     open_gate(label)
 
@@ -346,7 +349,7 @@ def test_a_requeued_message_keeps_its_attributes_but_not_its_delay_or_deduplicat
     }
     with describe_message.lock(label):
         result = send(describe_message, label, message_attributes=attributes, **sent)
-        worker.wait_for_log(f"[{result.id}] goes back to the queue")
+        worker.wait_for_log(f"[{result.id}] was requeued:")
 
     properties, received = result.get(timeout=DEADLINE)
     assert list(properties) == kept

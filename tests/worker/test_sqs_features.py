@@ -162,7 +162,7 @@ def test_calls_that_join_share_the_outcome_of_one_run(team, history, label):
     history.wait_for_starts(label)
     calls += team.send(worker_app.share, label, count=4)
     for each in calls[1:]:
-        team.wait_for_log(f"[{each.id}] waits in the queue for")
+        team.wait_for_log(f"[{each.id}] was requeued to wait for")
 
     open_gate(label)
 

@@ -71,7 +71,7 @@ def test_whoever_waits_is_next_however_many_come(
     waiting = run_later.apply_async((label,), queue=worker_with_many_slots.worker_queue)
     # A busy worker may ask for several at once that came one after the other: it stands in line
     # then, or has found the lock free.
-    in_line, log = f"[{waiting.id}] waits in line", worker_with_many_slots.logs
+    in_line, log = f"[{waiting.id}] is waiting in line", worker_with_many_slots.logs
     wait_until(lambda: in_line in log() or waiting.ready(), "it has asked for the lock")
     came_at = time.monotonic()
 

@@ -225,7 +225,7 @@ def test_runs_that_hit_a_failure_of_the_store_are_requeued_until_it_is_over(
     assert {each.retries for each in runs} == {0}
     assert 1 <= log().count(OUTAGE_WARNING) <= PROCESSES, "one warning per outage and process"
     assert 1 <= log().count("answers again") <= PROCESSES
-    assert not re.findall("WARNING.* expires by itself", log()), "no run had one"
+    assert not re.findall("WARNING.* will expire after its TTL", log()), "no run had one"
     assert asked <= 4 * (ignored + PROCESSES), "no busy loop"
 
 
@@ -267,7 +267,7 @@ def test_with_the_broker_in_the_same_redis_they_wait_in_their_slots(
     try:
         wait_until(lambda: OUTAGE_WARNING in log(), "it knows")
         if fault != "silent":
-            wait_until(lambda: "cannot go back" in log(), "it waits")
+            wait_until(lambda: "Could not requeue task" in log(), "it waits")
         assert history.runs(label) == []
     finally:
         site.recover(FAULTS[fault])
@@ -370,7 +370,7 @@ def test_a_run_whose_grant_got_lost_gets_the_same_lock_when_it_asks_again(
     site.store.lose_replies(once=True)
     (lock,) = wait_until(site.locks, "the lock is taken")
     taken = site.client(2).hgetall(lock)
-    wait_until(lambda: "cannot go back" in log(), "it waits in its slot")
+    wait_until(lambda: "Could not requeue task" in log(), "it waits in its slot")
 
     site.store.heal()
 
@@ -439,12 +439,12 @@ def test_a_release_that_the_store_does_not_answer_leaves_the_lock_to_its_ttl(
     try:
         open_gate(label)
         assert result.get(timeout=DEADLINE) == label
-        wait_until(lambda: "expires by itself" in log(), "it says so")
+        wait_until(lambda: "will expire after its TTL" in log(), "it says so")
     finally:
         site.store.heal()
 
     assert result.state == "SUCCESS"
-    assert len(re.findall("WARNING.* expires by itself", log())) == 1
+    assert len(re.findall("WARNING.* will expire after its TTL", log())) == 1
     wait_until(lambda: not site.locks(), "the lock is gone", timeout=DEADLINE)
 
 
@@ -489,7 +489,7 @@ def test_a_worker_that_stops_while_both_are_down_leaves_a_late_acknowledged_run_
         result = run_late.apply_async((label,), queue=worker.worker_queue, connection=connection)
     wait_until(lambda: site.store.held, "it has asked")
     site.fail(FAULTS["loading"])
-    worker.wait_for_log("cannot go back")
+    worker.wait_for_log("Could not requeue task")
 
     worker.container.kill("SIGTERM")
     if celery.VERSION >= (5, 6):  # before, Celery looks for its broker for half a minute first

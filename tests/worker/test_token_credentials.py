@@ -22,7 +22,7 @@ def test_runs_wait_until_the_token_service_is_back(
         results = [hold_in_line.apply_async((held,), queue=queue)]
         history.wait_for_starts(held)
         results.append(run_in_line.apply_async((held,), queue=queue))
-        wait_until(lambda: "waits in line for" in worker.logs(), "the second run waits")
+        wait_until(lambda: "is waiting in line for" in worker.logs(), "the second run waits")
 
         file.unlink()
         accept_only("second-t0ken", client)

@@ -30,7 +30,7 @@ POOLS = ["prefork", "threads", "gevent", "eventlet"]
 
 
 def stands_in_line(log, result):
-    wait_until(lambda: f"[{result.id}] waits in line" in log(), "it stands in line")
+    wait_until(lambda: f"[{result.id}] is waiting in line" in log(), "it stands in line")
 
 
 @pytest.mark.parametrize("pool", POOLS)
@@ -76,7 +76,7 @@ def test_a_run_that_has_waited_for_its_wait_timeout_fails(worker, history, label
     history.wait_for_starts(label)
 
     waiting = wait_a_second.apply_async((label,), queue=worker.worker_queue)
-    with pytest.raises(LockHeldError, match="lock_wait_timeout is over") as caught:
+    with pytest.raises(LockHeldError, match="lock_wait_timeout has expired") as caught:
         waiting.get(timeout=DEADLINE)
 
     assert waiting.state == states.FAILURE
@@ -165,7 +165,7 @@ def test_nobody_waits_in_a_slot_for_a_lock_that_is_kept_for_a_retry(
     wait_until(lambda: retrying.state == states.RETRY, "the lock is kept for its retry")
 
     waiting = run_in_line.apply_async((label,), queue=worker.worker_queue)
-    wait_until(lambda: f"[{waiting.id}] waits in line" in log(), "it is requeued")
+    wait_until(lambda: f"[{waiting.id}] is waiting in line" in log(), "it is requeued")
 
     wait_until(retrying.ready, "the retry has had its slot")
     assert waiting.get(timeout=DEADLINE) == label
@@ -187,7 +187,7 @@ def test_waiting_runs_are_requeued_once_their_lock_is_kept_for_a_retry(
     open_gate(label)
 
     for each in waiting:
-        wait_until(lambda each=each: f"[{each.id}] waits in line" in log(), "it is requeued")
+        wait_until(lambda each=each: f"[{each.id}] is waiting in line" in log(), "it is requeued")
     assert [each.get(timeout=DEADLINE) for each in waiting] == [label] * 2
     assert retrying.get(timeout=DEADLINE) == label
     runs = history.wait_for_ends(label, count=4)

@@ -151,7 +151,7 @@ def test_a_workflow_goes_on_and_ends_once_the_store_is_back(shop, caplog):
 
     with store_away(shop.app):
         may_end.set()
-        wait_until(lambda: "is reported when it answers" in caplog.text, "the step has ended")
+        wait_until(lambda: "Could not record that a step" in caplog.text, "the step has ended")
         assert not result.ready()
 
     assert value(result) == "held"

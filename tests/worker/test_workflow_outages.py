@@ -80,7 +80,7 @@ def test_a_workflow_that_ends_while_redis_is_down_leaves_no_lock(flows_on, store
     store.kill()
     open_gate(label)
     assert outcome(workflow) == label
-    worker.wait_for_log("is reported when it answers")
+    worker.wait_for_log("Could not record that a step")
 
     store.restart()
 

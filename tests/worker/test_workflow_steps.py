@@ -49,7 +49,7 @@ def ends_with(stage, label, task_id, name="gated"):
     """Check that the workflow has its lock until this gate is opened, and no longer."""
     stage.wait_for(label, name)
     stage.send(first.si(label, "second"), task_id=f"{label}.2")
-    stage.wait_for_log(f"[{label}.2] waits in line")
+    stage.wait_for_log(f"[{label}.2] is waiting in line")
     stage.open_gate(label, name)
     stage.wait_for(label, "second", is_start=False)
 
@@ -221,7 +221,7 @@ def test_a_long_countdown_gets_one_warning_and_keeps_the_lock_until_it_is_revoke
     for text in (f"[{task_id}] succeeded", *(f"[{each}] received" for each in ids)):
         stage.wait_for_log(text)
 
-    assert stage.logs().count(f"[{task_id}] keeps its lock for another 60") == 1
+    assert stage.logs().count(f"[{task_id}] will hold its lock for another 60") == 1
     for each in ids:
         assert stage.holders(label) == [task_id]
         command(stage.app, host, "revoke", task_id=each)
@@ -245,7 +245,7 @@ def test_a_workflow_that_schedules_itself_is_no_duplicate_of_itself(stage, label
     steps = group(successor, gated(label))
 
     task_id = stage.send(tasks.first_or_skip.si(label, "first", steps, "delay"))
-    stage.wait_for_log(f"[{label}] waits in line")
+    stage.wait_for_log(f"[{label}] is waiting in line")
     duplicate = stage.send(tasks.first_or_skip.si(label, "duplicate"))
 
     assert stage.answer(duplicate) == "REVOKED"
@@ -267,7 +267,7 @@ def test_a_step_in_too_many_workflows_leaves_the_outermost_with_a_warning(stage,
     task_id = stage.send(first.si(label, "first", tasks.nest.si(label, MOST_NESTED), "delay"))
 
     stage.wait_for(label, "gated")
-    stage.wait_for_log(f"is no step of workflow first[{task_id}]")
+    stage.wait_for_log(f"is not counted as a step of workflow first[{task_id}]")
     stage.wait_until_free(label)
     with stage.store.client() as client:
         assert len(client.keys(f"{tasks.LOCK_KEYS}.nest:*")) == MOST_NESTED

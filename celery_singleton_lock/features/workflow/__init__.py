@@ -64,12 +64,14 @@ class WorkflowScope(Feature, RunHooks, ConflictHooks):
             return None
         if options.lock_args is None and options.signature.parameters:
             first = first_name(options.signature)
-            each = f' With lock_args="{first}", each {first} has a lock of its own.' * bool(first)
+            each = f' With lock_args="{first}", there is one lock per {first}.' * bool(first)
             raise ConfigurationError(
-                f"Task {options.task_name} has lock_scope='workflow', so it needs lock_args. "
-                'Write:\n\n    lock_scope="workflow", lock_args=(), on_conflict="wait"\n\n'
-                "With lock_args=(), one workflow runs at a time, whatever its arguments. By "
-                f"default, Monday's workflow would run beside Tuesday's.{each}"
+                f"Task {options.task_name} has lock_scope='workflow', so it needs lock_args. For "
+                "example:\n\n"
+                '    lock_scope="workflow", lock_args=(), on_conflict="wait"\n\n'
+                "With lock_args=(), only one workflow runs at a time, whatever its arguments. By "
+                "default, workflows with different arguments, such as two dates, would run at the "
+                f"same time.{each}"
             )
         return self
 
@@ -77,8 +79,8 @@ class WorkflowScope(Feature, RunHooks, ConflictHooks):
         if options.lock_on_retry == "hold":
             return []
         return [
-            f"Task {options.task_name} has lock_on_retry='release', but a workflow keeps its lock "
-            "for each retry. Leave out lock_on_retry"
+            f"Task {options.task_name} has lock_on_retry='release', which has no effect because a "
+            "workflow always stays locked during retries. Remove lock_on_retry"
         ]
 
     def on_bound(self, task_class: Any, app: Any) -> None:

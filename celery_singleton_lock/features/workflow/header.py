@@ -55,7 +55,11 @@ def sent_in(headers: Mapping[str, Any] | None, prefix: str) -> Sent | None:
         workflows = [found for each in lists if (found := workflow_in(each, prefix))]
         if step and _is_text(step) and len(workflows) == len(lists):
             return Sent(step, tuple(workflows))
-    logger.warning("Ignored the header %s of a message: this release cannot read it", HEADER)
+    logger.warning(
+        "Ignored the message header %s, because this version of celery-singleton-lock cannot read "
+        "it. Check that all workers and callers run the same version",
+        HEADER,
+    )
     return None
 
 

@@ -35,8 +35,8 @@ from ...worker.forks import without_forks
 logger = logger_of(__name__)
 
 #: What follows if the store does not learn of a step's start, or of its end.
-ENDS_EARLY = "a workflow's lock may be released before the errbacks or the retry of its first run"
-ENDS_LATE = "a discarded workflow keeps its lock until it expires"
+ENDS_EARLY = "a workflow's lock may be released before its first task's errbacks or retry have run"
+ENDS_LATE = "a discarded workflow stays locked until its lock expires"
 
 #: Seconds between two renewals of a step that a newer call may interrupt.
 INTERRUPTED_WITHIN = 1.0
@@ -154,7 +154,10 @@ class Member:
         try:
             self.end(event, again_for)
         except StoreError as error:
-            line = "%s; the end of a step of workflow %s is reported when it answers"
+            line = (
+                "%s. Could not record that a step of workflow %s has finished; the worker will "
+                "keep trying"
+            )
             logger.warning(line, error, self.workflow.task_id, extra=self._fields)
 
     def _send_end(self, report: Report) -> Answer:
@@ -221,8 +224,8 @@ class Member:
         if not self._is_lost:
             self._is_lost = True
             logger.warning(
-                "Workflow %s[%s] lost its lock %s while a step was running: another run may have "
-                "started",
+                "Workflow %s[%s] lost its lock %s while a step was running, so another task may "
+                "have acquired the lock",
                 *self._fields.values(),
                 extra=self._fields,
             )
@@ -247,7 +250,9 @@ class Member:
 def renewal_thread(locks: AppLocks) -> Poller[Member]:
     """Make the thread that renews the members of one process. Get it by ``locks.part()``."""
     renew = partial(_renew, cast(KeepsWorkflows, locks.store))
-    return Poller(locks.store, renew, "workflows may lose their locks while their steps run")
+    return Poller(
+        locks.store, renew, "workflows may lose their locks while their steps are running"
+    )
 
 
 def _renew(store: KeepsWorkflows, members: list[Member]) -> None:

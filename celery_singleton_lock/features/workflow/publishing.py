@@ -57,8 +57,9 @@ def _mark_as_step(
     if len(workflows) > MOST_NESTED:
         outermost = workflows.pop(0)
         logger.warning(
-            "A call of task %s is no step of workflow %s[%s], because it is in %d others. If a "
-            "workflow schedules the next one with other arguments, do that in outside_workflow()",
+            "A call of task %s is not counted as a step of workflow %s[%s], because it is already "
+            "nested in %d other workflows. If a workflow schedules its next run with different "
+            "arguments, send that call inside `with outside_workflow():`",
             sender,
             outermost.task_name,
             outermost.task_id,
@@ -116,9 +117,9 @@ def _warn_of_countdown(member: Member, task_name: str, due_in: float) -> None:
     if task_name not in warned:
         warned.add(task_name)
         logger.warning(
-            "Workflow %s[%s] keeps its lock for another %.0f s, because it has published a call of "
-            "task %s with that countdown. If the call need not have the lock, publish it in "
-            "`with outside_workflow():`. If it does, set lock_reservation_ttl above its countdown",
+            "Workflow %s[%s] will hold its lock for another %.0f s, because it sent task %s with "
+            "that countdown. If that task does not need the lock, send it inside `with "
+            "outside_workflow():`. Otherwise, set lock_reservation_ttl higher than the countdown",
             flow.task_name,
             flow.task_id,
             due_in,

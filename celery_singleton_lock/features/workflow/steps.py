@@ -148,15 +148,15 @@ class _Step:
             raise self._interrupted(flow, Skipped("Its workflow was interrupted"))
         error = LeaseLostError(
             f"Task {task.name}[{run.id}] did not start, because its workflow "
-            f"{flow.task_name}[{flow.task_id}] has lost the lock {flow.key}. It was released by "
-            "force, or no step has run for lock_reservation_ttl, or a process was killed"
+            f"{flow.task_name}[{flow.task_id}] has lost the lock {flow.key}. Either the lock was "
+            "force-released, no step ran within lock_reservation_ttl, or a process was killed"
         )
         fail_downstream(task, error)
         raise error
 
     def _interrupted(self, flow: Workflow, ending: Skipped) -> Skipped:
         run = self._run
-        line = "Task %s[%s] is dropped: a newer call has interrupted its workflow %s[%s]"
+        line = "Task %s[%s] was revoked: a newer call has interrupted its workflow %s[%s]"
         log_args = run.task.name, run.id, flow.task_name, flow.task_id
         logger.info(line, *log_args, extra=about(run.task.name, run.id, flow.key))
         error = DuplicateTaskError(line % log_args)

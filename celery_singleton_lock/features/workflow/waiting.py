@@ -42,7 +42,7 @@ class Waits:
 
     def __init__(self, locks: AppLocks) -> None:
         self._locks = locks
-        meanwhile = "workflows may lose their locks while their steps wait"
+        meanwhile = "workflows may lose their locks while their steps are waiting"
         self._thread = Poller[None](locks.store, lambda _: self.look(), meanwhile)
         #: Seconds between two reads of a backlog's list.
         self._every = math.inf

@@ -41,7 +41,7 @@ class BrokerJobs:
         self._consumer, self._in_loop = consumer, in_loop
         self.broker = broker_of(consumer.app, consumer.connection)
         self.refusals = Refusals(
-            "calls in a long line for a lock may be delayed, or lose their order"
+            "calls in a long line for a lock may be delayed or start out of order"
         )
         self.is_over = False
         # A broker with a thread lets nobody else wait for an answer.

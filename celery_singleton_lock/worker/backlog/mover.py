@@ -172,7 +172,7 @@ class Mover:
             self._consumer.task_consumer.on_message(call.message)
 
     def _note_refusal(self, way: Way, error: Exception) -> None:
-        logger.debug("Could not use the broker for waiting calls: %r", error)
+        logger.debug("Could not move waiting calls through the broker: %r", error)
         self._not_before[way] = max(self._not_before[way], time.monotonic() + UNTRIED_FOR)
         if way == "backlog":
             self._refusal = str(error) or repr(error)
@@ -181,15 +181,15 @@ class Mover:
         if queue in self._warned:
             return
         self._warned.add(queue)
-        reason = "this broker, or this kind of queue, cannot have one"
+        reason = "backlogs are not supported on this broker or this kind of queue"
         if self._refusal:
-            reason = f"the broker has refused ({self._refusal})"
+            reason = f"the broker refused it ({self._refusal})"
         elif self._listed[queue]:
-            reason = f"{len(self._listed[queue])} other locks have one already"
+            reason = f"{len(self._listed[queue])} other locks already have one"
         logger.warning(
-            "Calls that wait for a lock get no backlog in queue %s, because %s. What this worker "
-            "cannot park goes round the queue slowly, and delays other tasks. Give the task a "
-            "queue of its own",
+            "Could not create a backlog for waiting calls in queue %s, because %s. Calls that do "
+            "not fit in this worker will be requeued repeatedly, which delays other tasks. Route "
+            "the task to its own queue",
             queue,
             reason,
         )

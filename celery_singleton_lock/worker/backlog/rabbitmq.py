@@ -175,7 +175,9 @@ class RabbitMQ(Broker):
         # Wait until this is the reader whose turn it is, and has been sent all entries.
         while (status := self._status(name))[0] or not (entries or status[1] == 1):
             if time.monotonic() > give_up_at:
-                raise TimeoutError(f"Another process does not stop reading {name}")
+                raise TimeoutError(
+                    f"Timed out waiting for another process to finish reading {name}"
+                )
             with suppress(TimeoutError):
                 self._own.drain_events(timeout=0.01)
         channel.basic_qos(0, 0, False)  # its answer comes after the last entry
@@ -232,7 +234,9 @@ class RabbitMQ(Broker):
             declare(name_of(backlog), False, True, False, False, arguments=arguments)  # durable
         except PreconditionFailed as error:
             remedy = f"Delete the queue {name_of(backlog)} once it is empty"
-            raise RequeueError(f"it has one with other arguments. {remedy}. {error}") from error
+            raise RequeueError(
+                f"the backlog queue already exists with different arguments. {remedy}. {error}"
+            ) from error
         # In the transaction of the calls, so that none is in a backlog that is not listed.
         Producer(self._channel("publish")).publish(  # type: ignore[no-untyped-call]
             json.dumps(backlog.key), self._declare_list(backlog.queue), delivery_mode=2

@@ -218,7 +218,7 @@ class Redis(Broker):
         self._keys = [self._unacked, self._index, list_of(channel), self._order, self._backlogs]
         #: The messages that count against the window of each backlog.
         self._fetched: dict[Backlog, list[Any]] = {}
-        self._refused_sweeps = Refusals("calls move to their backlog more slowly")
+        self._refused_sweeps = Refusals("waiting calls are moved to their backlog more slowly")
 
     @staticmethod
     def fits(connection: Any) -> bool:

@@ -101,8 +101,9 @@ class SQS(Broker):
         self._mutex = new_mutex()
         self._is_stopping = False
         self._refusals = Refusals(
-            "SQS may deliver copies of messages, and waiting runs are sent anew before that",
-            "Allow sqs:ChangeMessageVisibility",
+            "SQS may deliver messages twice, and waiting tasks are requeued before their "
+            "visibility timeout ends",
+            "Grant the worker the permission sqs:ChangeMessageVisibility",
         )
 
     @staticmethod
@@ -116,9 +117,9 @@ class SQS(Broker):
         for queue in queues:
             if 0 < (most := self._attributes_of(queue).max_receives) < FEWEST_RECEIVES:
                 yield (
-                    f"The redrive policy of the queue {queue} has a maxReceiveCount of {most}. "
-                    "If workers stop or are killed, runs that wait for their lock can end in the "
-                    f"dead-letter queue. Set it to {FEWEST_RECEIVES} or more"
+                    f"The redrive policy of queue {queue} has a maxReceiveCount of {most}. If "
+                    "workers stop or are killed, tasks that are waiting for a lock can end up in "
+                    f"the dead-letter queue. Set maxReceiveCount to {FEWEST_RECEIVES} or more"
                 )
 
     def _attributes_of(self, queue: str) -> Attributes:
@@ -133,8 +134,9 @@ class SQS(Broker):
                     found.update(ask(QueueUrl=url, AttributeNames=names)["Attributes"])
                 except Exception as error:  # whatever boto3 raises
                     line = (
-                        "Could not read the attributes of the queue %s, so its visibility timeout "
-                        "is taken to be %s s: %s. Allow sqs:GetQueueAttributes"
+                        "Could not read the attributes of queue %s, so its visibility timeout is "
+                        "assumed to be %s s: %s. Grant the worker the permission "
+                        "sqs:GetQueueAttributes"
                     )
                     log_args = queue, found["VisibilityTimeout"], error
                     logger.warning(line, *log_args)
@@ -187,8 +189,8 @@ class SQS(Broker):
         count = (info["sqs_message"].get("Attributes") or {}).get("ApproximateReceiveCount")
         if count is None:
             self._warn_once(
-                "SQS does not say how often it has delivered a message, so a redelivered run may "
-                "be skipped, or end in the dead-letter queue. Upgrade kombu"
+                "SQS messages arrive without their receive count, so a redelivered task may be "
+                "skipped or end up in the dead-letter queue. Upgrade kombu"
             )
         is_redelivered = info.setdefault("redelivered", int(count or 1) > 1)
         # The delivery tag would not do as an id, because each delivery has another one.
@@ -368,7 +370,9 @@ def check_queues(app: Any, queues: Collection[str], seconds: float) -> tuple[lis
             broker = SQS(app, connection.ensure_connection(max_retries=0))
             return list(broker.concerns(queues)), broker.unread
     except Exception as error:  # whatever boto3 raises
-        return [], [f"Not checked: the redrive policies of the queues. SQS failed: {error}"]
+        return [], [
+            f"Not checked: the redrive policies of the queues. The request to SQS failed: {error}"
+        ]
 
 
 def _is_fifo(queue: str) -> bool:

@@ -92,5 +92,7 @@ def waiting_in_backlogs(app: Any, queues: Iterable[str] = (), key: str = "") -> 
                         found[backlog.key] += count
     except Exception as error:  # whatever the broker's client raises
         vars(app)["_singleton_broker_spared_until"] = time.monotonic() + SPARED_FOR
-        logger.warning("Could not ask the broker, so calls in backlogs are not counted: %s", error)
+        logger.warning(
+            "Could not query the broker, so calls waiting in backlogs are not counted: %s", error
+        )
     return found

@@ -218,4 +218,8 @@ class PrefetchRotation:
         # a message, RabbitMQ may have sent another one to that tag before it was cancelled.
         channel.callbacks.pop(self._old_tags.get(name), None)
         self._old_tags[name] = tag
-        logger.debug("Queue %s has a new consumer: the messages of %s wait", name, tag)
+        logger.debug(
+            "Started a new consumer for queue %s, because the messages of consumer %s are waiting",
+            name,
+            tag,
+        )

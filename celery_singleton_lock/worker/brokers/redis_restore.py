@@ -111,8 +111,8 @@ class EarlyReturn:
         self._renewed_at = time.monotonic()
         self._is_over, self._end = False, Bell()
         self._refusals = Refusals(
-            "the calls that wait in a worker may be delivered twice, and if it dies, they may "
-            "return only after the visibility_timeout"
+            "calls waiting in a worker may be delivered twice, and if the worker crashes, they "
+            "may not be redelivered until the visibility_timeout has passed"
         )
         self.connect()
         # Not Celery's timer: in the solo pool that stands still while a body runs, and the other

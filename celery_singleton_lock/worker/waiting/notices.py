@@ -20,9 +20,9 @@ def warn_of_priority(task_name: str, message: Any) -> None:
     if message.properties.get("priority") and task_name not in _with_priority:
         _with_priority.add(task_name)
         logger.warning(
-            "A call of task %s has a priority, but has to wait for its lock. Priorities do not "
-            "count there: calls get the lock in the order in which they came. To let urgent calls "
-            "go first, give them a lock of their own",
+            "A call of task %s has a priority, but has to wait for its lock. Waiting calls "
+            "acquire the lock in order of arrival, regardless of priority. To let urgent calls go "
+            "first, give them a separate lock",
             task_name,
         )
 
@@ -33,7 +33,7 @@ def log_wait(request: Any, key: str) -> None:
     is_first_time = not waiting.logged.startswith("wait")
     level = logging.INFO if is_first_time else logging.DEBUG
     log_args = task.name, task_id, key
-    logger.log(level, "Task %s[%s] waits in line for %s", *log_args, extra=about(*log_args))
+    logger.log(level, "Task %s[%s] is waiting in line for %s", *log_args, extra=about(*log_args))
     if is_first_time:
         warn_of_priority(request.task.name, request.message)
         how_long = {"waited": waiting.seconds(), "requeues": waiting.requeues}

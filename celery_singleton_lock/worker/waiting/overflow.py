@@ -272,7 +272,11 @@ class Overflow:
             return False
         with self._mutex:
             calls = self._take([waiter] if waiter.owner_token in self._parked.by_token else [])
-        logger.debug("Task %s[%s] is sent anew", waiter.request.name, waiter.request.id)
+        logger.debug(
+            "Task %s[%s] is being requeued before the broker redelivers it",
+            waiter.request.name,
+            waiter.request.id,
+        )
         if is_fetched:
             self._mover.broker.hand_back(calls)  # to the front of its backlog
         else:

@@ -409,7 +409,7 @@ class Parking:
         except Exception:
             log_args = request.name, known_as(request.id)
             logger.exception(
-                "Task %s[%s] was not sent to the pool", *log_args, extra=about(*log_args)
+                "Could not send task %s[%s] to the pool", *log_args, extra=about(*log_args)
             )
 
     # --- runs in the pool ---

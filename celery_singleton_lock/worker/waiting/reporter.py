@@ -94,10 +94,12 @@ class WaitReporter:
         self._dozed_at: dict[str, float] = {}
         self._needs_watchdog = is_solo
         self._refusals = Refusals(
-            "runs that wait in this worker are not started when their lock is free",
+            "tasks waiting in this worker do not start when their lock becomes free",
             f"{REMEDY}. If this Redis was split into shards, restart the worker",
         )
-        self._refused_dozes = Refusals("runs that wait in this worker cost the store more work")
+        self._refused_dozes = Refusals(
+            "tasks waiting in this worker put more load on the lock store"
+        )
 
     def report(self, *keys: str) -> None:
         """Have a thread report to the store which runs wait for these locks now."""
@@ -273,7 +275,10 @@ class WaitReporter:
                 if isinstance(error, StoreError):
                     self._refusals.log(error, box)
                 else:
-                    logger.exception("A run was not called; its lock goes to the next in line")
+                    logger.exception(
+                        "Could not wake a waiting task, so its lock will be handed to the next in "
+                        "line"
+                    )
                 for key in self._keys(box):  # a wake-up may be lost, or the store has restarted
                     self.dozes.end(key)
                 time.sleep(HEARTBEAT_INTERVAL)

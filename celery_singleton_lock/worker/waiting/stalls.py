@@ -54,7 +54,7 @@ class StallCheck:
         self._doubted: dict[str, str] = {}
         #: Waiting runs for which the warning was logged.
         self._warned: weakref.WeakSet[Any] = weakref.WeakSet()
-        self._refusals = Refusals("this worker cannot find out whether runs wait in vain")
+        self._refusals = Refusals("this worker cannot detect whether waiting tasks are stuck")
 
     @property
     def is_due(self) -> bool:

@@ -76,11 +76,11 @@ class Policy:
 
 SKIP = Policy("skip", SKIPPED, "skipped")
 FAIL = Policy("fail", FAILED, "failed")
-WAIT = Policy("wait", None, "waits in line")
+WAIT = Policy("wait", None, "is waiting in line")
 POLICIES = [SKIP, FAIL, WAIT]
 #: By how the holder ends, which is the same call here: it shares its value, or its error, or
 #: leaves none.
-JOIN = Policy("join", None, "waits in the queue for the outcome of the same call")
+JOIN = Policy("join", None, "was requeued to wait for the result of an identical call")
 JOIN_ERROR = replace(JOIN, end=End("FAILURE", "KeyError"))
 
 

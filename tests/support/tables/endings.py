@@ -277,7 +277,7 @@ def lose_the_connection_for_a_while(stage: Any) -> None:
         stage.wait_for_copy()
         # Before 5.7 the copy stands behind the first one in the same child.
         if stage.pool != "prefork" or Version("5.7") <= CELERY:
-            stage.worker.wait_for_log("goes back to the queue")
+            stage.worker.wait_for_log("was requeued:")
     stage.open_gate()
 
 
@@ -293,7 +293,7 @@ def redeliver_while_it_runs(stage: Any) -> None:
     """What the broker does when the visibility timeout is over."""
     stage.start()
     stage.redeliver()
-    stage.worker.wait_for_log("goes back to the queue")
+    stage.worker.wait_for_log("was requeued:")
     stage.open_gate()
 
 
@@ -301,7 +301,7 @@ def redeliver_while_it_dies(stage: Any) -> None:
     """The copy that was refused for a while is the one that is left."""
     pid = stage.start().pid
     stage.redeliver()
-    stage.worker.wait_for_log("goes back to the queue")
+    stage.worker.wait_for_log("was requeued:")
     os.kill(pid, signal.SIGKILL)
 
 

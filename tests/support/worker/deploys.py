@@ -48,8 +48,8 @@ MEETINGS = {
     "one_in_total": ("one_in_total",),
     "retry": ("retry",),
 }
-#: What a worker logs of a run that finds a held lock.
-_MET = re.compile(r"\[([-0-9a-f]+)\] (?:waits|goes back|skipped|failed)")
+#: What a worker logs of a run that finds a held lock. Earlier releases log "waits" and "goes back".
+_MET = re.compile(r"\[([-0-9a-f]+)\] (?:is waiting|was requeued|waits|goes back|skipped|failed)")
 #: What it logs of a debounced call that gives way, with the task id of the newer call.
 _LEFT_TO = re.compile(r"is left to the newer task ([-0-9a-f]+)")
 
@@ -492,4 +492,4 @@ class Deploy:
         for worker in self._stopped:
             assert worker.container.wait_for_exit() == 0
         for worker in (*self._workers, *self._stopped):
-            assert "Ignored the header" not in worker.logs()
+            assert not re.search("Ignored the (message )?header", worker.logs())

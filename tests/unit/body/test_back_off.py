@@ -82,7 +82,7 @@ def test_the_lock_is_paused_until_the_retry(backs_off, retry_after, seconds):
 
 
 @pytest.mark.parametrize(
-    ("retry_after", "line"), [("soon", "default_retry_delay"), (90, "its max_wait is 60 s")]
+    ("retry_after", "line"), [("soon", "default_retry_delay"), (90, "its max_wait of 60 s")]
 )
 def test_it_says_when_it_does_not_follow_the_header(backs_off, caplog, retry_after, line):
     backs_off(retry_after, max_wait=timedelta(minutes=1))
@@ -107,7 +107,7 @@ def test_the_run_is_retried_although_the_store_is_down(backs_off, store, caplog)
     retry, paused_for = backs_off(5, before=lambda _: setattr(store, "is_down", True))
 
     assert (retry.when, paused_for) == (5, 0)
-    assert "do not back off" in caplog.text
+    assert "will not back off" in caplog.text
 
 
 @pytest.mark.parametrize(

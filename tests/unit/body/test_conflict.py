@@ -517,7 +517,7 @@ def test_the_outcome_of_who_has_had_its_turn_already_stays(new_booking, new_link
     assert link.state == states.FAILURE
 
 
-@pytest.mark.filterwarnings("ignore:.*newest update is lost")
+@pytest.mark.filterwarnings("ignore:.*newest call must run")
 @pytest.mark.parametrize(
     ("policy", "hold", "left", "countdown"),
     [

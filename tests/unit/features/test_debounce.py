@@ -240,7 +240,7 @@ def test_the_countdown_does_not_let_a_call_expire(index, caplog):
     assert_countdown(index, 600, lambda: index.publish(2, countdown=None, expires=later))
 
     (line,) = not_debounced(caplog)
-    assert line.endswith("Leave out expires")
+    assert line.endswith("Remove expires")
 
 
 @pytest.mark.parametrize(
@@ -323,7 +323,7 @@ def test_lock_debounce_beats_the_policy_of_the_app(app):
     ids=lambda other: next(iter(other)),
 )
 def test_what_contradicts_lock_debounce_is_refused_by_the_names_that_the_user_wrote(app, other):
-    with pytest.raises(ConfigurationError, match=r"has lock_debounce, .*Leave out") as caught:
+    with pytest.raises(ConfigurationError, match=r"has lock_debounce, .*Remove one") as caught:
         bound(app, lock_args="doc_id", lock_debounce=5, **other)
 
     assert next(iter(other)) in str(caught.value)
@@ -352,7 +352,7 @@ def test_lock_args_have_to_be_written_out_and_the_error_has_the_line(app, body, 
         ({"lock_debounce": 0}, "lock_debounce .* above 0"),
         ({"lock_debounce": "5"}, "lock_debounce .* number of seconds"),
         ({"lock_debounce": 5, "lock_debounce_max_wait": 0}, "max_wait .* above 0"),
-        ({"lock_debounce": 5, "lock_debounce_max_wait": 3}, "Write lock_debounce_max_wait=20"),
+        ({"lock_debounce": 5, "lock_debounce_max_wait": 3}, "set lock_debounce_max_wait=20"),
         ({"lock_debounce": 5, "lock_debounce_max_wait": 9.9}, "at least twice"),
         ({"on_conflict": "rerun", "lock_debounce_max_wait": 60}, "Add lock_debounce"),
     ],
@@ -363,5 +363,5 @@ def test_times_that_make_no_sense_are_refused(app, options, text):
 
 
 def test_the_warning_of_an_early_acknowledgement_names_lock_debounce(app):
-    with pytest.warns(UserWarning, match="has lock_debounce, but its newest update is lost"):
+    with pytest.warns(UserWarning, match="has lock_debounce, so its newest call must run"):
         bound(app, lock_args="doc_id", lock_debounce=5, acks_late=False)

@@ -616,12 +616,12 @@ def published(app, **options):
 
 @pytest.mark.parametrize("backend", [None, "disabled://"])
 def test_to_join_takes_a_result_backend(backend):
-    with pytest.raises(ConfigurationError, match=r"'join', but there is no .* set result_backend"):
+    with pytest.raises(ConfigurationError, match=r"'join', but there is no .* Set result_backend"):
         published(new_app(backend=backend))
 
 
 def test_to_join_takes_one_that_others_can_read():
-    with pytest.raises(ConfigurationError, match=r"rpc:// .* only the caller"):
+    with pytest.raises(ConfigurationError, match=r"only the caller .* rpc://"):
         published(new_app(backend="rpc://"))
 
 
@@ -657,7 +657,7 @@ def test_a_callable_that_names_it_where_it_is_not_fails_then(new_scene):
 
     assert fate.state == states.FAILURE
     assert isinstance(fate.value, ConfigurationError)
-    assert "returned 'join', but its results are ignored" in str(fate.value)
+    assert "returned 'join', but the task ignores its results" in str(fate.value)
 
 
 @pytest.mark.parametrize("on_conflict", ["join", lambda conflict: "join"])

@@ -143,10 +143,10 @@ def test_what_does_not_combine_is_refused(new_task, own, other):
 @pytest.mark.parametrize(
     ("options", "advice"),
     [
-        ({**RATED, "lock_min_hold_from_start": 1}, "Leave out lock_min_hold_from_start"),
+        ({**RATED, "lock_min_hold_from_start": 1}, "Remove lock_min_hold_from_start"),
         ({"lock_limit": math.inf}, 'lock_rate="100/m"'),
-        ({"lock_limit": lambda account, path: 2}, 'Write on_conflict="wait"'),
-        ({**RATED, "lock_rate": lambda account, path: "2/m"}, 'Write on_conflict="wait"'),
+        ({"lock_limit": lambda account, path: 2}, 'Set on_conflict="wait"'),
+        ({**RATED, "lock_rate": lambda account, path: "2/m"}, 'Set on_conflict="wait"'),
         ({"lock_limit": lambda account: 2, "on_conflict": "wait"}, "parameters (account, path)"),
         ({"lock_limit": lambda a, b, c: 2, "on_conflict": "wait"}, "parameters (account, path)"),
         ({"lock_limit": lambda path, account: 2, "on_conflict": "wait"}, "path would get the"),
@@ -161,7 +161,7 @@ def test_other_mistakes_are_refused_at_binding(new_task, options, advice):
 
 
 def test_a_callable_limit_that_only_equal_calls_would_share_gets_a_warning(new_task):
-    with pytest.warns(UserWarning, match='Write lock_args="account"'):
+    with pytest.warns(UserWarning, match='for example lock_args="account"'):
         new_task(lock_limit=lambda account, path: 3, on_conflict="wait")
 
 

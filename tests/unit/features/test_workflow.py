@@ -102,13 +102,13 @@ def test_a_workflow_runs_under_its_lock_with(app, step, options):
 @pytest.mark.parametrize(
     ("policy", "options", "error"),
     [
-        ("skip", {"lock_args": None}, r'(?s)needs lock_args.*Monday.*With lock_args="day"'),
+        ("skip", {"lock_args": None}, r'(?s)needs lock_args.*two dates.*With lock_args="day"'),
         ("skip", {"lock_scope": "workflows"}, "(?i)did you mean '?workflow"),
         (None, {}, "on_conflict"),
         ("rerun", {"lock_limit": 2}, "needs one run at a time"),
         ("interrupt", {"lock_limit": 2}, "needs one run at a time"),
         ("interrupt", {"lock_rate": "1/h", "lock_limit": 1}, "cannot be combined"),
-        ("interrupt", {"lock_min_hold_from_start": 1}, "keep the newest call"),
+        ("interrupt", {"lock_min_hold_from_start": 1}, "prevent the newest call"),
     ],
 )
 def test_options_that_cannot_work_are_refused(app, policy, options, error):
@@ -126,7 +126,7 @@ def test_only_the_tasks_own_lock_on_retry_gets_a_warning(app):
         warnings.simplefilter("error")
         assert new_task(app, **WORKFLOW).lock_on_retry == "hold"
 
-    with pytest.warns(UserWarning, match="keeps its lock for each retry"):
+    with pytest.warns(UserWarning, match="stays locked during retries"):
         new_task(app, name="other", **WORKFLOW, lock_on_retry="release")
 
 

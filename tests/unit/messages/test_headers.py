@@ -152,7 +152,7 @@ def test_what_cannot_be_read_is_logged_without_its_value(app, caplog, name, valu
         generation_in(headers)
 
     if name in (HEADER, RESERVED):
-        assert f"Ignored the header {name}" in caplog.text
+        assert f"Ignored the message header {name}" in caplog.text
     assert "10000" not in caplog.text
     assert "xxx" not in caplog.text
 

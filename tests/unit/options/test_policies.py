@@ -94,7 +94,7 @@ def test_an_eager_run_does_not_wait_for_who_cannot_come_before_it(change):
     outcome = decide("wait", replace(MET, is_eager=True, **change))
 
     assert isinstance(outcome, Fail)
-    assert "no queue" in outcome.reason
+    assert "cannot be requeued" in outcome.reason
 
 
 def test_an_eager_run_waits_for_what_is_left_of_its_wait_timeout():

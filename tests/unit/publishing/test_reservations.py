@@ -593,7 +593,9 @@ def test_while_the_store_is_down_every_call_is_published(app, store, sent, caplo
 
     assert sent() == [each.id for each in results]
     assert not any(each.is_duplicate for each in results)
-    assert caplog.text.count("are published whatever is reserved") == 1, "once per outage"
+    assert caplog.text.count("are published without checking for duplicates") == 1, (
+        "once per outage"
+    )
 
 
 def test_a_lost_reply_leaves_no_reservation_without_its_message(app, store, sent):

@@ -62,7 +62,7 @@ def test_tasks_whose_strategy_may_take_no_lock_are_named(app):
 
     (line,) = said(app)
 
-    assert line.startswith("The Strategy of shop.count is none of Celery's. If it")
+    assert line.startswith("A custom Strategy is set for shop.count. If it")
 
 
 @pytest.mark.parametrize(
@@ -75,7 +75,7 @@ def test_a_pool_that_may_take_no_lock_is_named(app, package, is_known):
 
     lines = said(app, pool_cls=pool)
 
-    assert any(line.startswith("The pool x.Pool is none") for line in lines) != is_known
+    assert any(line.startswith("The pool x.Pool is not") for line in lines) != is_known
 
 
 @pytest.mark.parametrize("limit", ["time_limit", "soft_time_limit"])
@@ -87,7 +87,10 @@ def test_tasks_that_nothing_ends_are_named(app, limit):
 
     (line,) = said(app)
 
-    assert "No time limit ends shop.a, shop.b, shop.c and 2 more (celery singleton doctor" in line
+    assert (
+        "No time limit applies to shop.a, shop.b, shop.c and 2 more (celery singleton doctor"
+        in line
+    )
     assert "task_time_limit" in line
 
 
@@ -104,7 +107,7 @@ def test_the_workers_time_limit_is_that_of_tasks_that_have_none(app):
 
     (line,) = said(app, time_limit=3601)
 
-    assert "time limit of shop.a. " in line
+    assert "time limit of shop.a, so " in line
 
 
 def pool_in(module):
@@ -134,7 +137,9 @@ def test_only_a_time_limit_that_the_pool_enforces_counts(
     lines = said(app, pool_cls=pool_in(module), **limits["worker"])
 
     assert len(lines) == (limit not in enforced)
-    assert all(line.startswith("No time limit ends shop.a") and remedy in line for line in lines)
+    assert all(
+        line.startswith("No time limit applies to shop.a") and remedy in line for line in lines
+    )
 
 
 def test_tasks_that_are_routed_to_other_workers_need_no_time_limit_here(app):
@@ -147,7 +152,9 @@ def test_tasks_that_are_routed_to_other_workers_need_no_time_limit_here(app):
 
     (line,) = said(app, pool_cls="threads")
 
-    assert line.startswith("No time limit ends shop.near, shop.unrouted, because the threads pool")
+    assert line.startswith(
+        "No time limit applies to shop.near, shop.unrouted, because the threads pool"
+    )
 
 
 @pytest.mark.parametrize(
