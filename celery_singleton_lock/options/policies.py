@@ -1,4 +1,4 @@
-"""What becomes of a run that finds its lock held.
+"""What happens to a run that finds its lock held.
 
 A policy sees one frozen :class:`Conflict` and answers with an outcome; it touches no store, no
 broker and no task. ``body/conflict`` acts on the outcome. Whether a duplicate is published at all
@@ -30,24 +30,24 @@ CUT_SHORT = "singleton_longest_wait, a setting for tests, does not allow a longe
 
 @dataclass(frozen=True)
 class Conflict:
-    """What an ``on_conflict`` callable gets: a run has found its lock held.
+    """The argument of an ``on_conflict`` callable: describes a run that found its lock held.
 
     Attributes:
-        task_name: The task of the run.
-        task_id: The run.
-        lock_key: The lock.
-        holder: Who has the lock, or is next in line for it. If several runs have it, one of them.
-        is_holder_queued: Whether the holder is still in its queue, and the lock is kept for it.
+        task_name: The name of the task.
+        task_id: The task id of the run.
+        lock_key: The key of the lock.
+        holder: Who holds the lock, or is next in line for it. With several holders, one of them.
+        is_holder_queued: Whether the holder is still in its queue, with the lock reserved for it.
         is_same_call: Whether the holder is the same task with all arguments equal. Always False
             for a broadcast, which runs once per worker.
         is_newest: Only for ``"rerun"``: whether this is the newest call.
         is_superseded: Only for ``"rerun"``: whether a newer call has had the lock.
-        is_paused: Whether an operator has paused the lock. Then no callable is asked, and the run
-            waits.
+        is_paused: Whether an operator has paused the lock. If so, the callable is not called, and
+            the run waits.
         retries: How many of its retries the run has used.
         is_redelivered: Whether the broker has delivered this message before.
         is_eager: Whether the run is in the caller's process.
-        can_requeue: Whether the run can be requeued. If not, it waits in its slot.
+        can_requeue: Whether the run can be requeued. If not, it waits in its worker process.
         requeues: How often the run was requeued.
         delay: Seconds until the next try, if the run is requeued.
         waited: Seconds since the run first found its lock held.
@@ -56,7 +56,7 @@ class Conflict:
         args: The positional arguments of the call. ``repr()`` leaves them out, because they may be
             secrets.
         kwargs: The keyword arguments of the call. ``repr()`` leaves them out too.
-        is_holder_over: Whether the holder has ended, and only its minimum hold keeps the lock.
+        is_holder_over: Whether the holder has finished, and only its minimum hold time remains.
     """
 
     task_name: str

@@ -1,4 +1,4 @@
-"""The page that explains log lines has all of them, as they are written."""
+"""The page on log messages has an example of each message, with its level, and no others."""
 
 from __future__ import annotations
 
@@ -8,11 +8,15 @@ import re
 from celery_singleton_lock.options.policies import Outcome
 from pages import ROOT
 
-FIELD = re.compile(r"%(\.\d)?[a-z]")
+FIELD = re.compile(r"%(?:\.\d)?[a-z]")
+#: An example on the page: a block quote with the level, and the message as code.
+EXAMPLE = re.compile(r"^> \*\*([A-Z]+)\*\* (`+) ?(.+?) ?\2$", re.MULTILINE)
+#: The logger's method → the level on the page. ``log`` gets its level at run time.
+LEVELS = {"info": "INFO", "warning": "WARNING", "error": "ERROR", "exception": "ERROR", "log": None}
 
 
 def logged(path):
-    """The lines that a module logs above DEBUG, except those that it has to put together."""
+    """The format and level of each message above DEBUG, except those that are built at run time."""
     for function in ast.walk(ast.parse(path.read_text("utf-8"))):
         if isinstance(function, ast.FunctionDef):
             yield from logged_in(function)
@@ -29,7 +33,7 @@ def logged_in(function):
             line = node.args[1 if node.func.attr == "log" else 0]
             line = values.get(ast.unparse(line), line)
             if node.func.attr != "debug" and isinstance(line, ast.Constant):
-                yield line.value.replace("`", "")  # the page has each line in backticks
+                yield line.value, LEVELS[node.func.attr]
 
 
 def subclasses(base):
@@ -38,13 +42,29 @@ def subclasses(base):
         yield from subclasses(each)
 
 
-def test_each_line_that_is_logged_is_explained_and_no_other():
+def format_of(example, formats):
+    """The format that produces this example, or the example itself if there is none.
+
+    If several match, it is the one with the most fixed text. Otherwise the example of a specific
+    message would also count for a more general one.
+    """
+
+    def matches(text):
+        pattern = ".+".join(map(re.escape, FIELD.split(text)))
+        return re.fullmatch(pattern, example)
+
+    return max(filter(matches, formats), key=lambda text: len(FIELD.sub("", text)), default=example)
+
+
+def test_each_message_that_is_logged_has_one_example_and_no_other_has():
     modules = (ROOT / "celery_singleton_lock").rglob("*.py")
-    lines = {line for module in modules for line in logged(module)}
-    lines |= {each.log_line for each in subclasses(Outcome)}
+    messages = {message for module in modules for message in logged(module)}
+    messages |= {(each.log_line, "INFO") for each in subclasses(Outcome)}
+    formats = {text for text, _ in messages}
 
     page = (ROOT / "docs" / "operations" / "log-lines.md").read_text("utf-8")
-    explained = re.findall(r"^(?:\| |- )`([^`]{20,})`", page, re.MULTILINE)
+    examples = EXAMPLE.findall(re.sub(r"(?<=.)\n> ", " ", page))  # joins the lines of each quote
+    shown = [(format_of(example, formats), level) for level, _, example in examples]
 
-    assert set(explained) == {FIELD.sub("…", line) for line in lines}
-    assert len(explained) == len(lines)
+    assert sorted(text for text, _ in shown) == sorted(formats)
+    assert {(text, level) for text, level in messages if level} <= set(shown)
