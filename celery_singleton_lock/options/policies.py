@@ -1,4 +1,4 @@
-"""What becomes of a run that finds its lock held.
+"""What happens to a run that finds its lock held.
 
 A policy sees one frozen :class:`Conflict` and answers with an outcome; it touches no store, no
 broker and no task. ``body/conflict`` acts on the outcome. Whether a duplicate is published at all
@@ -25,29 +25,29 @@ LONGEST_DELAY = 5.0
 #: Seconds that an eager run or a manual lock waits if there is no ``lock_wait_timeout``.
 LONGEST_WAIT = 60.0
 #: Why a run or a manual lock has waited for less than its ``lock_wait_timeout``.
-CUT_SHORT = "singleton_longest_wait, which is set for tests, allows no more"
+CUT_SHORT = "singleton_longest_wait, a setting for tests, does not allow a longer wait"
 
 
 @dataclass(frozen=True)
 class Conflict:
-    """What an ``on_conflict`` callable gets: a run has found its lock held.
+    """The argument of an ``on_conflict`` callable: describes a run that found its lock held.
 
     Attributes:
-        task_name: The task of the run.
-        task_id: The run.
-        lock_key: The lock.
-        holder: Who has the lock, or is next in line for it. If several runs have it, one of them.
-        is_holder_queued: Whether the holder is still in its queue, and the lock is kept for it.
+        task_name: The name of the task.
+        task_id: The task id of the run.
+        lock_key: The key of the lock.
+        holder: Who holds the lock, or is next in line for it. With several holders, one of them.
+        is_holder_queued: Whether the holder is still in its queue, with the lock reserved for it.
         is_same_call: Whether the holder is the same task with all arguments equal. Always False
             for a broadcast, which runs once per worker.
         is_newest: Only for ``"rerun"``: whether this is the newest call.
         is_superseded: Only for ``"rerun"``: whether a newer call has had the lock.
-        is_paused: Whether an operator has paused the lock. Then no callable is asked, and the run
-            waits.
+        is_paused: Whether an operator has paused the lock. If so, the callable is not called, and
+            the run waits.
         retries: How many of its retries the run has used.
         is_redelivered: Whether the broker has delivered this message before.
         is_eager: Whether the run is in the caller's process.
-        can_requeue: Whether the run can be requeued. If not, it waits in its slot.
+        can_requeue: Whether the run can be requeued. If not, it waits in its worker process.
         requeues: How often the run was requeued.
         delay: Seconds until the next try, if the run is requeued.
         waited: Seconds since the run first found its lock held.
@@ -56,7 +56,7 @@ class Conflict:
         args: The positional arguments of the call. ``repr()`` leaves them out, because they may be
             secrets.
         kwargs: The keyword arguments of the call. ``repr()`` leaves them out too.
-        is_holder_over: Whether the holder has ended, and only its minimum hold keeps the lock.
+        is_holder_over: Whether the holder has finished, and only its minimum hold time remains.
     """
 
     task_name: str
@@ -127,7 +127,7 @@ class Skip(Outcome):
 class Superseded(Skip):
     """The run is skipped, because a newer call of its task has had the lock."""
 
-    log_line = "Task %s[%s] skipped: %s was taken since by the newer %s"
+    log_line = "Task %s[%s] skipped: %s has since been acquired by the newer %s"
 
 
 @dataclass(frozen=True)
@@ -145,7 +145,7 @@ class Requeue(Outcome):
 
     countdown: float
     name = "wait"
-    log_line = "Task %s[%s] goes back to the queue: %s is %s"
+    log_line = "Task %s[%s] was requeued: %s is %s"
 
 
 @dataclass(frozen=True)
@@ -154,7 +154,7 @@ class Wait(Outcome):
 
     seconds: float
     name = "wait"
-    log_line = "Task %s[%s] waits in line: %s is %s"
+    log_line = "Task %s[%s] is waiting in line: %s is %s"
 
 
 #: A policy's name, or a callable that sees the conflict and returns one.
@@ -260,8 +260,8 @@ def policy_name(on_conflict: OnConflict, conflict: Conflict) -> str:
     name = on_conflict(conflict) if callable(on_conflict) else on_conflict
     if callable(on_conflict) and name not in names_for_callables():
         raise ConfigurationError(
-            f"The on_conflict callable of task {conflict.task_name} returned {name!r}; "
-            f"it must return one of {', '.join(map(repr, names_for_callables()))}"
+            f"The on_conflict callable of task {conflict.task_name} returned {name!r}, but it "
+            f"must return one of {', '.join(map(repr, names_for_callables()))}"
         )
     return name
 
@@ -300,15 +300,15 @@ def decide(policy: Policy, conflict: Conflict) -> Outcome:
         is_short = outcome.countdown < conflict.delay
         return Wait(outcome.countdown if is_short else LONGEST_DELAY)
     if conflict.is_with_itself or conflict.is_holder_queued:
-        return Fail("an eager run has no queue to go back to")
+        return Fail("an eager task cannot be requeued to wait for the lock")
     left = conflict.left(LONGEST_WAIT)
     return Wait(left) if left > 0 else _waited_too_long(conflict)
 
 
 def _waited_too_long(conflict: Conflict) -> Fail:
     is_cut_short = conflict.waited >= conflict.longest_wait
-    why = CUT_SHORT if is_cut_short else "its lock_wait_timeout is over"
-    return Fail(f"it has waited {conflict.waited:.1f} s, {why}")
+    why = CUT_SHORT if is_cut_short else "its lock_wait_timeout has expired"
+    return Fail(f"it gave up after waiting {conflict.waited:.1f} s, because {why}")
 
 
 def requeue_delay(requeues: int) -> float:
