@@ -39,7 +39,7 @@ def check_options(**_: Any) -> list[checks.CheckMessage]:
         return [
             checks.Warning(
                 "No lock options were checked, because this process has no Celery app.",
-                hint="Import your Celery app in the __init__.py of the project.",
+                hint="Import your Celery app in your project's __init__.py.",
                 id="celery_singleton_lock.W001",
             )
         ]

@@ -21,6 +21,10 @@ from typing import Any
 
 from .escaping import plain
 
+#: In the text of a ``StoreError`` if the server could not be reached. The check at a worker's start
+#: chooses its advice by these words.
+NO_ANSWER = "did not answer"
+
 
 @dataclass(frozen=True)
 class Holder:
@@ -64,7 +68,11 @@ class Holder:
         """The words that follow "The lock is": ``held by task …``, ``reserved for task …``."""
         if self.state == "paused":
             return str(self).replace("a pause by", "paused by", 1)
-        links = {"reserved": "reserved for", "kept": "kept after the end of", "rate_limited": "at"}
+        links = {
+            "reserved": "reserved for",
+            "kept": "still locked after the end of",
+            "rate_limited": "at",
+        }
         return f"{links.get(self.state or '', 'held by')} {self}"
 
 

@@ -151,7 +151,7 @@ class Locks:
         if isinstance(seconds, timedelta):
             seconds = seconds.total_seconds()
         if not seconds > 0:
-            raise ConfigurationError(f"A pause takes some seconds, not {seconds}")
+            raise ConfigurationError(f"A pause must last more than 0 seconds, not {seconds}")
         operator, why = _operator(), f": {reason}" if reason else ""
         if _is_one_lock(key):
             self._locks.store.pause(key, operator + why, os.getpid(), seconds)
@@ -162,8 +162,8 @@ class Locks:
 
     def _unknown(self, key: str | Task, done: str) -> ConfigurationError:
         return ConfigurationError(
-            f"Nothing was {done}: {key!r} is no lock key, no imported task that locks, and no "
-            f"lock name in use{plain(self._task_pauses.hint(str(key)))}"
+            f"Nothing was {done}: {key!r} is not a lock key, the name of an imported task with a "
+            f"lock, or a lock name in use{plain(self._task_pauses.hint(str(key)))}"
         )
 
     def resume(self, key: str | Task) -> bool:
@@ -293,7 +293,7 @@ class Locks:
             raise ConfigurationError(said_of_unreachable(self._app, left))
         staying = *left.silent_workers, *left.earlier_workers, *left.without_remote_control
         if workers := ", ".join(staying):
-            logger.warning("Could not discard the calls that wait on %s", workers)
+            logger.warning("Could not discard the calls waiting on %s", workers)
         return count
 
 

@@ -161,9 +161,8 @@ class Lock:
             longest = longest_wait(self.app)
             why = f". {CUT_SHORT}" if longest < seconds else ""
             seconds = min(seconds, longest)
-            message = f"{self.key} was held for {seconds:g} s, now by {holder}{why}"
-            if holder and holder.state == "rate_limited":
-                message = f"After {seconds:g} s, {self.key} is still {holder.how_held()}{why}"
+            how = holder.how_held() if holder else "held"
+            message = f"Timed out after {seconds:g} s: {self.key} is {how}{why}"
             raise LockHeldError(message, holder)
         self._entered.append((current_execution(), lease))
         return lease
@@ -204,7 +203,12 @@ class Lock:
             lease.release()
         except StoreError as reason:
             fields = about("", "", self.key)  # a manual lock is logged without task name and id
-            logger.warning("%s; the lock %s expires by itself", reason, self.key, extra=fields)
+            logger.warning(
+                "%s. Could not release %s, so it will expire after its TTL",
+                reason,
+                self.key,
+                extra=fields,
+            )
 
     def _acquire(self, seconds: float, task_id: str = "") -> tuple[Lease | None, Holder | None]:
         """Take the lock within ``seconds``. Returns ``(lease, None)``, or ``(None, holder)``."""
@@ -272,7 +276,7 @@ def acquire_as_run(lock: Lock, task_id: str) -> Lease:
     """
     lease, holder = lock._acquire(0.0, task_id)
     if lease is None:
-        raise LockHeldError(f"{lock.key} is held already, by {holder}", holder)
+        raise LockHeldError(f"{lock.key} is already held by {holder}", holder)
     return lease
 
 
@@ -292,8 +296,8 @@ def lock(app: Any, lock_name: str, *args: Any, lock_limit: int = 1) -> Lock:
     """
     if not hasattr(app, "conf"):
         raise ConfigurationError(
-            f"The first argument of lock() is the Celery app, not a {type(app).__name__}: write "
-            'lock(app, "inventory", sku)'
+            f"The first argument of lock() must be the Celery app, not a {type(app).__name__}. "
+            'For example: lock(app, "inventory", sku)'
         )
     limit = limit_of(lock_limit, "lock_limit of lock()")
     return Lock(app, named_lock_options(app, lock_name, len(args), limit), args, {})
@@ -301,8 +305,8 @@ def lock(app: Any, lock_name: str, *args: Any, lock_limit: int = 1) -> Lock:
 
 def _report_loss(lease: StoreLease) -> None:
     logger.warning(
-        "The lease on %s (fencing token %d), taken by hand, was lost before it was released: "
-        "somebody else may have the lock",
+        "The manual lock %s (fencing token %d) was lost before it was released. Another task or "
+        "process may hold it now",
         lease.key,
         lease.fencing_token,
         extra=about("", "", lease.key),  # a manual lock is logged without task name and id

@@ -73,7 +73,9 @@ class _NotABase:
     def __get__(self, instance: Any, owner: type) -> NoReturn:
         if is_asked_by_decorator():
             name = owner.__name__
-            raise ConfigurationError(f"{name}() is an instance, not a base: write base={name}")
+            raise ConfigurationError(
+                f"base must be a class, but {name}() is an instance. Use base={name}"
+            )
         raise AttributeError("__mro_entries__")
 
 
@@ -249,7 +251,9 @@ class SingletonTask(Task):
         """
         options = self._singleton_own_options
         if options is None:
-            raise ConfigurationError(f"{self.name} is one of Celery's own tasks, without a lock")
+            raise ConfigurationError(
+                f"{self.name} is one of Celery's built-in tasks, which have no lock"
+            )
         self._singleton_check_arguments(args, kwargs)
         return Lock(self.app, options, *self._singleton_as_sent(args, kwargs))
 
@@ -400,7 +404,9 @@ class SingletonTask(Task):
             options: For :meth:`retry`, such as ``exc`` and ``max_retries``.
         """
         if named := options.keys() & {"countdown", "eta"}:
-            raise ConfigurationError(f"back_off() takes no {min(named)}: pass it as retry_after")
+            raise ConfigurationError(
+                f"back_off() does not accept {min(named)}. Pass the value as retry_after"
+            )
         return self.retry(countdown=back_off(self, retry_after, max_wait), **options)
 
     def start_strategy(self, app: Any, consumer: Any, **kwargs: Any) -> Any:
@@ -448,7 +454,7 @@ class SingletonTask(Task):
                 raise
             # A run that has ended publishes this call. If it was not published, its callers would
             # wait for ever.
-            logger.error("%s. The call is published without it", error)
+            logger.error("%s. The call was published without that option", error)
         return {name: value for name, value in options.items() if not option_meant(name)}
 
     def _singleton_call(
@@ -480,7 +486,7 @@ class SingletonTask(Task):
             if not is_canvas_step:
                 raise
             # A run that has just succeeded publishes this call, and would fail with an error here.
-            logger.error("%s. The call is published, and its own run fails", error)
+            logger.error("%s. The call is published anyway, and will fail in the worker", error)
             return None
 
     def _singleton_check_arguments(self, args: Any, kwargs: Any) -> None:
@@ -533,9 +539,9 @@ def _warn_of_a_task_cls_that_is_replaced(task_class: Any, app: Any) -> None:
     # tasks with the same mistake.
     ours = task_class.__base__ if is_made_by_decorator(task_class) else task_class
     warnings.warn(
-        f"Tasks of class {ours.__qualname__} do nothing of what the app's task_cls "
-        f"{theirs.__qualname__} does: base= replaces it. To have both, write "
-        f"class Both({ours.__name__}, {theirs.__name__}) and use that",
+        f"Tasks of class {ours.__qualname__} do not inherit from the app's task_cls "
+        f"{theirs.__qualname__}, because base= replaces it. To get both, define class "
+        f"Both({ours.__name__}, {theirs.__name__}) and use base=Both",
         stacklevel=2,
     )
 

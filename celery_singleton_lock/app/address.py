@@ -68,8 +68,8 @@ def _find_store(app: Any) -> StoreAddress:
     if address is not None:
         return address
     raise ConfigurationError(
-        "There is no Redis for the locks: set singleton_store_url, for example "
-        "'redis://localhost:6379/0', or use a Redis as result_backend or broker_url"
+        "No Redis is configured for the locks. Set singleton_store_url, for example to "
+        "'redis://localhost:6379/0', or use Redis as the result_backend or broker_url"
     )
 
 
@@ -89,8 +89,9 @@ def _for_eager_runs(app: Any) -> StoreAddress:
     except StoreError as error:
         reason = error
         logger.warning(
-            "%s; with task_always_eager, locks live in the memory of this process instead. In "
-            "tests, set singleton_store_url = 'memory://', or singleton_enabled = False",
+            "%s. Because task_always_eager is set, this process stores its locks in memory "
+            "instead. In tests, set singleton_store_url = 'memory://', or singleton_enabled = "
+            "False",
             error,
         )
     # "", "": no global_keyprefix of Celery applies here.
@@ -128,7 +129,7 @@ def _confirmation(app: Any) -> int | str | None:
     if value in (None, "all") or is_number:
         return cast("int | str | None", value)
     raise ConfigurationError(
-        f"The setting singleton_store_confirm must be a number of replicas, or 'all', not {value!r}"
+        f"The setting singleton_store_confirm must be a number of replicas or 'all', not {value!r}"
     )
 
 

@@ -37,7 +37,7 @@ class BackgroundJobs:
         self._pid: int | None = None
         self._is_prompt = True  # whether jobs end fast enough for run_first() to wait
         self._refusals = Refusals(
-            "a lock that is kept for a run which was revoked or has died stays until it expires"
+            "the lock of a revoked or crashed task may stay locked until it expires"
         )
 
     def run(self, job: Job) -> Bell:
@@ -80,9 +80,11 @@ class BackgroundJobs:
                 if error.is_refused:
                     self._refusals.log(error, name_of(job))
                 else:  # at once, because no job is tried again
-                    logger.warning("%s, so it was not told what became of a run", error)
+                    logger.warning(
+                        "%s. Could not record the task's outcome in the lock store", error
+                    )
             except Exception:
-                logger.exception("The lock store was not told what became of a run")
+                logger.exception("Could not record the task's outcome in the lock store")
             done.ring()
             if time.monotonic() - began < LONGEST_WAIT:
                 self._is_prompt = True

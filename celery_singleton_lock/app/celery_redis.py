@@ -10,7 +10,7 @@ from celery.backends.redis import RedisBackend, SentinelBackend
 from kombu.exceptions import OperationalError
 from redis.exceptions import RedisError
 
-from ..errors import ConfigurationError, StoreError
+from ..errors import NO_ANSWER, ConfigurationError, StoreError
 from ..internals import redis_options_of, sentinel_pool_of
 from ..locking.stores.client.refusals import hide_arguments
 from ..locking.stores.client.urls import SENTINEL, RedisAddress
@@ -88,7 +88,7 @@ def _of_broker(app: Any) -> CeleryRedis | None:
         except Exception as error:
             if getattr(connection, "credential_provider", None):  # older kombu has none
                 # The provider can raise anything, and the text of its error may quote a token.
-                reason = f"{type(error).__name__}, from Redis or from its credential_provider"
+                reason = f"{type(error).__name__}, raised by Redis or by its credential_provider"
                 raise _no_answer(connection, reason) from None
             if not isinstance(error, (RedisError, OSError, OperationalError)):
                 raise
@@ -99,8 +99,8 @@ def _of_broker(app: Any) -> CeleryRedis | None:
 
 def _no_answer(connection: Any, reason: str) -> StoreError:
     return StoreError(
-        f"The broker {connection.as_uri()}, which is to keep the locks, did not answer: "
-        f"{reason}. See that a Redis answers at broker_url, or set singleton_store_url"
+        f"The broker {connection.as_uri()}, which also stores the locks, {NO_ANSWER}: {reason}. "
+        "Check that Redis is reachable at broker_url, or set singleton_store_url"
     )
 
 
@@ -126,6 +126,6 @@ def _taken_over(kwargs: Mapping[str, Any], *others: str) -> dict[str, Any]:
 def _check_master_name(options: Mapping[str, Any], what: str) -> None:
     if not options.get("master_name"):
         raise ConfigurationError(
-            f"{what} is a Redis Sentinel, but nothing says what it calls the primary: set "
+            f"{what} points to Redis Sentinel, but the name of the primary is missing. Set "
             f"master_name in {what}_transport_options"
         )

@@ -229,15 +229,16 @@ def _warn_if_mapped(task: Any) -> None:
     if is_mapped and not vars(task).get("_singleton_was_mapped"):
         vars(task)["_singleton_was_mapped"] = True
         logger.warning(
-            "Task %s does not keep to its lock_rate in chunks, map and starmap, because they call "
-            "its body directly. Use a group instead",
+            "Task %s ignores its lock_rate in chunks, map and starmap, because they call the "
+            "task's function directly. Use a group instead",
             task.name,
         )
 
 
 def _warn_of_a_body_without_its_lock(task: Any) -> None:
     warnings.warn(
-        f"{task.name} runs without its lock, because a before_start() of its class or of another "
-        "base does not call the next one. Write super().before_start(task_id, args, kwargs) in it",
+        f"{task.name} runs without its lock, because before_start() in its class or in one of its "
+        "base classes does not call super(). Add super().before_start(task_id, args, kwargs) to "
+        "that method",
         stacklevel=3,
     )

@@ -45,9 +45,9 @@ def warn_of_circle(task_name: str, task_id: str, key: str, holder: Holder) -> No
     """Warn of a possible deadlock: the run waits for a lock that one of its ancestors holds."""
     name_and_id = task_name, task_id
     logger.warning(
-        "Task %s[%s] waits for %s, which is held by %s, and that run has led to it. If that one "
-        "waits for its result, neither ends. Publish it after the lock is released, or give it a "
-        "lock of its own",
+        "Possible deadlock: task %s[%s] is waiting for %s, which is held by its ancestor, %s. If "
+        "the ancestor waits for this task's result, neither will finish. Send the task after the "
+        "lock is released, or give it a lock of its own",
         *name_and_id,
         key,
         holder,

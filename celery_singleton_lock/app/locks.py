@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 from celery.utils.dispatch import Signal
 from celery.worker import state as worker_state
 
-from ..errors import ConfigurationError, StoreError
+from ..errors import NO_ANSWER, ConfigurationError, StoreError
 from ..escaping import known_as, logger_of
 from ..locking.child_lease import ChildLease, RunInChild
 from ..locking.polling import Poller
@@ -131,9 +131,9 @@ class AppLocks:
         outer = "math.inf" if allowed == UNLIMITED else allowed
         if not callable(limit) and limit < allowed:
             raise ConfigurationError(
-                f"This code has {key} with lock_limit={outer}, and asks for it again with "
-                f"lock_limit={limit}. Two runs that did so would wait for each other for ever. "
-                f"Release it first, or write lock_limit={outer} in both places"
+                f"This code already holds {key} with lock_limit={outer} and is acquiring it again "
+                f"with lock_limit={limit}. Two tasks doing that would deadlock. Release the lock "
+                f"first, or use lock_limit={outer} in both places"
             )
         return hold.lease
 
@@ -143,20 +143,21 @@ class AppLocks:
             for flag in feature.store_flags:
                 if not getattr(self.store, flag, False):
                     raise ConfigurationError(
-                        f"The options of {options.task_name} need a lock store with {flag} = True, "
-                        f"which {self.store} is not. Set singleton_store_url to a Redis"
+                        f"The options of {options.task_name} need a lock store with {flag} = "
+                        f"True, and {self.store} does not have that. Set singleton_store_url to a "
+                        "Redis URL"
                     )
         if options.terms.seats and not self.store.knows_limits:
             limit = "a callable" if callable(options.lock_limit) else options.lock_limit
             raise ConfigurationError(
-                f"lock_limit of {options.task_name} is {limit}, but the lock store "
-                f"{self.store} lets only one run have a lock: its knows_limits is False. Leave "
-                "out lock_limit, or set singleton_store_url to a Redis"
+                f"lock_limit of {options.task_name} is {limit}, but the lock store {self.store} "
+                "supports only one holder per lock (its knows_limits is False). Remove "
+                "lock_limit, or set singleton_store_url to a Redis URL"
             )
 
     def decline(self, key: str, owner_token: str) -> None:
         """Pass on a lock that may have been handed to a run which ends without its body."""
-        with self.refusals("the next run in line starts two seconds late").logged(key):
+        with self.refusals("the next task in line starts two seconds late").logged(key):
             self.store.decline(key, owner_token)
 
     def prepare_to_hold(self) -> None:
@@ -189,11 +190,11 @@ class AppLocks:
                 raise self.address.stands_in_for
             self.clock_ahead = rehearse(self.store, self.address.key_prefix, locks)
         except StoreError as error:
-            is_down = "did not answer" in str(error)  # other errors name their remedy
-            remedy = "see that a Redis answers there" if is_down else "fix what it names"
+            is_down = NO_ANSWER in str(error)  # other errors name their remedy
+            remedy = "check that Redis is reachable there" if is_down else "fix the problem above"
             raise StoreError(
-                f"{error}. Its address is from {self.address.origin}: {remedy}, or set "
-                "singleton_store_url to another one",
+                f"{error}. The address comes from {self.address.origin}: {remedy}, or set "
+                "singleton_store_url to another Redis",
                 is_refused=error.is_refused,
             ) from error
 
@@ -242,7 +243,11 @@ class AppLocks:
         try:
             self.store.cancel(key, known_as(task_id), at_least_for, place)
         except (StoreError, ValueError) as error:  # ValueError: a message named an invalid key
-            logger.warning("%s; what is reserved for %s expires by itself", error, task_id)
+            logger.warning(
+                "%s. Could not cancel the reservation of task %s, so it will expire after its TTL",
+                error,
+                task_id,
+            )
 
     def release_lease(self, lease: StoreLease, has_succeeded: bool = False) -> bool:
         """Release a lease in any state, and stop renewing it. Returns whether that freed it."""

@@ -71,7 +71,8 @@ def release_if_orphaned(locks: AppLocks, task: Any, options: LockOptions, kept: 
         return False
     task_id = kept.holder.task_id
     logger.info(
-        "Released %s: it was kept for %s, which has ended, and Redis has restarted since",
+        "Released %s: it was still locked for task %s, which has finished, and Redis has "
+        "restarted since",
         kept.key,
         task_id,
         extra=about("", task_id, kept.key),

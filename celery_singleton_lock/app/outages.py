@@ -12,7 +12,7 @@ from ..signals import OutageEvent, outage_began, outage_ended
 
 logger = logger_of(__name__)
 
-NO_LOCKS = "runs cannot get their locks"
+NO_LOCKS = "tasks cannot acquire their locks"
 
 
 class Outages:
@@ -38,7 +38,7 @@ class Outages:
         self.remembered: tuple[float, str] | None = None
 
     def record_failure(
-        self, error: StoreError, key: str, meanwhile: str = "runs go back to their queue"
+        self, error: StoreError, key: str, meanwhile: str = "tasks are requeued"
     ) -> None:
         """Log and signal that the store does not answer, once per outage.
 
@@ -50,7 +50,7 @@ class Outages:
             self.unanswered, self._first_cause = key, cause_of(error)
             self._later_refusals = Refusals(NO_LOCKS)
             logger.warning(
-                "%s. Until it keeps locks again, %s. The first lock asked for is %s",
+                "%s. Until it recovers, %s. The first lock affected is %s",
                 error,
                 meanwhile,
                 key,
@@ -66,7 +66,7 @@ class Outages:
         """
         if self.unanswered and self._store.is_same_server(self.unanswered, key):
             self.unanswered, self.remembered = "", None
-            logger.info("The lock store %s answers again", self._store)
+            logger.info("The lock store %s is available again", self._store)
             self.record("runs", None)
 
     def remember(self, error: StoreError, seconds: float) -> None:

@@ -33,8 +33,8 @@ class Overrides:
     def _store(self) -> ChangesLimits:
         if not isinstance(self._any_store, ChangesLimits):
             raise ConfigurationError(
-                f"The lock store {self._any_store} cannot change limits: its knows_overrides is "
-                "False. Set singleton_store_url to a Redis"
+                f"The lock store {self._any_store} cannot change limits (its knows_overrides is "
+                "False). Set singleton_store_url to a Redis URL"
             )
         return self._any_store
 
@@ -53,7 +53,7 @@ class Overrides:
                     store.set_override(each, override._replace(seconds_left=left))
             self._serve_lines(key)
         except StoreError as error:
-            raise StoreError(f"{error}. The limit may be set in part. Set it again") from error
+            raise StoreError(f"{error}. The limit may be only partly set. Set it again") from error
 
     def end(self, key: str, kinds: Sequence[Kind] = KINDS) -> bool:
         """End overrides. For a whole task, those of single locks stay. False if there were none."""
@@ -62,7 +62,9 @@ class Overrides:
             ended = [store.end_override(each, kind) for each in self._keys(key) for kind in kinds]
             self._serve_lines(key)
         except StoreError as error:
-            raise StoreError(f"{error}. The limit may be reset in part. Reset it again") from error
+            raise StoreError(
+                f"{error}. The limit may be only partly reset. Reset it again"
+            ) from error
         return any(ended)
 
     def _keys(self, key: str) -> list[str]:
@@ -94,9 +96,9 @@ def check_lifts_no_rate(tasks: Sequence[LockOptions], rates: Sequence[Rate]) -> 
         if lifted and len(own) > len(rates):
             raise ConfigurationError(
                 f"Nothing was changed: a new rate replaces all rates of {task.task_name}, so it "
-                f"would lift that of {lifted[0]}. To keep that, give it too, as in "
-                f"--rate {lifted[0].starts}/{lifted[0].period:.10g}s. To lift it, add --raise, or "
-                "may_raise=True in Python"
+                f"would remove the limit of {lifted[0]}. To keep that limit, pass it too: --rate "
+                f"{lifted[0].starts}/{lifted[0].period:.10g}s. To remove it, add --raise "
+                "(may_raise=True in Python)"
             )
 
 
@@ -104,12 +106,12 @@ def check_can_override(tasks: Sequence[LockOptions], override: Override) -> None
     """Raise if the override would do nothing to any of the tasks that share a lock name."""
     if kind_of(override) == "limit" and tasks and not any(each.terms.seats for each in tasks):
         raise ConfigurationError(
-            f"Nothing was changed: the lock_limit of {tasks[0].task_name} is 1, and its body may "
-            "rely on running alone. To be able to raise it, make lock_limit a callable that "
+            f"Nothing was changed: the lock_limit of {tasks[0].task_name} is 1, and its code may "
+            "rely on running alone. To allow raising the limit, make lock_limit a callable that "
             "returns 1"
         )
     if tasks and all(each.terms == PLAIN for each in tasks):
         raise ConfigurationError(
             f"Nothing was changed: {tasks[0].task_name} has neither a lock_rate nor a lock_limit, "
-            "so its starts are not counted. To hold it back, use `celery singleton pause`"
+            "so its starts are not counted. To stop it from starting, run `celery singleton pause`"
         )

@@ -129,8 +129,8 @@ class TaskPauses:
         """Pause all locks of that name. ``paused_by`` must have the :data:`MARKER`."""
         if not self._store.knows_wildcards:
             raise ConfigurationError(
-                f"The lock store {self._store} cannot pause all of {lock_name}: its "
-                "knows_wildcards is False. Pause each lock by its key"
+                f"The lock store {self._store} cannot pause all locks of {lock_name} (its "
+                "knows_wildcards is False). Pause each lock by its key"
             )
         until = time.monotonic() + seconds
 
@@ -143,7 +143,9 @@ class TaskPauses:
             write(wildcard_keys(self._prefix, lock_name))
             write(self._keys_for_copies(lock_name))
         except StoreError as error:
-            message = f"{error}. {lock_name} may be paused in part. Pause it again, or resume it"
+            message = (
+                f"{error}. {lock_name} may be only partly paused. Pause it again, or resume it"
+            )
             raise StoreError(message) from error
 
     def _keys_for_copies(self, lock_name: str) -> set[str]:
@@ -170,7 +172,7 @@ class TaskPauses:
                 elif each.waiting:  # its runs came during the pause, so it has no copy
                     self._store.rouse(each.key)
         except StoreError as error:
-            message = f"{error}. {lock_name} may still be paused in part. Resume it again"
+            message = f"{error}. {lock_name} may still be partly paused. Resume it again"
             raise StoreError(message) from error
         return any(ended)
 

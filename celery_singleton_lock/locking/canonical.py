@@ -19,7 +19,7 @@ from kombu.utils.json import JSONEncoder as KombuEncoder
 from kombu.utils.json import object_hook as kombu_decode
 
 #: Python refuses to spell an integer of more than 4,300 digits.
-TOO_LONG = "holds an integer that JSON cannot spell"
+TOO_LONG = "contains an integer that is too long for JSON"
 
 _ENVELOPE = {"__type__", "__value__"}
 #: Types that JSON spells as they are. Subclasses do not count: they may be spelled differently.
@@ -109,8 +109,8 @@ def _decoded(envelope: Mapping[Any, Any]) -> Any:
         return kombu_decode(dict(envelope))
     except Exception:
         raise NoCanonicalFormError(
-            "holds a mapping with the keys __type__ and __value__ that Celery's JSON "
-            "serializer could not read back"
+            "contains a mapping with the keys __type__ and __value__, which Celery's JSON "
+            "serializer could not decode"
         ) from None
 
 
@@ -127,8 +127,9 @@ def _member_name(key: Any) -> str:
     if key is None or isinstance(key, (int, float)):
         return _spelt(json.dumps, key)
     raise NoCanonicalFormError(
-        f"holds a mapping with a key of type {type_name(key)}, which JSON cannot send; "
-        "let lock_args name other arguments, or return a plain value for it"
+        f"contains a mapping with a key of type {type_name(key)}, which JSON cannot serialize. "
+        "Leave the argument out of lock_args, or use a lock_args callable that returns a plain "
+        "value for it"
     )
 
 
@@ -153,8 +154,9 @@ def _canonical_object(value: Any) -> Any:
         sent = KombuEncoder().default(value)  # type: ignore[no-untyped-call]
     except TypeError:
         raise NoCanonicalFormError(
-            f"holds a value of type {type_name(value)}, which has no canonical form; "
-            "pass plain data, or let lock_args name other arguments or return a plain value for it"
+            f"contains a value of type {type_name(value)}, which cannot be part of a lock key. "
+            "Pass plain data such as an id, leave the argument out of lock_args, or use a "
+            "lock_args callable that returns a plain value for it"
         ) from None
     if isinstance(sent, dict) and sent.keys() == _ENVELOPE:
         # In a list, so that no type that users register can be taken for one of ours.
@@ -168,7 +170,7 @@ def _reduced(value: Any, reducer: Callable[[], Any]) -> Any:
         return reducer()
     except Exception as error:
         raise NoCanonicalFormError(
-            f"holds a value of type {type_name(value)}, whose __json__ raised {type_name(error)}"
+            f"contains a value of type {type_name(value)}, whose __json__ raised {type_name(error)}"
         ) from None
 
 

@@ -59,8 +59,8 @@ def check_key_prefix(prefix: str, origin: str) -> str:
     """Return ``prefix``, or raise if it has braces, which would change the locks' cluster slot."""
     if "{" in prefix or "}" in prefix:
         raise ConfigurationError(
-            f"{origin} is {prefix!r}, but a key prefix must not contain braces: Redis Cluster "
-            "would take them for the hash tag. Choose a prefix without"
+            f"{origin} is {prefix!r}, but a key prefix must not contain braces, because Redis "
+            "Cluster would read them as a hash tag. Remove the braces"
         )
     return prefix
 
@@ -321,7 +321,10 @@ class _BoundArguments:
         except RecursionError:
             reason = "contains itself, or is nested too deeply"
         except Exception as error:  # from a class of the user. Its message may quote the value
-            reason = f"holds a value whose canonical form raised {type_name(error)}"
+            reason = (
+                f"contains a value that raised {type_name(error)} when it was converted for the "
+                "lock key"
+            )
         raise KeyDerivationError(self._task_name, argument, reason)
 
     def _argument(self, name: str) -> Any:
@@ -333,8 +336,9 @@ class _BoundArguments:
             raise KeyDerivationError(
                 self._task_name,
                 name,
-                "is named by lock_args, but the call does not fit the body's signature, so its "
-                "position is not certain. Pass it by keyword, or use a callable as lock_args",
+                "is listed in lock_args, but the call does not match the task's signature, so the "
+                "argument's position is unknown. Pass it by keyword, or use a callable as "
+                "lock_args",
             )
         arguments = self._bound.arguments
         if name in arguments:
@@ -343,7 +347,7 @@ class _BoundArguments:
         if name in captured:
             return captured[name]
         raise KeyDerivationError(
-            self._task_name, name, "is named by lock_args, but the call does not give it"
+            self._task_name, name, "is listed in lock_args, but is missing from the call"
         )
 
     def _chosen(self, lock_args: Callable[..., Any]) -> tuple[Any, ...]:
@@ -359,6 +363,6 @@ class _BoundArguments:
             how = f"raised {type_name(error)}"
             how += "".join(f" at {each.filename}:{each.lineno}" for each in user_frames)
             if isinstance(error, TypeError) and not user_frames:
-                how = "does not take the arguments of this call"
+                how = "does not accept the arguments of this call"
             raise KeyDerivationError(self._task_name, "lock_args(...)", how) from None
         return chosen if isinstance(chosen, tuple) else (chosen,)

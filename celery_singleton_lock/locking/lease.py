@@ -132,7 +132,7 @@ class UncertainLease(Lease):
 
     def _error(self) -> LeaseLostError:
         return LeaseLostError(
-            f"No lease of {self._task_name} is known in this thread, but a run of it is in "
-            "progress, and its body may have started the thread. Write `lease = self.lease` in "
-            "the body, and hand `lease` to the thread"
+            f"The lease of {self._task_name} is not available in this thread. The task is running "
+            "in another thread, which may have started this one. Read `lease = self.lease` in the "
+            "task's own code, and pass `lease` to the thread"
         )

@@ -84,7 +84,7 @@ class Poller(Generic[Item]):
                     self._refusals.log(error, *keys)
                     self._hurry(items)
                 except Exception:  # if this thread ended, the leases of all steps would expire
-                    logger.exception("Asking the lock store failed, and is tried again")
+                    logger.exception("Polling the lock store failed; retrying")
 
     def _sleep(self) -> bool:
         """Sleep until an item may be due. False if there has been none for a while."""

@@ -93,7 +93,7 @@ class LeaseRenewer:
         #: During an outage, a lease whose renewal got no answer. Its store is asked until it
         #: answers, even if the lease's run has ended.
         self._unanswered: RenewableLease | None = None
-        self._refusals = Refusals("leases cannot be renewed, and may expire")
+        self._refusals = Refusals("locks cannot be renewed and may expire")
         self._is_silence_logged = False
 
     def start(self) -> None:
@@ -173,7 +173,7 @@ class LeaseRenewer:
                 self.renew_due()
             except Exception:
                 # If this thread ended, all leases of the process would expire.
-                logger.exception("Renewing leases failed, and is tried again")
+                logger.exception("Renewing locks failed; retrying")
 
     def _wait_for_due(self) -> bool:
         """Sleep until a lease may be due. Returns False if there has been no lease for a while.
@@ -257,7 +257,7 @@ class LeaseRenewer:
             return
         self._unanswered, self._is_silence_logged = None, False
         self._refusals.note_success()
-        logger.info("The lock store %s answers again; leases are renewed", store)
+        logger.info("The lock store %s is available again; lock renewal has resumed", store)
         self._on_outage(None)
 
     def _restore(self, renewal: _Renewal) -> bool:
@@ -265,7 +265,8 @@ class LeaseRenewer:
         if not renewal.lease.restore():
             return False
         logger.warning(
-            "The lock store %s has lost data. %s was restored, because its run goes on",
+            "The lock store %s has lost data. Restored the lock %s, because its holder is still "
+            "running",
             renewal.lease.store,
             renewal.lease.key,
         )
@@ -280,13 +281,13 @@ class LeaseRenewer:
         """
         if not isinstance(error, StoreError):
             # A bug here or in the store. Log it, and continue renewing the leases.
-            logger.error("Renewing %d leases failed", len(due), exc_info=error)
+            logger.error("Renewing %d locks failed", len(due), exc_info=error)
         else:
             if error.is_refused:
                 self._refusals.log(error, *(renewal.lease.key for renewal in due))
             elif not self._is_silence_logged:
                 self._is_silence_logged = True
-                line = "%s. Leases cannot be renewed until it answers, and may expire"
+                line = "%s. Until it responds, locks cannot be renewed and may expire"
                 logger.warning(line, error)
             if not self._unanswered:
                 self._unanswered = due[0].lease
@@ -301,11 +302,17 @@ class LeaseRenewer:
 
     def _release_abandoned(self, renewal: _Renewal) -> None:
         """Release an abandoned lease. A failure is only logged."""
-        logger.warning("Whoever held %s ended without releasing it", renewal.lease.key)
+        logger.warning(
+            "The holder of %s ended without releasing it; releasing it now", renewal.lease.key
+        )
         try:
             cast(StoreLease, renewal.lease).release()  # a ChildLease is never abandoned
         except Exception as error:
-            logger.warning("%s; the lock %s expires by itself", error, renewal.lease.key)
+            logger.warning(
+                "%s. Could not release %s, so it will expire after its TTL",
+                error,
+                renewal.lease.key,
+            )
 
     def _push(self, renewal: _Renewal, part_of_ttl: float) -> None:
         """Schedule a renewal after that fraction of the ttl, and wake the thread if need be."""
@@ -322,7 +329,7 @@ class LeaseRenewer:
         try:
             renewal.on_lost(renewal.lease)
         except Exception:
-            logger.exception("The callback of lost lease %s failed", renewal.lease.key)
+            logger.exception("Error while handling the loss of the lock %s", renewal.lease.key)
 
 
 def _first(queue: dict[RenewableLease, _Renewal]) -> _Renewal:

@@ -207,7 +207,9 @@ class StoreLease(Lease):
             return answer
         self._expires_at = asked_at + self.ttl
         if self._clock() >= self._expires_at:
-            raise StoreError(f"The lock store {self._store} took longer to answer than the ttl")
+            raise StoreError(
+                f"The lock store {self._store} took longer than the lock's TTL to respond"
+            )
         self.fencing_token = answer.holder.fencing_token
         self._holder, self._epoch, self._place = answer.holder, answer.epoch, None
         if self._store.is_shared_between_processes:  # else there is no server to fail over
@@ -327,7 +329,7 @@ class StoreLease(Lease):
                 may have the lock.
         """
         if self.is_lost:
-            how = "ended while its run was still going on"
+            how = "was lost while it was still in use"
         elif self._state in (_State.RELEASING, _State.RELEASED):
             how = "was released"
         elif self._state is not _State.HELD:

@@ -40,11 +40,11 @@ def limit_of(value: Any, origin: str, may_be_infinite: bool = False) -> int:
         return UNLIMITED
     advice = ""
     if isinstance(value, str) and "/" in value:
-        advice = f". That is a rate: write lock_rate={value!r}"
+        advice = f". That looks like a rate: use lock_rate={value!r}"
     elif isinstance(value, str) and value.strip().isdecimal():
-        advice = f". Write lock_limit={value.strip()}, or convert the text with int()"
+        advice = f". Use lock_limit={value.strip()}, or convert the string with int()"
     elif is_number and value == 0:
-        advice = ". To let no run start for a while, use `celery singleton pause`"
+        advice = ". To stop the task from starting for a while, run `celery singleton pause`"
     raise ConfigurationError(
         f"{origin} must be a whole number from 1 to {HIGHEST_LIMIT}, not {value!r}{advice}"
     )
@@ -58,7 +58,7 @@ def rates_of(value: Any, origin: str, may_be_empty: bool = False) -> tuple[Rate,
         raise ConfigurationError(f"{origin} must have 1 to {MOST_RATES} rates, not {len(several)}")
     if len(several) > 1 and not all(isinstance(each, (str, Rate)) for each in several):
         # (100, 60) surely does not mean 100 a second and 60 a second.
-        raise ConfigurationError(f"{origin} must be a text {_SPELLINGS}, not {value!r}")
+        raise ConfigurationError(f"{origin} must be a string {_SPELLINGS}, not {value!r}")
     rates = {_rate_of(each, origin) for each in several}
     return tuple(sorted(rates, key=lambda each: (each.period, each.starts)))
 
@@ -70,19 +70,24 @@ def _rate_of(value: Any, origin: str) -> Rate:
     found = _RATE.fullmatch(text) if isinstance(text, str) else None
     unit = _UNITS.get((found[3] or "s").lower()) if found else None
     if not (found and unit) or found[3] == "M":  # that may well mean a month
-        raise ConfigurationError(f"{origin} must be a text {_SPELLINGS}, not {value!r}")
+        raise ConfigurationError(f"{origin} must be a string {_SPELLINGS}, not {value!r}")
     starts, period = float(found[1]), float(found[2] or 1) * unit
     if 0 < starts < 1:  # "0.5/s" is a start every two seconds
         starts, period = 1.0, period / starts
     advice = ""
     if starts == 0:
-        advice = "To let no run start for a while, use `celery singleton pause`"
+        advice = "To stop the task from starting for a while, run `celery singleton pause`"
     elif starts > MOST_STARTS:
-        advice = f"Redis remembers each start, and {MOST_STARTS} at most. Use a shorter period"
+        advice = (
+            f"Redis records every start, so a rate can allow at most {MOST_STARTS} per period. "
+            "Use a shorter period"
+        )
     elif not starts.is_integer():
-        advice = 'Write a whole number of starts, and a longer period: "5/2s" for "2.5/s"'
+        advice = (
+            'Use a whole number of starts and a longer period, such as "5/2s" instead of "2.5/s"'
+        )
     elif not 0.001 <= period <= LONGEST:
-        advice = "Its period must be between a millisecond and a year"
+        advice = "The period must be between a millisecond and a year"
     if advice:
         raise ConfigurationError(f"{origin} is {value!r}. {advice}")
     return Rate(int(starts), math.ceil(round(period * 1000, 6)) / 1000)

@@ -297,12 +297,12 @@ def seconds_of(value: Any, origin: str, may_be_zero: bool) -> float | None:
     is_number = isinstance(number, (int, float)) and not isinstance(number, bool)
     is_in_range = is_number and 0 <= number < math.inf
     if not is_in_range or (number == 0 and not may_be_zero):
-        least = "from 0 on" if may_be_zero else "above 0"
+        least = "(0 or more)" if may_be_zero else "greater than 0"
         raise ConfigurationError(
             f"{origin} must be a number of seconds {least}, or a timedelta, not {value!r}"
         )
     if number > LONGEST:
-        raise ConfigurationError(f"{origin} must not be longer than a year; it is {value!r}")
+        raise ConfigurationError(f"{origin} must not be longer than a year, but it is {value!r}")
     return float(number)
 
 

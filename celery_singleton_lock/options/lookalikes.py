@@ -58,7 +58,7 @@ def warnings_of_idle_options(
             tasks_by_attribute[name].append(task)
     for name, its_tasks in tasks_by_attribute.items():
         if advice := _meant_by(name):
-            yield f"{name} of {join_names(its_tasks)} does nothing to the lock. {advice}"
+            yield f"{name} of {join_names(its_tasks)} has no effect on the lock. {advice}"
     yield from _on_settings(app)
 
 
@@ -93,7 +93,7 @@ def _meant_by(name: str) -> str:
     """A sentence that suggests the option to use for ``name``; empty if it resembles none."""
     if name in _OF_OTHERS:
         package, option = _OF_OTHERS[name]
-        return f"It is an option of {package}. Here, write {option}"
+        return f"It is an option of {package}. With this package, use {option}"
     like = option_like(name)
     return f"Did you mean {like}?" if like else ""
 
@@ -151,4 +151,4 @@ def _on_settings(app: Any) -> Iterator[str]:
             continue
         spelled = setting_name(app, meant)
         if key not in (spelled, meant) and spelled not in keys:
-            yield f"The setting {key} does nothing. Write {spelled}"
+            yield f"The setting {key} has no effect. Rename it to {spelled}"

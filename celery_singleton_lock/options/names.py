@@ -53,9 +53,9 @@ _EXPECTED = {
 
 #: Option that could have a value for each call → how, as the end of an error message.
 _PER_CALL = {
-    "on_conflict": ", or make on_conflict a callable that sees the call's arguments",
+    "on_conflict": ", or make on_conflict a callable, which can inspect the call's arguments",
     **{
-        option: f", or make {option} a callable of the call's arguments"
+        option: f", or make {option} a callable that takes the call's arguments"
         for option in ("lock_args", "lock_limit", "lock_rate")
     },
     "lock_debounce": ", or give this call a countdown",
@@ -131,8 +131,8 @@ def check_call_options(task_name: str, options: Iterable[str]) -> None:
         option = option_meant(name)
         if option is not None:
             raise ConfigurationError(
-                f"{name} cannot be set for one call of {task_name}: lock options belong to the "
-                "task. Make a second task that shares lock_name and has its own "
+                f"{name} cannot be set for one call of {task_name}, because lock options belong "
+                "to the task. Define a second task with the same lock_name and its own "
                 f"{option}{_PER_CALL.get(option, '')}"
             )
 
@@ -147,7 +147,7 @@ def check_attribute_names(task_class: Any) -> None:
             if option not in (None, name):
                 raise ConfigurationError(
                     f"Task {task_class.name}: there is no option {name}. Did you mean {option}? "
-                    f"Known: {', '.join(ATTRIBUTES)}"
+                    f"Valid options: {', '.join(ATTRIBUTES)}"
                 )
 
 

@@ -166,13 +166,13 @@ def _check_settings(app: Any) -> None:
         option = name.removeprefix("singleton_")
         if option in ATTRIBUTES:
             raise ConfigurationError(
-                f"{key} is no setting, because {option} is said by each task: "
+                f"{key} is not a setting, because {option} can only be set per task. Use "
                 f"@app.task(base=SingletonTask, {option}=...)"
             )
         raise ConfigurationError(
             f"There is no setting {key}"
             + (hint(name, SETTINGS) or ".")
-            + f" Known: {', '.join(SETTINGS)}"
+            + f" Valid settings: {', '.join(SETTINGS)}"
         )
 
 
@@ -193,7 +193,7 @@ def named_lock_options(app: Any, lock_name: str, count: int, limit: int = 1) -> 
         vars(app)[_NAMED] = settings, cache
     if not isinstance(lock_name, str) or not lock_name:
         raise ConfigurationError(
-            f"The name of a lock must be a string that is not empty, not {lock_name!r}"
+            f"The name of a lock must be a non-empty string, not {lock_name!r}"
         )
     # A member of an enum equals its value, but may be spelt differently in the lock key.
     cache_key = lock_name, type(lock_name), count, limit
@@ -283,7 +283,7 @@ class _Reader:
         value, origin = self.read("lock_name")
         if value is None or (isinstance(value, str) and value):
             return value
-        raise ConfigurationError(f"{origin} must be a string that is not empty, not {value!r}")
+        raise ConfigurationError(f"{origin} must be a non-empty string, not {value!r}")
 
     def lock_args(self, signature: inspect.Signature) -> LockArgs:
         value, origin = self.read("lock_args")
@@ -296,8 +296,8 @@ class _Reader:
         # No set: its order is not the same in all processes, and lock keys depend on the order.
         if not (isinstance(names, (list, tuple)) and all(isinstance(n, str) for n in names)):
             raise ConfigurationError(
-                f"{origin} must be the name of an argument, several names, or a callable of the "
-                f"call's arguments, not {value!r}"
+                f"{origin} must be an argument name, a tuple or list of names, or a callable that "
+                f"takes the call's arguments, not {value!r}"
             )
         names = tuple(names)
         takes_any = any(p.kind is p.VAR_KEYWORD for p in signature.parameters.values())
@@ -319,17 +319,18 @@ class _Reader:
         value, origin = self.read("on_conflict")
         if lock_scope == "one_queued_one_running" and value not in (None, "wait"):
             raise ConfigurationError(
-                f"{origin} is {value!r}, but a task with lock_scope='one_queued_one_running' takes "
-                "'wait' only, its default: another policy would drop the very run "
-                "that the publish has promised"
+                f"{origin} is {value!r}, but lock_scope='one_queued_one_running' only works with "
+                "'wait'. Any other policy could drop the queued task, which later calls rely on. "
+                "Set on_conflict='wait' on the task"
             )
         if lock_scope == "one_queued_one_running":
             return value or "wait"
         policy = POLICIES.get(value) if isinstance(value, str) else None
         if lock_scope == "one_in_total" and policy and policy.is_for_the_newest:
             raise ConfigurationError(
-                f"{origin} is {value!r}, which needs the message of each call; a task with "
-                "lock_scope='one_in_total' publishes no second one. Leave out one of the two"
+                f"{origin} is {value!r}, which needs every call to be published, but "
+                "lock_scope='one_in_total' does not publish duplicates. Remove one of the two "
+                "options"
             )
         if callable(value):
             check_takes_no_self(value, origin, "the conflict")
@@ -351,19 +352,19 @@ class _Reader:
             return 1
         if limit == UNLIMITED and self.read("lock_rate")[0] is None:
             raise ConfigurationError(
-                f"{origin} is math.inf, which says that only the rate counts, but the task has no "
-                'rate. Add one, such as lock_rate="100/m", or write a number'
+                f"{origin} is math.inf, which leaves only the rate as a limit, but the task has "
+                'no lock_rate. Add one, such as lock_rate="100/m", or set lock_limit to a number'
             )
         fact = f"{origin} is {'a callable' if callable(value) else value}"
         if lock_scope in FROM_THE_PUBLISH:
             raise ConfigurationError(
-                f"{fact}, but lock_scope={lock_scope!r} promises one run at a time. "
-                "Leave out one of the two"
+                f"{fact}, but lock_scope={lock_scope!r} allows only one instance at a time. "
+                "Remove one of the two options"
             )
         if why := _why_one_holder(on_conflict):
             raise ConfigurationError(
-                f"{fact}, but on_conflict={on_conflict!r} needs one run at a time: "
-                f"{why}. Leave out lock_limit, or set on_conflict to 'wait', 'skip' or 'fail'"
+                f"{fact}, but on_conflict={on_conflict!r} only works with one instance at a time: "
+                f"{why}. Remove lock_limit, or set on_conflict to 'wait', 'skip' or 'fail'"
             )
         return value if limit == UNLIMITED else limit
 
@@ -378,8 +379,8 @@ class _Reader:
         if is_scope or _why_one_holder(on_conflict):
             other = f"lock_scope={lock_scope!r}" if is_scope else f"on_conflict={on_conflict!r}"
             raise ConfigurationError(
-                f"{origin} cannot be combined with {other}, under which one run stands in for "
-                "others. To keep such runs apart, use lock_min_hold_from_start instead"
+                f"{origin} cannot be combined with {other}, where one run does the work of "
+                "several calls. To space those runs out, use lock_min_hold_from_start instead"
             )
         return value
 
@@ -412,7 +413,7 @@ def _several_names(text: str, signature: inspect.Signature) -> str:
     if not names or not all(name in signature.parameters for name in names):
         return ""
     spelled = ", ".join(f'"{name}"' for name in names)
-    return f". Write lock_args={spelled if len(names) == 1 else f'({spelled})'}"
+    return f". Use lock_args={spelled if len(names) == 1 else f'({spelled})'}"
 
 
 def _check_can_be_sent(text: str, origin: str) -> None:
@@ -421,8 +422,8 @@ def _check_can_be_sent(text: str, origin: str) -> None:
         text.encode()
     except UnicodeEncodeError:
         raise ConfigurationError(
-            f"{origin} is {text!r}, which no store can be sent: it holds half of a character (a "
-            "lone surrogate). Choose another one"
+            f"{origin} is {text!r}, which cannot be encoded as UTF-8 because it contains a lone "
+            "surrogate. Choose another value"
         ) from None
 
 
@@ -441,7 +442,7 @@ def _check_every_argument_counts(
         left_out = ", ".join(name for name in signature.parameters if name not in lock_args)
     if left_out:
         raise ConfigurationError(
-            f"The lock of task {task_name} leaves out {left_out}, so different calls share it, and "
-            "skipping one would lose it. Set on_conflict, on the task or with the setting "
-            f"singleton_on_conflict, to one of {listed_policies()}"
+            f"The lock of task {task_name} leaves out {left_out}, so different calls share one "
+            "lock, and skipping one of them by default would lose work. Set on_conflict on the "
+            f"task, or the setting singleton_on_conflict, to one of {listed_policies()}"
         )

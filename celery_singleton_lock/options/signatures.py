@@ -82,7 +82,9 @@ def check_takes_no_self(value: Any, origin: str, what: str) -> None:
     except ValueError:  # some built-in functions have no signature
         return
     if first == "self":
-        raise ConfigurationError(f"{origin} is called with {what} and nothing else: drop 'self'")
+        raise ConfigurationError(
+            f"{origin} is called with {what} only. Remove its 'self' parameter"
+        )
 
 
 def check_takes_arguments(
@@ -91,7 +93,9 @@ def check_takes_arguments(
     """Raise if the callable cannot take the arguments of the task's calls."""
     check_takes_no_self(function, origin, "the call's arguments")
     if inspect.iscoroutinefunction(function):
-        raise ConfigurationError(f"{origin} is an async function, but nothing would await it")
+        raise ConfigurationError(
+            f"{origin} is an async function, but it is never awaited. Use a regular function"
+        )
     try:
         signature = inspect.signature(function)
     except ValueError:  # some built-in functions have no signature
@@ -106,10 +110,10 @@ def check_takes_arguments(
         # The values go by position, whatever the callable's parameters are named.
         for name, value in bound.items():
             if isinstance(value, str) and name != value and name in (*args, *kwargs):
-                raise TypeError(f"its parameter {name} would get the task's {value}")
+                raise TypeError(f"its parameter {name} would receive the task's argument {value}")
     except TypeError as error:
         bare = [each.replace(annotation=each.empty, default=each.empty) for each in parameters]
         raise ConfigurationError(
-            f"{origin} is called with all arguments of a call, and cannot take them: {error}. Give "
-            f"it the parameters {inspect.Signature(bare)}"
+            f"{origin} is called with all of the task's arguments, but cannot accept them: "
+            f"{error}. Give it the parameters {inspect.Signature(bare)}"
         ) from None

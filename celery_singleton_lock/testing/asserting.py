@@ -35,7 +35,7 @@ def assert_duplicate(result: Any, of: Any = None, timeout: float = 10.0) -> None
     holder = _holder(result, timeout)
     if holder is None:
         raise AssertionError(
-            f"The call was not a duplicate. Its run {result.id} ended as {result.state} with "
+            f"The call was not a duplicate: task {result.id} ended as {result.state} with "
             f"{result.result!r}"
         )
     if of is not None and holder.task_id != of.task_id:
@@ -70,7 +70,8 @@ def assert_not_run(task: Any) -> Iterator[None]:
     __tracebackhide__ = True
     if not is_enabled(task.app):
         raise ConfigurationError(
-            "singleton_enabled is False, so assert_not_run would miss every run"
+            "assert_not_run cannot detect runs while singleton_enabled is False. Remove that "
+            "setting for this test"
         )
     started: list[str] = []
 
@@ -84,7 +85,9 @@ def assert_not_run(task: Any) -> Iterator[None]:
     finally:
         lock_acquired.disconnect(note)
     if started:
-        raise AssertionError(f"{task.name} has run: {', '.join(started)}")
+        raise AssertionError(
+            f"{task.name} was not expected to run, but it did: {', '.join(started)}"
+        )
 
 
 def assert_free(lock: Lock, timeout: float = 10.0) -> None:

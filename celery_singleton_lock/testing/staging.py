@@ -94,8 +94,8 @@ def _check_names(names: Iterable[str]) -> None:
         if name in ATTRIBUTES.values():
             option = next(option for option, setting in ATTRIBUTES.items() if setting == name)
             raise ConfigurationError(
-                f"{name} cannot change in a test, because tasks read it only once. Set it where "
-                f"you configure the app, or set {option} on the task"
+                f"{name} cannot be changed in a test, because tasks read it only once. Set it "
+                f"where you configure the app, or set {option} on the task"
             )
         if name.startswith("singleton_") and name not in SETTINGS:
             raise ConfigurationError(f"There is no setting {name}{hint(name, SETTINGS)}")
@@ -131,7 +131,7 @@ def held(lock: Lock, *, seats: int | None = None) -> Iterator[Holder]:
     if seats is None:
         lock._options = replace(lock._options, lock_limit=1, features=())
     elif seats < 1:
-        raise ConfigurationError(f"held() takes at least 1 seat, not {seats}")
+        raise ConfigurationError(f"held() needs seats to be at least 1, not {seats}")
     task_ids = [uuid() for _ in range(seats or 1)]
     with ExitStack() as stack:
         for task_id in task_ids:
@@ -163,7 +163,7 @@ def lose(lock: Lock) -> None:
         key.put(lock.key)
         is_lost = done.get()
     if not is_lost.result():
-        raise AssertionError(f"{lock.key} cannot be lost, because no run in this process holds it")
+        raise AssertionError(f"Cannot lose {lock.key}, because no task in this process holds it")
 
 
 def let_time_pass(app: Any, seconds: float | timedelta) -> None:
@@ -184,7 +184,8 @@ def let_time_pass(app: Any, seconds: float | timedelta) -> None:
     store = AppLocks.of(app).store
     if not isinstance(store, MemoryStore):
         raise ConfigurationError(
-            f"Time passes by itself in {store}. Use the fixture singleton_locks, or fresh_locks()"
+            f"let_time_pass() only works with locks in memory, not in {store}. Use the "
+            "singleton_locks fixture or fresh_locks()"
         )
     timetable = getattr(app, TIMETABLE, None)
     let_pass = timetable.let_pass if timetable and timetable.store is store else store.grow_older
@@ -204,7 +205,9 @@ def store_away(app: Any) -> Iterator[None]:
     locks = AppLocks.of(app)
 
     def raise_error(*_: Any, **__: Any) -> NoReturn:
-        raise StoreError(f"{locks.store} does not answer: a test has store_away()", is_unsent=True)
+        raise StoreError(
+            f"{locks.store} is unreachable (simulated by store_away())", is_unsent=True
+        )
 
     with ExitStack() as stack:
         # After the block, record that the store answers again ("": about no lock in particular).

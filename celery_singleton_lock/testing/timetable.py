@@ -49,8 +49,8 @@ class _Later(SingletonEagerResult):
             if self.ready():
                 return self.get(*args, **kwargs)
         raise AssertionError(
-            f"Task {self.id} has not ended. Either it backs off for ever, or the test that has "
-            "called it is over"
+            f"Task {self.id} did not finish. Either it keeps backing off, or the test that called "
+            "it has already ended"
         )
 
     wait = get

@@ -72,11 +72,11 @@ def store_from_url(url: str, origin: str) -> LockStore:
     if store_class is None:
         meant = _ELSEWHERE.get(scheme)
         raise ConfigurationError(
-            f"{origin} must be a URL that starts with one of "
-            "redis://, rediss://, unix://, redis+sentinel://, redis+cluster:// and memory://"
+            f"{origin} must be a URL that starts with one of redis://, rediss://, unix://, "
+            "redis+sentinel://, redis+cluster:// or memory://"
             + (f", not with {scheme}://" if _SCHEME.fullmatch(scheme) and separator else "")
-            + (f". Write {meant}://" if meant else "")
-            + ("" if separator else ". For example, write redis://localhost:6379/0")
+            + (f". Use {meant}://" if meant else "")
+            + ("" if separator else ". For example: redis://localhost:6379/0")
         )
     try:
         return store_class.from_url(url)
@@ -85,8 +85,8 @@ def store_from_url(url: str, origin: str) -> LockStore:
     except (ValueError, TypeError):
         # The messages of these errors can quote the password, and so can a chained traceback.
         raise ConfigurationError(
-            f"{origin} cannot be read as a {scheme}:// URL: look at its port, its database number "
-            "and the options behind '?', and percent-encode spaces and special characters in the "
+            f"{origin} is not a valid {scheme}:// URL. Check the port, the database number and "
+            "the options after '?', and percent-encode any spaces and special characters in the "
             "password"
         ) from None
 
@@ -104,7 +104,8 @@ def _store_class(scheme: str, origin: str) -> type[LockStore] | None:
         return None
     if scheme.startswith("."):
         raise ConfigurationError(
-            f"{origin} names the class {scheme}: write its full path, as in shop.locks.Store://"
+            f"{origin} names the class {scheme} without its module. Use the full path, as in "
+            "shop.locks.Store://"
         )
     try:
         found = getattr(import_module(module), name)
@@ -113,4 +114,4 @@ def _store_class(scheme: str, origin: str) -> type[LockStore] | None:
         raise ConfigurationError(message) from error
     if isinstance(found, type) and issubclass(found, LockStore):
         return found
-    raise ConfigurationError(f"{origin} names {scheme}, which is no subclass of LockStore")
+    raise ConfigurationError(f"{origin} names {scheme}, which is not a subclass of LockStore")

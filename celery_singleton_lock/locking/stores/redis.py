@@ -89,7 +89,9 @@ class RedisStore(RunsOperations, ChangesLimits, KeepsWorkflows):
         self._client, self._connections = ScriptClient(self._endpoint), self._endpoint.route
         #: Whether all keys of a script have to lie in one slot; see :meth:`check`.
         self._has_slots = self._endpoint.is_cluster
-        self._refused_marks = Refusals("a redelivered copy of a run that succeeded may run again")
+        self._refused_marks = Refusals(
+            "a task that succeeded may run again if its message is redelivered"
+        )
 
     @classmethod
     def from_url(cls, url: str) -> RedisStore:
@@ -455,8 +457,9 @@ class RedisStore(RunsOperations, ChangesLimits, KeepsWorkflows):
         newest = max(map(int, self._client.run_many(calls)))
         if newest > PROTOCOL:
             raise ConfigurationError(
-                f"A newer release of celery-singleton-lock keeps locks in {self}: its protocol is "
-                f"{newest}, and this one knows {PROTOCOL} at most. Update this worker"
+                f"A newer release of celery-singleton-lock stores locks in {self}. It uses "
+                f"protocol {newest}, and this release only supports up to {PROTOCOL}. Upgrade "
+                "this worker"
             )
 
     def concerns(self) -> list[str]:

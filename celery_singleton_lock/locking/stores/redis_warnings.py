@@ -22,8 +22,9 @@ def eviction_warnings(client: ScriptClient) -> list[str]:
     if policy == "noeviction" or memory.get("maxmemory", "0") == "0":
         return []
     return [
-        f"The lock store {client.endpoint} may evict locks that are held: its maxmemory-policy is "
-        f"{policy}. Set it to noeviction, or give locks a Redis of their own"
+        f"The lock store {client.endpoint} may evict locks that are held, because its "
+        f"maxmemory-policy is {policy}. Set it to noeviction, or use a separate Redis for the "
+        "locks"
     ]
 
 
@@ -45,6 +46,6 @@ def failover_warnings(endpoint: Endpoint) -> list[str]:
         return []  # each lock was confirmed by at least one of the replicas that go first
     return [
         f"The replicas of the lock store {endpoint} differ in their replica-priority "
-        f"({', '.join(map(str, sorted(priorities)))}), so a failover may choose one that has "
-        "not confirmed a lock. Set them to the same value, or confirm to all"
+        f"({', '.join(map(str, sorted(priorities)))}), so a failover may promote one that has not "
+        "confirmed a lock. Give them the same priority, or set confirm to all"
     ]

@@ -29,7 +29,7 @@ REMEMBERED = 1000
 #: AMQP's reply code for a missing permission.
 ACCESS_REFUSED = 403
 
-REMEDY = "Fix what the error names, such as a missing permission or a lack of memory"
+REMEDY = "Fix the cause of the error, such as a missing permission or a lack of memory"
 
 #: What differs between two errors with one cause: a script's digest and line, keys and numbers.
 _DETAILS = re.compile(r" ?\S*[\d{]\S*")
@@ -60,7 +60,7 @@ class Refusals:
     accept all others, so a success for another subject does not show that the cause is gone.
 
     Args:
-        meanwhile: What does not work, to follow "While it refuses,".
+        meanwhile: What does not work, to follow "Until this is fixed,".
         remedy: What to do about a refusal.
         clock: Returns seconds, and must not step.
     """
@@ -88,7 +88,7 @@ class Refusals:
         if not self._is_new(error, *subjects):
             logger.debug("%s; %s", text, self._meanwhile)
         elif is_refusal(error):
-            logger.warning("%s. While it refuses, %s. %s", text, self._meanwhile, self._remedy)
+            logger.warning("%s. Until this is fixed, %s. %s", text, self._meanwhile, self._remedy)
         else:
             line = "%s. While this lasts, %s. Check that server and the connection to it"
             logger.warning(line, text, self._meanwhile)

@@ -266,7 +266,7 @@ def test_one_that_may_expire_takes_no_others_place(store, ask):
     store.release(KEY, "token-1")
 
     assert store.holder(KEY).task_id == "run-2"
-    assert ask(2).is_acquired, "the newer one has expired, say"
+    assert ask(2).is_acquired, "the newer call may have expired"
 
 
 def test_one_that_may_expire_and_comes_in_time_takes_what_is_kept_for_an_older_one(store, ask):

@@ -67,7 +67,7 @@ class Room:
 @pytest.fixture
 def room(store):
     if not store.knows_limits:
-        pytest.skip("this store lets only one run have a lock: its knows_limits is False")
+        pytest.skip("this store supports only one holder per lock: its knows_limits is False")
     return Room(store)
 
 

@@ -176,7 +176,7 @@ def test_a_cancelled_retry_leaves_the_time_that_the_lock_is_kept_at_least(store,
 
     met = store.acquire(LockRequest(KEY, "b", LONG, SECOND))
     assert not met.is_acquired
-    assert not met.is_holder_queued, "nobody comes again"
+    assert not met.is_holder_queued, "no message is queued for the holder"
     let_time_pass(TTL * 4.1)
     assert store.acquire(LockRequest(KEY, "b", LONG, SECOND)).is_acquired
 

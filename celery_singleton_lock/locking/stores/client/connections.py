@@ -246,7 +246,7 @@ class Connections(Route):
                 if connection.can_read(timeout=min(left, CHECKED_EVERY)):
                     break
                 if era != self._era:
-                    raise RedisConnectionError("Another connection to it has failed")
+                    raise RedisConnectionError("Another connection to this server has just failed")
             answer = connection.read_response()
         except BaseException as error:
             connection.disconnect()
@@ -305,9 +305,9 @@ class Connections(Route):
             self.close()
             self._on_unconfirmed()
             raise NotConfirmedError(
-                f"has too few replicas: {confirmed_by} of {needed} have confirmed the "
-                "lock, so a failover could free it. Bring its replicas back. If it is meant to "
-                f"have none, {WITHOUT_CONFIRMATION}"
+                f"has too few replicas: {confirmed_by} of {needed} confirmed the lock, so a "
+                "failover could lose it. Bring the replicas back up. If it is not meant to have "
+                f"any, {WITHOUT_CONFIRMATION}"
             )
 
     def _ask(self, questions: Sequence[bytes]) -> tuple[list[Any], bool]:
@@ -408,7 +408,7 @@ class Connections(Route):
         about = as_mapping(hello)
         mode, role = about.get("mode", self._mode), about.get("role", "master")
         if mode != self._mode:
-            raise UnfitServerError(UNFIT.get(mode, f"is a Redis in {mode} mode"))
+            raise UnfitServerError(UNFIT.get(mode, f"is a Redis server in {mode} mode"))
         if role != "master" and mode != "cluster":  # in a cluster, a replica names its primary
             raise UnfitServerError(UNFIT["replica"])
 
@@ -431,10 +431,10 @@ class Connections(Route):
 
 #: Mode or role that a server reports → why it cannot keep locks at this address.
 UNFIT = {
-    "cluster": "is a node of a Redis Cluster: write redis+cluster:// for its address",
-    "standalone": "is no node of a Redis Cluster: write redis:// for its address",
-    "sentinel": "is a Redis Sentinel: write redis+sentinel://HOST:PORT/MASTER_NAME for its address",
-    "replica": "is a replica, which cannot keep locks: use its primary",
+    "cluster": "is a Redis Cluster node. Use redis+cluster:// in its URL",
+    "standalone": "is not a Redis Cluster node. Use redis:// in its URL",
+    "sentinel": "is a Redis Sentinel. Use redis+sentinel://HOST:PORT/MASTER_NAME as its URL",
+    "replica": "is a replica, which cannot store locks. Use its primary",
 }
 
 

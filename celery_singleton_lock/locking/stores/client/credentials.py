@@ -45,21 +45,21 @@ def _imported(path: str) -> Callable[[], Any]:
         is_missing = isinstance(error, (ImportError, AttributeError))
         raise WrongSpellingError(
             "names a credential_provider that cannot be imported "
-            f"({error if is_missing else type(error).__name__}). Write the full path of its class, "
+            f"({error if is_missing else type(error).__name__}). Use the full path of its class, "
             "as in ?credential_provider=shop.tokens.Tokens"
         ) from None
     if not (issubclass(found, CredentialProvider) if isinstance(found, type) else callable(found)):
         raise WrongSpellingError(
             f"names the credential_provider {path}, which is not a subclass of "
-            "redis.CredentialProvider. Write the path of such a class"
+            "redis.CredentialProvider. Use the path of such a subclass"
         )
     try:
         with suppress(ValueError):  # compiled code may have no signature
             inspect.signature(found).bind()
     except TypeError:
         raise WrongSpellingError(
-            f"names the credential_provider {path}, which needs arguments. Write a subclass or a "
-            "function that passes them, and name that"
+            f"names the credential_provider {path}, which needs arguments. Define a subclass or a "
+            "function that passes them, and use its path instead"
         ) from None
     return found  # type: ignore[no-any-return]
 
@@ -84,10 +84,15 @@ class _GuardedProvider(CredentialProvider):
             found = self._provider.get_credentials()
         except Exception as error:  # noqa: BLE001  # it is the user's code
             # Only the type: the text may quote a token, or the secret that was sent to get one.
-            fault = f"raised {type(error).__name__} in its {method}. Call that to see why"
+            fault = (
+                f"raised {type(error).__name__} in its {method}. Call that yourself to see the "
+                "full error"
+            )
         else:
             is_short = isinstance(found, (tuple, list)) and len(found) in (1, 2)
             if is_short and all(isinstance(each, (str, bytes)) for each in found) and found[-1]:
                 return found
             fault = "returned no credentials. It must return (user, token) or (token,), as strings"
-        raise NoCredentialsError(f"has no login: its credential_provider {self._name} {fault}")
+        raise NoCredentialsError(
+            f"has no credentials: its credential_provider {self._name} {fault}"
+        )

@@ -13,15 +13,15 @@ from ..scripts import Script
 
 #: How to do without replicas. An address of Celery cannot have this option, so both are named.
 WITHOUT_CONFIRMATION = (
-    "write ?confirm=0 in singleton_store_url, or set singleton_store_confirm to 0. A failover may "
-    "then free locks that are held"
+    "add ?confirm=0 to singleton_store_url, or set singleton_store_confirm to 0. A failover may "
+    "then lose locks that are held"
 )
 #: A command that locks can do without → how.
 _WITHOUT = {
     "WAIT": WITHOUT_CONFIRMATION,
     "ROLE": "set confirm to a number of replicas instead of all",
     "SELECT": "use database 0",
-    "HELLO": "write ?protocol=2",
+    "HELLO": "add ?protocol=2 to the URL",
 }
 
 _BY_ACL = re.compile(r"no permissions to run|can't run this command", re.IGNORECASE)
@@ -58,24 +58,27 @@ def advice_on_refusal(error: BaseException, scripts: Iterable[Script]) -> str:
     text, question = str(error), getattr(error, "question", b"").decode()
     if "undeclared key" in text:
         return (
-            ". The scripts of the locks use keys that they cannot declare. Start Dragonfly with "
-            "--default_lua_flags=allow-undeclared-keys, or keep the locks in another Redis"
+            ". The lock scripts use keys that they cannot declare in advance. Start Dragonfly "
+            "with --default_lua_flags=allow-undeclared-keys, or store the locks in another Redis"
         )
     if re.search(r"(permissions to|can't) access .*key", text):
         return (
-            ". Its user needs all keys that begin with the prefix of the locks. For the default "
-            "prefix: ACL SETUSER USER ~singleton:*"
+            ". The Redis user needs access to all keys that start with the lock prefix. For the "
+            "default prefix, run ACL SETUSER USER ~singleton:*"
         )
     is_by_acl = _BY_ACL.search(text)
     commands = _commands(text, question, scripts) if is_by_acl or _BY_SERVER.search(text) else []
     if not commands:
         return ""
     name = " or ".join(commands).replace("|", " ")
-    otherwise = _WITHOUT.get(name, "keep the locks in another Redis")
+    otherwise = _WITHOUT.get(name, "store the locks in another Redis")
     if is_by_acl:
         rights = " ".join(f"+{each.lower()}" for each in commands)
-        return f". Its user may not run {name}. Run ACL SETUSER USER {rights}, or {otherwise}"
-    return f". The server does not offer {name}. Enable that command, or {otherwise}"
+        return (
+            f". The Redis user is not allowed to run {name}. Run ACL SETUSER USER {rights}, or "
+            f"{otherwise}"
+        )
+    return f". The server does not support {name}. Enable that command, or {otherwise}"
 
 
 def _commands(text: str, question: str, scripts: Iterable[Script]) -> list[str]:

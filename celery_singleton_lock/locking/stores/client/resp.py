@@ -59,7 +59,7 @@ def _plain(word: Any) -> str:
         return str.__str__(word)
     if isinstance(word, int) and not isinstance(word, bool):
         return int.__repr__(word)
-    raise ValueError(f"{type(word).__name__} is neither text nor a number")
+    raise ValueError(f"{type(word).__name__} is neither a string nor a number")
 
 
 def exchange(connection: Any, questions: Sequence[bytes]) -> list[Any]:
@@ -76,7 +76,7 @@ def exchange(connection: Any, questions: Sequence[bytes]) -> list[Any]:
         data = sock.recv(SHORT, _PEEK)  # leaves the bytes where the parser can read them
         answer = short_answer(data)
         if answer is not None and sock.recv(len(data)) != data:
-            raise RedisConnectionError("An answer has changed while it was read")
+            raise RedisConnectionError("The reply changed while it was being read")
     except OSError as error:
         if isinstance(error, socket.timeout):
             raise RedisTimeoutError("Timeout reading from socket") from error

@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 
 from redis.exceptions import AuthenticationError, RedisError, ResponseError
 
-from ....errors import StoreError
+from ....errors import NO_ANSWER, StoreError
 from ..base import ANNOUNCED_WITHIN
 from ..scripts import Arrange, Script
 from .cluster import refusal_of_cluster
@@ -113,7 +113,7 @@ class ScriptClient:
             return command(*args)
         except ValueError as error:
             # Nothing was sent, and trying again would not help.
-            message = f"The lock store {self.endpoint} cannot be sent a value: {error}"
+            message = f"Cannot send a value to the lock store {self.endpoint}: {error}"
             raise ValueError(message) from error
         except NotConnectedError as error:
             raise self._error(error.__cause__, is_unsent=True) from error.__cause__
@@ -138,7 +138,7 @@ class ScriptClient:
             scripts = [each[0] for each in list(self._prepared.values())]
             advice = advice_on_refusal(error, scripts) if isinstance(error, ResponseError) else ""
             reason += advice or self.endpoint.advice_on(reason)
-            reason = f"{'refused' if is_refused else 'did not answer'}: {reason}"
+            reason = f"{'refused' if is_refused else NO_ANSWER}: {reason}"
         return StoreError(f"The lock store {self.endpoint} {reason}", is_unsent, is_refused)
 
 

@@ -82,5 +82,7 @@ class PrimaryBySentinel:
                 others = [each for each in self._sentinels if each is not sentinel]
                 self._sentinels = [sentinel, *others]
                 return answer
-            reasons.append(f"{connection.host}:{connection.port} knows no {self._name!r}")
-        raise RedisConnectionError(f"No Sentinel names a primary ({'; '.join(reasons)})")
+            reasons.append(
+                f"{connection.host}:{connection.port} has no master named {self._name!r}"
+            )
+        raise RedisConnectionError(f"No Sentinel reported a primary ({'; '.join(reasons)})")

@@ -45,7 +45,8 @@ def as_url(text: str) -> str:
         return f"{scheme}://{rest}"
     if _OF_DOTNET.match(url):
         raise WrongSpellingError(
-            "is an address for .NET. Write rediss://:PASSWORD@HOST:6380/0, or redis:// without TLS"
+            "is a .NET connection string. Use rediss://:PASSWORD@HOST:6380/0, or redis:// without "
+            "TLS"
         )
     if re.match(r"/[^/]", url):
         return f"unix://{url}"
@@ -57,7 +58,8 @@ def check_tls(connection_kwargs: Mapping[str, Any], is_tls: bool) -> None:
     """Raise ``WrongSpellingError`` if an address has options for TLS, but not its scheme."""
     if not is_tls and any(name.startswith("ssl") for name in connection_kwargs):
         raise WrongSpellingError(
-            "has an option for TLS, ssl_…. Write rediss:// in place of redis://, or leave it out"
+            "has a TLS option (ssl_…) but does not use TLS. Use rediss:// instead of redis://, or "
+            "remove the option"
         )
 
 
@@ -74,28 +76,28 @@ def advice_on(refusal: str, connection_kwargs: Mapping[str, Any], is_tls: bool) 
             return ". Check that its credential_provider returns the right user and a fresh token"
         if connection_kwargs.get("username"):
             return (
-                ". Its address has a user and no password. Write a colon before the password: "
+                ". The URL has a user name but no password. Put a colon before the password: "
                 "redis://:PASSWORD@HOST"
             )
-        return ". Its address has no password. Write redis://:PASSWORD@HOST"
+        return ". The URL has no password. Use redis://:PASSWORD@HOST"
     if "max number of clients" in text:
-        return ". Raise its maxclients, or set its timeout so that it closes idle connections"
+        return ". Raise maxclients in Redis, or set its timeout so that it closes idle connections"
     if "certificate_verify_failed" in text:
         return _advice_on_certificate(text)
     if is_tls and any(each in text for each in _SPEAKS_NO_TLS):
-        return ". If it speaks no TLS at that port, write redis:// in place of rediss://"
+        return ". If the server does not use TLS on that port, use redis:// instead of rediss://"
     return ""
 
 
 def _advice_on_certificate(text: str) -> str:
     if "mismatch" in text:
         return (
-            ". Its certificate is for another host name. Use that name in the address, or write "
-            "?ssl_check_hostname=false to check only who has signed it"
+            ". The server's certificate is for another host name. Use that name in the URL, or "
+            "add ?ssl_check_hostname=false to verify only who signed it"
         )
     if "has expired" in text or "not yet valid" in text:
-        return ". Renew its certificate, or correct the clock of this machine"
+        return ". Renew the server's certificate, or correct the clock of this machine"
     return (
-        ". Name the authority that has signed its certificate with ?ssl_ca_certs=FILE. If it is "
+        ". Pass the CA that signed the server's certificate with ?ssl_ca_certs=FILE. If it is "
         "self-signed and you cannot get that file, ?ssl_cert_reqs=none turns the check off"
     )

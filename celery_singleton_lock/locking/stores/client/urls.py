@@ -80,8 +80,9 @@ def _of_one(url: str) -> RedisAddress:
     _, _, hosts = urlsplit(url).netloc.rpartition("@")
     if "," in hosts or ";" in hosts:
         raise WrongSpellingError(
-            "names several servers. Locks live in one Redis: write redis+sentinel://A:26379,"
-            "B:26379/MASTER_NAME for Sentinel, or redis+cluster://A:6379,B:6379 for a cluster"
+            "lists several servers, but all locks must be in one Redis. Use "
+            "redis+sentinel://A:26379,B:26379/MASTER_NAME for Sentinel, or "
+            "redis+cluster://A:6379,B:6379 for a cluster"
         )
     url, options = _without_our_options(url)
     return RedisAddress(_connection_kwargs(_in_redis_py_words(url)), **options)
@@ -106,15 +107,14 @@ def _of_several(scheme: str, kind: str, rest: str) -> RedisAddress:
     name, _, database = path.partition("/") if kind == SENTINEL else ("", "", path)
     if kind == SENTINEL and not name:
         raise WrongSpellingError(
-            "does not say what the Sentinels call the primary: write "
-            "redis+sentinel://A:26379,B:26379/MASTER_NAME"
+            "is missing the name of the primary. Use redis+sentinel://A:26379,B:26379/MASTER_NAME"
         )
     # redis-py parses only one host, so give it a dummy, and drop that from the result.
     url = f"{scheme}://{user_info}{at}host/{database}?{query}"
     url, options = _without_our_options(url)
     kwargs = _without_address(_connection_kwargs(_in_redis_py_words(url)))
     if kind == CLUSTER and kwargs.get("db"):
-        raise WrongSpellingError("names a database, but a cluster has number 0 only")
+        raise WrongSpellingError("has a database number, but a cluster only has database 0")
     sentinel_kwargs = {**_shared(kwargs), **options.pop("sentinel_kwargs", {})}
     return RedisAddress(kwargs, kind, found, name, sentinel_kwargs, **options)
 
@@ -128,7 +128,7 @@ def _of_sentinel_as_celery_says(url: str) -> RedisAddress:
     locations = "".join(part.partition("?")[0].rpartition("@")[2] for part in parts)
     if not all(part.lower().startswith("sentinel://") for part in parts) or "," in locations:
         raise WrongSpellingError(
-            "is cut short: write sentinel:// before each Sentinel, as in "
+            "is incomplete. Put sentinel:// before each Sentinel, as in "
             "sentinel://A:26379;sentinel://B:26379?master_name=NAME"
         )
     merged: dict[str, Any] = {}
@@ -141,12 +141,10 @@ def _of_sentinel_as_celery_says(url: str) -> RedisAddress:
         hosts.append((kwargs.pop("host", "localhost"), kwargs.pop("port", SENTINEL_PORT)))
         for name, value in kwargs.items():
             if merged.setdefault(name, value) != value:
-                raise WrongSpellingError(f"gives two different values for its {name}")
+                raise WrongSpellingError(f"has two different values for its {name}")
     master_name = merged.pop("master_name", "")
     if not master_name:
-        raise WrongSpellingError(
-            "does not say what the Sentinels call the primary: add ?master_name=NAME"
-        )
+        raise WrongSpellingError("is missing the name of the primary. Add ?master_name=NAME")
     sentinel_kwargs = {**_shared(merged), **options.pop("sentinel_kwargs", {})}
     return RedisAddress(merged, SENTINEL, tuple(hosts), master_name, sentinel_kwargs, **options)
 
@@ -187,7 +185,9 @@ def confirmed_by(value: Any) -> int:
     if value == "all":
         return ALL_REPLICAS
     if isinstance(value, bool) or not str(value).isdecimal():
-        raise WrongSpellingError("sets confirm to neither a number of replicas nor all")
+        raise WrongSpellingError(
+            "has an invalid value for confirm. Use a number of replicas, or confirm=all"
+        )
     return int(value)
 
 
