@@ -1,4 +1,4 @@
-"""The table of what combines with what says what the code does."""
+"""The table of option combinations matches what the code accepts."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from pages import ROOT
 PAGE = (ROOT / "docs" / "reference" / "options.md").read_text("utf-8")
 HEADER, _, *ROWS = [
     [cell.strip() for cell in line.strip("|").split("|")]
-    for line in PAGE.partition("## What combines with what")[2].partition("\n## ")[0].splitlines()
+    for line in PAGE.partition("## Combining options")[2].partition("\n## ")[0].splitlines()
     if line.startswith("|")
 ]
 CELLS = [

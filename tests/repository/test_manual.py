@@ -61,33 +61,52 @@ def test_no_page_needs_sphinx_to_be_read():
     assert [page.name for page, text in PAGES.items() if "```{" in text] == []
 
 
+class Source(str):
+    """An annotation, which a signature shows without quotes."""
+
+    __repr__ = str.__str__
+
+
 def spelling(name, thing):
-    """How the API page writes a name: a function with its parameters and their defaults."""
+    """How the API page writes a name: a function with its types and defaults."""
     if not inspect.isfunction(thing):
         return f"`{name}`"
-    parameters = inspect.signature(thing).parameters.values()
-    bare = [each.replace(annotation=each.empty) for each in parameters if each.name != "self"]
-    return f"`{name}{inspect.Signature(bare)}`"
+    signature = inspect.signature(thing)
+    parameters = [
+        each.replace(annotation=Source(each.annotation))
+        for each in signature.parameters.values()
+        if each.name != "self"
+    ]
+    # A context manager is annotated as the generator that it is made of, which callers never see.
+    is_context_manager = inspect.isgeneratorfunction(inspect.unwrap(thing))
+    returns = "" if is_context_manager else f" -> {signature.return_annotation}"
+    return f"`{name}{inspect.Signature(parameters)}{returns}`".replace("'", '"')
 
 
 def members_of(cls):
     """The public methods, properties and fields of a class. Options have their own page."""
-    members = dict.fromkeys(inspect.get_annotations(cls)) | dict(vars(cls))
-    for name, member in members.items():
+    fields = inspect.get_annotations(cls)
+    for name, member in (fields | dict(vars(cls))).items():
         is_code = inspect.isfunction(member) or isinstance(member, property)
-        if issubclass(cls, Task) and (hasattr(Task, name) or not is_code):
+        is_option_or_hook = issubclass(cls, Task) and (hasattr(Task, name) or not is_code)
+        if name.startswith("_") or is_option_or_hook:
             continue
-        if not name.startswith("_"):
+        if isinstance(member, property):
+            yield f"`{name}: {inspect.signature(member.fget).return_annotation}`"
+        elif name in fields:  # a named tuple wraps the text of each annotation in a ForwardRef
+            yield f"`{name}: {getattr(fields[name], '__forward_arg__', fields[name])}`"
+        else:
             yield spelling(name, member)
 
 
 @pytest.mark.parametrize("name", PUBLIC)
-def test_the_api_page_has_each_public_name_with_its_members(name):
+def test_the_api_page_has_each_public_name_with_its_members_and_their_types(name):
     members = members_of(PUBLIC[name]) if inspect.isclass(PUBLIC[name]) else ()
-    section = API.partition(f"### `{name}`")[2].partition("\n#")[0] or API
+    section = API.partition(f"### `{name}`")[2].partition("\n#")[0]
 
-    assert spelling(name, PUBLIC[name]) in API
-    assert [member for member in members if member not in section] == []
+    # A long signature is wrapped over several lines.
+    assert spelling(name, PUBLIC[name]) in " ".join(API.split())
+    assert [member for member in members if member not in " ".join(section.split())] == []
 
 
 def test_each_time_on_the_cost_page_is_a_median_of_the_benchmarks():
