@@ -321,10 +321,7 @@ class _BoundArguments:
         except RecursionError:
             reason = "contains itself, or is nested too deeply"
         except Exception as error:  # from a class of the user. Its message may quote the value
-            reason = (
-                f"contains a value that raised {type_name(error)} when it was converted for the "
-                "lock key"
-            )
+            reason = f"contains a value whose conversion for the lock key raised {type_name(error)}"
         raise KeyDerivationError(self._task_name, argument, reason)
 
     def _argument(self, name: str) -> Any:

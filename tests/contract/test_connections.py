@@ -232,7 +232,7 @@ def test_a_word_is_packed_as_redis_py_packs_it(word):
 
 @pytest.mark.parametrize("word", [None, True, 1.5, b"bytes", "\ud800"])
 def test_what_is_neither_text_nor_a_number_is_refused(word):
-    with pytest.raises(ValueError, match=r"neither text nor a number|surrogates not allowed"):
+    with pytest.raises(ValueError, match=r"neither a string nor a number|surrogates not allowed"):
         wire.packed(("SET", "key", word))
 
 

@@ -182,7 +182,7 @@ def test_a_long_wait_ends_when_another_connection_fails(own_store, client, monke
 
         own_store.close()
 
-        with pytest.raises(StoreError, match="Another connection to it has failed"):
+        with pytest.raises(StoreError, match="Another connection to this server has just failed"):
             waiting.result()
 
 
@@ -216,7 +216,7 @@ def test_a_long_wait_closes_the_connections_that_were_idle_for_long(
 def test_a_redis_without_room_for_a_connection_is_named(own_store, client):
     client.config_set("maxclients", 1)
 
-    with pytest.raises(StoreError, match="Raise its maxclients"):
+    with pytest.raises(StoreError, match="Raise maxclients"):
         own_store.holder(KEY)
 
 

@@ -142,7 +142,7 @@ class NeedsRegion(token_provider.Tokens):
     [
         ("token_provder.Tokens", "No module named 'token_provder'"),
         ("token_provider.Token", "has no attribute 'Token'"),
-        (".Tokens", "Write the full path"),
+        (".Tokens", "Use the full path"),
         ("token_provider", "not a subclass of redis.CredentialProvider"),
         ("token_provider.Path", "not a subclass of redis.CredentialProvider"),
         (f"{__name__}.NeedsRegion", "needs arguments"),
@@ -264,7 +264,7 @@ def test_a_blocked_command_is_named_with_its_remedy(
 
     assert error.is_refused
     name = rf"(\w+ or )*{command.upper()}\b"
-    remedy = rf"offer {name}.*Enable" if is_removed else rf"run {name}.*SETUSER .*\+{command}\b"
+    remedy = rf"support {name}.*Enable" if is_removed else rf"run {name}.*SETUSER .*\+{command}\b"
     assert re.search(remedy, str(error)), error
 
 
@@ -297,7 +297,7 @@ def test_the_check_finds_a_blocked_command_that_is_rarely_needed(
         store.check(PROBE)  # Redis has all scripts after this
         client.execute_command("ACL", "SETUSER", "app", f"-{command}")
 
-        assert f"may not run {command.upper()}" in str(error_of(store.check, PROBE))
+        assert f"is not allowed to run {command.upper()}" in str(error_of(store.check, PROBE))
 
 
 @pytest.mark.parametrize(
@@ -305,7 +305,7 @@ def test_the_check_finds_a_blocked_command_that_is_rarely_needed(
     [
         ("ERR script tried accessing undeclared key, key: k", "allow-undeclared-keys"),
         ("NOPERM No permissions to access a key", "~singleton:*"),
-        ("ERR unsupported command", "does not offer EVALSHA"),
+        ("ERR unsupported command", "does not support EVALSHA"),
         ("OOM command not allowed when used memory > 'maxmemory'", None),
     ],
 )
@@ -371,9 +371,9 @@ def test_the_advice_on_a_certificate_helps(stack, authority, new_store, fault, r
     [
         ((), "1", "too few replicas.*confirm=0"),
         ((), "all", "too few replicas.*confirm=0"),
-        (without("WAIT"), "1", "does not offer WAIT.*confirm=0"),
-        (without("WAIT"), "all", "does not offer WAIT.*confirm=0"),
-        (without("ROLE"), "all", "does not offer ROLE.*a number of replicas"),
+        (without("WAIT"), "1", "does not support WAIT.*confirm=0"),
+        (without("WAIT"), "all", "does not support WAIT.*confirm=0"),
+        (without("ROLE"), "all", "does not support ROLE.*a number of replicas"),
     ],
 )
 def test_a_server_that_cannot_confirm_locks_says_how_to_do_without(

@@ -487,9 +487,7 @@ def test_a_cluster_node_is_refused_by_name(has_all_slots, protocol):
             client.execute_command("CLUSTER", "ADDSLOTS", *range(16384))
             wait_until(lambda: client.cluster("info")["cluster_state"] == "ok", "it serves")
         store = store_from_url(f"{node.url()}?protocol={protocol}", "the test")
-        with pytest.raises(
-            StoreError, match=r"is a node of a Redis Cluster: write redis\+cluster://"
-        ):
+        with pytest.raises(StoreError, match=r"is a Redis Cluster node\. Use redis\+cluster://"):
             store.check(PROBE)
         store.close()
 
@@ -498,9 +496,7 @@ def test_a_publisher_that_finds_a_cluster_node_learns_what_it_is():
     # It checks nothing first. Without slots, every key belongs to somebody else.
     with redis_or_skip("--cluster-enabled", "yes") as node:
         store = store_from_url(node.url(), "the test")
-        with pytest.raises(
-            StoreError, match=r"is a node of a Redis Cluster: write redis\+cluster://"
-        ):
+        with pytest.raises(StoreError, match=r"is a Redis Cluster node\. Use redis\+cluster://"):
             store.reserve(KEY, ME, 60.0)
         store.close()
 
@@ -517,7 +513,7 @@ def test_a_user_that_may_not_ask_what_server_it_is_passes_the_check(redis_server
 
 
 def test_a_value_that_the_client_cannot_send_is_no_outage(store):
-    with pytest.raises(ValueError, match="cannot be sent a value"):
+    with pytest.raises(ValueError, match="Cannot send a value"):
         store.acquire(LockRequest(KEY, "a", 60.0, ME._replace(task_id=object())))
 
 
@@ -567,7 +563,7 @@ def test_a_worker_refuses_to_work_with_a_newer_release(store, client):
     store.agree([KEY, PROBE])
     client.hset("singleton:{7}:fencing", "protocol", redis_store.PROTOCOL + 1)
 
-    with pytest.raises(ConfigurationError, match="Update this worker"):
+    with pytest.raises(ConfigurationError, match="Upgrade this worker"):
         store.agree([KEY, PROBE])
 
     assert client.hget("singleton:{7}:fencing", "protocol") == str(redis_store.PROTOCOL + 1)

@@ -83,7 +83,7 @@ def test_the_documented_user_passes_and_leaves_nothing_behind(server):
 def test_a_command_that_is_denied_is_named(server, command):
     check(server, "~*", "+@all")  # as another worker has: Redis knows the scripts then
 
-    with pytest.raises(StoreError, match=rf"(?i)refused.*\b{command}\b.*fix what it names"):
+    with pytest.raises(StoreError, match=rf"(?i)refused.*\b{command}\b.*fix the problem"):
         check(server, "~*", "+@all", f"-{command}")
 
     assert left_in(server, for_ever=True) == []

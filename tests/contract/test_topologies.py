@@ -152,10 +152,10 @@ def test_a_lease_that_no_replica_confirms_ends_by_its_own_clock(sentinel, new_st
     for each in replicas:
         each.signal("SIGSTOP")
 
-    with pytest.raises(StoreError, match="0 of 1 have confirmed"):
+    with pytest.raises(StoreError, match="0 of 1 confirmed the lock"):
         store.renew_many([lease.claim])
     # A refusal ends a run under "skip", so it needs to be confirmed as well
-    with pytest.raises(StoreError, match="0 of 1 have confirmed"):
+    with pytest.raises(StoreError, match="0 of 1 confirmed the lock"):
         take(store, token="b", claimant=YOU)
 
     assert lease.expires_at == expires_at
@@ -212,7 +212,7 @@ def test_with_all_every_connected_replica_has_to_confirm(sentinel, new_store, mo
     assert take(store).is_acquired
     one, other = (each for each in sentinel.servers if each is not sentinel.primary())
     one.signal("SIGSTOP")
-    with pytest.raises(StoreError, match="1 of 2 have confirmed"):
+    with pytest.raises(StoreError, match="1 of 2 confirmed the lock"):
         take(store, KEYS[1])
     one.signal("SIGCONT")
 
@@ -221,7 +221,7 @@ def test_with_all_every_connected_replica_has_to_confirm(sentinel, new_store, mo
     assert answered(lambda: take(store, KEYS[2])).is_acquired
     assert store.renew_many([Claim(KEY, "a", 60.0)]) == [True]
     other.signal("SIGSTOP")
-    with pytest.raises(StoreError, match="0 of 1 have confirmed"):
+    with pytest.raises(StoreError, match="0 of 1 confirmed the lock"):
         take(store, KEYS[3])
     other.signal("SIGCONT")
 
@@ -377,5 +377,5 @@ def test_who_may_not_ask_what_a_server_is_hears_that_it_is_a_node_of_a_cluster(c
         client.execute_command("ACL", "SETUSER", "locks", *rules)
     store = new_store(f"redis://locks:pw@127.0.0.1:{node.port}")
 
-    with pytest.raises(StoreError, match=r"write redis\+cluster://"):
+    with pytest.raises(StoreError, match=r"Use redis\+cluster://"):
         take(store)

@@ -117,7 +117,7 @@ def test_who_waits_in_vain_learns_of_the_holder_and_leaves_the_line(app, anvils)
     anvils = lock(app, "inventory", "anvil")
     another_holds(app, anvils.key)
 
-    with pytest.raises(LockHeldError, match=r"held for 0\.1 s") as caught, anvils:
+    with pytest.raises(LockHeldError, match=r"Timed out after 0\.1 s") as caught, anvils:
         pytest.fail("somebody else has it")
 
     assert caught.value.holder.task_id == "theirs"
@@ -373,13 +373,13 @@ def test_a_store_that_is_down_is_an_error_at_the_beginning_and_a_warning_at_the_
     with anvils:
         store.is_down = True
 
-    assert "expires by itself" in caplog.text
+    assert "will expire after its TTL" in caplog.text
 
 
 def test_what_makes_no_sense_is_said_at_once(app, task):
     with pytest.raises(KeyDerivationError, match="No lock key for inventory"):
         lock(app, "inventory", object())
-    with pytest.raises(ConfigurationError, match="not empty"):
+    with pytest.raises(ConfigurationError, match="non-empty"):
         lock(app, "")
     with pytest.raises(TypeError):
         task.lock("anvil", None, "too", "many")
@@ -391,7 +391,7 @@ def test_what_makes_no_sense_is_said_at_once(app, task):
 def test_celerys_own_tasks_have_no_lock():
     app = Celery("manual", set_as_current=False, task_cls=SingletonTask, broker="memory://")
 
-    with pytest.raises(ConfigurationError, match="without a lock"):
+    with pytest.raises(ConfigurationError, match="have no lock"):
         app.tasks["celery.chord_unlock"].lock()
 
 
@@ -409,12 +409,12 @@ def test_locks_that_are_switched_off_are_free_for_all(app, task, anvils):
 
 @pytest.mark.parametrize("args", [("inventory", "anvil"), (None, "inventory")])
 def test_the_error_for_a_lock_without_its_app_says_how_to_write_it(args):
-    with pytest.raises(ConfigurationError, match=r'write lock\(app, "inventory", sku\)$'):
+    with pytest.raises(ConfigurationError, match=r'For example: lock\(app, "inventory", sku\)$'):
         lock(*args)
 
 
 def test_half_a_character_in_the_name_of_a_lock_is_refused_at_once(app):
-    with pytest.raises(ConfigurationError, match="half of a character"):
+    with pytest.raises(ConfigurationError, match="lone surrogate"):
         lock(app, "a\ud800")
 
 

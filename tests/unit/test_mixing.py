@@ -106,7 +106,7 @@ def test_a_before_start_that_does_not_call_the_next_one_is_found_out_by_its_runs
 
     task = new_task(app, body, base=Forgetful)
 
-    with pytest.warns(UserWarning, match=r"without its lock, .* Write super\(\)\.before_start"):
+    with pytest.warns(UserWarning, match=r"without its lock, .* Add super\(\)\.before_start"):
         assert task.delay("anvil").get() == "anvil"
 
 
@@ -165,7 +165,9 @@ def test_a_class_based_task_is_warned_of_by_its_own_name():
         def run(self):
             """The body."""
 
-    with pytest.warns(UserWarning, match=r"class .*Buy do nothing .* class Both\(Buy, FlaskTask\)"):
+    with pytest.warns(
+        UserWarning, match=r"class .*Buy do not inherit .* class Both\(Buy, FlaskTask\)"
+    ):
         app.register_task(Buy())
 
 

@@ -55,7 +55,7 @@ def test_a_lock_that_the_store_has_lost_is_restored_under_its_body(
     (body,) = history.wait_for_starts(label)
 
     private_server.restart()  # empty
-    worker.wait_for_log("was restored")
+    worker.wait_for_log("Restored the lock")
 
     second = hold_beyond_ttl.apply_async((label,), queue=worker.worker_queue)
     with pytest.raises(DuplicateTaskError) as caught:
@@ -104,9 +104,9 @@ def test_a_store_that_is_down_for_less_than_half_a_ttl_costs_no_lease(
 
     # The first renewal is due after 4 s; the store is down then, for a command's 2 s at least.
     private_server.process.send_signal(signal.SIGSTOP)
-    worker.wait_for_log("Leases cannot be renewed")
+    worker.wait_for_log("Until it responds, locks cannot be renewed")
     private_server.process.send_signal(signal.SIGCONT)
-    worker.wait_for_log("leases are renewed")
+    worker.wait_for_log("lock renewal has resumed")
 
     with private_server.client() as client:
         assert client.keys(LOCK_KEYS)

@@ -11,7 +11,7 @@ from patience import patient
 from waiting import DEADLINE, wait_until
 from worker_app import run, run_late
 
-OUTAGE_WARNING = "runs go back to their queue"
+OUTAGE_WARNING = "Until it recovers, tasks are requeued"
 #: So long a run waits for an answer. The broker has to be gone by then, or the run is requeued.
 ASKED_FOR = "?socket_timeout=8"
 
@@ -50,7 +50,7 @@ def test_a_run_waits_in_its_queue_until_the_store_is_back(
 
     assert [result.get(timeout=DEADLINE) for result in results] == [f"{label}{n}" for n in range(5)]
     assert worker.logs().count(OUTAGE_WARNING) == 1, "one warning per outage"
-    assert worker.logs().count("answers again") == 1
+    assert worker.logs().count("is available again") == 1
 
 
 @pytest.mark.promised("it hangs, and wakes up again", "one server")

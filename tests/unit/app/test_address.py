@@ -152,7 +152,7 @@ def test_an_address_can_be_shown_without_its_password():
 
 
 def test_without_any_redis_the_error_says_what_to_set():
-    with pytest.raises(ConfigurationError, match="set singleton_store_url"):
+    with pytest.raises(ConfigurationError, match="Set singleton_store_url"):
         find_store(an_app(result_backend="cache+memory://"))
 
 
@@ -186,7 +186,7 @@ def test_the_sentinels_of_the_result_backend_are_taken_over_with_their_options()
 
 @pytest.mark.parametrize("setting", ["result_backend", "broker_url"])
 def test_a_sentinel_without_the_name_of_a_primary_says_what_to_set(setting):
-    with pytest.raises(ConfigurationError, match=r"set master_name in \w+_transport_options"):
+    with pytest.raises(ConfigurationError, match=r"Set master_name in \w+_transport_options"):
         find_store(an_app(**{setting: SENTINELS}))
 
 

@@ -264,7 +264,7 @@ def test_what_is_uncertain_says_what_to_do():
     assert lease.is_lost
     assert lease.fencing_token < 0
     for ask in (lease.check, lease.release):
-        with pytest.raises(LeaseLostError, match=r"shop\.buy.*Write `lease = self\.lease` in"):
+        with pytest.raises(LeaseLostError, match=r"shop\.buy.*Read `lease = self\.lease` in"):
             ask()
 
 

@@ -75,5 +75,5 @@ def test_only_a_default_may_be_without_a_canonical_form():
 
     assert key(body) == key(body) != key(body, 1)
     for args, kwargs in [((unset,), {}), ((1, unset), {}), ((), {"b": unset}), ((), {"c": unset})]:
-        with pytest.raises(KeyDerivationError, match="no canonical form"):
+        with pytest.raises(KeyDerivationError, match="cannot be part of a lock key"):
             key(body, *args, **kwargs)

@@ -297,7 +297,7 @@ def test_lock_args_finds_names_among_keyword_arguments():
     assert key(takes_any, sku="anvil", n=1, lock_args=("sku",)) == key(
         take, "anvil", lock_args=("item",)
     )
-    with pytest.raises(KeyDerivationError, match="'sku' is named by lock_args"):
+    with pytest.raises(KeyDerivationError, match="'sku' is listed in lock_args"):
         key(takes_any, n=1, lock_args=("sku",))
 
 
@@ -409,7 +409,7 @@ def test_a_named_argument_of_a_call_that_does_not_fit_is_certain_or_an_error(
     args, kwargs, name, value
 ):
     if value is None:
-        with pytest.raises(KeyDerivationError, match=f"'{name}' is named by lock_args"):
+        with pytest.raises(KeyDerivationError, match=f"'{name}' is listed in lock_args"):
             key(buy_for, *args, lock_args=(name,), **kwargs)
     else:
         assert key(buy_for, *args, lock_args=(name,), **kwargs) == value_key(value)
@@ -422,7 +422,7 @@ def test_a_callable_is_given_a_call_that_does_not_fit_as_it_is():
     assert key(take, 1, 2, tenant="a", lock_args=order) == key(
         lambda a, b: None, 1, "a", lock_args=("a", "b")
     )
-    with pytest.raises(KeyDerivationError, match="does not take the arguments of this call"):
+    with pytest.raises(KeyDerivationError, match="does not accept the arguments of this call"):
         key(take, 1, 2, lock_args=lambda item: item)
 
 
@@ -481,7 +481,7 @@ def test_an_error_of_a_users_type_is_reported_as_what_it_is(error):
     ids=["value", "key", "set", "deep"],
 )
 def test_an_integer_that_is_too_long_is_reported_as_that(value):
-    with pytest.raises(KeyDerivationError, match="holds an integer that JSON cannot spell"):
+    with pytest.raises(KeyDerivationError, match="contains an integer that is too long for JSON"):
         key(f, 1, b=value)
 
 

@@ -84,7 +84,7 @@ def test_a_warning_of_the_broker_does_not_quote_a_message(caplog, text):
     Refusals("nothing works", "Allow it").log(ResponseError(text))
 
     assert warnings_in(caplog) == [
-        "The broker refused: unknown command 'LPUSH'. While it refuses, nothing works. Allow it"
+        "The broker refused: unknown command 'LPUSH'. Until this is fixed, nothing works. Allow it"
     ]
 
 

@@ -238,7 +238,7 @@ def test_a_lock_that_the_store_has_lost_is_restored(renewer, new_lease, clock, s
     assert lease.is_held
     assert store.holder("report").fencing_token == fencing_token
     (line,) = caplog.messages
-    assert "report was restored" in line
+    assert "Restored the lock report" in line
 
 
 def test_restoring_a_lock_is_tried_until_the_lease_ends(renewer, new_lease, clock, store, lost):
@@ -309,7 +309,7 @@ def test_an_abandoned_lease_is_released(renewer, new_lease, clock, store, lost, 
     assert store.holder("kept") is not None
     assert store.holder("left") is None
     assert lost == []
-    assert "held left ended" in caplog.text
+    assert "holder of left ended" in caplog.text
 
 
 def test_a_lease_that_is_forgotten_leaves_at_once(renewer, new_lease, clock, lost):

@@ -198,7 +198,7 @@ def test_a_store_that_answers_after_the_ttl_gives_no_lease(new_lease, store, clo
 
     store.acquire = slowly
 
-    with pytest.raises(StoreError, match="took longer to answer than the ttl"):
+    with pytest.raises(StoreError, match="took longer than the lock's TTL"):
         lease.acquire()
     assert not lease.is_held
     assert lease.fencing_token == 0

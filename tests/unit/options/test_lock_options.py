@@ -328,18 +328,18 @@ def test_a_users_task_may_be_named_as_celerys_own_are():
 
 
 WRONG_OPTIONS = [
-    ({"lock_ttl": 0}, r"lock_ttl of task shop\.buy must be a number of seconds above 0"),
+    ({"lock_ttl": 0}, r"lock_ttl of task shop\.buy must be a number of seconds greater than 0"),
     ({"lock_ttl": "30"}, "lock_ttl"),
     ({"lock_ttl": 1e11}, "lock_ttl of task shop.buy must not be longer than a year"),
     ({"lock_ttl": 10**400}, "lock_ttl of task shop.buy must not be longer than a year"),
     ({"lock_args": {"sku", "order_id"}}, "lock_args"),
     ({"lock_args": (name for name in ["sku"])}, "lock_args"),
-    ({"on_conflict": lambda self, conflict: "skip"}, "on_conflict .* drop 'self'"),
+    ({"on_conflict": lambda self, conflict: "skip"}, "on_conflict .* Remove its 'self'"),
     ({"lock_ttl": True}, "lock_ttl"),
     ({"lock_ttl": float("nan")}, "lock_ttl"),
     (
         {"lock_min_hold_from_start": -1},
-        "lock_min_hold_from_start of task shop.buy must be .* from 0 on",
+        "lock_min_hold_from_start of task shop.buy must be .*0 or more",
     ),
     (
         {"on_lease_lost": "stop"},
@@ -354,7 +354,7 @@ WRONG_OPTIONS = [
     ({"lock_args": "skuu"}, "lock_args of task shop.buy names 'skuu', but the task takes"),
     ({"lock_args": 5}, "lock_args"),
     ({"lock_args": [1]}, "lock_args"),
-    ({"lock_args": lambda self, sku: sku, "on_conflict": "skip"}, "drop 'self'"),
+    ({"lock_args": lambda self, sku: sku, "on_conflict": "skip"}, "Remove its 'self'"),
     ({"lock_tll": 5}, "no option lock_tll. Did you mean lock_ttl"),
     ({"wait_timeout": 5}, "no option wait_timeout. Did you mean lock_wait_timeout"),
     ({"on_confict": "skip"}, "no option on_confict. Did you mean on_conflict"),
@@ -422,18 +422,18 @@ def test_the_words_of_a_client_library_fit_into_a_message(app, reason):
 
 @pytest.mark.parametrize("option", [{"lock_name": "a\ud800"}, {"name": "a\ud800"}])
 def test_half_a_character_in_a_lock_name_is_refused_at_once(app, option):
-    with pytest.raises(ConfigurationError, match="half of a character"):
+    with pytest.raises(ConfigurationError, match="lone surrogate"):
         bound(app, **option)
 
 
 def test_an_instance_as_a_base_is_named_as_the_mistake(app):
-    with pytest.raises(ConfigurationError, match=r"write base=SingletonTask$"):
+    with pytest.raises(ConfigurationError, match=r"Use base=SingletonTask$"):
         bound(app, base=SingletonTask())
 
     class Mine(SingletonTask):
         abstract = True
 
-    with pytest.raises(ConfigurationError, match=r"Mine\(\) is an instance.*write base=Mine$"):
+    with pytest.raises(ConfigurationError, match=r"Mine\(\) is an instance.*Use base=Mine$"):
         bound(app, base=Mine())
 
 

@@ -82,7 +82,7 @@ def test_while_a_server_hangs_nobody_asks_it_again_and_again(monkeypatch, family
     background.pop()()
 
     (warning,) = (each.message for each in caplog.records if each.levelname == "WARNING")
-    assert "Task report[b] waits for" in warning
+    assert "task report[b] is waiting for" in warning
     assert asked == []
 
 
@@ -102,4 +102,7 @@ def test_a_process_that_dozes_asks_only_about_a_suspect_holder(
 
     StallCheck(locks, Mock(), dozes).look({KEY: [family[1]]})
 
-    assert (store.status.call_count, caplog.text.count("has led to")) == (questions, warnings)
+    assert (store.status.call_count, caplog.text.count("Possible deadlock")) == (
+        questions,
+        warnings,
+    )
