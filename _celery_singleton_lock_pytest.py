@@ -1,6 +1,6 @@
 """Fixtures and a marker for pytest, around ``celery_singleton_lock.testing``.
 
-Pytest loads this module in every run wherever the package is installed. So the module lies beside
+Pytest loads this module in every run wherever the package is installed. So the module is outside
 the package, whose ``__init__`` loads Celery, and imports the package only inside fixtures.
 """
 
@@ -26,7 +26,7 @@ def pytest_addoption(pluginmanager: Any) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     """Register the marker."""
-    config.addinivalue_line("markers", f"{OFF}: no task takes a lock in this test")
+    config.addinivalue_line("markers", f"{OFF}: turn off all locking for this test")
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -38,7 +38,7 @@ def pytest_runtest_setup(item: Any) -> None:
 
 @pytest.fixture
 def singleton_app() -> Any:
-    """The app of the other fixtures: Celery's current app. Override it to return another one."""
+    """The app that the singleton fixtures use: Celery's current app, unless you override this."""
     from celery import current_app
 
     return current_app._get_current_object()
@@ -46,7 +46,7 @@ def singleton_app() -> Any:
 
 @pytest.fixture
 def singleton_locks(singleton_app: Any) -> Iterator[None]:
-    """Locks live in memory, and none is held at first. A run waits at most 5 s for its lock."""
+    """Store locks in memory, starting with none held. Tasks wait at most 5 s for a lock."""
     from celery_singleton_lock.testing import fresh_locks
 
     with fresh_locks(singleton_app):
@@ -55,7 +55,7 @@ def singleton_locks(singleton_app: Any) -> Iterator[None]:
 
 @pytest.fixture
 def singleton_off(singleton_app: Any) -> Iterator[None]:
-    """No task takes a lock. ``@pytest.mark.singleton_off`` does the same."""
+    """Turn off all locking. ``@pytest.mark.singleton_off`` does the same."""
     from celery_singleton_lock.testing import settings
 
     with settings(singleton_app, singleton_enabled=False):

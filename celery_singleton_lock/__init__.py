@@ -1,4 +1,4 @@
-"""Celery tasks that run at most once at a time, across the whole worker fleet.
+"""Celery tasks that run only one instance at a time, or a limited number, across all workers.
 
 ::
 
@@ -10,26 +10,30 @@
     with lock(app, "inventory", sku):  # outside a task
         ...
 
-What you use:
+The main names:
 
-- ``SingletonTask``: the base class of tasks that lock; its attributes are the options.
-- ``lock``: a ``Lock`` outside a task. Acquired, it is a ``Lease``, as ``self.lease`` is in a task.
-- ``locks``: all ``Locks`` of an app, each a ``LockStatus``, and the line of each, of ``Waiter``.
-  With ``lock_limit``, each holder has a ``Seat``. ``Limits`` has the ``RateUse`` of each ``Rate``,
-  and each ``Override`` by an operator. A ``WorkflowStatus`` has a workflow's steps, each a
-  ``Step``.
-- ``outside_workflow``: calls in this block are no steps of the current workflow.
-- ``SingletonResult``: what ``delay()`` returns: ``is_duplicate`` and ``holder``.
-- ``Conflict``: what an ``on_conflict`` callable gets. ``Holder``: who has a lock.
-- ``lock_acquired``, ``lock_refused``, ``lock_released``, ``lease_lost``: signals, each with a
-  ``LockEvent``. ``outage_began``, ``outage_ended``: likewise, with an ``OutageEvent``.
+- ``SingletonTask``: the base class for tasks that take a lock. Its attributes are the options.
+- ``SingletonResult``: what ``delay()`` returns. It adds ``is_duplicate`` and ``holder``.
+- ``Conflict``: the argument of an ``on_conflict`` callable.
+- ``Holder``: describes who holds a lock.
+- ``lock``: returns a manual ``Lock``. Acquiring it gives you a ``Lease``, like ``self.lease`` in a
+  task.
+- ``locks``: returns the ``Locks`` of an app, to inspect and manage them. Its methods return
+  ``LockStatus``, ``Waiter``, ``Seat``, ``Limits`` (with ``RateUse``, ``Rate`` and ``Override``) and
+  ``WorkflowStatus`` (with ``Step``).
+- ``outside_workflow``: calls sent inside this block do not become steps of the current workflow.
+- ``lock_acquired``, ``lock_refused``, ``lock_released`` and ``lease_lost``: signals that carry a
+  ``LockEvent``. ``outage_began`` and ``outage_ended`` carry an ``OutageEvent``.
 
-What you catch (all are a ``SingletonError``):
+The errors, which all inherit from ``SingletonError``:
 
-- ``DuplicateTaskError``: the run was skipped. ``LockHeldError``: it failed, or waited too long.
-- ``LeaseLostError``: another run may have the lock. ``StoreError``: the store did not answer.
-- ``DeliveryLimitError``: the run has killed its worker too often.
-- ``ConfigurationError``, ``KeyDerivationError``: an option, or an argument, makes no sense.
+- ``DuplicateTaskError``: the task was skipped because its lock was held.
+- ``LockHeldError``: the task failed because its lock was held, or it waited too long.
+- ``LeaseLostError``: the lock was lost, and another task may hold it now.
+- ``StoreError``: the lock store is unreachable, or refused a command.
+- ``DeliveryLimitError``: the task killed its worker too many times.
+- ``ConfigurationError``: an option or a setting is invalid.
+- ``KeyDerivationError``: an argument cannot be part of a lock key.
 """
 
 from . import features as _features  # noqa: F401 -- registers them with the core

@@ -28,20 +28,20 @@ NO_ANSWER = "did not answer"
 
 @dataclass(frozen=True)
 class Holder:
-    """Who has a lock, as the store reports it.
+    """Who holds a lock, as reported by the lock store.
 
     Attributes:
-        task_id: The task id of the run; empty for code that is no task.
+        task_id: The id of the task; empty for a manual lock.
         worker: The Celery node name, or the host name outside a worker.
-        pid: The process that runs the body.
-        since: When the lock was taken, in seconds since the epoch, by the store's clock.
-        fencing_token: The number of this lease; only grows for one lock key.
-        state: Only where the store was asked who has the lock: ``"held"``; ``"handed_over"``: the
-            next in line is about to take it; ``"reserved"``: for a run that was published;
-            ``"kept"``: after a release, for a retry, a follow-up or a minimum time. And
-            ``"paused"``: an operator lets nobody in; ``worker`` says who and why. In a conflict
-            also ``"rate_limited"``: no run may start yet; ``worker`` names the rate.
-        ttl_left: Only together with ``state``: seconds until the lock is free if nobody renews it.
+        pid: The process that runs the task.
+        since: When the lock was acquired, in seconds since the epoch, by the lock store's clock.
+        fencing_token: A number that increases with each new lease of the lock.
+        state: Set if you looked the holder up. ``"held"``: it has acquired the lock.
+            ``"handed_over"``: the next task in line is about to start. ``"reserved"``: for a call
+            that has been sent. ``"kept"``: the lock stays locked after a run, for a retry, the
+            newest call or a minimum hold time. ``"paused"``: ``worker`` says who paused it and why.
+            In a conflict, it can also be ``"rate_limited"``: ``worker`` then names the rate.
+        ttl_left: Seconds until the lock expires if it is not renewed. Only set with ``state``.
     """
 
     task_id: str
@@ -81,15 +81,15 @@ class SingletonError(Exception):
 
 
 class ConfigurationError(SingletonError):
-    """A setting or a lock option is wrong. The message says what to write."""
+    """A setting or a lock option is invalid. The message says how to fix it."""
 
 
 class KeyDerivationError(SingletonError):
-    """An argument of a call has no lock key, so the call was not published.
+    """An argument cannot be part of a lock key, so the call was not sent.
 
     Attributes:
         task_name: The task that was called.
-        argument: The parameter whose value is the reason.
+        argument: The name of the argument.
     """
 
     def __init__(self, task_name: str, argument: str, reason: str) -> None:
@@ -103,11 +103,11 @@ class KeyDerivationError(SingletonError):
 
 
 class LockHeldError(SingletonError):
-    """Somebody else has the lock, so this run or block did not start.
+    """The lock is held by someone else, so this task or ``with`` block did not start.
 
     Attributes:
         message: What happened.
-        holder: Who had the lock at that moment; ``None`` if that is unknown.
+        holder: Who held the lock at that moment; ``None`` if that is unknown.
     """
 
     def __init__(self, message: str, holder: Holder | Mapping[str, Any] | None = None) -> None:
@@ -126,11 +126,11 @@ class LockHeldError(SingletonError):
 
 
 class DeliveryLimitError(SingletonError):
-    """The worker of a run died each time, so its queue delivers it no more."""
+    """The task's worker was killed on every delivery, and the queue's delivery limit is reached."""
 
 
 class LeaseLostError(SingletonError):
-    """A run has lost its lock, so another run may have started."""
+    """The lock was lost, so another task may hold it now."""
 
     def __init__(
         self,
@@ -141,13 +141,13 @@ class LeaseLostError(SingletonError):
 
 
 class StoreError(SingletonError):
-    """The lock store did not answer, so nobody knows whether the lock is free.
+    """The lock store is unreachable or refused a command, so the state of the lock is unknown.
 
     ``__cause__`` is the error of the Redis client.
 
     Attributes:
-        is_unsent: There was no connection, so the store was not asked.
-        is_refused: The store is reachable, and has answered with an error.
+        is_unsent: There was no connection, so the command never reached the lock store.
+        is_refused: The lock store is reachable, but replied with an error.
     """
 
     def __init__(self, message: str, is_unsent: bool = False, is_refused: bool = False) -> None:

@@ -1,4 +1,4 @@
-"""All locks of an app, across its fleet: who has them, who waits, and what an operator may do."""
+"""Inspect and manage the locks of an app, across all workers."""
 
 from __future__ import annotations
 
@@ -33,16 +33,16 @@ logger = logger_of(__name__)
 
 
 class Locks:
-    """The locks of an app that are not free, or that somebody waits for; made by :func:`locks`.
+    """The locks of an app that are held or waited for. Use :func:`locks` to get an instance.
 
     ::
 
         for each in locks(app):
             print(each.key, each.holder, each.waiting)
 
-    There is no list of them: each iteration looks through the store, in steps that do not keep
-    others from their locks. Raises :class:`~celery_singleton_lock.errors.StoreError` when the store
-    does not answer. Calls in backlogs count as waiting, unless the broker does not answer.
+    Each iteration scans the lock store in small steps, so that it does not block workers. It raises
+    :class:`~celery_singleton_lock.errors.StoreError` if the lock store is unreachable. Calls in
+    backlogs count as waiting, unless the broker is down.
 
     Args:
         app: The Celery app.
@@ -59,7 +59,7 @@ class Locks:
 
     @property
     def place(self) -> str:
-        """Where the locks live, for people; never with a password."""
+        """Where the locks are stored, for display. It never contains a password."""
         return str(self._locks)
 
     def __iter__(self) -> Iterator[LockStatus]:
@@ -75,17 +75,17 @@ class Locks:
             yield _with_more(store.status(key), count)
 
     def paused_tasks(self) -> dict[str, Holder]:
-        """The lock names that are paused as a whole, each with who did it and the seconds left."""
+        """Return each lock name that is paused as a whole, with who paused it and for how long."""
         statuses = self._locks.store.statuses(self.key_prefix)
         return {each.lock_name: each.pause for each in task_pauses_in(statuses)}
 
     def status(self, key: str) -> LockStatus:
-        """Who has the lock, and how many wait for it."""
+        """Return who holds the lock, and how many tasks are waiting for it."""
         status = self._locks.store.status(key)
         return _with_more(status, waiting_in_backlogs(self._app, key=key)[key])
 
     def holders(self, key: str) -> list[Holder]:
-        """All who have the lock, the first one first. With ``lock_limit``, there can be several."""
+        """Return all holders, oldest first. With ``lock_limit``, there can be several."""
         return [seat.holder for seat in self.seats([key])[0]]
 
     def seats(self, keys: list[str]) -> list[list[Seat]]:
@@ -108,24 +108,23 @@ class Locks:
         return cast(KeepsWorkflows, store).workflows(keys, first, count)
 
     def line(self, key: str) -> list[Waiter]:
-        """Who waits for the lock, first come first. Calls in backlogs are not listed."""
+        """Return the tasks waiting for the lock, in order. Calls in backlogs are not listed."""
         return self._locks.store.lines([key])[0]
 
     def lines(self, keys: list[str]) -> list[list[Waiter]]:
-        """The lines of several locks, which takes less time than to ask for each."""
+        """Return the waiting tasks of several locks, which is faster than asking for each."""
         return self._locks.store.lines(keys)
 
     def force_release(self, key: str, holder: Holder) -> bool:
-        """Release a lock that somebody else holds; the next in line gets it.
+        """Release a lock that somebody else holds, so that the next task in line gets it.
 
-        The holder is not stopped. It learns of the release with its next renewal, within a third of
-        its ttl. Until then two bodies may run. Compare ``lease.fencing_token`` where that matters.
-        The steps of a workflow that have not started yet will fail.
+        The holder is not stopped. It notices at its next renewal, within a third of its TTL, so two
+        instances can run at once. Use ``lease.fencing_token`` where that matters. If the holder is
+        a workflow, the steps that have not started yet will fail.
 
         Args:
             key: The lock key.
-            holder: The holder that you have seen. If the lock has changed hands since, nothing
-                happens.
+            holder: The holder that you looked up. If it no longer holds the lock, nothing happens.
 
         Returns:
             Whether the lock was released.
@@ -133,20 +132,20 @@ class Locks:
         return self._locks.store.force_release(key, holder)
 
     def pause(self, key: str | Task, seconds: float | timedelta, reason: str = "") -> None:
-        """Let nobody take the lock for so long; its present holder runs to its end.
+        """Keep tasks from acquiring the lock for a while. Running tasks are not stopped.
 
-        Runs that find the lock paused wait, whatever their ``on_conflict`` says. A new pause
+        Tasks that find the lock paused wait, whatever their ``on_conflict`` is. A new pause
         replaces an earlier one.
 
         Args:
-            key: A lock key. Or a task, a task name or a lock name, to pause all locks of that lock
-                name: also those of later calls, and of other tasks that share the name. Workers of
-                earlier releases then pause only the locks that are known now.
-            seconds: How long at most.
-            reason: Logs and ``celery singleton`` show it.
+            key: A lock key. Or a task, a task name or a lock name, to pause all locks with that
+                lock name, including those of later calls and of other tasks that share the name.
+                Workers of earlier releases only observe the pause for locks that exist now.
+            seconds: How long the pause lasts, unless you resume earlier.
+            reason: A note that is shown in logs and by ``celery singleton``.
 
         Raises:
-            ConfigurationError: The name is unknown, or the store cannot pause a whole task.
+            ConfigurationError: The name is unknown, or the lock store cannot pause a whole task.
         """
         if isinstance(seconds, timedelta):
             seconds = seconds.total_seconds()
@@ -195,24 +194,25 @@ class Locks:
         reason: str = "",
         may_raise: bool = False,
     ) -> None:
-        """Change the limit or the rate of a lock for some time, also for calls that wait already.
+        """Temporarily override the limit or the rate of a lock, also for calls already waiting.
 
-        A higher limit starts waiting calls at once, and a lower one stops no run. A new limit
-        replaces an earlier one, and a new rate an earlier rate.
+        A higher limit starts waiting tasks immediately, and a lower one does not stop running
+        tasks. A new limit replaces an earlier limit, and a new rate replaces an earlier rate.
 
         Args:
             key: As for :meth:`pause`. For one lock, the values replace those of its task. For a
-                whole task they are a ceiling, so that shedding load raises no customer's limit.
-            seconds: For how long.
-            limit: How many runs may have a lock at once.
+                whole task they are a ceiling, so that shedding load never raises a customer's
+                limit.
+            seconds: How long the override lasts.
+            limit: How many tasks may hold a lock at once.
             rate: How many may start in a period, as for ``lock_rate``.
-            reason: ``celery singleton`` shows it.
-            may_raise: Whether the values for a whole task replace lower ones, too. For one lock:
-                whether one rate may replace several, and so lift the others.
+            reason: A note that is shown by ``celery singleton``.
+            may_raise: For a whole task, whether the values also replace lower ones. For one lock,
+                whether one rate may replace several, which removes the others.
 
         Raises:
-            ConfigurationError: The name is unknown, or a value makes no sense. Or the task runs
-                alone, with a ``lock_limit`` of 1, which no operator can raise.
+            ConfigurationError: The name is unknown, a value is invalid, or the task's
+                ``lock_limit`` is 1, which cannot be overridden.
         """
         key = self._key_or_wildcard(key, "changed")
         left = seconds_of(seconds, "seconds of set_limit()", may_be_zero=False)
@@ -262,20 +262,20 @@ class Locks:
         return wildcard_keys(self.key_prefix, name)[0]
 
     def discard(self, key: str | Task, timeout: float = 1.0) -> int:
-        """Revoke all calls that wait, in workers or in a backlog, and return how many there were.
+        """Revoke all calls that are waiting in workers or in a backlog, and return their number.
 
         Running tasks are not stopped, and calls that are still in their queue stay there. If this
-        raises an error, the calls that it has not revoked yet still wait.
+        raises an error, the calls that it has not revoked yet keep waiting.
 
         Args:
-            key: As for :meth:`pause`. If tasks share a lock name, give that name and not one of
-                the tasks, because the calls of all of them end.
-            timeout: Seconds to wait for workers. One that does not answer keeps its calls.
+            key: As for :meth:`pause`. If several tasks share a lock name, pass that name instead of
+                one of the tasks, because the calls of all of them are revoked.
+            timeout: Seconds to wait for workers. A worker that does not reply keeps its calls.
 
         Raises:
-            ConfigurationError: The name is unknown or shared, or this app cannot read a call. Or
-                calls wait, and all of them on workers without remote control.
-            StoreError: The lock store or the result backend does not answer.
+            ConfigurationError: The name is unknown or shared, this app cannot decode a call, or all
+                the calls are waiting in workers without remote control.
+            StoreError: The lock store or the result backend is unreachable.
             kombu.exceptions.OperationalError: The broker is down.
         """
         typed, key = key, self._key_or_wildcard(key, "discarded")
@@ -298,10 +298,10 @@ class Locks:
 
 
 def locks(app: Any) -> Locks:
-    """All locks of the app, across its fleet: to look at, and for operators to act on.
+    """Return an object to inspect and manage the app's locks, across all workers.
 
     Raises:
-        ConfigurationError: The app has no store.
+        ConfigurationError: The app has no lock store.
     """
     return Locks(app)
 

@@ -62,7 +62,7 @@ class _ManualLease(LeaseView):
 
 
 class Lock:
-    """A lock that you can take, from :func:`lock` or ``task.lock()``.
+    """A manual lock, returned by :func:`lock` or ``task.lock()``.
 
     ::
 
@@ -72,22 +72,22 @@ class Lock:
         lease = lock(app, "inventory", sku).acquire(wait_timeout=5)
         if lease: ...
 
-    You can use a ``Lock`` again, and in several threads. A thread, or a task of asyncio, can take
-    a lock that it has already, and so can the body of a task. The lock is released at the end of
-    the outer block.
+    A ``Lock`` can be reused, and shared between threads. It is re-entrant: a thread, an asyncio
+    task or a Celery task can acquire a lock that it already holds, and the lock is released at the
+    end of the outermost block.
 
-    Taking the lock of a task with a ``lock_rate`` counts as a start. ``lock_min_hold_from_start``
-    does not apply here. If Ctrl-C arrives just between the lock and its block, the lock is held for
-    as long as the ``Lock`` object lives.
+    Acquiring the lock of a task with a ``lock_rate`` counts as a start.
+    ``lock_min_hold_from_start`` does not apply. If Ctrl-C arrives just after the lock is acquired
+    and before the block is entered, the lock stays held for as long as the ``Lock`` object exists.
 
     Args:
-        app: The Celery app whose locks these are.
-        options: How the lock is named and how long it lives.
+        app: The Celery app.
+        options: The lock's name, TTL and other options.
         args: The positional arguments of the call.
         kwargs: The keyword arguments of the call.
 
     Attributes:
-        app: The Celery app whose locks these are.
+        app: The Celery app.
     """
 
     def __init__(
@@ -112,35 +112,35 @@ class Lock:
         return AppLocks.of(self.app).address.key_prefix + self._call_key
 
     def acquire(self, wait_timeout: float | timedelta = 0.0) -> Lease | None:
-        """Take the lock, and wait for it for ``wait_timeout`` seconds at most.
+        """Acquire the lock, waiting for up to ``wait_timeout`` seconds.
 
         Returns:
-            The lease, or ``None`` if the lock was not free in time.
+            The lease, or ``None`` if the lock did not become free in time.
 
         Raises:
-            StoreError: The store did not answer, so nobody knows whether the lock is free.
+            StoreError: The lock store is unreachable.
         """
         if isinstance(wait_timeout, timedelta):
             wait_timeout = wait_timeout.total_seconds()
         return self._acquire(wait_timeout)[0]
 
     def holder(self) -> Holder | None:
-        """Who has the lock; ``None`` if it is free.
+        """Return who holds the lock, or ``None`` if it is free.
 
-        A lock that is kept for a run has a holder too.
+        A lock that stays locked after a run, for example for a retry, has a holder too.
 
         Raises:
-            StoreError: The store did not answer.
+            StoreError: The lock store is unreachable.
         """
         if not is_enabled(self.app):
             return None
         return AppLocks.of(self.app).store.holder(self.key)
 
     def holders(self) -> list[Holder]:
-        """All who have the lock, the first one first. With ``lock_limit``, there can be several.
+        """Return all holders, oldest first. With ``lock_limit``, there can be several.
 
         Raises:
-            StoreError: The store did not answer.
+            StoreError: The lock store is unreachable.
         """
         if not is_enabled(self.app):
             return []
@@ -281,18 +281,18 @@ def acquire_as_run(lock: Lock, task_id: str) -> Lease:
 
 
 def lock(app: Any, lock_name: str, *args: Any, lock_limit: int = 1) -> Lock:
-    """The lock with this name and these arguments, for code outside tasks.
+    """Return a manual lock with this name and these arguments, for use outside tasks.
 
-    A task has the same lock if it has this ``lock_name``, and ``lock_args`` that name as many
-    arguments. The settings ``singleton_lock_ttl`` (30 s) and ``singleton_lock_wait_timeout``
-    (60 s) apply.
+    It is the same lock as that of a task with this ``lock_name`` whose ``lock_args`` name the same
+    number of arguments. The settings ``singleton_lock_ttl`` (30 s) and
+    ``singleton_lock_wait_timeout`` (60 s) apply.
 
-    ``lock_limit`` is how many may have the lock at once. With 1, you have it alone, whatever the
-    limit of a task with the same lock is.
+    ``lock_limit`` is how many may hold the lock at once. With 1, you hold it exclusively, even if a
+    task with the same lock has a higher limit.
 
     Raises:
-        ConfigurationError: A setting is wrong, or the app is missing.
-        KeyDerivationError: An argument has no lock key.
+        ConfigurationError: A setting is invalid, or the first argument is not the app.
+        KeyDerivationError: An argument cannot be part of a lock key.
     """
     if not hasattr(app, "conf"):
         raise ConfigurationError(

@@ -80,79 +80,83 @@ class _NotABase:
 
 
 class SingletonTask(Task):
-    """A task that runs at most once at a time, across all workers.
+    """A task of which only one instance runs at a time, across all workers.
 
     ::
 
         @app.task(base=SingletonTask)
         def place_order(order_id, sku): ...
 
-    By default, calls with equal arguments share a lock. ``lock_args`` and ``lock_name`` change
-    that. The worker takes the lock when the run starts, renews it for as long as the body runs,
-    and releases it when the run ends, however it ends.
+    By default, calls with equal arguments share a lock. Use ``lock_args`` and ``lock_name`` to
+    change that. The worker acquires the lock when the task starts, renews it while the task is
+    running, and releases it when the task ends, whether it succeeds or fails.
 
-    Calling ``task(...)`` directly takes no lock, because no worker is involved. Side effects are
-    not exactly-once: a run can be killed after it has sent an e-mail, and run again.
+    Calling ``task(...)`` directly takes no lock, because no worker is involved. A lock does not
+    make side effects exactly-once: a task can be killed after it has sent an e-mail, and then run
+    again.
 
-    A wrong value or a misspelt option raises ``ConfigurationError`` when Celery binds the task.
+    An invalid value or a misspelt option raises ``ConfigurationError`` when Celery binds the task.
     """
 
-    #: Which arguments count: one name, several names, or a callable that gets the arguments of the
-    #: call (no ``self``) and returns one value or a tuple. Default: all. In a class body, wrap a
-    #: function in ``staticmethod()``.
+    #: The arguments that identify the lock: one name, several names, or a callable that receives
+    #: the task's arguments (without ``self``) and returns one value or a tuple. In a class body,
+    #: wrap a function in ``staticmethod()``. Default: all arguments.
     lock_args: ClassVar[str | Sequence[str] | Callable[..., Any] | None] = None
-    #: What becomes of a run when it finds the lock held: ``"skip"``, ``"fail"``, ``"wait"``,
-    #: ``"join"``, or a callable that gets the ``Conflict`` and returns one of these; ``"rerun"``,
-    #: ``"debounce"``, under which a call with a countdown also gives way to a newer one; or
-    #: ``"interrupt"``, under which the newest call stops the running one.
-    #: Required where ``lock_args`` leaves arguments out. ``"join"`` needs a result backend, and
-    #: results that are not ignored. Default:
-    #: ``singleton_on_conflict``, ``"skip"``; with ``"one_queued_one_running"`` it is ``"wait"``.
+    #: What happens to a task that finds its lock held: ``"skip"``, ``"fail"``, ``"wait"``,
+    #: ``"join"`` (share the holder's result, which needs a result backend), ``"rerun"`` (only the
+    #: newest call runs next), ``"debounce"`` (a newer call also replaces one whose countdown is not
+    #: over) or ``"interrupt"`` (the newest call stops the running one). A callable receives a
+    #: ``Conflict`` and returns one of the first four. Required if ``lock_args`` leaves out an
+    #: argument. Default: ``singleton_on_conflict``, or ``"skip"``; ``"wait"`` with
+    #: ``lock_scope="one_queued_one_running"``.
     on_conflict: ClassVar[OnConflict | None] = None
-    #: What there is at most one of: ``"one_running"``: a run, from its start to its end;
-    #: ``"one_queued_one_running"``: a run that waits in its queue, and one that runs;
-    #: ``"one_in_total"``: a run, from its publish to its end. With the last two,
-    #: :meth:`apply_async` may publish nothing. Or ``"workflow"``: a run and all that it publishes,
-    #: such as a chain or a chord, until the last step has ended. Default: ``"one_running"``.
+    #: What the lock covers. ``"one_running"``: one instance runs at a time.
+    #: ``"one_queued_one_running"``: one instance runs, and one more can be queued.
+    #: ``"one_in_total"``: one instance is queued or running. With the last two, :meth:`apply_async`
+    #: does not send duplicates. ``"workflow"``: the task holds its lock until everything that it
+    #: sends, such as a chain or a chord, has finished. Default: ``"one_running"``.
     lock_scope: ClassVar[str | None] = None
-    #: How many runs may have one lock at once. If tasks with different limits share a lock, the
-    #: smallest limit among the runs concerned applies. ``math.inf`` if only ``lock_rate`` counts. A
-    #: callable gets the arguments of a call, and returns its limit. Default: 1.
+    #: How many tasks may hold the same lock at once. If tasks with different limits share a lock,
+    #: the smallest limit among them applies. Use ``math.inf`` to be limited only by ``lock_rate``.
+    #: A callable receives the task's arguments and returns the limit. Default: 1.
     lock_limit: ClassVar[float | Callable[..., float] | None] = None
-    #: How many runs of one lock may start in any period, across all workers: ``"100/m"``,
-    #: ``("10/s", "1000/h")``, or a callable as for ``lock_limit``. Retries count. It needs
-    #: ``lock_args`` and ``lock_limit``, and makes ``"wait"`` the default policy. Default: no rate.
+    #: How many tasks with the same lock may start in any period, across all workers: ``"100/m"``,
+    #: ``("10/s", "1000/h")``, or a callable as for ``lock_limit``. Retries count as starts. It
+    #: requires ``lock_args`` and ``lock_limit``, and makes ``"wait"`` the default policy. Default:
+    #: no rate limit.
     lock_rate: ClassVar[str | Sequence[str] | Callable[..., str | Sequence[str]] | None] = None
-    #: Seconds that a call waits for a newer one, which then runs in its place. It is the countdown
-    #: of each call that names none, and makes ``"debounce"`` the default policy. Default: none.
+    #: Seconds by which each call without its own countdown is delayed. A newer call in that time
+    #: replaces it. Makes ``"debounce"`` the default policy. Default: no debouncing.
     lock_debounce: ClassVar[float | timedelta | None] = None
-    #: Seconds after the first call of a burst at which a run starts, even if calls keep coming.
-    #: Default: ten countdowns.
+    #: Seconds after the first call of a burst at which the task runs, even if calls keep arriving.
+    #: Default: ten times the countdown.
     lock_debounce_max_wait: ClassVar[float | timedelta | None] = None
-    #: Longest time in seconds that a run waits for its lock. Then it fails with ``LockHeldError``,
-    #: unless it is a retry or a redelivered copy. Default: ``singleton_lock_wait_timeout``;
-    #: ``None`` means no limit, and 60 s for manual locks and eager runs.
+    #: Seconds that a task waits for its lock before it fails with ``LockHeldError``. Retries and
+    #: redelivered messages keep waiting. Default: ``singleton_lock_wait_timeout``, or no limit (60
+    #: s for manual locks and eager tasks).
     lock_wait_timeout: ClassVar[float | timedelta | None] = None
 
-    # Advanced: the defaults need no thought.
+    # Advanced options, which most tasks do not need.
 
     #: Tasks with the same name share locks. Default: the task's name.
     lock_name: ClassVar[str | None] = None
-    #: Seconds until the lock expires if nothing renews it. A worker renews it for as long as the
-    #: body lives. Default: ``singleton_lock_ttl``, 30.0.
+    #: Seconds until the lock expires if it is not renewed. The worker renews it while the task is
+    #: running. Default: ``singleton_lock_ttl``, or 30.
     lock_ttl: ClassVar[float | timedelta | None] = None
-    #: Minimum time in seconds to keep the lock, counted from the run's first start. An exception
-    #: does not end it, a killed process does. The run's own retry is let through. Default: 0.0.
+    #: The lock stays locked for at least this many seconds after the task first started, even if
+    #: the task fails, but not if its process is killed. The task's own retry is let through.
+    #: Default: 0.
     lock_min_hold_from_start: ClassVar[float | timedelta | None] = None
     #: ``"hold"`` keeps the lock between a run and its retry. Default: ``singleton_lock_on_retry``,
     #: ``"release"``.
     lock_on_retry: ClassVar[str | None] = None
-    #: Seconds, counted from a message's eta, after which a publish no longer counts if its message
-    #: is lost. Default: ``singleton_lock_reservation_ttl``, 3600.0.
+    #: Seconds after a message is due at which it is considered lost, so that its lock stops waiting
+    #: for it. Default: ``singleton_lock_reservation_ttl``, or 3600.
     lock_reservation_ttl: ClassVar[float | timedelta | None] = None
-    #: What becomes of a body whose lease was lost. ``"warn"``: it goes on, with a warning, and
-    #: ``self.lease.check()`` raises. ``"abort"``: it is stopped with ``LeaseLostError``, as far as
-    #: the pool can. Default: ``singleton_on_lease_lost``, ``"warn"``.
+    #: What happens to a running task that has lost its lock. ``"warn"``: it continues with a
+    #: warning, and ``self.lease.check()`` raises. ``"abort"``: it is stopped with
+    #: ``LeaseLostError``, as far as the pool allows. Default: ``singleton_on_lease_lost``, or
+    #: ``"warn"``.
     on_lease_lost: ClassVar[str | None] = None
 
     __mro_entries__ = _NotABase()
@@ -234,20 +238,21 @@ class SingletonTask(Task):
     def lease(self) -> Lease:
         """The lease of the current run.
 
-        Outside a run, and in a direct call, it is a null lease, whose checks pass.
+        In a direct call, or when the task is not running, this is a null lease whose checks always
+        pass.
 
-        A thread that the body has started does not know its run, so there ``check()`` raises
-        ``LeaseLostError``. Write ``lease = self.lease`` in the body, and pass it to the thread.
-        ``asyncio.to_thread`` passes it on by itself.
+        In a thread that your task has started, the lease is unknown and ``check()`` raises
+        ``LeaseLostError``. Read ``lease = self.lease`` in the task and pass it to the thread.
+        ``asyncio.to_thread`` does that automatically.
         """
         return current_lease(self)
 
     def lock(self, *args: Any, **kwargs: Any) -> Lock:
-        """The lock of a call with these arguments, to be taken manually.
+        """Return the lock that a call with these arguments would use, without acquiring it.
 
         Raises:
-            KeyDerivationError: An argument has no lock key.
-            TypeError: The arguments do not fit the task.
+            KeyDerivationError: An argument cannot be part of a lock key.
+            TypeError: The arguments do not match the task's signature.
         """
         options = self._singleton_own_options
         if options is None:
@@ -258,13 +263,13 @@ class SingletonTask(Task):
         return Lock(self.app, options, *self._singleton_as_sent(args, kwargs))
 
     def holder(self, *args: Any, **kwargs: Any) -> Holder | None:
-        """Who has the lock of a call with these arguments; ``None`` if it is free.
+        """Return who holds the lock for these arguments, or ``None`` if it is free.
 
-        A lock that is kept for a run has a holder too. If several runs have the lock, this is
-        the first of them. ``task.lock(...).holders()`` has all.
+        A lock that stays locked after a run, for example for a retry, has a holder too. If several
+        tasks hold the lock, this is the first. ``task.lock(...).holders()`` returns them all.
 
         Raises:
-            StoreError: The store did not answer.
+            StoreError: The lock store is unreachable.
         """
         return self.lock(*args, **kwargs).holder()
 
@@ -279,14 +284,14 @@ class SingletonTask(Task):
         shadow: str | None = None,
         **options: Any,
     ) -> Any:
-        """Publish the call, unless its ``lock_scope`` says that an earlier one is enough.
+        """Send the call, unless the task's ``lock_scope`` makes it a duplicate of an earlier one.
 
-        In that case you get the result of the earlier call. Its ``is_duplicate`` is True, and its
-        ``holder`` names the run.
+        For a duplicate, you get the result of the earlier call, with ``is_duplicate`` set to True
+        and ``holder`` describing that call.
 
         Raises:
-            ConfigurationError: A lock option cannot be set for a single call.
-            KeyDerivationError: An argument has no lock key.
+            ConfigurationError: You passed a lock option, which cannot be set for a single call.
+            KeyDerivationError: An argument cannot be part of a lock key.
             LockHeldError: The call is a duplicate, and ``on_conflict`` is "fail".
         """
         is_canvas_step = is_published_by_canvas(task_id, options)
@@ -387,21 +392,21 @@ class SingletonTask(Task):
         max_wait: float | timedelta = LONGEST_BACK_OFF,
         **options: Any,
     ) -> Any:
-        """After a 429: let no run of this lock start for some time, and retry this run then.
+        """Pause this task's lock and retry the task when the pause is over, as after an HTTP 429.
 
         ::
 
             if response.status_code == 429:
                 raise self.back_off(response.headers.get("Retry-After"))
 
-        A pause that ends later stays as it is. The retry is Celery's own, so ``max_retries`` ends
-        it. The other runs hold off even then.
+        An existing pause is never shortened. The retry is an ordinary Celery retry, so
+        ``max_retries`` applies. The lock is paused even if this task has no retries left.
 
         Args:
-            retry_after: Seconds, a time, or the text of the header, which has seconds or a date.
-                If the header is missing or unreadable, ``default_retry_delay`` applies.
-            max_wait: The longest that it backs off, whatever the header says. Default: an hour.
-            options: For :meth:`retry`, such as ``exc`` and ``max_retries``.
+            retry_after: Seconds, a point in time, or the value of a ``Retry-After`` header. If it
+                is missing or cannot be parsed, ``default_retry_delay`` is used.
+            max_wait: The longest pause, whatever the header says. Default: an hour.
+            options: Passed on to :meth:`retry`, for example ``exc`` and ``max_retries``.
         """
         if named := options.keys() & {"countdown", "eta"}:
             raise ConfigurationError(

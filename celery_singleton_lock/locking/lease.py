@@ -8,47 +8,48 @@ from ..errors import LeaseLostError
 
 
 class Lease(ABC):
-    """A run's claim on its lock, renewed until it is released.
+    """Your claim on a lock. It is renewed in the background until it is released.
 
-    If this process is paused for longer than two thirds of the ttl, another run can get the lock
-    before ``is_lost`` is true. To protect data from that, store ``fencing_token`` with it.
+    If this process is frozen for longer than two thirds of the TTL, another task can acquire the
+    lock before ``is_lost`` becomes true. To protect your data from that, store ``fencing_token``
+    with it.
     """
 
     @property
     @abstractmethod
     def fencing_token(self) -> int:
-        """A number that is higher for each new lease of the lock.
+        """A number that increases with each new lease of the lock.
 
-        Store it with every write, and let your database refuse a lower one than it has.
+        Store it with every write, and have your database reject writes with a lower one.
         """
 
     @property
     @abstractmethod
     def is_lost(self) -> bool:
-        """Whether the lock was lost, so that another run may have it now.
+        """Whether the lock has been lost, so that another task may hold it now.
 
-        If the store has to be asked and does not answer, this is True.
+        This is also True if the lock store has to be asked and is unreachable.
         """
 
     @abstractmethod
     def check(self) -> None:
-        """Raise an error if the lock was lost. Call this before something that cannot be undone.
+        """Raise an error if the lock was lost. Call this before a step that cannot be undone.
 
-        It rarely asks the store, so it costs next to nothing.
+        It rarely needs to contact the lock store, so it is cheap.
 
         Raises:
-            LeaseLostError: The lock was lost or released, so another run may have it.
+            LeaseLostError: The lock was lost or released, so another task may hold it.
         """
 
     @abstractmethod
     def release(self) -> bool:
-        """Release the lock. Does nothing the second time.
+        """Release the lock. Calling this again does nothing.
 
         Returns:
-            Whether this call has released the lock. False also means that it was lost before.
+            True if this call released the lock, and False if it was already released or lost.
 
         Raises:
-            StoreError: The store did not answer. The lock expires.
+            StoreError: The lock store is unreachable. The lock expires after its TTL.
         """
 
 

@@ -1,4 +1,4 @@
-"""Test what your code does when a lock is held, lost or out of reach.
+"""Test what your code does when a lock is held or lost, or Redis is down.
 
 ::
 
@@ -10,22 +10,23 @@
 
         assert_duplicate(result, of=holder)
 
-``singleton_locks`` is a pytest fixture. Without pytest, write ``with fresh_locks(app):``. All of it
-works with eager tasks and with a worker in a thread (``celery.contrib.testing``).
+``singleton_locks`` is a pytest fixture. Without pytest, use ``with fresh_locks(app):``. All helpers
+work with eager tasks and with a worker in a thread (``celery.contrib.testing``).
 
-Set the scene, each for one ``with`` block:
+These context managers set up a situation:
 
-- ``fresh_locks``: locks live in memory, and none is held.
-- ``held``: another run holds a lock.
-- ``store_away``: the lock store does not answer.
-- ``settings``: the app has other settings.
+- ``fresh_locks``: locks are stored in memory, and none is held.
+- ``held``: another task holds a lock.
+- ``store_away``: the lock store is unreachable.
+- ``settings``: the app has different settings.
 
-``lose`` takes a lock away from the run that holds it. ``let_time_pass`` ends the time for which a
-lock is kept, rate limited or paused, and runs the debounced calls and retries that are due by then.
+``lose`` takes a lock away from the task that holds it. ``let_time_pass`` moves the clock forward
+for minimum hold times, rate limits and pauses, and runs the debounced calls and retries that become
+due.
 
-Then assert: ``assert_duplicate``, ``assert_not_run``, ``assert_free``.
+To check the outcome, use ``assert_duplicate``, ``assert_not_run`` and ``assert_free``.
 
-``store_suite`` has tests for a lock store of your own.
+``store_suite`` contains tests for a custom lock store.
 """
 
 from .asserting import assert_duplicate, assert_free, assert_not_run

@@ -103,27 +103,27 @@ def _check_names(names: Iterable[str]) -> None:
 
 @contextmanager
 def held(lock: Lock, *, seats: int | None = None) -> Iterator[Holder]:
-    """Let another run hold a lock for a ``with`` block.
+    """Simulate another task holding a lock, for the length of a ``with`` block.
 
     ::
 
         with held(place_order.lock(7)) as holder:
             result = place_order.delay(7)
 
-    Do not write ``with place_order.lock(7):`` instead. Locks are re-entrant within a thread, so
-    your call would run. The other run uses up no start of a ``lock_rate``.
+    ``with place_order.lock(7):`` would not work, because locks are re-entrant within a thread, so
+    your call would run. The simulated task does not count as a start for ``lock_rate``.
 
     Args:
-        lock: ``task.lock(...)``, with the arguments of the other run; or ``lock(app, name, ...)``.
-        seats: So many other runs take one seat each. By default, one run has the whole lock, so
-            your call has a conflict whatever its ``lock_limit`` is.
+        lock: ``task.lock(...)`` with the other task's arguments, or ``lock(app, name, ...)``.
+        seats: Simulate this many tasks, each holding one seat. By default, one task holds the whole
+            lock, so your call finds it held whatever its ``lock_limit`` is.
 
     Returns:
-        The other run, as errors and results name it in ``holder``. Of several, the first.
+        The simulated holder, or the first of several. Errors and results name it in ``holder``.
 
     Raises:
-        LockHeldError: The lock is already held, or has not so many free seats.
-        ConfigurationError: ``singleton_enabled`` is ``False``, or ``seats`` is below 1.
+        LockHeldError: The lock is already held, or does not have enough free seats.
+        ConfigurationError: ``singleton_enabled`` is ``False``, or ``seats`` is less than 1.
     """
     _check_enabled(lock.app)
     lock = copy(lock)
@@ -143,14 +143,15 @@ def held(lock: Lock, *, seats: int | None = None) -> Iterator[Holder]:
 
 
 def lose(lock: Lock) -> None:
-    """Take a lock away from the run that holds it, as if its process had hung for too long.
+    """Take a lock away from the task that holds it, as if its process had hung for too long.
 
-    The lock is free then. The run notices as in production: ``self.lease.check()`` raises, the
-    signal ``lease_lost`` is sent, and ``on_lease_lost="abort"`` stops the body. If several runs of
-    this process have the lock, all lose it. A workflow loses it for good, so its queued steps fail.
+    The lock becomes free, and the task notices as it would in production: ``self.lease.check()``
+    raises, the signal ``lease_lost`` is sent, and ``on_lease_lost="abort"`` stops the task. If
+    several tasks in this process hold the lock, they all lose it. A workflow loses it permanently,
+    so its queued steps fail.
 
     Raises:
-        AssertionError: No run in this process holds the lock, and no workflow.
+        AssertionError: Neither a task in this process nor a workflow holds the lock.
     """
     # In another thread, as in production: the error that stops a body is raised in the body's own.
     # It can be raised in any Python code, and would leave the locks of ``threading`` broken. So the
@@ -167,19 +168,19 @@ def lose(lock: Lock) -> None:
 
 
 def let_time_pass(app: Any, seconds: float | timedelta) -> None:
-    """Age the locks of ``app`` by ``seconds``, without a wait.
+    """Move the clock of the app's locks forward by ``seconds``, without sleeping.
 
     ::
 
         let_time_pass(app, timedelta(hours=1))
 
-    Minimum times to hold a lock end then, and so do reservations, pauses and the periods of rates.
-    Runs that are in progress keep their locks. Eager calls that are debounced or have backed off
-    run when they are due. A workflow without a running step loses its lock once its queued steps
-    are overdue by ``lock_reservation_ttl``.
+    This ends minimum hold times, reservations, pauses and the periods of rate limits. Running tasks
+    keep their locks. Eager calls that are debounced or have backed off run when they become due. A
+    workflow with no running step loses its lock once its queued steps are overdue by
+    ``lock_reservation_ttl``.
 
     Raises:
-        ConfigurationError: The locks do not live in memory.
+        ConfigurationError: The locks are not stored in memory.
     """
     store = AppLocks.of(app).store
     if not isinstance(store, MemoryStore):
@@ -194,9 +195,9 @@ def let_time_pass(app: Any, seconds: float | timedelta) -> None:
 
 @contextmanager
 def store_away(app: Any) -> Iterator[None]:
-    """Let the lock store of ``app`` be out of reach for a ``with`` block.
+    """Simulate an outage of the app's lock store, for the length of a ``with`` block.
 
-    Eager tasks and manual locks raise ``StoreError``. A worker requeues its runs.
+    Eager tasks and manual locks raise ``StoreError``. A worker requeues its tasks.
 
     Raises:
         ConfigurationError: ``singleton_enabled`` is ``False``.
