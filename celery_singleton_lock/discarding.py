@@ -189,8 +189,8 @@ class Discard:
             raise ConfigurationError(
                 plain(
                     f"Could not read a waiting call of {message.headers.get('task')} "
-                    f"({type(error).__name__}, content type {message.content_type}). Import that "
-                    "task, and use the accept_content of the workers"
+                    f"({type(error).__name__}, content type {message.content_type}). Make sure "
+                    "that this app imports the task and has the same accept_content as the workers"
                 )
             ) from error
         try:
@@ -214,9 +214,9 @@ def said_of_unreachable(app: Any, left: Found) -> str:
     """Why calls on workers without remote control stay, and what to do; empty if there are none."""
     places = ", ".join(f"{n} on {worker}" for worker, n in left.without_remote_control.items())
     return places and plain(
-        f"Cannot discard the calls that wait on workers ({places}), because "
-        f"{why_no_remote_control(app)}. To delete them, stop those workers, which requeues the "
-        "calls, and run 'celery purge', which also deletes the queued calls of all other tasks"
+        f"Cannot discard the calls waiting on workers ({places}), because "
+        f"{why_no_remote_control(app)}. To delete them, stop those workers so that the calls are "
+        "requeued, then run 'celery purge'. That also deletes the queued calls of all other tasks"
     )
 
 
@@ -229,7 +229,7 @@ def refuse_if_shared(app: Any, lock_name: str) -> None:
     if len(tasks) > 1:
         raise ConfigurationError(
             plain(
-                f"Nothing was discarded, because the calls of {', '.join(tasks)} wait in the same "
-                f"lines. To discard all of them, give their lock name: {lock_name}"
+                f"Nothing was discarded, because {', '.join(tasks)} share their locks. To discard "
+                f"the waiting calls of all these tasks, pass their lock name: {lock_name}"
             )
         )

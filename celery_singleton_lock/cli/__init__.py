@@ -22,11 +22,19 @@ from .why import why
 
 @click.group()
 def singleton(**_: Any) -> None:
-    """Look at the locks of singleton tasks, and repair them.
+    """Inspect and manage the locks of singleton tasks.
 
-    A LOCK is given as "list" shows it, as NAME:DIGEST, or as its whole key. All commands also
-    take the name of a task or a lock, or its last part: "report" for "shop.report".
-    """
+    Where a command takes a LOCK, pass it as "list" shows it (NAME:DIGEST), or pass its full key.
+    Where it takes the name of a task or a lock, the last part is enough: "report" for
+    "shop.report".
+
+    \b
+    Exit codes:
+       0  success
+       1  nothing was found or changed, or "doctor" found a problem
+       2  wrong usage
+      69  Redis or the broker is unreachable
+    """  # noqa: D301 - click wants that character
     # For `_`: before 5.7, Celery passes the options that the app has added to all its commands.
 
 

@@ -17,6 +17,7 @@ from ..inspection import Locks
 from ..locking.keys import name_and_digest
 from ..manual_lock import lock
 from ..worker.startup_warnings import tasks_that_lock
+from .layout import lines, plural, remedy, singleton_command, with_details
 from .lookup import names_meant, only_lock_name
 from .output import say_guess, short, whose
 from .parsing import arguments_of, call_in, keywords_of, other_spellings, value_of
@@ -41,7 +42,8 @@ def call_options(command: Callable[..., None]) -> Callable[..., None]:
         cls=CeleryOption,
         type=arguments_of,
         default="[]",
-        help="The task's arguments, as a JSON array.",
+        metavar="JSON",
+        help="""Positional arguments of the task, as a JSON array such as '["May"]'.""",
     )
     kwargs = click.option(
         "-k",
@@ -49,7 +51,8 @@ def call_options(command: Callable[..., None]) -> Callable[..., None]:
         cls=CeleryOption,
         type=keywords_of,
         default="{}",
-        help="Its keyword arguments, as an object.",
+        metavar="JSON",
+        help="""Keyword arguments of the task, as a JSON object such as '{"month": "May"}'.""",
     )
     return args(kwargs(command))
 
@@ -91,8 +94,10 @@ def _calls(ctx: click.Context, typed: str, arguments: Sequence[str], any_part: b
     lock_name = only_lock_name(typed, meant)
     if lock_name is None:
         raise click.UsageError(
-            f"{plain(typed)} is no task of this app that takes locks, and no lock of that name is "
-            f"in use. Those are {', '.join(tasks) or 'none'}"
+            with_details(
+                f"{typed} is neither a singleton task of this app nor the name of a lock in use",
+                f"Singleton tasks: {', '.join(tasks) or 'none'}",
+            )
         )
     say_guess(ctx, typed, ", ".join(meant))
     named = [tasks[name] for name in meant if name in tasks]
@@ -177,10 +182,9 @@ def others_like(call: _Call) -> Iterator[str]:
             return
     held = [each for each in locks if each.holder and name_and_digest(each.key)[0] == name]
     if held:
-        yield (
-            f"With other arguments, {len(held)} of its locks are held. See them with "
-            f"'singleton list --args --task {name}'"
-        )
+        count = f"{plural(len(held), 'lock')} of {name} {'is' if len(held) == 1 else 'are'}"
+        show = singleton_command("list", "--args", "--task", name)
+        yield lines(f"{count} held for other arguments", remedy("To see the arguments", show))
 
 
 def _spelled_otherwise(call: _Call) -> Iterator[_Call]:

@@ -17,6 +17,7 @@ from ..errors import ConfigurationError, Holder, StoreError
 from ..escaping import plain
 from ..options.names import in_own_words
 from ..worker.remote_command import broadcast, may_use_broker, why_no_remote_control
+from .layout import escaped, with_details
 from .output import NOT_CHECKED, confirm
 
 #: Exit codes beside 0, and 2 of click for a wrong usage.
@@ -24,7 +25,7 @@ NO = 1
 UNAVAILABLE = EX_UNAVAILABLE
 
 as_json = click.option(
-    "-j", "--json", "is_json", cls=CeleryOption, is_flag=True, help="Write JSON."
+    "-j", "--json", "is_json", cls=CeleryOption, is_flag=True, help="Print the result as JSON."
 )
 timeout = click.option(
     "-t",
@@ -33,7 +34,8 @@ timeout = click.option(
     type=click.FloatRange(min=0, min_open=True),
     default=1.0,
     show_default=True,
-    help="Seconds to wait for workers.",
+    metavar="SECONDS",
+    help="How long to wait for workers to respond.",
 )
 
 
@@ -50,7 +52,9 @@ more_queues = click.option(
     cls=CeleryOption,
     default="",
     callback=_add_queues,
-    help="On RabbitMQ, also look for backlogs of these queues, which the app's settings lack.",
+    metavar="NAMES",
+    help="Also look for backlogs in these queues (comma-separated). Only needed on RabbitMQ, for "
+    "queues that the app's settings don't mention.",
 )
 
 
@@ -58,9 +62,9 @@ class Verb(CeleryCommand):
     """A subcommand of ``celery singleton``, which reports expected errors without a traceback.
 
     Args:
-        needs_workers: What only workers can tell this command.
-        needs_queues: What only the broker can tell it. If either cannot be asked, the command says
-            so after its output, or in its JSON.
+        needs_workers: What this command can only learn from the workers.
+        needs_queues: What it can only learn from the broker. If either cannot be asked, the command
+            says so after its output, or in its JSON. Further lines of either are shown as details.
     """
 
     def __init__(
@@ -69,6 +73,12 @@ class Verb(CeleryCommand):
         super().__init__(*args, **kwargs)
         self._needs_workers, self._needs_queues = needs_workers, needs_queues
 
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """List only the options. With a recent click, Celery lists the arguments among them."""
+        options = (each for each in self.get_params(ctx) if isinstance(each, click.Option))
+        with formatter.section("Options"):
+            formatter.write_dl([*filter(None, (each.get_help_record(ctx) for each in options))])
+
     def invoke(self, ctx: click.Context) -> Any:
         """Import the app's tasks and run the command; turn our errors into a line and exit code."""
         app = ctx.obj.app
@@ -76,8 +86,8 @@ class Verb(CeleryCommand):
             app.loader.import_default_modules()
             if not AppLocks.of(app).store.is_shared_between_processes:
                 raise end_with_no(
-                    "No other process sees the locks of this app, because they live in its memory. "
-                    f"Set {in_own_words(app, 'singleton_store_url')} to a Redis"
+                    "This app keeps its locks in memory, where other processes cannot see them",
+                    f"Set {in_own_words(app, 'singleton_store_url')} to the URL of a Redis server",
                 )
             return self._invoke_and_name_gaps(ctx)
         except StoreError as error:
@@ -85,16 +95,18 @@ class Verb(CeleryCommand):
             raise CeleryCommandException(message, exit_code=UNAVAILABLE) from error
         except ConfigurationError as error:
             if not ctx.find_root().params.get("app"):
-                raise click.UsageError("Give the app: celery -A proj singleton ...") from error
+                raise click.UsageError(
+                    "Pass your app with -A: celery -A proj singleton ..."
+                ) from error
             raise CeleryCommandException(str(error), exit_code=NO) from error
 
     def _invoke_and_name_gaps(self, ctx: click.Context) -> Any:
         app, gaps = ctx.obj.app, []
         if self._needs_workers and (cause := why_no_remote_control(app)):
-            gaps.append(f"Not checked, because {cause}: {self._needs_workers}")
+            gaps.append(_not_checked(cause, self._needs_workers))
         if self._needs_queues and not may_use_broker(app):
-            cause = "a look at a queue of this broker could create it"
-            gaps.append(f"Not checked, because {cause}: {self._needs_queues}")
+            cause = "inspecting a queue on this broker could create it"
+            gaps.append(_not_checked(cause, self._needs_queues))
         ctx.meta[NOT_CHECKED] = gaps
         exit_code = 0
         try:
@@ -106,9 +118,13 @@ class Verb(CeleryCommand):
         ctx.exit(exit_code)
 
 
+def _not_checked(cause: str, what: str) -> str:
+    return with_details(f"Not checked, because {cause}:", *what.split("\n"))
+
+
 def end_with_no(*lines: str) -> CeleryCommandException:
     """The exception to raise so that the command prints ``lines`` and exits with code 1."""
-    return CeleryCommandException("\n".join(map(plain, lines)), exit_code=NO)
+    return CeleryCommandException("\n".join(map(escaped, lines)), exit_code=NO)
 
 
 @contextmanager
@@ -134,7 +150,7 @@ def connected(app: Any) -> Iterator[Any]:
             yield connection
         except errors as error:
             is_down = isinstance(error, (OperationalError, OSError))
-            message = f"The broker {'did not answer' if is_down else 'refused'}: {error}"
+            message = f"The broker {'is unreachable' if is_down else 'returned an error'}: {error}"
             raise CeleryCommandException(
                 plain(message).rstrip("."), exit_code=UNAVAILABLE
             ) from error

@@ -12,15 +12,15 @@ from celery.bin.base import CeleryOption
 
 from ..discarding import Discard, Found, broker_for_commands, refuse_if_shared, said_of_unreachable
 from ..errors import ConfigurationError
-from ..escaping import plain
 from ..locking.keys import is_wildcard, name_and_digest
 from ..worker.backlog.broker import MOVED_AT_ONCE, Backlog, Broker
 from ..worker.backlog.survey import backlogs_in
 from ..worker.remote_command import COMMAND, why_no_remote_control
 from .calls import call_options, key_of_call
 from .common import NO, Verb, as_json, ask_workers, connected, end_with_no, more_queues, timeout
+from .layout import escaped, plural, with_details
 from .lookup import key_or_wildcard, names_meant, sharing
-from .output import confirm, is_in_queue, say, say_json, short
+from .output import confirm, is_in_queue, said_of_reservation, say, say_json, short
 
 #: Seconds between two lines of progress.
 PROGRESS_EVERY = 2.0
@@ -28,13 +28,14 @@ PROGRESS_EVERY = 2.0
 
 @click.command(
     cls=Verb,
-    needs_workers="calls that workers have fetched, and that are not in line yet",
-    needs_queues="calls that are still in their queue",
+    short_help="Revoke the calls that are waiting for a lock.",
+    needs_workers="Calls that workers have fetched but that are not in line yet",
+    needs_queues="Calls that are still in their queue",
 )
 @click.argument("lock", metavar="TASK_OR_LOCK")
 @click.argument("arguments", nargs=-1)
 @call_options
-@click.option("-y", "--yes", cls=CeleryOption, is_flag=True, help="Do not ask.")
+@click.option("-y", "--yes", cls=CeleryOption, is_flag=True, help="Don't ask for confirmation.")
 @more_queues
 @as_json
 @timeout
@@ -49,12 +50,14 @@ def discard(
     timeout: float,
     **_: Any,
 ) -> None:
-    """Revoke all calls that wait for a lock, or for any lock of a task.
+    """Revoke all calls that are waiting for one lock, or for any lock of a task.
 
-    With ARGUMENTS, as for "holder", only the calls that wait for the lock of that call end.
+    ARGUMENTS select one lock of the task, as they do for "holder".
 
-    Their callers get REVOKED. Running tasks are not stopped, and calls that are still in their
-    queue stay there. Exits with 1 if calls still wait afterwards.
+    The discarded calls never run, and their state becomes REVOKED. Running tasks are not stopped,
+    and calls that no worker has fetched from their queue yet stay there.
+
+    Exits with 1 if calls are still waiting afterwards.
     """
     app = ctx.obj.app
     key = key_of_call(ctx, lock, arguments) or _key(app, lock)
@@ -66,14 +69,14 @@ def discard(
             raise end_with_no(said_of_unreachable(app, found))
         places = [f"{count} on {worker}" for worker, count in sorted(found.parked.items())]
         places += [f"{found.in_backlogs} in backlogs"] if found.in_backlogs else []
-        lines = [f"Calls that wait for {what}: {found.total}"]
+        lines = [f"Calls waiting for {what}: {found.total}"]
         lines[0] += f" ({', '.join(places)})" if places else ""
         if not (yes and (is_json or ctx.obj.quiet)):
             for line in (*lines, *sharing(app, name), *_out_of_reach(app, found)):
-                click.echo(plain(line), err=is_json)
+                click.echo(escaped(line), err=is_json)
         if found.total:
             if not yes:
-                click.confirm("Discard them? They will never run", abort=True, err=is_json)
+                click.confirm("These calls will never run. Discard them?", abort=True, err=is_json)
             ended = _with_progress(ctx, "Discarded", waiting.run(), found.total)
             found = waiting.find()
     if is_json:
@@ -81,7 +84,8 @@ def discard(
     else:
         confirm(ctx, f"Discarded {ended}")
         if found.total:
-            say(ctx, f"{found.total} more have begun to wait meanwhile. Run this again to end them")
+            more = plural(found.total, "more call")
+            say(ctx, f"{more} started waiting in the meantime. Run this command again")
     on_workers = found.silent_workers or found.earlier_workers or found.without_remote_control
     if found.total or found.polling or on_workers:
         ctx.exit(NO)
@@ -92,7 +96,7 @@ def _key(app: Any, typed: str) -> str:
     key = key_or_wildcard(app, typed)
     name = name_and_digest(key)[0]
     if is_in_queue(key):
-        raise click.UsageError(f"{short(key)} is a place in the queue. Give its lock instead")
+        raise click.UsageError(said_of_reservation(key))
     if is_wildcard(key) and ":*" not in typed and name not in names_meant(app, typed, [name]):
         try:
             refuse_if_shared(app, name)
@@ -104,29 +108,41 @@ def _key(app: Any, typed: str) -> str:
 def _out_of_reach(app: Any, found: Found) -> Iterator[str]:
     """A line for each place where calls may wait that cannot be discarded."""
     for queue, count in found.in_queues.items():
-        yield f"Out of reach: any calls among the {count} messages still in the queue {queue}"
+        messages = plural(count, "message")
+        yield f"Cannot discard calls that are still in the queue {queue} ({messages})"
     if found.polling:
         cause = why_no_remote_control(app)
-        remedy = (
-            f"Nobody can revoke those, because {cause}" if cause else "Revoke those by their ids"
+        yield with_details(
+            f"Cannot discard calls that are polling for the lock ({found.polling})",
+            f"They cannot be revoked either, because {cause}"
+            if cause
+            else "Revoke them by task id",
         )
-        yield f"Out of reach: {found.polling} that poll for the lock. {remedy}"
     if found.without_remote_control:
         yield said_of_unreachable(app, found)
     for worker in found.silent_workers:
-        yield f"Out of reach: the calls on {worker}, which does not answer. Try a longer --timeout"
+        fact = f"Cannot discard the calls on {worker}, which is not responding"
+        yield with_details(fact, "Try again with a longer --timeout")
     for worker in found.earlier_workers:
-        yield f"Out of reach: the calls on {worker}, which runs an earlier release. Upgrade it"
+        fact = f"Cannot discard the calls on {worker}, which runs an earlier release"
+        yield with_details(fact, "Upgrade that worker, then run this command again")
 
 
-@click.command(cls=Verb, needs_workers="whether workers of this release are still running")
+@click.command(
+    cls=Verb,
+    short_help="Requeue all backlogs before a rollback.",
+    needs_workers="Whether workers of this release are still running",
+)
 @more_queues
 @timeout
 @click.pass_context
 def requeue(ctx: click.Context, /, timeout: float, **_: Any) -> None:
-    """Move all backlogs back to their queues, for a rollback to a release without backlogs.
+    """Requeue all calls that are in backlogs, before you roll back to a release without backlogs.
 
-    Stop the workers of this release first, because they would move the calls back.
+    A backlog is the part of a long line of waiting calls that is kept in the broker. Stop the
+    workers of this release first, because they would move the calls straight back.
+
+    Exits with 1 if such a worker is still running.
     """
     app = ctx.obj.app
     answers = ask_workers(app, COMMAND, timeout, waiting_for="-")  # any key will do
@@ -138,8 +154,12 @@ def requeue(ctx: click.Context, /, timeout: float, **_: Any) -> None:
         confirm(ctx, f"Requeued {moved}")
         if workers or backlogs_in(app, broker):
             raise end_with_no(
-                f"Workers of this release move waiting calls back to backlogs: "
-                f"{', '.join(workers) or 'one of unknown name'}. Stop them, and run this again"
+                with_details(
+                    "Workers of this release are still running: "
+                    f"{', '.join(workers) or 'names unknown'}",
+                    "They move waiting calls back into backlogs",
+                    "Stop them, then run this command again",
+                )
             )
 
 

@@ -1,16 +1,16 @@
-"""``doctor``: what may cost locks or runs, before it does."""
+"""``doctor``: finds problems in the set-up before they cause lost locks or lost tasks."""
 
 from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import click
 
 from ..app.locks import AppLocks
 from ..app.task_pauses import TaskPauses
-from ..escaping import plain
 from ..inspection import Locks
 from ..locking.keys import is_wildcard, name_and_digest
 from ..options.names import in_own_words
@@ -28,6 +28,16 @@ from .fleet import (
     differences,
     pools_of,
     unread_queues,
+)
+from .layout import (
+    INDENT,
+    escaped,
+    in_one_line,
+    plural,
+    remedy,
+    reworded,
+    singleton_command,
+    with_details,
 )
 from .liveness import DEAD, RunStates
 from .lookup import MOST_NAMED
@@ -51,9 +61,9 @@ _COLUMNS = (
     Column("WORKER", least=12),
     Column("RELEASE"),
     Column("CELERY"),
-    Column("PYTHON", is_spare=True),
+    Column("PYTHON", priority=1),
     Column("POOL"),
-    Column("SLOTS", is_spare=True),
+    Column("CONCURRENCY", priority=2),
     Column("PREFETCH"),
     Column("ACKS"),
     Column("TIME LIMIT"),
@@ -62,17 +72,18 @@ _COLUMNS = (
 
 @click.command(
     cls=Verb,
-    needs_workers="whether workers are running, and their settings, options, tasks and queues. "
-    "The settings of this process were checked in their place",
-    needs_queues="whether the app's queues exist, and how long they are",
+    short_help="Check the workers and the configuration for problems.",
+    needs_workers="Whether workers are running, and their settings, options, tasks and queues\n"
+    "The settings of this process were checked instead",
+    needs_queues="Whether the app's queues exist, and how long they are",
 )
 @as_json
 @timeout
 @click.pass_context
 def doctor(ctx: click.Context, /, is_json: bool, timeout: float, **_: Any) -> None:
-    """Compare the workers with each other, and check settings, tasks, queues and the lock store.
+    """Check the settings, tasks, queues and lock store, and compare the workers with each other.
 
-    Exit code 1 if anything may bite.
+    Exits with 1 if it finds a problem.
     """
     app = ctx.obj.app
     AppLocks.of(app).check()
@@ -87,8 +98,8 @@ def doctor(ctx: click.Context, /, is_json: bool, timeout: float, **_: Any) -> No
         if each
     }
     fleet = fleet._replace(setups={**fleet.setups, **corrected})
-    lines = (*_concerns(app, fleet), *_on_time_limits(app, fleet, pools))
-    concerns = [in_own_words(app, each) for each in lines]
+    problems = (*_concerns(app, fleet), *_on_time_limits(app, fleet, pools))
+    concerns = [reworded(each, partial(in_own_words, app)) for each in problems]
     # An operator may lack the permissions of a worker, which is no problem of the fleet.
     on_sqs, unread = sqs.check_queues(app, known_queues(app), max(timeout, SQS_ANSWERS_IN))
     concerns += on_sqs
@@ -108,24 +119,29 @@ def doctor(ctx: click.Context, /, is_json: bool, timeout: float, **_: Any) -> No
             "paused_tasks": [task_pause_as_data(each) for each in fleet.paused],
             "overridden": [as_data(each) for each in overridden],
         }
-        say_json(ctx, {**found, "setups": fleet.setups, "concerns": concerns})
+        sentences = [in_one_line(each) for each in concerns]
+        say_json(ctx, {**found, "setups": fleet.setups, "concerns": sentences})
     else:
         if not ctx.obj.quiet:
             _say_setup(ctx, fleet)
             say(ctx, *(said_of_task(each) for each in fleet.paused if each.is_complete))
             say(ctx, *said_of_overrides(overridden[:MOST_NAMED]))
             if len(overridden) > MOST_NAMED:
-                say(ctx, f"'singleton list' shows {len(overridden) - MOST_NAMED} more overrides")
-            if not concerns:
-                say(ctx, "Nothing to mend")
+                more = plural(len(overridden) - MOST_NAMED, "more override")
+                say(ctx, remedy(f"To see {more}", singleton_command("list")))
+            say(
+                ctx,
+                f"Found {plural(len(concerns), 'problem')}:" if concerns else "No problems found",
+            )
         for concern in concerns:
-            ctx.obj.echo(ctx.obj.style(f"- {plain(concern)}", fg="yellow"))
+            text = escaped(concern).replace("\n", f"\n{INDENT}")
+            ctx.obj.echo(ctx.obj.style(f"- {text}", fg="yellow"))
     if concerns:
         ctx.exit(NO)
 
 
 def _concerns(app: Any, fleet: Fleet) -> Iterator[str]:
-    """All warnings of ``doctor``, one line each: about workers, queues, settings and the store."""
+    """All warnings of ``doctor``: about workers, queues, settings and the store."""
     yield from differences(fleet)
     if not fleet.was_asked:
         yield from _on_missed_renewals(app, fleet)
@@ -146,9 +162,10 @@ def _on_missed_renewals(app: Any, fleet: Fleet) -> Iterator[str]:
     states = RunStates(app, rows, 0.0)
     dead = (e for e in rows if e.holder and e.holder.task_id and states.of(e) == DEAD)
     if workers := sorted({worker for each in dead for worker in each.workers}):
-        yield (
-            f"{', '.join(workers)} has locks, and does not renew them. It is dead, or a body "
-            "blocks its process. 'singleton list --state dead' shows the locks"
+        yield with_details(
+            f"Workers hold locks but have stopped renewing them: {', '.join(workers)}",
+            "Either the worker has crashed, or a task is blocking its process",
+            remedy("To see these locks", singleton_command("list", "--state", "dead")),
         )
 
 
@@ -187,9 +204,10 @@ def _on_pauses(app: Any, fleet: Fleet) -> Iterator[str]:
             yield said_of_task(each)
         tasks = {task.task_name for task in TaskPauses(app).tasks_of(each.lock_name)}
         if workers := [worker for worker in older if tasks & fleet.tasks[worker].keys()]:
-            yield (
-                f"{', '.join(workers)} may run new calls of {each.lock_name} during its pause: an "
-                "earlier release pauses only the locks that were known. Finish the deploy"
+            yield with_details(
+                f"{', '.join(workers)} may run new calls of {each.lock_name} during its pause",
+                "Earlier releases only respect the pause for locks that were known when it began",
+                "Upgrade or stop these workers",
             )
 
 
@@ -200,9 +218,10 @@ def _on_overrides(fleet: Fleet, overridden: Sequence[SeenLock]) -> Iterator[str]
         names = {each.task_name for each in tasks}
         older = fleet.unaware_of("overrides")
         if workers := [each for each in older if not names or names & fleet.tasks[each].keys()]:
-            yield (
-                f"Workers of an earlier release ignore the override for {name}: "
-                f"{', '.join(workers)}. Upgrade or stop them"
+            yield with_details(
+                f"Workers running an earlier release ignore the override for {name}: "
+                f"{', '.join(workers)}",
+                "Upgrade or stop these workers",
             )
 
 
@@ -220,9 +239,9 @@ def _say_setup(ctx: click.Context, fleet: Fleet) -> None:
     """Print the versions, where the locks live, and a table of the workers' settings."""
     versions = ", ".join(f"{name} {fleet.here['versions'][name]}" for name in PACKAGES)
     say(ctx, f"{versions}, Python {fleet.here['versions']['python']}")
-    say(ctx, f"Locks live in {fleet.here['locks']}")
+    say(ctx, f"Locks are stored in {fleet.here['locks']}")
     if fleet.was_asked:
-        say(ctx, f"Workers that answer: {', '.join(fleet.tasks) or 'none'}")
+        say(ctx, f"Workers that responded: {', '.join(fleet.tasks) or 'none'}")
     rows = [
         (
             worker,

@@ -21,6 +21,7 @@ from ..worker.diagnostics import setup_of
 from ..worker.pools import Pool, name_of, pool_named
 from ..worker.remote_command import COMMAND, why_no_remote_control
 from .common import ask_workers
+from .layout import by_workers, celery_command, plural, remedy, with_details
 from .views import SeenLock, survey, with_seats
 
 #: Seconds by which two clocks may differ without a warning.
@@ -32,6 +33,9 @@ _ADDRESS = re.compile(r" at 0x[0-9a-fA-F]+")
 _PROBE_LIVES = 60.0
 #: Seconds that a verb allows for connecting to the broker, beside those for the workers' answers.
 CONNECTS_IN = 1.0
+
+_RESTART = "Restart the workers that are running older code"
+_NOT_CONFIRMED = "Could not confirm that the workers use this lock store"
 
 Setup = Mapping[str, Any]
 
@@ -137,8 +141,11 @@ def setups_unless_down(app: Any, name: str, seconds: float) -> dict[str, Setup] 
 
 def no_worker_checked(app: Any, what: str) -> str:
     """The line for a pause or an override if :func:`setups_unless_down` could ask nobody."""
-    cause = why_no_remote_control(app) or "the broker does not answer"
-    return f"The {what} is in place, but {cause}, so no worker was checked"
+    cause = why_no_remote_control(app) or "the broker is unreachable"
+    return with_details(
+        f"The {what} is in effect, but no worker was checked, because {cause}",
+        "Workers that run an earlier release may not respect it",
+    )
 
 
 def pools_of(app: Any, setups: Mapping[str, Setup], seconds: float) -> dict[str, Pool]:
@@ -191,7 +198,7 @@ def _workers_of(locks: Locks, found: Sequence[SeenLock]) -> set[str]:
 
 
 def why_locks_may_be_elsewhere(app: Any, seconds: float) -> list[str]:
-    """Why a lock that is not found here may be held all the same, one line each.
+    """Why a lock that is not found here may be held all the same.
 
     Nothing if a worker answers, and stores its locks where this process looks. Nor without remote
     control, where the command names this among what it has not checked.
@@ -201,14 +208,14 @@ def why_locks_may_be_elsewhere(app: Any, seconds: float) -> list[str]:
     try:
         fleet = ask_fleet(app, seconds)
     except CeleryCommandException as error:
-        return [f"{error}. So nobody can tell whether this is where the locks are"]
+        return [with_details(_NOT_CONFIRMED, str(error))]
     if not fleet.tasks:
-        return ["No worker answers, so nobody can tell whether this is where the locks are"]
+        return [f"{_NOT_CONFIRMED}, because none of them responded"]
     return list(_on_stores(fleet))
 
 
 def differences(fleet: Fleet) -> Iterator[str]:
-    """What may let two runs of one lock overlap, or keep one from running; one line each."""
+    """What may let two runs of one lock overlap, or keep one from running."""
     yield from _on_stores(fleet)
     yield from _on_switched_off(fleet)
     yield from _on_releases(fleet)
@@ -234,25 +241,24 @@ def _on_stores(fleet: Fleet) -> Iterator[str]:
     workers_by_store = defaultdict(list)
     for worker, setup in fleet.setups.items():
         if setup.get("store_error"):
-            yield f"{worker} cannot reach its locks: {setup['store_error']}"
+            yield f"{worker} cannot reach its lock store: {setup['store_error']}"
         elif setup["is_enabled"]:
             workers_by_store[setup["sees_us"], setup["locks"], setup["key_prefix"]].append(worker)
     stores = _merged(workers_by_store)
-    here = f"{fleet.here['locks']}, with the prefix {fleet.here['key_prefix']}"
+    here = f"{fleet.here['locks']} with the prefix {fleet.here['key_prefix']}"
+    where = [(f"{locks} with the prefix {prefix}", w) for (_, locks, prefix), w in stores.items()]
     if len(stores) > 1:
-        where = "; ".join(
-            f"{', '.join(workers)}: {locks}, with the prefix {prefix}"
-            for (_, locks, prefix), workers in stores.items()
-        )
-        yield (
-            f"Workers keep their locks in different places, so runs of one lock can overlap. "
-            f"{where}. Give all of them one singleton_store_url and one singleton_key_prefix"
+        yield with_details(
+            "Workers store their locks in different places, so tasks that share a lock can overlap",
+            *by_workers(where),
+            "Set the same singleton_store_url and singleton_key_prefix on all of them",
         )
     elif stores and not next(iter(stores))[0]:  # the workers agree, but sees_us is false
-        ((_, locks, prefix),) = stores
-        yield (
-            f"This command looks for locks in {here}, and the workers keep theirs in {locks}, with "
-            f"the prefix {prefix}. Run it with the settings of the workers"
+        yield with_details(
+            "This command and the workers use different lock stores",
+            f"This command: {here}",
+            f"The workers: {where[0][0]}",
+            "Run the command with the same settings as the workers",
         )
 
 
@@ -271,16 +277,17 @@ def _merged(stores: Mapping[tuple[bool, str, str], list[str]]) -> dict[Any, list
 def _on_switched_off(fleet: Fleet) -> Iterator[str]:
     off = [worker for worker, setup in fleet.setups.items() if not setup["is_enabled"]]
     if off:
-        yield f"singleton_enabled is False on {', '.join(off)}: no task takes a lock there"
+        yield f"singleton_enabled is False on {', '.join(off)}, so tasks run there without locks"
 
 
 def _on_releases(fleet: Fleet) -> Iterator[str]:
     """Warn of workers that have singleton tasks, but did not report their settings."""
     older = [worker for worker in fleet.with_locks if worker not in fleet.setups]
     if older:
-        yield (
-            f"{', '.join(older)} did not tell what it has: it runs an earlier release, or is busy. "
-            "Finish the deploy, or raise --timeout"
+        yield with_details(
+            f"Workers did not report their settings: {', '.join(older)}",
+            "They are either running an earlier release or busy",
+            "Finish the deploy, or try again with a longer --timeout",
         )
 
 
@@ -293,10 +300,10 @@ def _on_tasks(fleet: Fleet) -> Iterator[str]:
             if name in tasks:
                 ways[tasks[name]].append(worker)
         if len(ways) > 1:
-            how = "; ".join(f"{', '.join(w)}: {way or 'none'}" for way, w in ways.items())
-            yield (
-                f"Runs of {name} can overlap, because its workers take different locks. {how}. "
-                "Restart those that run older code"
+            yield with_details(
+                f"Runs of {name} can overlap, because its lock options differ between workers",
+                *by_workers((way or "none", workers) for way, workers in ways.items()),
+                _RESTART,
             )
 
 
@@ -313,10 +320,11 @@ def _on_limits(fleet: Fleet) -> Iterator[str]:
             if fleet.tasks[worker].get(name) and fleet.setups[worker]["is_enabled"]:
                 groups[by_task.get(name, 1)].append(worker)
         if len(groups) > 1:
-            which = "; ".join(f"{', '.join(workers)}: {each}" for each, workers in groups.items())
-            yield (
-                f"The lock_limit of {name} differs, and the smallest among the runs of a lock "
-                f"counts. {which}. Restart the workers that run older code"
+            yield with_details(
+                f"The lock_limit of {name} differs between workers",
+                *by_workers(groups.items()),
+                "The smallest limit among the holders of a lock applies",
+                _RESTART,
             )
 
 
@@ -330,9 +338,10 @@ def _on_ignored_options(fleet: Fleet) -> Iterator[str]:
     for option, names in sorted(tasks_with.items()):
         workers = [each for each in fleet.unaware_of(option) if names & fleet.tasks[each].keys()]
         if affected := sorted(names & {name for each in workers for name in fleet.tasks[each]}):
-            yield (
-                f"Workers of an earlier release ignore the {option} of {', '.join(affected)}: "
-                f"{', '.join(workers)}. Upgrade or stop them"
+            yield with_details(
+                f"Workers running an earlier release ignore the {option} of {', '.join(affected)}: "
+                f"{', '.join(workers)}",
+                "Upgrade or stop these workers",
             )
 
 
@@ -346,11 +355,13 @@ def _on_workflows(fleet: Fleet) -> Iterator[str]:
     # An earlier release refuses that scope, so it cannot have such a task.
     unaware = [w for w, each in fleet.tasks.items() if "lock_scope=workflow" not in str(each)]
     if modules and unaware:
-        yield (
+        yield with_details(
             f"Workers may run steps of {', '.join(sorted(modules))} without knowing that it is a "
-            f"workflow: {', '.join(unaware)}. Such a step does not check the lock or report its "
-            "end, so the lock stays until lock_reservation_ttl has passed. Upgrade them if they "
-            f"run older code, and start them with --include {','.join(sorted({*modules.values()}))}"
+            f"workflow: {', '.join(unaware)}",
+            "Those steps don't check the lock or report that they have finished",
+            "The lock then stays held until lock_reservation_ttl has passed",
+            "Upgrade these workers if they are running older code, and start them with "
+            f"--include {','.join(sorted({*modules.values()}))}",
         )
 
 
@@ -360,9 +371,10 @@ def _on_interrupts(fleet: Fleet) -> Iterator[str]:
     answered = sorted([*fleet.setups, *fleet.without_setup])
     for name in sorted(set(fleet.here.get("interrupting_tasks", ())).union(*having.values())):
         if workers := [w for w in answered if name in fleet.tasks[w] and name not in having[w]]:
-            yield (
-                f"A newer call does not interrupt {name} on {', '.join(workers)}, where that task "
-                "lacks on_conflict='interrupt'. Upgrade or restart the workers that run older code"
+            yield with_details(
+                f"A newer call does not interrupt {name} on {', '.join(workers)}",
+                "The task does not have on_conflict='interrupt' there",
+                "Upgrade or restart the workers that are running older code",
             )
 
 
@@ -376,10 +388,10 @@ def _on_rates(fleet: Fleet) -> Iterator[str]:
                 groups[name][rate].append(worker)
     for name, by_rate in sorted(groups.items()):
         if len(by_rate) > 1:
-            which = "; ".join(f"{', '.join(workers)}: {each}" for each, workers in by_rate.items())
-            yield (
-                f"The lock_rate of {name} differs, and each worker goes by its own. {which}. "
-                "Restart the workers that run older code"
+            yield with_details(
+                f"The lock_rate of {name} differs between workers, and each applies its own",
+                *by_workers(by_rate.items()),
+                _RESTART,
             )
 
 
@@ -388,9 +400,10 @@ def _on_clocks(fleet: Fleet) -> Iterator[str]:
     for name, setup in [("this machine", fleet.here), *fleet.setups.items()]:
         ahead = setup.get("clock_ahead")
         if ahead is not None and abs(ahead) > CLOCKS_DIFFER:
-            yield (
-                f"The clock of the lock store is {ahead:+.1f} s from that of {name}. "
-                "on_conflict='rerun' takes the newest update by these clocks: synchronize them"
+            yield with_details(
+                f"The lock store's clock differs by {ahead:+.1f} s from that of {name}",
+                "on_conflict='rerun' relies on these clocks to decide which call is the newest",
+                "Synchronise the clocks, for example with NTP",
             )
 
 
@@ -398,10 +411,11 @@ def _on_timeouts(fleet: Fleet) -> Iterator[str]:
     """Warn if workers differ in their ``visibility_timeout``."""
     groups = _by(fleet, "visibility_timeout")
     if len(groups) > 1:
-        which = "; ".join(f"{', '.join(workers)}: {each:g} s" for each, workers in groups.items())
-        yield (
-            "The visibility_timeout of broker_transport_options differs, and the shortest one "
-            f"counts for the messages of all. {which}. Give all workers the same"
+        yield with_details(
+            "The visibility_timeout in broker_transport_options differs between workers",
+            *by_workers((f"{each:g} s", workers) for each, workers in groups.items()),
+            "The shortest one applies to the messages of all workers",
+            "Set the same value on all of them",
         )
 
 
@@ -409,8 +423,11 @@ def _on_results(fleet: Fleet) -> Iterator[str]:
     """Warn if workers differ in their result backend."""
     groups = _by(fleet, "result_backend")
     if len(groups) > 1:
-        which = "; ".join(f"{', '.join(workers)}: {each}" for each, workers in groups.items())
-        yield f"Workers store results in different places, so callers may wait for ever. {which}"
+        yield with_details(
+            "Workers store results in different places, so callers may wait forever for a result",
+            *by_workers(groups.items()),
+            "Set the same result_backend on all of them",
+        )
 
 
 def _by(fleet: Fleet, what: str) -> dict[Any, list[str]]:
@@ -425,11 +442,11 @@ def _by(fleet: Fleet, what: str) -> dict[Any, list[str]]:
 def _on_silence(fleet: Fleet) -> Iterator[str]:
     """Warn if no worker answers, and of silent workers that have locks or waiting runs."""
     if not fleet.tasks:
-        yield "No worker answers. Start one, or raise --timeout"
+        yield "No worker responded. Start one, or try again with a longer --timeout"
     if fleet.silent:
-        yield (
-            f"{', '.join(fleet.silent)} has locks or waiting runs, and does not answer. It is "
-            "dead, or busy: a solo worker does not answer while it runs a task"
+        yield with_details(
+            f"Workers with locks or waiting tasks are not responding: {', '.join(fleet.silent)}",
+            "They have either crashed or are busy: a solo worker cannot respond during a task",
         )
 
 
@@ -461,12 +478,12 @@ def unread_queues(
     for task, queue in routes.items():
         tasks[queue].append(task)
     for queue, count in counts.items():
-        of_tasks = f" of {', '.join(tasks[queue])}" if queue in tasks else ""
+        of_tasks = f"Tasks routed to it: {', '.join(tasks[queue])}" if queue in tasks else ""
         if queue not in consumed and (of_tasks or count):
-            wait = "1 message waits" if count == 1 else f"{count} messages wait"
-            yield (
-                f"No worker consumes the queue {queue}{of_tasks}, where {wait}. Start one with "
-                f"--queues {queue}"
+            yield with_details(
+                f"No worker consumes the queue {queue} ({plural(count, 'message')} waiting)",
+                of_tasks,
+                remedy("To start one", celery_command("worker", "--queues", queue)),
             )
     for worker, queues in fleet.queues.items():
         registered = fleet.tasks.get(worker, {})
@@ -474,7 +491,8 @@ def unread_queues(
             task for task, queue in routes.items() if queue in queues and task not in registered
         ]
         if unknown:
-            yield (
-                f"{worker} consumes the queue of {', '.join(unknown)} and does not know that task, "
-                "so it throws the messages away. Import the task there, or give it its own queue"
+            yield with_details(
+                f"{worker} consumes the queue of {', '.join(unknown)} but has not registered that "
+                "task, so it discards its messages",
+                "Import the task on that worker, or route it to a queue of its own",
             )

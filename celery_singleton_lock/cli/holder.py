@@ -10,7 +10,8 @@ from celery.bin.base import CeleryOption
 from .calls import call_options, look_at_call, others_like
 from .common import NO, Verb, as_json, timeout
 from .fleet import why_locks_may_be_elsewhere
-from .liveness import RunStates
+from .layout import with_details
+from .liveness import BY_RENEWALS, RunStates
 from .output import (
     counted,
     has_been,
@@ -28,27 +29,33 @@ from .waits import said_of_last
 
 @click.command(
     cls=Verb,
-    needs_workers="what workers run or hold back, and whether they use this lock store. "
-    "Holders are judged by their renewals",
+    short_help="Show who holds the lock for a task and its arguments.",
+    needs_workers="Which tasks are running or waiting on the workers, and whether the workers use "
+    f"this lock store\n{BY_RENEWALS}",
 )
 @click.argument("task")
 @click.argument("arguments", nargs=-1)
 @call_options
-@click.option("-w", "--waiting", cls=CeleryOption, is_flag=True, help="Also list who waits.")
+@click.option(
+    "-w", "--waiting", cls=CeleryOption, is_flag=True, help="Also list the tasks that are waiting."
+)
 @as_json
 @timeout
 @click.pass_context
 def holder(ctx: click.Context, /, task: str, is_json: bool, timeout: float, **typed: Any) -> None:
-    """Tell the lock of one call of TASK, and who has it; exit code 1 if nobody does.
+    """Show who holds the lock for TASK with these arguments.
 
     \b
-    celery -A shop singleton holder shop.report May
-    celery -A shop singleton holder shop.report month=May
-    celery -A shop singleton holder 'shop.report("May")'
-    celery -A shop singleton holder shop.report --args '["May"]'
+    Examples:
+      celery -A shop singleton holder shop.report May
+      celery -A shop singleton holder shop.report month=May
+      celery -A shop singleton holder 'shop.report("May")'
+      celery -A shop singleton holder shop.report --args '["May"]'
 
-    TASK can also be a task's lock_name, or the name of a manual lock. Arguments that the lock
-    leaves out may be left out here too.
+    TASK can also be a task's lock_name, or the name of a manual lock. You can omit arguments
+    that are not part of the lock key (see lock_args).
+
+    Exits with 1 if the lock is free.
     """  # noqa: D301 - click wants that character
     app = ctx.obj.app
     call, status = look_at_call(ctx, task, typed["arguments"])
@@ -74,11 +81,11 @@ def _sentences(status: SeenLock, run_states: RunStates) -> list[str]:
     pause = status.pause
     limits = [*filter(None, [said_of_rate(status)]), *said_of_overrides([status])]
     if not (status.holder or pause or status.is_rate_limited):
-        return [*limits, f"Free. {counted(status.waiting)} for it" if status.waiting else "Free"]
+        return ["The lock is free", *limits, *([counted(status.waiting)] if status.waiting else [])]
     lines = [seats_taken(status)]
     for each in status.per_holder():
         phrase = has_been(each.holder, each.workflow) if each.holder else ""
-        lines += [phrase[:1].upper() + phrase[1:], run_states.said_of(each)]
+        lines.append(with_details(phrase[:1].upper() + phrase[1:], run_states.said_of(each)))
     if pause:
-        lines.append(f"Paused by {pause.worker}, for another {span(pause.ttl_left or 0.0)}")
-    return [*filter(None, lines), *limits, f"{counted(status.waiting)} for it"]
+        lines.append(f"Paused for another {span(pause.ttl_left or 0.0)} by {pause.worker}")
+    return [*filter(None, lines), *limits, counted(status.waiting)]

@@ -25,28 +25,52 @@ from ..options.signatures import first_name
 from .calls import call_options, key_of_call
 from .common import Verb, end_with_no, timeout
 from .fleet import no_worker_checked, setups_unless_down
+from .layout import remedy, singleton_command, with_details
 from .lookup import MOST_NAMED, key_or_wildcard, sharing
-from .output import amount, confirm, is_in_queue, said_of_overrides, short, until
+from .output import (
+    amount,
+    confirm,
+    is_in_queue,
+    said_of_overrides,
+    said_of_reservation,
+    short,
+    until,
+)
 from .parsing import duration, value_of
 from .views import SeenLock, look_at, with_limits
 
 
-@click.command(cls=Verb)
+@click.command(cls=Verb, short_help="Temporarily change a concurrency limit or a rate limit.")
 @click.argument("lock", metavar="TASK_OR_LOCK")
 @click.argument("words", nargs=-1, metavar="[ARGUMENTS]... [N]")
 @click.option(
-    "--rate", cls=CeleryOption, multiple=True, help="The new rate, such as 50/m. Can be repeated."
+    "--rate",
+    cls=CeleryOption,
+    multiple=True,
+    metavar="RATE",
+    help="The new rate limit, such as 10/s, 50/m or 1000/h. Repeat it to set several rates.",
 )
-@click.option("--for", "seconds", cls=CeleryOption, type=duration, help="For how long, such as 2h.")
-@click.option("--reason", cls=CeleryOption, default="", help="Shown wherever the override is.")
+@click.option(
+    "--for",
+    "seconds",
+    cls=CeleryOption,
+    type=duration,
+    help="How long the override lasts, such as 20m, 2h or 7d. Required unless you pass --reset.",
+)
+@click.option(
+    "--reason", cls=CeleryOption, default="", help="A note that is shown wherever the override is."
+)
 @click.option(
     "--raise",
     "may_raise",
     cls=CeleryOption,
     is_flag=True,
-    help="For a whole task: also replace lower values. For one lock: lift its other rates.",
+    help="For a whole task, also raise lower values instead of only capping higher ones. For one "
+    "lock, allow a new rate that lifts one of the task's other rates.",
 )
-@click.option("--reset", cls=CeleryOption, is_flag=True, help="End the overrides now.")
+@click.option(
+    "--reset", cls=CeleryOption, is_flag=True, help="Remove the limit and rate overrides now."
+)
 @call_options
 @timeout
 @click.pass_context
@@ -60,34 +84,41 @@ def limit(
     reset: bool,
     **given: Any,
 ) -> None:
-    """Override the lock_limit with N, or the lock_rate, also for calls that wait already.
+    """Temporarily override lock_limit with N, or lock_rate with --rate, without a deploy.
+
+    The override also applies to calls that are already waiting.
 
     \b
-    celery -A shop singleton limit shop.call_api --rate 50/m --for 2h
-    celery -A shop singleton limit shop.export tenant=acme 20 --for 7d
-    celery -A shop singleton limit shop.export:7311502e --reset
+    Examples:
+      celery -A shop singleton limit shop.call_api --rate 50/m --for 2h
+      celery -A shop singleton limit shop.export tenant=acme 20 --for 7d
+      celery -A shop singleton limit shop.export:7311502e --reset
 
-    For one lock, the values replace those of its task. For a whole task they are a ceiling, unless
-    you pass --raise. N can be "unlimited". ARGUMENTS name one lock, as for "holder". A number at
-    the end is N, so write tenant=7 if you set only a rate.
+    For one lock, the new values replace those of its task. For a whole task, they are an upper
+    bound for each of its locks, unless you pass --raise. N is a whole number or "unlimited".
+
+    ARGUMENTS select one lock, as they do for "holder". A number at the end is always read as N, so
+    pass a numeric argument by name (tenant=7) if you only set a rate.
+
+    Exits with 1 if the override is refused, or if there is none to reset.
     """  # noqa: D301 - click wants that character
     arguments, number = (words, None) if reset else _arguments_and_limit(words)
     if reset and (rate or seconds):
-        raise click.UsageError("--reset ends both overrides of a lock, so it takes no new values")
+        raise click.UsageError("--reset removes the overrides, so it takes no --rate or --for")
     if not (reset or rate or number):
-        raise click.UsageError("Give the new limit, such as 20, or --rate 50/m, or --reset")
+        raise click.UsageError("Pass a new limit (such as 20), a rate (--rate 50/m), or --reset")
     try:
         rates = rates_of(rate, "--rate") if rate else ()
     except ConfigurationError as error:
         message = str(error).replace(", or a tuple of them", "")
         raise click.UsageError(plain(message)) from error
     if not (reset or seconds):
-        raise click.UsageError("An override ends by itself, so say when: add --for 2h, for example")
+        raise click.UsageError("Overrides are temporary, so pass a duration, such as --for 2h")
     key = key_of_call(ctx, lock, arguments) or key_or_wildcard(ctx.obj.app, lock)
     if number and rates and is_wildcard(key) and not is_wildcard(lock):
         _check_is_no_argument(ctx.obj.app, name_and_digest(key)[0], words[-1])
     if is_in_queue(key):
-        raise click.UsageError(f"{short(key)} is a place in the queue. Give its lock instead")
+        raise click.UsageError(said_of_reservation(key))
     try:
         if seconds:
             _set(ctx, key, seconds, number, rates, given)
@@ -101,15 +132,15 @@ def _arguments_and_limit(words: Sequence[str]) -> tuple[Sequence[str], float | N
     """The task's arguments, and the new limit if the last word is a number."""
     word = words[-1] if words else ""
     if re.fullmatch(r"[0-9.]+/[0-9.]*(s|m|h|d|sec|min|hour|day)", word):
-        raise click.UsageError(f"{word} is a rate. Write --rate {word}")
+        raise click.UsageError(f"{word} is a rate. Pass it as --rate {word}")
     number = math.inf if word.lower() in ("unlimited", "inf", "math.inf") else value_of(word)
     if not isinstance(number, (int, float)):
         return words, None
     try:
         limit_of(number, "The new limit", may_be_infinite=True)
     except ConfigurationError as error:
-        remedy = "If that is an argument of the task, write it as NAME=VALUE"
-        raise click.UsageError(plain(f"{error}. {remedy}")) from error
+        advice = "If it is an argument of the task, pass it as NAME=VALUE"
+        raise click.UsageError(plain(f"{error}. {advice}")) from error
     return words[:-1], number
 
 
@@ -120,10 +151,11 @@ def _check_is_no_argument(app: Any, lock_name: str, word: str) -> None:
         name = named[0] if named else first_name(task.signature)
         if name and task.lock_args != ():
             raise click.UsageError(
-                plain(
-                    f"{word} could be the new limit, or an argument of {task.task_name}. For the "
-                    f"rate of one lock, write {name}={word}. For the limit and the rate of the "
-                    f"whole task, write {shlex.quote(f'{lock_name}:*')} {word}"
+                with_details(
+                    f"{word} could be either the new limit or an argument of {task.task_name}",
+                    f"To set the rate of one lock, pass {name}={word}",
+                    "To set both the limit and the rate of the whole task, pass "
+                    f"{shlex.quote(f'{lock_name}:*')} {word}",
                 )
             )
 
@@ -155,7 +187,7 @@ def _set(
     for each in new:
         confirm(
             ctx,
-            f"Set the {kind_of(each)} of {what} to {amount(each.value, is_ceiling)} in place of "
+            f"Set the {kind_of(each)} of {what} to {amount(each.value, is_ceiling)} instead of "
             f"{_replaced(before, each)}, {until(seconds)}",
         )
     if ctx.obj.quiet:
@@ -165,9 +197,8 @@ def _set(
     if is_wildcard(key):
         confirm(ctx, *sharing(app, name), *_of_single_locks(locks, name, new))
     elif not before.is_in_use:
-        confirm(
-            ctx, 'This lock is not in use now. If it should be, check its arguments: 7 is not "7"'
-        )
+        hint = 'If you expected it to be, check the arguments: 7 and "7" are different locks'
+        confirm(ctx, with_details("This lock is not in use at the moment", hint))
     confirm(ctx, *_on_dropped_calls(before.tasks))
     confirm(ctx, *_on_workers(app, name, given["timeout"]))
 
@@ -197,14 +228,14 @@ def _own(task: LockOptions, override: Override) -> int | tuple[Rate, ...] | None
 def _on_ceiling(tasks: Sequence[LockOptions], ceiling: Override) -> Iterator[str]:
     """A line if the operator may have meant to raise something, which a ceiling never does."""
     kind, own = kind_of(ceiling), [_own(each, ceiling) for each in tasks]
-    remedy = "To raise it, add --raise"
+    ceiling_only = (
+        "An override for a whole task is only an upper bound. To raise values, add --raise"
+    )
     if own and all(each and _keeps_within(each, ceiling.value) for each in own):
-        yield (
-            f"The new {kind} has no effect, because for a whole task it is only a ceiling, and the "
-            f"task allows no more than that itself. {remedy}"
-        )
+        fact = f"The new {kind} has no effect, because the task's own {kind} is not higher"
+        yield with_details(fact, ceiling_only)
     elif any(each is None or (each and _pace(each) < _pace(ceiling.value)) for each in own):
-        yield f"The new {kind} is only a ceiling, so a call with a lower one keeps that. {remedy}"
+        yield with_details(f"Calls that have a lower {kind} will keep it", ceiling_only)
 
 
 def _keeps_within(own: int | tuple[Rate, ...], ceiling: int | tuple[Rate, ...]) -> bool:
@@ -235,25 +266,24 @@ def _of_single_locks(locks: Locks, name: str, like: Sequence[Override] = ()) -> 
         return []
     lines = said_of_overrides(own[:MOST_NAMED], of_task=False)
     if len(own) > MOST_NAMED:
-        lines.append(f"'singleton list --task {name}' shows the others")
+        lines.append(remedy("To see the others", singleton_command("list", "--task", name)))
     count = "1 lock keeps its" if len(own) == 1 else f"{len(own)} locks keep their"
-    head = f"{count} own override, which beats any for the whole task:"
-    return [head, *(f"  {each}" for each in lines)]
+    return [with_details(f"{count} own override, which takes precedence over the task's:", *lines)]
 
 
 def _on_dropped_calls(tasks: Sequence[LockOptions]) -> Iterator[str]:
     """A line for each task whose calls do not just wait until the new values let them in."""
     for task in tasks:
-        subject = f"Calls of {task.task_name} over the limit or the rate"
+        subject = f"Calls of {task.task_name} that exceed the limit or the rate"
         if callable(task.on_conflict):
-            yield f"{subject} may be dropped, because its on_conflict callable decides"
+            yield f"{subject} may be dropped, depending on what its on_conflict callable returns"
         elif task.on_conflict in ("skip", "fail"):
-            yield (
-                f'{subject} are dropped, because its on_conflict is "{task.on_conflict}". To make '
-                "calls wait, use 'singleton pause'"
+            yield with_details(
+                f'{subject} are dropped, because its on_conflict is "{task.on_conflict}"',
+                "To make calls wait instead, use 'singleton pause'",
             )
         elif task.lock_wait_timeout:
-            yield f"{subject} fail after {task.lock_wait_timeout:g} s, its lock_wait_timeout"
+            yield f"{subject} fail after waiting {task.lock_wait_timeout:g} s (lock_wait_timeout)"
 
 
 def _on_workers(app: Any, name: str, seconds: float) -> Iterator[str]:
@@ -264,9 +294,9 @@ def _on_workers(app: Any, name: str, seconds: float) -> Iterator[str]:
     elif older := sorted(
         w for w, each in setups.items() if "overrides" not in each.get("knows", ())
     ):
-        yield (
-            f"Workers of an earlier release ignore this override: {', '.join(older)}. Upgrade or "
-            "stop them"
+        yield with_details(
+            f"Workers running an earlier release ignore this override: {', '.join(older)}",
+            "Upgrade or stop these workers",
         )
 
 
@@ -275,11 +305,13 @@ def _reset(ctx: click.Context, key: str) -> None:
     locks, name = Locks(ctx.obj.app), name_and_digest(key)[0]
     is_reset = locks.reset_limit(key)
     if is_wildcard(key):
-        what, staying = f"all of {name}", _of_single_locks(locks, name)
+        what, staying = f"all locks of {name}", _of_single_locks(locks, name)
     else:
         what, staying = short(key), said_of_overrides([look_at(locks, key)])
         if staying:
-            staying.append(f"To end that: singleton limit {shlex.quote(name)} --reset")
+            staying.append(
+                remedy("To remove that override", singleton_command("limit", name, "--reset"))
+            )
     if not is_reset:
         raise end_with_no(f"There is no override for {what}", *staying)
-    confirm(ctx, f"Ended the override for {what}", *staying)
+    confirm(ctx, f"Removed the override for {what}", *staying)

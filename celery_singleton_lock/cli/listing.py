@@ -9,12 +9,12 @@ import click
 from celery.bin.base import CeleryOption
 
 from ..app.task_pauses import is_of_task
-from ..escaping import plain
 from ..inspection import Locks
 from ..locking.keys import is_wildcard, name_and_digest, wildcard_keys
 from .common import Verb, arguments_of, as_json, more_queues, timeout
 from .fleet import why_locks_may_be_elsewhere
-from .liveness import DEAD, GONE, SILENT, RunStates, is_alive
+from .layout import escaped, plural
+from .liveness import BY_RENEWALS, DEAD, GONE, SILENT, RunStates, is_alive
 from .lookup import names_meant
 from .output import (
     age,
@@ -49,15 +49,15 @@ STATES = (
 _COLUMNS = (
     Column("LOCK", least=22, cut=cut_start),
     Column("STATE"),
-    Column("TASK ID", least=9, is_id=True),
-    Column("WORKER", least=12, cut=cut_middle, is_spare=True),
-    Column("AGE", is_spare=True),
-    Column("TTL", is_spare=True),
-    Column("WAITING"),
+    Column("TASK ID", least=9, is_id=True, priority=8),
+    Column("WORKER", least=12, cut=cut_middle, priority=3),
+    Column("AGE"),  # never hidden, because it is what gives away a stuck lock
+    Column("TTL", priority=1),
+    Column("WAITING", priority=7),
 )
-_SEATS = Column("SEATS")
-_STEPS = Column("STEPS")
-_RATE = (Column("RATE"), Column("NEXT START"))
+_SEATS = Column("SEATS", priority=5)
+_STEPS = Column("STEPS", priority=4)
+_RATE = (Column("RATE", priority=6), Column("NEXT START", priority=2))
 _ARGUMENTS = Column("ARGUMENTS", least=12)
 #: What became of the holder's run → the state in the table, and the colour of a row that needs
 #: attention.
@@ -78,17 +78,45 @@ class _State(click.Choice):  # type: ignore[type-arg]
 @click.command(
     "list",
     cls=Verb,
-    needs_workers="what workers run, with which arguments, and whether they use this lock store. "
-    "Holders are judged by their renewals",
+    short_help="List the locks that are in use.",
+    needs_workers="What the workers are running, with which arguments, and whether they use this "
+    f"lock store\n{BY_RENEWALS}",
 )
-@click.option("--task", cls=CeleryOption, help="Only locks of this task, or of this lock name.")
-@click.option("--worker", cls=CeleryOption, help="Only locks whose holder is on this worker.")
-@click.option("--state", cls=CeleryOption, type=_State(STATES), help="Only locks in it.")
 @click.option(
-    "--older-than", cls=CeleryOption, type=duration, help="Only locks held for longer, as 10m."
+    "--task",
+    cls=CeleryOption,
+    metavar="NAME",
+    help="Filter by task name or lock name. Part of a name is enough.",
 )
-@click.option("--limit", cls=CeleryOption, type=click.IntRange(1), default=1000, show_default=True)
-@click.option("--args", "with_args", cls=CeleryOption, is_flag=True, help="Ask workers for them.")
+@click.option(
+    "--worker",
+    cls=CeleryOption,
+    metavar="NAME",
+    help="Filter by the worker that holds the lock. Part of a name is enough.",
+)
+@click.option(
+    "--state",
+    cls=CeleryOption,
+    type=_State(STATES),
+    metavar="STATE",
+    help=f"Filter by state: {', '.join(STATES)}.",
+)
+@click.option(
+    "--older-than",
+    cls=CeleryOption,
+    type=duration,
+    help="Show only locks held for longer than this, such as 90s, 10m or 2h.",
+)
+@click.option(
+    "--limit",
+    cls=CeleryOption,
+    type=click.IntRange(1),
+    default=1000,
+    show_default=True,
+    metavar="N",
+    help="Show at most this many locks.",
+)
+@click.option("--args", "with_args", cls=CeleryOption, is_flag=True, help="Show task arguments.")
 @more_queues
 @as_json
 @timeout
@@ -102,10 +130,10 @@ def list_(
     timeout: float,
     **filters: Any,
 ) -> None:
-    """List locks that are not free or have a line, oldest first.
+    """List the locks that are in use, oldest first.
 
-    Each holder has a row, with its TASK ID and WORKER, but a lock with a rate has only one. A part
-    of a name is enough for --task and --worker.
+    A lock is in use if it is held, reserved or paused, or if tasks are waiting for it. Each holder
+    gets its own row, except that a lock with a rate limit gets only one.
     """
     app = ctx.obj.app
     del filters["queues"]  # no filter: the app knows these queues by now
@@ -127,11 +155,12 @@ def list_(
         if not ctx.obj.quiet:
             say(ctx, *said_of_overrides(each[0] for each in shown))
     elif every and not ctx.obj.quiet:
-        say(ctx, f"None of {len(every)} locks is like that")
+        say(ctx, f"No locks match these filters ({len(every)} in use)")
     elif not ctx.obj.quiet:
         say(ctx, f"No locks in {Locks(app).place}", *why_locks_may_be_elsewhere(app, timeout))
     if len(found) > limit and not ctx.obj.quiet:
-        ctx.obj.error(f"{len(found) - limit} more. Write --limit {len(found)} to see them")
+        more = plural(len(found) - limit, "more lock")
+        ctx.obj.error(f"{more} not shown. Pass --limit {len(found)} to see all of them")
 
 
 def _all_to_list(ctx: click.Context) -> list[SeenLock]:
@@ -143,7 +172,7 @@ def _all_to_list(ctx: click.Context) -> list[SeenLock]:
         key = wildcard_keys(locks.key_prefix, each.lock_name)[0]
         tasks[key] = tasks.get(key, SeenLock(key, None))._replace(pause=each.pause)
         if not each.is_complete:
-            ctx.obj.error(plain(said_of_task(each)))
+            ctx.obj.error(escaped(said_of_task(each)))
     return [*with_limits(locks, with_seats(locks, statuses)), *tasks.values()]
 
 

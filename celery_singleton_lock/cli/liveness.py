@@ -17,6 +17,7 @@ from ..options.parsing import named_lock_options
 from ..worker.remote_command import why_no_remote_control
 from ..worker.startup_warnings import tasks_that_lock
 from .common import ask_workers
+from .layout import lines
 from .output import as_data, said_of_steps, span
 from .views import SeenLock
 from .workflows import WAITS, find_queued_steps
@@ -30,6 +31,8 @@ RENEWS = "renews"
 RENEWED = 0.55
 #: Seconds between two looks at a lock whose worker does not answer.
 LOOK_EVERY = 0.5
+#: What a command adds if it cannot ask the workers whether the holders are alive.
+BY_RENEWALS = "A holder counts as alive as long as it keeps renewing its lock"
 
 
 class RunStates:
@@ -76,7 +79,7 @@ class RunStates:
         try:
             findings = list(find_queued_steps(self._app, queued, seconds)) if queued else []
         except CeleryCommandException:
-            text = "The broker does not answer, so its queued steps cannot be looked for"
+            text = "Could not look for its queued steps, because the broker is unreachable"
             findings = [(each, UNKNOWN, text) for each in queued]
         self._findings = {(each.key, each.holder): (state, text) for each, state, text in findings}
         # The store may have been read between two steps, or just before the first run ended.
@@ -142,35 +145,35 @@ class RunStates:
         return SILENT if self._has_asked else UNKNOWN
 
     def said_of(self, status: SeenLock) -> str:
-        """What became of the holder, in sentences. For a workflow, they name its steps."""
+        """Whether the holder is still running, one fact a line. For a workflow, also its steps."""
         run_state, flow = self.of(status), status.workflow
         if not (flow and status.holder):
             return said_of(run_state, status)
         parts, name = [said_of_steps(flow)], (status.key, status.holder)
         if flow.is_first_run_on:
-            began = f"Its first run began on {status.holder.worker} (pid {status.holder.pid})"
-            parts.insert(0, f"{began}, and has not reported its end")
+            began = f"Its first task started on {status.holder.worker} (pid {status.holder.pid})"
+            parts.insert(0, f"{began} and has not reported finishing")
         if flow.is_interrupted:
-            parts.append("A newer call has interrupted it, so no further step starts")
+            parts.append("A newer call has interrupted it, so no more steps will start")
         if not (flow.running or flow.queued):
             parts.append(said_of(run_state, status))
         elif run_state == SILENT:
-            parts.append("The worker of its first run does not answer")
+            parts.append("The worker running its first task is not responding")
         elif run_state not in (RUNS, RENEWS):
-            dead = "It looks dead: nothing in it sends a heartbeat"
-            dead += ", and no queued step was found in the broker or on a worker" * bool(
-                flow.queued
+            dead = lines(
+                "The workflow appears to be dead: none of its tasks is sending heartbeats",
+                "No queued step was found in the broker or on a worker" if flow.queued else "",
             )
-            parts.append(self._findings.get(name, (DEAD, dead * (run_state == DEAD)))[1])
+            parts.append(self._findings.get(name, (DEAD, dead if run_state == DEAD else ""))[1])
             if run_state != WAITS:  # else a worker keeps the lock for that step
                 parts.append(
-                    f"It has been idle for {span(flow.idle_for or 0.0)}, and its lock ends in "
-                    f"{span(_left(status))} unless a step turns up"
+                    f"It has been idle for {span(flow.idle_for or 0.0)}, and its lock expires in "
+                    f"{span(_left(status))} unless a step reaches a worker"
                 )
-        return ". ".join(filter(None, parts))
+        return lines(*parts)
 
     def watched(self, status: SeenLock, look: Callable[[], SeenLock]) -> str:
-        """The state of the holder's run. Unless its worker tells, poll the lock for up to a ttl.
+        """The state of the holder's run. If its worker does not say, poll the lock for up to a ttl.
 
         A renewal then means ``RUNS``, and a missed one ``DEAD``. Empty if the run has the lock no
         longer.
@@ -226,13 +229,13 @@ def is_alive(run_state: str) -> bool | None:
 
 
 def said_of(run_state: str, status: SeenLock) -> str:
-    """What became of the run, in a sentence; empty if it is alive, and if nothing is known."""
+    """What is wrong with the holder, one fact a line; empty if it is alive or nothing is known."""
     left, what = span(_left(status)), "its seat" if status.is_shared else "the lock"
     return {
-        DEAD: (
-            f"Its process is dead: it has not renewed {what}, which is free in {left}. On any pool "
-            "but prefork, a body that blocks the process looks the same, and still runs"
+        DEAD: lines(
+            f"Its process appears to be dead: it has not renewed {what}, which expires in {left}",
+            "On any pool but prefork, the task may instead be blocking its process while it runs",
         ),
-        SILENT: f"Its worker does not answer. If it is dead, {what} is free in {left}",
-        GONE: "Its worker answers, and does not run it",
+        SILENT: f"Its worker is not responding. If it has crashed, {what} expires in {left}",
+        GONE: "Its worker responds, but is not running that task",
     }.get(run_state, "")

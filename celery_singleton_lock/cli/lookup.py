@@ -24,6 +24,7 @@ from ..locking.keys import (
 from ..locking.stores.base import LockStatus
 from ..worker.startup_warnings import tasks_that_lock
 from .common import end_with_no
+from .layout import lines, remedy, singleton_command
 from .output import SHOWN, has_been, is_in_queue, short
 from .parsing import names_like, task_ids
 from .views import SeenLock, with_seats
@@ -72,7 +73,7 @@ def only_lock_name(typed: str, meant: dict[str, str]) -> str | None:
 
 def said_of_several(typed: str, meant: Iterable[str]) -> str:
     """The error message for a name that fits several tasks or locks."""
-    return f"{typed} matches several names: {', '.join(meant)}. Give the whole name"
+    return f"{typed} matches several names: {', '.join(meant)}. Pass the full name"
 
 
 def held_by(app: Any, typed: str) -> tuple[str, str | None]:
@@ -99,9 +100,9 @@ def held_by(app: Any, typed: str) -> tuple[str, str | None]:
         f"  {shlex.quote(short(key))}" + (f" --holder {shlex.quote(task_id)}" if task_id else "")
         for key, task_id in matches[:MOST_NAMED]
     )
-    lines = f"{typed} has {len(matches)} matches, so nothing was released. Choose one:", *choices
+    text = lines(f"Not released: {typed} has {len(matches)} matches. Pass one of these:", *choices)
     # Scripts rely on the exit code: 2 if the text is not the name of one lock.
-    raise click.UsageError("\n".join(map(plain, lines))) if is_usage_error else end_with_no(*lines)
+    raise click.UsageError(text) if is_usage_error else end_with_no(text)
 
 
 def _with_id(typed: str, held: Sequence[SeenLock]) -> list[tuple[str, str | None]]:
@@ -192,15 +193,16 @@ def key_or_wildcard(app: Any, typed: str) -> str:
             return wildcard_keys(locks.key_prefix, name)[0]
         if not isinstance(error, click.UsageError):
             raise
-        hint = plain(TaskPauses(app).hint(typed))
-        raise click.UsageError(f"{error.message}. Nor is it a task that locks{hint}") from error
+        hint = TaskPauses(app).hint(typed)
+        text = lines(error.message, f"There is no singleton task with that name either{hint}")
+        raise click.UsageError(text) from error
 
 
 def sharing(app: Any, name: str) -> Iterator[str]:
     """A line with the tasks that have this lock name, unless it is only the task of that name."""
     tasks = [each.task_name for each in TaskPauses(app).tasks_of(name)]
     if tasks and tasks != [name]:
-        yield f"This applies to each task with that lock_name: {', '.join(tasks)}"
+        yield f"This applies to all tasks that share this lock_name: {', '.join(tasks)}"
 
 
 def holder_of(status: SeenLock, typed: str | None) -> Holder:
@@ -211,15 +213,15 @@ def holder_of(status: SeenLock, typed: str | None) -> Holder:
     """
     lock, holders = short(status.key), status.holders
     if not holders:
-        raise end_with_no(f"Nobody has {lock}")
+        raise end_with_no(f"Nobody holds {lock}")
     meant = holders if typed is None else _holders_named(typed, holders)
     if len(meant) == 1:
         return meant[0]
     fault = f"{lock} has {len(holders)} holders"
     if typed is not None:
-        fault = f"{typed!r} does not name one holder of {lock}"
+        fault = f"{typed!r} does not match exactly one holder of {lock}"
     choices = (f"  --holder {shlex.quote(_name_of(each))}  ({has_been(each)})" for each in holders)
-    raise end_with_no(f"{fault}, so nothing was released. Choose one:", *choices)
+    raise end_with_no(f"Not released: {fault}. Add one of these options:", *choices)
 
 
 def _name_of(holder: Holder) -> str:
@@ -332,14 +334,17 @@ def _like(typed: str, found: Sequence[SeenLock]) -> list[SeenLock]:
 def _candidates(typed: str, found: Sequence[LockStatus | SeenLock]) -> str:
     """The error message for a text that does not name one lock, with ``found`` as suggestions."""
     if not found:
-        return (
-            f"No lock {plain(typed)} is held or waited for. 'singleton list' shows those that are, "
-            "and 'singleton holder TASK ARGUMENTS' tells the key of a free one"
+        return lines(
+            f"{typed} does not identify a lock that is in use",
+            remedy("To see the locks that are in use", singleton_command("list")),
+            remedy(
+                "To get the key of a free lock", singleton_command("holder", "TASK", "ARGUMENTS")
+            ),
         )
     named = [short(each.key) for each in found[:MOST_NAMED]]
     if len(set(named)) < len(named):  # two short forms are equal, so show whole keys
         named = [each.key for each in found[:MOST_NAMED]]
     if len(named) == 1:
-        return f"{plain(typed)} does not name a lock in use. Did you mean {plain(named[0])}?"
+        return plain(f"{typed} does not identify a lock that is in use. Did you mean {named[0]}?")
     more = f" and {len(found) - MOST_NAMED} more" if len(found) > MOST_NAMED else ""
-    return f"{plain(typed)} does not name one lock. It may be {plain(', '.join(named))}{more}"
+    return f"{plain(typed)} does not identify one lock. Candidates: {plain(', '.join(named))}{more}"

@@ -12,7 +12,8 @@ from ..locking.keys import is_wildcard, name_and_digest
 from ..locking.stores.base import Waiter
 from ..worker.remote_command import COMMAND
 from .common import ask_workers
-from .liveness import RunStates
+from .layout import lines, plural, remedy, singleton_command, with_details
+from .liveness import RunStates, is_alive
 from .lookup import MOST_NAMED
 from .output import (
     as_data,
@@ -52,44 +53,66 @@ def print_locks(
         )
         return
     if paused:
-        say(ctx, said_of_task(paused))
+        resume = _how_to_resume(paused.lock_name) if paused.is_complete else ""
+        say(ctx, lines(said_of_task(paused), resume))
         found = [each._replace(pause=None) if is_of_task(each.pause) else each for each in found]
     tasks = [each for each in found if is_wildcard(each.key)]
     found = [each for each in found if not is_wildcard(each.key)]
     found.sort(key=lambda each: (-each.waiting, not each.holder))
     run_states = RunStates.of_all_holders(ctx.obj.app, found, seconds)
     for each in found[:MOST_NAMED]:
-        text = who_has(each, run_states) or ("Nobody has it" if paused else "The lock is free")
-        parts = text, f"{counted(each.waiting)} for it", said_of_last(each)
-        say(ctx, f"{short(each.key)}: {'. '.join(filter(None, parts))}")
+        text = who_has(each, run_states) or ("Nobody holds it" if paused else "The lock is free")
+        details = text, counted(each.waiting), said_of_last(each), how_to_unblock(each, run_states)
+        say(ctx, with_details(short(each.key), *details))
     say(ctx, *said_of_overrides([*tasks, *found[:MOST_NAMED]]))
     if len(found) > MOST_NAMED:
         name = name_and_digest(found[0].key)[0]
-        more = len(found) - MOST_NAMED
-        say(ctx, f"{more} more locks: celery singleton list --task {name}")
+        more = plural(len(found) - MOST_NAMED, "more lock")
+        say(ctx, remedy(f"To see {more}", singleton_command("list", "--task", name)))
 
 
 def who_has(status: SeenLock, run_states: RunStates | None = None) -> str:
-    """Sentences on who has paused the lock, its rate, and who has it; empty if none applies.
+    """Lines on the lock's pause, its rate and its holders; empty if it has none of these.
 
-    With ``run_states``, they also say which holders run no more.
+    With ``run_states``, they also say which holders are no longer running.
     """
     parts = [f"The lock is paused by {status.pause.worker}"] if status.pause else []
     parts += [said_of_rate(status), seats_taken(status)]
     if status.is_rate_limited and not status.is_full:  # no holder is in the way
-        return ". ".join(filter(None, parts))
-    subject = "One" if status.is_shared else "The lock"
+        return lines(*parts)
+    subject = "A seat" if status.is_shared else "The lock"
     for holder in status.holders[:MOST_NAMED]:
         its_own = status.about(holder)
-        parts.append(f"{subject} has been {has_been(holder, its_own.workflow)}")
         if run_states:
-            parts.append(run_states.said_of(its_own))
-        elif its_own.workflow:
-            parts.append(said_of_steps(its_own.workflow))
+            finding = run_states.said_of(its_own)
+        else:
+            finding = said_of_steps(its_own.workflow) if its_own.workflow else ""
+        verb = "is" if holder.state == "reserved" else "has been"
+        parts.append(
+            with_details(f"{subject} {verb} {has_been(holder, its_own.workflow)}", finding)
+        )
     if len(status.seats) > MOST_NAMED:
+        more = plural(len(status.seats) - MOST_NAMED, "more holder")
         verb = "holder" if status.rates else "list"
-        parts.append(f"'singleton {verb}' shows {len(status.seats) - MOST_NAMED} more")
-    return ". ".join(filter(None, parts))
+        parts.append(f"And {more}, which 'singleton {verb}' shows")
+    return lines(*parts)
+
+
+def how_to_unblock(status: SeenLock, run_states: RunStates | None = None) -> str:
+    """The commands to end the lock's pause and to release a dead holder, where these apply."""
+    lock, parts = short(status.key), []
+    if status.pause:
+        is_whole_task = is_of_task(status.pause)
+        parts.append(_how_to_resume(name_and_digest(status.key)[0] if is_whole_task else lock))
+    dead = (e for e in status.per_holder() if run_states and is_alive(run_states.of(e)) is False)
+    if holder := next((e.holder for e in dead if e.holder and e.holder.task_id), None):
+        command = singleton_command("release", lock, "--holder", holder.task_id)
+        parts.append(remedy("If you are sure that the holder has stopped", command))
+    return lines(*parts)
+
+
+def _how_to_resume(name: str) -> str:
+    return remedy("To end the pause early", singleton_command("resume", name))
 
 
 def why_no_seat(app: Any, status: SeenLock, first: Waiter, task_id: str, seconds: float) -> str:
@@ -103,28 +126,31 @@ def why_no_seat(app: Any, status: SeenLock, first: Waiter, task_id: str, seconds
         seconds: How long the worker of ``first`` has to answer.
     """
     if status.is_exclusive and any(each.terms.seats for each in status.tasks):
-        return "That holder needs the whole lock"
+        return "That holder needs the whole lock, so no other task can take a seat"
     if status.pause or status.is_rate_limited or len(status.seats) >= status.limit:
         return ""
     if not first.task_id:  # it waits awake, so it would have got a seat if its limit allowed that
-        code = f"code that is no task on {first.worker} (pid {first.pid})"
+        code = f"a manual lock on {first.worker} (pid {first.pid})"
         return f"First in line is {code}, which needs the whole lock or has a lower limit"
     answers = ask_workers(app, COMMAND, seconds, [first.worker], task_id=first.task_id)
     limit = answers.get(first.worker, {}).get("lock_limit")
     is_first = first.task_id == task_id
-    subject = "This run" if is_first else f"First in line is task {first.task_id}, which"
+    subject = "This task" if is_first else f"First in line is task {first.task_id}, which"
     if limit is None:  # its worker is busy, or runs an earlier release
         return f"{subject} may need the whole lock"
     if limit == 1 and not any(callable(each.lock_limit) for each in status.tasks):
         return f"{subject} needs the whole lock"
     override = status.limits.limit_override
     if limit > len(status.seats) or (override and not override.is_ceiling):
-        return f"{subject} gets a free seat as soon as a worker has a slot for it"
-    return f"{subject} has lock_limit={limit}"
+        return f"{subject} will take a free seat as soon as a worker process is available"
+    return f"{subject} has lock_limit={limit}, so it is waiting for more seats to be released"
 
 
 def in_a_circle(status: SeenLock) -> str:
     """The warning for a run that a holder of its lock has published."""
-    if status.is_shared:
-        return "A holder has led to this run. If it waits for its result, both may wait for ever"
-    return "That run has led to this one. If it waits for its result, neither ends"
+    who = "one of the holders" if status.is_shared else "the holder"
+    outcome = "both may wait forever" if status.is_shared else "neither will ever finish"
+    return lines(
+        f"Possible deadlock: this task was sent by {who}, directly or through other tasks",
+        f"If the holder is waiting for this task's result, {outcome}",
+    )

@@ -18,6 +18,7 @@ from ..locking.keys import name_and_digest
 from ..locking.stores.limits import Override, kind_of
 from ..locking.stores.terms import UNLIMITED, Rate
 from ..locking.stores.workflows import Step, WorkflowStatus
+from .layout import escaped, in_one_line, plural, remedy, singleton_command, with_details
 from .views import SeenLock
 
 #: Characters of a digest that are shown: enough to distinguish ten thousand locks, as a rule.
@@ -32,6 +33,12 @@ _UNITS = {"d": 86400, "h": 3600, "m": 60, "s": 1}
 def is_in_queue(key: str) -> bool:
     """Whether this is the key of a queued run's reservation, and not of the lock beside it."""
     return "}:queued:" in key
+
+
+def said_of_reservation(key: str) -> str:
+    """The error message for a queued call's reservation, where a command needs a lock."""
+    lock = short(key).removeprefix("queued:")
+    return plain(f"{short(key)} is the reservation of a queued call. Pass its lock instead: {lock}")
 
 
 def short(key: str) -> str:
@@ -70,15 +77,16 @@ def age(since: float) -> float:
 
 
 def counted(waiting: int) -> str:
-    """How many wait, in a sentence."""
-    return {0: "Nobody waits", 1: "1 waits"}.get(waiting, f"{waiting} wait")
+    """The sentence ``2 tasks are waiting``."""
+    few = {0: "No tasks are waiting", 1: "1 task is waiting"}
+    return few.get(waiting, f"{waiting} tasks are waiting")
 
 
 def whom(holder: Holder) -> str:
     """The holder as part of a sentence: ``task 42 on celery@host (pid 7)``."""
-    subject = f"task {holder.task_id}" if holder.task_id else "code that is no task"
+    subject = f"task {holder.task_id}" if holder.task_id else "a manual lock"
     if holder.state == "reserved":
-        return f"{subject}, which {holder.worker} has published"
+        return f"{subject} (published by {holder.worker})"
     return f"{subject} on {holder.worker} (pid {holder.pid})"
 
 
@@ -86,7 +94,7 @@ def has_been(holder: Holder, flow: WorkflowStatus | None = None) -> str:
     """The words that follow "The lock has been": ``held by task … for 3m``."""
     if holder.state == "reserved":
         since = span(age(holder.since))
-        return f"reserved for task {holder.task_id}, which {holder.worker} published {since} ago"
+        return f"reserved for task {holder.task_id} (published by {holder.worker} {since} ago)"
     return f"{whose(holder, flow)} for {span(age(holder.since))}"
 
 
@@ -117,9 +125,16 @@ def paused_by(pause: Holder) -> str:
 
 
 def said_of_task(paused: TaskPause) -> str:
-    """The pause of a whole task, in a sentence."""
-    text = f"{paused.lock_name} is {paused_by(paused.pause)}"
-    return text if paused.is_complete else f"Only a part of {text}. Pause it again, or resume it"
+    """The pause of a whole task, and what to do if the command that set it was interrupted."""
+    name = paused.lock_name
+    if paused.is_complete:
+        return f"{name} is {paused_by(paused.pause)}"
+    return with_details(
+        f"{name} is only partly paused, because a pause or resume command did not finish",
+        f"Some of its locks are {paused_by(paused.pause)}",
+        remedy("To pause all of them", singleton_command("pause", name)),
+        remedy("To end the pause", singleton_command("resume", name)),
+    )
 
 
 def task_pause_as_data(paused: TaskPause) -> dict[str, Any]:
@@ -132,9 +147,11 @@ def seats_taken(status: SeenLock) -> str:
     count, limit = len(status.seats), status.limit
     if not status.is_shared:
         return ""
+    if limit == UNLIMITED:
+        return f"{plural(count, 'seat')} {'is' if count == 1 else 'are'} taken (no limit)"
     if count > limit:
         return f"{count} seats are taken, but the limit is now {limit}"
-    return f"{count} of {amount(limit)} seats {'is' if count == 1 else 'are'} taken"
+    return f"{count} of {limit} seats {'is' if count == 1 else 'are'} taken"
 
 
 def said_of_rate(status: SeenLock) -> str:
@@ -144,7 +161,7 @@ def said_of_rate(status: SeenLock) -> str:
         return ""
     if use.next_in:
         return f"Rate limit reached ({use.rate}); next start in {precise_span(use.next_in)}"
-    return f"Rate limit not reached ({use.rate}); {use.used} used"
+    return f"Rate limit not reached ({use.rate}); {use.used} started in the last period"
 
 
 def amount(value: int | tuple[Rate, ...], is_ceiling: bool = False) -> str:
@@ -160,7 +177,7 @@ def said_of_overrides(found: Iterable[SeenLock], of_task: bool = True) -> list[s
     lines = {}
     for status in found:
         for each in status.overrides:
-            what = f"all of {name_and_digest(status.key)[0]}"
+            what = f"all locks of {name_and_digest(status.key)[0]}"
             what = what if each.is_of_task else short(status.key)
             if of_task or not each.is_of_task:
                 lines[what, kind_of(each)] = (
@@ -219,7 +236,7 @@ def _who(holder: Holder) -> dict[str, Any]:
 def say(ctx: click.Context, *lines: str) -> None:
     """Print lines, with unprintable characters escaped."""
     for line in lines:
-        ctx.obj.echo(plain(line))
+        ctx.obj.echo(escaped(line))
 
 
 def confirm(ctx: click.Context, *lines: str) -> None:
@@ -231,12 +248,12 @@ def confirm(ctx: click.Context, *lines: str) -> None:
 def say_guess(ctx: click.Context, typed: str, meant: str) -> None:
     """Print to stderr what was understood, if that is not what the user has typed."""
     if meant != typed and not ctx.obj.quiet:
-        ctx.obj.error(plain(f"Took {typed} for {meant}"))
+        ctx.obj.error(plain(f"Matched {meant}"))
 
 
 def say_json(ctx: click.Context, found: Any) -> None:
     """Print one JSON document, and nothing else. A list names what was not checked per entry."""
     if gaps := ctx.meta.get(NOT_CHECKED):
-        more = {NOT_CHECKED: gaps}
+        more = {NOT_CHECKED: [in_one_line(each) for each in gaps]}
         found = [each | more for each in found] if isinstance(found, list) else found | more
     ctx.obj.echo(json.dumps(found, indent=2))

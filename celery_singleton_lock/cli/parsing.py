@@ -54,12 +54,14 @@ def duration(text: str) -> float:
     units = [unit for _, unit in parts]
     is_valid = parts and not _SPAN.sub("", typed) and all(unit in _SECONDS for unit in units)
     if not is_valid or (len(parts) > 1 and "" in units):
-        raise click.BadParameter(f"{text!r} is no duration. Write 90s, 10m, 2h or 1d")
+        raise click.BadParameter(
+            f"{text!r} is not a duration. Use a value such as 90s, 10m, 2h or 1d"
+        )
     seconds = sum(float(number) * _SECONDS[unit] for number, unit in parts)
     if not seconds:
-        raise click.BadParameter(f"{text!r} is no time at all. Write 90s, 10m, 2h or 1d")
+        raise click.BadParameter(f"{text!r} is too short. Use a duration above zero, such as 90s")
     if seconds > LONGEST:
-        raise click.BadParameter(f"{text!r} is too long. Write 366d at most")
+        raise click.BadParameter(f"{text!r} is too long. The maximum is 366d")
     return seconds
 
 
@@ -75,7 +77,7 @@ def task_ids(text: str) -> list[str]:
     for pattern in _NAMING_RUNS:
         named = _distinct("".join(found) for found in pattern.findall(clean))
         if len(named) > 1:
-            raise click.UsageError(f"This names several runs. Ask for one: {', '.join(named)}")
+            raise click.UsageError(f"Found several task ids. Pass only one: {', '.join(named)}")
         if named:
             break
     lower = [each.lower() for each in named]
@@ -176,7 +178,8 @@ def keywords_of(text: str) -> dict[str, Any]:
     inner = re.sub(r"^\s*\{|\}\s*$", "", str(value)) if isinstance(value, str) else ""
     pairs = [re.split(r"[:=]", each, maxsplit=1) for each in inner.split(",") if each.strip()]
     if not all(len(pair) == 2 and bare(pair[0]).isidentifier() for pair in pairs):
-        raise click.BadParameter(f"""{text!r} names no arguments. Write '{{"month": "May"}}'""")
+        example = """'{"month": "May"}'"""
+        raise click.BadParameter(f"{text!r} is not a JSON object. Use a value such as {example}")
     return {bare(name): value_of(bare(given)) for name, given in pairs}
 
 

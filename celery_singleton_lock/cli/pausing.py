@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Iterator
 from typing import Any
 
@@ -15,13 +14,14 @@ from ..inspection import Locks
 from ..locking.keys import is_wildcard, name_and_digest
 from .common import Verb, end_with_no, timeout
 from .fleet import Setup, no_worker_checked, setups_unless_down
+from .layout import remedy, singleton_command, with_details
 from .lookup import key_or_wildcard, sharing
-from .output import confirm, is_in_queue, paused_by, short, span, whose
+from .output import confirm, is_in_queue, paused_by, said_of_reservation, short, span, whose
 from .parsing import duration
 from .views import with_seats
 
 
-@click.command(cls=Verb)
+@click.command(cls=Verb, short_help="Pause a task or a single lock.")
 @click.argument("lock")
 @click.option(
     "--for",
@@ -30,30 +30,38 @@ from .views import with_seats
     type=duration,
     default="1h",
     show_default=True,
-    help="How long at most.",
+    help="How long the pause lasts, such as 90s, 20m, 2h or 1d.",
 )
-@click.option("--reason", cls=CeleryOption, default="", help="Shown to whoever meets the pause.")
+@click.option(
+    "--reason",
+    cls=CeleryOption,
+    default="",
+    help="A note that is shown wherever the pause is shown.",
+)
 @timeout
 @click.pass_context
 def pause(
     ctx: click.Context, /, lock: str, seconds: float, reason: str, timeout: float, **_: Any
 ) -> None:
-    """Let nobody take LOCK for a while; runs that meet it wait, whatever their policy says.
+    """Pause LOCK, so that no task can acquire it until the pause ends.
 
-    A task name or a lock name means all its locks, also those of later calls. Runs that have a lock
-    now go on until their end.
+    LOCK can also be a task name or a lock name. That pauses all of its locks, including those of
+    future calls.
+
+    Tasks that are already running are not stopped. New calls wait until the pause ends, whatever
+    their on_conflict says, but duplicates of a waiting call are still dropped.
     """
     app = ctx.obj.app
     locks, key = Locks(app), key_or_wildcard(app, lock)
     if is_in_queue(key):
-        raise click.UsageError(f"{short(key)} is a place in the queue. Pause its lock instead")
+        raise click.UsageError(said_of_reservation(key))
     try:
         locks.pause(key, seconds, reason)
     except ConfigurationError as error:  # the store cannot pause a whole task
         raise end_with_no(str(error)) from error
     if is_wildcard(key):
         name = name_and_digest(key)[0]
-        confirm(ctx, f"Paused all of {name} for {span(seconds)}")
+        confirm(ctx, f"Paused all locks of {name} for {span(seconds)}")
         confirm(ctx, *sharing(app, name))
         if not ctx.obj.quiet:
             confirm(ctx, *_not_stopped(app, name, timeout))
@@ -69,28 +77,35 @@ def pause(
     for holder in holders:
         if _may_run(holder, setups):
             flow = status.about(holder).workflow
-            what = "its last step" if flow else "that run"
-            confirm(ctx, f"Until {what} ends, it is still {whose(holder, flow)}")
+            what = "the last step" if flow else "that task"
+            confirm(ctx, f"It is still {whose(holder, flow)} until {what} finishes")
 
 
-@click.command(cls=Verb)
+@click.command(cls=Verb, short_help="End the pause of a task or a single lock.")
 @click.argument("lock")
 @click.pass_context
 def resume(ctx: click.Context, /, lock: str, **_: Any) -> None:
-    """End the pause of LOCK, or of a whole task; the next in line gets the lock."""
+    """End the pause of LOCK, so that the next task in line gets it.
+
+    LOCK can also be a task name or a lock name, to end a pause of the whole task.
+
+    Exits with 1 if it was not paused, or if the lock stays paused because its whole task is.
+    """
     app = ctx.obj.app
     locks, key = Locks(app), key_or_wildcard(app, lock)
     name, is_resumed = name_and_digest(key)[0], locks.resume(key)
     if is_wildcard(key):
         if not is_resumed:
-            raise end_with_no(f"{name} is not paused as a whole", *_still_paused(locks, name))
-        confirm(ctx, f"Resumed all of {name}", *sharing(app, name), *_still_paused(locks, name))
+            raise end_with_no(f"{name} has no task-wide pause", *_still_paused(locks, name))
+        confirm(
+            ctx, f"Resumed all locks of {name}", *sharing(app, name), *_still_paused(locks, name)
+        )
     elif is_resumed:
         confirm(ctx, f"Resumed {short(key)}")
     elif whole := TaskPauses(app).over(key):
         raise end_with_no(
-            f"{short(key)} stays {paused_by(whole)}. To end that: "
-            f"singleton resume {shlex.quote(name)}"
+            f"{short(key)} stays {paused_by(whole)}",
+            remedy("To resume the whole task", singleton_command("resume", name)),
         )
     else:
         raise end_with_no(f"{short(key)} is not paused")
@@ -102,22 +117,24 @@ def _not_stopped(app: Any, name: str, seconds: float) -> Iterator[str]:
     found = with_seats(locks, (each for each in locks if name_and_digest(each.key)[0] == name))
     count = sum(_may_run(holder, setups) for each in found for holder in each.holders)
     if count:
-        yield "1 run goes on until its end" if count == 1 else f"{count} runs go on until their end"
+        subject = "1 task is" if count == 1 else f"{count} tasks are"
+        yield f"{subject} still running and will not be stopped"
     if any(each.workflows for each in found):
-        yield "A workflow that has begun still starts all its remaining steps"
+        yield "Workflows that have already started will still run all their remaining steps"
     if setups is None:
         yield no_worker_checked(app, "pause")
         return
     # Two releases call themselves 0.1.0, so go by what a worker says that it can do.
     older = sorted(worker for worker in setups if "pauses_hand_overs" not in setups[worker])
     if unaware := [worker for worker in older if "knows_task_pauses" not in setups[worker]]:
-        yield (
-            f"{', '.join(unaware)} may run new calls during the pause, because an earlier release "
-            "pauses only the locks that are known now. Upgrade or stop that worker"
+        yield with_details(
+            f"{', '.join(unaware)} may run new calls during the pause",
+            "Earlier releases only respect the pause for locks that are already known",
+            "Upgrade or stop these workers",
         )
     if older:
         yield (
-            f"{', '.join(older)} may still start a run that was handed its lock just before the "
+            f"{', '.join(older)} may still start a task that was handed its lock just before the "
             "pause, because it runs an earlier release"
         )
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from typing import Any, cast
 
 import click
@@ -15,17 +14,29 @@ from ..inspection import Locks
 from ..worker.remote_command import why_no_remote_control
 from .common import Verb, end_with_no, timeout
 from .fleet import ask_setups, pools_of
+from .layout import celery_command, lines, remedy, with_details
 from .liveness import RENEWS, RUNS, SILENT, UNKNOWN, RunStates, is_alive, said_of
 from .lookup import held_by, holder_of
 from .output import confirm, has_been, say, short, whom, whose
 from .views import SeenLock, look_at
 
 
-@click.command(cls=Verb)
+@click.command(cls=Verb, short_help="Force-release a lock.")
 @click.argument("lock")
-@click.option("--holder", "named", cls=CeleryOption, help="Which of several: its task id.")
-@click.option("--force", cls=CeleryOption, is_flag=True, help="Also while its run goes on.")
-@click.option("-y", "--yes", cls=CeleryOption, is_flag=True, help="Do not ask.")
+@click.option(
+    "--holder",
+    "named",
+    cls=CeleryOption,
+    metavar="TASK_ID",
+    help="Release the seat of this task. Required if the lock has several holders.",
+)
+@click.option(
+    "--force",
+    cls=CeleryOption,
+    is_flag=True,
+    help="Release the lock even if its holder is still running. This does not stop the holder.",
+)
+@click.option("-y", "--yes", cls=CeleryOption, is_flag=True, help="Don't ask for confirmation.")
 @timeout
 @click.pass_context
 def release(
@@ -38,14 +49,17 @@ def release(
     timeout: float,
     **_: Any,
 ) -> None:
-    """Release LOCK in the place of its holder; the next in line gets it.
+    """Force-release LOCK, so that the next task in line gets it.
 
-    LOCK can also be its holder's task id, or the beginning of an id or a key, if exactly one lock
-    matches.
+    LOCK can also be the task id of the holder, or the first few characters of an id or a key, as
+    long as exactly one lock matches. If the lock has several holders, the command releases one of
+    them at a time.
 
-    A lock whose run goes on is not released without --force: a second run would start beside it.
-    Nor is that of a living workflow, whose remaining steps would fail.
-    If several runs have the lock, one is released at a time.
+    Without --force, the command refuses if the holder is still running, because a second instance
+    could then run at the same time. It also refuses if the holder is an active workflow, because
+    its remaining steps would fail.
+
+    Exits with 1 if nothing was released.
     """
     locks = Locks(ctx.obj.app)
     key, task_id = held_by(ctx.obj.app, lock)
@@ -59,9 +73,11 @@ def release(
         may_still_run, explanation = _may_still_run(ctx, status, timeout, may_wait=not force)
     if may_still_run and not force:
         remedies = _how_to_end(ctx, holder, timeout) if holder.task_id and not flow else []
-        raise end_with_no(f"{short(key)} is {whose(holder, flow)}. {explanation}", *remedies)
+        head = f"Not released: {short(key)} is {whose(holder, flow)}"
+        raise end_with_no(with_details(head, explanation, *remedies))
     if not yes:
-        say(ctx, f"{short(key)} is {has_been(holder, flow)}", explanation)
+        verb = "is" if holder.state == "reserved" else "has been"
+        say(ctx, with_details(f"{short(key)} {verb} {has_been(holder, flow)}", explanation))
         click.confirm("Release it?", abort=True)
     if not locks.force_release(key, holder):
         raise _too_late(locks, status)
@@ -75,9 +91,9 @@ def _too_late(locks: Locks, status: SeenLock) -> CeleryCommandException:
     """The error for a lock that its holder has no longer by the time it would be released."""
     key = status.key
     if status.is_shared:
-        return end_with_no(f"That holder has left {short(key)} meanwhile, so nothing was released")
-    what = "has changed hands" if locks.status(key).holder else "has become free"
-    return end_with_no(f"{short(key)} {what} meanwhile, so nothing was released")
+        return end_with_no(f"Not released: that holder gave up {short(key)} in the meantime")
+    what = "got a new holder" if locks.status(key).holder else "became free"
+    return end_with_no(f"Not released: {short(key)} {what} in the meantime")
 
 
 def _may_go_on(
@@ -93,12 +109,13 @@ def _may_go_on(
     if is_alive(run_states.of(status)) is False:
         if not (may_wait and cause) or (status.workflow and status.workflow.queued):
             return False, text
-        if _watch(ctx, run_states, status, f"Workers cannot be asked, because {cause}") != RUNS:
+        if _watch(ctx, run_states, status, f"Cannot ask the workers, because {cause}") != RUNS:
             return False, text
-        text = "It renews its lock, so it goes on"
-    return True, (
-        f"{text}. If you release it with --force, its remaining steps will fail, and what runs now "
-        "is not stopped, so it may overlap with the next workflow"
+        text = "It is renewing its lock, so it is still active"
+    return True, lines(
+        text,
+        "If you release it with --force, its remaining steps will fail",
+        "Running steps are not stopped, so they may overlap with the next workflow",
     )
 
 
@@ -113,34 +130,44 @@ def _may_still_run(
     """
     app, holder = ctx.obj.app, status.holder
     if holder is None or holder.state != "held":
-        return False, "No body runs. If its run still comes, it takes the lock like any other"
+        return False, lines(
+            "The task is not running at the moment",
+            "If it starts later, it has to acquire the lock like any other task",
+        )
     run_states = RunStates(app, [status], seconds)
     run_state = run_states.of(status)
     cause = why_no_remote_control(app) if holder.task_id else ""
     if (run_state == SILENT or cause) and may_wait:
-        fact = "cannot be asked" if cause else "does not answer"
+        fact = "cannot be asked" if cause else "is not responding"
         because = f", because {cause}" if cause else ""
         run_state = _watch(ctx, run_states, status, f"{plain(holder.worker)} {fact}{because}")
         if run_state == RUNS:
-            return True, f"Its worker {fact}, but renews the lock, so its run goes on"
+            return (
+                True,
+                f"Its worker {fact}, but is renewing the lock, so the task is still running",
+            )
     if run_state == RENEWS:
-        return True, "It has missed no renewal of the lock, so it may still run"
+        return True, "It has not missed a renewal of the lock, so it may still be running"
     if run_state == UNKNOWN and holder.task_id:
-        return True, "The broker does not answer, so no worker can tell whether it still runs"
+        return (
+            True,
+            "Could not check whether it is still running, because the broker is unreachable",
+        )
     if run_state == UNKNOWN:
-        return True, (
-            "No worker can tell whether that code still runs. End its process, which releases the "
-            "lock within a ttl; or use --force, and a second one may run beside it"
+        return True, lines(
+            "There is no way to check whether the code that holds a manual lock is still running",
+            "If you stop its process, the lock expires within its TTL",
+            "If you pass --force instead, a second holder may run at the same time",
         )
     if run_state != RUNS:
         return False, said_of(run_state, status)
-    return True, "It still runs, so a second run would start beside it"
+    return True, "The task is still running, so releasing the lock would let another run overlap it"
 
 
 def _watch(ctx: click.Context, run_states: RunStates, status: SeenLock, why: str) -> str:
     """The state of a holder by its renewals. The command ends if it has the lock no longer."""
     locks, holder = Locks(ctx.obj.app), cast(Holder, status.holder)
-    ctx.obj.error(f"{why}. Looking whether it renews the lock")
+    ctx.obj.error(f"{why}. Waiting to see whether the lock is renewed")
     run_state = run_states.watched(status, lambda: look_at(locks, status.key).about(holder))
     if not run_state:
         raise _too_late(locks, status)
@@ -155,26 +182,24 @@ def _how_to_end(ctx: click.Context, holder: Holder, seconds: float) -> list[str]
         pool = pools_of(app, setups, seconds).get(worker)
     except CeleryCommandException:  # the broker is down, so terminate would not arrive either
         pool = None
-    kill = f"On the machine of {worker}: kill -9 {holder.pid}"
+    kill, where = f"kill -9 {holder.pid}", f"on the host of {worker}"
+    expires = "After the process is killed, the lock expires within its TTL"
+    kill_it = remedy("To stop the task", kill, where)
     if pool is None:
-        return [
-            "To end it, kill its process. On any pool but prefork, that is the whole worker with "
-            f"all its runs, and the lock then expires within its ttl. {kill}"
-        ]
-    others = "" if pool.name == "prefork" else ", with all other runs in it"
+        whole = "On any pool but prefork, killing its process stops the worker and all its tasks"
+        return [whole, expires, kill_it]
+    others = (
+        "" if pool.name == "prefork" else "Killing its process also stops all other tasks in it"
+    )
     if not pool.can_terminate:
         fact = "may not be able to" if pool.can_terminate is None else "cannot"
-        return [
-            f"The {pool.name} pool of that worker {fact} end a single run.",
-            f"To end it, kill its process{others}. The lock then expires within its ttl. {kill}",
-        ]
+        cannot = f"The {pool.name} pool of that worker {fact} stop a single task"
+        return [cannot, others, expires, kill_it]
     # Release 0.1.0 does not report whether its children ignore SIGTERM.
     signal = setups[worker].get("terminate_signal", "SIGKILL")
-    app_option = ctx.find_root().params.get("app")
-    # In Celery 5.4, the value of -A is the app itself, not the name that was typed.
-    name = app_option if isinstance(app_option, str) else app.main or "proj"
+    terminate = celery_command("control", "terminate", signal, holder.task_id)
     return [
-        "To end it, which releases the lock: "
-        f"celery -A {name} control terminate {signal} {shlex.quote(holder.task_id)}",
-        f"If it survives that, kill its process{others}. {kill}",
+        others,
+        remedy("To stop the task, which also releases the lock", terminate),
+        remedy("If it keeps running", kill, where),
     ]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import textwrap
 from collections.abc import Callable, Sequence
 from shutil import get_terminal_size
 from typing import NamedTuple
@@ -24,15 +25,15 @@ class Column(NamedTuple):
         least: Characters that it keeps; 0 if it is never cut.
         cut: Shortens a cell to so many characters.
         is_id: Whether its cells are either whole or cut to ``least``, and nothing in between.
-        is_spare: Whether the table leaves it out on a narrow terminal. The last such column goes
-            first.
+        priority: Decides which columns are hidden on a narrow terminal: the lowest goes first.
+            ``None`` if the column is always shown.
     """
 
     title: str
     least: int = 0
     cut: Callable[[str, int], str] = lambda text, width: text[: width - 1] + _CUT
     is_id: bool = False
-    is_spare: bool = False
+    priority: int | None = None
 
 
 def cut_start(text: str, width: int) -> str:
@@ -54,8 +55,8 @@ def say_table(
 ) -> None:
     """Print a table.
 
-    On a terminal it is cut to fit, and drawn by rich if that is installed. Programs get all cells
-    whole.
+    On a terminal it is cut to fit, and drawn by rich if that is installed. A note below it names
+    the columns that had to be hidden. Programs get all columns, and all cells whole.
 
     Args:
         ctx: Click's context.
@@ -64,14 +65,23 @@ def say_table(
         colours: A colour for each row, to show which need attention; an empty one for none.
     """
     rows = [tuple(map(plain, row)) for row in rows]
-    if sys.stdout.isatty():
-        columns, rows = fitted(columns, rows, get_terminal_size().columns)
-        try:
-            _say_rich_table(ctx, columns, rows, colours)
-        except ImportError:
-            pass
-        else:
-            return
+    if not sys.stdout.isatty():
+        _say_plain_table(ctx, columns, rows)
+        return
+    width = get_terminal_size().columns
+    shown, rows = fitted(columns, rows, width)
+    try:
+        _say_rich_table(ctx, shown, rows, colours)
+    except ImportError:
+        _say_plain_table(ctx, shown, rows)
+    hidden = [column.title for column in columns if column not in shown]
+    if hidden and not ctx.obj.quiet:
+        ctx.obj.echo(textwrap.fill(f"Widen the terminal to see: {', '.join(hidden)}", width))
+
+
+def _say_plain_table(
+    ctx: click.Context, columns: Sequence[Column], rows: Sequence[Sequence[str]]
+) -> None:
     titles = tuple(column.title for column in columns)
     lines = rows if ctx.obj.quiet else [titles, *rows]
     widths = [max(map(len, cells)) for cells in zip(*lines, strict=True)]
@@ -85,22 +95,19 @@ def fitted(
 ) -> tuple[list[Column], list[tuple[str, ...]]]:
     """The columns and rows, cut to ``width`` characters if that is possible.
 
-    Spare columns are dropped from the right until the minimum widths fit. Then the column that is
-    furthest above its minimum shrinks, one character at a time.
+    Columns that may be hidden are added by their priority, each only if there is still room for
+    its minimum width. Then the column that is furthest above its minimum shrinks, one character at
+    a time.
     """
-    columns, rows = list(columns), [tuple(row) for row in rows]
-    while True:
-        room = width - GAP * (len(columns) - 1)
-        widths = _widths(columns, rows)
-        least = [
-            min(each, column.least or each) for each, column in zip(widths, columns, strict=True)
-        ]
-        spares = [number for number, column in enumerate(columns) if column.is_spare]
-        if sum(least) <= room or not spares:
-            break
-        last = spares[-1]
-        del columns[last]
-        rows = [row[:last] + row[last + 1 :] for row in rows]
+    widths = _widths(columns, rows)
+    least = [min(each, column.least or each) for each, column in zip(widths, columns, strict=True)]
+    shown = [number for number, column in enumerate(columns) if column.priority is None]
+    for number in sorted(range(len(columns)), key=lambda n: -(columns[n].priority or 0)):
+        if number not in shown and sum(least[n] + GAP for n in shown) + least[number] <= width:
+            shown = sorted([*shown, number])
+    columns, rows = [columns[n] for n in shown], [[row[n] for n in shown] for row in rows]
+    widths, least = [widths[n] for n in shown], [least[n] for n in shown]
+    room = width - GAP * (len(columns) - 1)
     for number, column in enumerate(columns):  # an id is shown whole, or cut to its minimum
         if column.is_id:
             others = sum(least) - least[number]

@@ -31,9 +31,9 @@ def waiters_of(app: Any, key: str, seconds: float) -> list[Waiter]:
 def said_of_waiters(line: Sequence[Waiter], waiting: int) -> Iterator[str]:
     """A line for each of these runs, and for those of the ``waiting`` that can only be counted."""
     for each in line:
-        who = f"task {each.task_id}" if each.task_id else "code that is no task"
-        yield f"  {who} on {each.worker}, for {span(age(each.since))}"
+        who = f"task {each.task_id}" if each.task_id else "a manual lock"
+        yield f"  {who} on {each.worker}, waiting for {span(age(each.since))}"
         if each.behind:
-            yield f"  {each.behind} more on {each.worker}, which did not list them"
+            yield f"  {each.behind} more on {each.worker}, whose ids are not known"
     if (rest := waiting - sum(1 + each.behind for each in line)) > 0:
         yield f"  {rest} more in the broker's backlog"

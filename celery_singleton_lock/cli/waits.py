@@ -52,7 +52,7 @@ def expected_wait(status: SeenLock, ahead: int) -> Wait | None:
 def said_of_last(status: SeenLock) -> str:
     """The wait of the last run in line, in a sentence; empty if that is unknown."""
     wait = expected_wait(status, status.waiting - 1) if status.waiting else None
-    return f"Expected wait of the last in line: {wait}" if wait else ""
+    return f"Expected wait for the last task in line: {wait}" if wait else ""
 
 
 def _for_rate(use: RateUse, ahead: int) -> Wait:

@@ -15,6 +15,7 @@ from ..messages.broker import has_quorum_queues
 from ..worker.backlog.survey import queues_of, waiting_in_backlogs
 from ..worker.remote_command import COMMAND, why_no_remote_control
 from .common import ask_workers
+from .layout import lines
 from .queues import Queues
 from .views import SeenLock, with_limits
 
@@ -56,22 +57,23 @@ def find_queued_steps(
         if is_readable and token in missing[MOST_SEARCHED:]:
             more.append("a backlog")
         if has_quorum_queues(app) and _has_delayed_step(app, each):
-            more.append("RabbitMQ for a countdown")
+            more.append("RabbitMQ (until a countdown ends)")
         if token in at:
-            yield each, WAITS, f"A step waits on {at[token]} for its time, its lock or a slot"
+            cause = "for its ETA, its own lock or a free worker process"
+            yield each, WAITS, f"A step is waiting on {at[token]} {cause}"
         elif fetched.get(str(token)):
-            yield each, WAITS, "A step waits for its own lock, in a backlog"
+            yield each, WAITS, "A step is waiting in a backlog for its own lock"
         elif not can_ask:
-            yield each, MAY_WAIT, "Its steps may wait in the broker, or on a worker"
+            yield each, MAY_WAIT, "Its steps may be waiting in the broker or on a worker"
         elif str(token) in fetched:
-            text = "A worker has fetched a step, and does not report it. If that worker is dead, "
-            yield (
-                each,
-                FETCHED,
-                f"{text}the step comes again within the visibility_timeout",
+            text = lines(
+                "A worker has fetched one of its steps, but has not confirmed that it has it",
+                "If that worker has crashed, the step is redelivered within the visibility_timeout",
             )
+            yield each, FETCHED, text
         elif places or more:
-            yield each, MAY_WAIT, f"Its steps may wait in {', or in '.join([*places, *more])}"
+            where = " or in ".join([*places, *more])
+            yield each, MAY_WAIT, f"Its steps may be waiting in {where}"
 
 
 def _has_delayed_step(app: Any, status: SeenLock) -> bool:

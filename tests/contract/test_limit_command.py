@@ -52,7 +52,7 @@ def test_a_higher_limit_lets_waiting_runs_in_and_a_reset_stops_none(app, runs, s
     code, said = singleton_says("limit", short(key), "5", "--for", "7d", "--reason", "migration")
 
     assert code == 0
-    assert re.fullmatch(rf"Set the limit of {short(key)} to 5 in place of 3, until .*7d.*\n", said)
+    assert re.fullmatch(rf"Set the limit of {short(key)} to 5 instead of 3, until .*7d.*\n", said)
     assert [each.task_id for each in locks(app).holders(key)] == [*"abcde"]
     assert {row[-1] for row in cells(singleton_says("list")[1])} == {"SEATS", "5 of 5"}
     assert singleton_says("limit", short(key), "--reset")[0] == 0
@@ -64,13 +64,13 @@ def test_a_limit_for_a_whole_task_raises_nothing_unless_told_to(app, runs, singl
     key = runs.ask("export", "abcdef")
 
     assert re.search(
-        "has no effect.*--raise", singleton_says("limit", "export", "4", *FOR_A_DAY)[1]
+        "has no effect.*\n.*--raise", singleton_says("limit", "export", "4", *FOR_A_DAY)[1]
     )
     assert json.loads(singleton_says("holder", "export", "acme", "-j")[1])["limit_in_force"] == 3
 
     said = singleton_says("limit", "export", "4", "--raise", *FOR_A_DAY)[1]
 
-    assert re.fullmatch(r"Set .* to 4 in place of at most 4 \(set by .*\n", said)
+    assert re.fullmatch(r"Set .* to 4 instead of at most 4 \(set by .*\n", said)
     runs.ask("export", "def")
     assert len(locks(app).holders(key)) == 4
 
@@ -89,9 +89,8 @@ def test_each_verb_shows_an_override_once_with_who_set_it_and_until_when(
     said = singleton_says(*words)[1]
 
     until = r"until 20\d\d-\S+ \d\d:\d\d [^(]*"
-    of_task = (
-        rf"Override for all of export: limit at most 2 {until}\([12]h[^)]*\), set by \S+: load"
-    )
+    of_task = rf"Override for all locks of export: limit at most 2 {until}\([12]h[^)]*\), "
+    of_task += r"set by \S+: load"
     assert len(re.findall(of_task, said)) == 1
     assert len(re.findall(rf"for {short(key)}: rate 9 per 60 s {until}\([67]d.*: quota", said)) == 1
 
@@ -100,7 +99,7 @@ def test_each_verb_shows_an_override_once_with_who_set_it_and_until_when(
 def test_the_override_of_a_task_without_locks_is_shown_once(runs, singleton_says, words):
     singleton_says("limit", "export", "2", *FOR_A_DAY)
 
-    assert singleton_says(*words)[1].count("Override for all of export") == 1
+    assert singleton_says(*words)[1].count("Override for all locks of export") == 1
     assert len(json.loads(singleton_says("list", "--json")[1])) == 1
 
 
@@ -129,7 +128,7 @@ def test_why_names_the_rate_and_how_long_each_call_waits(runs, singleton_says):
     said = singleton_says("why", "d")[1]
 
     assert re.search(
-        r"Rate limit reached \(3 per 3600 s\); next start in .*Expected wait: about", said
+        r"(?s)Rate limit reached \(3 per 3600 s\); next start in .*\n  Expected wait: about", said
     )
     waits = [json.loads(singleton_says("why", each, "-j")[1])["expected_wait"] for each in "dfg"]
     hours = [[round(seconds / 3600) for seconds in each.values()] for each in waits]
@@ -158,7 +157,7 @@ def test_nobody_sees_what_stands_for_an_infinite_limit(runs, singleton_says):
     for words in ("list", "why a", "why d", "why api", "holder api acme -w", "doctor"):
         said += [singleton_says(*words.split(), *how)[1] for how in ((), ("--json",))]
 
-    assert "to unlimited in place of 3" in said[0]
+    assert "to unlimited instead of 3" in said[0]
     assert re.findall(r"\b1000000000|Infinity|\binf\b", "\n".join(said)) == []
 
 

@@ -61,8 +61,8 @@ def test_an_operator_sees_who_waits_and_lets_the_next_one_in(operator, worker, h
     # Then each verb tells so
     wait_until(lambda: listed() == [(holder.id, MANY)], "all of them are listed")
     for task_id, said in [
-        (holder.id, f"{MANY} wait behind it"),
-        (waiting[-1].id, f"number {MANY} of {MANY} in line"),
+        (holder.id, f"{MANY} tasks are waiting for this lock"),
+        (waiting[-1].id, f"Position {MANY} of {MANY} in line"),
     ]:
         # A busy worker may not answer in time: then less is known.
         wait_until(lambda i=task_id, s=said: s in operator("why", i)[1], "why says so")
@@ -115,7 +115,9 @@ def test_runs_that_find_a_pause_wait_in_silence(
     count = 1 if task is hold else 2
     results = [task.apply_async((label,), queue=worker.worker_queue) for _ in range(count)]
     for each in results:
-        wait_until(lambda i=each.id: "held back" in operator("why", i)[1], "it is held back")
+        wait_until(
+            lambda i=each.id: "not using a worker process" in operator("why", i)[1], "it is parked"
+        )
 
     # When time passes
     before = log()
@@ -165,10 +167,11 @@ def test_a_run_that_its_lock_holder_waits_for_is_named(operator, worker, new_log
         lambda: re.findall(r"\[([^]]+)\] waits for .* has led to it", log()), "the log names it"
     )
     said = wait_until(
-        lambda: re.search(r"led to this one.*", operator("why", task_id)[1]), "why says so"
+        lambda: re.search(r"sent by the holder.*\n +(.*)", operator("why", task_id)[1]),
+        "why says so",
     )
 
-    assert said[0] == "led to this one. If it waits for its result, neither ends"
+    assert said[1] == "If the holder is waiting for this task's result, neither will ever finish"
     open_gate(label)
     assert first.get(timeout=DEADLINE) == label
     history.wait_for_ends(label, count=2)
@@ -184,10 +187,12 @@ def test_an_operator_sees_several_holders_and_releases_one(operator, start_worke
     results = [call(one_of_three), call(one_of_three)]
     wait_until(lambda: len(lock.holders()) == 2, "both run")
     alone = call(BY_POLICY["wait"])
-    wait_until(lambda: "1 waits" in operator("holder", one_of_three.name, label)[1], "it waits")
+    wait_until(
+        lambda: "1 task is waiting" in operator("holder", one_of_three.name, label)[1], "it waits"
+    )
 
     # Then why says so, and the younger holder can be released alone
-    wait_until(lambda: "This run needs the whole" in operator("why", alone.id)[1], "why says so")
+    wait_until(lambda: "This task needs the whole" in operator("why", alone.id)[1], "why says so")
     older, younger = lock.holders()
     assert operator("release", lock.key, "--holder", younger.task_id, "-y", "--force")[0] == 0
     assert lock.holders() == [older]

@@ -200,7 +200,7 @@ def test_canvases_end_and_reservations_are_freed(fleet, history, label):
     fleet.wait_for_line(fleet.read.lock(label).key, len(results) + len(plain))
 
     # When one of two tasks with that lock name is named, nothing happens
-    with pytest.raises(ConfigurationError, match=r"give their lock name: long\.disk"):
+    with pytest.raises(ConfigurationError, match=r"pass their lock name: long\.disk"):
         fleet.locks.discard(fleet.read)
     code, said = fleet.run("discard", "read", "--yes")
     assert (code, "long.read, long.write" in said) == (1, True)
@@ -238,13 +238,13 @@ def test_a_backlog_is_seen_and_discarded_without_a_worker(fleet, label):
     assert [(each.key, each.waiting) for each in fleet.locks] == [(key, count)]
     assert (fleet.gauge("waiting"), fleet.gauge("runnable")) == (count, 2)
     assert [each["waiting"] for each in json.loads(fleet.run("list", "--json")[1])] == [count]
-    assert f"{count} wait for it" in fleet.run("holder", "export", f'"{label}"', *QUICK)[1]
-    assert f"{count} wait for it" in fleet.run("why", "export", *QUICK)[1]
+    assert f"{count} tasks are waiting" in fleet.run("holder", "export", f'"{label}"', *QUICK)[1]
+    assert f"{count} tasks are waiting" in fleet.run("why", "export", *QUICK)[1]
     said = fleet.run("why", results[100].id, *QUICK)[1]
     if fleet.is_redis:
-        assert f"in a backlog of the queue {fleet.queue}, behind 100 other calls" in said
+        assert f"in a backlog of the queue {fleet.queue}\n  100 calls ahead of it" in said
     else:
-        assert "may also wait in a backlog" in said
+        assert "may also be waiting in a backlog" in said
     fleet.locks.pause(fleet.export, 600)
     assert (fleet.gauge("waiting"), fleet.gauge("runnable")) == (count, 0)
 
@@ -330,7 +330,7 @@ def test_requeue_ends_and_names_a_worker_that_moves_the_calls_back(fleet, label)
     code, said = fleet.run("requeue", *PATIENT)
 
     assert code == 1
-    assert f"{worker.hostname()}. Stop them" in said
+    assert f"still running: {worker.hostname()}\n" in said
     fleet.wait_for_line(key, 100)
 
 

@@ -120,7 +120,7 @@ def test_why_does_not_trust_the_place_of_a_killed_worker(line_up, our_app, priva
             client.restore(key, 0, line[key], replace=True)
 
     # Then why says what becomes of the run
-    assert "does not answer. If it is dead, the broker delivers the message again" in why()
+    assert "is not responding. If it has crashed, the broker will redeliver the task" in why()
 
 
 def test_a_silent_redis_does_not_use_up_the_wait_timeout_of_a_dozing_worker(

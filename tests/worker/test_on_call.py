@@ -76,7 +76,7 @@ def test_why_a_run_does_not_run_is_known_in_each_case(start, say, send, private_
     lost = send(fleet_app.bill, "lost", queue="old")
     wait_until(lambda: "has held" in say("why", lost)[1], "it runs")
     waiters = [send(fleet_app.bill, "lost", queue="old") for _ in range(3)]
-    wait_until(lambda: "held back by" in say("why", waiters[2])[1], "they wait")
+    wait_until(lambda: "not using a worker process" in say("why", waiters[2])[1], "they wait")
     start(name="alive", concurrency=4, task_default_queue="celery,old").ready()
 
     # When there is a run for each reason not to run
@@ -98,15 +98,15 @@ def test_why_a_run_does_not_run_is_known_in_each_case(start, say, send, private_
         "never published": str(uuid4()),
     }
     reasons = {
-        "waits behind another": rf"number 1 of 1 in line.* held by task {first} on alive",
-        "skipped": rf"It was skipped, because task {report} on alive@\S+ \(pid \d+\) had its lock",
-        "waited too long": rf"It has failed, because task {first} on alive",
+        "waits behind another": rf"(?s)Position 1 of 1 in line.* held by task {first} on alive",
+        "skipped": rf"skipped because its lock was held by task {report} on alive@\S+ \(pid \d+\)",
+        "waited too long": rf"failed because its lock was held by task {first} on alive",
         "paused": r"The lock is paused by .*: stock count",
-        "to be retried": r"waits for its time",
-        "not due yet": r"waits for its time",
-        "no worker": r"It waits in the queue reports, .* No worker consumes that queue",
-        "expired": r"It has ended: REVOKED",
-        "never published": r"nobody has published it under this id",
+        "to be retried": r"is waiting on \S+ for its ETA",
+        "not due yet": r"is waiting on \S+ for its ETA",
+        "no worker": r"(?s)is waiting in the queue reports\n.* No worker consumes that queue",
+        "expired": r"The task finished with state REVOKED",
+        "never published": r"(?s)Task not found.* the queues .* never published",
     }
     # Then the reason is shown
     for kind, reason in reasons.items():
@@ -115,12 +115,12 @@ def test_why_a_run_does_not_run_is_known_in_each_case(start, say, send, private_
     # And a dead worker is said to be dead, and its message to come again
     dead.kill()
     with not_expiring(private_server.url(2), lost, ttl=40.0):
-        wait_until(lambda: "Its process is dead" in say("why", lost)[1], "its worker is dead")
+        wait_until(lambda: "appears to be dead" in say("why", lost)[1], "its worker is dead")
         assert re.search(r"fleet_app.bill:\w+ +dead ", say("list")[1])
     # By now, the dead worker's place may have lapsed or not.
     assert re.search(
-        r"held back by dead@\w+, where it fills no slot\. That worker does not answer"
-        r"|the broker delivers the message again in \d+s|held back by alive|has held",
+        r"Waiting on dead@\w+ \(not using a worker process\)\n  That worker is not responding"
+        r"|the broker will redeliver it in \d+s|Waiting on alive\S+ \(not using|has held",
         say("why", waiters[2])[1],
     )
     wait_until(
@@ -141,9 +141,9 @@ def wrong(private_server):
     return {
         "database": (
             {"singleton_store_url": private_server.url(5)},
-            "keep their locks in different",
+            "store their locks in different",
         ),
-        "prefix": ({"singleton_key_prefix": "other:"}, "keep their locks in different"),
+        "prefix": ({"singleton_key_prefix": "other:"}, "store their locks in different"),
         "off": ({"singleton_enabled": False}, "singleton_enabled is False"),
         "endless": ({"task_time_limit": None}, "No time limit ends"),
         "threads": ({}, "the threads pool does not enforce time_limit"),
@@ -156,7 +156,7 @@ def wrong(private_server):
         "late": ({"task_acks_late": True}, "is lost if its process is killed"),
         "few": ({"worker_eta_task_limit": 9}, "no more than 9 messages back"),
         "idle": ({"singleton_lock_ttl": None, "lock_ttl": 9}, "Write singleton_lock_ttl"),
-        "older": ({"fleet_app_is_older": True}, "does not know that task"),
+        "older": ({"fleet_app_is_older": True}, "has not registered that task"),
     }
 
 
@@ -164,7 +164,7 @@ def test_doctor_names_each_worker_that_is_set_up_wrongly(start, say, send, wrong
     # Given a good worker, which is all that there is to see
     start(name="good", concurrency=1).ready()
     code, said = say("doctor")
-    assert (code, "Nothing to mend" in said) == (0, True), said
+    assert (code, "No problems found" in said) == (0, True), said
 
     # When others are added that are wrong, and one queue has no worker
     for name, (changed, _) in wrong.items():
@@ -181,4 +181,4 @@ def test_doctor_names_each_worker_that_is_set_up_wrongly(start, say, send, wrong
     # Then each of them is named, with the reason
     for name, (_, reason) in wrong.items():
         assert any(f"{name}@" in line and reason in line for line in concerns), (name, concerns)
-    assert any("queue mails" in line and "1 message waits" in line for line in concerns), concerns
+    assert any("queue mails" in line and "1 message waiting" in line for line in concerns), concerns

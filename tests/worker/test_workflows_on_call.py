@@ -68,33 +68,35 @@ def test_living_and_dead_workflows_are_told_apart(launch_worker, own_settings, s
     send("nightly", "monday", "mon", *[{"args": ["acme"]}] * 2)
     send("nightly", "tuesday", "tue", {"countdown": 500, "args": ["other"]})
     send("nightly", "thursday", "thu", {})
-    says("why thursday", f"Its steps may wait in the queue {queue}")
+    says("why thursday", f"Its steps may be waiting in the queue {queue}")
     with shop.connection_for_write() as connection:
         connection.default_channel.queue_purge(queue)
-    says("why thu-0", "It was published, .* It looks dead")
+    says("why thu-0", "(?s)The task was published .* appears to be dead")
     says("release thursday --yes", "Released")
     send("nightly", "wednesday", "wed", {})
     says("list", r"workflow +monday .* 1 running, 1 queued")
-    says("why mon-1", r"It is a step of the workflow of task monday, .* 1 running \(\S+ on worker")
-    says("release tuesday --yes", "A step waits on worker.* its remaining steps will fail")
+    says("why mon-1", r"a step in the workflow of task monday, (?s:.*) 1 running \(\S+ on worker")
+    says("release tuesday --yes", "(?s)A step is waiting on worker.* its remaining steps will fail")
     send("nightly", "again", "mon")
-    says("why again", r"in line, .* held by the workflow of task monday")
+    says("why again", r"(?s)in line, .* held by the workflow of task monday")
 
     # Steps that come after their workflow was released or interrupted
     says("why wednesday", "0 running, 1 queued")
     says("release wednesday --yes --force", "Released")
     send("render", "oldest", False)
-    says("why oldest", "Its first run began on worker")
+    says("why oldest", "Its first task started on worker")
     send("render", "older", True)
-    says("why oldest", "It was interrupted by the newer task older")
-    says("why older", f"Its steps may wait in the queue {queue}")
+    says("why oldest", "The task was interrupted by the newer task older")
+    says("why older", f"Its steps may be waiting in the queue {queue}")
     send("render", "newest", True)
-    says("why newest", "Its workflow has held .* 1 queued")
+    says("why newest", "(?s)The task's workflow has held .* 1 queued")
     with shop.connection_for_write() as connection:
         shop.control.add_consumer(queue, connection=connection)
-    says("why wed-0", r"It has failed, because its workflow \S+\[wednesday\] has lost the lock")
-    says("why older-0", "It was dropped, because a newer call has interrupted its workflow")
+    says("why wed-0", r"The task failed because its workflow \S+\[wednesday\] has lost the lock")
+    says("why older-0", "The task was dropped because a newer call has interrupted its workflow")
 
     # The worker is killed. The broker still has the message of a step that had not started
     worker.kill()
-    says("why tuesday", "the step comes again within|Its steps may wait in the queue first")
+    says(
+        "why tuesday", "the step is redelivered within|Its steps may be waiting in the queue first"
+    )

@@ -16,6 +16,8 @@ from ...escaping import bare
 from ...inspection import Locks
 from ...locking.keys import name_and_digest
 from ..common import NO, Verb, as_json, timeout
+from ..layout import with_details
+from ..liveness import BY_RENEWALS
 from ..lookup import lock_name_in, named_in, names_meant, said_of_several
 from ..obstacles import print_locks
 from ..output import say, say_guess, say_json
@@ -28,25 +30,30 @@ from .wanted import WantedRun
 
 @click.command(
     cls=Verb,
-    needs_workers="what workers run, have fetched or hold back, and which queues they consume. "
-    "Holders are judged by their renewals",
-    needs_queues="the messages in the queues",
+    short_help="Explain why a task is not running.",
+    needs_workers="Which tasks are running or waiting on the workers, and which queues the workers "
+    f"consume\n{BY_RENEWALS}",
+    needs_queues="The messages in the queues",
 )
 @click.argument("task_id")
 @as_json
 @timeout
 @click.pass_context
 def why(ctx: click.Context, /, task_id: str, is_json: bool, timeout: float, **_: Any) -> None:
-    """Tell where the run TASK_ID is: it holds a lock, waits for one, was skipped, has ended.
+    """Explain why the task with the id TASK_ID is not running, or what happened to it.
 
-    The first characters of an id are enough, and so is a line of a log that has it. With the name
-    of a task, tell of all its runs that have a lock or wait for one.
+    The answer says whether the task holds a lock, is waiting for one, is still in its queue, was
+    skipped or has finished. The first few characters of the id are enough, and you can also paste
+    a log message that contains it.
 
-    Exit code 1 if nobody knows it.
+    If you pass the name of a task or a lock instead, the command shows who holds each of its locks
+    and how many tasks are waiting.
+
+    Exits with 1 if the task is not found.
     """
     app, typed = ctx.obj.app, bare(task_id, has_end=True)
     if not typed:
-        raise click.UsageError("Give the id of a run, or the name of a task")
+        raise click.UsageError("Pass a task id or a task name")
     locks, paused, meant = _locks_named(app, task_id)
     if locks or paused:
         print_locks(ctx, locks, paused, is_json, timeout)
@@ -63,7 +70,10 @@ def why(ctx: click.Context, /, task_id: str, is_json: bool, timeout: float, **_:
             print_locks(ctx, locks, paused, is_json, timeout)
             return
     if not is_known and meant:
-        text = f"No run of {', '.join(meant)} has a lock or waits for one. Ask for a run by its id"
+        text = with_details(
+            f"No task holds or is waiting for a lock of {', '.join(meant)}",
+            "To find out what happened to a particular call, pass its task id",
+        )
         is_ambiguous = len(set(meant.values())) > 1
         answer = Answer("unknown", said_of_several(typed, meant) if is_ambiguous else text, {})
     answer = answer or search.nowhere()

@@ -13,6 +13,7 @@ from ...errors import Holder, LeaseLostError, LockHeldError
 from ...locking.stores.base import Waiter
 from ...locking.stores.workflows import Step
 from ...options.policies import POLICIES
+from ..layout import celery_command, lines, plural, remedy, singleton_command, with_details
 from ..liveness import GONE, SILENT, UNKNOWN
 from ..lookup import MOST_NAMED
 from ..output import age, as_data, counted, said_of_overrides, seats_taken, short, span, whom
@@ -22,10 +23,13 @@ from ..waits import expected_wait
 
 #: What is said of a worker that does not confirm that it has parked a run.
 DOUBTS = {
-    SILENT: "That worker does not answer. If it is dead, the broker delivers the message again",
-    GONE: "That worker answers, and holds it back no longer. Ask again in a few seconds",
-    UNKNOWN: "That worker cannot be asked, because the broker is away or refuses",
+    SILENT: "That worker is not responding. If it has crashed, the broker will redeliver the task",
+    GONE: "That worker responds, but no longer has this task. Try again in a few seconds",
+    UNKNOWN: "Could not ask that worker, because the broker is unreachable or returned an error",
 }
+NOT_FOUND = "Task not found"
+_NO_TRACE = "It may have finished without storing a result, or was never published to this broker"
+_WHOLE_ID = "To find a task that has finished, pass its full id"
 #: The reason in the error of a step that was late, or whose workflow was interrupted.
 _OF_STEP = re.compile(r"((?:a newer call has interrupted )?its workflow .*)")
 
@@ -35,7 +39,8 @@ class Answer(NamedTuple):
 
     Attributes:
         state: In one word, for programs.
-        text: In a sentence, for people.
+        text: For people: a line that answers, then indented details, then any commands to paste.
+            Users' text in it is escaped. Extend it with ``with_details``.
         more: Further facts, for programs.
     """
 
@@ -55,12 +60,12 @@ class Fetched(NamedTuple):
     @property
     def text(self) -> str:
         """A sentence that says which worker has the message, and whether its run has started."""
-        due = f", {self.eta[:19]}" if self.eta else ""
-        return self.worker + {
-            "active": " runs it",
-            "reserved": " has fetched it, and it waits for a slot",
-            "scheduled": f" has fetched it, and it waits for its time{due}",
-        }.get(self.state, " has fetched it")
+        due = f" ({self.eta[:19]})" if self.eta else ""
+        return {
+            "active": f"The task is running on {self.worker}",
+            "reserved": f"The task is waiting for a free worker process on {self.worker}",
+            "scheduled": f"The task is waiting on {self.worker} for its ETA{due}",
+        }.get(self.state, f"The task has been fetched by {self.worker}")
 
     @property
     def more(self) -> dict[str, Any]:
@@ -74,24 +79,24 @@ def has_lock(status: SeenLock, who: Holder, seconds: float, finding: str) -> str
     ``finding`` says what became of a run that holds it.
     """
     lock, since, left = short(status.key), span(seconds), span(who.ttl_left or 0.0)
+    details: tuple[str, ...] = ()
     if who.state == "held":
-        text = f"It has held {lock} for {since} on {who.worker} (pid {who.pid}). "
+        head = f"The task has held {lock} for {since} on {who.worker} (pid {who.pid})"
         if status.workflow:
-            text = f"Its workflow has held {lock} for {since}. "
-        for remark in filter(None, (finding, seats_taken(status))):
-            text += f"{remark}. "
-        text += f"{counted(status.waiting)} behind it"
+            head = f"The task's workflow has held {lock} for {since}"
+        details = finding, seats_taken(status), f"{counted(status.waiting)} for this lock"
     elif who.state == "handed_over":
-        text = f"It is about to start on {who.worker}: {lock} was just handed to it"
+        head = f"The task is about to start on {who.worker}"
+        details = (f"It has just been handed the lock {lock}",)
     elif who.state == "reserved":
-        text = f"It was published {since} ago. {lock} is reserved for it for another {left}"
+        head = f"The task was published {since} ago and has not started yet"
+        details = (f"{lock} is reserved for it for another {left}",)
     else:
-        text = "A seat of " if status.is_shared else ""
-        text += f"{lock} is kept after its run for another {left}: for its retry, or as long "
-        text += "as lock_min_hold_from_start says"
-    if status.pause:
-        text += f". The lock is paused by {status.pause.worker}"
-    return text
+        what = f"a seat of {lock}" if status.is_shared else lock
+        head = f"The task has run, and {what} stays locked for another {left}"
+        details = ("That is either for the task's retry or because of lock_min_hold_from_start",)
+    paused = f"The lock is paused by {status.pause.worker}" if status.pause else ""
+    return with_details(head, *details, paused)
 
 
 def as_step(answer: Answer, workflows: Sequence[tuple[SeenLock, str]]) -> Answer:
@@ -99,52 +104,63 @@ def as_step(answer: Answer, workflows: Sequence[tuple[SeenLock, str]]) -> Answer
     text = answer.text
     for status, finding in workflows:
         if who := status.holder:
-            text += f". It is a step of the workflow of task {who.task_id}, which has held "
-            text += f"{short(status.key)} for {span(age(who.since))}. {finding}"
+            step = f"It is a step in the workflow of task {who.task_id}, which has held "
+            step += f"{short(status.key)} for {span(age(who.since))}"
+            text = with_details(text, with_details(step, finding))
     more = {**answer.more, "step_of": [as_data(status) for status, _ in workflows]}
     return Answer(answer.state, text, more)
 
 
 def step_not_found(step: Step, can_read_queues: bool, can_ask: bool) -> Answer:
     """The answer for a run that only the store knows, as a step."""
+    published = "The task was published and has not started yet"
     if not can_ask:
-        text = f"It has started on {step.worker}" if step.worker else "It was published"
+        text = lines(f"The task started on {step.worker}" if step.worker else published)
     elif step.worker:
-        text = f"It has started on {step.worker}, which does not confirm that it still runs"
+        doubt = "That worker has not confirmed that it is still running"
+        text = with_details(f"The task started on {step.worker}", doubt)
     elif can_read_queues:
-        text = "It was published, but no queue and no worker that answers has its message"
+        text = with_details(
+            published, "Its message is not in any queue or on any responding worker"
+        )
     else:
-        text = "It was published, and no worker that answers has it. It may wait in the broker"
+        doubt = "It is not on any responding worker, but it may be waiting in the broker"
+        text = with_details(published, doubt)
     return Answer("step", text, {"task": step.task_name, "worker": step.worker or None})
 
 
 def message_is_lost(status: SeenLock) -> str:
     """About a run for which a lock is reserved, and whose message is nowhere."""
-    return (
-        "But no queue and no worker has its message, so it is lost. Call it again after "
-        f"'singleton release {short(status.key)}'"
+    return lines(
+        "Its message is lost: it is not in any queue or on any worker",
+        remedy(
+            "To release the lock so that you can call the task again",
+            singleton_command("release", short(status.key)),
+        ),
     )
 
 
 def place_in_line(status: SeenLock, waiter: Waiter, number: int) -> str:
     """About a run that waits: for which lock, at which position, and where."""
     how = {
-        "parked": f"held back by {waiter.worker}, where it fills no slot",
-        "awake": f"in a slot of {waiter.worker}",
-        "queued": f"in its queue, from where it asks again; last seen by {waiter.worker}",
+        "parked": f"Waiting on {waiter.worker} (not using a worker process)",
+        "awake": f"Waiting on {waiter.worker} (using a worker process)",
+        "queued": f"Requeued by {waiter.worker}, and will try again when it is next delivered",
     }[waiter.state]
-    return (
-        f"It waits for {short(status.key)}, number {number} of {max(number, status.waiting)} "
-        f"in line, for {span(age(waiter.since))}: {how}. "
+    since = span(age(waiter.since))
+    return with_details(
+        f"The task is waiting for the lock {short(status.key)}",
+        f"Position {number} of {max(number, status.waiting)} in line, joined {since} ago",
+        how,
     )
 
 
 def with_outlook(answer: Answer, status: SeenLock, ahead: int | None = None) -> Answer:
     """Add the lock's overrides and, given how many runs are ahead, how long the wait will be."""
     wait = None if ahead is None else expected_wait(status, ahead)
-    parts = answer.text, f"Expected wait: {wait}" if wait else "", *said_of_overrides([status])
+    parts = f"Expected wait: {wait}" if wait else "", *said_of_overrides([status])
     more = {**answer.more, "expected_wait": wait and wait._asdict()}
-    return Answer(answer.state, ". ".join(filter(None, parts)), more)
+    return Answer(answer.state, with_details(answer.text, *parts), more)
 
 
 def ended(state: str, value: Any) -> Answer:
@@ -152,24 +168,27 @@ def ended(state: str, value: Any) -> Answer:
     is_ours = isinstance(value, (LockHeldError, LeaseLostError))
     if is_ours and (step := _OF_STEP.search(str(value))):
         if state == states.REVOKED:
-            return Answer("skipped", f"It was dropped, because {step[1]}", {"holder": None})
-        return Answer("ended", f"It has failed, because {step[1]}", {"result": state})
+            text = lines(f"The task was dropped because {step[1]}")
+            return Answer("skipped", text, {"holder": None})
+        return Answer("ended", lines(f"The task failed because {step[1]}"), {"result": state})
     if isinstance(value, LockHeldError):
-        outcome = "It was skipped" if state == states.REVOKED else "It has failed"
-        why = f", because {whom(value.holder)} had its lock" if value.holder else ""
+        outcome = "The task was skipped" if state == states.REVOKED else "The task failed"
+        why = f" because its lock was held by {whom(value.holder)}" if value.holder else ""
         if value.holder and value.holder.state == "rate_limited":
-            why = f", because its rate limit was reached ({value.holder.worker})"
+            why = f" because its rate limit was reached ({value.holder.worker})"
         for policy in POLICIES.values():
             if because := policy.explain_ending(value):
-                why = f", because {because}"
-        if why.startswith(", because it was interrupted"):  # its body has run, unlike a skipped one
-            outcome, why = "It", why.removeprefix(", because it")
+                why = f" because {because}"
+        if why.startswith(" because it was interrupted"):  # it has run, unlike a skipped task
+            outcome, why = "The task", why.removeprefix(" because it")
         reason = re.search(r" \(([^()]*)\)$", value.message)  # "... (the policy's reason)"
-        why += f": {reason[1]}" if reason else ""
+        text = with_details(outcome + why, f"Reason: {reason[1]}" if reason else "")
         more = {"holder": value.holder and vars(value.holder)}
-        return Answer("skipped" if state == states.REVOKED else "failed", outcome + why, more)
-    raised = f" with {type(value).__name__}" if state == states.FAILURE else ""
-    return Answer("ended", f"It has ended: {state}{raised}", {"result": state})
+        return Answer("skipped" if state == states.REVOKED else "failed", text, more)
+    raised = f" ({type(value).__name__})" if state == states.FAILURE else ""
+    return Answer(
+        "ended", lines(f"The task finished with state {state}{raised}"), {"result": state}
+    )
 
 
 def queued(message: Message, read_by: list[str] | None) -> Answer:
@@ -179,20 +198,28 @@ def queued(message: Message, read_by: list[str] | None) -> Answer:
     """
     more = {**message._asdict(), "read_by": read_by or []}
     if message.due_in is not None:
-        fact = "has not acknowledged it" if read_by is None else "none that answers knows it"
-        return Answer(
-            "unacknowledged",
-            f"A worker has fetched its message, and {fact}. If that one is "
-            f"dead, the broker delivers the message again in {span(message.due_in)}",
-            more,
+        text = with_details(
+            "A worker has fetched the task, but has not acknowledged it",
+            "" if read_by is None else "None of the workers that responded has it",
+            f"If that worker has crashed, the broker will redeliver it in {span(message.due_in)}",
         )
-    ahead = message.ahead or "no"
-    text = f"It waits in the queue {message.queue}, behind {ahead} other messages"
-    if read_by:
-        text += f". {', '.join(read_by)} will fetch it"
-    elif read_by is not None:
-        text += f". No worker consumes that queue. Start one with --queues {message.queue}"
+        return Answer("unacknowledged", text, more)
+    text = with_details(
+        f"The task is waiting in the queue {message.queue}",
+        _ahead_of_it(message.ahead or 0, "message"),
+        f"That queue is consumed by {', '.join(read_by)}" if read_by else "",
+        _no_consumer(message.queue) if read_by == [] else "",
+    )
     return Answer("queued", text, more)
+
+
+def _ahead_of_it(count: int, noun: str) -> str:
+    return f"{plural(count, noun)} ahead of it there" if count else "It is first there"
+
+
+def _no_consumer(queue: str) -> str:
+    start = remedy("To start one", celery_command("worker", "--queues", queue))
+    return lines("No worker consumes that queue", start)
 
 
 def in_backlog(
@@ -200,40 +227,49 @@ def in_backlog(
 ) -> Answer:
     """The answer for a run in a backlog. ``who_has`` says who holds its lock, or has paused it."""
     queue, ahead = message.queue, message.ahead or 0
-    text = (
-        f"It waits for {short(status.key)} in a backlog of the queue {queue}, behind "
-        f"{ahead or 'no'} other calls there. {counted(status.waiting)} in all"
+    text = with_details(
+        f"The task is waiting for the lock {short(status.key)}",
+        f"Waiting in the broker, in a backlog of the queue {queue}",
+        _ahead_of_it(ahead, "call"),
+        _no_consumer(queue) if read_by == [] else "",
+        f"{counted(status.waiting)} for this lock in total",
+        who_has,
     )
-    text += f". {who_has}" if who_has else ""
-    if read_by == []:
-        text += f". No worker consumes that queue. Start one with --queues {queue}"
     more = {"queue": queue, "ahead": ahead, "read_by": read_by or [], "lock": as_data(status)}
     return Answer("backlog", text, more)
 
 
 def not_found(is_whole_id: bool) -> Answer:
     """The answer for a run that is nowhere, not even in a queue."""
-    text = (
-        "No lock, line, result, queue or worker knows it. Either it has ended and left no "
-        "result, or it was lost with its worker, or nobody has published it under this id "
-        "to this broker"
+    text = with_details(
+        NOT_FOUND,
+        "Searched the locks and their lines, stored results, the queues and the workers",
+        _NO_TRACE,
+        "It may also have been lost when a worker crashed",
+        "" if is_whole_id else _WHOLE_ID,
     )
-    if not is_whole_id:
-        text += ". Of a run that has ended, the whole id is needed"
     return Answer("unknown", text, {})
 
 
 def not_in_store(can_read_queues: bool, is_whole_id: bool) -> Answer:
     """The answer for a run that was not found, if no worker can be asked."""
     if can_read_queues:
-        text = "No lock, line, result or queue knows it. It may run without a lock"
+        searched, elsewhere = "the locks and their lines, stored results and the queues", ""
     else:
-        text = (
-            "No lock, line or result knows it. It may wait in the broker, or on a worker: for a "
-            "slot, for its time, or far back in a line. It may also run without a lock"
+        searched = "the locks, the front of their lines, and stored results"
+        elsewhere = (
+            "It may be waiting in the broker, or on a worker: for a free process, for its ETA, or "
+            "further back in a line"
         )
-    text += ", have ended without a result, or was never published"
-    return Answer("unknown", text if is_whole_id else f"{text}. Try its whole id", {})
+    text = with_details(
+        NOT_FOUND,
+        f"Searched {searched}",
+        elsewhere,
+        "It may be running without a lock",
+        _NO_TRACE,
+        "" if is_whole_id else "Try again with the full task id",
+    )
+    return Answer("unknown", text, {})
 
 
 def maybe_queued(unread: dict[str, Any], backlogs: Counter[str]) -> Answer:
@@ -243,13 +279,15 @@ def maybe_queued(unread: dict[str, Any], backlogs: Counter[str]) -> Answer:
     the number of calls in the backlogs of each lock.
     """
     waiting = ", ".join(f"{name} ({count})" for name, count in unread.items() if count)
-    text = "No lock, line, result or worker knows it. "
-    text += (
-        f"It may wait in a queue that no worker consumes: {waiting}"
-        if waiting
-        else "It may wait in its queue, have ended without a result, or was never published"
+    longest = ", ".join(f"{short(key)} ({n})" for key, n in backlogs.most_common(MOST_NAMED))
+    if waiting:
+        guess = lines(f"It may be waiting in a queue that no worker consumes: {waiting}")
+    else:
+        guess = lines("It may be waiting in its queue, which this broker cannot list", _NO_TRACE)
+    text = with_details(
+        NOT_FOUND,
+        "Searched the locks and their lines, stored results and the workers",
+        guess,
+        f"It may also be waiting in a backlog: {longest}" if backlogs else "",
     )
-    if backlogs:
-        longest = (f"{short(key)} ({count})" for key, count in backlogs.most_common(MOST_NAMED))
-        text += f". It may also wait in a backlog: {', '.join(longest)}"
     return Answer("unknown", text, {"unread": unread, "backlogs": backlogs})

@@ -14,8 +14,9 @@ from celery.exceptions import CeleryCommandException
 
 from ...inspection import Locks
 from ...locking.stores.base import Waiter
+from ..layout import lines, with_details
 from ..liveness import GONE, SILENT, UNKNOWN, RunStates
-from ..obstacles import in_a_circle, who_has, why_no_seat
+from ..obstacles import how_to_unblock, in_a_circle, who_has, why_no_seat
 from ..output import as_data
 from ..views import SeenLock, look_at, with_limits
 from .answers import DOUBTS, Answer, place_in_line, with_outlook
@@ -86,7 +87,7 @@ class LineSearch:
         doubt = DOUBTS[GONE if parked[-1].worker in replies else SILENT]
         with suppress(CeleryCommandException):  # the result backend is down
             if ended := self._in_results():  # no proof: an earlier call may have had the same id
-                doubt += f". But its id has a result. {ended.text}"
+                doubt = lines(doubt, with_details("A result is stored under its id:", ended.text))
         return self._as_waiter(status, line, parked[-1], doubt)
 
     def _lines(self, keys: list[str]) -> Iterator[tuple[str, list[Waiter]]]:
@@ -103,15 +104,16 @@ class LineSearch:
         ``doubt`` says why the run may have that place no longer.
         """
         number = 1 + self._ahead(status.key, line, waiter)
-        text = place_in_line(status, waiter, number)
-        text += f"{doubt}. " if doubt else ""
+        place = place_in_line(status, waiter, number)
         run_states = RunStates.of_all_holders(self._app, [status], self._run.seconds)
-        text += who_has(status, run_states) or "The lock is free, and goes to the next in line"
+        holders = who_has(status, run_states) or "The lock is free and will go to the next in line"
         first = line[0] if line else waiter
-        if reason := why_no_seat(self._app, status, first, self._run.task_id, self._run.seconds):
-            text += f". {reason}"
+        reason = why_no_seat(self._app, status, first, self._run.task_id, self._run.seconds)
         is_led_by_holder = not doubt and self._run.is_led_by(status.holders, waiter.worker)
-        text += f". {in_a_circle(status)}" if is_led_by_holder else ""
+        circle = in_a_circle(status) if is_led_by_holder else ""
+        text = with_details(
+            place, doubt, holders, reason, circle, how_to_unblock(status, run_states)
+        )
         more = {"number": number, "at": waiter.worker, "how": waiter.state, "since": waiter.since}
         more.update(is_led_by_holder=is_led_by_holder, is_in_doubt=bool(doubt))
         answer = Answer("waiting", text, {**more, "lock": as_data(status)})

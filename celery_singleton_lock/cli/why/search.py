@@ -17,9 +17,10 @@ from ...options.policies import POLICIES
 from ...worker.backlog.survey import waiting_in_backlogs
 from ...worker.startup_warnings import tasks_that_lock
 from ..common import UNAVAILABLE, end_with_no
+from ..layout import lines, remedy, singleton_command, with_details
 from ..liveness import DEAD, SILENT, RunStates, is_alive
 from ..lookup import MOST_NAMED
-from ..obstacles import in_a_circle, who_has
+from ..obstacles import how_to_unblock, in_a_circle, who_has
 from ..output import age, as_data, short
 from ..queues import Message, Queues
 from ..views import SeenLock, look_at, look_at_all, with_limits
@@ -103,7 +104,7 @@ class Search:
         matches = self._ids_like(prefix) if is_prefix else []
         if len(matches) > 1:
             listed = ", ".join(matches[:MOST_NAMED])
-            raise end_with_no(f"{prefix} is the beginning of {len(matches)} task ids: {listed}")
+            raise end_with_no(f"{prefix} matches {len(matches)} task ids: {listed}")
         if not matches:
             return None
         self._run.ids = matches
@@ -173,9 +174,12 @@ class Search:
         if fetched:
             if parked := self._if_parked(fetched):
                 return parked
-            text += f". {fetched.text}"
+            text = with_details(text, fetched.text)
         elif who.state in ("reserved", "kept") or (run_state in (DEAD, SILENT) and not flow):
-            text += self._on_message(status)
+            text = with_details(text, self._on_message(status))
+        # Only this holder's worker was asked, so nothing is known about the other seats.
+        own_seat = status._replace(seats=[each for each in status.seats if each.holder == who])
+        text = with_details(text, how_to_unblock(own_seat, run_states))
         more = {
             "lock": as_data(status),
             "message": fetched.more if fetched else None,
@@ -189,11 +193,11 @@ class Search:
         is_held = status.holder is not None and status.holder.state == "held"
         # The message of a dead holder may have come again, to a worker that was not asked yet.
         if message and is_held and self._has_left_its_queue() and (fetched := self._fetched()):
-            return f". {(self._if_parked(fetched) or fetched).text}"
+            return (self._if_parked(fetched) or fetched).text
         if message:
-            return f". {message.text}"
+            return message.text
         is_awaited = status.holder is not None and status.holder.state == "reserved"
-        return f". {message_is_lost(status)}" if is_awaited and self._can_read_queues() else ""
+        return message_is_lost(status) if is_awaited and self._can_read_queues() else ""
 
     # --- in the result backend ---
 
@@ -215,7 +219,7 @@ class Search:
         try:
             state, value = result.state, result.result
         except Exception as error:
-            message = f"The result backend did not answer: {error}"
+            message = f"Could not read from the result backend: {error}"
             raise CeleryCommandException(message, exit_code=UNAVAILABLE) from error
         return ended(state, value) if state in states.READY_STATES else None
 
@@ -229,17 +233,23 @@ class Search:
         if parked := self._if_parked(message):
             return parked
         status = None if message.state == "active" else self._lock_needed_by(message.about)
-        text, task = message.text, self._app.tasks.get(message.about.get("name"))
+        text, task = lines(message.text), self._app.tasks.get(message.about.get("name"))
         policy = POLICIES.get(str(getattr(task, "on_conflict", None)))
         if message.state == "scheduled" and policy and policy.remark_on_delay:
-            text += f". {policy.remark_on_delay}"
+            text = with_details(text, policy.remark_on_delay)
         # in_store() has not found the run, so it has no lock in the store that we ask.
         if message.state == "active" and message.about.get("name") in _task_names(self._app):
-            text += ", and has no lock here. 'singleton doctor' tells where its worker keeps locks"
+            check = remedy("To see where its worker stores locks", singleton_command("doctor"))
+            text = with_details(text, "It holds no lock in this lock store", check)
         if status and (status.holder or status.pause or status.is_rate_limited):
-            text += f". It needs {short(status.key)}. {who_has(status)}"
-            if self._run.is_led_by(status.holders, message.worker):
-                text += f". {in_a_circle(status)}"
+            is_led = self._run.is_led_by(status.holders, message.worker)
+            text = with_details(
+                text,
+                f"It needs the lock {short(status.key)}",
+                who_has(status),
+                in_a_circle(status) if is_led else "",
+                how_to_unblock(status),
+            )
         return Answer("at worker", text, {**message.more, "lock": status and as_data(status)})
 
     def _if_parked(self, message: Fetched) -> Answer | None:
@@ -297,7 +307,9 @@ class Search:
         read_by = readers.get(message.queue, []) if self._run.can_ask else None
         if message.backlog_of:
             status = look_at(self._locks, message.backlog_of)
-            answer = in_backlog(message, status, who_has(status), read_by)
+            answer = in_backlog(
+                message, status, lines(who_has(status), how_to_unblock(status)), read_by
+            )
             ahead = (message.ahead or 0) + sum(1 + w.behind for w in self._locks.line(status.key))
             return with_outlook(answer, status, None if read_by == [] else ahead)
         return queued(message, read_by)

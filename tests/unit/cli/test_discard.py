@@ -15,7 +15,7 @@ def test_a_run_that_polls_is_out_of_reach(take, singleton_says):
     code, said = singleton_says("discard", "buy")
 
     assert code == 1
-    assert "Out of reach: 1 that poll for the lock" in said
+    assert "Cannot discard calls that are polling for the lock (1)" in said
 
 
 def test_nothing_to_discard_is_no_error_and_needs_no_question(singleton_says):

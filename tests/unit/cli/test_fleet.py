@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 from celery_singleton_lock.cli.fleet import Fleet, concerns_of_workers, differences, unread_queues
@@ -48,15 +50,15 @@ ELSEWHERE = {"sees_us": False, "locks": "redis://a/5 (from singleton_store_url)"
     [
         (fleet(ELSEWHERE), ["different places", f"{ONE}: redis://a/0", f"{TWO}: redis://a/5"]),
         (fleet({"sees_us": False, "key_prefix": "x:"}), ["different places", "the prefix x:"]),
-        (fleet({"store_error": "away"}), [f"{TWO} cannot reach its locks: away"]),
+        (fleet({"store_error": "away"}), [f"{TWO} cannot reach its lock store: away"]),
         (fleet({"is_enabled": False}), [f"singleton_enabled is False on {TWO}"]),
         (fleet({"clock_ahead": -7.0}), [f"-7.0 s from that of {TWO}"]),
         (fleet(here={"clock_ahead": 9.0}), ["+9.0 s from that of this machine"]),
         (fleet({"visibility_timeout": 60.0}), ["visibility_timeout", f"{TWO}: 60 s"]),
         (fleet({"result_backend": "rpc://"}), ["results in different places", f"{TWO}: rpc://"]),
-        (fleet(setups={ONE: setup()}), [f"{TWO} did not tell what it has", "earlier release"]),
-        (fleet(silent=["dead@shop"]), ["dead@shop has locks or waiting runs, and does not answer"]),
-        (fleet(setups={}, tasks={}, queues={}), ["No worker answers"]),
+        (fleet(setups={ONE: setup()}), [f"not report their settings: {TWO}", "earlier release"]),
+        (fleet(silent=["dead@shop"]), ["locks or waiting tasks are not responding: dead@shop"]),
+        (fleet(setups={}, tasks={}, queues={}), ["No worker responded"]),
         (
             fleet(tasks={ONE: {"shop.buy": LOCK}, TWO: {"shop.buy": ""}}),
             ["Runs of shop.buy can overlap", f"{TWO}: none"],
@@ -78,7 +80,7 @@ def test_one_store_may_have_several_names():
 def test_a_shell_that_looks_elsewhere_than_all_workers_gets_a_warning():
     (line,) = differences(fleet(setups={ONE: setup(**ELSEWHERE), TWO: setup(**ELSEWHERE)}))
 
-    assert line.startswith("This command looks for locks in redis://a/0")
+    assert "use different lock stores\n  This command: redis://a/0" in line
 
 
 def test_what_all_workers_say_is_said_once_and_without_names():
@@ -95,10 +97,10 @@ def test_queues_that_nobody_reads_and_tasks_that_nobody_knows_are_named():
 
     lines = list(unread_queues(fleet(), routes, {"mails": 0, "old": 1, "empty": 0}))
 
-    assert [line.split(",")[0] for line in lines] == [
-        "No worker consumes the queue mails of shop.mail",
-        "No worker consumes the queue old",
-        f"{ONE} consumes the queue of shop.new and does not know that task",
-        f"{TWO} consumes the queue of shop.new and does not know that task",
+    assert [re.split("[,\n]", line)[0] for line in lines] == [
+        "No worker consumes the queue mails (0 messages waiting)",
+        "No worker consumes the queue old (1 message waiting)",
+        f"{ONE} consumes the queue of shop.new but has not registered that task",
+        f"{TWO} consumes the queue of shop.new but has not registered that task",
     ]
-    assert "where 1 message waits" in lines[1]
+    assert "Tasks routed to it: shop.mail" in lines[0]

@@ -58,7 +58,7 @@ def test_limit_names_one_lock_by_its_arguments(app, runs, says, task, call):
 
     ours, other = locks(app).limits([runs.key(task, 7), runs.key(task, 20)])
     assert (code, ours.limit_override.value, other.limit_override) == (0, 20, None)
-    assert "not in use now" in said
+    assert "not in use at the moment" in said
 
 
 @pytest.mark.parametrize("call", CALLS)
@@ -81,19 +81,19 @@ def test_discard_takes_no_incomplete_call_for_a_whole_task(says, line):
         ("export 0 --for 1h", 2, "singleton pause"),
         ("export --rate 0/m --for 1h", 2, "singleton pause"),
         ("export 2", 2, "--for 2h"),
-        ("export --for 1h", 2, "Give the new limit"),
+        ("export --for 1h", 2, "Pass a new limit"),
         ("export tennt=acme 2 --for 1h", 2, "export takes tenant, page"),
-        ("export 42 --rate 1/m --for 1h", 2, "write tenant=42"),
-        ("export 50/m --for 1h", 2, "Write --rate 50/m"),
+        ("export 42 --rate 1/m --for 1h", 2, "pass tenant=42"),
+        ("export 50/m --for 1h", 2, "Pass it as --rate 50/m"),
         ("export 2.5 --for 1h", 2, "whole number"),
-        ("export many --for 1h", 2, "Give the new limit"),
+        ("export many --for 1h", 2, "Pass a new limit"),
         ("export true --for 1h", 2, "whole number"),
         ("export 1000000000 --for 1h", 2, "to 10000"),
         ("export 2 --rate fast --for 1h", 2, '"100/m"'),
         ("export 7 --reset", 1, "no override for export:"),
-        ("export --reset --rate 1/s", 2, "no new values"),
+        ("export --reset --rate 1/s", 2, "takes no --rate or --for"),
         ("exprt 2 --for 1h", 2, "Did you mean export"),
-        ("xpor tenant=7 2 --for 1h", 2, "is no task"),
+        ("xpor tenant=7 2 --for 1h", 2, "is neither a singleton task"),
         ("buy 2 --for 1h", 1, "may rely on running alone"),
         ("buy --rate 2/s --for 1h", 1, "neither a lock_rate nor a lock_limit"),
     ],
@@ -113,14 +113,14 @@ def test_bad_input_gets_a_remedy_and_changes_nothing(store, says, line, code, te
         ("api 5", None),
         ("api --rate 2/h", None),
         ("api --rate 6/2h", "has no effect"),
-        ("api --rate 2/m", "only a ceiling"),  # it does spread a burst of three
+        ("api --rate 2/m", "will keep it"),  # it does spread a burst of three
         ("api --rate 9/h --raise", None),
-        ("by_plan 5", "only a ceiling"),
+        ("by_plan 5", "will keep it"),
         ("ping 1", 'dropped, because its on_conflict is "skip"'),
     ],
 )
 def test_limit_says_if_it_may_not_do_what_was_meant(says, line, remark):
-    _, *remarks = says(f"limit {line} --for 1h")[1].splitlines()
+    _, *remarks = re.split(r"\n(?=\S)", says(f"limit {line} --for 1h")[1])
 
     assert [remark in each for each in remarks] == ([True] if remark else [])
 
@@ -138,7 +138,7 @@ def test_limit_names_the_locks_whose_own_override_beats_that_of_the_task(says):
     assert re.search("1 lock keeps.*\n.*limit 20", says("limit export 1 --for 1h")[1])
     assert "keeps" not in says("limit export --rate 1/s --for 1h")[1]
     assert "singleton limit export --reset" in says("limit export tenant=8 --reset")[1]
-    assert re.search("Ended.*\n1 lock keeps", says("limit export --reset")[1])
+    assert re.search("Removed.*\n1 lock keeps", says("limit export --reset")[1])
 
 
 @pytest.mark.parametrize("change", [of_fd2ca13, lambda _: None], ids=["fd2ca13", "64d00bf"])
@@ -157,8 +157,8 @@ def test_workers_that_ignore_an_option_or_an_override_are_named(app, says, secon
     second_worker(change)
     assert "override" not in says("doctor")[1]
 
-    assert f"ignore this override: {THERE}." in says("limit export 2 --for 1h")[1]
-    assert re.findall(rf"ignore the (.*): {THERE}\.", says("doctor")[1]) == [
+    assert f"ignore this override: {THERE}\n" in says("limit export 2 --for 1h")[1]
+    assert re.findall(rf"ignore the (.*): {THERE}\n", says("doctor")[1]) == [
         "lock_debounce of index",
         "lock_rate of api, by_plan",
         "override for export",
@@ -178,9 +178,12 @@ def test_doctor_names_workers_whose_rates_or_limits_differ(says, second_worker):
 
     said = says("doctor")[1]
 
-    assert re.search(f"lock_rate of api differs.* {HERE}: 3 per 3600 s; {THERE}: 9 per 1 s", said)
-    assert re.search(f"lock_rate of by_plan differs.* {HERE}: a callable; {THERE}: none", said)
-    assert re.search(f"lock_limit of api differs.* {HERE}: unlimited; {THERE}: 4", said)
+    for option, here, there in [
+        ("lock_rate of api", "3 per 3600 s", "9 per 1 s"),
+        ("lock_rate of by_plan", "a callable", "none"),
+        ("lock_limit of api", "unlimited", "4"),
+    ]:
+        assert re.search(f"{option} differs.*\n +{HERE}: {here}\n +{THERE}: {there}\n", said)
 
 
 def test_the_one_of_a_callable_does_not_need_the_whole_lock(runs, says):
@@ -194,7 +197,8 @@ def test_why_knows_a_call_that_a_rate_has_refused(app, says):
     app.backend.store_result("late", error, states.REVOKED)
 
     assert (
-        says("why late")[1] == "It was skipped, because its rate limit was reached (100 per 60 s)\n"
+        says("why late")[1]
+        == "The task was skipped because its rate limit was reached (100 per 60 s)\n"
     )
 
 

@@ -44,8 +44,8 @@ def test_every_verb_but_release_takes_a_task_name_a_lock_name_and_their_last_par
     assert name in singleton_says("why", typed)[1]
     assert name in singleton_says("list", "--task", typed)[1]
     assert f"Held by task {ID}" in singleton_says("holder", typed, "7")[1]
-    assert singleton_says("pause", typed)[1].startswith("Paused all of crm.monthly")
-    assert singleton_says("resume", typed)[1].startswith("Resumed all of crm.monthly")
+    assert singleton_says("pause", typed)[1].startswith("Paused all locks of crm.monthly")
+    assert singleton_says("resume", typed)[1].startswith("Resumed all locks of crm.monthly")
     assert singleton_says("release", typed, *FORCE)[0] == 2  # a name is not one lock
 
 
@@ -82,7 +82,7 @@ def test_release_takes_whatever_matches_one_lock_but_spares_a_live_run(
     key, other = hold("shop.report", 7), hold("shop.report", 8, task_id=OTHER)
     typed = typed.format(digest=key[-40:], cut_key=key[:-35])
 
-    assert "It still runs" in singleton_says("release", typed, "-y")[1]
+    assert "The task is still running" in singleton_says("release", typed, "-y")[1]
     assert singleton_says("release", typed, *FORCE) == (0, f"Released {short(key)}\n")
     assert store.holder(other)
 
@@ -133,6 +133,6 @@ def test_holder_finds_a_manual_lock_by_its_name(singleton_says, app, hold, words
         hold("shop.report", 8, lock_name="stock")
 
     with lock(app, "stock", 7):
-        assert "Held by code that is no task" in singleton_says("holder", *words)[1]
+        assert "Held by a manual lock" in singleton_says("holder", *words)[1]
         assert singleton_says("holder", "stock", "9")[0] == 1
         assert singleton_says("holder", "stock(sku=7)")[0] == 2

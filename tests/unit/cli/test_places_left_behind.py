@@ -12,9 +12,9 @@ from celery import states
 from celery_singleton_lock.locking.stores.base import Claimant, Parked, ParkedRun, Place
 from cli_of_one_app import HERE, THERE
 
-SILENT = "That worker does not answer. If it is dead, the broker delivers the message again"
-GONE = "That worker answers, and holds it back no longer"
-UNKNOWN = "That worker cannot be asked, because the broker is away"
+SILENT = "That worker is not responding. If it has crashed, the broker will redeliver the task"
+GONE = "That worker responds, but no longer has this task"
+UNKNOWN = "Could not ask that worker, because the broker is unreachable"
 
 
 @pytest.fixture
@@ -100,7 +100,9 @@ def test_a_run_that_has_ended_elsewhere_is_said_to_have_a_result(app, key, singl
     app.backend.store_result("run", None, states.REVOKED)
     request.addfinalizer(lambda: app.backend.forget("run"))  # the cache is the whole process's
 
-    assert "But its id has a result. It has ended: REVOKED" in singleton_says("why", "run")[1]
+    said = singleton_says("why", "run")[1]
+
+    assert "A result is stored under its id:\n    The task finished with state REVOKED" in said
 
 
 def test_without_the_broker_the_store_still_shows_the_place(app, key, why):

@@ -54,7 +54,7 @@ def test_release_advises_terminate_only_where_it_works(
 
     code, said = singleton_says("release", take("a"), "-y")
 
-    assert (code, advice in said, said.endswith(f"{HERE}: kill -9 7\n")) == (1, True, True), said
+    assert (code, advice in said, said.endswith(f"{HERE}:\n  kill -9 7\n")) == (1, True, True), said
     assert ("terminate" in said) == ("terminate" in advice)
 
 
@@ -65,7 +65,7 @@ def test_a_run_that_has_survived_terminate_keeps_its_lock(singleton_says, app, t
     code, said = singleton_says("release", key, "-y")
 
     assert (code, "kill -9 7" in said, store.holder(key).task_id) == (1, True, "a")
-    assert "does not run it" not in singleton_says("why", "a")[1]
+    assert "is not running that task" not in singleton_says("why", "a")[1]
 
 
 @pytest.mark.parametrize("release", RELEASES)

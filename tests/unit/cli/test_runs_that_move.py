@@ -41,9 +41,9 @@ def key(request, app, store):
 @pytest.mark.parametrize(
     ("step", "text"),
     [
-        ("fetched", f"{THERE} has fetched it, and it waits for a slot"),
-        ("started", "It has held"),
-        ("ended", "It has ended: SUCCESS"),
+        ("fetched", f"waiting for a free worker process on {THERE}"),
+        ("started", "The task has held"),
+        ("ended", "The task finished with state SUCCESS"),
     ],
 )
 def test_a_run_that_moves_on_while_it_is_looked_for_is_found(
@@ -71,7 +71,7 @@ def test_a_message_that_stays_with_a_silent_worker_is_said_to_come_again(
 ):
     broker_has(UNACKNOWLEDGED)
 
-    assert "delivers the message again in 1h" in singleton_says("why", "a")[1]
+    assert "will redeliver it in 1h" in singleton_says("why", "a")[1]
 
 
 def test_the_message_of_a_silent_holder_is_found_on_the_worker_that_has_it_now(
@@ -84,5 +84,5 @@ def test_the_message_of_a_silent_holder_is_found_on_the_worker_that_has_it_now(
 
     said = singleton_says("why", "a")[1]
 
-    assert "Its worker does not answer" in said
-    assert f"{THERE} has fetched it" in said
+    assert "Its worker is not responding" in said
+    assert f"waiting for a free worker process on {THERE}" in said

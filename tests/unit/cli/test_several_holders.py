@@ -83,7 +83,9 @@ def test_all_holders_are_named_and_which_is_dead(singleton_says, one_is_dead, wo
 def test_why_knows_a_holder_that_is_not_the_oldest(singleton_says, app, one_is_dead, typed):
     app.control.say["query_task"] = {}
 
-    assert re.search(f"It has held .*{THERE}.* dead.*2 of 3", singleton_says("why", typed)[1])
+    assert re.search(
+        f"(?s)The task has held .*{THERE}.* dead.*2 of 3", singleton_says("why", typed)[1]
+    )
 
 
 @pytest.mark.parametrize(
@@ -93,9 +95,9 @@ def test_why_knows_a_holder_that_is_not_the_oldest(singleton_says, app, one_is_d
         ("a 3.me", 3, "That holder needs the whole lock"),
         ("3.a b 3.me", 1, "First in line is task b, which needs the whole lock"),
         ("3.a b 3.me", None, "task b, which may need the whole lock"),
-        ("3.a 1 3.me", None, "First in line is code that is no task"),
-        ("3.a me", 1, "This run needs the whole lock"),
-        ("3.a 3.b 2.me", 2, "This run has lock_limit=2"),
+        ("3.a 1 3.me", None, "First in line is a manual lock"),
+        ("3.a me", 1, "This task needs the whole lock"),
+        ("3.a 3.b 2.me", 2, "This task has lock_limit=2"),
     ],
 )
 def test_why_says_what_keeps_a_run_from_a_seat(
@@ -112,7 +114,7 @@ def test_why_warns_if_any_holder_has_published_the_waiting_run(singleton_says, a
     app.control.say["singleton_parked"] = {HERE: reply}
     ask("2.a 2.b 2.me")
 
-    assert "A holder has led to this run" in singleton_says("why", "me")[1]
+    assert "this task was sent by one of the holders" in singleton_says("why", "me")[1]
 
 
 @pytest.mark.feature("debounce")
@@ -141,7 +143,9 @@ def test_why_knows_debounced_calls(singleton_says, app):
 def test_release_judges_and_frees_only_the_named_holder(
     singleton_says, app, key, one_is_dead, typed
 ):
-    assert "It still runs" in singleton_says("release", key, "-y", "--holder", "first")[1]
+    assert (
+        "The task is still running" in singleton_says("release", key, "-y", "--holder", "first")[1]
+    )
     assert singleton_says("release", key, "-y", "--holder", typed)[0] == 0
     assert ids(app, key) == ["first"]
 
@@ -160,7 +164,7 @@ def test_release_says_what_to_type_also_for_manual_holders(singleton_says, app, 
 
 
 @pytest.mark.parametrize(
-    ("ttl", "text"), [(900.0, "renews the lock"), (15.0, "Released the seat of task b")]
+    ("ttl", "text"), [(900.0, "is renewing the lock"), (15.0, "Released the seat of task b")]
 )
 def test_release_watches_the_renewals_of_that_holder(
     singleton_says, store, key, ask, monkeypatch, ttl, text
@@ -176,7 +180,7 @@ def test_release_watches_the_renewals_of_that_holder(
 
 
 def test_doctor_misses_the_worker_of_any_holder(singleton_says, one_is_dead):
-    assert f"{THERE} has locks or waiting runs" in singleton_says("doctor")[1]
+    assert f"waiting tasks are not responding: {THERE}" in singleton_says("doctor")[1]
 
 
 @pytest.mark.parametrize(
@@ -196,7 +200,9 @@ def test_doctor_compares_limits_also_with_an_earlier_release(
 
     said = singleton_says("doctor")[1]
 
-    assert re.findall(rf"lock_limit of sync differs.* {HERE}: 3; {THERE}: (\d)", said) == differs
+    assert (
+        re.findall(rf"lock_limit of sync differs.*\n +{HERE}: 3\n +{THERE}: (\d)", said) == differs
+    )
 
 
 def test_doctor_knows_that_a_callable_may_wait_for_a_seat(singleton_says, app):

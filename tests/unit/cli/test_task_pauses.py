@@ -55,9 +55,10 @@ def new_task(app, name, body=with_argument, **options):
     ],
 )
 def test_all_calls_of_a_task_are_paused_and_resumed(singleton_says, app, typed):
-    assert singleton_says("pause", typed, "--for", "20m")[1].startswith("Paused all of buy for 20m")
+    said = singleton_says("pause", typed, "--for", "20m")[1]
+    assert said.startswith("Paused all locks of buy for 20m")
     assert paused(app) == {True}
-    assert singleton_says("resume", typed) == (0, "Resumed all of buy\n")
+    assert singleton_says("resume", typed) == (0, "Resumed all locks of buy\n")
     assert paused(app) == {False}
     assert singleton_says("resume", typed)[0] == 1
 
@@ -100,7 +101,7 @@ def test_known_locks_are_paused_for_earlier_releases(singleton_says, app, store,
 
     said = singleton_says("pause", "buy")[1]
 
-    assert said.endswith("1 run goes on until its end\n")
+    assert said.endswith("1 task is still running and will not be stopped\n")
     assert copies(store) == {held, queued, no_arguments.lock().key, none_counted.lock(1).key}
     locks(app).resume("buy")
     assert copies(store) == set()
@@ -177,7 +178,9 @@ def test_a_failure_half_way_says_so(singleton_says, app, store, take, monkeypatc
     code, said = singleton_says(verb, "buy")
 
     assert (code, "paused in part" in said) == (69, True)
-    assert all("Only a part of buy" in singleton_says(each)[1] for each in ("list", "doctor"))
+    assert all(
+        "buy is only partly paused" in singleton_says(each)[1] for each in ("list", "doctor")
+    )
     assert singleton_says(verb, "buy")[0] == 0
     assert singleton_says("doctor")[0] == 0
 
@@ -193,8 +196,8 @@ def test_doctor_names_workers_that_may_not_know_the_pause(singleton_says, app):
     ("answer", "warnings"),
     [
         ({"setup": {"knows_task_pauses": True, "pauses_hand_overs": True}}, []),
-        ({"setup": {"knows_task_pauses": True}}, ["may still start a run"]),
-        ({"ahead": 0}, ["may run new calls", "may still start a run"]),
+        ({"setup": {"knows_task_pauses": True}}, ["may still start a task"]),
+        ({"ahead": 0}, ["may run new calls", "may still start a task"]),
     ],
     ids=["current", "fd2ca13", "64d00bf"],
 )
@@ -207,7 +210,8 @@ def test_pause_warns_only_of_workers_that_run_an_earlier_release(
 
     _, *lines = singleton_says("pause", "buy")[1].splitlines()
 
-    for line, warning in zip(lines, warnings, strict=True):
+    heads = [line for line in lines if not line.startswith("  ")]
+    for line, warning in zip(heads, warnings, strict=True):
         assert line.startswith(f"{THERE} {warning}")
 
 

@@ -80,7 +80,7 @@ def test_holder_shows_the_key_of_a_call_and_whether_anybody_has_it(singleton_say
     assert singleton_says("holder", "buy", "--args", '["anvil"]')[0] == 0
     code, said = singleton_says("holder", "buy", "--kwargs", '{"sku": "rope"}')
 
-    assert (code, said.splitlines()[1]) == (1, "Free")
+    assert (code, said.splitlines()[1]) == (1, "The lock is free")
     assert key not in said
     assert singleton_says("holder", "sell")[0] == 2
 
@@ -88,16 +88,16 @@ def test_holder_shows_the_key_of_a_call_and_whether_anybody_has_it(singleton_say
 @pytest.mark.parametrize(
     ("task_id", "state", "text"),
     [
-        ("holder", "held", "It has held"),
-        ("awake", "waiting", "number 4 of 44"),
-        ("p", "waiting", "number 1 of 44"),
-        ("behind", "waiting", "number 14 of 44"),
+        ("holder", "held", "The task has held"),
+        ("awake", "waiting", "Position 4 of 44"),
+        ("p", "waiting", "Position 1 of 44"),
+        ("behind", "waiting", "Position 14 of 44"),
         ("published", "reserved", "reserved for it"),
-        ("skipped", "skipped", f"because task holder on {HERE} (pid 7) had its lock"),
-        ("ended", "ended", "It has ended: SUCCESS"),
-        ("fetched", "at worker", f"{THERE} has fetched it, and it waits for a slot"),
+        ("skipped", "skipped", f"because its lock was held by task holder on {HERE} (pid 7)"),
+        ("ended", "ended", "The task finished with state SUCCESS"),
+        ("fetched", "at worker", f"waiting for a free worker process on {THERE}"),
         ("requeued", "at worker", f"The lock has been held by task holder on {HERE}"),
-        ("nobody", "unknown", "No lock, line, result or worker knows it"),
+        ("nobody", "unknown", "Task not found\n  Searched the locks and their lines, stored"),
     ],
 )
 def test_why_shows_where_a_run_is(singleton_says, take, store, app, task_id, state, text):
@@ -167,7 +167,7 @@ def test_a_manual_lock_is_not_judged_by_the_ttl_of_a_task(singleton_says, app):
     with lock(app, "stock", "anvil"):
         code, said = singleton_says("release", key, "-y")
 
-    assert (code, "No worker can tell whether that code still runs" in said) == (1, True)
+    assert (code, "the code that holds a manual lock is still running" in said) == (1, True)
 
 
 def test_a_silent_worker_that_releases_its_lock_is_not_said_to_answer(
@@ -178,9 +178,9 @@ def test_a_silent_worker_that_releases_its_lock_is_not_said_to_answer(
 
     code, said = singleton_says("release", key)
 
-    assert (code, "has become free meanwhile" in said) == (1, True)
+    assert (code, "became free in the meantime" in said) == (1, True)
     assert "Release it?" not in said
-    assert "Its worker answers" not in said
+    assert "Its worker responds" not in said
 
 
 @pytest.mark.parametrize("ttls", [(30,), (30, 300), (300, 30), ()], ids=str)
@@ -196,7 +196,7 @@ def test_a_worker_that_is_silent_and_renews_its_lock_is_alive(
     monkeypatch.setattr(liveness.time, "sleep", renew)
     code, said = singleton_says("release", key, "-y")
 
-    assert (code, "renews the lock, so its run goes on" in said) == (1, True)
+    assert (code, "renewing the lock, so the task is still running" in said) == (1, True)
     assert store.holder(key).task_id == "a"
 
 
@@ -237,7 +237,7 @@ def test_a_lock_that_changes_hands_meanwhile_is_not_released(singleton_says, tak
     code, said = singleton_says("release", short(key), "-y")
 
     assert code == 1
-    assert "has changed hands" in said
+    assert "got a new holder" in said
     assert store.holder(key).task_id == "b"
 
 
@@ -250,7 +250,7 @@ def test_a_pause_says_who_and_why_until_it_is_over(singleton_says, app, store):
     (lock,) = locks(app)
     assert lock.pause.worker.endswith(": deploy")
     assert 1100 < lock.pause.ttl_left <= 1200
-    assert "Paused by" in singleton_says("holder", "buy", "--args", '["anvil"]')[1]
+    assert "Paused for another" in singleton_says("holder", "buy", "--args", '["anvil"]')[1]
     assert singleton_says("resume", short(key)) == (0, f"Resumed {short(key)}\n")
     assert singleton_says("resume", key)[0] == 1
 
@@ -292,7 +292,7 @@ def test_a_broker_that_is_down_is_one_line_too(singleton_says, app):
 
     app.control.say["query_task"] = {HERE: is_down}
 
-    assert singleton_says("why", "a") == (69, "Error: The broker did not answer: away\n")
+    assert singleton_says("why", "a") == (69, "Error: The broker is unreachable: away\n")
 
 
 def test_locks_that_only_their_own_process_sees_are_not_reported_as_free(singleton_says, store):
@@ -305,7 +305,7 @@ def test_locks_that_only_their_own_process_sees_are_not_reported_as_free(singlet
 
 def test_doctor_finds_nothing_in_an_app_that_is_well_and_says_what_is_not(singleton_says, app):
     code, said = singleton_says("doctor")
-    assert (code, "Nothing to mend" in said) == (0, True)
+    assert (code, "No problems found" in said) == (0, True)
 
     app.conf.task_time_limit = None
     app.control.say = {}
@@ -314,10 +314,11 @@ def test_doctor_finds_nothing_in_an_app_that_is_well_and_says_what_is_not(single
 
     assert code == 1
     found = json.loads(said)["concerns"]
-    assert singleton_says("doctor")[1].splitlines()[-len(found) :] == [
-        f"- {each}" for each in found
+    assert singleton_says("doctor")[1].splitlines()[-len(found) - 1 :] == [
+        f"Found {len(found)} problems:",
+        *(f"- {each}" for each in found),
     ]
-    for part in ("No worker answers", "No time limit ends buy", "A run of buy is lost"):
+    for part in ("No worker responded", "No time limit ends buy", "A run of buy is lost"):
         assert any(part in each for each in found), part
 
 
@@ -343,5 +344,5 @@ def test_what_users_have_sent_stays_text_on_a_terminal(app, singleton_says, take
 
     lines = "".join(said).split("\n")
     assert all(line.isprintable() for line in lines)
-    assert [len(each.splitlines()) for each in said[:4]] == [2, 4, 1, 1]
+    assert [len(each.splitlines()) for each in said[:4]] == [2, 5, 6, 8]
     assert json.loads(singleton_says("list", "--json")[1])[0]["holder"]["task_id"] == text

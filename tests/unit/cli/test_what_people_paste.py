@@ -24,7 +24,7 @@ DIGEST = "a5cfe8b4"
 
 # --- runs: what `why` is asked -------------------------------------------------------------------
 
-HAS = "It has held buy:a5cfe8b4"
+HAS = "The task has held buy:a5cfe8b4"
 
 
 @pytest.mark.parametrize(
@@ -54,14 +54,14 @@ HAS = "It has held buy:a5cfe8b4"
         (f"What is {ID}?", HAS),
         (ID.upper(), HAS),
         (ID.replace("-", "\u2011"), HAS),
-        (f"buy[{ID}] and buy[other]", "This names several runs"),
-        ("buy:a5cfe8b4", "buy:a5cfe8b4: The lock has been held by"),
-        ("buy:a5cfe8b4  held  7  celery@here  3s  27s  0", "buy:a5cfe8b4: The lock has been"),
-        ("buy", "buy:a5cfe8b4: The lock has been held by"),
-        ("BUY", "buy:a5cfe8b4: The lock has been held by"),
-        ("7f9c5b6e", "No lock, line, result, queue or worker knows it"),
-        (" ", "Give the id of a run"),
-        ("sell", "Of a run that has ended, the whole id is needed"),
+        (f"buy[{ID}] and buy[other]", "Found several task ids"),
+        ("buy:a5cfe8b4", "buy:a5cfe8b4\n  The lock has been held by"),
+        ("buy:a5cfe8b4  held  7  celery@here  3s  27s  0", "buy:a5cfe8b4\n  The lock has been"),
+        ("buy", "buy:a5cfe8b4\n  The lock has been held by"),
+        ("BUY", "buy:a5cfe8b4\n  The lock has been held by"),
+        ("7f9c5b6e", "stored results, the queues and the workers"),
+        (" ", "Pass a task id"),
+        ("sell", "To find a task that has finished, pass its full id"),
     ],
 )
 def test_a_run(singleton_says, take, typed, said, monkeypatch):
@@ -106,7 +106,7 @@ def test_an_id_that_has_dots_or_brackets_is_found_as_it_is(singleton_says, take)
         "{key}.",
         "Task buy[7] skipped: {key} is held by task a on celery@here (pid 7)",
         "buy:{digest}  held  a  celery@here  3s  27s  0",
-        "It has held buy:{digest} for 3s on celery@here",
+        "The task has held buy:{digest} for 3s on celery@here",
         '1) "{key}"',
     ],
 )
@@ -187,8 +187,8 @@ def test_no_lock_is_touched_that_may_not_be_the_one(singleton_says, app, take, s
         ("anvil", ["-k", "{'sku': 'anvil'}"], "Held by"),
         ("anvil", ["-k", "{sku: anvil}"], "Held by"),
         ("anvil", ["-k", "sku=anvil"], "Held by"),
-        ("anvil", ["-k", "anvil"], """Write '{"month": "May"}'"""),
-        ("anvil", ["--args", '["rope"]'], "Free"),
+        ("anvil", ["-k", "anvil"], """such as '{"month": "May"}'"""),
+        ("anvil", ["--args", '["rope"]'], "The lock is free"),
         ("anvil", [], "buy takes sku"),
         (7, ["7"], "Held by"),
         (7, ["-a", '["7"]'], "Did you mean 7?"),
@@ -206,7 +206,7 @@ def test_no_lock_is_touched_that_may_not_be_the_one(singleton_says, app, take, s
         ("anvil", ['["anvil"]'], "Did you mean 'anvil'?"),
         ("anvil", ['{"sku": "anvil"}'], "Did you mean 'anvil'?"),
         ("anvil", ["sku = anvil"], "Held by"),
-        ("anvil", ["ANVIL"], "With other arguments, 1 of its locks are held"),
+        ("anvil", ["ANVIL"], "1 lock of buy is held for other arguments"),
     ],
 )
 def test_a_call(singleton_says, take, held, typed, said):
@@ -218,8 +218,8 @@ def test_a_call(singleton_says, take, held, typed, said):
 def test_a_task_is_known_by_a_part_of_its_name(singleton_says, take):
     take("a")
 
-    assert "Took BU for buy" in singleton_says("holder", "BU", "anvil")[1]
-    assert "Those are buy" in singleton_says("holder", "sell", "anvil")[1]
+    assert "Matched buy" in singleton_says("holder", "BU", "anvil")[1]
+    assert "Singleton tasks: buy" in singleton_says("holder", "sell", "anvil")[1]
 
 
 # --- filters -------------------------------------------------------------------------------------
@@ -241,7 +241,7 @@ def test_a_filter(singleton_says, take, words):
 
     assert DIGEST in singleton_says("list", *words)[1]
     other = "free" if "state" in words[0] else "x"
-    assert "None of 1 locks is like that" in singleton_says("list", words[0], other)[1]
+    assert "No locks match these filters (1 in use)" in singleton_says("list", words[0], other)[1]
 
 
 @pytest.mark.parametrize(

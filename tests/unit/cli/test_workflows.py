@@ -85,11 +85,11 @@ def begin(app, store):
     [
         ("runs", "workflow", True, f"1 running (load[mon-0] on {THERE}), 1 queued (load[mon-1])"),
         ("reports meanwhile", "workflow", True, "2 queued"),
-        ("on a worker", "workflow", True, f"A step waits on {HERE}"),
-        ("in a backlog", "workflow", True, "A step waits for its own lock, in a backlog"),
-        ("in a queue", "workflow", None, "Its steps may wait in the queue celery"),
-        ("fetched", "workflow, silent", None, "If that worker is dead, the step comes again"),
-        ("purged", "workflow, dead", False, "no queued step was found in the broker or on a"),
+        ("on a worker", "workflow", True, f"A step is waiting on {HERE}"),
+        ("in a backlog", "workflow", True, "A step is waiting in a backlog for its own lock"),
+        ("in a queue", "workflow", None, "Its steps may be waiting in the queue celery"),
+        ("fetched", "workflow, silent", None, "worker has crashed, the step is redelivered"),
+        ("purged", "workflow, dead", False, "No queued step was found in the broker or on a"),
         ("killed", "workflow, dead", False, "It has been idle for 25m"),
     ],
 )
@@ -174,8 +174,8 @@ def test_a_call_behind_a_workflow_and_a_pause_name_it(begin, store, singleton_sa
     store.acquire(LockRequest(report.key, "by-tue", TTL, Claimant("tue", HERE, 7), Place()))
 
     assert "held by the workflow of task mon for " in singleton_says("why", "tue")[1]
-    assert "Until its last step ends" in singleton_says("pause", report.key)[1]
-    assert "still starts all its remaining steps" in singleton_says("pause", "nightly")[1]
+    assert "until the last step finishes" in singleton_says("pause", report.key)[1]
+    assert "still run all their remaining steps" in singleton_says("pause", "nightly")[1]
 
 
 def test_a_store_that_knows_no_workflows_is_not_asked(app, store, take, singleton_says):
@@ -210,7 +210,7 @@ def test_doctor_names_a_worker_without_a_workflow_task(app, begin, singleton_say
 
     said = singleton_says("doctor")[1]
 
-    assert (f"it is a workflow: {THERE}. " in said) == (tasks != KNOWS_IT)
+    assert (f"it is a workflow: {THERE}\n" in said) == (tasks != KNOWS_IT)
     assert "celery@gone" not in said, "its first run is over, so that worker is not missed"
 
 
@@ -225,7 +225,7 @@ def test_doctor_names_a_worker_whose_task_does_not_interrupt(app, singleton_says
     app.control.say["registered"] = dict.fromkeys((HERE, THERE), ("render [lock_name=render]",))
     app.control.say["singleton_parked"][THERE] = {}  # as an earlier release answers
 
-    assert f"does not interrupt render on {THERE}, where" in singleton_says("doctor")[1]
+    assert f"does not interrupt render on {THERE}\n" in singleton_says("doctor")[1]
 
 
 @pytest.mark.feature("interrupt")

@@ -1,0 +1,106 @@
+"""Lays out output that takes several lines: the answer, indented details, then commands to paste.
+
+Task ids, worker names and reasons come from users, so a line break in them must not start a new
+line. These functions therefore escape every ordinary string that they are given. Only a
+:class:`Lines`, which they return, keeps its line breaks.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Callable, Iterable, Sequence
+
+import click
+from celery import current_app
+
+from ..escaping import plain
+
+INDENT = "  "
+
+
+class Lines(str):
+    """A text of several lines, each of which has been escaped already.
+
+    Attributes:
+        facts: The lines that state facts.
+        remedies: The lines that say what to run. They stay at the end when more facts are added.
+    """
+
+    facts: Sequence[str] = ()
+    remedies: Sequence[str] = ()
+
+
+def _of(facts: Sequence[str], remedies: Sequence[str]) -> Lines:
+    text = Lines("\n".join([*facts, *remedies]))
+    text.facts, text.remedies = facts, remedies
+    return text
+
+
+def lines(*parts: str) -> Lines:
+    """Put the parts below each other, and leave out the empty ones."""
+    facts: list[str] = []
+    remedies: list[str] = []
+    for part in filter(None, parts):
+        if isinstance(part, Lines):
+            facts += part.facts
+            remedies += part.remedies
+        else:
+            facts.append(plain(part))
+    return _of(facts, remedies)
+
+
+def with_details(head: str, *details: str) -> Lines:
+    """Put the details below ``head``, indented."""
+    below = lines(*details)
+    return lines(head, _of([INDENT + each for each in below.facts], below.remedies))
+
+
+def remedy(purpose: str, command: str, where: str = "") -> Lines:
+    """A shell command on a line of its own, below a line such as ``To end the pause, run:``."""
+    label = f"{purpose}, run this {where}:" if where else f"{purpose}, run:"
+    return _of((), [plain(label), INDENT + plain(command)])
+
+
+def celery_command(*words: str) -> str:
+    """``celery -A shop WORDS``, quoted for a shell, with the app as the user has named it."""
+    ctx = click.get_current_context(silent=True)
+    typed = ctx.find_root().params.get("app") if ctx else None
+    app = getattr(ctx.obj, "app", current_app) if ctx else current_app
+    # In Celery 5.4, the value of -A is the app itself, not the name that was typed.
+    name = typed if isinstance(typed, str) else app.main or "proj"
+    return shlex.join(["celery", "-A", name, *words])
+
+
+def singleton_command(*words: str) -> str:
+    """``celery -A shop singleton WORDS``, quoted for a shell."""
+    return celery_command("singleton", *words)
+
+
+def escaped(text: str) -> str:
+    """The text as it is safe to print."""
+    return text if isinstance(text, Lines) else plain(text)
+
+
+def in_one_line(text: str) -> str:
+    """The text as consecutive sentences, for a field in the JSON output."""
+    if not isinstance(text, Lines):
+        return text
+    parts = (each.strip() for each in text.split("\n"))
+    return "".join(each + (" " if each.endswith(":") else ". ") for each in parts)[:-2]
+
+
+def reworded(text: str, change: Callable[[str], str]) -> str:
+    """Apply ``change`` to the text, and keep its layout."""
+    if not isinstance(text, Lines):
+        return change(text)
+    return _of([*map(change, text.facts)], [*map(change, text.remedies)])
+
+
+def plural(count: int, noun: str) -> str:
+    """``1 lock``, ``2 locks``."""
+    return f"{count} {noun}{'' if count == 1 else 's'}"
+
+
+def by_workers(groups: Iterable[tuple[object, Sequence[str]]]) -> list[str]:
+    """A line such as ``one@shop, two@shop: VALUE`` for each value and the workers that have it."""
+    return [f"{', '.join(workers)}: {value}" for value, workers in groups]
