@@ -1,4 +1,4 @@
-"""Metrics of locks for Prometheus, counted from the signals. Only this needs prometheus_client."""
+"""Prometheus metrics for locks. This is the only module that needs prometheus_client."""
 
 from __future__ import annotations
 
@@ -61,18 +61,37 @@ if _DIRECTORY in os.environ:  # if files had process ids for names, each dead ch
     prometheus_values.ValueClass = prometheus_values.MultiProcessValue(_process_id)
 
 _SECONDS = (0.1, 0.5, 1, 5, 15, 60, 300, 900, 3600)
-_acquired = Counter("celery_singleton_acquired", "Locks that were acquired", ["task"])
-_conflicts = Counter("celery_singleton_conflicts", "Runs that met a held lock", ["task", "outcome"])
-_rate_limited = Counter("celery_singleton_rate_limited", "Conflicts with a rate", ["task"])
-_requeues = Counter("celery_singleton_requeues", "Times that a waiting run went back", ["task"])
-_duplicates = Counter("celery_singleton_duplicates", "Calls that published nothing", ["task"])
-_lost = Counter("celery_singleton_lost", "Leases that ended before their run", ["task"])
-_store_errors = Counter("celery_singleton_store_errors", "Outages, by each process that saw one")
+_OUTCOMES = ("skip", "fail", "wait", "join")
+_acquired = Counter("celery_singleton_acquired", "Locks acquired", ["task"])
+_conflicts = Counter(
+    "celery_singleton_conflicts", "Tasks that found their lock held", ["task", "outcome"]
+)
+_rate_limited = Counter(
+    "celery_singleton_rate_limited", "Conflicts caused by a rate limit alone", ["task"]
+)
+_requeues = Counter(
+    "celery_singleton_requeues",
+    "Times a waiting task was requeued or set aside in its worker",
+    ["task"],
+)
+_duplicates = Counter(
+    "celery_singleton_duplicates", "Duplicate calls that were not enqueued", ["task"]
+)
+_lost = Counter("celery_singleton_lost", "Locks lost while their task was still running", ["task"])
+_store_errors = Counter(
+    "celery_singleton_store_errors", "Lock store outages, counted by each process that noticed one"
+)
 _wait = Histogram(
-    "celery_singleton_wait_seconds", "Of runs that had to wait", ["task"], buckets=_SECONDS
+    "celery_singleton_wait_seconds",
+    "Time spent waiting for a lock, by tasks that had to wait",
+    ["task"],
+    buckets=_SECONDS,
 )
 _hold = Histogram(
-    "celery_singleton_hold_seconds", "From acquired to released", ["task"], buckets=_SECONDS
+    "celery_singleton_hold_seconds",
+    "Time from acquiring a lock to releasing or losing it",
+    ["task"],
+    buckets=_SECONDS,
 )
 
 #: A fork takes it too, so that no child is forked while a thread counts. The child would inherit a
@@ -87,20 +106,40 @@ if hasattr(os, "register_at_fork"):
 
 
 def count_locks(port: int | None = None) -> None:
-    """Count what happens to locks, in this process and in those that it forks.
+    """Record lock metrics in this process and in the processes that it forks.
 
-    Call it where the app is made. The metrics are in prometheus_client's default registry. Under
-    the prefork pool, set ``PROMETHEUS_MULTIPROC_DIR`` to an empty directory before the worker
-    starts, or its main process does not see what its children count.
+    Call it where you create the app. The metrics go to prometheus_client's default registry. With
+    the prefork pool, set ``PROMETHEUS_MULTIPROC_DIR`` to an empty directory before you start the
+    worker. Otherwise its main process cannot see what the pool processes count.
 
     Args:
-        port: Where a worker serves its metrics by HTTP, this package's and your own. By default it
-            serves none.
+        port: The port on which a worker serves its metrics over HTTP, including your own. By
+            default, it starts no server.
     """
     for signal in (lock_acquired, lock_refused, lock_released, lease_lost, outage_began):
         signal.connect(_count)
+    worker_ready.connect(_start_at_zero)
     if port is not None:
         worker_ready.connect(partial(_serve, port=port), weak=False, dispatch_uid=__name__)
+
+
+def _start_at_zero(sender: Any, **_: Any) -> None:
+    """Create the series of each task that locks, once the worker is ready.
+
+    Prometheus's rate() and increase() ignore the first value of a series. Without a 0 to start
+    from, they would miss a task's first conflict, wait or lost lock after each restart.
+    """
+    names = [
+        plain(name)
+        for name, task in sender.app.tasks.items()
+        if isinstance(getattr(task, "_singleton_checked", None), LockOptions)
+    ]
+    with _counting:
+        for name in names:
+            for metric in (_acquired, _rate_limited, _requeues, _duplicates, _lost, _wait, _hold):
+                metric.labels(name)
+            for outcome in _OUTCOMES:
+                _conflicts.labels(name, outcome)
 
 
 def _count(signal: Any, event: Any, **_: Any) -> None:
@@ -147,8 +186,8 @@ def _serve(sender: Any, port: int, **_: Any) -> None:
         MultiProcessCollector(registry)
     elif is_enabled(sender.app) and AppLocks.of(sender.app).runs_in_children:
         logger.warning(
-            "The metrics at port %d miss what the worker's child processes count. Set %s to an "
-            "empty directory before you start the worker",
+            "The metrics on port %d are incomplete, because they leave out the pool processes. "
+            "Set %s to an empty directory before you start the worker",
             port,
             _DIRECTORY,
         )
@@ -156,10 +195,10 @@ def _serve(sender: Any, port: int, **_: Any) -> None:
 
 
 def watch_locks(app: Any) -> Collector:
-    """Count the locks of an app that are held now, and the waiting runs, whenever Prometheus asks.
+    """Report the app's held locks and waiting tasks each time Prometheus scrapes this process.
 
-    Call it in one process of your choice, not in each worker: it looks through the lock store and
-    the broker's backlogs, and finds the same everywhere.
+    Call it in one process, not in every worker. Each scrape scans the lock store and the backlogs
+    in the broker, so every process would report the same numbers.
 
     Returns:
         The collector, which is now in prometheus_client's default registry.
@@ -178,21 +217,14 @@ class _Watch(Collector):
         return ()
 
     def collect(self) -> Iterator[GaugeMetricFamily]:
-        """Look through the lock store now, because Prometheus asks."""
-        held = GaugeMetricFamily("celery_singleton_held", "Locks held now", labels=["task"])
-        waiting = GaugeMetricFamily("celery_singleton_waiting", "Runs that wait", labels=["task"])
-        oldest = GaugeMetricFamily(
-            "celery_singleton_oldest_hold_seconds", "Of the locks held now", labels=["task"]
-        )
-        holders = GaugeMetricFamily(
-            "celery_singleton_holders", "Runs that hold a lock now", labels=["task"]
-        )
-        runnable = GaugeMetricFamily(
-            "celery_singleton_runnable", "Runs that run, or could start now", labels=["task"]
-        )
-        for_rate = GaugeMetricFamily(
-            "celery_singleton_waiting_for_rate", "Runs that wait for a rate", labels=["task"]
-        )
+        """Scan the lock store. The registry calls this for each scrape."""
+        gauge = partial(GaugeMetricFamily, labels=["task"])
+        held = gauge("celery_singleton_held", "Locks currently held")
+        waiting = gauge("celery_singleton_waiting", "Tasks waiting for a lock")
+        oldest = gauge("celery_singleton_oldest_hold_seconds", "Age of the oldest held lock")
+        holders = gauge("celery_singleton_holders", "Tasks currently holding a lock")
+        runnable = gauge("celery_singleton_runnable", "Tasks that are running or could start now")
+        for_rate = gauge("celery_singleton_waiting_for_rate", "Tasks waiting for a rate limit")
         by_name, locks = defaultdict(list), Locks(self._app)
         found = list(locks)
         taken = [each.key for each in found if each.holder]
@@ -234,7 +266,7 @@ class _Watch(Collector):
 def _runnable(
     lock: LockStatus, seats: Sequence[Seat], limits: Limits, tasks: Sequence[LockOptions]
 ) -> int:
-    """How many slots a lock can keep busy."""
+    """How many worker processes a lock can keep busy."""
     states = [seat.holder.state for seat in seats if seat.holder.task_id]
     running, heirs = states.count("held"), 0 if lock.pause else states.count("handed_over")
     waiting = 0 if lock.pause else min(lock.waiting, _starts_left(limits, tasks, bool(seats)))

@@ -16,6 +16,7 @@ from prometheus_client import REGISTRY
 from celery_singleton_lock import (
     Holder,
     LockEvent,
+    SingletonTask,
     inspection,
     lease_lost,
     lock,
@@ -81,6 +82,23 @@ def test_what_ends_without_a_lock_or_loses_it_is_counted(counted):
     assert counted("duplicates_total", task="loses") == 1
     assert counted("lost_total", task="loses") == 1
     assert counted("hold_seconds_count", task="loses") == 1
+
+
+def test_a_starting_worker_reports_zero_for_each_task_that_locks(counted):
+    app = Celery("zero", set_as_current=False, changes={"singleton_store_url": "memory://"})
+
+    @app.task(name="locks", base=SingletonTask, shared=False)
+    def locking(): ...
+
+    @app.task(name="plain", shared=False)
+    def plain(): ...
+
+    prometheus._start_at_zero(SimpleNamespace(app=app))
+
+    for name in ("lost_total", "duplicates_total", "wait_seconds_count"):
+        assert counted(name, task="locks") == 0
+        assert counted(name, task="plain") is None
+    assert counted("conflicts_total", task="locks", outcome="skip") == 0
 
 
 def test_an_outage_is_counted(counted):
