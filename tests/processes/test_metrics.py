@@ -7,9 +7,10 @@ import re
 import socket
 import subprocess
 import sys
-from pathlib import Path
 
-PAGE = (Path(__file__).parents[2] / "docs" / "operations" / "metrics.md").read_text("utf-8")
+from pages import ROOT, blocks
+
+PAGE = (ROOT / "docs" / "operations" / "metrics.md").read_text("utf-8")
 
 #: One run has its lock; another one finds it held as a manual lock.
 TWO_RUNS = """
@@ -118,7 +119,8 @@ assert os.waitpid(child, 0)[1] == 0
 
 def test_the_app_of_the_page_counts_its_locks():
     printed = run(
-        block_of("Prometheus")
+        next(block.text for block in blocks(ROOT / "docs/tutorial/first-lock.md") if block.name)
+        + block_of("Prometheus")
         + "app.conf.update(task_always_eager=True, singleton_store_url='memory://')\n"
         + "report.delay('May')\n"
         + "from prometheus_client import generate_latest; print(generate_latest().decode())"
