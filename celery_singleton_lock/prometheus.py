@@ -28,6 +28,7 @@ from .locking.stores.limits import Limits, limit_in_force
 from .locking.stores.terms import PLAIN, UNLIMITED
 from .mutexes import new_mutex
 from .options.lock_options import LockOptions, is_enabled
+from .options.policies import POLICIES
 from .signals import lease_lost, lock_acquired, lock_refused, lock_released, outage_began
 
 logger = logger_of(__name__)
@@ -61,7 +62,6 @@ if _DIRECTORY in os.environ:  # if files had process ids for names, each dead ch
     prometheus_values.ValueClass = prometheus_values.MultiProcessValue(_process_id)
 
 _SECONDS = (0.1, 0.5, 1, 5, 15, 60, 300, 900, 3600)
-_OUTCOMES = ("skip", "fail", "wait", "join")
 _acquired = Counter("celery_singleton_acquired", "Locks acquired", ["task"])
 _conflicts = Counter(
     "celery_singleton_conflicts", "Tasks that found their lock held", ["task", "outcome"]
@@ -134,11 +134,13 @@ def _start_at_zero(sender: Any, **_: Any) -> None:
         for name, task in sender.app.tasks.items()
         if isinstance(getattr(task, "_singleton_checked", None), LockOptions)
     ]
+    # A policy that waits for the holder's result reports its own name as the outcome.
+    sharing = [name for name, policy in POLICIES.items() if policy.awaits_outcomes]
     with _counting:
         for name in names:
             for metric in (_acquired, _rate_limited, _requeues, _duplicates, _lost, _wait, _hold):
                 metric.labels(name)
-            for outcome in _OUTCOMES:
+            for outcome in ("skip", "fail", "wait", *sharing):
                 _conflicts.labels(name, outcome)
 
 

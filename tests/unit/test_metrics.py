@@ -84,7 +84,10 @@ def test_what_ends_without_a_lock_or_loses_it_is_counted(counted):
     assert counted("hold_seconds_count", task="loses") == 1
 
 
-def test_a_starting_worker_reports_zero_for_each_task_that_locks(counted):
+@pytest.mark.parametrize(
+    "outcome", ["skip", pytest.param("join", marks=pytest.mark.feature("join"))]
+)
+def test_a_starting_worker_reports_zero_for_each_task_that_locks(counted, outcome):
     app = Celery("zero", set_as_current=False, changes={"singleton_store_url": "memory://"})
 
     @app.task(name="locks", base=SingletonTask, shared=False)
@@ -98,7 +101,7 @@ def test_a_starting_worker_reports_zero_for_each_task_that_locks(counted):
     for name in ("lost_total", "duplicates_total", "wait_seconds_count"):
         assert counted(name, task="locks") == 0
         assert counted(name, task="plain") is None
-    assert counted("conflicts_total", task="locks", outcome="skip") == 0
+    assert counted("conflicts_total", task="locks", outcome=outcome) == 0
 
 
 def test_an_outage_is_counted(counted):
