@@ -141,7 +141,7 @@ def test_a_primary_that_hangs_and_comes_back_gives_no_lock_away(sentinel, new_st
             continue
 
 
-@pytest.mark.promised("all replicas are away", "Sentinel, Cluster")
+@pytest.mark.promised("all replicas are down", "Sentinel, Cluster")
 def test_a_lease_that_no_replica_confirms_ends_by_its_own_clock(sentinel, new_store):
     store = new_store(sentinel.url())
     lease = StoreLease(store, LockRequest(KEY, "a", 60.0, ME))
@@ -194,7 +194,7 @@ def test_without_confirmation_two_may_have_one_lock(harm, new_store):
 
 
 @pytest.mark.promised("a replica restarts", "with `confirm=0`")
-@pytest.mark.promised("all replicas are away", "with `confirm=0`")
+@pytest.mark.promised("all replicas are down", "with `confirm=0`")
 def test_without_confirmation_nobody_needs_a_replica(sentinel, new_store):
     store = new_store(f"{sentinel.url()}?confirm=0")
     for each in sentinel.servers[1:]:

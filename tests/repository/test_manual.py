@@ -24,8 +24,8 @@ PUBLIC = {
 QUESTIONS = {
     "per customer": "how-to/lock-per-customer.md",
     "does not run": "operations/runbook.md",
-    "redis has died": "operations/redis-is-down.md",
-    "go back": "operations/upgrade.md",
+    "redis is down": "operations/redis-is-down.md",
+    "roll back": "operations/upgrade.md",
     "two locks": "how-to/manual-locks.md",
     "rate limit": "how-to/rate-limits.md",
     "debounce": "how-to/debounce-and-throttle.md",
@@ -33,7 +33,7 @@ QUESTIONS = {
     "choose a redis": "operations/choose-a-redis.md",
     "rabbitmq": "operations/brokers.md",
     "lock costs": "explanation/cost.md",
-    "grafana": "operations/metrics.md",
+    "grafana": "operations/dashboard.md",
 }
 
 

@@ -53,7 +53,7 @@ def another_takes():
     [
         *((each, "from 1 to 10000") for each in (-1, 2.5, True, 10**30, [3], "three")),
         (0, "singleton pause"),
-        (" 3", "Write lock_limit=3"),
+        (" 3", "Use lock_limit=3"),
         ("10/m", "lock_rate='10/m'"),
     ],
 )
@@ -116,7 +116,10 @@ def test_code_that_has_the_lock_takes_no_second_seat(app, outer):
 
 
 def test_code_that_shares_a_lock_does_not_seem_to_have_it_alone(app):
-    with lock(app, "export", lock_limit=3), pytest.raises(ConfigurationError, match="Release it"):
+    with (
+        lock(app, "export", lock_limit=3),
+        pytest.raises(ConfigurationError, match="Release the lock"),
+    ):
         lock(app, "export").acquire()
 
 

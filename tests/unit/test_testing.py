@@ -86,7 +86,7 @@ def test_a_manual_lock_can_be_held_too(app):
 def test_a_lock_cannot_be_held_twice(app):
     pay = new_task(app)
 
-    with held(pay.lock(7)), pytest.raises(LockHeldError, match="is held already, by task"):
+    with held(pay.lock(7)), pytest.raises(LockHeldError, match="is already held by task"):
         held(pay.lock(7)).__enter__()
 
 
@@ -126,7 +126,7 @@ def test_no_manual_lock_makes_a_test_wait(app):
 
     with held(anvils):
         assert anvils.acquire(wait_timeout=600) is None
-        with pytest.raises(LockHeldError, match=r"held for 0 s.*singleton_longest_wait"):
+        with pytest.raises(LockHeldError, match=r"Timed out after 0 s.*singleton_longest_wait"):
             anvils.__enter__()
 
 
@@ -188,7 +188,7 @@ def test_the_error_is_not_raised_while_lose_is_still_starting_its_thread(app, mo
 
 
 def test_what_nobody_holds_cannot_be_lost(app):
-    with pytest.raises(AssertionError, match="no run in this process holds it"):
+    with pytest.raises(AssertionError, match="no task in this process holds it"):
         lose(lock(app, "inventory", "anvil"))
 
 
@@ -286,7 +286,7 @@ def test_whether_a_task_has_run_is_known_without_its_result(app):
 
     with held(pay.lock(7)), assert_not_run(pay):
         pay.delay(7)
-    with pytest.raises(AssertionError, match="has run: "), assert_not_run(pay):
+    with pytest.raises(AssertionError, match="but it did: "), assert_not_run(pay):
         pay.delay(7)
 
 
@@ -301,7 +301,7 @@ def test_a_lock_that_is_kept_is_not_free(app):
     pay = new_task(app, lock_min_hold_from_start=3600)
     pay.delay(7)
 
-    with pytest.raises(AssertionError, match="is kept after the end of task"):
+    with pytest.raises(AssertionError, match="is still locked after the end of task"):
         assert_free(pay.lock(7))
     assert_free(pay.lock(8))
 
@@ -454,7 +454,7 @@ def test_endless_429s_end_with_max_retries(app):
 def test_get_does_not_hang_if_a_task_backs_off_for_ever(app):
     fetch = new_client(app, *[60] * 200, max_retries=None)
 
-    with pytest.raises(AssertionError, match="backs off for ever"):
+    with pytest.raises(AssertionError, match="keeps backing off"):
         fetch.delay("/a").get()
 
 
@@ -596,7 +596,7 @@ def test_a_call_that_still_waits_does_not_run_in_the_next_test():
 
     with fresh_locks(app):
         let_time_pass(app, 60)
-        with pytest.raises(AssertionError, match="has not ended"):
+        with pytest.raises(AssertionError, match="did not finish"):
             left.get()
 
     assert ran == []

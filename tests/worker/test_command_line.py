@@ -164,7 +164,8 @@ def test_a_run_that_its_lock_holder_waits_for_is_named(operator, worker, new_log
     history.wait_for_starts(label)
 
     (task_id,) = wait_until(
-        lambda: re.findall(r"\[([^]]+)\] waits for .* has led to it", log()), "the log names it"
+        lambda: re.findall(r"\[([^]]+)\] is waiting for .* by its ancestor", log()),
+        "the log names it",
     )
     said = wait_until(
         lambda: re.search(r"sent by the holder.*\n +(.*)", operator("why", task_id)[1]),

@@ -384,4 +384,4 @@ def test_locks_are_listed_while_the_broker_is_down(fleet, new_app, monkeypatch, 
         assert [each.key for each in cut_off] == [key]
         assert cut_off.status(key).pause
 
-    assert caplog.text.count("calls in backlogs are not counted") == 1
+    assert caplog.text.count("calls waiting in backlogs are not counted") == 1

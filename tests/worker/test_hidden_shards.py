@@ -48,7 +48,7 @@ def test_a_report_that_redis_refuses_is_one_warning(start_worker, private_server
         result = run_in_line.apply_async((label,), queue=worker.worker_queue)
 
         wait_until(lambda: worker.logs().count(" refused: ") >= 3, "three reports are refused")
-        assert worker.logs().count("While it refuses") == 1
+        assert worker.logs().count("Until this is fixed") == 1
 
         client.execute_command("ACL", "SETUSER", "default", "allkeys")
     open_gate(label)

@@ -38,37 +38,37 @@ WAITING = REPORTED + 2
 #: That has to last for several commands on a busy machine.
 LONGER_TTL = 5 * SHORT_TTL
 #: What must not be said about a healthy fleet.
-DOUBT = re.compile(r"silent|(is|looks|,) dead(?!, the)|not answer|that answers|No worker|is lost")
+DOUBT = re.compile(r"silent|(is|be|,) dead|respond|unreachable|No worker|is lost")
 
 #: A command, its exit code, and a part of its text. Then a part of its JSON, if it has any.
 COMMANDS = [
     ("list", 0, "held", '"is_alive": true'),
     ("list --args --task flow.locked --worker {worker} -Q more", 0, "held", '"arguments": null'),
     ("list --state workflow", 0, "0 running, 1 queued", '"is_alive": null'),
-    ("list --state dead", 0, "None of", "[]"),
+    ("list --state dead", 0, "No locks match", "[]"),
     ("holder flow.locked {label}", 0, "Held by task holder", '"is_alive": true'),
     ("holder flow.locked {label} --waiting", 0, "2 more on worker@", '"behind": 2'),
-    ("holder flow.locked other", 1, "Free", '"holder": null'),
-    ("holder flow.wait first-{label}", 0, "Its first run began", '"is_alive": true'),
+    ("holder flow.locked other", 1, "The lock is free", '"holder": null'),
+    ("holder flow.wait first-{label}", 0, "Its first task started", '"is_alive": true'),
     ("holder flow.wait running-{label}", 0, "1 running", '"is_alive": true'),
-    ("why holder", 0, "It has held", '"is_alive": true'),
-    ("why hold", 0, "It has held", '"state": "held"'),
-    ("why {waiter}", 0, f"number 1 of {WAITING}", '"is_in_doubt": false'),
-    ("why flow.locked", 0, f"{WAITING} wait for it", '"state": "locks"'),
-    ("why running-{label}", 0, "It is a step of", '"step_of"'),
-    ("why delayed-{label}", 0, "may wait in the broker, or on a worker", '"step_of"'),
+    ("why holder", 0, "The task has held", '"is_alive": true'),
+    ("why hold", 0, "The task has held", '"state": "held"'),
+    ("why {waiter}", 0, f"Position 1 of {WAITING}", '"is_in_doubt": false'),
+    ("why flow.locked", 0, f"{WAITING} tasks are waiting", '"state": "locks"'),
+    ("why running-{label}", 0, "It is a step in", '"step_of"'),
+    ("why delayed-{label}", 0, "may be waiting in the broker or on a worker", '"step_of"'),
     ("why nobody", 1, "never published", '"state": "unknown"'),
-    ("doctor", 0, "Locks live in", '"concerns": []'),
+    ("doctor", 0, "Locks are stored in", '"concerns": []'),
     ("discard flow.locked {label} --yes", 1, f"({WAITING} on worker@", '"discarded": 0'),
     ("discard flow.three --yes", 0, "Discarded 0", '"without_remote_control": {}'),
     ("requeue", 0, "Requeued 0", None),
-    ("pause flow.locked", 0, "so no worker was checked", None),
+    ("pause flow.locked", 0, "but no worker was checked", None),
     ("resume flow.locked", 0, "Resumed all", None),
     ("pause {key}", 0, "still held by task holder", None),
     ("resume {key}", 0, "Resumed", None),
-    ("limit flow.three 2 --for 1m", 0, "so no worker was checked", None),
-    ("limit flow.three --reset", 0, "Ended the override", None),
-    ("release holder --yes", 1, "renews the lock", None),
+    ("limit flow.three 2 --for 1m", 0, "but no worker was checked", None),
+    ("limit flow.three --reset", 0, "Removed the override", None),
+    ("release holder --yes", 1, "is renewing the lock", None),
     ("release of-first --yes", 1, "--force", None),
     ("release of-running --yes", 1, "--force", None),
     ("release of-delayed --yes", 1, "--force", None),
@@ -238,7 +238,7 @@ def test_each_command_tells_the_living_from_the_dead_by_their_renewals(fleet, hi
     worker.kill()
     wait_until(lambda: "dead" in fleet.run("list --task flow.locked")[1], "the holder is dead")
     (code, text), why = fleet.run("doctor"), fleet.run("why holder --json")[1]
-    assert (code, "does not renew" in text, json.loads(why)["is_alive"]) == (1, True, False)
+    assert (code, "stopped renewing" in text, json.loads(why)["is_alive"]) == (1, True, False)
     dead = "list --state dead --task flow.wait --json"
     wait_until(lambda: "of-running" in fleet.run(dead)[1], "the workflow is dead")
     assert fleet.run("release of-running --yes")[0] == 0
@@ -253,8 +253,8 @@ def test_release_watches_the_renewals_and_does_not_trust_its_own_ttl(fleet, hist
     history.wait_for_starts(f"first-{label}-first", f"step-{label}", count=2)
 
     for holder, factor, said in (
-        ("holder", 10, "renews the lock, so its run goes on"),
-        ("of-first", 10, "It renews its lock"),
+        ("holder", 10, "renewing the lock, so the task is still running"),
+        ("of-first", 10, "It is renewing its lock"),
         ("of-running", 0.1, "its remaining steps will fail"),
     ):
         mistaken = fleet.new_app(singleton_lock_ttl=max(1, factor * SHORT_TTL))
@@ -270,7 +270,7 @@ def test_release_watches_the_renewals_and_does_not_trust_its_own_ttl(fleet, hist
 def test_why_reads_a_redis_queue_and_does_not_guess_who_consumes_it(fleet):
     code, text = fleet.run(f"why {fleet.send('flow.locked', fleet.label).id}")
 
-    assert (code, "It waits in the queue" in text, DOUBT.search(text)) == (0, True, None)
+    assert (code, "is waiting in the queue" in text, DOUBT.search(text)) == (0, True, None)
 
 
 @pytest.mark.matrix

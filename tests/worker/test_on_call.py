@@ -145,7 +145,7 @@ def wrong(private_server):
         ),
         "prefix": ({"singleton_key_prefix": "other:"}, "store their locks in different"),
         "off": ({"singleton_enabled": False}, "singleton_enabled is False"),
-        "endless": ({"task_time_limit": None}, "No time limit ends"),
+        "endless": ({"task_time_limit": None}, "No time limit applies to"),
         "threads": ({}, "the threads pool does not enforce time_limit"),
         "hasty": ({"broker_transport_options": {"visibility_timeout": 700}}, "visibility_timeout"),
         "results": ({"result_backend": private_server.url(7)}, "store results in different places"),
@@ -154,8 +154,8 @@ def wrong(private_server):
             "Runs of fleet_app.bill can overlap",
         ),
         "late": ({"task_acks_late": True}, "is lost if its process is killed"),
-        "few": ({"worker_eta_task_limit": 9}, "no more than 9 messages back"),
-        "idle": ({"singleton_lock_ttl": None, "lock_ttl": 9}, "Write singleton_lock_ttl"),
+        "few": ({"worker_eta_task_limit": 9}, "no more than 9 messages may wait"),
+        "idle": ({"singleton_lock_ttl": None, "lock_ttl": 9}, "Rename it to singleton_lock_ttl"),
         "older": ({"fleet_app_is_older": True}, "has not registered that task"),
     }
 

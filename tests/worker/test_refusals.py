@@ -31,7 +31,7 @@ def set_rules(server, rules):
 
 def warnings_of(worker):
     return re.findall(
-        r"WARNING/.*? refused: .*?\. (?:While it refuses|Until it)(.*)", worker.logs()
+        r"WARNING/.*? refused: .*?\. (?:Until this is fixed|Until it recovers)(.*)", worker.logs()
     )
 
 

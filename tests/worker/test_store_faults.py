@@ -23,7 +23,7 @@ from worker_app import add, hold, hold_with_short_ttl, open_gate, run, run_late
 
 pytestmark = pytest.mark.table
 
-OUTAGE_WARNING = "runs go back to their queue"
+OUTAGE_WARNING = "Until it recovers, tasks are requeued"
 PROCESSES = 2
 
 
@@ -224,7 +224,7 @@ def test_runs_that_hit_a_failure_of_the_store_are_requeued_until_it_is_over(
     assert sorted(each.label for each in runs) == sorted(labels), "each ran once"
     assert {each.retries for each in runs} == {0}
     assert 1 <= log().count(OUTAGE_WARNING) <= PROCESSES, "one warning per outage and process"
-    assert 1 <= log().count("answers again") <= PROCESSES
+    assert 1 <= log().count("is available again") <= PROCESSES
     assert not re.findall("WARNING.* will expire after its TTL", log()), "no run had one"
     assert asked <= 4 * (ignored + PROCESSES), "no busy loop"
 
@@ -417,7 +417,7 @@ def test_a_body_outlives_a_failure_that_is_shorter_than_its_ttl(
         wait_until(lambda: log().count("cannot be renewed") >= 2, "renewal has failed")
     finally:
         site.recover(FAULTS[fault])
-    wait_until(lambda: log().count("are renewed") >= 2, "it goes on")
+    wait_until(lambda: log().count("renewal has resumed") >= 2, "it goes on")
 
     (lock,) = site.locks()
     first_ttl_ends = running.start + hold_with_short_ttl.lock_ttl

@@ -27,7 +27,7 @@ def test_runs_wait_until_the_token_service_is_back(
         file.unlink()
         accept_only("second-t0ken", client)
     results.append(run_in_line.apply_async((other,), queue=queue))
-    wait_until(lambda: "Until it keeps locks again" in worker.logs(), "a run finds no store")
+    wait_until(lambda: "Until it recovers" in worker.logs(), "a run finds no store")
     file.write_text("second-t0ken")
     assert results[2].get(timeout=DEADLINE) == other
     open_gate(held)

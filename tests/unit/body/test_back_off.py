@@ -114,7 +114,7 @@ def test_the_run_is_retried_although_the_store_is_down(backs_off, store, caplog)
     ("retry_after", "options", "advice"),
     [
         ({"Retry-After": "5"}, {}, "response.headers.get"),
-        (5, {"countdown": 9}, "takes no countdown"),
+        (5, {"countdown": 9}, "does not accept countdown"),
         (5, {"max_wait": "long"}, "max_wait of back_off"),
     ],
 )

@@ -200,8 +200,8 @@ def test_a_run_that_its_holder_has_led_to_says_once_that_it_may_wait_for_ever(
     waiting = booking.deliver(waiting, **{ancestor: "other"}).waiting
     again = booking.deliver(waiting, **{ancestor: "other"})
 
-    (warning,) = (each for each in caplog.messages if "that run has led to it" in each)
-    assert "which is held by task other on celery@there" in warning
+    (warning,) = (each for each in caplog.messages if "Possible deadlock" in each)
+    assert "which is held by its ancestor, task other on celery@there" in warning
     assert again.refusals == []
 
 

@@ -90,7 +90,9 @@ def test_doctor_counts_only_time_limits_that_are_enforced(
 
     found = json.loads(singleton_says("doctor", "--json")[1])
 
-    assert sum("No time limit ends buy" in each for each in found["concerns"]) == (not is_enforced)
+    assert sum("No time limit applies to buy" in each for each in found["concerns"]) == (
+        not is_enforced
+    )
     assert all(bool(each["time_limit"]) == is_enforced for each in found["setups"].values())
 
 

@@ -135,8 +135,8 @@ def test_why_knows_debounced_calls(singleton_says, app):
     message = {"id": "new", "name": "index", "args": [], "kwargs": {}}
     app.control.say.update(query_task={HERE: {}}, scheduled={HERE: [{"request": message}]})
 
-    assert "debounced: it gave way to task new" in singleton_says("why", "old")[1]
-    assert "may give way to a newer call" in singleton_says("why", "new")[1]
+    assert "debounced: the newer task new replaced it" in singleton_says("why", "old")[1]
+    assert "a newer call may replace it" in singleton_says("why", "new")[1]
 
 
 @pytest.mark.parametrize("typed", ["second", " 'second' ", "sec\u2026", "Task sync[second] got"])
@@ -214,5 +214,5 @@ def test_doctor_knows_that_a_callable_may_wait_for_a_seat(singleton_says, app):
 
     said = singleton_says("doctor")[1]
 
-    assert "of their rate_limit" in said
+    assert "they have a rate_limit" in said
     assert "must not return 'join'" not in said  # nobody could mend that

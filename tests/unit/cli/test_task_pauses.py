@@ -177,7 +177,7 @@ def test_a_failure_half_way_says_so(singleton_says, app, store, take, monkeypatc
 
     code, said = singleton_says(verb, "buy")
 
-    assert (code, "paused in part" in said) == (69, True)
+    assert (code, "partly paused" in said) == (69, True)
     assert all(
         "buy is only partly paused" in singleton_says(each)[1] for each in ("list", "doctor")
     )

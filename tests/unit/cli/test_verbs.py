@@ -318,7 +318,7 @@ def test_doctor_finds_nothing_in_an_app_that_is_well_and_says_what_is_not(single
         f"Found {len(found)} problems:",
         *(f"- {each}" for each in found),
     ]
-    for part in ("No worker responded", "No time limit ends buy", "A run of buy is lost"):
+    for part in ("No worker responded", "No time limit applies to buy", "A run of buy is lost"):
         assert any(part in each for each in found), part
 
 

@@ -318,7 +318,7 @@ def test_an_option_that_does_nothing_is_reported_when_a_worker_starts(option, me
 
     (line,) = warnings(app)
 
-    assert line.startswith(f"{option} of shop.buy does nothing to the lock. ")
+    assert line.startswith(f"{option} of shop.buy has no effect on the lock. ")
     assert meant in line
 
 
@@ -385,7 +385,7 @@ def test_a_setting_that_does_nothing_is_reported_in_the_words_of_the_framework(n
     app = Celery("shop", set_as_current=False)
     app.config_from_object(type("Own", (Config,), {name: 60}), namespace="CELERY")
 
-    expected = [f"The setting {name} does nothing. Write {right}"] if right else []
+    expected = [f"The setting {name} has no effect. Rename it to {right}"] if right else []
     assert warnings(app) == expected
 
 
@@ -393,7 +393,7 @@ def test_a_setting_that_does_nothing_is_reported_in_the_words_of_the_framework(n
 def test_a_setting_without_a_namespace_is_reported_too(name):
     (line,) = warnings(app_with(**{name: 60}))
 
-    assert line == f"The setting {name} does nothing. Write singleton_lock_ttl"
+    assert line == f"The setting {name} has no effect. Rename it to singleton_lock_ttl"
 
 
 def test_errors_name_settings_as_the_framework_spells_them():
@@ -408,17 +408,17 @@ def test_errors_name_settings_as_the_framework_spells_them():
 def test_what_each_task_says_for_itself_is_no_setting():
     app = app_with(singleton_lock_args="sku")
 
-    with pytest.raises(ConfigurationError, match="lock_args is said by each task"):
+    with pytest.raises(ConfigurationError, match="lock_args can only be set per task"):
         app.task(base=SingletonTask, shared=False, name="shop.buy", lazy=False)(body)
 
 
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"lock_args": "a, b"}, 'Write lock_args=("a", "b")'),
-        ({"lock_args": "a b"}, 'Write lock_args=("a", "b")'),
-        ({"lock_args": " a "}, 'Write lock_args="a"'),
-        ({"lock_args": "('a', 'b')"}, 'Write lock_args=("a", "b")'),
+        ({"lock_args": "a, b"}, 'Use lock_args=("a", "b")'),
+        ({"lock_args": "a b"}, 'Use lock_args=("a", "b")'),
+        ({"lock_args": " a "}, 'Use lock_args="a"'),
+        ({"lock_args": "('a', 'b')"}, 'Use lock_args=("a", "b")'),
         ({"lock_args": "c"}, "names 'c', but the task takes a, b"),
         ({"on_conflict": ["wait"]}, "not ['wait']. Did you mean wait?"),
         ({"on_conflict": {"wait": 1}}, "must be one of"),
@@ -479,15 +479,15 @@ def test_an_address(typed, store):
 @pytest.mark.parametrize(
     ("typed", "message"),
     [
-        ("redis://host?ssl_cert_reqs=none", "Write rediss:// in place of redis://"),
-        ("host:6380,password=secret,ssl=True,abortConnect=False", "Write rediss://:PASSWORD@HOST"),
+        ("redis://host?ssl_cert_reqs=none", "Use rediss:// instead of redis://"),
+        ("host:6380,password=secret,ssl=True,abortConnect=False", "Use rediss://:PASSWORD@HOST"),
         ("http://host:6379", "not with http://"),
         ("secret!=x://host", "must be a URL"),
-        ("redis://host?ssl_secret=1", "has an option for TLS"),
+        ("redis://host?ssl_secret=1", "has a TLS option"),
         ("None", "must be a URL"),
         ("secret", "must be a URL"),
         ("host:6379,host:6380", "must be a URL"),
-        ("redis://host: 6379", "percent-encode spaces"),
+        ("redis://host: 6379", "percent-encode any spaces"),
     ],
 )
 def test_an_address_that_cannot_work(typed, message):

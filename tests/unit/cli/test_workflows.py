@@ -25,7 +25,7 @@ from celery_singleton_lock.worker.startup_warnings import on_tasks
 from cli_of_one_app import HERE, THERE
 
 pytestmark = [
-    pytest.mark.filterwarnings("ignore:.*its newest update is lost"),
+    pytest.mark.filterwarnings("ignore:.*its newest call must run"),
 ]
 TTL = 3000.0
 KNOWS_IT = ["nightly [lock_name=nightly lock_scope=workflow]"]
@@ -246,6 +246,6 @@ def test_a_worker_warns_if_it_cannot_receive_the_newer_call(app, pool, multiplie
     worker = SimpleNamespace(**vars(app.control.worker))
     worker.pool_cls, worker.prefetch_multiplier = pool.TaskPool, multiplier
 
-    lines = [each for each in on_tasks(worker) if "may not interrupt render" in each]
+    lines = [each for each in on_tasks(worker) if "may fail to interrupt render" in each]
 
     assert [each.rpartition(" with ")[2] for each in lines] == [remedy] * bool(remedy)

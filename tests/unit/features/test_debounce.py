@@ -349,9 +349,9 @@ def test_lock_args_have_to_be_written_out_and_the_error_has_the_line(app, body, 
 @pytest.mark.parametrize(
     ("options", "text"),
     [
-        ({"lock_debounce": 0}, "lock_debounce .* above 0"),
+        ({"lock_debounce": 0}, "lock_debounce .* greater than 0"),
         ({"lock_debounce": "5"}, "lock_debounce .* number of seconds"),
-        ({"lock_debounce": 5, "lock_debounce_max_wait": 0}, "max_wait .* above 0"),
+        ({"lock_debounce": 5, "lock_debounce_max_wait": 0}, "max_wait .* greater than 0"),
         ({"lock_debounce": 5, "lock_debounce_max_wait": 3}, "set lock_debounce_max_wait=20"),
         ({"lock_debounce": 5, "lock_debounce_max_wait": 9.9}, "at least twice"),
         ({"on_conflict": "rerun", "lock_debounce_max_wait": 60}, "Add lock_debounce"),

@@ -87,7 +87,7 @@ def test_the_spellings_of_a_rate(written, meant):
         *((each, 'such as "100/m"') for each in ("", "fast", "10/w", "-1/s", "1/s, 5/m", True)),
         *((each, 'such as "100/m"') for each in ((100, 60), {"m": 100}, math.inf, "10/M")),
         ("0/s", "singleton pause"),
-        ("100001/d", "100000 at most"),
+        ("100001/d", "at most 100000"),
         ("2.5/s", '"5/2s"'),
         ("1/0s", "between a millisecond and a year"),
         ("1/400d", "between a millisecond and a year"),
@@ -149,8 +149,8 @@ def test_what_does_not_combine_is_refused(new_task, own, other):
         ({**RATED, "lock_rate": lambda account, path: "2/m"}, 'Set on_conflict="wait"'),
         ({"lock_limit": lambda account: 2, "on_conflict": "wait"}, "parameters (account, path)"),
         ({"lock_limit": lambda a, b, c: 2, "on_conflict": "wait"}, "parameters (account, path)"),
-        ({"lock_limit": lambda path, account: 2, "on_conflict": "wait"}, "path would get the"),
-        ({"lock_limit": lambda self, *_: 2, "on_conflict": "wait"}, "drop 'self'"),
+        ({"lock_limit": lambda path, account: 2, "on_conflict": "wait"}, "path would receive the"),
+        ({"lock_limit": lambda self, *_: 2, "on_conflict": "wait"}, "Remove its 'self'"),
     ],
 )
 def test_other_mistakes_are_refused_at_binding(new_task, options, advice):
@@ -226,7 +226,7 @@ def test_chunks_do_not_keep_to_a_rate_and_that_is_logged_once(app, new_task, cap
 
     assert task.starmap([("ann",)] * 5).apply().get() == ["ann"] * 5
 
-    assert len([each for each in caplog.messages if "does not keep to its lock_rate" in each]) == 1
+    assert len([each for each in caplog.messages if "ignores its lock_rate" in each]) == 1
 
 
 def test_a_policy_sees_that_the_rate_is_the_reason(store):
@@ -394,7 +394,7 @@ def test_a_limit_and_a_rate_each_end_by_themselves(app, new_task, clock):
         ({}, {"rate": "1/s"}, "singleton pause"),
         (RATED, {"limit": 0}, "singleton pause"),
         (RATED, {}, "reset_limit"),
-        (RATED, {"limit": 2, "seconds": 0}, "above 0"),
+        (RATED, {"limit": 2, "seconds": 0}, "greater than 0"),
         (RATED, {"limit": 2, "seconds": None}, "needs seconds"),
     ],
 )

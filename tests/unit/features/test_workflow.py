@@ -105,8 +105,8 @@ def test_a_workflow_runs_under_its_lock_with(app, step, options):
         ("skip", {"lock_args": None}, r'(?s)needs lock_args.*two dates.*With lock_args="day"'),
         ("skip", {"lock_scope": "workflows"}, "(?i)did you mean '?workflow"),
         (None, {}, "on_conflict"),
-        ("rerun", {"lock_limit": 2}, "needs one run at a time"),
-        ("interrupt", {"lock_limit": 2}, "needs one run at a time"),
+        ("rerun", {"lock_limit": 2}, "only works with one instance at a time"),
+        ("interrupt", {"lock_limit": 2}, "only works with one instance at a time"),
         ("interrupt", {"lock_rate": "1/h", "lock_limit": 1}, "cannot be combined"),
         ("interrupt", {"lock_min_hold_from_start": 1}, "prevent the newest call"),
     ],
@@ -252,7 +252,7 @@ def test_a_workflow_with_only_queued_steps_can_lose_its_lock(publishing):
     lose(publishing.lock())
 
     assert_free(publishing.lock(), timeout=0)
-    with pytest.raises(AssertionError, match="cannot be lost"):
+    with pytest.raises(AssertionError, match="Cannot lose"):
         lose(publishing.lock())
 
 

@@ -494,7 +494,7 @@ def test_a_lock_option_of_a_chords_body_is_left_out(app, sent, caplog):
     last_of_header.apply()
 
     assert sent() == ["the body"]
-    assert "published without it" in caplog.text
+    assert "published without that option" in caplog.text
 
 
 def test_a_body_that_is_called_directly_can_publish_a_group(app, sent):
