@@ -43,14 +43,19 @@ def check_options(**_: Any) -> list[checks.CheckMessage]:
                 id="celery_singleton_lock.W001",
             )
         ]
-    with errors_deferred(), _no_checks_by_celery():
-        current_app.loader.import_default_modules()
-        current_app.finalize()
+    import_tasks(current_app)
     # Under errors_deferred(), binding stores a task's error here and does not raise it.
     found = (getattr(task, "_singleton_checked", None) for task in current_app.tasks.values())
     # A wrong setting is an error of each task, in the same words.
     texts = {str(each) for each in found if isinstance(each, ConfigurationError)}
     return [checks.Error(text, id="celery_singleton_lock.E001") for text in sorted(texts)]
+
+
+def import_tasks(app: Any) -> None:
+    """Import and bind all tasks of the app, as a worker does. Wrong options raise no error."""
+    with errors_deferred(), _no_checks_by_celery():
+        app.loader.import_default_modules()
+        app.finalize()
 
 
 @contextmanager

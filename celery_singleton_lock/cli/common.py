@@ -176,6 +176,9 @@ def ask_workers(
     if (workers is not None and not workers) or why_no_remote_control(app):
         return {}  # also if the broker is down
     with connected(app) as connection:
+        if seconds < 1 and hasattr(connection.transport, "brpop_timeout"):
+            # If a worker is silent, kombu waits for its last BRPOP, by default for a whole second.
+            connection.default_channel.brpop_timeout = max(seconds / 5, 0.01)
         return broadcast(app, connection, command, seconds, workers, arguments)
 
 

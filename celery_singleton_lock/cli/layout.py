@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Callable, Iterable, Sequence
+from contextvars import ContextVar
 
 import click
 from celery import current_app
@@ -16,6 +17,8 @@ from celery import current_app
 from ..escaping import plain
 
 INDENT = "  "
+#: What follows ``celery -A`` in suggested commands, for callers that have no command line.
+APP_NAME = ContextVar("APP_NAME", default="")
 
 
 class Lines(str):
@@ -67,7 +70,7 @@ def celery_command(*words: str) -> str:
     typed = ctx.find_root().params.get("app") if ctx else None
     app = getattr(ctx.obj, "app", current_app) if ctx else current_app
     # In Celery 5.4, the value of -A is the app itself, not the name that was typed.
-    name = typed if isinstance(typed, str) else app.main or "proj"
+    name = typed if isinstance(typed, str) else APP_NAME.get() or app.main or "proj"
     return shlex.join(["celery", "-A", name, *words])
 
 

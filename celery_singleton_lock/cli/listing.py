@@ -8,30 +8,26 @@ from typing import Any
 import click
 from celery.bin.base import CeleryOption
 
-from ..app.task_pauses import is_of_task
 from ..inspection import Locks
-from ..locking.keys import is_wildcard, name_and_digest, wildcard_keys
+from ..locking.keys import is_wildcard, name_and_digest
 from .common import Verb, arguments_of, as_json, more_queues, timeout
 from .fleet import why_locks_may_be_elsewhere
 from .layout import escaped, plural
-from .liveness import BY_RENEWALS, DEAD, GONE, SILENT, RunStates, is_alive
+from .liveness import BY_RENEWALS, RunStates, is_alive
 from .lookup import names_meant
 from .output import (
     age,
     amount,
-    precise_span,
     said_of_overrides,
     said_of_task,
     say,
     say_guess,
     say_json,
-    short,
-    span,
 )
 from .parsing import duration, names_like
+from .rows import all_locks, cells_of, colour_of, oldest_first, rate_cells, troubled_first
 from .tables import Column, cut_middle, cut_start, say_table
-from .views import SeenLock, survey, with_limits, with_seats
-from .workflows import FETCHED
+from .views import SeenLock
 
 #: The states from the store, and "dead", derived from workers' answers and missed renewals.
 STATES = (
@@ -59,11 +55,6 @@ _SEATS = Column("SEATS", priority=5)
 _STEPS = Column("STEPS", priority=4)
 _RATE = (Column("RATE", priority=6), Column("NEXT START", priority=2))
 _ARGUMENTS = Column("ARGUMENTS", least=12)
-#: What became of the holder's run → the state in the table, and the colour of a row that needs
-#: attention.
-_SHOWN_STATES = {DEAD: "dead", GONE: "no run", SILENT: "held, silent"}
-_OF_WORKFLOWS = {DEAD: ", dead", GONE: ", dead", SILENT: ", silent", FETCHED: ", silent"}
-_COLOURS = {DEAD: "red", GONE: "red", SILENT: "yellow", FETCHED: "yellow"}
 
 
 class _State(click.Choice):  # type: ignore[type-arg]
@@ -137,7 +128,9 @@ def list_(
     """
     app = ctx.obj.app
     del filters["queues"]  # no filter: the app knows these queues by now
-    every = _all_to_list(ctx)
+    every, partly_paused = all_locks(Locks(app))
+    for pause in partly_paused:
+        ctx.obj.error(escaped(said_of_task(pause)))
     rows = list(_filtered(ctx, [one for each in every for one in each.per_holder()], **filters))
     found = _by_lock(rows)
     asked = found if filters["state"] == "dead" else found[:limit]
@@ -163,23 +156,10 @@ def list_(
         ctx.obj.error(f"{more} not shown. Pass --limit {len(found)} to see all of them")
 
 
-def _all_to_list(ctx: click.Context) -> list[SeenLock]:
-    """All locks, and one ``name:*`` for each paused or limited task. Warns of a partial pause."""
-    locks = Locks(ctx.obj.app)
-    statuses, paused, limited = survey(locks)
-    tasks = {each.key: each for each in limited}
-    for each in paused:
-        key = wildcard_keys(locks.key_prefix, each.lock_name)[0]
-        tasks[key] = tasks.get(key, SeenLock(key, None))._replace(pause=each.pause)
-        if not each.is_complete:
-            ctx.obj.error(escaped(said_of_task(each)))
-    return [*with_limits(locks, with_seats(locks, statuses)), *tasks.values()]
-
-
 def _by_lock(rows: Sequence[SeenLock]) -> list[list[SeenLock]]:
     """The rows of each lock. The oldest lock comes first, and so does its oldest holder."""
     by_key: dict[str, list[SeenLock]] = {}
-    for row in sorted(rows, key=_since):
+    for row in sorted(rows, key=oldest_first):
         by_key.setdefault(row.key, []).append(row)
     return list(by_key.values())
 
@@ -204,27 +184,17 @@ def _say_rows(
         first = rows[0]
         seats = f"{len(first.seats)} of {amount(first.limit)}" if first.seats else "-"
         # The one row of a lock with a rate shows a holder that needs attention, or else the oldest.
-        troubled = (each for each in rows if states.of(each) in _COLOURS)
-        for row in [next(troubled, first)] if first.rates else rows:
+        for row in troubled_first(rows, states)[:1] if first.rates else rows:
             more = [seats] if has_seats else []
-            more += _rate_cells(row) if has_rates else ()
+            more += rate_cells(row) if has_rates else ()
             if has_steps:
                 flow = row.workflow
                 more.append(f"{flow.running} running, {flow.queued} queued" if flow else "-")
             if arguments is not None:
                 more.append(_arguments(row, arguments) or "-")
-            cells.append((*_row(row, states), *more))
-            colours.append(_colour(row, states))
+            cells.append((*cells_of(row, states), *more))
+            colours.append(colour_of(row, states))
     say_table(ctx, columns, cells, colours)
-
-
-def _rate_cells(status: SeenLock) -> tuple[str, str]:
-    """How much of its tightest rate a lock has used, and when that allows the next start."""
-    use = status.tightest_rate
-    if use is None:
-        return "-", "-"
-    when = f"in {precise_span(use.next_in)}" if use.next_in else "-" if status.is_full else "now"
-    return f"{use.used} of {use.rate}", "-" if status.pause else when
 
 
 def _filtered(
@@ -281,30 +251,6 @@ def _lock_name(app: Any, typed: str | None, in_use: set[str]) -> str | None:
     return meant.pop() if len(meant) == 1 else typed
 
 
-def _since(status: SeenLock) -> tuple[float, int]:
-    """The sort key for oldest first: when the lock was taken, or else paused."""
-    holder = status.holder or status.pause
-    if holder or is_wildcard(status.key):
-        return holder.since if holder else 0.0, 0
-    return float("inf"), -status.waiting  # free locks come last, the longest line first
-
-
-def _state_of(status: SeenLock, states: RunStates) -> str:
-    """The lock's state in a word, and "paused" as a second one if it has a holder and a pause."""
-    if status.holder is None:
-        idle = "limited" if is_wildcard(status.key) else "free"
-        return "paused" if status.pause else "rate limited" if status.is_rate_limited else idle
-    state = _SHOWN_STATES.get(states.of(status)) or (status.holder.state or "").replace("_", " ")
-    if status.workflow:
-        state = "workflow" + _OF_WORKFLOWS.get(states.of(status), "")
-    return f"{state}, paused" if status.pause else state
-
-
-def _colour(status: SeenLock, states: RunStates) -> str:
-    """The colour of the lock's row; empty if it needs no attention."""
-    return _COLOURS.get(states.of(status)) or ("yellow" if status.pause else "")
-
-
 def _data(
     status: SeenLock, states: RunStates, arguments: Mapping[str, str] | None
 ) -> dict[str, Any]:
@@ -320,20 +266,3 @@ def _data(
 def _arguments(status: SeenLock, arguments: Mapping[str, str]) -> str | None:
     """The arguments of the holder's run, as text; ``None`` if no worker has reported any."""
     return arguments.get(status.holder.task_id) if status.holder else None
-
-
-def _row(status: SeenLock, states: RunStates) -> tuple[str, ...]:
-    """The cells of one row, in the order of ``_COLUMNS``."""
-    is_task = is_wildcard(status.key)  # only this row says who has paused the whole task
-    holder = status.holder or (status.pause if is_task or not is_of_task(status.pause) else None)
-    waiting = "-" if is_task else str(status.waiting)
-    holder_cells = ("-", "-", "-", "-")
-    if holder:
-        holder_cells = (
-            holder.task_id or "-",
-            # For a reservation, `worker` is only the publisher's host.
-            "-" if holder.state == "reserved" else next(iter(status.workers), "-"),
-            span(age(holder.since)),
-            span(holder.ttl_left or 0.0),
-        )
-    return (short(status.key), _state_of(status, states), *holder_cells, waiting)

@@ -220,23 +220,25 @@ def holder_of(status: SeenLock, typed: str | None) -> Holder:
     fault = f"{lock} has {len(holders)} holders"
     if typed is not None:
         fault = f"{typed!r} does not match exactly one holder of {lock}"
-    choices = (f"  --holder {shlex.quote(_name_of(each))}  ({has_been(each)})" for each in holders)
+    choices = (
+        f"  --holder {shlex.quote(holder_name(each))}  ({has_been(each)})" for each in holders
+    )
     raise end_with_no(f"Not released: {fault}. Add one of these options:", *choices)
 
 
-def _name_of(holder: Holder) -> str:
+def holder_name(holder: Holder) -> str:
     """Its task id. Holders of manual locks have none, and may share a process, but no lease."""
     return plain(holder.task_id) or f"lease:{holder.fencing_token}"
 
 
 def _holders_named(typed: str, holders: Sequence[Holder]) -> list[Holder]:
     """The holders that a text names in full, or as a narrow terminal has cut them."""
-    if exact := [each for each in holders if _name_of(each) == plain(typed)]:
+    if exact := [each for each in holders if holder_name(each) == plain(typed)]:
         return exact
     if cut := re.fullmatch(r"(.+)(?:\u2026|\.\.\.)", bare(typed)):
-        return [each for each in holders if _name_of(each).startswith(cut[1])]
+        return [each for each in holders if holder_name(each).startswith(cut[1])]
     ids = task_ids(typed)
-    return [each for each in holders if _name_of(each) in ids or _begins(each, typed)]
+    return [each for each in holders if holder_name(each) in ids or _begins(each, typed)]
 
 
 def named_in(text: str, found: Sequence[LockStatus], prefix: str) -> list[LockStatus]:

@@ -76,12 +76,21 @@ def backlogs_in(
     return {each: count for each, count in counts.items() if count and each.key.startswith(prefix)}
 
 
+def spare_broker(app: Any) -> None:
+    """Note that the broker has failed, so that it is not asked again for a while."""
+    vars(app)["_singleton_broker_spared_until"] = time.monotonic() + SPARED_FOR
+
+
+def is_broker_spared(app: Any) -> bool:
+    """Whether the broker has failed a moment ago."""
+    return bool(time.monotonic() < vars(app).get("_singleton_broker_spared_until", 0.0))
+
+
 def waiting_in_backlogs(app: Any, queues: Iterable[str] = (), key: str = "") -> Counter[str]:
     """Lock key → how many calls its backlogs have. Empty if the broker does not answer."""
     found = Counter[str]()
     is_shared = AppLocks.of(app).store.is_shared_between_processes
-    is_spared = time.monotonic() < vars(app).get("_singleton_broker_spared_until", 0.0)
-    if is_spared or not (is_shared and has_broker(app)):
+    if is_broker_spared(app) or not (is_shared and has_broker(app)):
         return found
     try:
         with impatient_connection(app) as connection:
@@ -91,7 +100,7 @@ def waiting_in_backlogs(app: Any, queues: Iterable[str] = (), key: str = "") -> 
                     for backlog, count in backlogs_in(app, broker, queues, key).items():
                         found[backlog.key] += count
     except Exception as error:  # whatever the broker's client raises
-        vars(app)["_singleton_broker_spared_until"] = time.monotonic() + SPARED_FOR
+        spare_broker(app)
         logger.warning(
             "Could not query the broker, so calls waiting in backlogs are not counted: %s", error
         )

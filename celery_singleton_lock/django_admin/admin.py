@@ -1,0 +1,246 @@
+"""The admin's views: a list of locks, a page for one lock, and a page for one task."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from functools import cache, wraps
+from typing import Any
+from urllib.parse import urlencode
+
+import click
+from celery.app import app_or_default
+from celery.app.utils import find_app
+from django.contrib import admin, messages
+from django.contrib.admin.views.main import ChangeList
+from django.core.exceptions import PermissionDenied
+from django.http import Http404
+from django.template.response import TemplateResponse
+from django.urls import get_script_prefix, path, reverse, set_script_prefix
+from django.utils.html import format_html
+from django.views.decorators.http import require_safe
+
+from ..apps import import_tasks
+from ..cli.layout import APP_NAME
+from ..cli.output import short
+from ..errors import ConfigurationError, StoreError
+from ..escaping import plain
+from ..options.names import in_own_words
+from .models import Lock
+from .reports import Entry, Reports, Row
+
+
+class _LockList(ChangeList):
+    """The admin's own list, with rows from Redis in place of a query set."""
+
+    page_num: int
+
+    def get_results(self, request: Any) -> None:
+        """Set the attributes that the admin's templates read."""
+        model_admin = self.model_admin
+        reports = model_admin.reports(request)
+        rows, self.full_result_count = reports.rows(self.query)
+        self.paginator = model_admin.get_paginator(request, rows, self.list_per_page)
+        # Locks come and go, so a page that existed a moment ago may be gone. Show the last one.
+        page = self.paginator.get_page(self.page_num)
+        self.page_num, self.result_list = page.number, [_as_model(row) for row in page]
+        self.result_count, self.multi_page = len(rows), page.has_other_pages()
+        self.show_full_result_count = True
+        self.show_all = self.can_show_all = self.show_admin_actions = False
+        _show_warnings(request, reports)
+        if not rows and self.query.strip():
+            link = model_admin.link("task", "Look it up as a task id", id=self.query)
+            text = "No lock matches. {}, to find a task that is waiting, queued or finished."
+            messages.info(request, format_html(text, link))
+
+
+def _as_model(row: Row) -> Lock:
+    lock = Lock(key=row.key)
+    lock.row = row
+    return lock
+
+
+def _column(field: str, title: str) -> Any:
+    """A column of the list that shows one field of a row."""
+    return admin.display(description=title)(lambda _, lock: getattr(lock.row, field))
+
+
+def _show_warnings(request: Any, reports: Reports) -> None:
+    for text in reports.warnings:
+        messages.warning(request, text)
+
+
+@admin.register(Lock)
+class LockAdmin(admin.ModelAdmin):
+    """Shows the locks of a Celery app. To change an attribute, register a subclass.
+
+    Attributes:
+        celery_app: The app. By default the current one, which ``shared_task`` uses too.
+        celery_app_name: What follows ``celery -A`` in the commands. By default it is guessed.
+        worker_timeout: Seconds that workers have to answer.
+    """
+
+    celery_app: Any = None
+    celery_app_name = ""
+    worker_timeout = 0.5
+
+    actions = None
+    list_display_links = None
+    list_display = ("lock", "state", "alive", "task", "worker", "age", "ttl", "waiting", "details")
+    search_fields = ("key",)  # only makes the admin show its search box
+    search_help_text = "Search by task or lock name, state, a holder's task id, or worker."
+    sortable_by = ()
+
+    state = _column("state", "State")
+    alive = _column("alive", "Alive")
+    worker = _column("worker", "Worker")
+    age = _column("age", "Age")
+    ttl = _column("ttl", "TTL")
+    waiting = _column("waiting", "Waiting")
+    details = _column("details", "Limits and steps")
+    arguments = _column("arguments", "Arguments")
+
+    @admin.display(description="Lock")
+    def lock(self, lock: Lock) -> Any:
+        """The lock's name, as a link to its page."""
+        return self.link("lock", lock.row.lock, key=lock.key)
+
+    @admin.display(description="Task id")
+    def task(self, lock: Lock) -> Any:
+        """The holder's task id, as a link to what ``why`` says about it."""
+        task_id = lock.row.task_id
+        return task_id if task_id == "-" else self.link("task", task_id, id=task_id)
+
+    def link(self, view: str, text: str, **query: str) -> Any:
+        """A link to one of the pages. Keys and ids can be any text, so they go into the query."""
+        return format_html('<a href="{}">{}</a>', self._url(view, **query), text)
+
+    def _url(self, view: str, **query: str) -> str:
+        url = reverse(f"admin:singleton_locks_lock_{view}", current_app=self.admin_site.name)
+        return f"{url}?{urlencode(query, errors='backslashreplace')}"
+
+    def has_add_permission(self, request: Any, obj: Any = None) -> bool:  # noqa: ARG002
+        """Never, not even for superusers."""
+        return False
+
+    has_change_permission = has_delete_permission = has_add_permission
+
+    def has_module_permission(self, request: Any) -> bool:
+        """Show the menu entry only to those who may follow it."""
+        return bool(self.has_view_permission(request))
+
+    def get_list_display(self, request: Any) -> tuple[str, ...]:
+        """The columns, with the arguments only for those who may see them."""
+        return (*self.list_display, *["arguments"] * _may_see_arguments(request))
+
+    def get_changelist(self, request: Any, **_: Any) -> type[_LockList]:  # noqa: ARG002
+        """The class that fills the list."""
+        return _LockList
+
+    def get_urls(self) -> list[Any]:
+        """Only our three pages, and none of the admin's forms."""
+        views = {
+            "changelist": ("", self.changelist_view),
+            "lock": ("details/", self._lock_view),
+            "task": ("task/", self._task_view),
+        }
+        return [
+            path(route, self._guarded(view), name=f"singleton_locks_lock_{name}")
+            for name, (route, view) in views.items()
+        ]
+
+    def _guarded(self, view: Callable[[Any], Any]) -> Any:
+        """Wrap a view: it takes the permission, only reads, and shows an outage as a message."""
+
+        @wraps(view)
+        def guarded(request: Any) -> Any:
+            if not self.has_view_permission(request):
+                raise PermissionDenied
+            token = APP_NAME.set(self.celery_app_name or _name_of_app(self._app()))
+            try:
+                return view(request)
+            except (StoreError, ConfigurationError, click.ClickException) as error:
+                problem = in_own_words(self._app(), str(error))
+                return self._page(request, "Locks cannot be shown", {}, problem)
+            finally:
+                APP_NAME.reset(token)
+
+        return self.admin_site.admin_view(require_safe(guarded))
+
+    def reports(self, request: Any) -> Reports:
+        """What answers the questions of this request."""
+        app = self._app()
+        if app.main == "default":  # Celery's stand-in where there is no app
+            raise ConfigurationError(
+                "This process has no Celery app. Import yours in the __init__.py of the project"
+            )
+        _import_tasks_once(app)
+        return Reports(app, self.worker_timeout, _may_see_arguments(request))
+
+    def _app(self) -> Any:
+        return self.celery_app or app_or_default()
+
+    def _lock_view(self, request: Any) -> Any:
+        key, reports = request.GET.get("key", ""), self.reports(request)
+        sections = reports.lock(key)
+        if sections is None:
+            raise Http404("That is not a lock key of this app")
+        _show_warnings(request, reports)
+        return self._page(request, f"Lock {plain(short(key))}", sections)
+
+    def _task_view(self, request: Any) -> Any:
+        typed, reports = request.GET.get("id", ""), self.reports(request)
+        if not typed.strip():
+            raise Http404("No task id was given")
+        sections = {"Where it is": [reports.task(typed)]}
+        return self._page(request, f"Task {plain(typed)}", sections)
+
+    def _page(
+        self, request: Any, title: str, sections: dict[str, list[Entry]], problem: str = ""
+    ) -> Any:
+        """A page of sections, or one that only names a problem."""
+
+        def shown(entry: Entry) -> dict[str, Any]:
+            remedies = entry.text.remedies  # each is a line on its purpose, and then the command
+            return {
+                "facts": entry.text.facts,
+                "commands": zip(remedies[::2], map(str.strip, remedies[1::2]), strict=True),
+                "task_url": entry.task_id and self._url("task", id=entry.task_id),
+            }
+
+        context = {
+            **self.admin_site.each_context(request),
+            "opts": self.opts,
+            "title": title,
+            "problem": problem,
+            "sections": [(name, list(map(shown, each))) for name, each in sections.items()],
+        }
+        request.current_app = self.admin_site.name
+        return TemplateResponse(request, "admin/singleton_locks/page.html", context)
+
+
+def _may_see_arguments(request: Any) -> bool:
+    return bool(request.user.has_perm("singleton_locks.view_lock_arguments"))
+
+
+@cache
+def _import_tasks_once(app: Any) -> None:
+    """A web process may not have imported the tasks, whose options are needed to judge locks."""
+    prefix = get_script_prefix()
+    try:
+        import_tasks(app)
+    finally:
+        set_script_prefix(prefix)  # Celery calls django.setup(), which resets it for this request
+
+
+@cache
+def _name_of_app(app: Any) -> str:
+    """What to pass to ``celery -A``: the package of the settings, or else the app's own name."""
+    project = os.environ.get("DJANGO_SETTINGS_MODULE", "").partition(".")[0]
+    for name in filter(None, (project, app.main)):
+        try:
+            if find_app(name) is app:
+                return str(name)
+        except (AttributeError, ImportError, ValueError):
+            continue
+    return "YOUR_APP"

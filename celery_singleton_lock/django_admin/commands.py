@@ -1,0 +1,67 @@
+"""The commands that the pages offer to paste into a shell, each below a line on its purpose."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from ..app.task_pauses import is_of_task
+from ..cli.layout import Lines, remedy, singleton_command
+from ..cli.lookup import holder_name
+from ..cli.output import short
+from ..cli.views import SeenLock
+from ..locking.keys import is_wildcard, name_and_digest
+
+
+def for_task(task_id: str) -> Lines:
+    """The command that looks for a task."""
+    return _offer("To ask again from a shell", "why", task_id)
+
+
+def for_holder(lock: SeenLock) -> Iterator[Lines]:
+    """The command that releases the lock from its ``holder``.
+
+    It names the holder, because the lock may have another one by the time it is pasted.
+    """
+    if lock.holder:
+        option = f"--holder={holder_name(lock.holder)}"
+        yield _offer("To release it if it is stuck", "release", short(lock.key), option)
+
+
+def for_line(lock: SeenLock) -> Iterator[Lines]:
+    """The command that revokes the tasks that wait for a lock."""
+    if lock.waiting:
+        yield _offer("To revoke all waiting tasks", "discard", _subject(lock))
+
+
+def for_limits(lock: SeenLock) -> Iterator[Lines]:
+    """The commands that override the limit and the rate of a lock, and that end its overrides."""
+    subject, duration = _subject(lock), ("--for", "1h")
+    if lock.is_shared:
+        limit = str(len(lock.seats))
+        yield _offer(
+            "To change the limit, with your own number", "limit", subject, limit, *duration
+        )
+    if use := lock.tightest_rate:
+        rate = "--rate", f"{use.rate.starts}/{use.rate.period:.10g}s"
+        yield _offer("To change the rate, with your own number", "limit", subject, *rate, *duration)
+    for each in dict.fromkeys(_subject(lock, each.is_of_task) for each in lock.overrides):
+        yield _offer("To end the override", "limit", each, "--reset")
+
+
+def for_pause(lock: SeenLock) -> Lines:
+    """The command that ends the pause of a lock or a whole task, or else one that pauses it."""
+    if lock.pause:
+        return _offer("To end the pause", "resume", _subject(lock, is_of_task(lock.pause)))
+    return _offer("To pause it", "pause", _subject(lock), "--for", "10m")
+
+
+def _offer(purpose: str, verb: str, subject: str, *options: str) -> Lines:
+    """Users choose task ids and lock names, so the ``subject`` may look like an option."""
+    words = (*options, "--", subject) if subject.startswith("-") else (subject, *options)
+    return remedy(purpose, singleton_command(verb, *words))
+
+
+def _subject(lock: SeenLock, is_whole_task: bool = False) -> str:
+    """What to type for this lock, or for all locks of its task."""
+    is_whole_task = is_whole_task or is_wildcard(lock.key)
+    return f"{name_and_digest(lock.key)[0]}:*" if is_whole_task else short(lock.key)

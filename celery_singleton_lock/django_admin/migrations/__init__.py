@@ -1,0 +1,1 @@
+"""Migrations, which Django needs to create the permissions. They create no table."""

@@ -1,0 +1,264 @@
+"""Finds out what the admin's pages show, with the code of ``celery singleton``. Needs no Django.
+
+All texts here are plain text. The templates escape them.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future
+from contextvars import copy_context
+from typing import Any, NamedTuple, TypeVar
+
+from celery.exceptions import CeleryCommandException
+
+from ..app.locks import AppLocks
+from ..cli.common import arguments_of
+from ..cli.layout import Lines, lines, plural
+from ..cli.liveness import RENEWS, RUNS, RunStates, is_alive
+from ..cli.output import (
+    amount,
+    counted,
+    has_been,
+    paused_by,
+    said_of_overrides,
+    said_of_rate,
+    said_of_task,
+    seats_taken,
+)
+from ..cli.parsing import task_ids
+from ..cli.rows import all_locks, cells_of, oldest_first, rate_cells, troubled_first
+from ..cli.views import SeenLock, look_at
+from ..cli.waiters import said_of_waiters, waiters_of
+from ..cli.waits import said_of_last
+from ..cli.why.search import Search
+from ..cli.why.wanted import WantedRun
+from ..errors import ConfigurationError
+from ..escaping import bare, plain
+from ..inspection import Locks
+from ..locking.keys import is_wildcard, lock_told_by
+from ..options.names import in_own_words
+from ..worker.backlog.survey import has_broker, is_broker_spared, spare_broker
+from ..worker.remote_command import why_no_remote_control
+from . import commands
+
+T = TypeVar("T")
+
+#: How many holders the page of one lock lists, and how many waiting tasks.
+MOST_LISTED = 100
+#: Seconds that a question to the broker may take beyond the time that workers get to answer.
+BROKER_ANSWERS_IN = 3.0
+#: How often one question may wait for workers at most: ``why`` asks them one thing after another.
+_ROUNDS = 6
+BROKER_IS_DOWN = (
+    "The broker is not responding. Workers were not asked, so holders are judged only by their "
+    "lock renewals, and tasks that wait in the broker are not counted."
+)
+
+
+class Row(NamedTuple):
+    """One lock in the list. If it has several holders, the row is about one of them."""
+
+    key: str
+    lock: str
+    state: str
+    task_id: str
+    worker: str
+    age: str
+    ttl: str
+    waiting: str
+    alive: str
+    details: str
+    arguments: str
+
+
+class Entry(NamedTuple):
+    """Facts about one thing with the commands that act on it, and its task id if it has one."""
+
+    text: Lines
+    task_id: str = ""
+
+
+class Reports:
+    """Answers the questions of one request.
+
+    Its methods raise :class:`~celery_singleton_lock.errors.StoreError` if Redis is down. If the
+    broker is down, they show what Redis knows.
+
+    Args:
+        app: The Celery app.
+        seconds: How long workers have to answer.
+        with_arguments: Whether the user may see arguments. If not, nobody is asked for them.
+
+    Attributes:
+        warnings: What could not be checked, and other things to show above the page.
+
+    Raises:
+        ConfigurationError: The app has no lock store that this process could look at.
+    """
+
+    def __init__(self, app: Any, seconds: float, with_arguments: bool) -> None:
+        if not AppLocks.of(app).store.is_shared_between_processes:
+            raise ConfigurationError(
+                "This app keeps its locks in memory, so no other process can see them. "
+                f"Set {in_own_words(app, 'singleton_store_url')} to a Redis URL"
+            )
+        self._app, self._locks = app, Locks(app)
+        self._seconds, self._with_arguments = seconds, with_arguments
+        self.warnings: list[str] = []
+        if cause := why_no_remote_control(app):
+            self._warn(f"Holders are judged only by their lock renewals, because {cause}.")
+
+    def rows(self, search: str) -> tuple[list[Row], int]:
+        """The locks that match all words of ``search``, oldest first, and how many there are."""
+        found, partly_paused = all_locks(self._locks)
+        self.warnings += [lines(said_of_task(each)) for each in partly_paused]
+        states, arguments = self._ask_about_holders(found)
+        words = [bare(word, has_end=True).casefold() for word in search.split()]
+        rows = []
+        for lock in sorted(found, key=oldest_first):
+            row = _row_of(lock, states, arguments)
+            text = _searched_text(lock, row, arguments) if words else ""
+            if all(word in text for word in words):
+                rows.append(row)
+        return rows, len(found)
+
+    def lock(self, key: str) -> dict[str, list[Entry]] | None:
+        """The sections of the page of one lock; ``None`` if that is no lock key of this app."""
+        if lock_told_by(key, self._locks.key_prefix) != key:
+            return None
+        lock = look_at(self._locks, key)
+        pause = f"It is {paused_by(lock.pause)}" if lock.pause else "Not paused"
+        limits = seats_taken(lock), said_of_rate(lock), *said_of_overrides([lock])
+        sections = {
+            "Tasks that take this lock": [Entry(lines(*(each.task_name for each in lock.tasks)))],
+            "Holders": [] if is_wildcard(key) else list(self._holders(lock)),
+            "Waiting": [] if is_wildcard(key) else list(self._waiters(lock)),
+            "Limits": [Entry(lines(*limits, *commands.for_limits(lock)))],
+            "Pause": [Entry(lines(pause, commands.for_pause(lock)))],
+        }
+        return {title: each for title, each in sections.items() if each and each[0].text}
+
+    def task(self, typed: str) -> Entry:
+        """What ``why`` says about a task id.
+
+        Raises:
+            click.UsageError: The text has several ids.
+        """
+        run = WantedRun(self._app, task_ids(typed), self._seconds)
+
+        def look() -> str:
+            search = Search(self._app, run)
+            try:
+                return (search.answer() or search.answer_to_prefix() or search.nowhere()).text
+            except CeleryCommandException as error:  # says what is down, or which ids match
+                return lines(*str(error).splitlines())
+
+        text = self._from_broker(look) or "The broker or the result backend is not responding"
+        return Entry(lines(text, commands.for_task(run.task_id)))
+
+    def _holders(self, lock: SeenLock) -> Iterator[Entry]:
+        """An entry for each holder, first for those that need attention."""
+        states, arguments = self._ask_about_holders([lock])
+        holders = troubled_first(lock.per_holder(), states)
+        for each in holders[:MOST_LISTED]:
+            if each.holder is None:
+                yield Entry(lines("Nobody holds this lock"))
+                return
+            phrase, task_id = has_been(each.holder, each.workflow), each.holder.task_id
+            text = lines(
+                phrase[:1].upper() + phrase[1:],
+                states.said_of(each) or _IS_ALIVE.get(states.of(each), ""),
+                f"Arguments: {arguments[task_id]}" if task_id in arguments else "",
+                *commands.for_holder(each),
+            )
+            yield Entry(text, task_id)
+        if len(holders) > MOST_LISTED:
+            yield Entry(lines(f"And {plural(len(holders) - MOST_LISTED, 'more holder')}"))
+
+    def _waiters(self, lock: SeenLock) -> Iterator[Entry]:
+        """How many tasks wait, and then the first of them."""
+        yield Entry(lines(counted(lock.waiting), said_of_last(lock), *commands.for_line(lock)))
+        if not lock.waiting:
+            return
+        line = self._from_broker(lambda: waiters_of(self._app, lock.key, self._seconds))
+        listed = (self._locks.line(lock.key) if line is None else line)[:MOST_LISTED]
+        for each in listed:
+            yield Entry(lines(*map(str.strip, said_of_waiters([each], 0))), each.task_id)
+        if (rest := lock.waiting - sum(1 + each.behind for each in listed)) > 0:
+            yield Entry(lines(f"And {rest} more behind these, on workers or in the broker"))
+
+    def _ask_about_holders(self, found: Sequence[SeenLock]) -> tuple[RunStates, dict[str, str]]:
+        """Whether the holders of these locks still run, and their arguments by task id."""
+        app, seconds = self._app, self._seconds
+        states = self._from_broker(lambda: RunStates.of_all_holders(app, found, seconds))
+        if states is None:
+            return RunStates.of_all_holders(app, found, None), {}
+        # Only workers that have just answered, or a dead one would be waited for a second time.
+        running = [
+            one.holder for each in found for one in each.per_holder() if states.of(one) == RUNS
+        ]
+        if not (self._with_arguments and running):
+            return states, {}
+        return states, self._from_broker(lambda: arguments_of(app, running, seconds)) or {}
+
+    def _from_broker(self, question: Callable[[], T]) -> T | None:
+        """The answer to a question that needs the broker; ``None`` if that is down.
+
+        kombu waits for ever for a broker that hangs, and that would use up the web server's
+        workers during an incident. So a thread asks. If it gets stuck, the broker is left alone
+        for a while, so that reloading the page does not pile up threads.
+        """
+        answer = Future[T]()
+
+        def ask() -> None:
+            try:
+                answer.set_result(question())
+            except Exception as error:  # noqa: BLE001 - raised again below
+                answer.set_exception(error)
+
+        if has_broker(self._app) and not is_broker_spared(self._app):
+            thread = threading.Thread(target=copy_context().run, args=[ask], daemon=True)
+            thread.start()
+            thread.join(BROKER_ANSWERS_IN + _ROUNDS * self._seconds)
+            if not answer.done():
+                spare_broker(self._app)
+            elif not isinstance(answer.exception(), CeleryCommandException):
+                return answer.result()
+        self._warn(BROKER_IS_DOWN)
+        return None
+
+    def _warn(self, text: str) -> None:
+        if text not in self.warnings:
+            self.warnings.append(text)
+
+
+_IS_ALIVE = {RUNS: "Its worker confirms that it is running", RENEWS: "It renews the lock on time"}
+
+
+def _row_of(lock: SeenLock, states: RunStates, arguments: dict[str, str]) -> Row:
+    """The row of a lock, about a holder that needs attention or else the oldest."""
+    shown = troubled_first(lock.per_holder(), states)[0]
+    details = []
+    if lock.is_shared and lock.seats:
+        details.append(f"{len(lock.seats)} of {amount(lock.limit)} seats")
+    if lock.rates:
+        used, next_start = rate_cells(lock)
+        details.append(f"rate: {used}" + ("" if next_start == "-" else f", next {next_start}"))
+    if flow := shown.workflow:
+        details.append(f"steps: {flow.running} running, {flow.queued} queued")
+    if lock.overrides:
+        details.append("overridden")
+    its_arguments = arguments.get(shown.holder.task_id, "") if shown.holder else ""
+    alive = {True: "yes", False: "no", None: ""}[is_alive(states.of(shown))]
+    cells = *cells_of(shown, states), alive, "; ".join(details), its_arguments
+    return Row(lock.key, *map(plain, cells))
+
+
+def _searched_text(lock: SeenLock, row: Row, arguments: dict[str, str]) -> str:
+    """What a search looks through: also the holders that the row has no room for."""
+    parts = [lock.key, row.lock, row.state, row.worker, *(each.task_name for each in lock.tasks)]
+    for each in filter(None, [*lock.holders, lock.pause]):
+        parts += [each.task_id, each.worker, arguments.get(each.task_id, "")]
+    return "\n".join(map(plain, parts)).casefold()

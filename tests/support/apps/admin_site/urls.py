@@ -1,0 +1,18 @@
+import time
+
+from django.contrib import admin
+from django.urls import path
+
+urlpatterns = [path("admin/", admin.site.urls)]
+
+
+def report_cpu_time(get_response):
+    """Middleware. Unlike the time on the clock, this hardly grows on a busy machine."""
+
+    def middleware(request):
+        before = time.process_time()
+        response = get_response(request)
+        response["Server-Timing"] = f"cpu;dur={(time.process_time() - before) * 1000:.0f}"
+        return response
+
+    return middleware

@@ -1,0 +1,278 @@
+"""The pages in the Django admin, with a real project, web server, worker and browser."""
+
+from __future__ import annotations
+
+import json
+from contextlib import ExitStack
+from statistics import median
+
+import pytest
+
+from browser import browser_or_skip
+from django_site import LOCKS, Site, frozen
+from waiting import wait_until
+
+DETAILS, TASK = f"{LOCKS}details/", f"{LOCKS}task/"
+SCRIPT = "<script>document.title = 'attacked'</script><img src=x onerror='alert(1)'>"
+#: A task id is any text that a caller chooses. This one would create a file in a careless shell.
+ODD_ID = "-<script>alert(1)</script>'\"; touch attacked $(touch attacked) &id=1#"
+
+
+@pytest.fixture
+def stack():
+    with ExitStack() as stack:
+        yield stack
+
+
+@pytest.fixture
+def site(tmp_path, stack):
+    return Site(tmp_path, stack)
+
+
+def fill(site):
+    """Start a worker, and use one lock of each kind."""
+    worker = site.start_worker()
+    site.send("shop.export", "export-1", "acme")
+    site.send("shop.render", "render-1", "home")
+    site.send("shop.render", "render-2", "cart")
+    site.send("shop.nightly", "nightly-1")
+    site.await_tasks(holders=4)
+    site.send("shop.export", "export-2", "acme")
+    site.send("shop.render", "render-3", "help")
+    for number in (1, 2, 3):
+        site.send("shop.call_partner", f"partner-{number}", number)
+    site.await_tasks(holders=4, waiting=3)
+    return worker
+
+
+def page_with(visitor, path, text, **query):
+    """The page, once it has this text. On a busy machine, a worker may answer too late at first."""
+    return wait_until(lambda: text in (page := visitor.get(path, **query)).text and page, text)
+
+
+def by_name(page):
+    return {row["lock"].partition(":")[0]: row for row in page.rows}
+
+
+def details(visitor, name, text):
+    return page_with(visitor, visitor.get(LOCKS).link(name), text)
+
+
+def test_the_pages_show_each_kind_of_lock_to_those_who_have_the_permission(site):
+    fill(site)
+    on_call, viewer = site.visitor("on_call"), site.visitor("viewer")
+
+    page_with(on_call, LOCKS, "steps: 1 running, 0 queued")
+    rows = by_name(page_with(on_call, LOCKS, "acme"))
+    export = rows["shop.export"]
+    assert (export["state"], export["alive"], export["waiting"]) == ("held", "yes", "1")
+    assert (export["task"], export["worker"]) == ("export-1", "w1@shop")
+    assert rows["shop.render"]["details"] == "2 of 2 seats"
+    assert rows["shop.call_partner"]["state"] == "rate limited"
+    assert rows["shop.nightly"]["state"] == "workflow"
+    listed = json.loads(site.run("celery", "-A", "admin_site", "singleton", "list", "--json"))
+    assert list(rows) == [each["lock_name"] for each in listed]
+
+    page = details(on_call, "shop.render", "cart")
+    assert all(f"task render-{number} on w1@shop" in page.text for number in (1, 2, 3))
+    details(on_call, "shop.nightly", "shop.step[")
+    details(on_call, "shop.call_partner", "Rate limit reached (2 per 3600 s)")
+    nothing_found = on_call.get(LOCKS, q="export-2")
+    assert nothing_found.rows == []
+    page_with(on_call, nothing_found.link("Look it up"), "export-1")
+
+    for words, names in {
+        "EXPORT": ["shop.export"],
+        "render-2": ["shop.render"],  # a holder that its row does not show
+        "w1@shop  workflow": ["shop.nightly"],
+        f"`{export['lock']}`.": ["shop.export"],
+    }.items():
+        assert list(by_name(viewer.get(LOCKS, q=words))) == names
+    assert list(by_name(page_with(on_call, LOCKS, "export-1", q="acme"))) == ["shop.export"]
+
+    # Without the second permission there are no arguments, and a search does not give them away.
+    link = viewer.get(LOCKS).link("shop.export")
+    for path in (LOCKS, link, f"{TASK}?id=export-1", f"{TASK}?id=export-2"):
+        assert "acme" not in page_with(viewer, path, "w1@shop").source
+    page_with(viewer, link, "confirms that it is running")
+    assert viewer.get(LOCKS, q="acme").rows == []
+
+    paths = (LOCKS, link, f"{TASK}?id=export-1")
+    for name in ("staff", "only_arguments"):
+        visitor = site.visitor(name)
+        assert "singleton_locks" not in visitor.get("/admin/").source
+        assert [visitor.get(path).status for path in paths] == [403] * 3
+    for name in ("", "customer"):
+        assert all("/admin/login/" in site.visitor(name).get(path).url for path in paths)
+
+    root = site.visitor("root")
+    assert [root.post(path).status for path in paths] == [405] * 3
+    for path in ("add/", "1/change/", "1/delete/", "details/?key=celery", "details/", "task/"):
+        assert root.get(LOCKS + path).status == 404
+    for query in ("p=99", "p=x", "o=1", "all=", "q=%00", "q=%22", "key=1", "nothing=1"):
+        assert root.get(f"{LOCKS}?{query}").status == 200
+
+
+def test_the_model_has_no_table_and_no_command_of_django_misses_one(site):
+    site.run("django", "check", "--fail-level", "WARNING")
+    site.run("django", "makemigrations", "--check", "--dry-run")
+
+    dumped = json.loads(site.run("django", "dumpdata", "--all"))
+
+    permissions = [each["fields"]["codename"] for each in dumped if "codename" in each["fields"]]
+    assert [each for each in permissions if "lock" in each] == ["view_lock", "view_lock_arguments"]
+
+
+@pytest.mark.matrix
+def test_each_command_on_the_pages_works_when_it_is_pasted(site, tmp_path):
+    fill(site)
+    site.send("-odd <b>name", ODD_ID)
+    site.await_tasks(holders=5, waiting=3)
+    visitor = site.visitor("viewer")
+
+    def paste(lock, word, *options):
+        page = visitor.get(visitor.get(LOCKS).link(lock))
+        done = site.paste(next(each for each in page.commands if word in each), *options)
+        assert done.returncode == 0, done.stdout
+        return visitor.get(page.url.removeprefix(site.origin)).text
+
+    for lock in ("shop.export", "-odd"):
+        assert "is paused" in paste(lock, " pause ")
+        assert "Not paused" in paste(lock, " resume ")
+    assert "No tasks are waiting" in paste("shop.export", " discard ", "--yes", "--timeout=10")
+    for lock, word in (("shop.render", " limit "), ("shop.call_partner", "--rate")):
+        assert "Override for" in paste(lock, word)
+        assert "Override for" not in paste(lock, "--reset")
+
+    site.run("celery", "-A", "admin_site", "singleton", "pause", "shop.render")
+    site.run("celery", "-A", "admin_site", "singleton", "limit", "shop.render", "1", "--for", "1h")
+    assert "Override for" not in paste("shop.render:*", "--reset")
+    assert "Not paused" in paste("shop.render:*", " resume ")
+
+    page = page_with(visitor, visitor.get(LOCKS).link(ODD_ID), "w1@shop")
+    assert "w1@shop" in site.paste(page.commands[-1]).stdout
+    assert "Nobody holds this lock" in paste("-odd", " release ", "--force", "--yes")
+    assert not (tmp_path / "attacked").exists()
+
+
+@pytest.mark.matrix
+def test_the_pages_stay_up_and_say_what_is_down(site):
+    worker = fill(site)
+    visitor = site.visitor("on_call")
+    link = page_with(visitor, LOCKS, "acme").link("shop.export")
+
+    def check_without_broker():
+        for path in (link, LOCKS):  # first the one that has not just failed to count the backlogs
+            page = visitor.get(path)
+            assert page.status == 200
+            assert "The broker is not responding" in page.text
+            assert "export-1" in page.text
+        assert "is not responding" in visitor.get(TASK, id="export-1").text
+
+    def check_without_redis():
+        for path in (LOCKS, link):
+            page = visitor.get(path)
+            assert page.status == 200
+            assert f":{site.lock_redis.port}" in page.text
+            assert "Locks cannot be shown" in page.text
+        assert visitor.get(TASK, id="export-1").status == 200
+
+    with frozen(worker):
+        row = by_name(page_with(visitor, LOCKS, "held, silent"))["shop.export"]
+        assert row["alive"] != "yes"
+    with frozen(site.lock_redis.process):
+        check_without_redis()
+    with frozen(site.broker.process):
+        assert "is not responding" in visitor.get(TASK, id="export-1").text
+        assert "export-2" in visitor.get(link).text
+        check_without_broker()
+    page_with(visitor, LOCKS, "acme")
+    site.broker.kill()
+    check_without_broker()
+    site.lock_redis.kill()
+    check_without_redis()
+
+
+def log_in(browser, site, name):
+    browser.get(f"{site.origin}/admin/login/?next=/admin/")
+    browser.find_element("name", "username").send_keys(name)
+    browser.find_element("name", "password").send_keys(name + "\n")
+    wait_until(
+        lambda: browser.current_url.endswith("/admin/") and "?" not in browser.current_url, "in"
+    )
+
+
+def shown(browser):
+    return browser.execute_script("return document.body.innerText")
+
+
+def load_until(browser, url, text):
+    wait_until(lambda: browser.get(url) or text in shown(browser), f"the page shows {text}")
+
+
+@pytest.mark.matrix
+def test_in_a_browser_staff_see_nothing_without_permission_and_scripts_are_only_text(site, stack):
+    browser = stack.enter_context(browser_or_skip())
+    site.start_worker()
+    site.send("shop.export", ODD_ID, SCRIPT)
+    site.send("-odd <b>name", "odd-1")
+    site.await_tasks(holders=2)
+    for each in site.locks:
+        site.locks.pause(each.key, 600, reason="<script>alert(2)</script>")
+
+    log_in(browser, site, "staff")
+    assert "locks" not in shown(browser).lower()
+    browser.get(site.origin + LOCKS)
+    assert shown(browser).strip() == "403 Forbidden"
+
+    browser.delete_all_cookies()
+    log_in(browser, site, "on_call")
+    urls = [browser.find_element("link text", "Locks").get_attribute("href")]
+    load_until(browser, urls[0], "<script>document.title")
+    assert "-odd <b>name" in shown(browser)
+    for text in ("shop.export", ODD_ID):
+        urls.append(browser.find_element("partial link text", text).get_attribute("href"))
+    for url, text in zip(urls, ("<script>document", "<script>document", "alert(2)"), strict=True):
+        load_until(browser, url, text)  # an open alert would make this fail
+        assert ODD_ID in shown(browser)
+        assert browser.title != "attacked"
+        assert browser.find_elements("css selector", "#content :is(script, b, img[onerror])") == []
+
+
+@pytest.mark.matrix
+@pytest.mark.long
+def test_a_thousand_locks_load_in_a_second(site, stack, pytestconfig):
+    """A busy machine would break a limit on the clock, so only the long form has that one."""
+    browser = stack.enter_context(browser_or_skip())
+    worker = site.start_worker(threads=1000)
+    for number in range(1000):
+        site.send("shop.export", f"export-{number}", f"tenant-{number}")
+    site.await_tasks(holders=1000)
+    log_in(browser, site, "on_call")
+    load_until(browser, site.origin + LOCKS, "tenant-")
+
+    def measure(what):
+        loads = []
+        for _ in range(5):
+            browser.get(site.origin + LOCKS)
+            assert "1000 locks" in shown(browser).replace(",", "")
+            script = "const [n] = performance.getEntriesByType('navigation');"
+            loads.append(browser.execute_script(f"{script} return [n.duration, n.serverTiming]"))
+        on_clock = median(duration for duration, _ in loads)
+        cpu = median(timing[0]["duration"] for _, timing in loads)
+        print(f"{what}: {on_clock:.0f} ms in the browser, {cpu:.0f} ms of the web server's CPU")
+        assert cpu < 1000
+        return on_clock
+
+    assert measure("1,000 running tasks") < 1000 or not pytestconfig.getoption("long")
+
+    visitor = site.visitor("viewer")
+    pages = [visitor.get(LOCKS, p=str(number)).rows for number in range(1, 11)]
+    assert len({row["task"] for rows in pages for row in rows}) == 1000
+    browser.find_element("link text", "2").click()
+    wait_until(lambda: pages[1][0]["lock"] in shown(browser), "the second page is there")
+    browser.find_element("id", "searchbar").send_keys("export-999\n")
+    wait_until(lambda: "1 result" in shown(browser), "the search has found it")
+
+    worker.kill()
+    measure("their worker killed")
