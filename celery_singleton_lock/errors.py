@@ -6,7 +6,7 @@ SingletonError
 ├── LockHeldError         another run holds the lock; carries ``holder``
 │   └── DuplicateTaskError    the run was skipped; also Celery's TaskRevokedError (in ``results``)
 ├── DeliveryLimitError    the run has killed its worker as often as its queue allows
-├── LeaseLostError        the lease ended while its run was still going on
+├── LeaseLostError        the task lost its lock while it was running
 └── StoreError            the store did not answer; ``__cause__`` is the client's own error
 
 No message carries a password or the value of an argument: arguments may be secrets.
@@ -134,7 +134,7 @@ class LeaseLostError(SingletonError):
 
     def __init__(
         self,
-        message: str = "The lease ended while its run was still going on: another run may "
+        message: str = "The task lost its lock while it was running; another run may "
         "have the lock now",
     ) -> None:
         super().__init__(message)

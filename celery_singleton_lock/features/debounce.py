@@ -59,7 +59,8 @@ _LOGGED = "_singleton_not_debounced"
 class Debounced(Superseded):
     """The run is skipped, because a newer call is due soon."""
 
-    log_line = "Task %s[%s] skipped: %s is left to the newer %s"
+    # `singleton why`, also of earlier releases, knows a stored result by the last of these words.
+    log_line = "Task %s[%s] skipped: it was debounced, and %s is left to the newer %s"
 
 
 class Debounce(Rerun, ReceiveHooks):

@@ -57,7 +57,7 @@ _WATCH = "interrupt_watch"
 class Outdated(Superseded):
     """The run is skipped, because a worker has received a newer call."""
 
-    log_line = "Task %s[%s] skipped: %s is wanted by the newer %s"
+    log_line = "Task %s[%s] skipped: it is out of date, and %s is wanted by the newer %s"
 
 
 class Interrupt(Rerun, ReceiveHooks, ConflictHooks):

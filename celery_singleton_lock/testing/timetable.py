@@ -153,5 +153,6 @@ class Timetable:
         options = task._singleton_options
         what = {"policy": options.on_conflict, "holder": newer, "outcome": "skip"}
         emit(lock_refused, task, options, task_id, call.key, **what)
-        text = f"Task {task.name}[{task_id}] skipped: {call.key} is left to the newer {newer}"
+        why = f"it was debounced, and {call.key} is left to the newer {newer}"
+        text = f"Task {task.name}[{task_id}] skipped: {why}"
         return SingletonEagerResult(task_id, DuplicateTaskError(text, newer), states.REVOKED)

@@ -25,12 +25,13 @@ from celery_singleton_lock import (
     StoreError,
 )
 
+LOST = "The lease ended while its run was still going on: another run may have the lock now"
 HOLDER = Holder("its id", "celery@there", 7, 1_700_000_000.5, 42, "held", 30.5)
 OUTCOMES = {
     "skipped": (states.REVOKED, DuplicateTaskError("is skipped", HOLDER)),
     "failed": (states.FAILURE, LockHeldError("is held", HOLDER)),
     "failed, and nobody is known": (states.FAILURE, LockHeldError("is held")),
-    "lost its lease": (states.FAILURE, LeaseLostError()),
+    "lost its lease": (states.FAILURE, LeaseLostError(LOST)),
     "without a store": (states.FAILURE, StoreError("is away", True)),
     "without a key": (states.FAILURE, KeyDerivationError("shop.buy", "sku", "is a socket")),
     "misconfigured": (states.FAILURE, ConfigurationError("is wrong")),
