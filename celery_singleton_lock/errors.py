@@ -5,7 +5,7 @@ SingletonError
 ├── KeyDerivationError    these arguments cannot be turned into a lock key
 ├── LockHeldError         another run holds the lock; carries ``holder``
 │   └── DuplicateTaskError    the run was skipped; also Celery's TaskRevokedError (in ``results``)
-├── DeliveryLimitError    the run has killed its worker as often as its queue allows
+├── DeliveryLimitError    the task's worker crashed as often as its queue allows
 ├── LeaseLostError        the task lost its lock while it was running
 └── StoreError            the store did not answer; ``__cause__`` is the client's own error
 

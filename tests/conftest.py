@@ -22,11 +22,11 @@ from sqs_server import SqsServer
 
 pytest_plugins = ["garbage_collection", "run_summary"]
 
-#: Of the tables in a file `tox run` plays every eleventh row, beginning with the first.
+#: Of the tables in a file `tox run` runs every eleventh row, beginning with the first.
 SAMPLED = 11
 #: These are marked ``worker``.
 WITH_WORKERS = Path(__file__).with_name("worker")
-#: On prefork a test is played everywhere, on these pools by the matrix, with each Celery.
+#: On prefork a test is run everywhere, on these pools by the matrix, with each Celery.
 OTHER_POOLS = frozenset({"threads", "gevent", "eventlet", "solo"})
 #: Modules of ``features/`` that no other one needs. See support/apps/present.py.
 REMOVABLE = ("debounce", "interrupt", "join")
@@ -60,10 +60,10 @@ COUNTS = {
 
 MARKERS = [
     "matrix: `tox run` leaves it out",
-    "table: a row of many that are alike; `tox run` plays a sample of them",
+    "table: a row of many that are alike; `tox run` runs a sample of them",
     "by_version: its outcome depends on the Python, Celery or redis-py; each supported one runs it",
-    "long: has a long form, which `tox run -e long` plays",
-    "only_long: is played there alone",
+    "long: has a long form, which `tox run -e long` runs",
+    "only_long: is run only there",
     "feature(*names): needs these modules of features/, and is not in their own test files",
     "sqs: needs the emulator of Amazon SQS, so `tox run` leaves it out",
     "worker: is in tests/worker",
@@ -89,7 +89,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 @pytest.fixture(scope="session")
 def given(pytestconfig: pytest.Config) -> SimpleNamespace:
-    """How much to play of what has a long form: ``COUNTS``, and the seed."""
+    """How much to run of what has a long form: ``COUNTS``, and the seed."""
     is_long = pytestconfig.getoption("long")
     counts = {name: each[is_long] for name, each in COUNTS.items()}
     return SimpleNamespace(seed=pytestconfig.getoption("seed"), **counts)

@@ -52,7 +52,7 @@ def pytest_terminal_summary(terminalreporter: Any, config: pytest.Config) -> Non
     ran = sum(len(terminalreporter.stats.get(each, ())) for each in ("passed", "failed"))
     left_out = config.stash[LEFT_OUT]
     others = "" if not left_out else f" of {ran + left_out:,}"
-    terminalreporter.write_line(f"Played {ran:,}{others} tests with {', '.join(_versions())}")
+    terminalreporter.write_line(f"Ran {ran:,}{others} tests with {', '.join(_versions())}")
 
 
 def _versions() -> list[str]:
