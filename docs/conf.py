@@ -82,9 +82,16 @@ def add_docstrings(_: Any, docname: str, source: list[str]) -> None:
         source[0] += f"\n```{{eval-rst}}\n{directive}\n```\n"
 
 
+def index_status_codes(_: Any, __: str, source: list[str]) -> None:
+    """Make HTTP status codes in headings searchable. Sphinx only finds a number in the index."""
+    entry = r"```{index} ! \1\n```\n\n\g<0>"
+    source[0] = re.sub(r"^##+ .*\b([45]\d\d)\b", entry, source[0], flags=re.MULTILINE)
+
+
 def setup(app: Any) -> None:
     """Sphinx' hook for what a configuration adds."""
     app.connect("source-read", name_files_of_the_repository)
     app.connect("source-read", make_sidebar)
     app.connect("source-read", add_docstrings)
+    app.connect("source-read", index_status_codes)
     app.add_lexer("redis", TextLexer)  # what one types into redis-cli
