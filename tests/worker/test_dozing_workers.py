@@ -110,7 +110,7 @@ def test_why_does_not_trust_the_place_of_a_killed_worker(line_up, our_app, priva
 
     # Given a run that a dozing worker has parked
     dead, (result,) = line_up(1)
-    wait_until(lambda: "fills no slot. The lock" in why(), "its worker confirms that")
+    wait_until(lambda: "worker process)\n  The lock" in why(), "its worker confirms that")
 
     # When that worker is killed, and its place has not lapsed yet, however slow this machine is
     with private_server.client() as client:

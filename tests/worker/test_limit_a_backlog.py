@@ -47,7 +47,7 @@ def test_limit_changes_what_a_backlog_waits_for(settings, new_app, start_worker,
 
     # When the limit is raised, under a rate that allows fewer starts, then just those start
     limit("--rate", "3/d", "--for", "300d")
-    assert "to 6 in place of 2" in limit("6", "--for", "300d")
+    assert "to 6 instead of 2" in limit("6", "--for", "300d")
     history.wait_for_starts(label, count=5)
 
     # And the operator sees who waits, why, and for how long
