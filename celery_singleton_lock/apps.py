@@ -7,7 +7,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -17,6 +16,7 @@ from django.apps import AppConfig
 from django.core import checks
 
 from .errors import ConfigurationError
+from .internals import django_fixups_of
 from .options.parsing import errors_deferred
 
 
@@ -53,18 +53,23 @@ def check_options(**_: Any) -> list[checks.CheckMessage]:
 
 def import_tasks(app: Any) -> None:
     """Import and bind all tasks of the app, as a worker does. Wrong options raise no error."""
-    with errors_deferred(), _no_checks_by_celery():
+    with errors_deferred(), _without_django_setup(app):
         app.loader.import_default_modules()
         app.finalize()
 
 
 @contextmanager
-def _no_checks_by_celery() -> Iterator[None]:
-    """Keep Celery from running Django's checks, this one included, before it imports tasks."""
-    name = "CELERY_SKIP_CHECKS"
-    before = os.environ.get(name, "")
-    os.environ[name] = "1"
+def _without_django_setup(app: Any) -> Iterator[None]:
+    """Keep Celery from setting Django up again before it imports tasks.
+
+    That would run Django's checks, ours included. In a web process, it would also configure logging
+    a second time, which drops handlers and can disable loggers.
+    """
+    fixups = [each for each in django_fixups_of(app) if "validate_models" not in vars(each)]
+    for each in fixups:
+        each.validate_models = lambda: None
     try:
         yield
     finally:
-        os.environ[name] = before  # empty if it was absent, which is the same to Celery
+        for each in fixups:
+            vars(each).pop("validate_models", None)

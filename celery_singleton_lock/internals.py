@@ -13,7 +13,7 @@ from typing import Any
 
 #: Where a name is defined → the names.
 PRIVATE: dict[str, tuple[str, ...]] = {
-    "celery.app.base:Celery": ("_task_from_fun",),
+    "celery.app.base:Celery": ("_fixups", "_task_from_fun"),
     "celery.app.base": ("_decorated",),
     "celery.app.control:Inspect": ("_request",),
     "celery.app.task:Task": ("_dump_pydantic_arguments",),
@@ -42,6 +42,11 @@ def is_of_package(thing: Any, *names: str) -> bool:
 
 
 # --- Celery --------------------------------------------------------------------------------------
+
+
+def django_fixups_of(app: Any) -> list[Any]:
+    """The objects with which the app sets Django up for a worker. It has no public list of them."""
+    return [each.worker_fixup for each in app._fixups if hasattr(each, "worker_fixup")]
 
 
 def context_of(request: Any) -> Any:

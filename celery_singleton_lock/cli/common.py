@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import Any
 
 import click
@@ -23,6 +24,8 @@ from .output import NOT_CHECKED, confirm
 #: Exit codes beside 0, and 2 of click for a wrong usage.
 NO = 1
 UNAVAILABLE = EX_UNAVAILABLE
+#: True where the broker is known to be down or to hang, so that nobody waits for it again.
+IS_BROKER_DOWN = ContextVar("IS_BROKER_DOWN", default=False)
 
 as_json = click.option(
     "-j", "--json", "is_json", cls=CeleryOption, is_flag=True, help="Print the result as JSON."
@@ -136,6 +139,8 @@ def connected(app: Any) -> Iterator[Any]:
     Raises:
         CeleryCommandException: The broker is down, or refuses us.
     """
+    if IS_BROKER_DOWN.get():
+        raise CeleryCommandException("The broker is unreachable", exit_code=UNAVAILABLE)
     with app.connection_for_write() as connection:
         of_transport = (*connection.connection_errors, *connection.channel_errors)
         # Some transports count KeyError among their errors. Here, it would be a fault of ours.

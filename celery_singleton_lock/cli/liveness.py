@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Iterable
-from contextlib import suppress
 from typing import Any
 
 from celery.exceptions import CeleryCommandException
@@ -42,10 +41,10 @@ class RunStates:
     Args:
         app: The app.
         found: The locks, each with the ``holder`` to ask about.
-        seconds: How long workers have to answer. ``None`` if the broker is known to be down.
+        seconds: How long workers have to answer.
     """
 
-    def __init__(self, app: Any, found: Iterable[SeenLock], seconds: float | None) -> None:
+    def __init__(self, app: Any, found: Iterable[SeenLock], seconds: float) -> None:
         self._app = app
         #: Lock name → the ttls of the tasks that have it.
         self._ttls: dict[str, list[float]] = {}
@@ -59,8 +58,8 @@ class RunStates:
         workers, ids = [each.worker for each in asked], [each.task_id for each in asked]
         self._answers: dict[str, Any] = {}
         self._revoked: dict[str, Any] = {}
-        self._has_asked, self._can_ask = seconds is not None, not why_no_remote_control(app)
-        if ids and seconds is not None:
+        self._has_asked, self._can_ask = True, not why_no_remote_control(app)
+        if ids:
             try:
                 self._answers = ask_workers(app, "query_task", seconds, workers, ids=ids)
                 # Celery forgets a run as soon as it has sent it the signal of "terminate", although
@@ -74,14 +73,14 @@ class RunStates:
         if idle := [each for each in found if each.workflow and self.of(each) in (DEAD, GONE)]:
             self._look_for_steps(idle, seconds, began_at)
 
-    def _look_for_steps(self, idle: list[SeenLock], seconds: float | None, began_at: float) -> None:
+    def _look_for_steps(self, idle: list[SeenLock], seconds: float, began_at: float) -> None:
         """Look for signs of life of the workflows in which nothing runs."""
         queued = [each for each in idle if each.workflow and each.workflow.queued]
-        text = "Could not look for its queued steps, because the broker is unreachable"
-        findings = [(each, UNKNOWN, text) for each in queued]
-        if queued and seconds is not None:
-            with suppress(CeleryCommandException):
-                findings = list(find_queued_steps(self._app, queued, seconds))
+        try:
+            findings = list(find_queued_steps(self._app, queued, seconds)) if queued else []
+        except CeleryCommandException:
+            text = "Could not look for its queued steps, because the broker is unreachable"
+            findings = [(each, UNKNOWN, text) for each in queued]
         self._findings = {(each.key, each.holder): (state, text) for each, state, text in findings}
         # The store may have been read between two steps, or just before the first run ended.
         keys, passed = list({each.key for each in idle}), time.monotonic() - began_at
@@ -96,9 +95,7 @@ class RunStates:
         return holder.worker in self._answers and holder.task_id not in self._answers[holder.worker]
 
     @classmethod
-    def of_all_holders(
-        cls, app: Any, found: Iterable[SeenLock], seconds: float | None
-    ) -> RunStates:
+    def of_all_holders(cls, app: Any, found: Iterable[SeenLock], seconds: float) -> RunStates:
         """Ask about each holder of these locks."""
         return cls(app, [one for each in found for one in each.per_holder()], seconds)
 

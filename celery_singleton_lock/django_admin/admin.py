@@ -8,7 +8,6 @@ from functools import cache, wraps
 from typing import Any
 from urllib.parse import urlencode
 
-import click
 from celery.app import app_or_default
 from celery.app.utils import find_app
 from django.contrib import admin, messages
@@ -16,7 +15,7 @@ from django.contrib.admin.views.main import ChangeList
 from django.core.exceptions import PermissionDenied
 from django.http import Http404
 from django.template.response import TemplateResponse
-from django.urls import get_script_prefix, path, reverse, set_script_prefix
+from django.urls import path, reverse
 from django.utils.html import format_html
 from django.views.decorators.http import require_safe
 
@@ -159,7 +158,7 @@ class LockAdmin(admin.ModelAdmin):
             token = APP_NAME.set(self.celery_app_name or _name_of_app(self._app()))
             try:
                 return view(request)
-            except (StoreError, ConfigurationError, click.ClickException) as error:
+            except (StoreError, ConfigurationError) as error:
                 problem = in_own_words(self._app(), str(error))
                 return self._page(request, "Locks cannot be shown", {}, problem)
             finally:
@@ -174,7 +173,8 @@ class LockAdmin(admin.ModelAdmin):
             raise ConfigurationError(
                 "This process has no Celery app. Import yours in the __init__.py of the project"
             )
-        _import_tasks_once(app)
+        if problem := _import_tasks_once(app):
+            messages.warning(request, problem)
         return Reports(app, self.worker_timeout, _may_see_arguments(request))
 
     def _app(self) -> Any:
@@ -193,6 +193,7 @@ class LockAdmin(admin.ModelAdmin):
         if not typed.strip():
             raise Http404("No task id was given")
         sections = {"Where it is": [reports.task(typed)]}
+        _show_warnings(request, reports)
         return self._page(request, f"Task {plain(typed)}", sections)
 
     def _page(
@@ -224,13 +225,16 @@ def _may_see_arguments(request: Any) -> bool:
 
 
 @cache
-def _import_tasks_once(app: Any) -> None:
-    """A web process may not have imported the tasks, whose options are needed to judge locks."""
-    prefix = get_script_prefix()
+def _import_tasks_once(app: Any) -> str:
+    """Import the tasks, whose options are needed to judge locks. Returns any problem."""
     try:
         import_tasks(app)
-    finally:
-        set_script_prefix(prefix)  # Celery calls django.setup(), which resets it for this request
+    except Exception as error:  # noqa: BLE001 - they may need what only workers have installed
+        return (
+            f"This process could not import all tasks ({type(error).__name__}: {error}), so limits "
+            "may be missing here, and dead holders may only show as silent."
+        )
+    return ""
 
 
 @cache

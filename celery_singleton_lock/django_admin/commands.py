@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from ..app.task_pauses import is_of_task
 from ..cli.layout import Lines, remedy, singleton_command
 from ..cli.lookup import holder_name
-from ..cli.output import short
+from ..cli.output import amount, short
 from ..cli.views import SeenLock
 from ..locking.keys import is_wildcard, name_and_digest
 
@@ -34,16 +34,20 @@ def for_line(lock: SeenLock) -> Iterator[Lines]:
 
 
 def for_limits(lock: SeenLock) -> Iterator[Lines]:
-    """The commands that override the limit and the rate of a lock, and that end its overrides."""
+    """The commands that override the limit and the rates of a lock, and that end its overrides.
+
+    They have the values in force, so that nothing changes if somebody forgets to edit them.
+    """
     subject, duration = _subject(lock), ("--for", "1h")
     if lock.is_shared:
-        limit = str(len(lock.seats))
+        limit = amount(lock.limit)
         yield _offer(
-            "To change the limit, with your own number", "limit", subject, limit, *duration
+            "To change the limit (edit the number first)", "limit", subject, limit, *duration
         )
-    if use := lock.tightest_rate:
-        rate = "--rate", f"{use.rate.starts}/{use.rate.period:.10g}s"
-        yield _offer("To change the rate, with your own number", "limit", subject, *rate, *duration)
+    if rates := [f"--rate={each.rate.starts}/{each.rate.period:.10g}s" for each in lock.rates]:
+        yield _offer(
+            "To change the rate (edit the numbers first)", "limit", subject, *rates, *duration
+        )
     for each in dict.fromkeys(_subject(lock, each.is_of_task) for each in lock.overrides):
         yield _offer("To end the override", "limit", each, "--reset")
 
@@ -63,5 +67,6 @@ def _offer(purpose: str, verb: str, subject: str, *options: str) -> Lines:
 
 def _subject(lock: SeenLock, is_whole_task: bool = False) -> str:
     """What to type for this lock, or for all locks of its task."""
-    is_whole_task = is_whole_task or is_wildcard(lock.key)
-    return f"{name_and_digest(lock.key)[0]}:*" if is_whole_task else short(lock.key)
+    if is_whole_task or is_wildcard(lock.key):
+        return f"{name_and_digest(lock.key)[0]}:*"
+    return short(lock.key) if lock.is_in_use else lock.key  # nobody could look up a free one

@@ -1,4 +1,4 @@
-"""Finds out what the admin's pages show, with the code of ``celery singleton``. Needs no Django.
+"""Finds out what the admin's pages show, with the code of ``celery singleton``.
 
 All texts here are plain text. The templates escape them.
 """
@@ -8,19 +8,23 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
+from contextlib import suppress
 from contextvars import copy_context
 from typing import Any, NamedTuple, TypeVar
 
+import click
 from celery.exceptions import CeleryCommandException
+from django.db import connections
 
 from ..app.locks import AppLocks
-from ..cli.common import arguments_of
+from ..cli.common import IS_BROKER_DOWN, arguments_of
 from ..cli.layout import Lines, lines, plural
 from ..cli.liveness import RENEWS, RUNS, RunStates, is_alive
 from ..cli.output import (
     amount,
     counted,
     has_been,
+    is_in_queue,
     paused_by,
     said_of_overrides,
     said_of_rate,
@@ -41,6 +45,7 @@ from ..locking.keys import is_wildcard, lock_told_by
 from ..options.names import in_own_words
 from ..worker.backlog.survey import has_broker, is_broker_spared, spare_broker
 from ..worker.remote_command import why_no_remote_control
+from ..worker.startup_warnings import tasks_that_lock
 from . import commands
 
 T = TypeVar("T")
@@ -51,10 +56,11 @@ MOST_LISTED = 100
 BROKER_ANSWERS_IN = 3.0
 #: How often one question may wait for workers at most: ``why`` asks them one thing after another.
 _ROUNDS = 6
-BROKER_IS_DOWN = (
-    "The broker is not responding. Workers were not asked, so holders are judged only by their "
-    "lock renewals, and tasks that wait in the broker are not counted."
+_WITHOUT_BROKER = (
+    "{}, so this page shows only what Redis knows. Holders are judged by their lock renewals, and "
+    "tasks that wait in the broker may be missing."
 )
+_IS_ALIVE = {RUNS: "Its worker confirms that it is running", RENEWS: "It renews the lock on time"}
 
 
 class Row(NamedTuple):
@@ -95,7 +101,7 @@ class Reports:
         warnings: What could not be checked, and other things to show above the page.
 
     Raises:
-        ConfigurationError: The app has no lock store that this process could look at.
+        ConfigurationError: A lock option is wrong, or this process cannot look at the locks.
     """
 
     def __init__(self, app: Any, seconds: float, with_arguments: bool) -> None:
@@ -104,6 +110,7 @@ class Reports:
                 "This app keeps its locks in memory, so no other process can see them. "
                 f"Set {in_own_words(app, 'singleton_store_url')} to a Redis URL"
             )
+        tasks_that_lock(app)  # raises here, where it cannot be mistaken for an error of the broker
         self._app, self._locks = app, Locks(app)
         self._seconds, self._with_arguments = seconds, with_arguments
         self.warnings: list[str] = []
@@ -136,26 +143,28 @@ class Reports:
             "Holders": [] if is_wildcard(key) else list(self._holders(lock)),
             "Waiting": [] if is_wildcard(key) else list(self._waiters(lock)),
             "Limits": [Entry(lines(*limits, *commands.for_limits(lock)))],
-            "Pause": [Entry(lines(pause, commands.for_pause(lock)))],
+            "Pause": [] if is_in_queue(key) else [Entry(lines(pause, commands.for_pause(lock)))],
         }
         return {title: each for title, each in sections.items() if each and each[0].text}
 
     def task(self, typed: str) -> Entry:
-        """What ``why`` says about a task id.
-
-        Raises:
-            click.UsageError: The text has several ids.
-        """
-        run = WantedRun(self._app, task_ids(typed), self._seconds)
+        """What ``why`` says about a task id."""
+        ids = [typed]
+        with suppress(click.UsageError):  # an id can look like several
+            ids = task_ids(typed)
+        run = WantedRun(self._app, ids, self._seconds)
 
         def look() -> str:
             search = Search(self._app, run)
             try:
+                if IS_BROKER_DOWN.get():  # the result backend may well be the same server
+                    answer = search.in_store()
+                    return answer.text if answer else "It neither holds a lock nor waits for one"
                 return (search.answer() or search.answer_to_prefix() or search.nowhere()).text
             except CeleryCommandException as error:  # says what is down, or which ids match
                 return lines(*str(error).splitlines())
 
-        text = self._from_broker(look) or "The broker or the result backend is not responding"
+        text = self._ask(look, needs_results=True)
         return Entry(lines(text, commands.for_task(run.task_id)))
 
     def _holders(self, lock: SeenLock) -> Iterator[Entry]:
@@ -182,8 +191,7 @@ class Reports:
         yield Entry(lines(counted(lock.waiting), said_of_last(lock), *commands.for_line(lock)))
         if not lock.waiting:
             return
-        line = self._from_broker(lambda: waiters_of(self._app, lock.key, self._seconds))
-        listed = (self._locks.line(lock.key) if line is None else line)[:MOST_LISTED]
+        listed = self._ask(lambda: waiters_of(self._app, lock.key, self._seconds))[:MOST_LISTED]
         for each in listed:
             yield Entry(lines(*map(str.strip, said_of_waiters([each], 0))), each.task_id)
         if (rest := lock.waiting - sum(1 + each.behind for each in listed)) > 0:
@@ -191,50 +199,57 @@ class Reports:
 
     def _ask_about_holders(self, found: Sequence[SeenLock]) -> tuple[RunStates, dict[str, str]]:
         """Whether the holders of these locks still run, and their arguments by task id."""
-        app, seconds = self._app, self._seconds
-        states = self._from_broker(lambda: RunStates.of_all_holders(app, found, seconds))
-        if states is None:
-            return RunStates.of_all_holders(app, found, None), {}
-        # Only workers that have just answered, or a dead one would be waited for a second time.
-        running = [
-            one.holder for each in found for one in each.per_holder() if states.of(one) == RUNS
-        ]
-        if not (self._with_arguments and running):
-            return states, {}
-        return states, self._from_broker(lambda: arguments_of(app, running, seconds)) or {}
 
-    def _from_broker(self, question: Callable[[], T]) -> T | None:
-        """The answer to a question that needs the broker; ``None`` if that is down.
+        def ask() -> tuple[RunStates, dict[str, str]]:
+            states = RunStates.of_all_holders(self._app, found, self._seconds)
+            # Only workers that have just answered, or a dead one would be waited for twice.
+            holders = (one for each in found for one in each.per_holder())
+            running = [each.holder for each in holders if states.of(each) == RUNS]
+            if self._with_arguments:
+                with suppress(CeleryCommandException):
+                    return states, arguments_of(self._app, running, self._seconds)
+            return states, {}
+
+        return self._ask(ask)
+
+    def _ask(self, question: Callable[[], T], needs_results: bool = False) -> T:
+        """The answer to a question that uses the broker, or else its answer without the broker.
 
         kombu waits for ever for a broker that hangs, and that would use up the web server's
         workers during an incident. So a thread asks. If it gets stuck, the broker is left alone
-        for a while, so that reloading the page does not pile up threads.
+        for a while, so that reloading the page does not pile up threads. With ``needs_results``,
+        the result backend may be what hangs, so the broker is not blamed.
         """
-        answer = Future[T]()
+        answer, cause = Future[T](), "The broker is not responding"
 
         def ask() -> None:
             try:
                 answer.set_result(question())
             except Exception as error:  # noqa: BLE001 - raised again below
                 answer.set_exception(error)
+            finally:
+                connections.close_all()  # of this thread, if results are stored in the database
 
-        if has_broker(self._app) and not is_broker_spared(self._app):
+        if not has_broker(self._app):
+            cause = "This app has no broker, or runs its tasks eagerly"
+        elif not is_broker_spared(self._app):
             thread = threading.Thread(target=copy_context().run, args=[ask], daemon=True)
             thread.start()
             thread.join(BROKER_ANSWERS_IN + _ROUNDS * self._seconds)
-            if not answer.done():
-                spare_broker(self._app)
-            elif not isinstance(answer.exception(), CeleryCommandException):
+            if answer.done():
                 return answer.result()
-        self._warn(BROKER_IS_DOWN)
-        return None
+            if needs_results:
+                cause = "The broker or the result backend is not responding"
+            else:
+                spare_broker(self._app)
+        self._warn(_WITHOUT_BROKER.format(cause))
+        without_broker = copy_context()
+        without_broker.run(IS_BROKER_DOWN.set, True)
+        return without_broker.run(question)
 
     def _warn(self, text: str) -> None:
         if text not in self.warnings:
             self.warnings.append(text)
-
-
-_IS_ALIVE = {RUNS: "Its worker confirms that it is running", RENEWS: "It renews the lock on time"}
 
 
 def _row_of(lock: SeenLock, states: RunStates, arguments: dict[str, str]) -> Row:

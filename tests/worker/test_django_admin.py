@@ -12,10 +12,24 @@ from browser import browser_or_skip
 from django_site import LOCKS, Site, frozen
 from waiting import wait_until
 
-DETAILS, TASK = f"{LOCKS}details/", f"{LOCKS}task/"
+TASK = f"{LOCKS}task/"
 SCRIPT = "<script>document.title = 'attacked'</script><img src=x onerror='alert(1)'>"
 #: A task id is any text that a caller chooses. This one would create a file in a careless shell.
 ODD_ID = "-<script>alert(1)</script>'\"; touch attacked $(touch attacked) &id=1#"
+FIRST_VISIT = """
+import django, logging
+from django.conf import settings
+
+settings.LOGGING, settings.ALLOWED_HOSTS = {"version": 1}, ["testserver"]
+settings.CELERY_IMPORTS = ["only_on_workers"]
+django.setup()
+from django.test import Client
+
+client, logger = Client(), logging.getLogger("shop.views")
+client.login(username="root", password="root")
+print(client.get("/admin/singleton_locks/lock/").content.decode())
+assert not logger.disabled
+"""
 
 
 @pytest.fixture
@@ -109,8 +123,17 @@ def test_the_pages_show_each_kind_of_lock_to_those_who_have_the_permission(site)
     assert [root.post(path).status for path in paths] == [405] * 3
     for path in ("add/", "1/change/", "1/delete/", "details/?key=celery", "details/", "task/"):
         assert root.get(LOCKS + path).status == 404
+    page_with(root, TASK, "Task not found", id="a b[1] c[2]")
     for query in ("p=99", "p=x", "o=1", "all=", "q=%00", "q=%22", "key=1", "nothing=1"):
         assert root.get(f"{LOCKS}?{query}").status == 200
+
+
+def test_the_first_visit_leaves_logging_alone_and_survives_tasks_that_cannot_be_imported(
+    site, tmp_path
+):
+    (tmp_path / "visit.py").write_text(FIRST_VISIT)
+
+    assert "could not import all tasks (ModuleNotFoundError" in site.run("visit")
 
 
 def test_the_model_has_no_table_and_no_command_of_django_misses_one(site):
@@ -140,8 +163,14 @@ def test_each_command_on_the_pages_works_when_it_is_pasted(site, tmp_path):
         assert "is paused" in paste(lock, " pause ")
         assert "Not paused" in paste(lock, " resume ")
     assert "No tasks are waiting" in paste("shop.export", " discard ", "--yes", "--timeout=10")
-    for lock, word in (("shop.render", " limit "), ("shop.call_partner", "--rate")):
-        assert "Override for" in paste(lock, word)
+    site.send("shop.resize", "resize-1")
+    site.await_tasks(holders=6, waiting=2)
+    # As they stand, these two commands change nothing.
+    for lock, word, value in (
+        ("shop.resize", " limit ", "limit 5 until"),
+        ("shop.call_partner", "--rate", "2 per 3600 s and 9 per 86400 s until"),
+    ):
+        assert value in paste(lock, word)
         assert "Override for" not in paste(lock, "--reset")
 
     site.run("celery", "-A", "admin_site", "singleton", "pause", "shop.render")
@@ -151,7 +180,10 @@ def test_each_command_on_the_pages_works_when_it_is_pasted(site, tmp_path):
 
     page = page_with(visitor, visitor.get(LOCKS).link(ODD_ID), "w1@shop")
     assert "w1@shop" in site.paste(page.commands[-1]).stdout
+    odd_lock = visitor.get(LOCKS).link("-odd")
     assert "Nobody holds this lock" in paste("-odd", " release ", "--force", "--yes")
+    free = visitor.get(odd_lock)
+    assert site.paste(free.commands[-1]).returncode == 0
     assert not (tmp_path / "attacked").exists()
 
 
@@ -167,7 +199,7 @@ def test_the_pages_stay_up_and_say_what_is_down(site):
             assert page.status == 200
             assert "The broker is not responding" in page.text
             assert "export-1" in page.text
-        assert "is not responding" in visitor.get(TASK, id="export-1").text
+        assert "The task has held shop.export" in visitor.get(TASK, id="export-1").text
 
     def check_without_redis():
         for path in (LOCKS, link):
@@ -183,7 +215,9 @@ def test_the_pages_stay_up_and_say_what_is_down(site):
     with frozen(site.lock_redis.process):
         check_without_redis()
     with frozen(site.broker.process):
-        assert "is not responding" in visitor.get(TASK, id="export-1").text
+        page = visitor.get(TASK, id="export-1")
+        assert "is not responding" in page.text
+        assert "The task has held shop.export" in page.text
         assert "export-2" in visitor.get(link).text
         check_without_broker()
     page_with(visitor, LOCKS, "acme")

@@ -20,7 +20,11 @@ def render(page):
 
 
 @shared_task(
-    base=SingletonTask, name="shop.call_partner", lock_args=(), lock_limit=5, lock_rate="2/h"
+    base=SingletonTask,
+    name="shop.call_partner",
+    lock_args=(),
+    lock_limit=5,
+    lock_rate=("2/h", "9/d"),
 )
 def call_partner(order):
     pass
@@ -31,6 +35,11 @@ def call_partner(order):
 )
 def nightly():
     step.delay()
+
+
+@shared_task(base=SingletonTask, name="shop.resize", on_conflict="wait", lock_limit=5)
+def resize():
+    NEVER.wait()
 
 
 @shared_task(name="shop.step")
