@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from ..app.events import LONG_WAIT, emit, warn_of_circle
-from ..escaping import known_as, logger_of
+from ..escaping import known_as, logger_of, plain
 from ..messages.headers import AFTER
 from ..options.policies import Conflict, Outcome, Policy
 from ..signals import lock_refused
@@ -20,7 +20,7 @@ def log_conflict(run: Run, policy: Policy, conflict: Conflict, outcome: Outcome)
     warns once of a possible deadlock.
     """
     line, holder = outcome.log_line, conflict.holder
-    whom = holder if conflict.is_superseded else holder.how_held()
+    whom = plain(f"task {holder.task_id}") if conflict.is_superseded else holder.how_held()
     log_args, last_logged = (run.task.name, run.id, run.key, whom), run.waiting.logged
     if last_logged.startswith(outcome.name):
         logger.debug(line, *log_args, extra=run.fields)

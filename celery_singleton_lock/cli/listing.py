@@ -123,8 +123,9 @@ def list_(
 ) -> None:
     """List the locks that are in use, oldest first.
 
-    A lock is in use if it is held, reserved or paused, or if tasks are waiting for it. Each holder
-    gets its own row, except that a lock with a rate limit gets only one.
+    A lock is in use if it is held, reserved or paused, if tasks are waiting for it, or if it has an
+    override or recent starts that count against a rate limit. Each holder gets its own row, except
+    that a lock with a rate limit gets only one.
     """
     app = ctx.obj.app
     del filters["queues"]  # no filter: the app knows these queues by now

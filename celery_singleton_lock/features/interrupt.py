@@ -28,7 +28,7 @@ from ..body.store_access import ask
 from ..callers.canvas import end_as_skipped
 from ..callers.results import DuplicateTaskError, Interrupted
 from ..errors import ConfigurationError, Holder, LockHeldError
-from ..escaping import known_as, logger_of
+from ..escaping import known_as, logger_of, plain
 from ..locking.keys import beside
 from ..locking.polling import Poller
 from ..locking.stores.base import NEWEST_LIVES, Acquisition, Claimant
@@ -289,7 +289,8 @@ def _end_watch(task: Any, retval: Any, **_: Any) -> None:
     watch.abort.disarm()
     run.locks.part(_watching_thread).remove(watch)
     if isinstance(retval, Interrupted) and retval.error is None and watch.newer:
-        line, log_args = "Task %s[%s] was interrupted by %s", (task.name, run.id, watch.newer)
+        line = "Task %s[%s] was interrupted by the newer task %s"
+        log_args = task.name, run.id, plain(watch.newer.task_id)
         logger.info(line, *log_args, extra=run.fields)
         error = DuplicateTaskError(line % log_args, watch.newer)
         end_as_skipped(task, retval, error, run.is_ignored)

@@ -22,6 +22,7 @@ from ..app.events import emit
 from ..app.locks import AppLocks
 from ..callers.results import DuplicateTaskError, SingletonEagerResult
 from ..errors import StoreError
+from ..escaping import plain
 from ..locking.stores.base import Claimant, DelayedCall
 from ..locking.stores.memory import MemoryStore
 from ..publishing.reservations import seconds_until
@@ -153,6 +154,6 @@ class Timetable:
         options = task._singleton_options
         what = {"policy": options.on_conflict, "holder": newer, "outcome": "skip"}
         emit(lock_refused, task, options, task_id, call.key, **what)
-        why = f"it was debounced, and {call.key} is left to the newer {newer}"
+        why = f"it was debounced, and {call.key} is left to the newer task {plain(newer.task_id)}"
         text = f"Task {task.name}[{task_id}] skipped: {why}"
         return SingletonEagerResult(task_id, DuplicateTaskError(text, newer), states.REVOKED)

@@ -16,7 +16,7 @@ from ...escaping import bare
 from ...inspection import Locks
 from ...locking.keys import name_and_digest
 from ..common import NO, Verb, as_json, timeout
-from ..layout import with_details
+from ..layout import lines, with_details
 from ..liveness import BY_RENEWALS
 from ..lookup import lock_name_in, named_in, names_meant, said_of_several
 from ..obstacles import print_locks
@@ -76,7 +76,11 @@ def why(ctx: click.Context, /, task_id: str, is_json: bool, timeout: float, **_:
         )
         is_ambiguous = len(set(meant.values())) > 1
         answer = Answer("unknown", said_of_several(typed, meant) if is_ambiguous else text, {})
-    answer = answer or search.nowhere()
+    if answer is None:
+        answer = search.nowhere()
+        if not re.search(r"\d", typed):  # probably meant as a name
+            remark = f"No singleton task or lock is named {typed}, so it was treated as a task id"
+            answer = answer._replace(text=lines(remark, answer.text))
     if is_json:
         say_json(ctx, {"task_id": run.task_id, "state": answer.state, **answer.more})
     else:

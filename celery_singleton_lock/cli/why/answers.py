@@ -60,7 +60,8 @@ class Fetched(NamedTuple):
     @property
     def text(self) -> str:
         """A sentence that says which worker has the message, and whether its run has started."""
-        due = f" ({self.eta[:19]})" if self.eta else ""
+        eta = re.sub(r"\.\d+", "", self.eta).replace("T", " ")
+        due = f" ({eta})" if eta else ""
         return {
             "active": f"The task is running on {self.worker}",
             "reserved": f"The task is waiting for a free worker process on {self.worker}",

@@ -10,7 +10,6 @@ from types import SimpleNamespace
 import pytest
 
 from celery_singleton_lock import SingletonTask, lock
-from celery_singleton_lock.cli import listing
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest
 from celery_singleton_lock.locking.stores.workflows import Report, Workflow, step_name
 from cli_of_one_app import HERE
@@ -109,7 +108,8 @@ def test_list_shows_the_age_at_80_columns_and_names_what_it_hides(
             store.report_steps([Report(flow, "leave", "", "", published=steps)])
         if is_long:
             store.pause(key, "ann@ops", 7, 60.0)
-    monkeypatch.setattr(listing, "age", lambda _: 365 * 86400 + 23 * 3600 if is_long else 5)
+    seconds = 365 * 86400 + 23 * 3600 if is_long else 5
+    monkeypatch.setattr("celery_singleton_lock.cli.rows.age", lambda _: seconds)
     app.control.say["active"] = {WORKER: [{"id": ID, "args": repr([NAME]), "kwargs": "{}"}]}
     whole = table_of(singleton_says(*words)[1])
     terminal(80, has_rich)
