@@ -71,37 +71,40 @@ class Mishap:
 
 # --- the table ----------------------------------------------------------------------------------
 
-CLASSIC = Broker("RabbitMQ, classic queue", "rabbitmq", "direct", "both workers share it")
+CLASSIC = Broker("RabbitMQ, classic queue", "rabbitmq", "direct", "both workers share one queue")
 QUORUM = Broker(
-    "RabbitMQ, quorum queue", "rabbitmq", "quorum", "the same; from Celery 5.5 on, as Celery itself"
+    "RabbitMQ, quorum queue",
+    "rabbitmq",
+    "quorum",
+    "both workers share one queue; Celery supports quorum queues since 5.5",
 )
 RABBITMQ_BROADCAST = Broker(
     "RabbitMQ, broadcast",
     "rabbitmq",
     "broadcast",
-    "`kombu.common.Broadcast`: each worker has a queue, which is deleted with it",
+    "`kombu.common.Broadcast`: each worker has its own queue, which is deleted when it stops",
 )
 TWO_QUEUES = Broker(
     "RabbitMQ, two queues",
     "rabbitmq",
     "topic",
-    "a topic exchange copies each message into both, and each worker has one",
+    "a topic exchange copies each message into two queues, one for each worker",
 )
-LIST = Broker("Redis, list", "redis", "direct", "both workers share it")
+LIST = Broker("Redis, list", "redis", "direct", "both workers share one queue")
 REDIS_BROADCAST = Broker(
     "Redis, broadcast",
     "redis",
     "broadcast",
-    "pub/sub: nothing is kept for a worker, so a run waits in its slot",
+    "pub/sub, which stores no messages, so a waiting task occupies a worker process",
 )
 STANDARD = Broker(
-    "SQS, standard queue", "sqs", "standard", "Celery creates it; both workers share it"
+    "SQS, standard queue", "sqs", "standard", "Celery creates the queue, and both workers share it"
 )
 FIFO = Broker(
     "SQS, FIFO queue",
     "sqs",
     "fifo",
-    "all calls are in one message group, so a late-acknowledged run blocks those behind it",
+    "all calls are in one message group, so a task with `acks_late` blocks those behind it",
 )
 FIFO_GROUPS = Broker(
     "SQS, FIFO with groups",
@@ -113,7 +116,7 @@ PREDEFINED = Broker(
     "SQS, predefined queue",
     "sqs",
     "predefined",
-    "it is in `predefined_queues`, so workers can neither create nor use another one",
+    "the queue is in `predefined_queues`, so workers can neither create nor use another one",
 )
 #: The visibility timeout of the next queue in seconds, and its ``maxReceiveCount``.
 SHORT_VISIBILITY, MAX_RECEIVES = 9, 3
@@ -122,7 +125,7 @@ REDRIVE = Broker(
     "sqs",
     "redrive",
     f"created outside Celery, with a visibility timeout of {SHORT_VISIBILITY} s and a "
-    f"`maxReceiveCount` of {MAX_RECEIVES}, which are in no setting of the app",
+    f"`maxReceiveCount` of {MAX_RECEIVES}, neither of which appears in the app's settings",
 )
 SQS = [STANDARD, FIFO, FIFO_GROUPS, PREDEFINED, REDRIVE]
 BROKERS = [CLASSIC, QUORUM, RABBITMQ_BROADCAST, TWO_QUEUES, LIST, REDIS_BROADCAST, *SQS]
@@ -148,38 +151,40 @@ def _succeed(text: str, *bodies: int) -> Outcome:
 
 EACH_ONCE = "each call runs once"
 EACH_ONCE_PER_WORKER = "each call runs once per worker"
+REDELIVERED = "the killed task runs again after the visibility timeout, and each call succeeds once"
 
 MISHAPS = [
     Mishap(
         "wait",
-        "Two calls meet a third one's lock, under `wait`.",
+        'With `on_conflict="wait"`, two calls find the lock held by a third.',
         _by_broker(_succeed(EACH_ONCE, 1, 1, 1), _succeed(EACH_ONCE_PER_WORKER, 2, 2, 2)),
     ),
     Mishap(
         "join",
-        "A call is made again during its run, under `join`.",
+        'With `on_conflict="join"`, a call is repeated while the first one is running.',
         _by_broker(
-            _succeed("the first runs once, and both share its outcome", 1, 0),
-            _succeed("each call runs once per worker, and shares no outcome", 2, 2),
+            _succeed("the first call runs once, and both calls get its outcome", 1, 0),
+            _succeed("each call runs once per worker, and no outcome is shared", 2, 2),
         ),
     ),
     Mishap(
         "rerun",
-        "Two updates come during the run of a third one, under `rerun`.",
+        'With `on_conflict="rerun"`, two more calls arrive while the first one is running.',
         _by_broker(
             Outcome(
-                "the newest follows once; the one between is skipped",
+                "the newest call runs once afterwards, and the middle one is skipped",
                 [1, 0, 1],
                 ["SUCCESS", "REVOKED", "SUCCESS"],
             ),
             Outcome(
-                "the newest follows once per worker; older copies are skipped",
+                "the newest call runs once per worker afterwards, and older copies are skipped",
                 [1, 0, 2],
                 ["SUCCESS", "REVOKED", "SUCCESS"],
             ),
             **{
                 FIFO.name: Outcome(
-                    "the newest runs last; the one between may run too, because SQS held both back",
+                    "the newest call runs last; the middle one may run too, because SQS delivers "
+                    "neither while the first is running",
                     [1, 0, 1],
                     ["SUCCESS", "REVOKED or SUCCESS", "SUCCESS"],
                     most_bodies=[1, 1, 1],
@@ -189,40 +194,44 @@ MISHAPS = [
     ),
     Mishap(
         "one_queued_one_running",
-        'A call is made twice during its run, with `lock_scope="one_queued_one_running"`.',
+        'With `lock_scope="one_queued_one_running"`, a call is repeated twice while it is running.',
         _by_broker(
-            _succeed("one follows, and the other is not published", 1, 1),
-            _succeed("one follows per worker, and the other is not published", 2, 2),
+            _succeed("one runs afterwards, and the other is not published", 1, 1),
+            _succeed("one runs afterwards on each worker, and the other is not published", 2, 2),
         ),
     ),
     Mishap(
         "the lock Redis is away",
-        "Two calls arrive while it is down, and it comes back empty.",
+        "Two calls arrive during the outage, and Redis restarts without its data.",
         _by_broker(_succeed(EACH_ONCE, 1, 1), _succeed(EACH_ONCE_PER_WORKER, 2, 2)),
     ),
     Mishap(
         "memory is short",
-        "RabbitMQ raises an alarm, and takes no message while two calls meet a third one's lock.",
+        "Two calls find the lock held by a third while RabbitMQ has a memory alarm, so it accepts "
+        "no messages.",
         _on_rabbitmq(
             _by_broker(_succeed(EACH_ONCE, 1, 1, 1), _succeed(EACH_ONCE_PER_WORKER, 2, 2, 2))
         ),
     ),
     Mishap(
         "the queue is full",
-        "Likewise, but the queue has its `x-max-length`, and rejects what is published.",
+        "Two calls find the lock held by a third while the queue is at its `x-max-length`, so it "
+        "rejects new messages.",
         _on_rabbitmq(
             _by_broker(_succeed(EACH_ONCE, 1, 1, 1), _succeed(EACH_ONCE_PER_WORKER, 2, 2, 2))
         ),
     ),
     Mishap(
         "workers may not send",
-        "Workers lack the permission `sqs:SendMessage` while two calls find a third one's lock.",
+        "Two calls find the lock held by a third, and the workers lack the permission "
+        "`sqs:SendMessage`.",
         _on_sqs(_succeed(EACH_ONCE, 1, 1, 1)),
     ),
     Mishap(
         "a long wait",
         "Two calls wait for longer than the visibility timeout times `maxReceiveCount`. Then both "
-        "workers restart. The second call raises, so no stored success stops a copy of it.",
+        "workers restart. The second call raises an exception, so there is no success marker that "
+        "would stop a copy of it from running.",
         {
             REDRIVE.name: Outcome(
                 "each call runs once, and none is dead-lettered", [1, 1], ["SUCCESS", "FAILURE"]
@@ -231,49 +240,51 @@ MISHAPS = [
     ),
     Mishap(
         "a worker is killed",
-        "The worker of a run that is acknowledged late is killed, and another call comes.",
+        "A worker is killed while it runs a task with `acks_late`, and then another call arrives.",
         _by_broker(
-            _succeed("the dead run comes again after one ttl; each succeeds once", 1, 1),
-            _succeed("copies end with their worker; the other one's run once", 1, 1),
+            _succeed(
+                "the killed task runs again after `lock_ttl`, and each call succeeds once", 1, 1
+            ),
+            _succeed(
+                "the killed worker's copies are lost, and the other worker's copies run once", 1, 1
+            ),
             **{
-                LIST.name: _succeed("the same, after the visibility timeout", 1, 1),
+                LIST.name: _succeed(REDELIVERED, 1, 1),
                 TWO_QUEUES.name: _succeed(
-                    "each runs once per worker, when one consumes that queue again", 2, 2
+                    "each call runs once per worker, as soon as both queues have a worker again",
+                    2,
+                    2,
                 ),
-                **_on_sqs(
-                    _succeed(
-                        "the dead run comes again after the visibility timeout; each succeeds once",
-                        1,
-                        1,
-                    )
-                ),
+                **_on_sqs(_succeed(REDELIVERED, 1, 1)),
             },
         ),
     ),
     Mishap(
         "a warm shutdown",
-        "Both workers are stopped while a call runs and another waits, and start again.",
+        "Both workers are restarted while one task is running and another is waiting.",
         _by_broker(
-            _succeed("the run ends first; the other runs after the restart", 1, 1),
+            _succeed("the running task finishes, and the waiting one runs after the restart", 1, 1),
             Outcome(
-                "copies that wait end with their queues, as plain tasks' do",
+                "waiting copies are deleted with their queues, like those of tasks without a lock",
                 [1, 0],
                 ["SUCCESS", "PENDING or REVOKED or SUCCESS"],
                 most_bodies=[2, 2],  # one that is in a slot may find the lock free
             ),
             **{
                 TWO_QUEUES.name: _succeed(
-                    "each runs once per worker, the rest after the restart", 2, 2
+                    "each call runs once per worker, and the waiting copies run after the restart",
+                    2,
+                    2,
                 ),
                 REDIS_BROADCAST.name: Outcome(
-                    "runs that wait end as REVOKED, and their arguments are logged",
+                    "waiting tasks end as REVOKED, and their arguments are logged",
                     [1, 0],
                     ["SUCCESS", "REVOKED"],
                 ),
                 **_on_sqs(
                     _succeed(
-                        "the run ends first; the other runs after the restart, or after the "
-                        "visibility timeout if a stopping worker's last poll has taken it",
+                        "the running task finishes, and the waiting one runs after the restart, or "
+                        "after the visibility timeout if a stopping worker's last poll received it",
                         1,
                         1,
                     )

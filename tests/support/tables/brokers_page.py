@@ -1,4 +1,4 @@
-"""``brokers.md``, from the table that the tests go by. Run this file to print it."""
+"""``brokers.md``, generated from the table that the tests use. Run this file to print it."""
 
 from __future__ import annotations
 
@@ -9,26 +9,35 @@ from brokers import BROKERS, MISHAPS
 INTRODUCTION = """\
 # Every broker
 
-Look up what happens to runs that wait for their lock, for each broker and kind of queue.
+This page shows what happens to tasks that have to wait for their lock, for each broker and kind of
+queue. Every case uses two workers and one of these set-ups:
 
-| Broker | Its queues |
+| Broker | Set-up |
 |---|---|
 {brokers}
 
-In every case, one body runs at a time. No message is duplicated, and none is left over.
-[Brokers](../../../docs/operations/brokers.md) says how to set them up, and where runs wait.
+In every case, only one instance of the task runs at a time, no message is duplicated, and no
+message is left behind in the broker. [Brokers](../../../docs/operations/brokers.md) explains how to
+configure each broker, and where tasks wait.
 """
 
 OUTRO = """\
 ## How it is tested
 
-A test plays all {count} cases with two real workers. The broker is a Redis, or a real RabbitMQ:
-3.10, 4.0 and 4.3, each with all of its cases. Amazon SQS is emulated by moto; no test has run
-against AWS. The locks have a Redis of their own.
+All {count} cases are tested with two real workers, and with a separate Redis server for the locks.
+Redis and RabbitMQ are real servers, and every RabbitMQ case is tested on versions 3.10, 4.0 and
+4.3. Amazon SQS is emulated by moto, so no test has run against AWS.
 
-This page is written by
+This page is generated. To update it, run
 `python tests/support/tables/brokers_page.py > tests/support/tables/brokers.md`.
 """
+
+#: The names of the cases are also test ids. The page shows these titles instead.
+TITLES = {
+    "the lock Redis is away": "The Redis that stores the locks is down",
+    "memory is short": "RabbitMQ is low on memory",
+    "workers may not send": "Workers are not allowed to send messages",
+}
 
 
 def page() -> str:
@@ -42,8 +51,8 @@ def page() -> str:
 
 def _tables() -> Iterator[str]:
     for mishap in MISHAPS:
-        title = mishap.name[0].upper() + mishap.name[1:]
-        if " " not in mishap.name:  # what a task can say
+        title = TITLES.get(mishap.name, mishap.name[0].upper() + mishap.name[1:])
+        if " " not in mishap.name:  # the value of a task option
             title = f"`{mishap.name}`"
         yield f"## {title}\n\n{mishap.story}\n"
         yield "| Broker | Outcome |"

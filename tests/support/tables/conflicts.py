@@ -111,9 +111,9 @@ def kill_it(pid: int, open_gate: Callable[[], None]) -> None:
 
 
 HOLDERS_ENDS = [
-    HoldersEnd("succeeds", let_it_end, False, "at once"),
-    HoldersEnd("fails", let_it_end, True, "at once"),
-    HoldersEnd("is killed", kill_it, False, "when Celery has noticed, within a second"),
+    HoldersEnd("succeeds", let_it_end, False, "immediately"),
+    HoldersEnd("fails", let_it_end, True, "immediately"),
+    HoldersEnd("is killed", kill_it, False, "when Celery notices, within a second"),
 ]
 
 
@@ -407,9 +407,9 @@ NESTED: Sequence[Place] = [
 ]
 
 SECTIONS: Mapping[str, Sequence[Place]] = {
-    "By itself": ALONE,
+    "Single tasks and links": ALONE,
     "In groups and chords": CHORDS,
     "In chains": CHAINS,
-    "In one within the other": NESTED,
+    "In nested canvases": NESTED,
 }
 PLACES = [place for places in SECTIONS.values() for place in places]

@@ -1,4 +1,4 @@
-"""``conflicts.md``, from the table that the tests go by. Run this file to print it."""
+"""``conflicts.md``, generated from the table that the tests use. Run this file to print it."""
 
 from __future__ import annotations
 
@@ -10,64 +10,83 @@ from conflicts import FAIL, HOLDERS_ENDS, PLACES, SECTIONS, SKIP, Place
 from endings import OLDEST
 
 INTRODUCTION = """\
-# Every place of a duplicate
+# Duplicates in a canvas
 
-Look up what callers see when a duplicate is part of a group, a chord or a chain.
+A *duplicate* is a task that finds its lock held by another task, the *holder*. This page shows what
+callers see when the duplicate is part of a group, a chord or a chain.
 
-Nobody waits for ever. That is true for the result of the whole, and for the result of each part.
+Callers get a result or an error, both for the whole canvas and for each of its parts, provided that
+the result backend works. A caller may still wait for ever if the worker can't store the outcome, if
+a message is lost, or if a task waits behind one that hangs, so always pass a `timeout` to `get()`.
+See the [guarantees](../../../docs/explanation/guarantees.md#runs).
 
-| Policy | The duplicate's state | `.get()` | When |
+| `on_conflict` | State of the duplicate | `.get()` | When |
 |---|---|---|---|
-| `skip` | {skip.state} | raises `{skip.answer}` | at once, while the other run goes on |
-| `fail` | {fail.state} | raises `{fail.answer}` | at once, while the other run goes on |
-| `wait` | that of its own run | as that run ends | [after its turn](#under-wait) |
-| `join` | that of the other run | as the other run ends | [within 5 s after that](#under-join) |
-| `rerun`, `debounce` | as under `skip` or `wait` | as there | as there |
+| `skip` | {skip.state} | raises `{skip.answer}` | immediately, while the holder is still running |
+| `fail` | {fail.state} | raises `{fail.answer}` | immediately, while the holder is still running |
+| `wait` | its own | gives its own outcome | [after it has waited and run](#with-wait) |
+| `join` | the holder's | gives the holder's outcome | [up to 5 s after the holder ends](#with-join) |
 
-A test plays all {count} places with a real worker and a real Redis, on Celery 5.4 to 5.7. The other
-run succeeds, fails, or is killed. Another test plays 300 random combinations of groups, chords and
-chains. No body and no errback ran twice.
+With `rerun` and `debounce`, a duplicate is either skipped or waits, so `skip` or `wait` applies.
 
-## Under `wait`
+All {count} cases below are tested with a real worker and a real Redis, on Celery 5.4 to 5.7, with a
+holder that succeeds, fails or is killed. Another test runs 300 random combinations of groups,
+chords and chains. Both check that no task and no errback runs twice.
 
-Everything ends as if there had been no conflict. All bodies run once, in their order, with their
-values. The duplicate gets the lock when the other run has ended:
+## With `wait`
 
-| The other run | The lock is free |
+The canvas ends as if there had been no conflict: every task runs once, in the usual order and with
+the usual values. The duplicate acquires the lock after the holder has ended:
+
+| If the holder | The lock is released |
 |---|---|
 {holders}
 
-## Under `join`
+## With `join`
 
-If the other run is an equal call, everything ends as if the duplicates had run, with the outcome of
-that run. Their bodies do not run.
+If the holder is an identical call, the duplicates don't run. The canvas continues as if they had
+run and produced the holder's outcome.
 
-| The other run | The duplicates |
+| If the holder | The duplicates |
 |---|---|
-| succeeds | SUCCESS with its value, and the rest continues with that |
-| fails | FAILURE with its error, and the rest as under `fail` |
-| is killed | one of them runs, and the others get its outcome |
+| succeeds | end as SUCCESS with its return value, which the rest of the canvas receives |
+| fails | end as FAILURE with its error, and the rest of the canvas behaves as with `fail` |
+| is killed | have no outcome to share, so one of them runs and the others get its outcome |
 
-## Under `skip` and `fail`
+## With `skip` and `fail`
 
-The tables below say what happens to the other parts:
+The duplicate doesn't run. The columns of the tables below show what happens to the other tasks:
 
-- **Ends with it**: gets the same state and the same error as the duplicate, at once.
-- **ChordError**: fails with that, as soon as the other members of the header have ended.
-- **Runs**: as if nothing had happened.
-- **Errbacks**: run once. The errback of the duplicate itself runs only under `fail`, because a
-  skipped run has not failed.
+- **Same outcome**: these tasks don't run either. They immediately get the same state and the same
+  error as the duplicate.
+- **ChordError**: these tasks fail with `ChordError` as soon as the other members of the chord's
+  header have finished.
+- **Still runs**: these tasks are not affected.
+- **Errbacks**: these errbacks run once. The duplicate's own errback only runs with `fail`, because
+  a skipped task has not failed.
 
-Two marks stand for differences between releases of Celery:
+Some rows have a footnote, because they depend on the version of Celery:
 
-- ¹ The duplicate's own outcome is not stored. Before Celery 5.6, `fail` stores it.
-- ² Before Celery {steady_since}, this may hang even if nothing is skipped.
+- ¹ The duplicate's own outcome is not stored, except with `fail` before Celery 5.6.
+- ² Before Celery {steady_since}, this canvas can hang even if no task is skipped.
 """
 
 OUTRO = """\
-This page is written by
+This page is generated. To update it, run
 `python tests/support/tables/conflicts_page.py > tests/support/tables/conflicts.md`.
 """
+
+#: The names of the cases are also test ids. The page shows these labels instead.
+LABELS = {
+    "its result ignored": "with its result ignored",
+    "its start stored (`task_track_started`)": "with `task_track_started`",
+    "in a group that a step follows": "in a group followed by a step",
+    "in the header of a chord that a step follows": "in the header of a chord followed by a step",
+    "as the body of a chord that a step follows": "as the body of a chord followed by a step",
+    "in a chain in the header of a chord that a step follows": (
+        "in a chain in the header of a chord followed by a step"
+    ),
+}
 
 
 def page() -> str:
@@ -85,7 +104,7 @@ def page() -> str:
 def _tables() -> Iterator[str]:
     for title, places in SECTIONS.items():
         yield f"### {title}\n"
-        yield "| Where it stands | Ends with it | ChordError | Runs | Errbacks |"
+        yield "| Where the duplicate is | Same outcome | ChordError | Still runs | Errbacks |"
         yield "|---|---|---|---|---|"
         for place in places:
             yield "| " + " | ".join(_row(place)) + " |"
@@ -93,10 +112,10 @@ def _tables() -> Iterator[str]:
 
 
 def _row(place: Place) -> Iterator[str]:
-    yield f"{place.name}: `{place.canvas}`" + _remark(place)
+    yield f"{LABELS.get(place.name, place.name)}: `{place.canvas}`" + _remark(place)
     with_it = _code(place.with_it)
     if place.in_its_error:
-        with_it = f"{_code(place.in_its_error)}, as failed (Celery 5.6: or revoked)"
+        with_it = f"{_code(place.in_its_error)}, but as FAILURE (or REVOKED on Celery 5.6)"
     yield with_it
     yield _code(place.in_chord_error)
     yield _code(place.unharmed)
@@ -104,13 +123,13 @@ def _row(place: Place) -> Iterator[str]:
 
 
 def _remark(place: Place) -> str:
-    """The marks that the introduction explains."""
+    """The footnote markers that the introduction explains."""
     return " ¹" * place.is_ignored + " ²" * (place.steady_since != OLDEST)
 
 
 def _errback(place: Place) -> str:
     if place.errback_of == "duplicate":
-        return "the duplicate's, under `fail`"
+        return "the duplicate's, with `fail` only"
     return f"`{place.errback_of}`'s" if place.errback_of else ""
 
 

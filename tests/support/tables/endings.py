@@ -33,11 +33,11 @@ class Free(NamedTuple):
     within: float
 
 
-AT_ONCE = Free("at once", 15.0)
-NOTICED = Free("noticed", 20.0)
-KILLED = Free("process gone", 15.0)
-BY_TTL = Free("one ttl", 20.0)
-NEVER_TAKEN = Free("never taken", 15.0)
+AT_ONCE = Free("immediately", 15.0)
+NOTICED = Free("when detected", 20.0)
+KILLED = Free("after the kill", 15.0)
+BY_TTL = Free("after the TTL", 20.0)
+NEVER_TAKEN = Free("never acquired", 15.0)
 
 
 class Message(NamedTuple):
@@ -52,12 +52,12 @@ class Message(NamedTuple):
     left: Sequence[int] = (0,)
 
 
-DONE = Message("done")
+DONE = Message("acknowledged")
 AGAIN = Message("runs again")
-BACK = Message("back in the queue", (1,))
+BACK = Message("requeued", (1,))
 LOST = Message("lost")
 UNACKNOWLEDGED = Message("unacknowledged until the worker stops", (1,))
-DONE_OR_BACK = Message("done, or back in the queue", (0, 1))
+DONE_OR_BACK = Message("acknowledged or requeued", (0, 1))
 
 #: A result's state; by the Celery version from which on it is so, where that differs.
 State = Union[str, Mapping[str, str]]
@@ -921,13 +921,13 @@ SPAWNED: Sequence[Ending] = [
 ]
 
 SECTIONS: Mapping[str, Sequence[Ending]] = {
-    "The body": BODIES,
+    "Returns, exceptions and retries": BODIES,
     "Hooks": HOOKS,
     "Time limits": LIMITS,
-    "Death": DEATHS,
-    "Revocation": REVOCATIONS,
-    "Shutdown, and the pool's own doings": SHUTDOWNS,
-    "Delivered again": REDELIVERIES,
-    "Child processes that are spawned": SPAWNED,
+    "Crashes and fatal errors": DEATHS,
+    "Revoked and expired tasks": REVOCATIONS,
+    "Shutdowns and pool management": SHUTDOWNS,
+    "Lost connections and redeliveries": REDELIVERIES,
+    "Pool processes started with `spawn`": SPAWNED,
 }
 ENDINGS = [ending for endings in SECTIONS.values() for ending in endings]

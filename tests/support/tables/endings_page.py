@@ -1,7 +1,8 @@
-"""``endings.md``, from the table that the tests go by. Run this file to print it."""
+"""``endings.md``, generated from the table that the tests use. Run this file to print it."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -10,42 +11,91 @@ from packaging.version import Version
 from endings import POOLS, SECTIONS, Ending, Outcome
 
 INTRODUCTION = """\
-# Every ending of a run
+# Every way a task can end
 
-Look up when the lock is free again, for each way in which a run can end.
+This page shows when the lock is released, for each way in which a task can end and for each pool.
 
-Each cell has three parts: **when the lock is free**, what becomes of the message, and the state of
-the result.
+Each cell has three parts: **when the lock is released**, what happens to the message, and the state
+of the result.
 
-| Word | Meaning |
+| Term | Meaning |
 |---|---|
-| **at once** | before the next run could start |
-| **noticed** | when Celery sees that a child was killed, within a second |
-| **process gone** | when the process is killed; a body may go on until then |
-| **one ttl** | after `lock_ttl`, because nobody is left to release it |
-| done | the message is acknowledged |
-| lost | the run does not come again, as with a plain task |
-| PENDING | Celery stores no outcome |
+| **immediately** | The lock is released before the next task could start. |
+| **when detected** | It is released when Celery notices the killed pool process, within a second. |
+| **after the kill** | It is released once the process is killed. The task can run until then. |
+| **after the TTL** | It expires within `lock_ttl`, because nobody is left to release it. |
+| **never acquired** | The task didn't start, so it never held the lock. |
+| acknowledged | The message is acknowledged, and the broker removes it. |
+| lost | The task doesn't run again. The same would happen to a task without a lock. |
+| PENDING | Celery stores no outcome. |
 
-An empty cell means that this cannot happen in that pool. It has no child processes, no such time
-limit, or no way to end a single run. A solo worker hears nothing while a body runs.
+*Late acknowledgement* means `acks_late=True`, and *early acknowledgement* is Celery's default.
 
-- **After a killed child**, the lock is free before the message goes back to the queue.
-- **If two children are killed at once**, Celery can start one of the runs again, even with early
-  acknowledgement. It has the same lock then, and a new fencing token.
-- **After a killed worker**, RabbitMQ delivers the message again within milliseconds. Redis does so
-  after the visibility timeout. The run waits until the lock of the dead worker has expired.
-- **`lock_min_hold_from_start` and `lock_on_retry="hold"`** keep a lock after every ending, unless
-  its process is killed.
+An empty cell usually means that the case cannot happen on that pool, because the pool has no child
+processes, doesn't enforce that time limit, or cannot terminate a single task. A solo worker also
+receives no messages or commands while a task is running.
 
-A test plays all {count} cases with a real worker and a real Redis, on Celery 5.4 to 5.7. No two
-bodies overlapped. No run lost its lock before its end.
+- **If a pool process is killed**, the lock is released before the task is requeued.
+- **If two pool processes are killed at the same time**, Celery may start one of their tasks again,
+  even with early acknowledgement. That run holds the same lock, with a new fencing token.
+- **If the whole worker is killed**, RabbitMQ redelivers an unacknowledged message within
+  milliseconds, and Redis after the visibility timeout. The redelivered task then waits until the
+  killed worker's lock has expired.
+- **With `lock_min_hold_from_start` or `lock_on_retry="hold"`**, a task can
+  [stay locked](../../../docs/explanation/how-it-works.md#kept-locks) for longer than these tables
+  say, unless its process is killed.
+
+All {count} cases are tested with a real worker and a real Redis, on Celery 5.4 to 5.7. Each test
+also checks that no two runs overlap, and that no run loses its lock before it has ended.
 """
 
 OUTRO = """\
-This page is written by
+This page is generated. To update it, run
 `python tests/support/tables/endings_page.py > tests/support/tables/endings.md`.
 """
+
+#: The names of the cases are also test ids. The page shows these labels instead.
+LABELS = {
+    "it returns": "the task returns",
+    "it raises": "the task raises an exception",
+    "`self.retry(throw=False)`, and it goes on": (
+        "`self.retry(throw=False)`, and the code continues"
+    ),
+    "`self.retry()` too often": "`self.retry()` until no retries are left",
+    "its result cannot be serialized": "the result cannot be serialised",
+    "hard time limit, body swallows the `SystemExit`": (
+        "hard time limit, and the task swallows the `SystemExit`"
+    ),
+    "hard time limit, and hooks that keep the main process busy meanwhile": (
+        "hard time limit while hooks keep the main process busy"
+    ),
+    "child killed with its result stored and the lock not given back": (
+        "child killed after storing its result, but before releasing the lock"
+    ),
+    "SIGTERM to the child from outside": "another program sends SIGTERM to the pool process",
+    "`revoke(terminate=True)` that the body survives": (
+        "`revoke(terminate=True)` that the task survives"
+    ),
+    "`revoke(terminate=True)` on a pool that cannot": (
+        "`revoke(terminate=True)` on a pool that cannot terminate tasks"
+    ),
+    "revoked before its start": "revoked before it starts",
+    "expired before its start": "expired before it starts",
+    "cold shutdown that the body survives": "cold shutdown that the task survives",
+    "soft shutdown, the body takes longer": "soft shutdown, and the task doesn't finish in time",
+    "soft shutdown, the body is ready in time": "soft shutdown, and the task finishes in time",
+    "soft shutdown, the signal comes while the event loop is busy": (
+        "soft shutdown, and the signal arrives while the event loop is busy"
+    ),
+    "warm shutdown, killed before the body is over, early acknowledgement": (
+        "warm shutdown, killed before the task has finished, early acknowledgement"
+    ),
+    "redelivered, and the copy comes when it has succeeded": (
+        "redelivered, and the copy starts after the task has succeeded"
+    ),
+    "it returns, child started by `spawn`": "the task returns, child started by `spawn`",
+    "child killed that was started by `spawn`": "child started by `spawn` is killed",
+}
 
 
 def page() -> str:
@@ -66,17 +116,19 @@ def _tables() -> Iterator[str]:
         for pool in POOLS:
             cells = tuple(_cell(ending.outcomes[pool], ending.since) for ending in endings)
             columns.setdefault(cells, []).append(pool)
-        heads = ["every pool"] if len(columns) == 1 else map(", ".join, columns.values())
-        yield "| " + " | ".join(["What ends the run", *heads]) + " |"
+        heads = ["all pools"] if len(columns) == 1 else map(", ".join, columns.values())
+        yield "| " + " | ".join(["What happens", *heads]) + " |"
         yield "|---" * (len(columns) + 1) + "|"
         for ending, first, *others in zip(endings, *columns, strict=True):
-            others = ["as prefork" if cell and cell == first else cell for cell in others]
+            others = ["same as prefork" if cell and cell == first else cell for cell in others]
             yield "| " + " | ".join([_name(ending), first, *others]) + " |"
         yield ""
 
 
 def _name(ending: Ending) -> str:
-    return ending.name + (f" (since Celery {ending.since})" if ending.since != "5.4" else "")
+    label = LABELS.get(ending.name, ending.name).replace(", late, ", ", late acknowledgement, ")
+    label = re.sub(r"\bchild\b", "pool process", label)
+    return label + (f" (since Celery {ending.since})" if ending.since != "5.4" else "")
 
 
 def _cell(fates: Any, since: str) -> str:
