@@ -25,7 +25,7 @@ See the [guarantees](../../../docs/explanation/guarantees.md#runs).
 | `skip` | {skip.state} | raises `{skip.answer}` | immediately, while the holder is still running |
 | `fail` | {fail.state} | raises `{fail.answer}` | immediately, while the holder is still running |
 | `wait` | its own | gives its own outcome | [after it has waited and run](#with-wait) |
-| `join` | the holder's | gives the holder's outcome | [up to 5 s after the holder ends](#with-join) |
+| `join` | the holder's | gives the holder's outcome | [up to 5 s after the holder](#with-join) |
 
 With `rerun` and `debounce`, a duplicate is either skipped or waits, so `skip` or `wait` applies.
 
