@@ -1,6 +1,6 @@
-"""What a lock costs, beside its peers: ``tox run -e bench``.
+"""What a lock costs, compared with other locks: ``tox run -e bench``.
 
-Every contender has its turn in every round. Figures are medians, with the quartiles in brackets.
+Every round measures every contender. Figures are medians, with the quartiles in brackets.
 Trust ratios and counts: absolute times say more about the machine than about the code.
 """
 
@@ -84,7 +84,9 @@ def _arguments() -> argparse.Namespace:
     )
     parser.add_argument("--rounds", type=int, help="interleaved rounds (15; --quick: 3)")
     parser.add_argument("--only", choices=names, action="append", help="may be repeated")
-    parser.add_argument("--quick", action="store_true", help="a look: few rounds, short turns")
+    parser.add_argument(
+        "--quick", action="store_true", help="a first look, with a few short rounds"
+    )
     parser.add_argument("--page", type=Path, help="also replace the figures on this page")
     arguments = parser.parse_args()
     if arguments.rounds is not None and arguments.rounds < 1:

@@ -45,7 +45,7 @@ class Counts(NamedTuple):
     Attributes:
         flood: Lengths of the line, the shortest first.
         plain: Empty tasks whose rate is compared with that of reading a backlog.
-        rest: Seconds for which a worker is watched at rest, and again after its warm stop.
+        rest: Seconds for which a worker is watched at rest, and again after its warm shutdown.
         line: Calls that wait in the scenes "order" and "share".
         runs: Runs that are watched there in each phase.
         hand_overs: Runs of one round in the scene "idle".
@@ -94,16 +94,16 @@ def flood(stage: Stage) -> Rows:
         site.fill("empty", [()] * counts.plain)
         (worker,) = site.start(SLOTS)
         plain_rate = counts.plain / site.reading()
-        yield "empty plain tasks a second", plain_rate
-        yield "warm stop of an idle worker, s", (idle_stop := site.stop(worker))
+        yield "empty tasks without a lock, per second", plain_rate
+        yield "warm shutdown of an idle worker, s", (idle_stop := site.stop(worker))
     least_memory = 0.0
     for count in counts.flood:
         with stage.new_site() as site:
             site.fill("limit_3", _calls(count, SLOW))
             (worker,) = site.start(SLOTS)
             rate = count / site.reading()
-            yield f"{count:,}: calls read a second", rate
-            yield f"{count:,}: the same, x empty plain tasks", rate / plain_rate
+            yield f"{count:,}: calls read per second", rate
+            yield f"{count:,}: the same, x empty tasks without a lock", rate / plain_rate
             passing = spread(1000 * site.passing() for _ in range(20))
             yield f"{count:,}: calls in the backlog while another task runs", site.in_backlogs()
             yield f"{count:,}: ms until that task starts", passing
@@ -114,21 +114,21 @@ def flood(stage: Stage) -> Rows:
             memory = worker.megabytes()
             least_memory = least_memory or memory
             yield f"{count:,}: CPU at rest, % of a core", 100 * used / seconds
-            yield f"{count:,}: runs a second at rest, of {3 / SLOW:g}", _rate(site.runs(began))
+            yield f"{count:,}: runs per second at rest, of {3 / SLOW:g}", _rate(site.runs(began))
             yield f"{count:,}: memory, MB", memory
-            yield f"{count:,}: memory, x with {counts.flood[0]:,}", memory / least_memory
+            yield f"{count:,}: memory, x that with {counts.flood[0]:,}", memory / least_memory
 
             stop, stopped = site.stop(worker), time.monotonic()
-            yield f"{count:,}: warm stop beyond the running bodies, s", stop
+            yield f"{count:,}: warm shutdown after running tasks finish, s", stop
             yield f"{count:,}: the same, s more than an idle worker", stop - idle_stop
             yield from _order_of(site, f"{count:,}: at rest", 0.0)
             site.start(SLOTS)
             site.wait_for_runs(round(counts.rest * 3 / SLOW))
-            yield from _order_of(site, f"{count:,}: after the warm stop", stopped)
+            yield from _order_of(site, f"{count:,}: after the warm shutdown", stopped)
 
 
 def order(stage: Stage) -> Rows:
-    """Order with shorter bodies, across warm stops."""
+    """Order with shorter tasks, across warm shutdowns."""
     counts = stage.counts
     for name, slots, in_a_row in (
         ("one worker", [SLOTS], 0),
@@ -151,15 +151,15 @@ def order(stage: Stage) -> Rows:
             site.stop(*workers)
             site.start(*slots)
             site.wait_for_runs(counts.runs)
-            yield from _order_of(site, f"{name}, after a warm stop of all", since)
+            yield from _order_of(site, f"{name}, after a warm shutdown of all", since)
 
 
 def share(stage: Stage) -> Rows:
-    """A worker with four slots is added to one that has a long line."""
+    """A worker with four processes is added to one that has a long line."""
     cases = {
-        "2 slots for a limit of 6": (2, "limit_6", 1),
-        "2 slots for 10 locks": (2, "limit_1", 10),
-        "4 slots for a limit of 3": (4, "limit_3", 1),
+        "2 processes for a limit of 6": (2, "limit_6", 1),
+        "2 processes for 10 locks": (2, "limit_1", 10),
+        "4 processes for a limit of 3": (4, "limit_3", 1),
     }
     for name, (slots, task, locks) in cases.items():
         with stage.new_site() as site:
@@ -173,13 +173,16 @@ def share(stage: Stage) -> Rows:
             runs = site.runs(ready)
             own = [run for run in runs if run.worker == added.name]
             fair = SLOTS / (SLOTS + slots)
-            yield f"{name}: its share of runs, x its share of slots", len(own) / len(runs) / fair
+            yield (
+                f"{name}: its share of runs, x its share of processes",
+                len(own) / len(runs) / fair,
+            )
             if own:
                 yield f"{name}: s until its first run", own[0].began - ready
 
 
 def idle(stage: Stage) -> Rows:
-    """How long a free lock is idle between two waiting runs."""
+    """How long a free lock is idle between two waiting tasks."""
     count = stage.counts.hand_overs
     with stage.new_site() as new, stage.new_site() as old:
         new.start(SLOTS)
@@ -276,7 +279,7 @@ def _order_of(site: Site, phase: str, since: float) -> Rows:
         insort(started, run.number)
     yield f"{phase}: runs", len(passed)
     yield f"{phase}: runs out of turn", sum(each > TOLERATED for each in passed)
-    yield f"{phase}: most calls that one run has passed", max(passed, default=0)
+    yield f"{phase}: most calls overtaken by one run", max(passed, default=0)
 
 
 # --- the program ---

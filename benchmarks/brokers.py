@@ -56,11 +56,11 @@ def _measure(locks: redis.Redis, effort: Effort) -> Section:
             _send(broker, effort.waiters // 4, HOLD)
             _passing(broker)
         rows[name] = [alone, beside, _idle(_ended(broker, effort.waiters // 4))]
-    title = f"{effort.waiters:,} and {effort.waiters // 4:,} runs wait in a worker, by broker"
+    title = f"{effort.waiters:,} and {effort.waiters // 4:,} tasks waiting in a worker, by broker"
     columns = (
-        "a task without a lock, ms",
-        f"the same beside {effort.waiters:,}, ms",
-        f"the free lock is idle between two of {effort.waiters // 4:,}, ms",
+        "latency of a task without a lock, ms",
+        f"the same with {effort.waiters:,} waiting, ms",
+        f"idle time of the lock with {effort.waiters // 4:,} waiting, ms",
     )
     return Section([Table(title, columns, rows, drawn=2, absent=absent)], _figures(rows))
 
@@ -69,7 +69,7 @@ def _figures(rows: Mapping[str, list[Any]]) -> list[Figure]:
     """RabbitMQ beside Redis."""
     least = rows["Redis"][2].median
     return [
-        Figure(f"{name}: a free lock's idle time x that on Redis", row[2].median / least, 1.25)
+        Figure(f"{name}: idle time of the lock, x that on Redis", row[2].median / least, 1.25)
         for name, row in rows.items()
         if name != "Redis"
     ]

@@ -29,7 +29,7 @@ from .ours import app_of
 from .report import Figure, Section, Spread, Table, spread
 from .simulated import LOCK_NAME, TTL, Plan
 
-TITLE = "A fleet that waits"
+TITLE = "Load on Redis from waiting processes"
 #: Simulated processes in one real process.
 PER_HOST = 250
 #: Simulated processes that one core carries. With many more, the whole machine stalls.
@@ -63,7 +63,7 @@ class Load(NamedTuple):
 
 
 COLUMNS = (
-    *("% of a core of Redis", "mean", "round trips a second", "hand-overs a second"),
+    *("% of a core of Redis", "mean", "round trips per second", "hand-overs per second"),
     *("connections", "MB"),
 )
 
@@ -75,9 +75,9 @@ def plans(size: int) -> dict[str, Plan]:
         f"{size:,} processes, one lock each": Plan(size, locks=size),
         f"{size:,} processes, {size // 5:,} locks": Plan(size, locks=size // 5),
         f"{size:,} processes, one lock with lock_limit=10": Plan(size, limit=10),
-        f"{size:,} processes, one lock, 10 runs each": Plan(size, runs=10),
+        f"{size:,} processes, one lock, 10 tasks each": Plan(size, runs=10),
         f"{size:,} processes, one manual lock": Plan(size, is_manual=True),
-        f"{size:,} processes, one lock, bodies of 50 ms": Plan(size, body=0.05),
+        f"{size:,} processes, one lock, tasks of 50 ms": Plan(size, body=0.05),
         f"{size // 5:,} processes, one lock": Plan(size // 5),
         f"{size // 2:,} processes, one lock": Plan(size // 2),
         f"{size * 2:,} processes, one lock": Plan(size * 2),
@@ -113,10 +113,12 @@ def measure(effort: Effort) -> Section:
     for count, seconds in idle.items():
         name = f"{count} of {effort.fleet:,} waiting processes killed"
         kills[name] = spread(seconds), max(seconds), len(seconds)
-        figures.append(Figure(f"{name}: s of idle lock", spread(seconds), IDLE_AT_MOST[count]))
+        figures.append(
+            Figure(f"{name}: idle time of the lock, s", spread(seconds), IDLE_AT_MOST[count])
+        )
     if kills:
-        title = "The first in line are killed just before the release"
-        tables.append(Table(title, ("s of idle lock", "longest", "rounds"), kills))
+        title = "The first processes in line are killed just before the release"
+        tables.append(Table(title, ("idle time of the lock, s", "longest", "rounds"), kills))
     return Section(tables, figures)
 
 

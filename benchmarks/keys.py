@@ -18,7 +18,7 @@ ARGUMENTS: Mapping[str, object] = {
     "100 elements, µs": list(range(100)),
     "1 MB of text, µs": "x" * 1_000_000,
 }
-HASH = "blake2b of as many bytes"
+HASH = "blake2b of the same number of bytes"
 
 
 def measure(effort: Effort) -> Section:
@@ -35,7 +35,9 @@ def measure(effort: Effort) -> Section:
     rows: dict[str, list[Spread]] = {
         name: [spread(times[name, size][1:]) for size in ARGUMENTS] for name in makers
     }
-    return Section([Table("The lock key of a call", list(ARGUMENTS), rows, absent=absent)], [])
+    return Section(
+        [Table("Computing the lock key of a call", list(ARGUMENTS), rows, absent=absent)], []
+    )
 
 
 def _hash(call: Any) -> str:

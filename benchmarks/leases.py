@@ -46,13 +46,18 @@ def measure(server: RedisServer, effort: Effort) -> Section:
         asked / len(trips),
         float(threads),
     ]
-    columns = ("trips per ttl/3", "renewals a trip", "reads of the server a trip", "threads")
+    columns = (
+        "round trips per TTL/3",
+        "renewals per round trip",
+        "socket reads by Redis per round trip",
+        "threads",
+    )
     what = f"{effort.leases:,} leases"
     return Section(
         [Table(f"{what} held at once", columns, {OURS: row})],
         [
-            Figure(f"{what}: trips per ttl/3", per_third, 1),
-            Figure(f"{what}: threads that renew", threads, 1),
+            Figure(f"{what}: round trips per TTL/3", per_third, 1),
+            Figure(f"{what}: renewal threads", threads, 1),
         ],
     )
 

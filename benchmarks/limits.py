@@ -80,7 +80,7 @@ def _at_once(tasks: Any, broker: redis.Redis, effort: Effort) -> Section:
             most[name] = max(most[name], sum(b.began <= one.began < b.ended for b in bodies))
     what = f"{RUNS} runs of {SECONDS:g} s, {tasks.AT_ONCE} at a time"
     rows = {name: (spread(times[name][1:]), most[name]) for name in ways}
-    table = Table(what, ("x ideal", "at once, at most"), rows)
+    table = Table(what, ("x ideal", "most running at once"), rows)
     return Section([table], [Figure(f"{what}: x ideal", rows[OURS][0], 1.2)])
 
 
@@ -122,5 +122,5 @@ def _debounce(tasks: Any, broker: redis.Redis) -> Section:
     while bodies[-1].number != CALLS - 1:
         bodies.append(_next_body(tasks, broker))
     what = f"{CALLS} calls in {STREAM:g} s, debounced by {COUNTDOWN:g} s"
-    first = Figure(f"{what}: s to the first run", bodies[0].began - began, 10 * COUNTDOWN)
+    first = Figure(f"{what}: s until the first run", bodies[0].began - began, 10 * COUNTDOWN)
     return Section([], [Figure(f"{what}: runs", len(bodies), 2), first])

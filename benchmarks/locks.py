@@ -131,7 +131,7 @@ MANUAL = f"{OURS}: manual lock"
 NEW_NAMES = f"{MANUAL}, new names"
 REDIS_PY = "redis-py Lock"
 REDIS_PY_NEW_NAMES = f"{REDIS_PY}, new names"
-STORE = f"{OURS}: store"
+STORE = f"{OURS}: lock store"
 
 #: Locks that are taken and released at once.
 PAIRS: Mapping[str, MakeVerbs] = {
@@ -150,7 +150,7 @@ PAIRS: Mapping[str, MakeVerbs] = {
 
 #: Locks that can be waited for.
 LINES: Mapping[str, MakeVerbs] = {
-    "a token, BLPOP": token,
+    "a token in a list, with BLPOP": token,
     REDIS_PY: redis_py,
     "python-redis-lock": python_redis_lock,
     "tutorials' spin lock": spin,

@@ -35,7 +35,7 @@ def table(effort: Effort) -> Table:
     columns: list[str] = []
     for shape, count in (("one lock", 1), ("one lock each", effort.fleet)):
         log(f"looking: {shape}")
-        columns += [f"{shape}: ms of Redis", "round trips", "longest command, ms"]
+        columns += [f"{shape}: Redis CPU in ms", "round trips", "longest command, ms"]
         slowlog = "--slowlog-log-slower-than", "20", "--slowlog-max-len", "100000"
         with RedisServer(*slowlog) as server, server.client() as client:
             for name, look in _looks(_app_with_lines(server, effort.fleet, count)).items():
@@ -43,7 +43,7 @@ def table(effort: Effort) -> Table:
                 costs = [_cost(server, client, look) for _ in turns]
                 medians = (spread(each).median for each in zip(*costs, strict=True))
                 rows.setdefault(name, []).extend(medians)
-    return Table(f"A look at {effort.fleet:,} waiting processes", columns, rows)
+    return Table(f"Inspecting {effort.fleet:,} waiting processes", columns, rows)
 
 
 def _app_with_lines(server: RedisServer, processes: int, count: int) -> Any:
@@ -76,8 +76,8 @@ def _looks(app: Any) -> dict[str, Callable[[], object]]:
         "list": partial(_command, app, "list"),
         "holder": partial(_command, app, "holder", TASK, "0"),
         "why, for a task": partial(_command, app, "why", TASK),
-        "why, for a waiting run": partial(_command, app, "why", WAITING_RUN),
-        "why, for an unknown beginning of an id": partial(_command, app, "why", "nobody"),
+        "why, for a waiting task id": partial(_command, app, "why", WAITING_RUN),
+        "why, for an unknown id prefix": partial(_command, app, "why", "nobody"),
         "doctor": partial(_command, app, "doctor"),
         "locks(app)": lambda: list(locks(app)),
     }

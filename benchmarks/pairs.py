@@ -108,7 +108,7 @@ def _wall_table(
         wall = [turn.wall for turn in turns]
         rows[name] = [ratios(wall, pings), spread(wall), float(found[name].sends.total())]
     columns = ("x two PINGs", "µs", "round trips")
-    return Table("A lock taken and released in one process", columns, rows, absent=absent)
+    return Table("Acquiring and releasing a lock in one process", columns, rows, absent=absent)
 
 
 def _server_table(measured: Mapping[str, list[Turn]], absent: Mapping[str, str]) -> Table:
@@ -123,7 +123,9 @@ def _server_table(measured: Mapping[str, list[Turn]], absent: Mapping[str, str])
         "in its commands, µs",
         "whole process, µs of CPU",
     )
-    return Table("The server's part of a lock taken and released", columns, rows, absent=absent)
+    return Table(
+        "Time that Redis spends on acquiring and releasing a lock", columns, rows, absent=absent
+    )
 
 
 def _figures(measured: Mapping[str, list[Turn]]) -> list[Figure]:
@@ -134,10 +136,10 @@ def _figures(measured: Mapping[str, list[Turn]]) -> list[Figure]:
     manual = ratios(of(MANUAL, "wall"), of(REDIS_PY, "wall"))
     new_names = ratios(of(NEW_NAMES, "wall"), of(REDIS_PY_NEW_NAMES, "wall"))
     return [
-        Figure("store pair x two PINGs", ratios(of(STORE, "wall"), pings), 1.1),
-        Figure("manual lock, pair x redis-py's Lock", manual, 1.0),
-        Figure("manual lock with a new name each time, pair x redis-py's Lock", new_names, 1.1),
         Figure(
-            "server, commands of a pair, x SET NX PX + compare-and-delete", ratios(ours, bare), 4
+            "lock store: acquire and release, x two PINGs", ratios(of(STORE, "wall"), pings), 1.1
         ),
+        Figure("manual lock: acquire and release, x redis-py's Lock", manual, 1.0),
+        Figure("the same with a new name each time, x redis-py's Lock", new_names, 1.1),
+        Figure("time in Redis commands, x SET NX PX + compare-and-delete", ratios(ours, bare), 4),
     ]

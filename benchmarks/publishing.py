@@ -53,9 +53,15 @@ def measure(servers: Servers, effort: Effort) -> Section:
     columns = ("x celery-singleton", "µs", "round trips")
     figures = []
     if "celery_singleton" in measured:
-        figures = [Figure("duplicate at publish x celery-singleton's", ratios(ours, rivals), 0.8)]
+        figures = [
+            Figure(
+                "dropping a duplicate when publishing, x celery-singleton",
+                ratios(ours, rivals),
+                0.8,
+            )
+        ]
     return Section(
-        [Table("A duplicate that is dropped when it is published", columns, rows, absent=absent)],
+        [Table("Dropping a duplicate when it is published", columns, rows, absent=absent)],
         figures,
     )
 

@@ -32,7 +32,7 @@ def measure(effort: Effort) -> Section:
             actions[name] = partial(both, *verbs)
         times = _times(actions, effort)
     rows = {name: [ratios(each, times[PINGS]), spread(each)] for name, each in times.items()}
-    title = "A lock taken and released, with a replica"
+    title = "Acquiring and releasing a lock, with a replica"
     return Section([Table(title, ("x two PINGs", "µs"), rows)], [])
 
 

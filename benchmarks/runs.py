@@ -191,7 +191,7 @@ def _cpu_table(measured: Mapping[str, Sequence[Turn]], absent: Mapping[str, str]
             *(ratios(cpu, hooks), spread(cpu), None if is_plain else above, caller)
         ]
     return Table(
-        "CPU of a no-op run",
+        "CPU time of an empty task",
         ("worker, x bare hooks", "worker, µs", "worker, µs above plain", "caller, µs"),
         rows,
         absent=absent,
@@ -205,7 +205,7 @@ def _trips_table(
         contenders.NAMES[name]: [_run_trips(turns, publish[name]), publish[name]]
         for name, turns in measured.items()
     }
-    return Table("Round trips to the lock server", ("a run", "a publish"), rows, absent=absent)
+    return Table("Round trips to the lock server", ("per run", "per publish"), rows, absent=absent)
 
 
 def _run_trips(turns: Sequence[Turn], publish: float) -> Spread:
@@ -215,7 +215,7 @@ def _run_trips(turns: Sequence[Turn], publish: float) -> Spread:
 def _cpu_figures(measured: Mapping[str, Sequence[Turn]]) -> list[Figure]:
     return [
         Figure(
-            f"CPU of a prefork worker per no-op run, x {contenders.NAMES[name]}",
+            f"prefork worker CPU per empty task, x {contenders.NAMES[name]}",
             ratios(_cpu(measured["ours"]), _cpu(measured[name])),
             must,
         )

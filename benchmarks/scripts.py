@@ -138,44 +138,44 @@ SEATS = Terms(10)
 RATE = Terms(UNLIMITED, (Rate(100_000, 0.05),))
 
 OPERATIONS: dict[str, Operation] = {
-    "free lock taken and released": (_Caller.run, False, PLAIN),
+    "acquire and release a free lock": (_Caller.run, False, PLAIN),
     OF_EARLIER: (_Caller.run, False, PLAIN),
-    "lock reserved, taken and released": (_Caller.reserve_and_run, False, PLAIN),
-    "seat taken and released": (_Caller.run, True, SEATS),
-    "only seat taken and released": (_Caller.run, False, SEATS),
-    "seat taken, the oldest released": (_Caller.relieve, True, SEATS),
-    "start under a rate, and release": (_Caller.run, True, RATE),
-    "start under a rate with no other run": (_Caller.run, False, RATE),
-    "hand-over: report, release, call, take": (_Caller.hand_over, True, PLAIN),
-    "refusal": (_Caller.be_refused, True, PLAIN),
-    "duplicate at publish": (_Caller.be_duplicate, True, PLAIN),
-    "renewal": (_Caller.renew, True, PLAIN),
-    "renewal of a seat": (_Caller.renew, True, SEATS),
-    "report of 1 waiting run": (_Caller.report, True, PLAIN),
-    "report of 10 waiting runs": (partial(_Caller.report, runs=10), True, PLAIN),
-    "sign of life, nothing has changed": (_Caller.doze_on, True, PLAIN),
-    "status of a lock": (_Caller.look, True, PLAIN),
+    "reserve, acquire and release a lock": (_Caller.reserve_and_run, False, PLAIN),
+    "acquire and release a seat, another is held": (_Caller.run, True, SEATS),
+    "acquire and release a seat, no other is held": (_Caller.run, False, SEATS),
+    "acquire a seat, release the oldest": (_Caller.relieve, True, SEATS),
+    "acquire and release with a rate, already held": (_Caller.run, True, RATE),
+    "acquire and release with a rate, not held": (_Caller.run, False, RATE),
+    "hand-over: join the line, release, wake, acquire": (_Caller.hand_over, True, PLAIN),
+    "find the lock held": (_Caller.be_refused, True, PLAIN),
+    "drop a duplicate when publishing": (_Caller.be_duplicate, True, PLAIN),
+    "renew a lock": (_Caller.renew, True, PLAIN),
+    "renew a seat": (_Caller.renew, True, SEATS),
+    "report 1 waiting task": (_Caller.report, True, PLAIN),
+    "report 10 waiting tasks": (partial(_Caller.report, runs=10), True, PLAIN),
+    "heartbeat with no changes": (_Caller.doze_on, True, PLAIN),
+    "read the status of a lock": (_Caller.look, True, PLAIN),
 }
 STORED: dict[str, Operation] = {
     "held lock": (_Caller.take, False, PLAIN),
-    "mark of a run that has succeeded": (partial(_Caller.run, is_marked=True), False, PLAIN),
+    "success marker": (partial(_Caller.run, is_marked=True), False, PLAIN),
     "reservation": (_Caller.reserve, False, PLAIN),
     "lock with one seat": (_Caller.take, False, SEATS),
     "lock with a rate, after one start": (_Caller.run, False, Terms(0, (Rate(100, 60.0),))),
-    "line with 1 run of one process": (_Caller.report, True, PLAIN),
-    "line with 10 runs of one process": (partial(_Caller.report, runs=10), True, PLAIN),
+    "line with 1 task from one process": (_Caller.report, True, PLAIN),
+    "line with 10 tasks from one process": (partial(_Caller.report, runs=10), True, PLAIN),
 }
 #: Operation → how many times the CPU of a plain lock it may take.
 COMPARED = {
-    "seat taken and released": 2.5,
-    "only seat taken and released": 2.5,
-    "seat taken, the oldest released": 2.5,
-    "start under a rate, and release": 3.5,
-    "start under a rate with no other run": 3.5,
+    "acquire and release a seat, another is held": 2.5,
+    "acquire and release a seat, no other is held": 2.5,
+    "acquire a seat, release the oldest": 2.5,
+    "acquire and release with a rate, already held": 3.5,
+    "acquire and release with a rate, not held": 3.5,
 }
 COLUMNS = (
-    *("round trips", "µs of Redis, one client", f"µs of Redis, {CLIENTS} clients"),
-    *(f"a second, {CLIENTS} clients", "% of a core then"),
+    *("round trips", "Redis CPU in µs, one client", f"Redis CPU in µs, {CLIENTS} clients"),
+    *(f"per second, {CLIENTS} clients", "% of a core at that rate"),
 )
 
 
@@ -200,14 +200,12 @@ def measure(effort: Effort) -> Section:
     rows = {name: [*map(spread, zip(*each[1:], strict=True))] for name, each in turns.items()}
     memory = Table("Memory in Redis", ("bytes",), sizes)
     tables = [Table(TITLE, COLUMNS, rows, drawn=2), memory, looking.table(effort)]
-    free = "free lock taken and released"
+    free = "acquire and release a free lock"
     figures = [
-        Figure(f"{name}: CPU of Redis, x a free lock", _ratios(turns[name], turns[free]), target)
+        Figure(f"{name}: Redis CPU, x a free lock", _ratios(turns[name], turns[free]), target)
         for name, target in COMPARED.items()
     ]
-    same = Figure(
-        f"{free}: CPU of Redis, x {EARLIER}", _ratios(turns[free], turns[OF_EARLIER]), 1.1
-    )
+    same = Figure(f"{free}: Redis CPU, x {EARLIER}", _ratios(turns[free], turns[OF_EARLIER]), 1.1)
     return Section(tables, [same, *figures])
 
 

@@ -175,7 +175,7 @@ def measure(effort: Effort) -> Section:
         handoff.close()
     measured = {name: rounds[name][1:] for name in names}
     what = f"{effort.processes} processes wait, {HOLD * 1000:g} ms each"
-    columns = ("x ideal", "overtakes, at most", "round trips a hand-over", "commands a hand-over")
+    columns = ("x ideal", "most overtakes", "round trips per hand-over", "commands per hand-over")
     rows = {name: _row(each) for name, each in measured.items()}
     times_ideal, overtaken, round_trips, _ = rows[OURS]
     figures = [
