@@ -23,10 +23,10 @@ class DjangoSingletonTask(SingletonTask, DjangoTask):
     """
 
     def delay_on_commit(self, *args: Any, **kwargs: Any) -> None:
-        """Publish the call when the transaction commits, or at once if there is none.
+        """Publish the call when the transaction commits, or immediately if there is none.
 
         Raises:
-            KeyDerivationError: An argument has no lock key, so nothing will be published.
+            KeyDerivationError: An argument cannot be part of a lock key, so nothing is published.
         """
         # Derive the lock key now, so that a bad argument raises here and not after the commit.
         self._singleton_call(args, kwargs)
@@ -35,11 +35,11 @@ class DjangoSingletonTask(SingletonTask, DjangoTask):
     def apply_async_on_commit(
         self, args: Any = None, kwargs: Any = None, *rest: Any, **options: Any
     ) -> None:
-        """Call ``apply_async`` when the transaction commits, or at once if there is none.
+        """Call ``apply_async`` when the transaction commits, or immediately if there is none.
 
         Raises:
-            ConfigurationError: A lock option cannot be set for a single call.
-            KeyDerivationError: An argument has no lock key, so nothing will be published.
+            ConfigurationError: You passed a lock option, which cannot be set for a single call.
+            KeyDerivationError: An argument cannot be part of a lock key, so nothing is published.
         """
         # Check the options and derive the lock key now, to raise here and not after the commit.
         options = self._singleton_checked_call(options)

@@ -65,7 +65,7 @@ class Holder:
         return text if text.isprintable() else plain(text)
 
     def how_held(self) -> str:
-        """The words that follow "The lock is": ``held by task …``, ``reserved for task …``."""
+        """Describe how the lock is held, such as ``held by task …`` or ``reserved for task …``."""
         if self.state == "paused":
             return str(self).replace("a pause by", "paused by", 1)
         links = {

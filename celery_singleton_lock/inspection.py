@@ -54,7 +54,7 @@ class Locks:
 
     @property
     def key_prefix(self) -> str:
-        """What all lock keys of the app begin with."""
+        """The prefix of all the app's lock keys."""
         return self._locks.address.key_prefix
 
     @property
@@ -89,18 +89,18 @@ class Locks:
         return [seat.holder for seat in self.seats([key])[0]]
 
     def seats(self, keys: list[str]) -> list[list[Seat]]:
-        """The holders of several locks, each with its ``lock_limit``."""
+        """Return the holders of each of these locks, together with their ``lock_limit``."""
         return self._locks.store.seats(keys)
 
     def workflows(
         self, keys: list[str], first: int = 0, count: int = 5
     ) -> list[list[WorkflowStatus]]:
-        """The workflows that hold each of these locks. With ``lock_limit``, there can be several.
+        """Return the workflows that hold each lock. With ``lock_limit``, there can be several.
 
         Args:
             keys: The lock keys.
-            first: How many of a workflow's running steps to leave out, and of its queued ones.
-            count: How many of each to name at most.
+            first: How many steps to skip at the start of each list, of running and of queued steps.
+            count: The maximum number of steps in each of the two lists.
         """
         store = self._locks.store
         if not (keys and store.knows_workflows):
@@ -166,15 +166,15 @@ class Locks:
         )
 
     def resume(self, key: str | Task) -> bool:
-        """End a pause at once; the next in line gets the lock.
+        """End a pause immediately, so that the next task in line gets the lock.
 
         Args:
-            key: What you have given to :meth:`pause`. If you resume a whole task, the pauses of
-                single locks stay.
+            key: The same value that you passed to :meth:`pause`. Resuming a whole task does not end
+                the pauses of individual locks.
 
         Returns:
-            False if that was not paused. Also False if the lock stays paused, because its whole
-            task is. It then resumes with its task.
+            False if there was no such pause. Also False if the lock stays paused because its whole
+            task is paused, in which case it resumes together with the task.
         """
         if not _is_one_lock(key):
             name = self._task_pauses.lock_name_of(key)
@@ -237,19 +237,19 @@ class Locks:
         self._overrides.set(key, overrides)
 
     def reset_limit(self, key: str | Task) -> bool:
-        """End what :meth:`set_limit` has set, so that the task's own limit and rate apply again.
+        """Undo :meth:`set_limit`, so that the task's own limit and rate apply again.
 
         Args:
-            key: What you have given to :meth:`set_limit`. If you reset a whole task, what was set
-                for single locks stays.
+            key: The same value that you passed to :meth:`set_limit`. Resetting a whole task does
+                not remove the overrides of individual locks.
 
         Returns:
-            False if nothing was set.
+            False if there was no override.
         """
         return self._overrides.end(self._key_or_wildcard(key, "changed"))
 
     def limits(self, keys: list[str]) -> list[Limits]:
-        """For each of these locks: how much of its rates is used, and what operators have set."""
+        """Return, for each lock, how much of its rate limits is used, and any overrides."""
         return self._overrides.limits(keys)
 
     def _key_or_wildcard(self, key: str | Task, done: str) -> str:

@@ -107,7 +107,7 @@ class Lock:
         """The lock key.
 
         Raises:
-            ConfigurationError: The app has no store.
+            ConfigurationError: The app has no lock store.
         """
         return AppLocks.of(self.app).address.key_prefix + self._call_key
 

@@ -25,27 +25,28 @@ from .errors import Holder
 
 @dataclass(frozen=True)
 class LockEvent:
-    """What a receiver gets as ``event``.
+    """The ``event`` argument that receivers of the lock signals get.
 
     Attributes:
-        task_name: The name of the task, or of a manual lock.
-        task_id: The run; empty when a duplicate was published, and for a manual lock.
-        lock_key: The lock.
-        fencing_token: The number of the lease; 0 in ``lock_refused``.
-        at: Who asked for the lock: a run at its ``"start"``, a ``"publish"``, or a manual lock
-            (``"hand"``).
+        task_name: The name of the task, or of the manual lock.
+        task_id: The id of the task. Empty for a manual lock, and for a duplicate call that was not
+            sent.
+        lock_key: The lock key.
+        fencing_token: The fencing token of the lease, or 0 in ``lock_refused``.
+        at: When the lock was requested: ``"start"`` when a task starts, ``"publish"`` when a call
+            is sent, and ``"hand"`` for a manual lock.
         scope: The task's ``lock_scope``.
-        policy: The task's ``on_conflict``, or what its callable has returned. ``None`` if the
-            callable was not asked, and for a manual lock.
-        holder: Only in ``lock_refused``: who has the lock, if that is known. If several runs have
-            it, one of them. For a debounced call, the newer call.
-        outcome: Only in ``lock_refused``: what happens to the run. ``"skip"``, ``"fail"``,
-            ``"wait"`` or ``"join"``.
-        waited: Only in ``lock_acquired`` and ``lock_refused``: how many seconds the run has waited
-            for its lock. Outages do not count, and neither does the time behind another copy of
-            the same run.
-        requeues: Only in ``lock_acquired`` and ``lock_refused``: how often the run was requeued or
-            parked.
+        policy: The task's ``on_conflict``, or what its callable returned. ``None`` if the callable
+            was not called, and for a manual lock.
+        holder: Only in ``lock_refused``: who holds the lock, if that is known. With several
+            holders, it is one of them. For a debounced call, it is the newer call.
+        outcome: Only in ``lock_refused``: what happens to the task, which is ``"skip"``,
+            ``"fail"``, ``"wait"`` or ``"join"``.
+        waited: Only in ``lock_acquired`` and ``lock_refused``: how many seconds the task has waited
+            for its lock. This excludes outages, and time spent waiting for another copy of the same
+            message.
+        requeues: Only in ``lock_acquired`` and ``lock_refused``: how many times the task was
+            requeued or set aside to wait in the worker.
         held: Only in ``lock_released`` and ``lease_lost``: seconds since the lock was acquired.
     """
 
@@ -65,12 +66,12 @@ class LockEvent:
 
 @dataclass(frozen=True)
 class OutageEvent:
-    """What a receiver of ``outage_began`` and ``outage_ended`` gets as ``event``.
+    """The ``event`` argument that receivers of ``outage_began`` and ``outage_ended`` get.
 
     Attributes:
-        store: The lock store, without its password.
-        reason: Why it counts as down.
-        lasted: Only in ``outage_ended``: how many seconds the outage has lasted.
+        store: The address of the lock store, without its password.
+        reason: The error with which the outage began.
+        lasted: Only in ``outage_ended``: how many seconds the outage lasted.
     """
 
     store: str

@@ -172,7 +172,7 @@ class SingletonTask(Task):
 
     @classmethod
     def bind(cls, app: Any) -> Any:
-        """Celery's hook: the task belongs to ``app`` from now on. Checks the options."""
+        """Check the lock options. Celery calls this when it binds the task to ``app``."""
         super().bind(app)
         # Not in on_bound(): a subclass that forgot super() there would run without a lock.
         cls._singleton_bind(app)
@@ -314,7 +314,7 @@ class SingletonTask(Task):
         return publish(self, call, message, send) if call else send(**message)
 
     def AsyncResult(self, task_id: str, **kwargs: Any) -> Any:  # noqa: N802
-        """The result of a run, as a :class:`SingletonResult`."""
+        """Return the result for a task id, as a :class:`SingletonResult`."""
         return singleton_result(super().AsyncResult(task_id, **kwargs))
 
     def apply(
@@ -329,10 +329,10 @@ class SingletonTask(Task):
         *rest: Any,
         **options: Any,
     ) -> Any:
-        """Run in this process, with the lock. The result of a skipped run is REVOKED.
+        """Run the task in this process, with its lock. If it is skipped, its state is REVOKED.
 
         Raises:
-            ConfigurationError: A lock option cannot be set for a single call.
+            ConfigurationError: You passed a lock option, which cannot be set for a single call.
         """
         # Reading the property raises if the task's own options are wrong, so it comes first.
         if self._singleton_own_options and options:
@@ -367,10 +367,10 @@ class SingletonTask(Task):
         *rest: Any,
         **options: Any,
     ) -> Any:
-        """Retry the run. With ``lock_on_retry="hold"``, it keeps its lock.
+        """Retry the task. With ``lock_on_retry="hold"``, it stays locked until the retry.
 
         Raises:
-            ConfigurationError: A lock option cannot be set for a single retry.
+            ConfigurationError: You passed a lock option, which cannot be set for a single retry.
         """
         options = self._singleton_checked_call(options)
         if self.request.called_directly:  # Celery raises an error, and retries nothing
@@ -415,7 +415,7 @@ class SingletonTask(Task):
         return self.retry(countdown=back_off(self, retry_after, max_wait), **options)
 
     def start_strategy(self, app: Any, consumer: Any, **kwargs: Any) -> Any:
-        """Celery's hook: a worker makes itself ready to receive this task."""
+        """Prepare a worker to receive this task. Celery calls this hook."""
         # Not earlier: a request class that is named by a string may not be importable before.
         self.Request = combined_request(type(self))
         note_consumer(app, consumer)
@@ -424,7 +424,7 @@ class SingletonTask(Task):
         return parking_strategy(consumer, partial(super().start_strategy, app, consumer, **kwargs))
 
     def before_start(self, task_id: str, args: Any, kwargs: Any) -> None:
-        """Celery's hook: take the lock, or end the run."""
+        """Acquire the lock, or keep the task from running. Celery calls this before it starts."""
         super().before_start(task_id, args, kwargs)
         # Not Run.of(): celery-aio-pool has one request for all runs, with the run before this one.
         run, options = Run(self), self._singleton_options
@@ -440,7 +440,7 @@ class SingletonTask(Task):
             store_started(self)
 
     def after_return(self, status: Any, retval: Any, *args: Any) -> None:
-        """Celery's hook after a return and after an error: release the lock."""
+        """Release the lock. Celery calls this after the task has returned or failed."""
         try:
             super().after_return(status, retval, *args)
         finally:

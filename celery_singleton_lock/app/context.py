@@ -80,16 +80,16 @@ _is_outside: ContextVar[bool] = ContextVar("is_outside", default=False)
 
 @contextmanager
 def outside_workflow() -> Iterator[None]:
-    """Calls that are published in this block are no steps of the current workflow.
+    """Calls that you send inside this block do not become steps of the current workflow.
 
     ::
 
         with outside_workflow():
             send_reminder.apply_async((user_id,), countdown=7 * 86400)
 
-    They do not keep the workflow's lock, and may run after it was released. Outside a workflow,
-    this does nothing, so library code and signal receivers can always use it. It is a decorator
-    too: ``@outside_workflow()``.
+    The workflow does not wait for them, so they may run after it has released its lock. Outside a
+    workflow, this does nothing, so library code and signal receivers can always use it. It also
+    works as a decorator: ``@outside_workflow()``.
     """
     token = _is_outside.set(True)
     try:

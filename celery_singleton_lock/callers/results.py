@@ -19,23 +19,23 @@ _PACKAGE = __name__.partition(".")[0]
 
 
 class DuplicateTaskError(LockHeldError, TaskRevokedError):
-    """The run was skipped, because another run has the lock. ``holder`` names that run.
+    """The task was skipped because another task, named in ``holder``, held the lock.
 
-    ``.get()`` of a skipped run raises this. It is also a ``TaskRevokedError`` of Celery, so code
-    that handles revoked tasks handles skipped ones too.
+    ``.get()`` raises this for a skipped task. It is a subclass of Celery's ``TaskRevokedError``, so
+    code that handles revoked tasks handles skipped ones too.
     """
 
 
 class SingletonResult(AsyncResult):
-    """Celery's result, which also says whether the call was published.
+    """A Celery ``AsyncResult`` that also says whether the call was a duplicate.
 
-    If a published run is skipped later, ``is_duplicate`` stays False. Ask for its state, or call
-    ``.get()``.
+    ``is_duplicate`` stays False if the call was sent and a worker skips it later. To detect that,
+    check the result's state or call ``.get()``.
 
     Attributes:
-        is_duplicate: Whether the call was not published. Then this is the result of an earlier
-            call.
-        holder: The run of that earlier call, if this is a duplicate.
+        is_duplicate: Whether the call was not sent because it duplicates an earlier one. This
+            object is then the result of that earlier call.
+        holder: For a duplicate, describes the earlier call.
     """
 
     is_duplicate: bool = False

@@ -30,27 +30,27 @@ CUT_SHORT = "singleton_longest_wait, a setting for tests, does not allow a longe
 
 @dataclass(frozen=True)
 class Conflict:
-    """The argument of an ``on_conflict`` callable: describes a run that found its lock held.
+    """The argument of an ``on_conflict`` callable: describes a task that found its lock held.
 
     Attributes:
         task_name: The name of the task.
-        task_id: The task id of the run.
+        task_id: Its task id.
         lock_key: The key of the lock.
         holder: Who holds the lock, or is next in line for it. With several holders, one of them.
         is_holder_queued: Whether the holder is still in its queue, with the lock reserved for it.
-        is_same_call: Whether the holder is the same task with all arguments equal. Always False
-            for a broadcast, which runs once per worker.
+        is_same_call: Whether the holder is the same task with all arguments equal. Always False for
+            a broadcast, which runs once per worker.
         is_newest: Only for ``"rerun"``: whether this is the newest call.
-        is_superseded: Only for ``"rerun"``: whether a newer call has had the lock.
+        is_superseded: Only for ``"rerun"``: whether a newer call has already held the lock.
         is_paused: Whether an operator has paused the lock. If so, the callable is not called, and
-            the run waits.
-        retries: How many of its retries the run has used.
+            the task waits.
+        retries: How many times the task has been retried.
         is_redelivered: Whether the broker has delivered this message before.
-        is_eager: Whether the run is in the caller's process.
-        can_requeue: Whether the run can be requeued. If not, it waits in its worker process.
-        requeues: How often the run was requeued.
-        delay: Seconds until the next try, if the run is requeued.
-        waited: Seconds since the run first found its lock held.
+        is_eager: Whether the task is running in the caller's process.
+        can_requeue: Whether the task can be requeued. If not, it waits in its worker process.
+        requeues: How many times the task has been requeued.
+        delay: Seconds until the next attempt, if the task is requeued.
+        waited: Seconds since the task first found its lock held.
         lock_wait_timeout: The task's ``lock_wait_timeout``.
         longest_wait: The app's ``singleton_longest_wait``; infinite by default.
         args: The positional arguments of the call. ``repr()`` leaves them out, because they may be
@@ -83,26 +83,29 @@ class Conflict:
 
     @property
     def is_with_itself(self) -> bool:
-        """Whether the holder has the same task id and is not over, as a copy of the message is."""
+        """Whether the holder has the same task id and has not finished, as after a redelivery."""
         return self.holder.task_id == self.task_id != "" and not self.is_holder_over
 
     @property
     def is_rate_limited(self) -> bool:
-        """Whether only ``lock_rate`` keeps the run from starting, for ``holder.ttl_left`` s."""
+        """Whether only ``lock_rate`` blocks the task, for another ``holder.ttl_left`` seconds."""
         return self.holder.state == "rate_limited"
 
     @property
     def was_under_way(self) -> bool:
-        """Whether this is a retry or a redelivered copy, so that its body may have run before."""
+        """Whether this is a retry or a redelivery, so that the task's code may have run before."""
         return self.retries > 0 or self.is_redelivered
 
     @property
     def was_let_in_before(self) -> bool:
-        """Whether this is a retry, was redelivered, or was requeued before."""
+        """Whether this is a retry or a redelivery, or the task has been requeued."""
         return self.was_under_way or self.requeues > 0
 
     def left(self, default: float = math.inf) -> float:
-        """Seconds that the run may still wait. ``default`` replaces an unset wait timeout."""
+        """Return the seconds that the task may still wait.
+
+        ``default`` is used as the timeout if the task has no ``lock_wait_timeout``.
+        """
         timeout = default if self.lock_wait_timeout is None else self.lock_wait_timeout
         return min(timeout, self.longest_wait) - self.waited
 

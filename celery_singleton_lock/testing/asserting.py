@@ -20,16 +20,17 @@ LOOK_EVERY = 0.01
 
 
 def assert_duplicate(result: Any, of: Any = None, timeout: float = 10.0) -> None:
-    """Assert that a call was skipped, or not even published, because another run has the lock.
+    """Assert that a call was skipped, or was not even sent, because another task holds the lock.
 
     Args:
         result: What ``delay()`` returned.
-        of: The run that must have the lock: the holder from :func:`held`, or the result of another
-            call. By default any run. If several have the lock, a duplicate knows only one of them.
+        of: The task that must hold the lock: the holder from :func:`held`, or the result of another
+            call. By default, any holder is accepted. Leave it out if the lock has several holders,
+            because a duplicate only records one of them.
         timeout: Seconds to wait for a worker.
 
     Raises:
-        AssertionError: The call ran, or it was a duplicate of another run.
+        AssertionError: The call ran, or it was a duplicate of a different task.
     """
     __tracebackhide__ = True
     holder = _holder(result, timeout)
@@ -54,7 +55,7 @@ def _holder(result: Any, timeout: float) -> Holder | None:
 
 @contextmanager
 def assert_not_run(task: Any) -> Iterator[None]:
-    """Assert that ``task`` does not run in a ``with`` block. A direct call is no run.
+    """Assert that ``task`` does not run in a ``with`` block. Direct calls are not detected.
 
     ::
 
@@ -64,7 +65,7 @@ def assert_not_run(task: Any) -> Iterator[None]:
     With a worker, wait for the results inside the block.
 
     Raises:
-        AssertionError: A run of the task took its lock.
+        AssertionError: The task acquired its lock inside the block.
         ConfigurationError: ``singleton_enabled`` is ``False``.
     """
     __tracebackhide__ = True
@@ -91,7 +92,7 @@ def assert_not_run(task: Any) -> Iterator[None]:
 
 
 def assert_free(lock: Lock, timeout: float = 10.0) -> None:
-    """Assert that a lock is free: not held, and not kept for a retry or a publish.
+    """Assert that a lock is free: not held, not locked for a retry, and not reserved for a call.
 
     Args:
         lock: ``task.lock(...)``, or ``lock(app, name, ...)``.

@@ -35,15 +35,15 @@ _VERBS |= {"run_operations", "report_steps", "stop_steps", "workflows"}
 
 @contextmanager
 def fresh_locks(app: Any, longest_wait: float | timedelta = 5.0) -> Iterator[None]:
-    """Store the locks of ``app`` in memory for a ``with`` block. At its start, no lock is held.
+    """Store the locks of ``app`` in memory for a ``with`` block, starting with none held.
 
     An eager call of a task with ``lock_debounce`` waits for :func:`let_time_pass`, and so does the
-    retry of ``back_off()``. The ``get()`` of their results lets that time pass.
+    retry of ``back_off()``. Calling ``get()`` on their results also moves the clock forward.
 
     Args:
         app: The Celery app.
-        longest_wait: Seconds after which a waiting run fails with ``LockHeldError``, whatever its
-            task says. Otherwise a run that finds its lock :func:`held` could wait for ever.
+        longest_wait: Seconds after which a waiting task fails with ``LockHeldError``, whatever its
+            options are. Otherwise, a task that finds its lock :func:`held` could wait for ever.
     """
     address = {"singleton_store_url": "memory://"}
     with settings(app, **address, singleton_longest_wait=longest_wait):
@@ -67,7 +67,7 @@ def settings(app: Any, **values: Any) -> Iterator[None]:
         with settings(app, singleton_longest_wait=0, task_always_eager=True):
             ...
 
-    A worker that is already running keeps its store.
+    A worker that is already running keeps its lock store.
 
     Raises:
         ConfigurationError: There is no such setting, or tasks read it only once.

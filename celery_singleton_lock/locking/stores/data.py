@@ -350,16 +350,17 @@ class Acquisition(NamedTuple):
 
 
 class LockStatus(NamedTuple):
-    """One lock that is held, kept, paused or waited for, as people see it.
+    """The status of a lock that is held, stays locked after a run, is paused or is waited for.
 
     Attributes:
-        key: The lock key. For a reservation that lies beside its lock, the reservation's key.
-        holder: Who has the lock, with state and ttl; ``None`` if it is free. If several runs have
-            it, the one that took it first.
-        waiting: How many runs wait for it: parked by their worker, awake, or in their queue.
-            Runs that died within the last seconds may still count.
-        pause: If an operator has paused the lock: who and why, as a holder whose state is
-            ``"paused"``. A run that has the lock already keeps it until the run ends.
+        key: The lock key. If a reservation is stored separately from its lock, this is the
+            reservation's key.
+        holder: Who holds the lock, with ``state`` and ``ttl_left`` set, or ``None`` if it is free.
+            With several holders, it is the one that acquired the lock first.
+        waiting: How many tasks are waiting for the lock, whether in a worker or in their queue.
+            Tasks whose worker crashed in the last few seconds may still be counted.
+        pause: If an operator has paused the lock, a ``Holder`` with the state ``"paused"`` that
+            says who did so and why. A task that already holds the lock keeps it until it ends.
     """
 
     key: str
@@ -369,11 +370,11 @@ class LockStatus(NamedTuple):
 
 
 class Seat(NamedTuple):
-    """One of the holders of a lock.
+    """One of the permits of a lock, and who holds it. A lock with ``lock_limit=3`` has three seats.
 
     Attributes:
-        holder: The run, with state and ttl.
-        limit: How many runs it allows at once, itself included: its ``lock_limit``.
+        holder: Who holds this seat, with ``state`` and ``ttl_left`` set.
+        limit: The holder's ``lock_limit``: how many tasks may run at once, including itself.
     """
 
     holder: Holder
@@ -381,17 +382,18 @@ class Seat(NamedTuple):
 
 
 class Waiter(NamedTuple):
-    """A run that waits for a lock, as people see it.
+    """A task that is waiting in line for a lock.
 
     Attributes:
-        task_id: The task id of the run; empty for code that is no task.
-        worker: Its worker, or the host name outside a worker.
-        pid: The process that it waits in, or was in last.
-        since: Since when it waits, in seconds since the epoch.
-        state: ``"parked"``: in its worker's main process, without a slot; ``"awake"``: in its slot,
-            or in code that is no task; ``"queued"``: in its queue, for a moment.
-        behind: How many more runs of the same worker wait right behind it. The store knows only
-            their number.
+        task_id: The id of the task; empty for a manual lock.
+        worker: The name of its worker, or the host name outside a worker.
+        pid: The process in which it is waiting, or last waited.
+        since: When it began to wait, in seconds since the epoch.
+        state: ``"parked"`` if it waits in the worker without using a worker process, ``"awake"`` if
+            it waits in a worker process or outside a task, and ``"queued"`` if it has been briefly
+            requeued.
+        behind: How many more tasks of the same worker are waiting right behind it. The lock store
+            only knows their number.
     """
 
     task_id: str

@@ -19,15 +19,15 @@ KINDS: tuple[Kind, ...] = ("limit", "rate")
 
 
 class Override(NamedTuple):
-    """A limit or a rate that an operator has set for some time.
+    """A limit or a rate that an operator has set temporarily.
 
     Attributes:
-        value: The limit; or the rates, each a :class:`Rate`.
-        is_ceiling: Whether it only lowers what a task says. If not, it replaces that.
-        set_by: Who has set it, and why.
-        seconds_left: For how much longer it holds.
-        since: When it was set, in seconds since the epoch by the store's clock.
-        is_of_task: Whether it holds for all locks with this lock name.
+        value: The limit, or a tuple of :class:`Rate` objects.
+        is_ceiling: True if it can only lower the task's own value, and False if it replaces it.
+        set_by: Who set it, and why.
+        seconds_left: Seconds until it ends.
+        since: When it was set, in seconds since the epoch, by the lock store's clock.
+        is_of_task: Whether it applies to all locks with this lock name.
     """
 
     value: int | tuple[Rate, ...]
@@ -39,12 +39,12 @@ class Override(NamedTuple):
 
 
 class RateUse(NamedTuple):
-    """How much of a rate a lock has used.
+    """How much of a rate limit a lock has used.
 
     Attributes:
-        rate: The rate.
-        used: How many runs have started within its last period.
-        next_in: Seconds until it allows the next start; 0.0 if it does so now.
+        rate: The rate limit.
+        used: How many tasks have started within the last period.
+        next_in: Seconds until the next start is allowed, or 0.0 if it is allowed now.
     """
 
     rate: Rate
@@ -53,13 +53,15 @@ class RateUse(NamedTuple):
 
 
 class Limits(NamedTuple):
-    """What the store knows of a lock's limits, apart from the ``lock_limit`` of each holder.
+    """The rate limits and overrides of a lock. For a holder's ``lock_limit``, see ``Seat``.
 
     Attributes:
-        rates: The rates that apply now. The store learns a task's rates from its runs, so without
-            an override this is empty once the last start is a whole period old.
-        limit_override: The limit that an operator has set. That of the lock beats that of its task.
-        rate_override: Likewise, the rate.
+        rates: The rate limits that apply now. The lock store learns a task's rates when the task
+            runs, so without an override this is empty once a whole period has passed since the last
+            start.
+        limit_override: The limit that an operator has set. An override for this lock takes
+            precedence over one for its whole task.
+        rate_override: The rates that an operator has set, with the same precedence.
     """
 
     rates: tuple[RateUse, ...] = ()

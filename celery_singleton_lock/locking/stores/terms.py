@@ -20,11 +20,11 @@ _TOKEN = re.compile(r"(?:([1-9][0-9]*)\.)?[^./]*(?:/((?:[0-9]+/[0-9]+/?)*))?")
 
 
 class Rate(NamedTuple):
-    """At most so many starts in any period of that length.
+    """A rate limit: at most ``starts`` tasks may start in any ``period``.
 
     Attributes:
-        starts: How many starts.
-        period: The period in seconds.
+        starts: How many starts are allowed.
+        period: The length of the period, in seconds.
     """
 
     starts: int

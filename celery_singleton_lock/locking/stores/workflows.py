@@ -113,12 +113,12 @@ class Answer(NamedTuple):
 
 
 class Step(NamedTuple):
-    """A step of a workflow, as people see it.
+    """A running or queued step of a workflow.
 
     Attributes:
-        task_name: Its task.
+        task_name: The name of the step's task.
         task_id: Its task id.
-        worker: Where it runs; empty if it is queued.
+        worker: The worker that is running it; empty if it is queued.
     """
 
     task_name: str
@@ -127,18 +127,19 @@ class Step(NamedTuple):
 
 
 class WorkflowStatus(NamedTuple):
-    """A workflow that has a lock, as people see it.
+    """The status of a workflow that holds a lock.
 
     Attributes:
-        fencing_token: That of its :class:`Holder`.
-        is_first_run_on: Whether its first run has not ended yet.
-        is_interrupted: Whether a newer call has interrupted it.
-        idle_for: Seconds since one of its steps last started, ended, or was known to run or wait;
-            ``None`` if none was reported yet.
-        running: How many steps run.
-        queued: How many steps are to come, including those that wait for a lock of their own.
-        running_steps: Some of the running steps.
-        queued_steps: Some of the queued steps, those first that are due first.
+        fencing_token: The same as in the workflow's :class:`Holder`.
+        is_first_run_on: Whether the task that started the workflow has not reported its end yet.
+        is_interrupted: Whether a newer call has interrupted the workflow.
+        idle_for: Seconds since a step last started, finished, sent a heartbeat or was reported as
+            waiting. ``None`` until the first such report.
+        running: How many steps are running.
+        queued: How many steps have been sent and have not started yet, including those that are
+            waiting for a lock of their own.
+        running_steps: A selection of the running steps.
+        queued_steps: A selection of the queued steps, ordered by when they are due.
     """
 
     fencing_token: int
