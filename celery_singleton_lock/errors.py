@@ -55,7 +55,7 @@ class Holder:
     def __str__(self) -> str:
         since = datetime.fromtimestamp(self.since, timezone.utc).isoformat(" ", "seconds")
         if self.state == "paused":
-            text = f"a pause by {self.worker} since {since}"
+            text = f"a pause by {self.worker}, since {since}"
         elif self.state == "rate_limited":
             text = f"its rate limit ({self.worker}); next start in {self.ttl_left or 0:.1f} s"
         elif self.state == "reserved":  # then `worker` is the host that has published the run

@@ -61,7 +61,7 @@ def _pause(run: Run, seconds: float) -> None:
             f"back_off() needs a lock store with knows_overrides = True, and {store} does not "
             "have that. Set singleton_store_url to a Redis URL"
         )
-    paused_by = f"{run.claimant().worker}: task {run.id} is backing off"
+    paused_by = f"{run.claimant().worker}: task {run.id} called back_off()"
     key = outer_key(run.task.app, run.key)  # the retry of a first run has an inner lock
     try:
         store.back_off(key, paused_by, os.getpid(), seconds)

@@ -139,7 +139,7 @@ class LockAdmin(admin.ModelAdmin):
     def get_urls(self) -> list[Any]:
         """Only our three pages, and none of the admin's forms."""
         views = {
-            "changelist": ("", self.changelist_view),
+            "changelist": ("", self._list_view),
             "lock": ("details/", self._lock_view),
             "task": ("task/", self._task_view),
         }
@@ -179,6 +179,9 @@ class LockAdmin(admin.ModelAdmin):
 
     def _app(self) -> Any:
         return self.celery_app or app_or_default()
+
+    def _list_view(self, request: Any) -> Any:
+        return self.changelist_view(request, {"title": "Locks"})
 
     def _lock_view(self, request: Any) -> Any:
         key, reports = request.GET.get("key", ""), self.reports(request)

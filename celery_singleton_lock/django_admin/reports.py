@@ -257,10 +257,11 @@ def _row_of(lock: SeenLock, states: RunStates, arguments: dict[str, str]) -> Row
     shown = troubled_first(lock.per_holder(), states)[0]
     details = []
     if lock.is_shared and lock.seats:
-        details.append(f"{len(lock.seats)} of {amount(lock.limit)} seats")
+        one_of_several = ", one holder shown" if len(lock.seats) > 1 else ""
+        details.append(f"{len(lock.seats)} of {amount(lock.limit)} seats{one_of_several}")
     if lock.rates:
         used, next_start = rate_cells(lock)
-        details.append(f"rate: {used}" + ("" if next_start == "-" else f", next {next_start}"))
+        details.append(f"used {used}" + ("" if next_start == "-" else f", next {next_start}"))
     if flow := shown.workflow:
         details.append(f"steps: {flow.running} running, {flow.queued} queued")
     if lock.overrides:

@@ -81,7 +81,7 @@ def test_the_pages_show_each_kind_of_lock_to_those_who_have_the_permission(site)
     export = rows["shop.export"]
     assert (export["state"], export["alive"], export["waiting"]) == ("held", "yes", "1")
     assert (export["task"], export["worker"]) == ("export-1", "w1@shop")
-    assert rows["shop.render"]["details"] == "2 of 2 seats"
+    assert rows["shop.render"]["details"] == "2 of 2 seats, one holder shown"
     assert rows["shop.call_partner"]["state"] == "rate limited"
     assert rows["shop.nightly"]["state"] == "workflow"
     listed = json.loads(site.run("celery", "-A", "admin_site", "singleton", "list", "--json"))
