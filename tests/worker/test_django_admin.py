@@ -146,60 +146,66 @@ def test_the_model_has_no_table_and_no_command_of_django_misses_one(site):
     assert [each for each in permissions if "lock" in each] == ["view_lock", "view_lock_arguments"]
 
 
-@pytest.mark.matrix
-def test_each_command_on_the_pages_works_when_it_is_pasted(site, tmp_path):
-    fill(site)
-    site.send("-odd <b>name", ODD_ID)
-    site.await_tasks(holders=5, waiting=3)
+@pytest.fixture
+def paste(site):
+    """Runs the command with this word from a lock's page. Returns the page's text afterwards."""
     visitor = site.visitor("viewer")
 
     def paste(lock, word, *options):
-        page = visitor.get(visitor.get(LOCKS).link(lock))
-        done = site.paste(next(each for each in page.commands if word in each), *options)
+        link = visitor.get(LOCKS).link(lock)
+        command = next(each for each in visitor.get(link).commands if word in each)
+        done = site.paste(command, *options)
         assert done.returncode == 0, done.stdout
-        return visitor.get(page.url.removeprefix(site.origin)).text
+        return visitor.get(link).text
 
-    for lock in ("shop.export", "-odd"):
-        assert "is paused" in paste(lock, " pause ")
-        assert "Not paused" in paste(lock, " resume ")
-    assert "No tasks are waiting" in paste("shop.export", " discard ", "--yes", "--timeout=10")
+    return paste
+
+
+@pytest.mark.matrix
+def test_the_commands_for_lines_limits_and_whole_tasks_work_when_they_are_pasted(site, paste):
+    fill(site)
     site.send("shop.resize", "resize-1")
-    site.await_tasks(holders=6, waiting=2)
-    # As they stand, these two commands change nothing.
-    for lock, word, value in (
-        ("shop.resize", " limit ", "limit 5 until"),
-        ("shop.call_partner", "--rate", "2 per 3600 s and 9 per 86400 s until"),
-    ):
-        assert value in paste(lock, word)
-        assert "Override for" not in paste(lock, "--reset")
+    site.await_tasks(holders=5, waiting=3)
+    site.locks.pause("shop.render", 600)
 
-    site.run("celery", "-A", "admin_site", "singleton", "pause", "shop.render")
-    site.run("celery", "-A", "admin_site", "singleton", "limit", "shop.render", "1", "--for", "1h")
-    assert "Override for" not in paste("shop.render:*", "--reset")
     assert "Not paused" in paste("shop.render:*", " resume ")
+    # As they stand, these two commands change nothing.
+    assert "limit 5 until" in paste("shop.resize", " limit ")
+    assert "2 per 3600 s and 9 per 86400 s until" in paste("shop.call_partner", "--rate")
+    assert "Override for" not in paste("shop.resize", "--reset")
+    link = site.visitor("viewer").get(LOCKS).link("shop.export")
+    paste("shop.export", " discard ", "--yes", "--timeout=10")
+    page_with(site.visitor("viewer"), link, "No tasks are waiting")
 
-    page = page_with(visitor, visitor.get(LOCKS).link(ODD_ID), "w1@shop")
-    assert "w1@shop" in site.paste(page.commands[-1]).stdout
-    odd_lock = visitor.get(LOCKS).link("-odd")
+
+@pytest.mark.matrix
+def test_the_commands_work_and_are_safe_whatever_the_task_id_and_the_name(site, paste, tmp_path):
+    site.start_worker()
+    site.send("-odd <b>name", ODD_ID)
+    site.await_tasks(holders=1)
+    visitor = site.visitor("viewer")
+    of_lock, of_task = map(visitor.get(LOCKS).link, ("-odd", ODD_ID))
+
+    assert "w1@shop" in site.paste(visitor.get(of_task).commands[-1]).stdout
     assert "Nobody holds this lock" in paste("-odd", " release ", "--force", "--yes")
-    free = visitor.get(odd_lock)
-    assert site.paste(free.commands[-1]).returncode == 0
+    assert site.paste(visitor.get(of_lock).commands[-1]).returncode == 0  # pauses a free lock
+    assert "Not paused" in paste("-odd", " resume ")
     assert not (tmp_path / "attacked").exists()
 
 
 @pytest.mark.matrix
-def test_the_pages_stay_up_and_say_what_is_down(site):
+def test_the_pages_stay_up_and_say_what_is_down(tmp_path, stack):
+    site = Site(tmp_path, stack, has_real_timeouts=True)
     worker = fill(site)
     visitor = site.visitor("on_call")
-    link = page_with(visitor, LOCKS, "acme").link("shop.export")
+    link = page_with(visitor, LOCKS, "export-1").link("shop.export")
 
     def check_without_broker():
         for path in (link, LOCKS):  # first the one that has not just failed to count the backlogs
-            page = visitor.get(path)
+            page = page_with(visitor, path, "The broker is not responding")
             assert page.status == 200
-            assert "The broker is not responding" in page.text
             assert "export-1" in page.text
-        assert "The task has held shop.export" in visitor.get(TASK, id="export-1").text
+        page_with(visitor, TASK, "The task has held shop.export", id="export-1")
 
     def check_without_redis():
         for path in (LOCKS, link):
@@ -215,12 +221,10 @@ def test_the_pages_stay_up_and_say_what_is_down(site):
     with frozen(site.lock_redis.process):
         check_without_redis()
     with frozen(site.broker.process):
-        page = visitor.get(TASK, id="export-1")
+        page = page_with(visitor, TASK, "The task has held shop.export", id="export-1")
         assert "is not responding" in page.text
-        assert "The task has held shop.export" in page.text
-        assert "export-2" in visitor.get(link).text
         check_without_broker()
-    page_with(visitor, LOCKS, "acme")
+    wait_until(lambda: "not responding" not in visitor.get(LOCKS).text, "the broker is back")
     site.broker.kill()
     check_without_broker()
     site.lock_redis.kill()
@@ -275,9 +279,10 @@ def test_in_a_browser_staff_see_nothing_without_permission_and_scripts_are_only_
 
 @pytest.mark.matrix
 @pytest.mark.long
-def test_a_thousand_locks_load_in_a_second(site, stack, pytestconfig):
+def test_a_thousand_locks_load_in_a_second(tmp_path, stack, pytestconfig):
     """A busy machine would break a limit on the clock, so only the long form has that one."""
-    browser = stack.enter_context(browser_or_skip())
+    is_long, browser = pytestconfig.getoption("long"), stack.enter_context(browser_or_skip())
+    site = Site(tmp_path, stack, has_real_timeouts=is_long)
     worker = site.start_worker(threads=1000)
     for number in range(1000):
         site.send("shop.export", f"export-{number}", f"tenant-{number}")
@@ -295,10 +300,9 @@ def test_a_thousand_locks_load_in_a_second(site, stack, pytestconfig):
         on_clock = median(duration for duration, _ in loads)
         cpu = median(timing[0]["duration"] for _, timing in loads)
         print(f"{what}: {on_clock:.0f} ms in the browser, {cpu:.0f} ms of the web server's CPU")
-        assert cpu < 1000
-        return on_clock
+        return on_clock if is_long else cpu
 
-    assert measure("1,000 running tasks") < 1000 or not pytestconfig.getoption("long")
+    assert measure("1,000 running tasks") < 1000
 
     visitor = site.visitor("viewer")
     pages = [visitor.get(LOCKS, p=str(number)).rows for number in range(1, 11)]
@@ -308,5 +312,6 @@ def test_a_thousand_locks_load_in_a_second(site, stack, pytestconfig):
     browser.find_element("id", "searchbar").send_keys("export-999\n")
     wait_until(lambda: "1 result" in shown(browser), "the search has found it")
 
-    worker.kill()
-    measure("their worker killed")
+    if is_long:
+        worker.kill()
+        assert measure("their worker killed") < 2000

@@ -23,6 +23,7 @@ from celery import Celery
 
 from celery_singleton_lock import locks
 from pages import ROOT
+from patience import patient
 from ports import ReservedPort
 from redis_server import END_WITH_PARENT
 from servers import redis_or_skip
@@ -92,12 +93,16 @@ class Visitor:
 
 
 class Site:
-    """Starts the servers in ``folder``, and leaves it to ``stack`` to stop them."""
+    """Starts the servers in ``folder``, and leaves it to ``stack`` to stop them.
 
-    def __init__(self, folder: Path, stack: ExitStack, lock_ttl: float = LOCK_TTL) -> None:
+    Unless it ``has_real_timeouts``, Redis and the worker get the time that a busy machine needs.
+    """
+
+    def __init__(self, folder: Path, stack: ExitStack, has_real_timeouts: bool = False) -> None:
         self._folder, self._stack = folder, stack
         self.broker = stack.enter_context(redis_or_skip())
         self.lock_redis = stack.enter_context(redis_or_skip())
+        url = self.lock_redis.url()
         paths = [ROOT / "tests" / "support" / "apps", os.environ.get("PYTHONPATH")]
         self._environment = {
             **os.environ,
@@ -105,12 +110,13 @@ class Site:
             "DJANGO_SETTINGS_MODULE": "admin_site.settings",
             "SITE_BROKER": self.broker.url(0),
             "SITE_BACKEND": self.broker.url(1),
-            "SITE_LOCKS": self.lock_redis.url(),
-            "SITE_LOCK_TTL": str(lock_ttl),
+            "SITE_LOCKS": url if has_real_timeouts else patient(url),
+            "SITE_LOCK_TTL": str(LOCK_TTL),
+            "SITE_WORKER_TIMEOUT": "" if has_real_timeouts else "3",
             "SITE_DB": str(folder / "db.sqlite3"),
         }
         self.app = stack.enter_context(Celery(broker=self.broker.url(0), set_as_current=False))
-        self.app.conf.singleton_store_url = self.lock_redis.url()
+        self.app.conf.singleton_store_url = patient(url)
         self.locks = locks(self.app)
         self.run("admin_site.users")
         port = ReservedPort()

@@ -1,7 +1,15 @@
+import os
 import time
 
 from django.contrib import admin
 from django.urls import path
+
+from celery_singleton_lock.django_admin.admin import LockAdmin
+from celery_singleton_lock.django_admin.models import Lock
+
+if seconds := os.environ["SITE_WORKER_TIMEOUT"]:
+    admin.site.unregister(Lock)
+    admin.site.register(Lock, LockAdmin, worker_timeout=float(seconds))
 
 urlpatterns = [path("admin/", admin.site.urls)]
 
