@@ -9,7 +9,7 @@ import shutil
 import sqlite3
 import subprocess
 import sys
-from contextlib import suppress
+from contextlib import closing, suppress
 from importlib.metadata import version
 from pathlib import Path
 
@@ -183,7 +183,7 @@ class Reader:
                 client.execute_command(*line.split())
 
     def _sql(self, text: str, name: str) -> None:
-        with sqlite3.connect(":memory:") as database:
+        with closing(sqlite3.connect(":memory:")) as database:
             database.executescript(text)
 
     def _toml(self, text: str, name: str) -> None:
