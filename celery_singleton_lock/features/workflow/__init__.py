@@ -13,6 +13,7 @@ makes it a step, and so does each message of a step. So nothing here has to unde
 
 from __future__ import annotations
 
+import sys
 import weakref
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
@@ -30,6 +31,7 @@ from ...body.run import Run
 from ...body.start import RunHooks
 from ...body.store_access import ask
 from ...errors import ConfigurationError
+from ...internals import is_of_package
 from ...locking.store_lease import StoreLease
 from ...locking.stores.base import LockRequest, Mark
 from ...locking.stores.workflows import OF_WORKFLOW
@@ -146,7 +148,15 @@ def _leave(
     """The release of a first run, after which its steps have the lock."""
     run, flow = its_run(), member.workflow
     is_unfinished = run and not run.is_eager and run.state in (None, states.REJECTED)
-    if run and is_unfinished and may_publish_later(run.task, run.task.request):
+    # Celery reports a terminated greenlet without waiting for it. So the main loop may be done
+    # already, and nobody would end a placeholder. Nor does a terminated task get errbacks.
+    is_terminated = is_of_package(type(sys.exc_info()[1]), "greenlet")
+    if (
+        run
+        and is_unfinished
+        and not is_terminated
+        and may_publish_later(run.task, run.task.request)
+    ):
         with member.locks.refusals(ENDS_EARLY).logged():  # the main process or its lease ends it
             Member(
                 member.app, flow._replace(fencing_token=0), "", placeholder(flow, "child")

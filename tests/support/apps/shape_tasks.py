@@ -252,10 +252,15 @@ def _meet(self, label, ending):
         raise Ignore
     if ending == "reject" or (ending == "requeue" and is_first_time):
         raise Reject(requeue=ending == "requeue")
-    if ending == "terminated":
-        app.control.revoke(self.request.id, terminate=True)
-    while ending in ("soft", "hard", "terminated"):
-        work(self, label, "victim", 0.1)
+    try:
+        if ending == "terminated":
+            app.control.revoke(self.request.id, terminate=True)
+        while ending in ("soft", "hard", "terminated"):
+            work(self, label, "victim", 0.1)
+    except BaseException as error:
+        if type(error).__name__ == "GreenletExit":
+            time.sleep(0.5)  # it cleans up, so Celery has reported its end before it really ends
+        raise
     return object() if ending == "unserializable" else None
 
 
