@@ -30,6 +30,7 @@ from .mutexes import new_mutex
 from .options.lock_options import LockOptions, is_enabled
 from .options.policies import POLICIES
 from .signals import lease_lost, lock_acquired, lock_refused, lock_released, outage_began
+from .worker.startup_warnings import tasks_that_lock
 
 logger = logger_of(__name__)
 
@@ -129,11 +130,7 @@ def _start_at_zero(sender: Any, **_: Any) -> None:
     Prometheus's rate() and increase() ignore the first value of a series. Without a 0 to start
     from, they would miss a task's first conflict, wait or lost lock after each restart.
     """
-    names = [
-        plain(name)
-        for name, task in sender.app.tasks.items()
-        if isinstance(getattr(task, "_singleton_checked", None), LockOptions)
-    ]
+    names = [plain(task.name) for task in tasks_that_lock(sender.app)]
     # A policy that waits for the holder's result reports its own name as the outcome.
     sharing = [name for name, policy in POLICIES.items() if policy.awaits_outcomes]
     with _counting:
