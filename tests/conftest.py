@@ -15,7 +15,6 @@ from redis import Connection
 import released
 from no_cloud import without_cloud
 from ports import ReservedPort
-from present import has_feature
 from redis_server import RedisServer, RedisServerNotFound, server_binary
 from servers import redis_or_skip, sqs_or_skip
 from sqs_server import SqsServer
@@ -28,9 +27,6 @@ SAMPLED = 11
 WITH_WORKERS = Path(__file__).with_name("worker")
 #: On prefork a test is run everywhere, on these pools by the matrix, with each Celery.
 OTHER_POOLS = frozenset({"threads", "gevent", "eventlet", "solo"})
-#: Modules of ``features/`` that no other one needs. See support/apps/present.py.
-REMOVABLE = ("debounce", "interrupt", "join")
-collect_ignore_glob = [f"*/test_{name}.py" for name in REMOVABLE if not has_feature(name)]
 
 #: What there is more of in the long forms: how much as a rule, and how much there.
 COUNTS = {
@@ -64,7 +60,6 @@ MARKERS = [
     "by_version: its outcome depends on the Python, Celery or redis-py; each supported one runs it",
     "long: has a long form, which `tox run -e long` runs",
     "only_long: is run only there",
-    "feature(*names): needs these modules of features/, and is not in their own test files",
     "sqs: needs the emulator of Amazon SQS, so `tox run` leaves it out",
     "worker: is in tests/worker",
     "promised(when, where): holds a cell of the table in docs/operations/choose-a-redis.md",
@@ -162,9 +157,6 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         if "sqs" in item.fixturenames or item.get_closest_marker("sqs"):
             item.add_marker("sqs")
             item.add_marker("matrix")
-        for name in REMOVABLE:
-            if _needs(item, name) and not has_feature(name):
-                item.add_marker(pytest.mark.skip(f"features/{name}.py was deleted"))
         if item.get_closest_marker("only_long"):
             item.add_marker("matrix")
             item.add_marker("long")
@@ -175,13 +167,6 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         elif _is_on_other_pool(item):
             item.add_marker("matrix")
             item.add_marker("by_version")
-
-
-def _needs(item: pytest.Item, feature: str) -> bool:
-    """Whether the test is marked with this feature, or is the case of a table that has its name."""
-    values = item.callspec.params.values() if hasattr(item, "callspec") else ()
-    names = (value if isinstance(value, str) else getattr(value, "name", "") for value in values)
-    return feature in names or any(feature in mark.args for mark in item.iter_markers("feature"))
 
 
 def _is_on_other_pool(item: pytest.Item) -> bool:

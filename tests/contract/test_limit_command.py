@@ -17,7 +17,6 @@ from limited_tasks import runs
 
 __all__ = ["app", "runs", "singleton_says"]
 
-pytestmark = pytest.mark.feature("rate_limit")
 FOR_A_DAY = ("--for", "1d")
 
 

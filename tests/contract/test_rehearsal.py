@@ -24,14 +24,6 @@ KINDS = {
     "waiting": {"lock_scope": "workflow", "on_conflict": "wait"},
 }
 #: Kind of key → the feature that has it.
-FEATURES = {
-    "starts": "delivery_limit",
-    "newest": "rerun",
-    "instead": "join",
-    "burst": "debounce",
-    "called": "interrupt",
-    "waiting": "workflow",
-}
 
 
 @pytest.fixture(scope="module")
@@ -104,13 +96,7 @@ def test_each_kind_of_key_that_the_scripts_list_is_tried_here():
     assert {*re.findall(r"`singleton:(?:\{23\}:)?([a-z]+)", page), "1", "check"} == KINDS.keys()
 
 
-def marked(kind):
-    return pytest.param(
-        kind, marks=[pytest.mark.feature(FEATURES[kind])] if kind in FEATURES else []
-    )
-
-
-@pytest.mark.parametrize("kind", [marked(kind) for kind in KINDS])
+@pytest.mark.parametrize("kind", KINDS)
 def test_a_kind_of_key_that_is_left_out_is_named_if_a_task_needs_it(server, kind):
     others = only(*KINDS.keys() - {kind})
 

@@ -81,7 +81,6 @@ def is_now(moment):
     return abs(moment - time.time()) < LONG
 
 
-@pytest.mark.feature("debounce")
 def test_the_current_tree_leaves_what_is_on_record(earlier, current, client):
     states = records.read(earlier, "in_redis")
     left = {state: left_in_redis.leave(state, current, client) for state in states}
@@ -457,7 +456,6 @@ def test_a_process_that_was_roused(left):
 
 
 @pytest.mark.parametrize("state", ["a debounced call is noted", "a debounced call has given way"])
-@pytest.mark.feature("debounce")
 def test_an_older_call_gives_way_to_a_debounced_one(left, state):
     store = left(state)
 
@@ -467,7 +465,6 @@ def test_an_older_call_gives_way_to_a_debounced_one(left, state):
     assert store.newer_delayed(delayed(2)) is None
 
 
-@pytest.mark.feature("debounce")
 def test_the_copy_of_a_debounced_call_that_was_let_through_does_not_give_way(left):
     store = left("a debounced call was let through")
 
@@ -475,7 +472,6 @@ def test_the_copy_of_a_debounced_call_that_was_let_through_does_not_give_way(lef
     assert store.newer_delayed(delayed(0)).task_id == UPDATES[2].task_id
 
 
-@pytest.mark.feature("debounce")
 def test_no_call_gives_way_to_a_debounced_one_that_is_revoked(left):
     assert left("a debounced call is revoked").newer_delayed(delayed(1)) is None
 

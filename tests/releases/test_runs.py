@@ -76,7 +76,6 @@ def left_by_the_current_tree(url):
     return records.play(PACKAGE, "by_runs", url)
 
 
-@pytest.mark.feature("debounce", "join")
 def test_the_current_tree_leaves_what_is_on_record_and_the_release_reads_its_messages(
     redis_server, client, earlier, release
 ):

@@ -29,7 +29,6 @@ def current() -> list[str]:
     return subprocess.run(words, stdout=subprocess.PIPE, text=True, check=True).stdout.splitlines()
 
 
-@pytest.mark.feature("debounce", "join")
 def test_all_that_programs_use_is_still_there_and_takes_the_same_calls(earlier, recorded):
     broken = breaks(recorded, current())
 

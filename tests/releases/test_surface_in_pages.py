@@ -5,8 +5,6 @@ from __future__ import annotations
 import subprocess
 import sys
 
-import pytest
-
 import programs
 from pages import blocks
 from released import SUPPORT
@@ -15,7 +13,6 @@ from released import SUPPORT
 ABOUT_TESTS, SLOW = "test-your-tasks.md", "test_worker.py"
 
 
-@pytest.mark.feature("debounce", "join")
 def test_tasks_are_defined_as_the_pages_say(earlier, monkeypatch):
     monkeypatch.setenv("PYTHONPATH", str(SUPPORT))
     pages = sorted(each for each in earlier.recorded.glob("pages/*.md") if each.name != ABOUT_TESTS)

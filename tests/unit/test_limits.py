@@ -123,7 +123,6 @@ def test_code_that_shares_a_lock_does_not_seem_to_have_it_alone(app):
         lock(app, "export").acquire()
 
 
-@pytest.mark.feature("join")
 def test_a_callable_cannot_join_one_of_several_holders(new_task, another_takes):
     task = new_task(lock_limit=2, on_conflict=lambda conflict: "join")
     assert all(another_takes(task.lock()) for _ in range(2))

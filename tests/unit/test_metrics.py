@@ -84,9 +84,7 @@ def test_what_ends_without_a_lock_or_loses_it_is_counted(counted):
     assert counted("hold_seconds_count", task="loses") == 1
 
 
-@pytest.mark.parametrize(
-    "outcome", ["skip", pytest.param("join", marks=pytest.mark.feature("join"))]
-)
+@pytest.mark.parametrize("outcome", ["skip", "join"])
 def test_a_starting_worker_reports_zero_for_each_task_that_locks(counted, outcome):
     app = Celery("zero", set_as_current=False, changes={"singleton_store_url": "memory://"})
 
@@ -213,7 +211,6 @@ def test_a_refusal_by_a_rate_is_also_counted_by_itself(counted):
     assert counted("rate_limited_total", task="quota") == 1
 
 
-@pytest.mark.feature("rate_limit")
 @pytest.mark.parametrize(
     ("task", "limit", "runnable"),
     [("api", None, 3), ("api", 2, 2), ("export", 20, 20), ("by_plan", None, 1), ("by_plan", 9, 1)],
@@ -229,7 +226,6 @@ def test_a_backlog_without_workers_asks_only_for_the_slots_that_it_can_use(
     assert REGISTRY.get_sample_value("celery_singleton_runnable", {"task": task}) == runnable
 
 
-@pytest.mark.feature("rate_limit")
 def test_a_scrape_reads_rates_and_overrides_only_of_locks_with_a_line(watched):
     runs, store = Runs(watched), AppLocks.of(watched).store
     runs.ask("api", "a", "idle")

@@ -478,8 +478,6 @@ def test_a_back_off_without_a_store_goes_ahead_as_in_production(app):
 
 # Debouncing -----------------------------------------------------------------------------------
 
-debouncing = pytest.mark.feature("debounce")
-
 
 def new_index(app, **options):
     """A debounced task, and the texts with which it has run."""
@@ -493,7 +491,6 @@ def new_index(app, **options):
     return new_task(app, index, **{"lock_args": "doc_id", **late, **options}), ran
 
 
-@debouncing
 @pytest.mark.parametrize("lock_args", ["doc_id", lambda doc_id, text: doc_id])
 @pytest.mark.parametrize("propagates", [False, True])
 def test_a_burst_has_one_run_for_each_lock_with_the_newest_arguments(app, lock_args, propagates):
@@ -515,7 +512,6 @@ def test_a_burst_has_one_run_for_each_lock_with_the_newest_arguments(app, lock_a
     assert_duplicate(results[0], of=results[-1])
 
 
-@debouncing
 @pytest.mark.parametrize(("max_wait", "longest"), [(None, 50), (20, 20), (100, 100)])
 def test_a_steady_stream_has_its_first_run_in_the_last_countdown_of_the_max_wait(
     app, max_wait, longest
@@ -532,7 +528,6 @@ def test_a_steady_stream_has_its_first_run_in_the_last_countdown_of_the_max_wait
     assert ran[1:] == [longest - 1]
 
 
-@debouncing
 @pytest.mark.parametrize("max_wait", [10, 15, 60])
 def test_a_steady_stream_runs_as_rarely_as_its_max_wait_allows(app, max_wait):
     index, ran = new_index(app, lock_debounce=5, lock_debounce_max_wait=max_wait)
@@ -547,7 +542,6 @@ def test_a_steady_stream_runs_as_rarely_as_its_max_wait_allows(app, max_wait):
     assert waits <= {max_wait - 1, max_wait}
 
 
-@debouncing
 def test_a_call_without_a_countdown_runs_at_once_and_replaces_older_ones(app):
     index, ran = new_index(app, lock_debounce=5)
     older = index.delay(7, "older")
@@ -558,7 +552,6 @@ def test_a_call_without_a_countdown_runs_at_once_and_replaces_older_ones(app):
     assert_duplicate(older)
 
 
-@debouncing
 def test_a_call_that_may_expire_replaces_no_other(app):
     index, ran = new_index(app, lock_debounce=5)
     index.delay(7, "sure")
@@ -568,7 +561,6 @@ def test_a_call_that_may_expire_replaces_no_other(app):
     assert ran == ["sure", "unsure"]
 
 
-@debouncing
 def test_a_countdown_under_the_policy_alone_is_ignored_as_by_celery(app):
     index, ran = new_index(app, on_conflict="debounce")
 
@@ -577,7 +569,6 @@ def test_a_countdown_under_the_policy_alone_is_ignored_as_by_celery(app):
     assert ran == ["a"]
 
 
-@debouncing
 def test_no_call_waits_if_locks_are_switched_off(app):
     index, ran = new_index(app, lock_debounce=5)
 
@@ -587,7 +578,6 @@ def test_no_call_waits_if_locks_are_switched_off(app):
     assert ran == ["a"]
 
 
-@debouncing
 def test_a_call_that_still_waits_does_not_run_in_the_next_test():
     app = new_app()
     index, ran = new_index(app, lock_debounce=5)

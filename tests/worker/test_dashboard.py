@@ -22,7 +22,7 @@ from servers import redis_or_skip
 from waiting import DEADLINE, wait_until
 from worker_app import open_gate
 
-pytestmark = [pytest.mark.matrix, pytest.mark.feature("rate_limit")]
+pytestmark = pytest.mark.matrix
 
 EXPORT = "dashboard_app.export"
 #: A manual lock whose name is special to regular expressions and to the shell.

@@ -200,7 +200,6 @@ def test_a_duplicate_that_waits_runs_once_however_the_holder_ends(
 
 @pytest.mark.parametrize("holders_end", named(HOLDERS_ENDS))
 @pytest.mark.parametrize("place", list(steady_places()))
-@pytest.mark.feature("join")
 def test_duplicates_that_join_end_as_the_holder_does_or_one_runs_for_all(scene, place, holders_end):
     expected = place.joined_outcome(holders_end)
     scene.hold_and_share(place, holders_end.is_failure)

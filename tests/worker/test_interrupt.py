@@ -247,7 +247,6 @@ def test_other_bodies_and_options(worker, task, history, label, redis_server):
         client.delete(f"unread-{label}")
 
 
-@pytest.mark.feature("debounce")
 def test_a_steady_stream_of_debounced_calls_interrupts_by_its_max_wait(worker, history, label):
     send = sender(tasks.debounced, label, worker)
     calls = [running(send(countdown=0))]

@@ -27,7 +27,6 @@ from waiting import DEADLINE, SHORT_TTL, wait_until
 from worker_app import open_gate
 
 pytestmark = [
-    pytest.mark.feature("workflow"),
     pytest.mark.filterwarnings("ignore:The ``noload`` loader"),  # kombu's, with SQLAlchemy 2.1
 ]
 

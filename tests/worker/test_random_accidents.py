@@ -87,7 +87,6 @@ def have(fleet_settings, private_server, launch_worker, broker, earlier, unpacke
 
 @pytest.mark.only_long
 @pytest.mark.skipif(celery.VERSION < (5, 7), reason="Celery may hang in a warm shutdown before 5.7")
-@pytest.mark.feature("debounce", "join")
 def test_whatever_happens_no_call_is_lost_and_no_lock_left(
     given, have, calls, operator, private_server, labels
 ):

@@ -94,7 +94,6 @@ def test_the_first_version_of_a_recipe_still_does_what_its_page_said(caller, pag
             caller.adds_a_workflow_task()
 
 
-@pytest.mark.feature("interrupt")
 @pytest.mark.parametrize("pool", ["prefork", "threads"])
 def test_an_interrupted_body_ends_the_children_of_its_subprocess(caller, pool):
     caller.saves("cancel-the-running-task.md")

@@ -128,7 +128,7 @@ def _run_a_workflow(app, queue, label):
 
 
 def _row(feature, *row):
-    return pytest.param(*row, marks=pytest.mark.feature(feature), id=feature)
+    return pytest.param(*row, id=feature)
 
 
 @pytest.mark.matrix

@@ -240,7 +240,6 @@ def test_a_failure_that_is_not_acknowledged_ends_in_the_dead_letter_queue(
     assert len(history.runs(label)) <= 3
 
 
-@pytest.mark.feature("delivery_limit")
 def test_a_run_that_kills_its_process_is_dead_lettered_although_waiting_resets_its_count(
     sqs, start, history, label
 ):
@@ -280,7 +279,6 @@ def test_a_run_that_waits_does_not_hold_up_its_message_group(start, history, lab
     assert [run.task_id for run in history.wait_for_ends(label, count=3)] == [r.id for r in results]
 
 
-@pytest.mark.feature("debounce")
 def test_calls_in_one_message_group_are_debounced(start, history, label):
     queue = f"{label}.fifo"
     worker, send = start(queue)

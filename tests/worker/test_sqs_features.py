@@ -156,7 +156,6 @@ def test_a_run_whose_process_is_killed_runs_again(team, history, label):
     assert [run.is_over for run in history.runs(label)] == [False, True]
 
 
-@pytest.mark.feature("join")
 def test_calls_that_join_share_the_outcome_of_one_run(team, history, label):
     calls = team.send(worker_app.share, label)
     history.wait_for_starts(label)
@@ -182,7 +181,6 @@ def test_under_rerun_only_the_newest_call_follows(team, history, label):
     assert len(history.runs(label)) == 2
 
 
-@pytest.mark.feature("debounce")
 def test_of_a_debounced_burst_only_the_newest_call_runs(team, history, label):
     open_gate(label)
     began, calls = time.monotonic(), []
@@ -198,7 +196,6 @@ def test_of_a_debounced_burst_only_the_newest_call_runs(team, history, label):
     assert len(history.runs(label)) == 1 or not is_one_burst
 
 
-@pytest.mark.feature("interrupt")
 def test_a_newer_call_interrupts_the_running_one(team, history, label):
     from interrupt_tasks import noted, render
 

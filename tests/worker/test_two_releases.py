@@ -129,7 +129,6 @@ def deploy(earlier, packages, callers, place, new_app, launch_worker, history, n
     ],
     indirect=["place"],
 )
-@pytest.mark.feature("debounce", "join")
 def test_a_deploy_and_its_rollback_lose_no_run_and_have_no_two_at_once(
     given, earlier, packages, callers, deploy
 ):

@@ -93,7 +93,6 @@ def test_only_the_newest_of_the_calls_during_a_workflow_follows_it(flows, histor
     assert most_at_once(history.runs(label, f"{label}-first")) == 1
 
 
-@pytest.mark.feature("join")
 def test_a_call_that_joins_gets_the_result_of_the_last_step(flows, history, label):
     workflow = flows.join.delay(label, steps := two_steps(flows, label, label))
     history.wait_for_starts(label, count=2)

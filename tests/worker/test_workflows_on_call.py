@@ -13,7 +13,7 @@ from asking import ask
 from celery_singleton_lock.cli import singleton
 from waiting import SHORT_TTL, wait_until
 
-pytestmark = [pytest.mark.matrix, pytest.mark.feature("interrupt")]
+pytestmark = pytest.mark.matrix
 APP = "on_call_workflows"
 
 

@@ -8,7 +8,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from celery_singleton_lock.locking.stores.base import LockStore
-from present import or_wait
 from waiting import SHORT_TTL
 from worker_app import LONGEST_HOLD, _client, _recorded, by_label
 
@@ -18,18 +17,18 @@ WAYS = {
     "wait": {"on_conflict": "wait"},
     "skip": {"on_conflict": "skip"},
     "fail": {"on_conflict": "fail"},
-    "join": {"on_conflict": or_wait("join")},
+    "join": {"on_conflict": "join"},
     "rerun": {"on_conflict": "rerun"},
     "one_queued": {"lock_scope": "one_queued_one_running"},
     "once_or_skip": {**_ONCE, "on_conflict": "skip"},
     "once_or_fail": {**_ONCE, "on_conflict": "fail"},
     "once_or_wait": {**_ONCE, "on_conflict": "wait"},
-    "once_or_join": {**_ONCE, "on_conflict": or_wait("join")},
+    "once_or_join": {**_ONCE, "on_conflict": "join"},
     "limit": {"on_conflict": "wait", "lock_limit": 3},
     "limit_or_skip": {"on_conflict": "skip", "lock_limit": 2},
 }
 if hasattr(LockStore, "note_delayed"):  # workers of 64d00bf import this module too
-    WAYS["debounce"] = {"on_conflict": or_wait("debounce")}
+    WAYS["debounce"] = {"on_conflict": "debounce"}
 
 
 def limit_of(way: str) -> int:

@@ -21,7 +21,6 @@ from kombu.common import Broadcast
 
 from celery_singleton_lock import SingletonTask
 from dying import kill_own_process
-from present import or_wait
 from waiting import SHORT_TTL
 from worker_app import ENVIRONMENT_VARIABLE, _recorded, _wait_at_gate
 
@@ -117,7 +116,7 @@ kill = _task("kill", _kill_worker, on_conflict="wait", acks_late=True, lock_ttl=
 kill_process = _task(
     "kill_process", _kill_process, on_conflict="wait", acks_late=True, reject_on_worker_lost=True
 )
-join = _task("join", on_conflict=or_wait("join"))
+join = _task("join", on_conflict="join")
 rerun = _task("rerun", on_conflict="rerun", acks_late=True, reject_on_worker_lost=True)
 hold_on = _task("hold_on", _run_twice, on_conflict="wait", lock_on_retry="hold")
 one_ahead = _task("one_ahead", on_conflict="wait", lock_scope="one_queued_one_running")

@@ -13,7 +13,6 @@ from typing import Any
 
 from celery_singleton_lock import Conflict
 from history import Run
-from present import or_wait
 from waiting import wait_until
 from worker_app import _recorded, _wait_at_gate, by_label, history, task
 
@@ -80,7 +79,7 @@ def _share(self: Any, label: str, part: str, is_to_fail: bool) -> str:
 SHARED = {
     is_tracked: by_label(
         name="conflict_tasks.share" + "_tracked" * is_tracked,
-        on_conflict=or_wait("join"),
+        on_conflict="join",
         track_started=is_tracked,
     )(_share)
     for is_tracked in (False, True)

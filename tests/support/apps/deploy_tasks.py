@@ -14,7 +14,6 @@ import celery_singleton_lock
 from celery_singleton_lock import SingletonTask
 from celery_singleton_lock.locking.stores.base import LockStore
 from history import KEPT_FOR
-from present import or_wait
 from worker_app import _client, _recorded, _wait_at_gate, by_label, history
 
 #: Which copy of the package this process has.
@@ -32,7 +31,7 @@ WAYS = {
     "skip": {"on_conflict": "skip"},
     "fail": {"on_conflict": "fail"},
     "wait": {"on_conflict": "wait"},
-    "join": {"on_conflict": or_wait("join")},
+    "join": {"on_conflict": "join"},
     "rerun": {"on_conflict": "rerun"},
     "one_queued": {"lock_scope": "one_queued_one_running"},
     "one_in_total": {"lock_scope": "one_in_total", "on_conflict": "skip"},
@@ -121,7 +120,7 @@ paused = by_label(
 # A release without these features gets no calls of them. It refuses the name of the policy.
 by_label(name="deploy_tasks.share", on_conflict="wait", lock_limit=LIMIT, **late)(_note)
 if hasattr(LockStore, "note_delayed"):
-    by_label(name="deploy_tasks.debounce", on_conflict=or_wait("debounce"), **late)(_note)
+    by_label(name="deploy_tasks.debounce", on_conflict="debounce", **late)(_note)
 
 
 class AnnouncesItsStop(bootsteps.Step):

@@ -22,7 +22,6 @@ from broker_tasks import queues_of
 from celery_singleton_lock import SingletonTask
 from celery_singleton_lock.signals import lease_lost, lock_acquired, lock_refused, lock_released
 from history import Run
-from present import or_wait
 from waiting import SHORT_TTL
 from worker_app import ENVIRONMENT_VARIABLE, _wait_at_gate, history
 
@@ -35,9 +34,9 @@ WORKFLOWS = {
     "fail": {"on_conflict": "fail"},
     "wait": {"on_conflict": "wait"},
     "by_callable": {"on_conflict": lambda conflict: "wait"},
-    "join": {"on_conflict": or_wait("join")},
+    "join": {"on_conflict": "join"},
     "rerun": {"on_conflict": "rerun", **RERUN},
-    "debounce": {"on_conflict": or_wait("debounce"), **RERUN},
+    "debounce": {"on_conflict": "debounce", **RERUN},
     "two": {"on_conflict": "wait", "lock_limit": 2},
     "two_by_callable": {"on_conflict": "wait", "lock_limit": lambda *args, **kwargs: 2},
     "paced": {"on_conflict": "wait", "lock_limit": 2, "lock_rate": f"1/{SECONDS:g}s"},

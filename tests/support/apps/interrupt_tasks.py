@@ -19,7 +19,6 @@ from celery.signals import task_received
 
 from celery_singleton_lock import LeaseLostError
 from history import KEPT_FOR, Run
-from present import has_feature
 from waiting import DEADLINE
 from worker_app import LONGEST_HOLD, _client, _gate, add, by_label, history, task
 
@@ -82,8 +81,7 @@ def _render(name, **options):
 
 
 render = _render("render", autoretry_for=(Exception,))
-if has_feature("debounce"):
-    debounced = _render("debounced", lock_debounce=0.5, lock_debounce_max_wait=2)
+debounced = _render("debounced", lock_debounce=0.5, lock_debounce_max_wait=2)
 acked_early = _render("acked_early")
 acked_early.acks_late = False  # as an option, it would warn in whichever test finalizes the app
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from celery_singleton_lock import locks
-from present import or_wait
 from worker_app import _wait_at_gate, by_label
 
 LOCK_NAME = "worker_app.paused"
@@ -31,7 +30,7 @@ def _task(name, body=_echo, **options):
 
 
 POLICIES = ("skip", "fail", "wait", "join", "rerun", "debounce")
-BY_POLICY = {policy: _task(policy, on_conflict=or_wait(policy)) for policy in POLICIES}
+BY_POLICY = {policy: _task(policy, on_conflict=policy) for policy in POLICIES}
 reserved = _task("reserved", lock_scope="one_in_total", on_conflict="skip")
 one_of_three = _task("one_of_three", _hold, lock_limit=3, on_conflict="wait")
 pause_and_retry = _task("retry", _pause_and_retry, lock_on_retry="hold", on_conflict="skip")

@@ -6,7 +6,6 @@ import os
 import time
 
 from history import KEPT_FOR
-from present import has_feature, or_wait
 from worker_app import _client, _recorded, _wait_at_gate, by_label
 
 newest = {"on_conflict": "rerun", "acks_late": True, "reject_on_worker_lost": True}
@@ -52,13 +51,11 @@ def update_soon(self, label, number):
     return number
 
 
-debounced = by_label(
-    name="rerun_tasks.debounced", **{**newest, "on_conflict": or_wait("debounce")}
-)(_update)
+debounced = by_label(name="rerun_tasks.debounced", **{**newest, "on_conflict": "debounce"})(_update)
 
 
 def _debounced_by(name, **options):
-    options = {**options, "on_conflict": None} if has_feature("debounce") else {}
+    options["on_conflict"] = None
     return by_label(name=f"rerun_tasks.{name}", **{**newest, **options})(_update)
 
 

@@ -7,9 +7,7 @@ from importlib import import_module
 import flow_app
 import rate_tasks  # noqa: F401
 import rerun_tasks  # noqa: F401
-from present import has_feature
 from worker_app import app
 
 flow_app.add_tasks(app)
-if has_feature("interrupt"):
-    import_module("interrupt_tasks")
+import_module("interrupt_tasks")

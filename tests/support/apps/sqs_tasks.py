@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from functools import partial
 
-from present import has_feature
 from worker_app import _recorded, _wait_at_gate, app, by_label  # noqa: F401 - workers need `app`
 
 waiting = partial(by_label, on_conflict="wait")
@@ -51,9 +50,7 @@ def describe_message(self, label):
     return {name: value for name, value in properties.items() if name[0].isupper()}, attributes
 
 
-if has_feature("debounce"):
-
-    @by_label(lock_debounce=8, acks_late=True, reject_on_worker_lost=True)
-    def debounced(self, label):
-        with _recorded(self, label):
-            return label
+@by_label(lock_debounce=8, acks_late=True, reject_on_worker_lost=True)
+def debounced(self, label):
+    with _recorded(self, label):
+        return label

@@ -29,7 +29,6 @@ from celery_singleton_lock import Conflict, SingletonTask
 from dying import kill_own_process
 from history import KEPT_FOR, History, Run
 from old_hangs import prevent_old_hangs
-from present import or_wait
 from waiting import DEADLINE, SHORT_TTL
 
 #: Settings for a worker, as JSON. Celery's own, this package's, and ``history_url``.
@@ -446,7 +445,7 @@ def run_soon(self, label):
         return label
 
 
-@by_label(on_conflict=or_wait("join"))
+@by_label(on_conflict="join")
 def share(self, label, answer="shared"):
     """Runs until its gate is opened, and returns what it is told to, or raises."""
     with _recorded(self, label):
@@ -456,7 +455,7 @@ def share(self, label, answer="shared"):
     return answer
 
 
-@by_label(on_conflict=or_wait("join"), lock_ttl=SHORT_TTL)
+@by_label(on_conflict="join", lock_ttl=SHORT_TTL)
 def share_with_short_ttl(self, label):
     """As ``share``, with a ttl that a test can wait for, and a busy machine can keep."""
     with _recorded(self, label):
@@ -464,7 +463,7 @@ def share_with_short_ttl(self, label):
     return "shared"
 
 
-@by_label(on_conflict=or_wait("join"), acks_late=True, reject_on_worker_lost=True)
+@by_label(on_conflict="join", acks_late=True, reject_on_worker_lost=True)
 def share_late(self, label, answer="shared"):
     """As ``share``, and runs again if its process dies."""
     with _recorded(self, label):
@@ -472,7 +471,7 @@ def share_late(self, label, answer="shared"):
     return answer
 
 
-@by_label(on_conflict=or_wait("join"), lock_on_retry="hold")
+@by_label(on_conflict="join", lock_on_retry="hold")
 def share_after_retry(self, label):
     """Succeeds in its retry, and keeps its lock for it."""
     with _recorded(self, label):
@@ -489,7 +488,7 @@ class InContext(Task):
         return ["in context", self.run(*args, **kwargs)]
 
 
-@by_label(base=type("Both", (SingletonTask, InContext), {}), on_conflict=or_wait("join"))
+@by_label(base=type("Both", (SingletonTask, InContext), {}), on_conflict="join")
 def share_in_context(self, label):
     with _recorded(self, label):
         _wait_at_gate(label)

@@ -21,8 +21,6 @@ from limited_tasks import runs
 
 __all__ = ["runs"]
 
-pytestmark = pytest.mark.feature("rate_limit")
-
 
 @pytest.fixture
 def says(singleton_says, runs):

@@ -117,7 +117,6 @@ def test_why_warns_if_any_holder_has_published_the_waiting_run(singleton_says, a
     assert "this task was sent by one of the holders" in singleton_says("why", "me")[1]
 
 
-@pytest.mark.feature("debounce")
 def test_why_knows_debounced_calls(singleton_says, app):
     late = {"acks_late": True, "reject_on_worker_lost": True}
 

@@ -87,7 +87,6 @@ OWN_COLUMNS = {"plain": "TTL", "seats": "SEATS", "rate": "RATE", "workflow": "ST
 MIXES = [mix for size in (1, 2, 3, 4) for mix in itertools.combinations(KINDS, size)]
 
 
-@pytest.mark.feature("rate_limit")
 @pytest.mark.parametrize("has_rich", [True, False], ids=["rich", "plain"])
 @pytest.mark.parametrize("is_long", [False, True], ids=["short", "long and in trouble"])
 @pytest.mark.parametrize("words", [("list",), ("list", "--args")], ids=["list", "with arguments"])

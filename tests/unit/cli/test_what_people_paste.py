@@ -422,11 +422,7 @@ def test_what_each_task_says_for_itself_is_no_setting():
         ({"lock_args": "c"}, "names 'c', but the task takes a, b"),
         ({"on_conflict": ["wait"]}, "not ['wait']. Did you mean wait?"),
         ({"on_conflict": {"wait": 1}}, "must be one of"),
-        pytest.param(
-            {"on_conflict": "x"},
-            "returns one of 'skip', 'fail', 'wait', 'join', not 'x'",
-            marks=pytest.mark.feature("join"),
-        ),
+        ({"on_conflict": "x"}, "returns one of 'skip', 'fail', 'wait', 'join', not 'x'"),
         ({"on_conflict": "WAIT"}, "Did you mean wait?"),
         ({"lock_scope": ["one_in_total"]}, "Did you mean one_in_total?"),
         ({"lock_ttl": "60"}, "must be a number of seconds"),

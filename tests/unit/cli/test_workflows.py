@@ -219,7 +219,6 @@ def add_render(app, **options):
     app.task(base=SingletonTask, **options)(body)
 
 
-@pytest.mark.feature("interrupt")
 def test_doctor_names_a_worker_whose_task_does_not_interrupt(app, singleton_says):
     add_render(app)
     app.control.say["registered"] = dict.fromkeys((HERE, THERE), ("render [lock_name=render]",))
@@ -228,7 +227,6 @@ def test_doctor_names_a_worker_whose_task_does_not_interrupt(app, singleton_says
     assert f"does not interrupt render on {THERE}\n" in singleton_says("doctor")[1]
 
 
-@pytest.mark.feature("interrupt")
 @pytest.mark.parametrize(
     ("pool", "multiplier", "options", "remedy"),
     [

@@ -343,7 +343,6 @@ def test_a_body_goes_on_while_the_store_is_down(render):
     assert render.run(render.call(1), body).successful()
 
 
-@pytest.mark.feature("debounce")
 @pytest.mark.parametrize("options", [{"lock_debounce": 60}], ids=[""])
 def test_a_debounced_call_stops_nothing_if_it_gives_way(render):
     timers = []

@@ -134,7 +134,6 @@ def test_a_rate_waits_by_default_even_if_the_app_skips(app, new_task):
     [{"lock_rate": "2/m"}, {"lock_rate": lambda *_: "2/m"}, {"lock_limit": lambda *_: 1}],
     ids=["rate", "callable rate", "callable limit"],
 )
-@pytest.mark.feature("join")
 def test_what_does_not_combine_is_refused(new_task, own, other):
     with pytest.raises(ConfigurationError, match=f"{min(own)} of task call .*{min(other)}="):
         new_task(**{"lock_args": (), "lock_limit": 1, "on_conflict": "wait", **own, **other})

@@ -68,19 +68,15 @@ def steps_of(task):
 # --- the options ---
 
 
-def needs(feature, options):
-    return pytest.param(options, marks=pytest.mark.feature(feature))
-
-
 @pytest.mark.parametrize(
     "options",
     [
         *({"on_conflict": each} for each in ("skip", "fail", "wait", lambda conflict: "skip")),
-        needs("join", {"on_conflict": "join"}),
+        {"on_conflict": "join"},
         {"on_conflict": "rerun"},
-        needs("interrupt", {"on_conflict": "interrupt"}),
-        needs("debounce", {"on_conflict": "debounce"}),
-        needs("debounce", {"on_conflict": "debounce", "lock_debounce": 5}),
+        {"on_conflict": "interrupt"},
+        {"on_conflict": "debounce"},
+        {"on_conflict": "debounce", "lock_debounce": 5},
         {"lock_limit": 3},
         {"lock_limit": lambda day=0: 3},
         {"lock_limit": math.inf, "lock_rate": "1/h"},

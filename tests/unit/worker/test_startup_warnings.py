@@ -12,7 +12,6 @@ from kombu import Exchange, Queue
 
 from celery_singleton_lock import SingletonTask
 from celery_singleton_lock.worker.startup_warnings import on_tasks
-from present import or_wait
 
 
 @pytest.fixture
@@ -41,7 +40,6 @@ class Batches(Task):
         """Calls no hook of the task."""
 
 
-@pytest.mark.feature("debounce")
 @pytest.mark.parametrize("kind", ["quorum", "classic"])
 @pytest.mark.parametrize("exchange", ["topic", "direct"])
 def test_debounced_tasks_are_named_if_rabbitmq_holds_their_calls_back(app, kind, exchange):
@@ -206,7 +204,7 @@ def test_tasks_that_cannot_wait_in_line_are_named_with_the_reason(app, settings,
         settings = {**settings, "task_queues": [queue]}
     app.conf.update(settings, result_backend="cache+memory://")
     add(app, "shop.waits", on_conflict="wait", time_limit=60, **options)
-    add(app, "shop.shares", on_conflict=or_wait("join"), time_limit=60, **options)
+    add(app, "shop.shares", on_conflict="join", time_limit=60, **options)
     add(app, "shop.skips", time_limit=60, **options)
 
     lines = said(app)
