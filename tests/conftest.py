@@ -2,7 +2,6 @@ from __future__ import annotations
 
 import os
 import weakref
-from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -21,12 +20,10 @@ from sqs_server import SqsServer
 
 pytest_plugins = ["garbage_collection", "run_summary"]
 
-#: Of the tables in a file `tox run` runs every eleventh row, beginning with the first.
-SAMPLED = 11
-#: These are marked ``worker``.
-WITH_WORKERS = Path(__file__).with_name("worker")
-#: On prefork a test is run everywhere, on these pools by the matrix, with each Celery.
-OTHER_POOLS = frozenset({"threads", "gevent", "eventlet", "solo"})
+#: Each test in these folders belongs to the first tier.
+QUICK_FOLDERS = [Path(__file__).with_name(name) for name in ("unit", "repository")]
+#: The parts of the nightly tier that are chosen by a mark. tests/README.md describes them.
+NIGHTLY_PARTS = ("accidents", "order", "failovers", "releases", "sqs", "browser", "model", "slow")
 
 #: What there is more of in the long forms: how much as a rule, and how much there.
 COUNTS = {
@@ -55,13 +52,14 @@ COUNTS = {
 }
 
 MARKERS = [
-    "matrix: `tox run` leaves it out",
-    "table: a row of many that are alike; `tox run` runs a sample of them",
+    "quick: the first tier, which `tox run` runs; a test without a tier's mark is in the second",
+    "nightly(part): the third tier; it wins over quick",
     "by_version: its outcome depends on the Python, Celery or redis-py; each supported one runs it",
-    "long: has a long form, which `tox run -e long` runs",
-    "only_long: is run only there",
-    "sqs: needs the emulator of Amazon SQS, so `tox run` leaves it out",
-    "worker: is in tests/worker",
+    "matrix: OLD",
+    "table: OLD",
+    "long: OLD",
+    "only_long: OLD",
+    "sqs: OLD",
     "promised(when, where): holds a cell of the table in docs/operations/choose-a-redis.md",
 ]
 
@@ -150,28 +148,14 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.hookimpl(tryfirst=True)  # before pytest selects by marker
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    rows: Counter[Path] = Counter()
     for item in items:
-        if item.path.is_relative_to(WITH_WORKERS):
-            item.add_marker("worker")
-        if "sqs" in item.fixturenames or item.get_closest_marker("sqs"):
-            item.add_marker("sqs")
-            item.add_marker("matrix")
-        if item.get_closest_marker("only_long"):
-            item.add_marker("matrix")
-            item.add_marker("long")
-        elif item.get_closest_marker("table"):
-            if rows[item.path] % SAMPLED:
-                item.add_marker("matrix")
-            rows[item.path] += 1
-        elif _is_on_other_pool(item):
-            item.add_marker("matrix")
-            item.add_marker("by_version")
-
-
-def _is_on_other_pool(item: pytest.Item) -> bool:
-    played = item.callspec.params.values() if hasattr(item, "callspec") else ()
-    return any(isinstance(value, str) and value in OTHER_POOLS for value in played)
+        if "sqs" in item.fixturenames:
+            item.add_marker(pytest.mark.nightly(part="sqs"))
+        if any(map(item.path.is_relative_to, QUICK_FOLDERS)):
+            item.add_marker("quick")
+        for mark in item.iter_markers("nightly"):
+            if mark.kwargs.get("part") not in NIGHTLY_PARTS:  # or no job would ever run it
+                raise pytest.UsageError(f"{item.nodeid}: nightly needs part= of {NIGHTLY_PARTS}")
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -10,7 +10,7 @@ import pytest
 
 import waiting
 
-PROGRAM = Path(waiting.__file__).with_name("thread_abort.py")
+PROGRAM = Path(waiting.__file__).parent / "programs" / "thread_abort.py"
 OUTCOMES = {
     "computing": "stopped",
     "blocked": "stopped",

@@ -30,6 +30,10 @@ def pytest_configure(config: pytest.Config) -> None:
         gc.set_threshold(young, middle, NEVER)
 
 
+def pytest_collection_finish() -> None:
+    gc.freeze()  # modules and test items stay to the end, so no collection need look at them
+
+
 @pytest.hookimpl(tryfirst=True)  # before the test's fixtures start anything
 def pytest_runtest_setup() -> None:
     if gc.get_count()[2] >= FULL_AFTER:

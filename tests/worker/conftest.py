@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import gc
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
@@ -41,6 +41,7 @@ from random_kills import Broker
 from redis_server import RedisServer, given_url
 from servers import missing, rabbitmq_or_skip, redis_or_skip
 from waiting import LOCK_TTL, wait_until
+from worker_fleet import Fleet
 
 #: Pool → the library that it needs.
 LIBRARIES = {"gevent": "gevent", "eventlet": "eventlet"}
@@ -363,6 +364,57 @@ def start_worker(
     return start_worker
 
 
+@pytest.fixture(scope="session")
+def open_fleet(
+    request: pytest.FixtureRequest,
+    settings: dict[str, Any],
+    app: Celery,
+    launch: Callable[..., CeleryTestWorker],
+) -> Callable[..., AbstractContextManager[Fleet]]:
+    """A block with a fleet, for a fixture that shares its workers among tests."""
+
+    @contextmanager
+    def open_fleet(
+        kind: str = "redis", own_lock_server: bool = False, **own: Any
+    ) -> Iterator[Fleet]:
+        with ExitStack() as stack:
+            servers = {}
+            if kind != "redis":
+                own = {"broker_url": request.getfixturevalue("rabbitmq").url, **own}
+            elif "broker_url" not in own:  # kombu has one list of unacknowledged messages a server
+                servers["broker_server"] = stack.enter_context(redis_or_skip())
+                own["broker_url"] = servers["broker_server"].url()
+            if own_lock_server:
+                servers["lock_server"] = stack.enter_context(redis_or_skip())
+                own = {"singleton_store_url": patient(servers["lock_server"].url()), **own}
+            fleet = Fleet(launch, kind, {**settings, "include": (), **own}, **servers)
+            stack.callback(_close, fleet.app)
+            stack.callback(fleet.teardown)
+            yield fleet
+
+    return open_fleet
+
+
+@pytest.fixture
+def new_fleet(
+    open_fleet: Callable[..., AbstractContextManager[Fleet]],
+    launch_worker: Callable[..., CeleryTestWorker],
+) -> Iterator[Callable[..., Fleet]]:
+    """Makes fleets of this test's own, without workers: ``new_fleet(kind, **settings)``.
+
+    The kind is ``"redis"``, or a kind of RabbitMQ queue as in ``queue_kinds.queues_of``. With
+    ``own_lock_server=True`` the locks are in a Redis that the test may end.
+    """
+    with ExitStack() as stack:
+
+        def new_fleet(*args: Any, **kwargs: Any) -> Fleet:
+            fleet = stack.enter_context(open_fleet(*args, **kwargs))
+            fleet.launch = launch_worker  # which shows their logs, and removes their locks
+            return fleet
+
+        yield new_fleet
+
+
 @pytest.fixture
 def celery_worker(start_worker: Callable[..., CeleryTestWorker]) -> CeleryTestWorker:
     return start_worker(pool="threads")
@@ -388,13 +440,13 @@ def held_locks(lock_server: Any) -> Iterator[Callable[[], list[str]]]:
 
 @pytest.fixture
 def new_label(
-    launch_worker: Callable[..., CeleryTestWorker],
+    new_fleet: Callable[..., Fleet],
     lock_server: Any,
     held_locks: Callable[[], list[str]],
 ) -> Iterator[Callable[[], str]]:
     """Names for things to lock. Whatever a test does, all its locks are gone after it (R3).
 
-    It asks for ``launch_worker`` only to end before that fixture, which removes locks.
+    It asks for ``new_fleet`` only to end before the test's workers are killed.
     """
     labels: list[str] = []
 

@@ -8,18 +8,18 @@ import re
 import subprocess
 import sys
 from functools import partial
-from pathlib import Path
 from uuid import uuid4
 
 import pytest
 
 import fleet_app
+import worker_app
 from celery_singleton_lock.worker.brokers.redis_restore import RETURNS_AFTER
 from lock_watch import not_expiring
 from waiting import DEADLINE, wait_until
 
 pytestmark = pytest.mark.matrix
-SUPPORT = str(Path(fleet_app.__file__).parent)
+SUPPORT = os.pathsep.join(worker_app.PYTHON_PATH)
 
 
 @pytest.fixture

@@ -6,7 +6,6 @@ import subprocess
 import sys
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 import pytest
 from celery import Celery
@@ -76,7 +75,7 @@ def lock_commands(tap, key_part):
 
 
 def test_a_forked_child_shares_neither_connections_nor_renewal_with_its_parent(private_server):
-    program = Path(worker_app.__file__).with_name("forked_child.py")
+    program = worker_app.PROGRAMS / "forked_child.py"
 
     with wiretap(private_server) as tap:
         subprocess.run(
@@ -92,7 +91,7 @@ def test_a_forked_child_shares_neither_connections_nor_renewal_with_its_parent(p
 
 @pytest.mark.parametrize("whose", ["task", "manual"])
 def test_a_forked_child_that_unwinds_leaves_its_parents_lock_alone(private_server, whose):
-    program = Path(worker_app.__file__).with_name("forked_exit.py")
+    program = worker_app.PROGRAMS / "forked_exit.py"
 
     done = subprocess.run(
         [sys.executable, str(program), private_server.url(), whose], timeout=DEADLINE

@@ -18,6 +18,7 @@ from contextvars import ContextVar
 from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import redis
 from celery import Celery, Task
@@ -29,12 +30,16 @@ from celery_singleton_lock import Conflict, SingletonTask
 from dying import kill_own_process
 from history import KEPT_FOR, History, Run
 from old_hangs import prevent_old_hangs
+from queue_kinds import queues_of
 from waiting import DEADLINE, SHORT_TTL
 
-#: Settings for a worker, as JSON. Celery's own, this package's, and ``history_url``.
+#: Settings for a worker, as JSON: see :func:`new_app`.
 ENVIRONMENT_VARIABLE = "WORKER_APP_SETTINGS"
+SUPPORT = Path(__file__).parents[1]
 #: Where a new process finds this app, and what that imports: for ``PYTHONPATH``.
-PYTHON_PATH = [str(folder) for folder in Path(__file__).parents[:2]]
+PYTHON_PATH = [str(SUPPORT / "apps"), str(SUPPORT / "tasks"), str(SUPPORT)]
+#: Scripts that tests run in a process of their own.
+PROGRAMS = SUPPORT / "programs"
 #: What all lock keys of these tasks match, and nobody else's.
 LOCK_KEYS = "singleton:{*}:1:worker_app.*"
 #: Seconds after which a body goes on although nobody opened its gate: its test has failed.
@@ -43,8 +48,28 @@ LONGEST_HOLD = 6 * DEADLINE
 logging.getLogger("celery_singleton_lock").setLevel(logging.DEBUG)  # Celery's own: INFO
 prevent_old_hangs()
 
-app = Celery("worker_app", backend="cache+memory://")  # join asks for one, also at collection
-app.conf.update(json.loads(os.environ.get(ENVIRONMENT_VARIABLE, "{}")))
+
+def new_app(name: str, **options: Any) -> Celery:
+    """An app with the settings that a test has given to this process.
+
+    Beside those of Celery and of the package, there are these:
+
+    - ``history_url``: the Redis where bodies write down what they do.
+    - ``broker_kind`` and ``broker_name``: its queues, as for ``queue_kinds.queues_of``.
+    - ``patched``: new values for constants of the package, such as
+      ``{"worker.waiting.parking.MOST_PARKED": 10}``.
+    """
+    settings = json.loads(os.environ.get(ENVIRONMENT_VARIABLE, "{}"))
+    app = Celery(name, backend="cache+memory://", **options)  # "join" needs one, also at collection
+    app.conf.update(settings)
+    if "broker_kind" in settings:
+        app.conf.task_queues = queues_of(settings["broker_kind"], settings["broker_name"])
+    for path, value in settings.get("patched", {}).items():
+        patch(f"celery_singleton_lock.{path}", value).start()
+    return app
+
+
+app = new_app("worker_app")
 
 #: Not shared, which would bind these tasks to every app that other tests make.
 task = partial(app.task, shared=False)

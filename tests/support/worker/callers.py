@@ -14,7 +14,7 @@ import worker_app
 from redis_server import END_WITH_PARENT
 
 #: What they run.
-PROGRAM = Path(worker_app.__file__).with_name("caller.py")
+PROGRAM = worker_app.PROGRAMS / "caller.py"
 
 
 class Published(NamedTuple):

@@ -32,6 +32,7 @@ get_context("forkserver").set_forkserver_preload(
         "celery.backends.redis",
         "celery.concurrency.prefork",
         "kombu.transport.redis",
+        "unittest.mock",
         *(f"celery.bin.{name}" for name in _COMMANDS),
     ]
 )

@@ -141,7 +141,7 @@ def test_a_body_that_is_stopped_while_it_ends_is_over_all_the_same(soft_time_lim
 def test_a_body_in_a_greenlet_is_stopped_where_it_waits_unless_it_is_over(library, moment, outcome):
     if not find_spec(library):
         missing(f"{library} is not installed")
-    program = Path(waiting.__file__).with_name("greenlet_abort.py")
+    program = Path(waiting.__file__).parent / "programs" / "greenlet_abort.py"
 
     done = subprocess.run(
         [sys.executable, str(program), library, moment],

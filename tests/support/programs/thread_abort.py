@@ -14,7 +14,9 @@ from threading import Event, Lock, Thread
 
 from celery_singleton_lock.body.abort import Abort
 from celery_singleton_lock.errors import LeaseLostError
-from waiting import DEADLINE
+
+#: Seconds until a wait gives up. Only a fault takes them.
+DEADLINE = 120.0
 
 case, kind, when = sys.argv[1:]
 
