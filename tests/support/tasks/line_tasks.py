@@ -1,6 +1,6 @@
-"""Tasks for long lines; see worker_app. Workers have this module as their app.
+"""Tasks for long lines; see worker_app.
 
-Beside the settings of :mod:`broker_tasks`, there are ``most_parked``, ``returned_at_stop``,
+Beside the settings of that app, there are ``most_parked``, ``returned_at_stop``,
 ``autoscale``, ``ack_timeout`` for RabbitMQ, and these:
 
 - ``is_slow``: bodies wait at their gate.
@@ -20,15 +20,12 @@ from celery.exceptions import Reject
 from celery.signals import worker_init
 from celery.worker.control import inspect_command
 
-from broker_tasks import queues_of
 from celery_singleton_lock import SingletonTask
 from celery_singleton_lock.worker.backlog import redis, stopping
 from celery_singleton_lock.worker.brokers import ack_timeout
 from celery_singleton_lock.worker.waiting import parking
 from worker_app import _recorded, _wait_at_gate, add, app
 
-if "broker_kind" in app.conf:
-    app.conf.task_queues = queues_of(app.conf.broker_kind, app.conf.broker_name)
 parking.MOST_PARKED = app.conf.get("most_parked", parking.MOST_PARKED)
 stopping.RETURNED_AT_STOP = app.conf.get("returned_at_stop", stopping.RETURNED_AT_STOP)
 ack_timeout.DEFAULT = app.conf.get("ack_timeout", ack_timeout.DEFAULT)

@@ -12,15 +12,17 @@ from uuid import uuid4
 
 import pytest
 from celery import Celery
+from pytest_celery import CeleryTestWorker
 
 import line_tasks
-from broker_tasks import queues_of
+import worker_app
 from celery_singleton_lock.internals import answers_to
 from celery_singleton_lock.worker.backlog import broker_of
 from history import History
-from one_queue import needs_quorum_queues
+from queue_kinds import queues_of
 from rabbitmq_server import CONFIRMING
 from waiting import DEADLINE, wait_until
+from worker_fleet import Fleet, needs_quorum_queues
 
 #: "redis", or a kind of RabbitMQ queue as in ``broker_tasks.queues_of``.
 RABBITMQ = [
@@ -137,6 +139,42 @@ class Line:
 
         wait_until(have_ended, f"{count} runs have ended", DEADLINE + count / 10)
         return [run.task_id for run in self._history.runs(label)]
+
+
+def parked_on(fleet: Fleet, worker: CeleryTestWorker) -> int:
+    """How many runs a worker has parked. It has to include :mod:`line_tasks`."""
+    host = worker.hostname()
+    ask = partial(answers_to, fleet.app.control.inspect([host], timeout=5), "parked")
+    return wait_until(ask, f"{host} answers")[host]["count"]
+
+
+def wait_until_all_wait(fleet: Fleet, count: int) -> None:
+    """Wait until so many calls are in a backlog, or parked on the workers that are running."""
+
+    def is_so() -> bool:
+        time.sleep(0.1)  # each look takes CPU that the workers need
+        running = [each for each in fleet.workers if each.container.status == "running"]
+        return sum(parked_on(fleet, each) for each in running) + fleet.in_backlogs() == count
+
+    wait_until(is_so, f"{count} calls wait")
+
+
+def runs_other_tasks(fleet: Fleet) -> None:
+    """Wait until a task without a lock has run, which is behind all that was sent."""
+    (task_id,) = fleet.publish(worker_app.add, 1, 2)
+    assert fleet.final_state(task_id) == "SUCCESS"
+
+
+def starts(label: str, count: int) -> list[str]:
+    """The task ids in the order of their starts, once so many bodies have ended."""
+    history = worker_app.history()
+
+    def have_ended() -> bool:
+        time.sleep(0.1)  # reading a long history takes CPU that the workers need
+        return sum(run.is_over for run in history.runs(label)) >= count
+
+    wait_until(have_ended, f"{count} runs have ended", DEADLINE + count / 10)
+    return [run.task_id for run in history.runs(label)]
 
 
 def most_passed(sent: Sequence[str], started: Sequence[str]) -> int:
