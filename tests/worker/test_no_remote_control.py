@@ -22,9 +22,9 @@ from celery_singleton_lock.cli import singleton
 from celery_singleton_lock.worker.backlog.survey import waiting_in_backlogs
 from celery_singleton_lock.worker.waiting.overflow import LONGEST_LINE
 from celery_singleton_lock.worker.waiting.report import REPORTED
-from flow_app import add_tasks
 from waiting import DEADLINE, SHORT_TTL, wait_until
 from worker_app import open_gate
+from workflow_app import add_tasks
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore:The ``noload`` loader"),  # kombu's, with SQLAlchemy 2.1
@@ -162,7 +162,7 @@ class Fleet:
         return app
 
     def start(self):
-        return self._start_worker(app_module="flow_app", concurrency=4, **self.settings)
+        return self._start_worker(app_module="workflow_app", concurrency=4, **self.settings)
 
     def send(self, task, *args, **options):
         if self.settings["task_default_queue"].endswith(".fifo"):

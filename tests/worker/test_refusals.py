@@ -15,7 +15,7 @@ from worker_app import hold_in_line, open_gate, run_in_line
 
 #: Rules of an ACL that take something away.
 DENIALS = [*(f"-{each}" for each in COMMANDS), "resetkeys ~singleton:{*", "resetkeys"]
-FLOWS = {"app_module": "flow_app", "include": None}
+FLOWS = {"app_module": "workflow_app", "include": None}
 
 
 def once(worker, consequence):

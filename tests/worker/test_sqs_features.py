@@ -10,11 +10,11 @@ from uuid import uuid4
 import pytest
 from celery import Celery, chord, group, uuid
 
-import flow_app
 import line_tasks
 import rate_tasks
 import rerun_tasks
 import worker_app
+import workflow_app
 from flows import outcome
 from paced_runs import Team, assert_rate, finish, key_of, started
 from timeline import longest_standstill, most_at_once, overlaps
@@ -28,7 +28,7 @@ class SqsTeam(Team):
     def __init__(self, sqs, queue, new_app, launch, **settings):
         self.sqs = sqs
         app = new_app(**sqs.settings(queue) | {"broker_url": sqs.caller_url})
-        super().__init__(flow_app.add_tasks(app), launch, **sqs.settings(queue), **settings)
+        super().__init__(workflow_app.add_tasks(app), launch, **sqs.settings(queue), **settings)
         self.start(2)
 
     def call(self, task, *args, **options):

@@ -137,7 +137,7 @@ def test_an_earlier_release_skips_or_waits_behind_a_workflow(
     flows = flows_on(patient(private_server.url()))
     flows.start()
     queue = f"{flows.name}-old"
-    flows.start(release=unpacked[release], is_earlier=True, task_default_queue=queue)
+    flows.start(release=unpacked[release], has_no_workflows=True, task_default_queue=queue)
     workflow = flows.skip.delay(label, flows.plain.si(label) | flows.plain.si(label, label))
     history.wait_for_starts(label, count=2)
 

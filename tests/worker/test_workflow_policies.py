@@ -9,11 +9,11 @@ from celery import Celery, group
 from celery.beat import ScheduleEntry, Scheduler
 
 from asking import command
-from flow_app import SECONDS
 from flows import Flows, outcome
 from timeline import most_at_once
 from worker_app import history as history_of_bodies
 from worker_app import open_gate
+from workflow_app import SECONDS
 
 SLOTS = 4
 

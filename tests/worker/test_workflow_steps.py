@@ -12,6 +12,7 @@ from celery import chain, chord, group, signature
 import shape_tasks as tasks
 from asking import command
 from celery_singleton_lock.features.workflow.header import MOST_NESTED
+from flows import outcome
 from shape_tasks import GATED, first, publish, step, victim
 from waiting import SHORT_TTL, wait_until
 from wiretap import wiretap
@@ -317,14 +318,11 @@ def test_a_plain_task_keeps_its_own_hooks(stage, label, name, is_step):
     stage.wait_until_free(label)
 
 
-@pytest.mark.parametrize(("scope", "is_used"), [("one_running", False), ("workflow", True)])
-def test_only_an_app_with_a_workflow_task_has_wrapped_tasks_and_receivers(
-    launch_worker, scope, is_used
-):
-    with staged(launch_worker, scope_of_task=scope) as stage:
-        stage.start(app_module="wrapped_app", concurrency=1)
+@pytest.mark.parametrize("is_used", [False, True])
+def test_only_an_app_with_a_workflow_task_has_wrapped_tasks_and_receivers(new_fleet, is_used):
+    fleet = new_fleet(app_module="workflow_app", has_no_workflows=not is_used)
+    fleet.start(concurrency=1)
 
-        stage.send(signature("report"))
+    (report,) = fleet.send("report_wrapping")
 
-        stage.wait_for_log("Receivers: ")
-        assert f"Wrapped: {is_used}. Receivers: {is_used}." in stage.logs()
+    assert outcome(report) == {"is_wrapped": is_used, "has_receivers": is_used}

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from importlib import import_module
 
-import flow_app
 import rate_tasks  # noqa: F401
 import rerun_tasks  # noqa: F401
+import workflow_app
 from worker_app import app
 
-flow_app.add_tasks(app)
+workflow_app.add_tasks(app)
 import_module("interrupt_tasks")

@@ -1,11 +1,11 @@
-"""One queue with workers of :mod:`flow_app`, and the workflows that they run."""
+"""One queue with workers of :mod:`workflow_app`, and the workflows that they run."""
 
 from __future__ import annotations
 
 import time
 from typing import Any
 
-import flow_app
+import workflow_app
 from celery_singleton_lock import locks
 from celery_singleton_lock.app.locks import AppLocks
 from history import Run
@@ -14,11 +14,11 @@ from waiting import DEADLINE, wait_until
 
 
 class Flows(Line):
-    """A :class:`Line` whose attributes are also the tasks of :mod:`flow_app`."""
+    """A :class:`Line` whose attributes are also the tasks of :mod:`workflow_app`."""
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        self.locks = locks(flow_app.add_tasks(self.app))
+        self.locks = locks(workflow_app.add_tasks(self.app))
 
     def __getattr__(self, name: str) -> Any:
         return self.app.tasks[f"flow.{name}"]
@@ -27,7 +27,11 @@ class Flows(Line):
         """A worker, which is ready."""
         own = {"broker_kind": self._kind_of_queue, "broker_name": self.name, **self._settings}
         worker = self._launch(
-            pool=pool, concurrency=slots, app_module="flow_app", include=None, **own | settings
+            pool=pool,
+            concurrency=slots,
+            app_module="workflow_app",
+            include=["line_tasks"],
+            **own | settings,
         )
         worker.ready()
         return worker

@@ -44,7 +44,7 @@ class Stage:
             "task_default_queue": uuid4().hex,
             "worker_prefetch_multiplier": 1,
             "worker_lost_wait": 0.1,
-            "include": None,
+            "include": ["shape_tasks"],
             **settings,
         }
         own = {**self.settings, "result_backend": None, "include": ()}
@@ -52,7 +52,7 @@ class Stage:
 
     def start(self, count: int = 1, **options: Any) -> list[Any]:
         """So many more workers, which listen to remote control."""
-        options = {"app_module": "shape_tasks", "concurrency": 4, **self.settings, **options}
+        options = {"app_module": "workflow_app", "concurrency": 4, **self.settings, **options}
         new = [self._launch(**options) for _ in range(count)]
         self.workers += new
         for worker in new:
@@ -69,7 +69,10 @@ class Stage:
 
     def notes(self, label: str) -> list[Note]:
         """All of this label so far."""
-        return [Note(*json.loads(each)) for each in self._notes.lrange(f"notes:{label}", 0, -1)]
+        return [
+            Note(*json.loads(each))
+            for each in self._notes.lrange(f"shape_tasks:notes:{label}", 0, -1)
+        ]
 
     def wait_for(self, label: str, name: str, is_start: bool = True, count: int = 1) -> Note:
         """Wait until so many bodies of this name have started, or ended. Returns the last note."""
@@ -82,7 +85,7 @@ class Stage:
 
     def open_gate(self, label: str, name: str) -> None:
         """Let the bodies of this name end."""
-        self._notes.set(f"gate:{label}:{name}", 1)
+        self._notes.set(f"worker_app:gate:{label}:{name}", 1)
 
     def holders(self, label: str) -> list[str]:
         """The task ids that have the label's lock."""

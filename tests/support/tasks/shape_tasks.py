@@ -1,7 +1,4 @@
-"""An app with workflows of any shape. Each body notes whose lock its label has meanwhile.
-
-It is not the workers' app, because a workflow task has all tasks of its app wrapped.
-"""
+"""Workflows of any shape, on workflow_app. Each body notes who has its label's lock meanwhile."""
 
 from __future__ import annotations
 
@@ -10,12 +7,11 @@ import logging
 import os
 import sys
 import time
-from functools import lru_cache, partial
+from functools import partial
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
-import redis
-from celery import Celery, Task, chain, chord, group, signature
+from celery import Task, chain, chord, group, signature
 from celery.exceptions import Ignore, Reject
 from celery.worker.request import Request
 from celery.worker.strategy import default as default_strategy
@@ -23,12 +19,12 @@ from celery.worker.strategy import default as default_strategy
 from celery_singleton_lock import SingletonTask, lock, outside_workflow
 from celery_singleton_lock.app import background
 from dying import kill_own_process
+from history import KEPT_FOR
 from waiting import DEADLINE
-from worker_app import ENVIRONMENT_VARIABLE, LONGEST_HOLD
+from worker_app import ENVIRONMENT_VARIABLE, LONGEST_HOLD, _client, _gate
+from workflow_app import app
 
 IS_WORKER = ENVIRONMENT_VARIABLE in os.environ
-app = Celery("shape_tasks", set_as_current=IS_WORKER)
-app.conf.update(json.loads(os.environ.get(ENVIRONMENT_VARIABLE, "{}")))
 if IS_WORKER:
     # The errbacks of a killed first run are steps only if the store answers within this time.
     background.LONGEST_WAIT = DEADLINE
@@ -71,21 +67,22 @@ class Note(NamedTuple):
     root_id: str | None
 
 
-@lru_cache
-def _client(pid: int) -> redis.Redis:
-    return redis.Redis.from_url(app.conf.history_url)
+def notes(label: str) -> list[Note]:
+    """All of this label so far."""
+    stored = _client(os.getpid()).lrange(f"shape_tasks:notes:{label}", 0, -1)
+    return [Note(*json.loads(each)) for each in stored]
 
 
 def work(self: Any, label: str, name: str, seconds: float = 0.0) -> None:
-    """Take so many seconds, or until the gate of this name is opened."""
+    """Take so many seconds, or until the gate ``<label>:<name>`` is opened."""
     client, header = _client(os.getpid()), (self.request.headers or {}).get("singleton_workflow")
-    ids = self.request.id, self.request.root_id
+    key, ids = f"shape_tasks:notes:{label}", (self.request.id, self.request.root_id)
     for is_start in (True, False):
         holders = [each.task_id for each in lock(app, LOCK, label).holders()]
         note = Note(name, is_start, holders, header and header[1][1], os.getpid(), *ids)
-        client.rpush(f"notes:{label}", json.dumps(note))
+        client.pipeline().rpush(key, json.dumps(note)).expire(key, KEPT_FOR).execute()
         until = time.monotonic() + seconds * is_start
-        while time.monotonic() < until and not client.exists(f"gate:{label}:{name}"):
+        while time.monotonic() < until and not client.exists(_gate(f"{label}:{name}")):
             time.sleep(0.05)
 
 
@@ -238,7 +235,7 @@ if IS_WORKER:
 
 
 def _meet(self, label, ending):
-    is_first_time = _client(os.getpid()).set(f"met:{label}", 1, nx=True)
+    is_first_time = _client(os.getpid()).set(f"shape_tasks:met:{label}", 1, nx=True, ex=KEPT_FOR)
     work(self, label, "victim")
     if ending in ("error", "errback-raises"):
         raise ValueError(label)

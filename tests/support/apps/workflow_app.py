@@ -1,29 +1,30 @@
-"""An app with a workflow task for each policy. A test makes one like its workers' app, to send.
+"""The app for workflows. It is not worker_app, because a workflow task wraps all tasks of its app.
 
-The first runs of one label have one lock. Settings of its own, beside those of :mod:`line_tasks`:
+It has a workflow task for each policy, and the first runs of one label have one lock. A caller
+gets the same tasks from :func:`add_tasks`. Workers that include :mod:`shape_tasks` also run
+workflows of any shape. Beside the settings of worker_app, there are these:
 
 - ``never_looks``: the worker is gone before its first look at the waiting steps.
-- ``is_earlier``: for an earlier release, the same tasks lock only their own run.
+- ``has_no_workflows``: the same tasks lock only their own run, as for an earlier release.
 """
 
 from __future__ import annotations
 
-import json
 import os
 import time
+import weakref
 from contextlib import AbstractContextManager
 from functools import partial
 from typing import Any
 
-from celery import Celery
+from celery import Celery, Task, signals
 
 import celery_singleton_lock
-from broker_tasks import queues_of
 from celery_singleton_lock import SingletonTask
 from celery_singleton_lock.signals import lease_lost, lock_acquired, lock_refused, lock_released
 from history import Run
 from waiting import SHORT_TTL
-from worker_app import ENVIRONMENT_VARIABLE, _wait_at_gate, history
+from worker_app import ENVIRONMENT_VARIABLE, _wait_at_gate, history, new_app
 
 #: ``lock_min_hold_from_start``, the period of ``lock_rate``, and a back-off.
 SECONDS = 3.0
@@ -90,14 +91,12 @@ if ENVIRONMENT_VARIABLE in os.environ:  # other tests expect these signals to ha
 
 
 def add_tasks(app: Celery) -> Celery:
-    """Give an app its queue and its tasks."""
-    if "broker_kind" in app.conf:
-        app.conf.task_queues = queues_of(app.conf.broker_kind, app.conf.broker_name)
+    """Give an app the tasks."""
     task = partial(app.task, bind=True, shared=False)
-    is_earlier = app.conf.get("is_earlier")
+    has_no_workflows = app.conf.get("has_no_workflows")
     first_run = partial(task, base=SingletonTask, lock_name="worker_app.flow", lock_args="label")
-    for name in ("skip", "wait") if is_earlier else WORKFLOWS:
-        scope = "one_running" if is_earlier else "workflow"
+    for name in ("skip", "wait") if has_no_workflows else WORKFLOWS:
+        scope = "one_running" if has_no_workflows else "workflow"
         first_run(name=f"flow.{name}", lock_scope=scope, **WORKFLOWS[name])(_first_run)
 
     task(name="flow.plain")(_step)
@@ -105,16 +104,31 @@ def add_tasks(app: Celery) -> Celery:
     locked = partial(task, base=SingletonTask, on_conflict="wait", lock_args="label")
     locked(name="flow.locked", lock_name="worker_app.step")(_step)
     locked(name="flow.locked_late", lock_name="worker_app.step", acks_late=True)(_step)
-    if not is_earlier:
+    if not has_no_workflows:
         locked(name="flow.three", lock_name="worker_app.total", lock_args=(), lock_limit=3)(_step)
     return app
 
 
-settings = json.loads(os.environ.get(ENVIRONMENT_VARIABLE, "{}"))
-app = add_tasks(Celery("flow_app", set_as_current=False, changes=settings))
-if ENVIRONMENT_VARIABLE in os.environ and not settings.get("is_earlier"):
-    import line_tasks  # noqa: F401 -- for its settings, and its command "parked"
-if settings.get("never_looks"):
+app = add_tasks(new_app("workflow_app", set_as_current=False))
+if app.conf.get("never_looks"):
     from celery_singleton_lock.features.workflow.waiting import Waits
 
     Waits.look = lambda _: None
+
+
+@app.task(name="report_wrapping", shared=False)
+def report_wrapping() -> dict[str, bool]:
+    """Whether the package has wrapped any task of this app, and listens to Celery for steps."""
+    is_wrapped = any(
+        getattr(type(task), name)
+        is not getattr(SingletonTask if isinstance(task, SingletonTask) else Task, name)
+        for task in app.tasks.values()
+        for name in ("before_start", "start_strategy")
+    )
+    receivers = [
+        each() if isinstance(each, weakref.ref) else each
+        for name in signals.__all__
+        for _, each in getattr(signals, name).receivers
+    ]
+    has_receivers = any(".workflow" in getattr(each, "__module__", "") for each in receivers)
+    return {"is_wrapped": is_wrapped, "has_receivers": has_receivers}
