@@ -1,17 +1,28 @@
 from __future__ import annotations
 
 import os
+import shutil
 import weakref
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
+from typing import Any
 
 import pytest
+from celery import Celery
 from hypothesis import HealthCheck, settings
+from pytest_celery import (
+    CeleryBackendCluster,
+    CeleryBrokerCluster,
+    CeleryWorkerCluster,
+    RedisTestBackend,
+    RedisTestBroker,
+)
 from redis import Connection
 
 import released
+from local_nodes import WORKERS, LocalRedis, LocalWorker, LocalWorkerNode, close_app
 from no_cloud import without_cloud
 from ports import ReservedPort
 from redis_server import RedisServer, RedisServerNotFound, server_binary
@@ -131,6 +142,63 @@ def nowhere() -> Iterator[str]:
     port = ReservedPort()
     yield f"127.0.0.1:{port.number}"
     port.release()
+
+
+# --- what pytest-celery's celery_setup is made of, in place of its Docker containers ---
+
+
+@pytest.fixture(scope="module")
+def celery_setup_app(request: pytest.FixtureRequest, redis_server: RedisServer) -> Iterator[Celery]:
+    """The ``app`` of the test's own module, with Redis as its broker and result backend."""
+    with pytest.MonkeyPatch.context() as patch, redis_server.client() as client:
+        patch.setenv("CELERY_BROKER_URL", redis_server.url(0))
+        patch.setenv("CELERY_RESULT_BACKEND", redis_server.url(1))
+        client.flushall()
+        yield request.module.app
+        close_app(request.module.app)
+        client.flushall()
+
+
+@pytest.fixture
+def celery_broker_cluster(celery_setup_app: Celery) -> CeleryBrokerCluster:
+    return CeleryBrokerCluster(RedisTestBroker(LocalRedis(celery_setup_app.conf.broker_url)))
+
+
+@pytest.fixture
+def celery_backend_cluster(celery_setup_app: Celery) -> CeleryBackendCluster:
+    return CeleryBackendCluster(RedisTestBackend(LocalRedis(celery_setup_app.conf.result_backend)))
+
+
+@pytest.fixture(scope="module")
+def celery_worker_cluster(
+    request: pytest.FixtureRequest,
+    celery_setup_app: Celery,
+    tmp_path_factory: pytest.TempPathFactory,
+) -> Iterator[CeleryWorkerCluster]:
+    """Two prefork workers, which import a copy of the test's module as their app."""
+    workers = []
+    for name in ("one", "other"):
+        folder = tmp_path_factory.mktemp(name)
+        shutil.copy(request.path, folder)
+        process = LocalWorker(folder, {}, name, app_module=request.path.stem)
+        workers.append(LocalWorkerNode(process, celery_setup_app))
+    request.node.stash[WORKERS] = workers
+    yield CeleryWorkerCluster(*workers)
+    for worker in workers:
+        worker.teardown()
+
+
+# --- hooks ---
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, Any]:
+    report = yield
+    if report.failed:
+        for node in item.listchain():
+            for worker in node.stash.get(WORKERS, []):
+                report.sections.append((f"log of {worker.hostname()}", worker.logs()[-8000:]))
+    return report
 
 
 def pytest_configure(config: pytest.Config) -> None:

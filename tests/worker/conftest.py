@@ -7,7 +7,6 @@ are new in each test, so a body that remains from a failed test disturbs nobody.
 
 from __future__ import annotations
 
-import gc
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
@@ -19,20 +18,14 @@ from uuid import uuid4
 import pytest
 import redis
 from celery import Celery
-from celery.result import AsyncResult
 from pytest_celery import (
-    CeleryBackendCluster,
-    CeleryBrokerCluster,
     CeleryTestWorker,
-    CeleryWorkerCluster,
-    RedisTestBackend,
-    RedisTestBroker,
 )
 
 import rabbitmq_server
 import worker_app
 from history import KEPT_FOR, History
-from local_nodes import LocalRedis, LocalWorker, LocalWorkerNode
+from local_nodes import WORKERS, LocalWorker, LocalWorkerNode, close_app
 from one_queue import OneQueue
 from paced_runs import Team
 from patience import patient
@@ -52,8 +45,6 @@ SLOTS = {"solo": 1, "prefork": 4}
 #: that was requeued: so long such a message sits in a worker that lives.
 VISIBILITY_TIMEOUT = 7
 
-WORKERS = pytest.StashKey[list[CeleryTestWorker]]()
-
 
 class GivenRedis:
     """The Redis that the environment names: its one database is used as it is.
@@ -72,15 +63,6 @@ class GivenRedis:
     def client(self, database: int = 0) -> redis.Redis:
         """A client that decodes to str."""
         return redis.Redis.from_url(self._url, decode_responses=True)
-
-
-@pytest.hookimpl(wrapper=True)
-def pytest_runtest_makereport(item: pytest.Item) -> Iterator[None]:
-    report = yield
-    if report.failed:
-        for worker in item.stash.get(WORKERS, []):
-            report.sections.append((f"log of {worker.hostname()}", worker.logs()[-8000:]))
-    return report
 
 
 @contextmanager
@@ -108,32 +90,16 @@ def lock_server() -> Iterator[Any]:
 
 
 @pytest.fixture(scope="session")
-def celery_broker_cluster(redis_server: Any) -> CeleryBrokerCluster:
-    return CeleryBrokerCluster(RedisTestBroker(LocalRedis(redis_server, database=0)))
-
-
-@pytest.fixture(scope="session")
-def celery_backend_cluster(redis_server: Any) -> CeleryBackendCluster:
-    return CeleryBackendCluster(RedisTestBackend(LocalRedis(redis_server, database=1)))
-
-
-@pytest.fixture(scope="session")
-def settings(
-    celery_broker_cluster: CeleryBrokerCluster,
-    celery_backend_cluster: CeleryBackendCluster,
-    lock_server: Any,
-) -> dict[str, Any]:
+def settings(redis_server: Any, lock_server: Any) -> dict[str, Any]:
     """What the workers and this process agree on."""
-    (broker_url,) = celery_broker_cluster.config()["urls"]
-    (result_backend,) = celery_backend_cluster.config()["urls"]
     return {
-        "broker_url": broker_url,
-        "result_backend": result_backend,
+        "broker_url": redis_server.url(0),
+        "result_backend": redis_server.url(1),
         "result_expires": KEPT_FOR,
         "broker_connection_retry_on_startup": True,
         "singleton_store_url": patient(lock_server.url()),
         "singleton_lock_ttl": LOCK_TTL,
-        "history_url": result_backend,
+        "history_url": redis_server.url(1),
         "include": ["ending_tasks", "conflict_tasks", "scope_tasks", "ported_tasks", "rerun_tasks"],
     }
 
@@ -146,7 +112,7 @@ def app(settings: dict[str, Any]) -> Iterator[Celery]:
             monkeypatch.delenv(name, raising=False)  # Celery lets them win over the settings
         worker_app.app.conf.update(settings)
         yield worker_app.app
-        _close(worker_app.app)
+        close_app(worker_app.app)
 
 
 @pytest.fixture(scope="session")
@@ -154,7 +120,7 @@ def stranger(app: Celery, settings: dict[str, Any]) -> Iterator[Celery]:
     """An app that sends nothing: for somebody who only knows ids of results."""
     stranger = Celery("stranger", set_as_current=False, changes=settings)
     yield stranger
-    _close(stranger)
+    close_app(stranger)
 
 
 @pytest.fixture
@@ -168,24 +134,12 @@ def new_app(app: Celery, settings: dict[str, Any]) -> Iterator[Callable[..., Cel
 
     yield new_app
     for each in apps:
-        _close(each)
+        close_app(each)
 
 
-@pytest.fixture(scope="session")
-def close_app() -> Callable[[Celery], None]:
-    """Closes an app, with what its results have open."""
-    return _close
-
-
-def _close(app: Celery) -> None:
-    # A result that is left behind, as by a failed test, would connect again when it is collected.
-    # RedisTestBackend.teardown prevents that too, but wakes each lazy task that it looks at.
-    for each in gc.get_objects():
-        if issubclass(type(each), AsyncResult) and each.app is app:
-            each.backend = None
-    app.backend.result_consumer.stop()
-    app.backend.client.connection_pool.disconnect()
-    app.close()
+@pytest.fixture(scope="session", name="close_app")
+def _close_app():
+    return close_app
 
 
 @pytest.fixture(autouse=True)
@@ -196,20 +150,9 @@ def current_app() -> None:
 
 
 @pytest.fixture(scope="session")
-def celery_setup_app(app: Celery) -> Celery:
-    return app
-
-
-@pytest.fixture(scope="session")
-def default_worker_container_cls() -> type[LocalWorker]:
-    return LocalWorker
-
-
-@pytest.fixture(scope="session")
 def launch(
     app: Celery,
     settings: dict[str, Any],
-    default_worker_container_cls: type[LocalWorker],
     tmp_path_factory: pytest.TempPathFactory,
 ) -> Iterator[Callable[..., CeleryTestWorker]]:
     """Starts workers that live until the session ends, and does not wait for them.
@@ -231,9 +174,7 @@ def launch(
             missing(f"The {pool} pool needs {library}, which is not installed")
         own = {key: value for key, value in {**settings, **changed}.items() if value is not None}
         folder = tmp_path_factory.mktemp(name)
-        container = default_worker_container_cls(
-            folder, own, name, pool, concurrency, app_module, release
-        )
+        container = LocalWorker(folder, own, name, pool, concurrency, app_module, release)
         launched.append(LocalWorkerNode(container, app))
         return launched[-1]
 
@@ -388,7 +329,7 @@ def open_fleet(
                 servers["lock_server"] = stack.enter_context(redis_or_skip())
                 own = {"singleton_store_url": patient(servers["lock_server"].url()), **own}
             fleet = Fleet(launch, kind, {**settings, "include": (), **own}, **servers)
-            stack.callback(_close, fleet.app)
+            stack.callback(close_app, fleet.app)
             stack.callback(fleet.teardown)
             yield fleet
 
@@ -413,16 +354,6 @@ def new_fleet(
             return fleet
 
         yield new_fleet
-
-
-@pytest.fixture
-def celery_worker(start_worker: Callable[..., CeleryTestWorker]) -> CeleryTestWorker:
-    return start_worker(pool="threads")
-
-
-@pytest.fixture
-def celery_worker_cluster(celery_worker: CeleryTestWorker) -> CeleryWorkerCluster:
-    return CeleryWorkerCluster(celery_worker)
 
 
 @pytest.fixture

@@ -16,7 +16,6 @@ import time
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from functools import lru_cache, partial
-from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
@@ -32,14 +31,8 @@ from history import KEPT_FOR, History, Run
 from old_hangs import prevent_old_hangs
 from queue_kinds import queues_of
 from waiting import DEADLINE, SHORT_TTL
+from worker_environment import ENVIRONMENT_VARIABLE, PROGRAMS, PYTHON_PATH  # noqa: F401
 
-#: Settings for a worker, as JSON: see :func:`new_app`.
-ENVIRONMENT_VARIABLE = "WORKER_APP_SETTINGS"
-SUPPORT = Path(__file__).parents[1]
-#: Where a new process finds this app, and what that imports: for ``PYTHONPATH``.
-PYTHON_PATH = [str(SUPPORT / "apps"), str(SUPPORT / "tasks"), str(SUPPORT)]
-#: Scripts that tests run in a process of their own.
-PROGRAMS = SUPPORT / "programs"
 #: What all lock keys of these tasks match, and nobody else's.
 LOCK_KEYS = "singleton:{*}:1:worker_app.*"
 #: Seconds after which a body goes on although nobody opened its gate: its test has failed.
@@ -558,14 +551,6 @@ def note_error(request, error, traceback, label):
     now = time.monotonic()
     with history().recorded(Run(note_error.name, request.id, label, os.getpid(), 0, 0, now)):
         pass
-
-
-if ENVIRONMENT_VARIABLE in os.environ:  # in a worker: the tests have pytest-celery's own
-
-    @task(name="pytest_celery.vendors.worker.tasks.ping")
-    def ping():
-        """What pytest-celery asks a worker, without all of pytest in it."""
-        return "pong"
 
 
 def history() -> History:

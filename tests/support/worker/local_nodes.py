@@ -8,6 +8,7 @@ from pytest-celery's own, so that its nodes, clusters and setups take them, but 
 
 from __future__ import annotations
 
+import gc
 import json
 import os
 import shlex
@@ -18,20 +19,23 @@ from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
-from urllib.parse import urlsplit
 from uuid import uuid4
 
 import celery
+import pytest
+from celery.result import AsyncResult
 from pytest_celery import CeleryTestWorker, CeleryWorkerContainer, RedisContainer
 from pytest_docker_tools.exceptions import ContainerFailed
 
-import worker_app
 from redis_server import END_WITH_PARENT
 from waiting import DEADLINE, wait_until
 from warm_python import Program, end
+from worker_environment import ENVIRONMENT_VARIABLE, PYTHON_PATH
 
 #: Pools for which Celery changes modules before it imports them.
 PATCHING = frozenset({"gevent", "eventlet"})
+#: The workers of a test, whose logs are shown if it fails.
+WORKERS = pytest.StashKey[list[CeleryTestWorker]]()
 
 
 class LocalProcess:
@@ -80,44 +84,14 @@ class LocalProcess:
 
 
 class LocalRedis(LocalProcess, RedisContainer):
-    """One database of a Redis that somebody else starts and stops.
+    """One database of a Redis that somebody else starts and stops."""
 
-    Args:
-        server: It has ``url(database)``; and ``process`` and ``restart()``, if it is ours.
-        database: Its number.
-    """
+    url = host_url = ""  # plain attributes, in place of properties
+    status = "running"
 
-    def __init__(self, server: Any, database: int = 0) -> None:
-        super().__init__(f"redis-{database}")
-        self._server = server
-        self.vhost = str(database)
-        self.url = self.host_url = server.url(database)
-
-    vhost = url = host_url = ""  # plain attributes, in place of properties
-
-    @property
-    def process(self) -> subprocess.Popen[bytes]:  # type: ignore[override]
-        """The server's."""
-        return self._server.process
-
-    @property
-    def status(self) -> str:
-        """As of its process; what is not ours to start runs."""
-        return super().status if hasattr(self._server, "process") else "running"
-
-    @property
-    def hostname(self) -> str:
-        """The host in its URL."""
-        return urlsplit(self.url).hostname or "127.0.0.1"
-
-    @property
-    def port(self) -> int:
-        """The port in its URL."""
-        return urlsplit(self.url).port or 6379
-
-    def restart(self, timeout: float = DEADLINE) -> None:
-        """End it and start an empty one on the same port."""
-        self._server.restart()
+    def __init__(self, url: str) -> None:
+        super().__init__("redis")
+        self.url = self.host_url = url
 
 
 class LocalWorker(LocalProcess, CeleryWorkerContainer):
@@ -140,7 +114,7 @@ class LocalWorker(LocalProcess, CeleryWorkerContainer):
         name: str = "worker",
         pool: str = "prefork",
         concurrency: int = 2,
-        app_module: str = worker_app.__name__,
+        app_module: str = "worker_app",
         release: Path | None = None,
     ) -> None:
         super().__init__(name)
@@ -253,13 +227,13 @@ class LocalWorker(LocalProcess, CeleryWorkerContainer):
         return self.logs()[self._logged_before :]
 
     def _environment(self, *python_path: str) -> dict[str, str]:
-        path = self._release, *worker_app.PYTHON_PATH, *python_path, os.environ.get("PYTHONPATH")
+        path = self._release, *PYTHON_PATH, *python_path, os.environ.get("PYTHONPATH")
         return {
             **os.environ,
             "PATH": _path(str(Path(sys.executable).parent), os.environ.get("PATH")),
             "PYTHONPATH": _path(*path),
             "TMPDIR": str(self._folder),  # a killed pool leaves things there
-            worker_app.ENVIRONMENT_VARIABLE: json.dumps(self.celeryconfig),
+            ENVIRONMENT_VARIABLE: json.dumps(self.celeryconfig),
         }
 
 
@@ -269,6 +243,18 @@ class LocalWorkerNode(CeleryTestWorker):
     def wait_for_log(self, log: str, message: str = "", timeout: float = DEADLINE) -> None:
         """Wait until it has printed this text."""
         wait_until(lambda: log in self.logs(), message or f"{self.name()} says {log!r}", timeout)
+
+
+def close_app(app: celery.Celery) -> None:
+    """Close an app, with what its results have open."""
+    # A result that is left behind, as by a failed test, would connect again when it is collected.
+    # RedisTestBackend.teardown prevents that too, but wakes each lazy task that it looks at.
+    for each in gc.get_objects():
+        if issubclass(type(each), AsyncResult) and each.app is app:
+            each.backend = None
+    app.backend.result_consumer.stop()
+    app.backend.client.connection_pool.disconnect()
+    app.close()
 
 
 def _path(*entries: str | None) -> str:

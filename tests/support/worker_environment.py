@@ -1,0 +1,11 @@
+"""What the tests tell a process that they start."""
+
+from pathlib import Path
+
+#: Has the settings of a worker, as JSON: see ``worker_app.new_app``.
+ENVIRONMENT_VARIABLE = "WORKER_APP_SETTINGS"
+SUPPORT = Path(__file__).parent
+#: Where a new process finds the apps, and what they import: for ``PYTHONPATH``.
+PYTHON_PATH = [str(SUPPORT / "apps"), str(SUPPORT / "tasks"), str(SUPPORT)]
+#: Scripts that tests run in a process of their own.
+PROGRAMS = SUPPORT / "programs"
