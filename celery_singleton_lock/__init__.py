@@ -69,7 +69,7 @@ from .signals import (
 )
 from .task import SingletonTask
 
-__version__ = "0.2.0"
+__version__ = "0.3.0"
 
 __all__ = [
     "ConfigurationError",

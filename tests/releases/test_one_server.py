@@ -24,7 +24,7 @@ def store(request, redis_server, client, earlier, release, monkeypatch):
     stores = [store_from_url(url, "the test"), ReleasedStore(release, url)]
     store = StoresInTurn(*(stores if request.param == "current" else reversed(stores)))
     store.knows_limits, store.knows_wildcards = earlier.has_limits, earlier.has_task_pauses
-    store.knows_rates = False  # no earlier release does
+    store.knows_rates = earlier.has_rates
     yield store
     store.close()
 

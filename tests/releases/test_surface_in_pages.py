@@ -7,10 +7,11 @@ import sys
 
 import programs
 from pages import blocks
+from programs import ABOUT_TESTS
 from released import SUPPORT
 
-#: The only page that has tests, and a test there that takes seconds to stop its worker.
-ABOUT_TESTS, SLOW = "test-your-tasks.md", "test_worker.py"
+#: A test that takes seconds to stop its worker.
+SLOW = "test_worker.py"
 
 
 def test_tasks_are_defined_as_the_pages_say(earlier, monkeypatch):

@@ -24,7 +24,7 @@ from discard_app import add_tasks
 from fault_proxy import FaultProxy
 from long_lines import most_passed
 from one_queue import needs_quorum_queues
-from released import RELEASES, unpack
+from released import LAST_OF_0_1, unpack
 from waiting import DEADLINE, wait_until
 from worker_app import open_gate
 
@@ -357,7 +357,7 @@ def test_a_worker_keeps_a_call_whose_result_it_cannot_store(fleet, label):
 
 @only_redis
 def test_discard_names_a_worker_of_an_earlier_release(fleet, history, label, tmp_path):
-    worker = fleet.start(release=unpack(RELEASES[-1], tmp_path))
+    worker = fleet.start(release=unpack(LAST_OF_0_1, tmp_path))
     results = [fleet.read.delay(label) for _ in range(3)]
     fleet.wait_for_line(fleet.read.lock(label).key, 2)
 

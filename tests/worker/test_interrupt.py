@@ -20,7 +20,7 @@ from interrupt_tasks import noted
 from one_queue import DEAF
 from patience import patient
 from rabbitmq_server import CONFIRMING
-from released import RELEASES
+from released import LAST_OF_0_1
 from waiting import DEADLINE, wait_until
 from wiretap import wiretap
 from worker_app import add, open_gate
@@ -294,7 +294,7 @@ def test_a_call_by_name_interrupts_too(app, worker, history, label):
 def test_a_worker_of_an_earlier_release_finishes_its_run_under_rerun(
     start_worker, unpacked, worker, history, label
 ):
-    old = start_worker(release=unpacked[RELEASES[-1]], include=["interrupt_before"])
+    old = start_worker(release=unpacked[LAST_OF_0_1], include=["interrupt_before"])
     first = sender(tasks.render, label, old)()
     history.wait_for_starts(label)
 

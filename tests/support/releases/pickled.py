@@ -31,6 +31,16 @@ if __name__ == "__main__":
     task = new_task(new_app())
     with held(task.lock("anvil")):
         skipped = task.apply(("anvil",), task_id="2")
+    package, later = celery_singleton_lock, []
+    if imported().has_limits:
+        later += [package.Seat(holder, 3)]
+    if imported().has_overrides:
+        use = package.RateUse(package.Rate(100, 60.0), 3, 0.0)
+        override = package.Override((use.rate,), False, "ann@desk", 60.0)
+        later += [use.rate, use, override, package.Limits((use,), None, override)]
+    if imported().has_workflows:
+        step = package.Step("buy", "1", "one@shop")
+        later += [step, package.WorkflowStatus(7, False, False, 1.0, 1, 0, (step,))]
     for each in (
         holder,
         DuplicateTaskError("It was skipped", holder),
@@ -45,6 +55,6 @@ if __name__ == "__main__":
         Waiter("1", "one@shop", 7, 1.0, "parked"),
         skipped,
         task.AsyncResult("1"),
-        *([celery_singleton_lock.Seat(holder, 3)] if imported().has_limits else []),
+        *later,
     ):
         print(type(each).__name__, pickle.dumps(each, protocol=4).hex())

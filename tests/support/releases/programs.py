@@ -14,8 +14,12 @@ from types import ModuleType
 from celery import current_app
 
 import celery_singleton_lock  # noqa: F401 - once for all pages
-from pages import blocks
+from pages import Block, blocks
 
+#: The only page that has tests.
+ABOUT_TESTS = "test-your-tasks.md"
+#: The page that sets up the app.
+TUTORIAL = "first-lock.md"
 #: In place of the servers of the pages, so that nothing is connected.
 IN_MEMORY = {
     "redis://localhost:6379/0": "memory://",
@@ -23,20 +27,44 @@ IN_MEMORY = {
 }
 
 
+def _programs(page: list[Block]) -> list[Block]:
+    """The blocks of Python that import no other file of their page."""
+    files = {"shop", *(Path(each.name).stem for each in page if each.name)}
+    return [
+        each
+        for each in page
+        if each.language == "python" and not any(f"from {name}" in each.text for name in files)
+    ]
+
+
+def defines_tasks(page: Path) -> bool:
+    """Whether a page has a program with a task, and needs no project around it."""
+    programs = (each for each in _programs(list(blocks(page))) if each.name in (None, "shop.py"))
+    return any("SingletonTask" in each.text for each in programs)
+
+
+def _blocks_with_app(page: Path) -> list[Block]:
+    """Since 0.2.0, pages add their tasks to the app of the tutorial."""
+    found = list(blocks(page))
+    first = next((each for each in found if each.name), None)
+    if first and first.is_addition and page.with_name(TUTORIAL).exists():
+        found.insert(0, next(each for each in blocks(page.with_name(TUTORIAL)) if each.name))
+    return found
+
+
 def run_page(page: Path) -> None:
     """Run the programs of a page, and have Celery bind their tasks, which checks the options."""
     files: dict[str | None, ModuleType] = {}
-    for block in blocks(page):
-        if block.language == "python" and "from shop" not in block.text:
-            text = block.text
-            for address, here in IN_MEMORY.items():
-                text = text.replace(address, here)
-            name = f"{page.name}, line {block.line}"
-            if not (block.is_addition and block.name in files):
-                sys.modules[name] = files[block.name] = ModuleType(name)
-            exec(compile(text, name, "exec"), vars(files[block.name]))
-            current_app.finalize()
-            print(name, flush=True)
+    for block in _programs(_blocks_with_app(page)):
+        text = block.text
+        for address, here in IN_MEMORY.items():
+            text = text.replace(address, here)
+        name = f"{page.name}, line {block.line}"
+        if not (block.is_addition and block.name in files):
+            sys.modules[name] = files[block.name] = ModuleType(name)
+        exec(compile(text, name, "exec"), vars(files[block.name]))
+        current_app.finalize()
+        print(name, flush=True)
 
 
 if __name__ == "__main__":

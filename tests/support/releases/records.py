@@ -1,14 +1,11 @@
 """The records of what an earlier release has left, and how the current tree differs from them.
 
-``PYTHONPATH=examples python tests/support/releases/records.py COMMIT`` makes them. It runs the
-scenes of the tests with the wheel of that release.
+``record.py`` makes them, by running the scenes of the tests with the wheel of that release.
 """
 
 from __future__ import annotations
 
 import json
-import sys
-import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -106,26 +103,3 @@ def play(package: Path, name: str, url: str = "", told: str = "") -> Any:
     """
     program = str(Path(__file__).with_name(f"left_{name}.py"))
     return json.loads(released.run_with(package, program, url, told=told))
-
-
-def _record(release: Release) -> None:
-    """Write the records that the release does not have yet. Those that it has never change."""
-
-    def write(name: str, content: str) -> None:
-        if not (release.recorded / name).exists():
-            (release.recorded / name).write_text(content, "utf-8")
-
-    with tempfile.TemporaryDirectory() as parent, RedisServer() as server:
-        folder = released.unpack(release, Path(parent))
-        for name, depth in RECORDS.items():
-            server.client().flushall()
-            left = play(folder, name, server.url().rpartition("/")[0])
-            write(f"left_{name}.json", text(left, depth) + "\n")
-        for name, program in (("surface.txt", "surface.py"), ("pickles.txt", "pickled.py")):
-            write(name, released.run_with(folder, str(Path(__file__).with_name(program))))
-
-
-if __name__ == "__main__":
-    from redis_server import RedisServer
-
-    _record({each.commit: each for each in released.RELEASES}[sys.argv[1]])

@@ -14,56 +14,78 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any, NamedTuple
 
+from packaging.version import Version
+
 #: Programs of this folder import modules from there.
 SUPPORT = Path(__file__).parents[1]
+#: Has a folder for each release, which ``record.py`` writes.
+FOLDERS = SUPPORT.parent / "releases"
+#: Two builds call themselves 0.1.0, and this is the earlier one.
+_FIRST_BUILD = "64d00bf"
+
+
+def _since(version: str) -> Any:
+    """A property of a release: whether it has what came with that version."""
+    return property(lambda self: not self.commit or Version(self.version) >= Version(version))
+
+
+def _since_second_build() -> Any:
+    return property(lambda self: self.commit != _FIRST_BUILD)
 
 
 class Release(NamedTuple):
-    """A released commit. The defaults describe the current tree, so a row lists what differs.
+    """A released commit; without arguments, the current tree.
+
+    Nothing is ever removed, so its version says what a release can do. To record a new feature,
+    give it a line here, and add scenes that depend on it to the programs in this folder.
 
     Attributes:
         commit: Names its folder in ``tests/releases``.
         version: What it calls itself.
-        messages: The subpackage with its modules ``headers`` and ``delivery``.
-        has_limits: Whether it has ``lock_limit`` and seats.
-        has_dozes: Whether its waiting processes doze.
-        has_debouncing: Whether it has ``on_conflict="debounce"``.
-        has_task_pauses: Whether it can pause a whole task, and not only single locks.
-        reports_setup: Whether its workers tell ``doctor`` their version and settings.
-        waits_on_rabbitmq_4: Whether its workers take other messages there while runs wait.
     """
 
     commit: str = ""
     version: str = ""
-    messages: str = "messages"
-    has_limits: bool = True
-    has_dozes: bool = True
-    has_debouncing: bool = True
-    has_task_pauses: bool = True
-    reports_setup: bool = True
-    waits_on_rabbitmq_4: bool = True
+
+    has_limits = _since_second_build()
+    has_dozes = _since_second_build()
+    has_debouncing = _since_second_build()
+    has_task_pauses = _since_second_build()
+    #: Whether its workers tell ``doctor`` their version and settings.
+    reports_setup = _since_second_build()
+    #: Whether its workers take other messages there while runs wait.
+    waits_on_rabbitmq_4 = _since_second_build()
+    has_rates = _since("0.2.0")
+    has_overrides = _since("0.2.0")
+    has_backlogs = _since("0.2.0")
+    has_workflows = _since("0.2.0")
+    has_interrupts = _since("0.2.0")
+
+    @property
+    def messages(self) -> str:
+        """The subpackage with its modules ``headers`` and ``delivery``."""
+        return "publishing" if self.commit == _FIRST_BUILD else "messages"
 
     @property
     def recorded(self) -> Path:
         """The folder with its wheel and its records. Nothing in there ever changes."""
-        return SUPPORT.parent / "releases" / self.commit
+        return FOLDERS / self.commit
 
 
-#: Oldest first. To add one, see "Earlier releases" in tests/README.md.
-RELEASES = (
-    Release(
-        "64d00bf",
-        "0.1.0",
-        messages="publishing",
-        has_limits=False,
-        has_dozes=False,
-        has_debouncing=False,
-        has_task_pauses=False,
-        reports_setup=False,
-        waits_on_rabbitmq_4=False,
-    ),
-    Release("fd2ca13", "0.1.0"),
+def release_in(wheel: Path) -> Release:
+    """The release that has this wheel in its folder."""
+    return Release(wheel.parent.name, wheel.name.split("-")[1])
+
+
+#: Oldest first.
+RELEASES = tuple(
+    sorted(
+        map(release_in, FOLDERS.glob("*/*.whl")),
+        key=lambda each: (Version(each.version), each.commit != _FIRST_BUILD),
+    )
 )
+#: The last release without rates, overrides, backlogs, workflows and interrupts.
+LAST_OF_0_1 = Release("fd2ca13", "0.1.0")
 
 
 def unpack(release: Release, parent: Path) -> Path:

@@ -58,6 +58,14 @@ if RELEASE.has_limits:
     OPTIONS["lock_limit"] = (1, 3)
 if RELEASE.has_debouncing:
     OPTIONS["on_conflict"] += ("debounce",)
+if RELEASE.has_rates:
+    OPTIONS["lock_rate"] = ("100/m", "2/s", ("10/s", "1000/h"), sku_of)
+    OPTIONS["lock_limit"] += (float("inf"), sku_of)
+    OPTIONS["lock_debounce"] = SPANS
+if RELEASE.has_workflows:
+    OPTIONS["lock_scope"] += ("workflow",)
+if RELEASE.has_interrupts:
+    OPTIONS["on_conflict"] += ("interrupt",)
 #: Setting → values that it takes.
 SETTINGS: Mapping[str, tuple[Any, ...]] = {
     "singleton_store_confirm": (0, 1, "all"),
@@ -120,8 +128,9 @@ def of_options() -> Iterator[str]:
         setting = f"singleton_{option}"
         for value in values:
             with _if_accepted():
-                # A lock that leaves arguments out needs a policy.
-                more = {"on_conflict": "wait"} if option == "lock_args" else {}
+                # A lock that leaves arguments out needs a policy, and so does a callable limit.
+                needs_policy = option == "lock_args" or value is sku_of
+                more = {"on_conflict": "wait"} if needs_policy else {}
                 task = new_task(new_app(), **{option: value, **more})
                 yield f"{name}={_shown(value)}: {_shown(getattr(task, option))}"
             with _if_accepted():
