@@ -31,8 +31,7 @@ from sqs_server import SqsServer
 
 pytest_plugins = ["garbage_collection", "run_summary"]
 
-#: Each test in these folders belongs to the first tier.
-QUICK_FOLDERS = [Path(__file__).with_name(name) for name in ("unit", "repository")]
+UNIT_TESTS = Path(__file__).with_name("unit")
 #: The parts of the nightly tier that are chosen by a mark. tests/README.md describes them.
 NIGHTLY_PARTS = ("accidents", "order", "failovers", "releases", "sqs", "browser", "model", "slow")
 
@@ -65,6 +64,7 @@ COUNTS = {
 MARKERS = [
     "quick: the first tier, which `tox run` runs; a test without a tier's mark is in the second",
     "nightly(part): the third tier; it wins over quick",
+    "unit: is in tests/unit, and therefore quick",
     "by_version: its outcome depends on the Python, Celery or redis-py; each supported one runs it",
     "matrix: OLD",
     "table: OLD",
@@ -74,21 +74,30 @@ MARKERS = [
     "promised(when, where): holds a cell of the table in docs/operations/choose-a-redis.md",
 ]
 
-# The thorough profile: `tox run -e keys`, by hand and in the public CI.
-settings.register_profile("default", max_examples=200, deadline=None)
+# No limits on time, which a busy machine would break. tox.ini says who uses which profile.
+settings.register_profile(
+    "default", max_examples=200, deadline=None, suppress_health_check=[HealthCheck.too_slow]
+)
+settings.register_profile(
+    "brief", settings.get_profile("default"), max_examples=50, derandomize=True, database=None
+)
 settings.register_profile(
     "thorough",
+    settings.get_profile("default"),
     max_examples=10_000,
-    deadline=None,
     suppress_health_check=[HealthCheck.too_slow, HealthCheck.data_too_large],
 )
-settings.register_profile("brief", max_examples=50, deadline=None)
 settings.load_profile("default")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--long", action="store_true", help="more kills, runs and examples")
-    parser.addoption("--seed", type=int, default=1, help="repeats a plan of kills, not its timing")
+    parser.addoption(
+        "--seed",
+        type=int,
+        default=os.environ.get("SINGLETON_SEED", "1"),
+        help="repeats a plan of accidents, but not its timing (default: SINGLETON_SEED, or 1)",
+    )
 
 
 @pytest.fixture(scope="session")
@@ -201,6 +210,13 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, Any]:
     return report
 
 
+@pytest.hookimpl(optionalhook=True)
+def pytest_xdist_auto_num_workers() -> int:
+    """Two processes a core, because a test with workers waits for about half of its time."""
+    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
+    return min(2 * (cores or 1), 8)
+
+
 def pytest_configure(config: pytest.Config) -> None:
     for marker in MARKERS:
         config.addinivalue_line("markers", marker)
@@ -219,7 +235,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         if "sqs" in item.fixturenames:
             item.add_marker(pytest.mark.nightly(part="sqs"))
-        if any(map(item.path.is_relative_to, QUICK_FOLDERS)):
+        if item.path.is_relative_to(UNIT_TESTS):
+            item.add_marker("unit")
             item.add_marker("quick")
         for mark in item.iter_markers("nightly"):
             if mark.kwargs.get("part") not in NIGHTLY_PARTS:  # or no job would ever run it

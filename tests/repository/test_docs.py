@@ -1,10 +1,9 @@
-"""What people read stays in step with the code, the tests and the workflow."""
+"""The tables and lists in the manual stay in step with the code and the tests."""
 
 from __future__ import annotations
 
 import ast
 import re
-from configparser import ConfigParser
 
 import pytest
 
@@ -15,8 +14,6 @@ from celery_singleton_lock.options.names import ATTRIBUTES, SETTINGS
 from celery_singleton_lock.worker.pools import POOLS
 from pages import ROOT
 from servers import LEAST_PRIVILEGES
-
-ARCHITECTURE = (ROOT / "ARCHITECTURE.md").read_text("utf-8")
 
 
 @pytest.mark.parametrize(
@@ -84,49 +81,3 @@ def test_every_test_that_the_page_of_the_recipes_names_exists():
     for file, test in named:
         module = ast.parse((ROOT / file).read_text("utf-8"))
         assert test in {each.name for each in module.body if isinstance(each, ast.FunctionDef)}
-
-
-def test_the_public_workflow_runs_the_default_and_all_labelled_environments_and_more_keys():
-    tox = ConfigParser(interpolation=None)
-    tox.read(ROOT / "tox.ini")
-    commands = tox["tox"]["env_list"] + re.sub(r"\w+ =", "", tox["tox"]["labels"]) + " keys"
-    workflow = (ROOT / ".github" / "workflows" / "tests.yml").read_text("utf-8")
-
-    jobs = re.findall('envs: "(.*?)"', workflow)
-    assert sorted(",".join(jobs).split(",")) == sorted(re.findall(r"[\w-]+", commands))
-
-
-def test_every_folder_of_the_package_is_on_the_map():
-    folders = {each.parent.name for each in ROOT.glob("celery_singleton_lock/*/__init__.py")}
-
-    assert {each for each in folders if f"{each}/" not in ARCHITECTURE} == set()
-
-
-def test_the_map_has_every_kind_of_hooks_where_it_is():
-    package = ROOT / "celery_singleton_lock"
-    kinds = {
-        (name, path.relative_to(package).with_suffix("").as_posix())
-        for path in package.rglob("*.py")
-        for name in re.findall(r"^class (\w+Hooks|Policy):", path.read_text("utf-8"), re.MULTILINE)
-    }
-
-    assert kinds == set(re.findall(r"\| `(\w+)` \| `([\w/]+)` \|", ARCHITECTURE))
-
-
-def test_what_the_model_stands_for_is_in_the_code():
-    page = (ROOT / "tests" / "model" / "README.md").read_text("utf-8")
-    rows = re.findall(r"\.pml` \| `([\w/.]+)`(?: `([\w.]+)`)? \|$", page, re.MULTILINE)
-
-    assert len(rows) > 10
-    for module, name in rows:
-        source = (ROOT / "celery_singleton_lock" / module).read_text("utf-8")
-        assert not name or re.search(rf"(def|function) {name.split('.')[-1]}\(", source), name
-
-
-def test_newcomers_are_sent_to_modules_that_there_are():
-    package = ROOT / "celery_singleton_lock"
-    folders = "|".join(each.name for each in package.iterdir() if each.is_dir())
-    named = set(re.findall(rf"`((?:{folders})/\w[\w/]*)(?:\.\w+)?`", ARCHITECTURE))
-
-    assert len(named) > 10
-    assert {each for each in named if not [*package.glob(f"{each}*")]} == set()

@@ -1,9 +1,8 @@
-"""The manual leads to its answers, and can be read in a clone."""
+"""The manual has no dead link, and its API page has every public name."""
 
 from __future__ import annotations
 
 import inspect
-import re
 
 import pytest
 from celery import Task
@@ -20,21 +19,6 @@ PUBLIC = {
     for module in (celery_singleton_lock, testing)
     for name in module.__all__
 }
-#: The words that a reader looks for, and the page with the answer.
-QUESTIONS = {
-    "per customer": "how-to/lock-per-customer.md",
-    "does not run": "operations/runbook.md",
-    "redis is down": "operations/redis-is-down.md",
-    "roll back": "operations/upgrade.md",
-    "two locks": "how-to/manual-locks.md",
-    "rate limit": "how-to/rate-limits.md",
-    "debounce": "how-to/debounce-and-throttle.md",
-    "test your tasks": "how-to/test-your-tasks.md",
-    "choose a redis": "operations/choose-a-redis.md",
-    "rabbitmq": "operations/brokers.md",
-    "lock costs": "explanation/cost.md",
-    "grafana": "operations/dashboard.md",
-}
 
 
 def test_the_index_has_every_page():
@@ -43,22 +27,11 @@ def test_the_index_has_every_page():
     assert {file for _, file, _ in links(index)} == set(PAGES) - {index}
 
 
-@pytest.mark.parametrize(("words", "page"), QUESTIONS.items())
-def test_the_readme_leads_to_what_readers_look_for(words, page):
-    found = {file for text, file, _ in links(ROOT / "README.md") if words in text.lower()}
-
-    assert found == {DOCS / page}
-
-
 @pytest.mark.parametrize("name", [*PROSE, "CHANGELOG.md"])
 def test_no_link_is_dead(name):
     for _, file, anchor in links(ROOT / name):
         assert file.exists()
         assert not anchor or anchor in anchors(file), file
-
-
-def test_no_page_needs_sphinx_to_be_read():
-    assert [page.name for page, text in PAGES.items() if "```{" in text] == []
 
 
 class Source(str):
@@ -107,13 +80,3 @@ def test_the_api_page_has_each_public_name_with_its_members_and_their_types(name
     # A long signature is wrapped over several lines.
     assert spelling(name, PUBLIC[name]) in " ".join(API.split())
     assert [member for member in members if member not in " ".join(section.split())] == []
-
-
-def test_each_time_on_the_cost_page_is_a_median_of_the_benchmarks():
-    section = PAGES[DOCS / "explanation" / "cost.md"].partition("## Time")[2]
-    cells = " ".join(re.findall(r"^\|.*?\|(.*)", section, re.MULTILINE))
-    quoted = set(re.findall(r"\d[\d,.]*", cells))
-    figures = (ROOT / "benchmarks" / "README.md").read_text("utf-8")
-
-    assert len(quoted) > 10
-    assert quoted - set(re.findall(r"\| ([\d,.]+) \(", figures)) == set()

@@ -1,58 +1,28 @@
-"""A pytest plug-in: a test run ends with a line that says what it has run, and on what."""
+"""A pytest plug-in: a test run ends by saying what it has skipped, and which versions it used."""
 
 from __future__ import annotations
 
 import platform
 import subprocess
-from collections.abc import Sequence
+from collections import Counter
 from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
-import pytest
-
 import rabbitmq_server
 from redis_server import RedisServerNotFound, given_url, server_binary
 
-#: How many tests the options have left out, in this process or in those of pytest-xdist.
-LEFT_OUT = pytest.StashKey[int]()
 
-
-def pytest_configure(config: pytest.Config) -> None:
-    config.stash[LEFT_OUT] = 0
-
-
-class LeftOut:
-    """Counts in the process that collects."""
-
-    def __init__(self, config: pytest.Config) -> None:
-        self._config = config
-
-    def pytest_deselected(self, items: Sequence[pytest.Item]) -> None:
-        self._config.stash[LEFT_OUT] += len(items)
-
-
-def pytest_sessionstart(session: pytest.Session) -> None:
-    session.config.pluginmanager.register(LeftOut(session.config))
-
-
-def pytest_sessionfinish(session: pytest.Session) -> None:
-    if hasattr(session.config, "workeroutput"):
-        session.config.workeroutput["left_out"] = session.config.stash[LEFT_OUT]
-
-
-@pytest.hookimpl(optionalhook=True)
-def pytest_testnodedown(node: Any) -> None:
-    """Each process of pytest-xdist collects the same."""
-    reported = getattr(node, "workeroutput", {}).get("left_out", 0)
-    node.config.stash[LEFT_OUT] = max(reported, node.config.stash[LEFT_OUT])
-
-
-def pytest_terminal_summary(terminalreporter: Any, config: pytest.Config) -> None:
-    ran = sum(len(terminalreporter.stats.get(each, ())) for each in ("passed", "failed"))
-    left_out = config.stash[LEFT_OUT]
-    others = "" if not left_out else f" of {ran + left_out:,}"
-    terminalreporter.write_line(f"Ran {ran:,}{others} tests with {', '.join(_versions())}")
+def pytest_terminal_summary(terminalreporter: Any) -> None:
+    stats = terminalreporter.stats
+    # pytest's own summary has a line for each place, which buries the one thing to install.
+    reasons = Counter(
+        skip.longrepr[2].removeprefix("Skipped: ") for skip in stats.get("skipped", ())
+    )
+    for reason, count in reasons.most_common():
+        terminalreporter.write_line(f"Skipped {count:,}: {reason}")
+    ran = len(stats.get("passed", ())) + len(stats.get("failed", ()))
+    terminalreporter.write_line(f"Ran {ran:,} tests with {', '.join(_versions())}")
 
 
 def _versions() -> list[str]:
