@@ -37,15 +37,16 @@ NIGHTLY_PARTS = ("accidents", "order", "failovers", "releases", "sqs", "browser"
 
 #: What there is more of in the long forms: how much as a rule, and how much there.
 COUNTS = {
+    "behind_a_hundred": (2000, 10_000),
+    "behind_a_rate": (1000, 3000),
     "canvases": (300, 1000),
     "child_kills": (10, 200),
     "counted_kills": (2, 200),
     "deploys": (1, 10),
-    "endings_per_shape": (2, 17),
     "failovers": (1, 50),
     "in_backlog": (240, 3000),
     "in_line_on_sqs": (500, 1000),
-    "interrupting_bursts": (2, 50),
+    "interrupting_bursts": (5, 50),
     "parked_at_once": (1000, 10_000),
     "parked_kills": (1, 20),
     "parked_restarts": (1, 5),

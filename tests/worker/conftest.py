@@ -27,7 +27,7 @@ import worker_app
 from history import KEPT_FOR, History
 from local_nodes import WORKERS, LocalWorker, LocalWorkerNode, close_app
 from one_queue import OneQueue
-from paced_runs import Team
+from paced_runs import PACED
 from patience import patient
 from rabbitmq_troubles import troubled as troubled_server
 from random_kills import Broker
@@ -438,18 +438,18 @@ def broker(
         yield Broker(kill_settings["task_default_queue"], connection, client)
 
 
-@pytest.fixture(scope="module")
-def shared_team(app, launch):
-    team = Team(app, launch)
-    team.start(2)
-    yield team
-    for worker in team.workers:
-        worker.teardown()
+@pytest.fixture(scope="session")
+def shared_fleet(
+    open_fleet: Callable[..., AbstractContextManager[Fleet]], settings: dict[str, Any]
+) -> Iterator[Fleet]:
+    with open_fleet(broker_url=settings["broker_url"], **PACED) as fleet:
+        fleet.start(2)
+        yield fleet
 
 
 @pytest.fixture
-def team(shared_team, new_log):
-    """Two prefork workers on one queue."""
-    for worker in shared_team.workers:
+def fleet(shared_fleet: Fleet, new_log: Callable[..., Any]) -> Fleet:
+    """Two shared prefork workers on one queue, with the tasks that have limits and rates."""
+    for worker in shared_fleet.workers:
         new_log(worker)
-    return shared_team
+    return shared_fleet

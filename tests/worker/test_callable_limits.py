@@ -9,38 +9,42 @@ import pytest
 from billiard.exceptions import WorkerLostError
 from celery import chain
 
-from paced_runs import Team, assert_rate, finish, ids, key_of, running, started
+from paced_runs import PACED, assert_rate, finish, ids, key_of, running, started
 from plan_tasks import asked_by, export, export_with_short_ttl, paced, set_plan
 from timeline import most_at_once
 from waiting import DEADLINE, wait_until
 from worker_app import add, open_gate
 
+#: A caller that only knows the name of a task can't call its callable.
+WAYS = ["apply_async", "send_task"]
+
 
 @pytest.fixture
-def fill(team, history):
+def fill(fleet, history):
     """Sends calls of ``export``, and waits until so many run and the others are parked."""
 
-    def fill(label, seats, waiting, way="send"):
-        results = getattr(team, way)(export, label, count=seats + waiting)
+    def fill(label, seats, waiting, task=export):
+        results = fleet.send(task, label, count=seats + waiting)
         history.wait_for_starts(label, count=seats)
-        team.wait_until_parked(export, label, waiting)
+        fleet.wait_until_parked(key_of(export, label), waiting)
         assert len(running(label)) == seats
         return results
 
     return fill
 
 
-def main_pids(team):
-    return {worker.container.process.pid for worker in team.workers}
+def main_pids(fleet):
+    return {worker.container.process.pid for worker in fleet.workers}
 
 
-def limits_of_seats(team, label):
-    return [seat.limit for seat in team.locks.seats([key_of(export, label)])[0]]
+def limits_of_seats(fleet, label):
+    return [seat.limit for seat in fleet.locks.seats([key_of(export, label)])[0]]
 
 
 # --- the caller asks ---
 
 
+@pytest.mark.quick
 def test_each_tenant_has_the_limit_of_its_plan(fill, new_label):
     plans, results = {new_label(): 1, new_label(): 3}, {}
     for label, limit in plans.items():
@@ -53,13 +57,13 @@ def test_each_tenant_has_the_limit_of_its_plan(fill, new_label):
         assert asked_by(label) == [os.getpid()] * (limit + 3)
 
 
-@pytest.mark.parametrize("way", ["send", "send_task"])
-def test_each_tenant_has_the_rate_of_its_plan(team, label, new_label, way):
+@pytest.mark.parametrize("task", [paced, paced.name], ids=WAYS)
+def test_each_tenant_has_the_rate_of_its_plan(fleet, label, new_label, task):
     set_plan(label, "2/0.3s")
     set_plan(unlimited := new_label(), ())
 
-    results = getattr(team, way)(paced, label, count=8)
-    finish(unlimited, getattr(team, way)(paced, unlimited, count=8))
+    results = fleet.send(task, label, count=8)
+    finish(unlimited, fleet.send(task, unlimited, count=8))
     finish(label, results)
 
     assert_rate(started(label), 2, 0.3)
@@ -67,15 +71,15 @@ def test_each_tenant_has_the_rate_of_its_plan(team, label, new_label, way):
 
 
 def test_the_smallest_limit_counts_while_calls_of_one_lock_bring_different_ones(
-    team, history, label
+    fleet, history, label
 ):
     set_plan(label, 2)
-    (old,) = team.send(export, label)
+    (old,) = fleet.send(export, label)
     history.wait_for_starts(label)
     set_plan(label, 4)
-    new = team.send(export, label, count=6)
+    new = fleet.send(export, label, count=6)
     history.wait_for_starts(label, count=2)
-    team.wait_until_parked(export, label, 5)
+    fleet.wait_until_parked(key_of(export, label), 5)
     assert len(started(label)) == 2
 
     open_gate(old.id)
@@ -85,36 +89,36 @@ def test_the_smallest_limit_counts_while_calls_of_one_lock_bring_different_ones(
     assert most_at_once(started(label)) == 4
 
 
-def test_an_error_of_the_callable_reaches_the_caller_and_nothing_is_sent(team, label):
+def test_an_error_of_the_callable_reaches_the_caller_and_nothing_is_sent(fleet, label):
     with pytest.raises(LookupError, match="has no plan"):
-        team.send(export, label)
+        fleet.send(export, label)
 
     set_plan(label, 1)
-    finish(label, results := team.send(export, label))
+    finish(label, results := fleet.send(export, label))
     assert [run.task_id for run in started(label)] == ids(results)
 
 
-@pytest.mark.parametrize("way", ["send", "send_task"])
-def test_a_retry_gets_the_limit_of_its_own_time(team, history, label, way):
+@pytest.mark.parametrize("task", [export, export.name], ids=WAYS)
+def test_a_retry_gets_the_limit_of_its_own_time(fleet, history, label, task):
     set_plan(label, 2)
-    (retried,) = getattr(team, way)(export, label, True)
+    (retried,) = fleet.send(task, label, True)
     (first,) = history.wait_for_starts(label)
-    assert limits_of_seats(team, label) == [2]
+    assert limits_of_seats(fleet, label) == [2]
     set_plan(label, 5)
 
     open_gate(f"{retried.id}:0")
 
     history.wait_for_starts(label, count=2)
-    assert limits_of_seats(team, label) == [5]
+    assert limits_of_seats(fleet, label) == [5]
     assert asked_by(label)[1:] == [first.pid]
     finish(label, [retried])
 
 
-def test_an_operator_can_raise_a_limit_of_one(team, fill, label):
+def test_an_operator_can_raise_a_limit_of_one(fleet, fill, label):
     set_plan(label, 1)
     results = fill(label, seats=1, waiting=4)
 
-    team.locks.set_limit(key_of(export, label), limit=3, seconds=2 * DEADLINE)
+    fleet.locks.set_limit(key_of(export, label), limit=3, seconds=2 * DEADLINE)
 
     wait_until(lambda: len(running(label)) == 3, "two more have started")
     finish(label, results)
@@ -124,24 +128,26 @@ def test_an_operator_can_raise_a_limit_of_one(team, fill, label):
 # --- after send_task, the run asks in its slot ---
 
 
-def test_each_run_asks_once_in_its_slot_and_is_parked_afterwards(team, fill, label):
+def test_each_run_asks_once_in_its_slot_and_is_parked_afterwards(fleet, fill, label):
     set_plan(label, 2)
 
-    finish(label, fill(label, seats=2, waiting=10, way="send_task"))
+    finish(label, fill(label, seats=2, waiting=10, task=export.name))
 
     assert most_at_once(started(label)) == 2
     assert len(asked_by(label)) == len(started(label)) == 12
-    assert not {os.getpid(), *main_pids(team)} & {*asked_by(label)}
+    assert not {os.getpid(), *main_pids(fleet)} & {*asked_by(label)}
 
 
+@pytest.mark.by_version
+@pytest.mark.nightly(part="slow")
 @pytest.mark.parametrize("pool", ["threads", "gevent"])
-def test_the_limit_holds_after_send_task_on_other_pools(app, launch_worker, history, label, pool):
-    team = Team(app, launch_worker, pool=pool)
-    team.start()
+def test_the_limit_holds_after_send_task_on_other_pools(new_fleet, history, label, pool):
+    fleet = new_fleet(**PACED, pool=pool)
+    fleet.start()
     set_plan(label, 2)
-    results = team.send_task(export, label, count=8)
+    results = fleet.send(export.name, label, count=8)
     history.wait_for_starts(label, count=2)
-    team.wait_until_parked(export, label, 6)
+    fleet.wait_until_parked(key_of(export, label), 6)
 
     finish(label, results)
 
@@ -149,12 +155,12 @@ def test_the_limit_holds_after_send_task_on_other_pools(app, launch_worker, hist
     assert len(asked_by(label)) == 8
 
 
-def test_the_seat_of_a_killed_child_is_freed_before_it_expires(team, history, label):
+def test_the_seat_of_a_killed_child_is_freed_before_it_expires(fleet, history, label):
     set_plan(label, 1)
-    (killed,) = team.send_task(export, label)
+    (killed,) = fleet.send(export.name, label)
     (run,) = history.wait_for_starts(label)
-    waiting = team.send_task(export, label)
-    team.wait_until_parked(export, label, 1)
+    waiting = fleet.send(export.name, label)
+    fleet.wait_until_parked(key_of(export, label), 1)
 
     os.kill(run.pid, signal.SIGKILL)
 
@@ -164,26 +170,27 @@ def test_the_seat_of_a_killed_child_is_freed_before_it_expires(team, history, la
 
 
 def test_the_main_process_does_not_ask_for_an_errback_that_it_sends(
-    team, history, label, new_label
+    fleet, history, label, new_label
 ):
     set_plan(label, 1)
     set_plan(other := new_label(), 1)
-    team.send(export, label, link_error=export.si(other).set(queue=team.queue))
+    fleet.send(export, label, link_error=export.si(other).set(queue=fleet.queue))
 
     os.kill(history.wait_for_starts(label)[0].pid, signal.SIGKILL)
 
     assert history.wait_for_starts(other)[0].pid in asked_by(other)
-    assert not main_pids(team) & {*asked_by(other)}
+    assert not main_pids(fleet) & {*asked_by(other)}
 
 
-def test_the_main_process_renews_the_seat_of_a_child_that_cannot(team, history, label):
+@pytest.mark.nightly(part="slow")
+def test_the_main_process_renews_the_seat_of_a_child_that_cannot(fleet, history, label):
     set_plan(label, 2)
-    results = team.send_task(export_with_short_ttl, label)
+    results = fleet.send(export_with_short_ttl.name, label)
     (run,) = history.wait_for_starts(label)
     key, seen = key_of(export_with_short_ttl, label), []
 
     def is_renewed():
-        (holder,) = team.locks.holders(key)
+        (holder,) = fleet.locks.holders(key)
         seen.append(holder.ttl_left)
         return holder.ttl_left > min(seen) + 1
 
@@ -196,22 +203,22 @@ def test_the_main_process_renews_the_seat_of_a_child_that_cannot(team, history, 
     finish(label, results)
 
 
-def test_a_run_fails_if_the_callable_raises_in_its_slot(team, label):
+def test_a_run_fails_if_the_callable_raises_in_its_slot(fleet, label):
     with pytest.raises(LookupError, match="has no plan"):
-        team.send_task(export, label)[0].get(timeout=DEADLINE)
+        fleet.send(export.name, label)[0].get(timeout=DEADLINE)
 
     assert started(label) == []
 
 
 @pytest.mark.by_version
 @pytest.mark.parametrize("before", [0, 1], ids=["first step", "later step"])
-def test_the_caller_of_a_chain_gets_the_error_of_the_callable(team, stranger, label, before):
+def test_the_caller_of_a_chain_gets_the_error_of_the_callable(fleet, stranger, label, before):
     names = [*[(add.name, (1, 2))] * before, (export.name, (label,)), (add.name, (1, 2))]
-    steps = [stranger.signature(*each, immutable=True, queue=team.queue) for each in names]
+    steps = [stranger.signature(*each, immutable=True, queue=fleet.queue) for each in names]
 
     last = chain(*steps, app=stranger).delay()
 
     with pytest.raises(LookupError, match="has no plan"):
         stranger.AsyncResult(last.id).get(timeout=DEADLINE)  # it does not look at earlier steps
     assert started(label) == []
-    assert not {os.getpid(), *main_pids(team)} & {*asked_by(label)}
+    assert not {os.getpid(), *main_pids(fleet)} & {*asked_by(label)}

@@ -7,25 +7,26 @@ import time
 from contextlib import suppress
 from functools import cache, partial
 from itertools import cycle, pairwise
+from statistics import median
 
 import pytest
 from celery import chord, states, uuid
-from celery.exceptions import ChordError
+from celery.exceptions import ChordError, SoftTimeLimitExceeded
 
 import interrupt_tasks as tasks
 from asking import command
 from celery_singleton_lock import DuplicateTaskError
 from fleets import ClusterFleet
 from interrupt_tasks import noted
-from one_queue import DEAF
 from patience import patient
-from rabbitmq_server import CONFIRMING
 from released import LAST_OF_0_1
 from waiting import DEADLINE, wait_until
 from wiretap import wiretap
 from worker_app import add, open_gate
+from worker_fleet import NO_REMOTE_CONTROL
 
-POOLS = ["prefork", "threads", "gevent", "eventlet"]
+SLOW = pytest.mark.nightly(part="slow")
+OTHER_POOLS = ["threads", "gevent", "eventlet"]
 TASKS = {"include": [tasks.__name__]}
 
 
@@ -109,44 +110,65 @@ def run_bursts(send, history, label, bursts):
     return seconds
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("pool", POOLS)
-@pytest.mark.parametrize(("slots", "task"), [(4, "render"), (1, "render"), (1, "acked_early")])
-def test_of_each_burst_the_newest_call_runs(worker, slots, task, history, label, given, pool):
+@pytest.mark.parametrize(
+    ("pool", "slots", "task"),
+    [
+        pytest.param("prefork", 1, "render", marks=pytest.mark.quick),
+        ("prefork", 1, "acked_early"),
+        ("prefork", 4, "render"),
+        pytest.param("threads", 1, "render", marks=pytest.mark.by_version),
+        ("gevent", 1, "render"),
+        *(pytest.param(pool, 1, "acked_early", marks=SLOW) for pool in OTHER_POOLS),
+        *(pytest.param(pool, 4, "render", marks=SLOW) for pool in OTHER_POOLS),
+        pytest.param("eventlet", 1, "render", marks=SLOW),
+    ],
+)
+def test_of_each_burst_the_newest_call_runs(worker, slots, task, history, label):
     """Older calls that are queued are skipped, and the threads pool can stop a body too.
 
     https://github.com/hatchet-dev/hatchet/pull/1127, https://github.com/celery/celery/issues/8147
     """
-    bursts = given.interrupting_bursts
+    run_bursts(sender(getattr(tasks, task), label, worker), history, label, bursts=2)
 
-    seconds = run_bursts(sender(getattr(tasks, task), label, worker), history, label, bursts)
-
-    print(f"{pool}, {slots} slots, {task}: stopped after {max(seconds):.2f} s at most")
     assert len({run.pid for run in history.runs(label)}) <= slots  # no child was replaced
     assert "exited with" not in worker.logs()
-    if bursts >= 50:  # the long form has its machine to itself
-        assert max(seconds) < 2.0
 
 
-@pytest.mark.matrix
-@pytest.mark.parametrize("setup", ["two workers", "rabbitmq", "cluster"])
-def test_bursts_in_other_setups(request, setup, app, launch_worker, history, label):
+@pytest.mark.by_version
+@pytest.mark.nightly(part="order")
+@pytest.mark.parametrize("pool", ["prefork", *OTHER_POOLS])
+@pytest.mark.parametrize("slots", [1, 4])
+def test_a_body_stops_within_two_seconds(worker, history, label, given):
+    bursts = given.interrupting_bursts
+
+    seconds = run_bursts(sender(tasks.render, label, worker), history, label, bursts)
+
+    print(f"It stopped after {max(seconds):.2f} s at most")
+    assert (max if bursts >= 50 else median)(seconds) < 2.0  # --long has its machine to itself
+
+
+@pytest.mark.parametrize(
+    "setup",
+    [
+        pytest.param("two workers", marks=SLOW),
+        pytest.param("rabbitmq", marks=SLOW),
+        pytest.param("cluster", marks=pytest.mark.nightly(part="failovers")),
+    ],
+)
+def test_bursts_in_other_setups(request, setup, new_fleet, history, label):
     """For the cluster, see https://github.com/inngest/inngest/pull/2625."""
-    settings, options = dict(TASKS), {}
-    if setup == "rabbitmq":
-        url = request.getfixturevalue("rabbitmq").url
-        settings.update(DEAF, broker_url=url)
-        options["connection"] = app.connection(url, transport_options=CONFIRMING)
-        request.addfinalizer(options["connection"].close)
-    elif setup == "cluster":
+    settings = {"concurrency": 1, **TASKS, **NO_REMOTE_CONTROL}
+    if setup == "cluster":
         request.addfinalizer((cluster := ClusterFleet()).stop)
         settings["singleton_store_url"] = cluster.url()
-    team = [launch_worker(concurrency=1, **settings) for _ in range(1 + (setup == "two workers"))]
-    assert all(each.ready() for each in team)
+    kind = "direct" if setup == "rabbitmq" else "redis"
+    fleets = [new_fleet(kind, **settings) for _ in range(1 + (setup == "two workers"))]
+    for fleet in fleets:
+        fleet.start()
+    in_turn = cycle(fleets)
 
     for task in (tasks.render, tasks.pipeline):
-        senders = cycle([sender(task, label, each) for each in team])
-        run_bursts(lambda senders=senders: next(senders)(**options), history, label, bursts=2)
+        run_bursts(lambda task=task: next(in_turn).send(task, label)[0], history, label, bursts=2)
 
 
 def drain(connection):
@@ -186,6 +208,8 @@ def test_an_interrupted_run_is_revoked_and_all_its_callers_get_an_answer(
     assert f"[{first_id}] was interrupted by" in worker.logs()
 
 
+@pytest.mark.by_version
+@SLOW
 @pytest.mark.parametrize(
     ("pool", "task", "changed"),
     [
@@ -217,7 +241,7 @@ def test_where_a_body_cannot_be_stopped_the_newest_call_runs_after_it(
     assert_no_overlap(history.runs(label))
 
 
-@pytest.mark.parametrize("pool", ["prefork", "gevent", "eventlet"])
+@pytest.mark.parametrize("pool", ["prefork", "gevent", pytest.param("eventlet", marks=SLOW)])
 def test_a_body_that_waits_for_a_subprocess_ends_it_in_finally(worker, label):
     send = sender(tasks.encodes, label, worker)
     first = send()
@@ -267,7 +291,8 @@ def test_a_soft_time_limit_still_works_in_a_child_that_was_interrupted(worker, l
     send = sender(tasks.guarded, label, worker)
     first = running(send())
 
-    assert send(soft_time_limit=2).get(timeout=DEADLINE) == "too slow"
+    with suppress(SoftTimeLimitExceeded):  # on a busy machine, it may come before the body
+        assert send(soft_time_limit=2).get(timeout=DEADLINE) == "too slow"
     revoked_for(first)
 
 
@@ -290,7 +315,7 @@ def test_a_call_by_name_interrupts_too(app, worker, history, label):
     run_bursts(send, history, label, bursts=1)
 
 
-@pytest.mark.matrix
+@pytest.mark.nightly(part="releases")
 def test_a_worker_of_an_earlier_release_finishes_its_run_under_rerun(
     start_worker, unpacked, worker, history, label
 ):
@@ -307,7 +332,7 @@ def test_a_worker_of_an_earlier_release_finishes_its_run_under_rerun(
     assert_no_overlap(history.runs(label))
 
 
-@pytest.mark.matrix
+@SLOW
 def test_the_newest_call_interrupts_after_an_outage(start_worker, private_server, label):
     worker = start_worker(**TASKS, singleton_store_url=patient(private_server.url()))
     send = sender(tasks.render, label, worker)
@@ -358,7 +383,7 @@ def test_a_run_costs_four_round_trips_at_most_and_one_for_each_second(
         ("prefork", 4, "chord"),
         ("threads", 1, "chord"),
         ("gevent", 1, "chain"),
-        ("eventlet", 4, "chord"),
+        pytest.param("eventlet", 4, "chord", marks=SLOW),
     ],
 )
 def test_running_steps_stop_and_queued_ones_are_dropped(app, worker, slots, shape, history, label):

@@ -8,7 +8,16 @@ import celery
 import pytest
 
 from celery_singleton_lock.worker.waiting.overflow import LONGEST_LINE
-from paced_runs import Team, assert_rate, finish, key_of, running, started, wait_until_dozing
+from paced_runs import (
+    PACED,
+    assert_rate,
+    drain,
+    finish,
+    key_of,
+    running,
+    started,
+    wait_until_dozing,
+)
 from rate_tasks import brisk, hourly, two_at_once
 from timeline import most_at_once
 from waiting import DEADLINE, wait_until
@@ -26,78 +35,81 @@ either_kind = pytest.mark.parametrize(
 
 
 @pytest.fixture
-def team(team):
-    yield team
+def fleet(fleet):
+    yield fleet
     for task in (two_at_once, hourly):
-        team.locks.reset_limit(task)
+        fleet.locks.reset_limit(task)
 
 
-def line_up(team, task, label, waiting, holders=2):
+def line_up(fleet, task, label, waiting, holders=2):
     """Send calls, and wait until so many run and the others are parked."""
-    results = team.send(task, label, count=holders + waiting)
-    wait_until_so_many(team, task, label, holders, waiting)
+    results = fleet.send(task, label, count=holders + waiting)
+    wait_until_so_many(fleet, task, label, holders, waiting)
     return results
 
 
-def wait_until_so_many(team, task, label, holders, waiting):
+def wait_until_so_many(fleet, task, label, holders, waiting):
     wait_until(lambda: len(running(label)) == holders, f"{holders} run")
-    team.wait_until_parked(task, label, waiting)
+    fleet.wait_until_parked(key_of(task, label), waiting)
     assert len(running(label)) == holders
 
 
 @either_kind
-def test_raising_starts_calls_of_a_backlog(team, label, task, raised):
-    results = line_up(team, task, label, waiting=3 * LONGEST_LINE)
+def test_raising_starts_calls_of_a_backlog(fleet, label, task, raised):
+    results = line_up(fleet, task, label, waiting=3 * LONGEST_LINE)
 
-    team.locks.set_limit(key_of(task, label), seconds=LONG, **raised)
+    fleet.locks.set_limit(key_of(task, label), seconds=LONG, **raised)
 
-    wait_until_so_many(team, task, label, 4, len(results) - 4)
-    team.drain(task, label, results)
+    wait_until_so_many(fleet, task, label, 4, len(results) - 4)
+    drain(fleet, task, label, results)
     assert len(started(label)) == len(results)
 
 
 @either_kind
-@pytest.mark.parametrize("scope", [pytest.param("lock", marks=pytest.mark.matrix), "task"])
+@pytest.mark.parametrize(
+    "scope", [pytest.param("lock", marks=pytest.mark.nightly(part="slow")), "task"]
+)
 def test_raising_starts_calls_that_have_waited_for_long(
-    team, lock_server, label, task, raised, scope
+    fleet, lock_server, label, task, raised, scope
 ):
-    key, results = key_of(task, label), line_up(team, task, label, waiting=4)
+    key, results = key_of(task, label), line_up(fleet, task, label, waiting=4)
     wait_until_dozing(lock_server, key)
 
-    team.locks.set_limit(key if scope == "lock" else task, seconds=LONG, may_raise=True, **raised)
+    fleet.locks.set_limit(key if scope == "lock" else task, seconds=LONG, may_raise=True, **raised)
 
-    wait_until_so_many(team, task, label, 4, 2)
-    team.drain(task, label, results)
+    wait_until_so_many(fleet, task, label, 4, 2)
+    drain(fleet, task, label, results)
 
 
-def test_a_limit_for_a_whole_task_is_a_ceiling(team, label, new_label):
-    team.locks.set_limit(two_at_once, limit=4, seconds=LONG)
-    finish(label, line_up(team, two_at_once, label, waiting=2))
+def test_a_limit_for_a_whole_task_is_a_ceiling(fleet, label, new_label):
+    fleet.locks.set_limit(two_at_once, limit=4, seconds=LONG)
+    finish(label, line_up(fleet, two_at_once, label, waiting=2))
 
-    team.locks.set_limit(two_at_once, limit=1, seconds=LONG)
-    finish(other := new_label(), line_up(team, two_at_once, other, waiting=2, holders=1))
+    fleet.locks.set_limit(two_at_once, limit=1, seconds=LONG)
+    finish(other := new_label(), line_up(fleet, two_at_once, other, waiting=2, holders=1))
 
     assert [most_at_once(started(each)) for each in (label, other)] == [2, 1]
 
 
-def test_lowering_stops_no_run_and_holds_for_later_ones(team, label):
-    results = line_up(team, two_at_once, label, waiting=3)
+@pytest.mark.quick
+def test_lowering_stops_no_run_and_holds_for_later_ones(fleet, label):
+    results = line_up(fleet, two_at_once, label, waiting=3)
     first, second = running(label)
 
-    team.locks.set_limit(key_of(two_at_once, label), limit=1, seconds=LONG)
+    fleet.locks.set_limit(key_of(two_at_once, label), limit=1, seconds=LONG)
 
-    assert len(team.locks.holders(key_of(two_at_once, label))) == 2
+    assert len(fleet.locks.holders(key_of(two_at_once, label))) == 2
     open_gate(first.task_id)
-    wait_until(lambda: len(team.locks.holders(key_of(two_at_once, label))) == 1, "one has left")
+    wait_until(lambda: len(fleet.locks.holders(key_of(two_at_once, label))) == 1, "one has left")
     finish(label, results)
     assert started(label)[1].task_id == second.task_id
     assert most_at_once(started(label)[1:]) == 1
 
 
-def test_a_lower_rate_holds(team, label):
-    team.locks.set_limit(key_of(brisk, label), rate="1/0.25s", seconds=LONG)
+def test_a_lower_rate_holds(fleet, label):
+    fleet.locks.set_limit(key_of(brisk, label), rate="1/0.25s", seconds=LONG)
 
-    finish(label, team.send(brisk, label, count=4))
+    finish(label, fleet.send(brisk, label, count=4))
 
     assert_rate(started(label), 1, 0.25)
 
@@ -107,41 +119,41 @@ def test_a_lower_rate_holds(team, label):
     [(two_at_once, {"limit": 1}), (hourly, {"rate": "1/h"})],
     ids=["limit", "rate"],
 )
-def test_a_waiting_call_starts_when_an_override_expires(team, label, task, lowered):
+def test_a_waiting_call_starts_when_an_override_expires(fleet, label, task, lowered):
     key = key_of(task, label)
-    team.locks.set_limit(key, seconds=LONG, **lowered)
-    results = line_up(team, task, label, waiting=2, holders=1)
+    fleet.locks.set_limit(key, seconds=LONG, **lowered)
+    results = line_up(fleet, task, label, waiting=2, holders=1)
 
     ends_at = time.monotonic() + 1
-    team.locks.set_limit(key, seconds=1, **lowered)
+    fleet.locks.set_limit(key, seconds=1, **lowered)
 
-    wait_until_so_many(team, task, label, 2, 1)
+    wait_until_so_many(fleet, task, label, 2, 1)
     assert started(label)[1].start > ends_at - 0.01
-    team.drain(task, label, results)
+    drain(fleet, task, label, results)
 
 
+@pytest.mark.nightly(part="slow")
 @pytest.mark.skipif(celery.VERSION < (5, 7), reason="Celery may hang in a warm shutdown before 5.7")
-def test_an_override_outlasts_a_pause_and_a_deploy_until_it_is_reset(app, launch_worker, label):
+def test_an_override_outlasts_a_pause_and_a_deploy_until_it_is_reset(new_fleet, label):
     # Given calls that a pause holds back, although an operator has raised their limit
-    team, key = Team(app, launch_worker), key_of(two_at_once, label)
-    (old,) = team.start()
-    team.locks.pause(key, LONG)
-    results = team.send(two_at_once, label, count=9)
-    team.wait_until_parked(two_at_once, label, 9)
-    team.locks.set_limit(key, limit=4, seconds=LONG)
+    fleet, key = new_fleet(**PACED), key_of(two_at_once, label)
+    (old,) = fleet.start()
+    fleet.locks.pause(key, LONG)
+    results = fleet.send(two_at_once, label, count=9)
+    fleet.wait_until_parked(key_of(two_at_once, label), 9)
+    fleet.locks.set_limit(key, limit=4, seconds=LONG)
 
     # When the worker is replaced and the pause ends, the higher limit applies
-    old.container.kill("SIGTERM")
-    old.container.wait_for_exit()
-    team.start()
+    fleet.stop(old)
+    fleet.start()
     assert started(label) == []
-    team.locks.resume(key)
-    wait_until_so_many(team, two_at_once, label, 4, 5)
+    fleet.locks.resume(key)
+    wait_until_so_many(fleet, two_at_once, label, 4, 5)
 
     # After a reset, the task's own limit does
-    assert team.locks.reset_limit(key)
+    assert fleet.locks.reset_limit(key)
     open_gate(*(run.task_id for run in running(label)))
     wait_until(lambda: len(started(label)) >= 6, "the next ones have started")
-    wait_until_so_many(team, two_at_once, label, 2, 3)
+    wait_until_so_many(fleet, two_at_once, label, 2, 3)
     finish(label, results)
     assert most_at_once(started(label)[4:]) == 2

@@ -21,21 +21,24 @@ import limit_tasks as tasks
 from asking import command
 from celery_singleton_lock import DuplicateTaskError, LockHeldError, locks
 from limit_tasks import LIMIT, PERIOD
-from one_queue import KINDS
+from paced_runs import finish
 from patience import patient
 from timeline import most_at_once
 from waiting import DEADLINE, SHORT_TTL, wait_until
-from wiretap import wiretap
 from worker_app import hold_at_other_gate, hold_in_line, open_gate
+from worker_fleet import needs_quorum_queues
 
-WITH_LIMITS = {"app_module": tasks.__name__, "include": None}
+WITH_LIMITS = {"include": [tasks.__name__], "worker_lost_wait": 0.1}
 #: Of each shared worker: one more than a full lock takes.
 SLOTS = LIMIT + 1
+SLOW = pytest.mark.nightly(part="slow")
 
 
 @pytest.fixture(scope="module")
 def shared_pair(launch):
-    pair = [launch(name, concurrency=SLOTS, **WITH_LIMITS) for name in ("left", "right")]
+    # A holder that is on its way out may take its time: nobody is skipped for that.
+    settings = {"patched": {"body.conflict.LONGEST_STAY": 10.0}, **WITH_LIMITS}
+    pair = [launch(name, concurrency=SLOTS, **settings) for name in ("left", "right")]
     yield pair
     for worker in pair:
         worker.teardown()
@@ -88,14 +91,6 @@ def running(history, label):
     return {run.task_id for run in history.runs(label) if not run.is_over}
 
 
-def finish(label, results):
-    """Let all runs end. Each has to succeed."""
-    open_gate(label)
-    for each in results:
-        wait_until(each.ready, "it has ended")  # on Celery 5.4, get() alone may take a second
-        each.get(timeout=DEADLINE)
-
-
 def end_one_by_one(history, label, results, limit=LIMIT):
     """End the newest run again and again. Each time, exactly one other run takes its seat."""
     for started in range(limit, len(results) + 1):
@@ -124,6 +119,7 @@ def shortest_period(runs, limit):
 # --- how many ---
 
 
+@pytest.mark.quick
 def test_exactly_so_many_run_at_a_time_on_two_workers(app, pair, history, label):
     end_one_by_one(history, label, send(tasks.wait, label, *pair, count=16))
 
@@ -131,7 +127,12 @@ def test_exactly_so_many_run_at_a_time_on_two_workers(app, pair, history, label)
         wait_until_pool_is_empty(app, worker)
 
 
-@pytest.mark.parametrize("pool", ["threads", "gevent", "eventlet", "solo"])
+@SLOW
+@pytest.mark.by_version
+@pytest.mark.parametrize(
+    "pool",
+    ["threads", "gevent", "eventlet", "solo"],
+)
 def test_exactly_so_many_run_at_a_time_on_each_pool(
     app, pair, start_worker, seat, history, label, pool
 ):
@@ -147,14 +148,14 @@ def test_exactly_so_many_run_at_a_time_on_each_pool(
     wait_until_pool_is_empty(app, worker)
 
 
-@pytest.mark.matrix
-@pytest.mark.parametrize("kind", KINDS)
-def test_exactly_so_many_run_at_a_time_on_rabbitmq(new_queue, history, label, new_label, kind):
-    queue, other = new_queue(kind), new_label()
-    queue.start(2, concurrency=SLOTS, worker_prefetch_multiplier=1, **WITH_LIMITS)
-    results = queue.send(tasks.wait, label, count=20)
+@SLOW
+@pytest.mark.parametrize("kind", ["direct", pytest.param("quorum", marks=needs_quorum_queues)])
+def test_exactly_so_many_run_at_a_time_on_rabbitmq(new_fleet, history, label, new_label, kind):
+    fleet, other = new_fleet(kind, **WITH_LIMITS), new_label()
+    fleet.start(2, concurrency=SLOTS, worker_prefetch_multiplier=1)
+    results = fleet.send(tasks.wait, label, count=20)
 
-    finish(other, queue.send(tasks.wait, other))  # it comes behind more than both workers prefetch
+    finish(other, fleet.send(tasks.wait, other))  # it comes behind more than both workers prefetch
     end_one_by_one(history, label, results)
 
 
@@ -181,6 +182,7 @@ def test_the_policy_applies_to_one_run_too_many(pair, seat, history, label, poli
     finish(label, holders)
 
 
+@pytest.mark.nightly(part="order")
 def test_a_run_that_needs_the_whole_lock_runs_alone_and_in_its_turn(
     app, pair, seat, history, label
 ):
@@ -232,29 +234,6 @@ def test_a_worker_uses_all_its_slots_if_the_limit_is_larger(pair, history, label
         waiting = line_up(tasks.many, label, pair[0], count=3 * SLOTS)
 
     end_one_by_one(history, label, waiting, limit=SLOTS)
-
-
-def test_a_run_costs_two_round_trips_also_beside_another(
-    start_worker, private_server, seat, history, label, new_label
-):
-    url = patient(private_server.url())
-    worker = start_worker(singleton_store_url=url, singleton_lock_ttl=3600, **WITH_LIMITS)
-
-    def run_to_its_end(label, client):
-        task_id = uuid4().hex
-        open_gate(task_id)
-        send(tasks.wait, label, worker, task_id=task_id)
-        wait_until(lambda: task_id in logged("succeeded", [worker]), "its body is over")
-        wait_until(lambda: len(client.keys("*:seat:*")) == 1, "its seat is free")
-
-    with private_server.client() as client:
-        seat(tasks.wait, worker, count=1)
-        run_to_its_end(label, client)  # the other child connects, and loads its scripts
-        with wiretap(private_server) as tap:
-            for each in [label, new_label()] * 3:
-                run_to_its_end(each, tap.client)
-
-    assert [command.words[0] for command in tap.commands] == ["EVALSHA"] * 2 * 6
 
 
 # --- a run never loses to itself (R5) ---
@@ -345,8 +324,8 @@ def test_a_revoked_run_leaves_the_line(app, pair, seat, history, label):
     wait_until_pool_is_empty(app, pair[0])
 
 
-def test_a_killed_child_frees_only_its_seat(app, pair, start_worker, seat, history, label):
-    worker = start_worker(concurrency=LIMIT, worker_lost_wait=0.1, **WITH_LIMITS)
+def test_a_killed_child_frees_only_its_seat(app, pair, seat, history, label):
+    worker = pair[0]
     (killed,) = seat(tasks.wait, worker, count=1)
     others = seat(tasks.wait, worker, count=LIMIT - 1)
     waiting = line_up(tasks.wait, label, *pair, count=2)
@@ -363,7 +342,7 @@ def test_a_killed_child_frees_only_its_seat(app, pair, start_worker, seat, histo
     wait_until_pool_is_empty(app, worker)
 
 
-@pytest.mark.matrix
+@SLOW
 def test_waiting_runs_wake_when_all_holders_died_with_their_worker(
     pair, start_worker, seat, history, label
 ):
@@ -378,7 +357,7 @@ def test_waiting_runs_wake_when_all_holders_died_with_their_worker(
     assert most_at_once(history.runs(label)[LIMIT:]) == LIMIT
 
 
-@pytest.mark.matrix
+@SLOW
 def test_all_seats_are_restored_when_redis_has_lost_its_data(
     start_worker, private_server, new_app, seat, history, label
 ):
@@ -413,7 +392,7 @@ def test_a_raised_limit_lets_several_in_when_the_lower_one_has_left(
     assert most_at_once(history.runs(label)) == 7
 
 
-@pytest.mark.matrix
+@pytest.mark.nightly(part="releases")
 def test_a_worker_of_a_release_without_limits_runs_alone(
     pair, start_worker, release, seat, history, label
 ):
@@ -436,11 +415,12 @@ def test_a_worker_of_a_release_without_limits_runs_alone(
     assert all(before.end < run.start and run.end < after.start for run in between)
 
 
-@pytest.mark.only_long
-def test_a_hundred_run_at_a_time_while_ten_thousand_wait(start_worker, history, label):
+@SLOW
+def test_a_hundred_run_at_a_time_while_thousands_wait(start_worker, history, label, given):
     workers = [start_worker(pool="threads", concurrency=64, **WITH_LIMITS) for _ in range(2)]
     with tasks.alone.lock(label):
-        sent = ids(send(tasks.many, label, *workers, count=10_100, ignore_result=True))
+        count = 100 + given.behind_a_hundred
+        sent = ids(send(tasks.many, label, *workers, count=count, ignore_result=True))
         wait_until(lambda: sent <= logged("is waiting in line", workers), "all wait", 5 * DEADLINE)
 
     history.wait_for_starts(label, count=100)

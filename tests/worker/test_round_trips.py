@@ -2,56 +2,78 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack
+from functools import cache
+from uuid import uuid4
+
 import pytest
 from celery import Celery
 
 import fault_proxy
+import limit_tasks
 import plan_tasks
 import rate_tasks
+import worker_app
 from celery_singleton_lock import DuplicateTaskError, SingletonTask, lock
-from paced_runs import Team, finish
-from patience import patient
 from waiting import DEADLINE, wait_until
 from wiretap import wiretap
 from worker_app import LOCK_KEYS, hold, hold_in_line, open_gate, run, run_in_line
 
 #: What a new connection sends first: redis-py's commands, which differ between versions, and ours.
 GREETING = {*fault_proxy.GREETING, "INFO"}
+SLOW = pytest.mark.nightly(part="slow")
 #: What a library sends may differ between its versions.
 pytestmark = pytest.mark.by_version
+POOLS = ["threads", *(pytest.param(each, marks=SLOW) for each in ("gevent", "eventlet"))]
 
 
-@pytest.fixture(params=["prefork", "threads", "solo", "gevent", "eventlet"])
-def pool(request):
-    return request.param
+@pytest.fixture(scope="module")
+def warm_fleets(open_fleet):
+    """For each pool, a worker of which every slot has had a lock already."""
+    with ExitStack() as stack:
+
+        @cache
+        def warm_fleet(pool):
+            slots = 1 if pool == "solo" else 2
+            settings = {"include": ["limit_tasks", "plan_tasks"], "singleton_lock_ttl": 3600}
+            fleet = stack.enter_context(open_fleet(own_lock_server=True, **settings))
+            fleet.start(pool=pool, concurrency=slots)
+            labels = [uuid4().hex for _ in range(slots)]
+            for each in labels:
+                fleet.publish(hold, each)
+            worker_app.history().wait_for_starts(*labels, count=slots)
+            open_gate(*labels)
+            return fleet
+
+        yield warm_fleet
 
 
 @pytest.fixture
-def warm_worker(pool, start_worker, private_server, history, new_label, label):
-    """A worker of which every slot has had a lock already."""
-    slots = 1 if pool == "solo" else 2
-    url = patient(private_server.url())  # a late answer would be asked for again
-    worker = start_worker(pool=pool, concurrency=slots, singleton_store_url=url)
-    others = [new_label() for _ in range(slots)]
-    for each in others:
-        hold.apply_async((each,), queue=worker.worker_queue)
-    history.wait_for_starts(*others, count=slots)
-    open_gate(*others)
-    with private_server.client() as client:
-        wait_until(lambda: not client.keys(LOCK_KEYS), "what warmed it up is over")
-        yield worker
-        open_gate(label)
-        wait_until(lambda: not client.keys(LOCK_KEYS), "the test's own run is over")
+def pool():
+    return "prefork"
+
+
+@pytest.fixture
+def fleet(warm_fleets, pool, new_log):
+    fleet = warm_fleets(pool)
+    new_log(fleet.workers[0])
+    with fleet.lock_server.client() as client:
+        wait_until(lambda: not client.keys(LOCK_KEYS), "earlier runs are over")
+    return fleet
 
 
 def names(tap):
     return [command.words[0] for command in tap.commands]
 
 
-def test_a_run_costs_two_round_trips(warm_worker, private_server, new_label):
-    with wiretap(private_server) as tap:
+@pytest.mark.parametrize(
+    "pool",
+    [pytest.param("prefork", marks=pytest.mark.quick), *POOLS, pytest.param("solo", marks=SLOW)],
+)
+def test_a_run_costs_two_round_trips(fleet, new_label):
+    with wiretap(fleet.lock_server) as tap:
         for _ in range(20):
-            run.apply_async((new_label(),), queue=warm_worker.worker_queue).get(timeout=DEADLINE)
+            fleet.send(run, new_label())[0].get(timeout=DEADLINE)
             wait_until(lambda: not tap.client.keys(LOCK_KEYS), "the lock is released")
 
     # A second slot may begin before the first has read that its lock is free: then it connects.
@@ -59,33 +81,36 @@ def test_a_run_costs_two_round_trips(warm_worker, private_server, new_label):
     assert [name for name in names(tap) if name not in GREETING] == ["EVALSHA"] * 2 * 20
 
 
-def test_a_run_with_a_rate_or_a_callable_limit_costs_two_round_trips(
-    app, launch_worker, private_server, new_label
-):
-    team = Team(app, launch_worker, singleton_store_url=patient(private_server.url()))
-    team.start(concurrency=1)
+def test_so_does_one_with_a_limit_or_a_rate_also_beside_another(fleet, history, label, new_label):
+    # Given a run that has a seat, and leaves only one child to the others
+    fleet.publish(limit_tasks.wait, label)
+    history.wait_for_starts(label)
     ways = [
-        *((team.send, task, None) for task in rate_tasks.FIVE_A_SECOND.values()),
-        (team.send, plan_tasks.export, 2),
-        (team.send_task, plan_tasks.export, 2),
-        (team.send, plan_tasks.paced, "5/s"),
-        (team.send_task, plan_tasks.paced, "5/s"),
+        *((task, None) for task in [limit_tasks.wait, *rate_tasks.FIVE_A_SECOND.values()]),
+        *((task, 2) for task in (plan_tasks.export, plan_tasks.export.name)),
+        *((task, "5/s") for task in (plan_tasks.paced, plan_tasks.paced.name)),
     ]
 
-    def run_each_twice(client):
-        for send, task, plan in ways:
-            plan_tasks.set_plan(label := new_label(), plan)
-            for _ in range(2):
-                finish(label, [result := send(task, label)[0]])
-                team.wait_for_log(f"[{result.id}] succeeded")
-                wait_until(lambda: not client.keys(LOCK_KEYS), "the lock is released")
+    def run_twice(client, task, label):
+        for task_id in (uuid4().hex, uuid4().hex):
+            open_gate(task_id)
+            fleet.publish(task, label, task_id=task_id)
+            fleet.wait_for_log(f"[{task_id}] succeeded")
+            wait_until(lambda: len(client.keys(LOCK_KEYS)) == 1, "its lock is released")
+            wait_until(lambda: len(client.keys("*:seat:*")) == 1, "its seat is free")
 
-    with private_server.client() as client:
-        run_each_twice(client)  # the child connects, and loads its scripts
-    with wiretap(private_server) as tap:
-        run_each_twice(tap.client)
+    def run_all(client):
+        run_twice(client, limit_tasks.wait, label)
+        for task, plan in ways:
+            plan_tasks.set_plan(other := new_label(), plan)
+            run_twice(client, task, other)
 
-    assert names(tap) == ["EVALSHA"] * 2 * 2 * len(ways)
+    with fleet.lock_server.client() as client:
+        run_all(client)  # the child loads its scripts
+    with wiretap(fleet.lock_server) as tap:
+        run_all(tap.client)
+
+    assert names(tap) == ["EVALSHA"] * 2 * 2 * (1 + len(ways))
 
 
 def test_publishing_costs_no_round_trip(private_server):
@@ -103,50 +128,43 @@ def test_publishing_costs_no_round_trip(private_server):
     assert tap.commands == []
 
 
-@pytest.mark.parametrize("pool", ["prefork", "threads", "gevent", "eventlet"])
-def test_a_skipped_duplicate_costs_one_round_trip(warm_worker, private_server, history, label):
-    hold.apply_async((label,), queue=warm_worker.worker_queue)
+@pytest.mark.parametrize("pool", ["prefork", *POOLS])
+def test_a_skipped_duplicate_costs_one_round_trip(fleet, history, label):
+    fleet.publish(hold, label)
     history.wait_for_starts(label)
 
-    with wiretap(private_server) as tap:
+    with wiretap(fleet.lock_server) as tap:
         for _ in range(20):
-            duplicate = hold.apply_async((label,), queue=warm_worker.worker_queue)
+            duplicate = fleet.send(hold, label)[0]
             with pytest.raises(DuplicateTaskError):
                 duplicate.get(timeout=DEADLINE)
 
     assert names(tap) == ["EVALSHA"] * 20
 
 
-@pytest.mark.parametrize("pool", ["prefork"])
-def test_hundreds_of_duplicates_at_once_cost_one_round_trip_each(
-    warm_worker, private_server, new_app, label
-):
+@SLOW
+def test_hundreds_of_duplicates_at_once_cost_one_round_trip_each(fleet, label):
     # Given a holder that waits for nothing, and whose lease needs no renewal meanwhile
-    app = new_app(singleton_store_url=private_server.url(), singleton_lock_ttl=3600)
+    holder = lock(fleet.app, hold._singleton_options.lock_name, label)
 
-    with lock(app, hold._singleton_options.lock_name, label), wiretap(private_server) as tap:
-        duplicates = [
-            hold.apply_async((label,), queue=warm_worker.worker_queue) for _ in range(300)
-        ]
+    with holder, wiretap(fleet.lock_server) as tap:
+        duplicates = fleet.send(hold, label, count=300)
         for each in duplicates:
             with pytest.raises(DuplicateTaskError):
-                each.get(timeout=DEADLINE)  # since the one before
+                each.get(timeout=DEADLINE)
 
     assert names(tap) == ["EVALSHA"] * 300
 
 
-def test_a_worker_listens_as_long_as_anybody_waits_there(
-    start_worker, private_server, history, label
-):
-    worker = start_worker(singleton_store_url=private_server.url())
-    with private_server.client() as client:
+def test_a_worker_listens_as_long_as_anybody_waits_there(fleet, history, label):
+    with fleet.lock_server.client() as client:
 
         def listens():
             return any("b" in each["flags"] for each in client.client_list())
 
-        hold_in_line.apply_async((label,), queue=worker.worker_queue)
+        fleet.publish(hold_in_line, label)
         history.wait_for_starts(label)
-        waiting = run_in_line.apply_async((label,), queue=worker.worker_queue)
+        waiting = fleet.send(run_in_line, label)[0]
         wait_until(listens, "it listens")
 
         open_gate(label)

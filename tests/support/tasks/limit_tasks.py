@@ -1,12 +1,10 @@
 """Tasks of which several runs may have one lock; see worker_app.
 
-Workers have this module as their app. The setting ``limit`` changes the limit of ``wait``, and
-``broker_kind`` says which kind of queue they have.
+The setting ``limit`` changes the limit of ``wait``.
 """
 
 from __future__ import annotations
 
-import os
 import time
 from functools import partial
 from unittest.mock import patch
@@ -15,7 +13,8 @@ from celery.worker.control import inspect_command
 
 from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.worker.waiting.parking import parking_of
-from worker_app import LONGEST_HOLD, SlowToLeave, _client, _gate, _recorded, app, by_label
+from rate_tasks import wait_at_gates
+from worker_app import SlowToLeave, _recorded, app, by_label
 
 #: How many runs have a lock at once.
 LIMIT = 3
@@ -24,23 +23,11 @@ PERIOD = 0.3
 
 limited = partial(by_label, lock_limit=LIMIT, on_conflict="wait")
 
-if app.conf.get("broker_kind"):
-    from broker_tasks import queues_of
-
-    app.conf.task_queues = queues_of(app.conf.broker_kind, app.conf.task_default_queue)
-
-
-def _wait_at_gates(self, label):
-    """Wait until the label's gate is open, or the one that is named by the run's task id."""
-    deadline, gates = time.monotonic() + LONGEST_HOLD, (_gate(label), _gate(self.request.id))
-    while time.monotonic() < deadline and not _client(os.getpid()).exists(*gates):
-        time.sleep(0.02)
-
 
 def _hold(self, label):
     """Runs until one of its gates is open. Fails if it has lost its seat by then."""
     with _recorded(self, label):
-        _wait_at_gates(self, label)
+        wait_at_gates(self, label)
     self.lease.check()
 
 
@@ -48,7 +35,7 @@ def _start_and_release(self, label):
     """Releases its lock at once, and runs until one of its gates is open."""
     self.lease.release()
     with _recorded(self, label):
-        _wait_at_gates(self, label)
+        wait_at_gates(self, label)
 
 
 wait = limited(name="limit_tasks.wait", lock_limit=app.conf.get("limit", LIMIT))(_hold)

@@ -1,7 +1,6 @@
 """Tasks whose ``lock_limit`` or ``lock_rate`` is a callable; see worker_app.
 
-Each label is a tenant, whose plan the callables look up in Redis. Workers have this module as their
-app, which also has the tasks of rate_tasks.
+Each label is a tenant, whose plan the callables look up in Redis.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Tasks with a ``lock_rate``, or that back off; see worker_app.
 
-Workers have this module as their app, and so do those of earlier releases, which ignore the rates.
-The setting ``broker_kind`` says which kind of queue they have.
+Workers of earlier releases include this module too, and ignore the rates.
 """
 
 from __future__ import annotations
@@ -13,18 +12,13 @@ import time
 import celery_singleton_lock
 from celery_singleton_lock import SingletonTask
 from dying import kill_own_process
-from worker_app import LONGEST_HOLD, _client, _gate, _recorded, app, by_label, history
+from worker_app import LONGEST_HOLD, _client, _gate, _recorded, app, by_label, history  # noqa: F401
 
 #: Earlier releases refuse ``math.inf``, and do not know that calls over a rate wait by default.
 IS_EARLIER = not hasattr(SingletonTask, "lock_rate")
 DEFAULTS = {"lock_limit": 1000, "on_conflict": "wait"} if IS_EARLIER else {"lock_limit": math.inf}
 #: Runs that are killed start again.
 LATE = {"acks_late": True, "reject_on_worker_lost": True}
-
-if app.conf.get("broker_kind"):
-    from broker_tasks import queues_of
-
-    app.conf.task_queues = queues_of(app.conf.broker_kind, app.conf.task_default_queue)
 
 
 def define(name, body, **options):

@@ -1,4 +1,4 @@
-"""Workers that share a queue, the calls that are sent there, and the rate of their starts."""
+"""The runs of tasks with a limit or a rate, and how far apart they start."""
 
 from __future__ import annotations
 
@@ -12,11 +12,14 @@ from celery_singleton_lock import locks
 from history import Run
 from waiting import DEADLINE, wait_until
 from worker_app import history, open_gate
+from worker_fleet import Fleet
 
 #: Of each worker: one more than any test keeps busy, so that no call waits for a slot.
 SLOTS = 5
 #: The share of a period by which bodies may begin closer together than their locks were granted.
 TOLERANCE = 0.1
+#: For ``new_fleet`` and ``open_fleet``.
+PACED = {"include": ["rate_tasks", "plan_tasks"], "concurrency": SLOTS, "worker_lost_wait": 0.1}
 
 
 class Team:
@@ -108,6 +111,12 @@ def finish(label: str, results: Iterable[Any]) -> None:
     for each in results:
         wait_until(each.ready, f"{each.id} has ended")  # on Celery 5.4, get() may take a second
         each.get(timeout=DEADLINE)
+
+
+def drain(fleet: Fleet, task: Any, label: str, results: Iterable[Any]) -> None:
+    """Lift the lock's rate, so that calls end which would wait for an hour."""
+    fleet.locks.set_limit(key_of(task, label), rate="1000/s", seconds=DEADLINE)
+    finish(label, results)
 
 
 def wait_until_dozing(server: Any, key: str) -> None:
