@@ -8,82 +8,89 @@ from functools import partial
 from uuid import uuid4
 
 import pytest
-from celery import Celery, chord, group, uuid
+from celery import chord, group, uuid
 
 import line_tasks
 import rate_tasks
 import rerun_tasks
 import worker_app
-import workflow_app
-from flows import outcome
-from paced_runs import Team, assert_rate, finish, key_of, started
+from flows import FLOWS, outcome, tasks_of
+from paced_runs import SLOTS, assert_rate, drain, finish, key_of, started
 from timeline import longest_standstill, most_at_once, overlaps
 from waiting import DEADLINE, wait_until
 from worker_app import open_gate
 
 
-class SqsTeam(Team):
-    """Two workers on one queue of the emulator."""
+def of_caller(sqs, queue):
+    """The settings of a fleet. The emulator does not count the requests of its caller."""
+    return sqs.settings(queue) | {"broker_url": sqs.caller_url}
 
-    def __init__(self, sqs, queue, new_app, launch, **settings):
-        self.sqs = sqs
-        app = new_app(**sqs.settings(queue) | {"broker_url": sqs.caller_url})
-        super().__init__(workflow_app.add_tasks(app), launch, **sqs.settings(queue), **settings)
-        self.start(2)
 
-    def call(self, task, *args, **options):
-        """A call in a message group of its own, which an unacknowledged call does not block."""
-        if self.queue.endswith(".fifo"):
-            options["MessageGroupId"] = uuid()
-        return self.send(task, *args, **options)[0]
+def start_two(fleet, sqs):
+    fleet.start(2, concurrency=SLOTS, worker_lost_wait=0.1, **sqs.settings(fleet.queue))
 
-    def wait_until_empty(self):
-        """Wait until no message is left that could run again. None may be dead-lettered."""
-        wait_until(lambda: not self.sqs.count(self.queue), "the queue is empty")
-        assert not self.sqs.dead_letters(self.queue)
+
+def call(fleet, task, *args, **options):
+    """A call in a message group of its own, which an unacknowledged call does not block."""
+    if fleet.queue.endswith(".fifo"):
+        options["MessageGroupId"] = uuid()
+    return fleet.send(task, *args, **options)[0]
+
+
+def wait_until_empty(sqs, queue):
+    """Wait until no message is left that could run again. None may be dead-lettered."""
+    wait_until(lambda: not sqs.count(queue), "the queue is empty")
+    assert not sqs.dead_letters(queue)
 
 
 @pytest.fixture(scope="module", params=["", ".fifo"], ids=["standard", "fifo"])
-def shared(request, sqs, settings, launch, close_app):
-    def new_app(**changed):
-        return Celery(set_as_current=False, changes=settings | changed)
+def suffix(request):
+    return request.param
 
-    team = SqsTeam(sqs, uuid4().hex + request.param, new_app, launch, app_module="sqs_app")
-    yield team
-    for worker in team.workers:
-        worker.teardown()
-    close_app(team.app)
+
+@pytest.fixture(scope="module")
+def shared(open_fleet, sqs, suffix):
+    include = ["rate_tasks", "rerun_tasks", "interrupt_tasks"]
+    with open_fleet(**of_caller(sqs, uuid4().hex + suffix), include=include) as fleet:
+        start_two(fleet, sqs)
+        yield fleet
+
+
+@pytest.fixture(scope="module")
+def with_workflows(open_fleet, sqs, suffix):
+    with open_fleet(**of_caller(sqs, uuid4().hex + suffix), **FLOWS) as fleet:
+        start_two(fleet, sqs)
+        yield fleet
 
 
 @pytest.fixture
-def team(shared, new_log, label):
+def fleet(shared, sqs, new_log, label):
     for worker in shared.workers:
         new_log(worker)
-    shared.app.set_current()
     yield shared
     open_gate(label)
-    shared.wait_until_empty()
+    wait_until_empty(sqs, shared.queue)
 
 
 # --- rates ---
 
 
 @pytest.mark.parametrize(("limit", "then"), [("unlimited", "retry"), ("one", "")])
-def test_the_rate_holds(team, label, limit, then):
-    finish(label, team.send(rate_tasks.FIVE_A_SECOND[limit], label, then, count=12))
+def test_the_rate_holds(fleet, label, limit, then):
+    finish(label, fleet.send(rate_tasks.FIVE_A_SECOND[limit], label, then, count=12))
 
     assert len(started(label)) == (24 if then else 12)
     assert_rate(started(label), 5, 1.0)
 
 
-def test_calls_over_the_rate_hold_up_no_other_task(team, label):
+def test_calls_over_the_rate_hold_up_no_other_task(fleet, label):
     open_gate(label)
-    calls = team.send(rate_tasks.hourly, label, count=5)
-    team.wait_until_parked(rate_tasks.hourly, label, 3)
+    calls = fleet.send(rate_tasks.hourly, label, count=5)
+    fleet.wait_until_parked(key_of(rate_tasks.hourly, label), 3)
 
-    assert outcome(*team.send(worker_app.add, 1, 2)) == 3
+    assert outcome(*fleet.send(worker_app.add, 1, 2)) == 3
     assert len(started(label)) <= 2
-    team.drain(rate_tasks.hourly, label, calls)
+    drain(fleet, rate_tasks.hourly, label, calls)
     assert len(started(label)) == 5
 
 
@@ -100,28 +107,34 @@ SHAPES = {
 
 
 @pytest.mark.parametrize("shape", SHAPES)
-def test_a_workflow_has_its_lock_until_its_last_step_has_ended(team, history, new_label, shape):
-    label, other = new_label(), new_label()
-    workflow, plain = team.app.tasks["flow.wait"], team.app.tasks["flow.plain"]
+def test_a_workflow_has_its_lock_until_its_last_step_has_ended(
+    with_workflows, sqs, new_log, history, new_label, shape
+):
+    label, other, fleet = new_label(), new_label(), with_workflows
+    for worker in fleet.workers:
+        new_log(worker)
+    flows = tasks_of(fleet)
+    workflow, plain = flows.wait, flows.plain
     # These steps all need one more lock, so they are requeued too.
-    step = partial(team.app.tasks["flow.locked"].si, label, seconds=0.2)
+    step = partial(flows.locked.si, label, seconds=0.2)
     steps = SHAPES[shape](step, partial(workflow.si, other), plain.si(label, label))
 
     # The second one waits already when the steps are published, so they are behind its message.
     first = workflow.delay(label, steps, other)
     history.wait_for_starts(f"{label}-first")
     second = workflow.delay(label, plain.si(label))
-    team.wait_until_parked(workflow, label, 1)
+    fleet.wait_until_parked(key_of(workflow, label), 1)
     open_gate(other)
     history.wait_for_ends(label, count=2)
     history.wait_for_starts(label, count=3)
 
-    assert [each.task_id for each in team.locks.holders(key_of(workflow, label))] == [first.id]
+    assert [each.task_id for each in fleet.locks.holders(key_of(workflow, label))] == [first.id]
     finish(label, [first, second])
     *steps_of_first, step_of_second = history.wait_for_ends(label, count=4)
     _, second_run = history.runs(f"{label}-first")
     assert len(steps_of_first) == 3
     assert max(run.end for run in steps_of_first) <= second_run.start <= step_of_second.start
+    wait_until_empty(sqs, fleet.queue)
 
 
 # --- policies ---
@@ -132,36 +145,36 @@ def test_a_workflow_has_its_lock_until_its_last_step_has_ended(team, history, ne
     [(worker_app.run_or_fail, "LockHeldError"), (worker_app.hold, "DuplicateTaskError")],
     ids=["fail", "skip"],
 )
-def test_a_duplicate_ends_with_its_error(team, history, label, task, error):
+def test_a_duplicate_ends_with_its_error(fleet, history, label, task, error):
     with task.lock(label):
-        assert outcome(*team.send(task, label)) == error
+        assert outcome(*fleet.send(task, label)) == error
 
     assert not history.runs(label)
 
 
-def test_a_retry_that_keeps_its_lock_passes_the_call_that_waits(team, history, label):
-    (first,) = team.send(worker_app.hold_and_retry_in_place, label)
+def test_a_retry_that_keeps_its_lock_passes_the_call_that_waits(fleet, history, label):
+    (first,) = fleet.send(worker_app.hold_and_retry_in_place, label)
     history.wait_for_starts(label)
-    (second,) = team.send(worker_app.run_in_line, label)
-    team.wait_until_parked(worker_app.run_in_line, label, 1)
+    (second,) = fleet.send(worker_app.run_in_line, label)
+    fleet.wait_until_parked(key_of(worker_app.run_in_line, label), 1)
 
     finish(label, [first, second])
 
     assert [run.task_id for run in history.runs(label)] == [first.id, first.id, second.id]
 
 
-def test_a_run_whose_process_is_killed_runs_again(team, history, label):
-    finish(label, team.send(worker_app.die_once, label))
+def test_a_run_whose_process_is_killed_runs_again(fleet, history, label):
+    finish(label, fleet.send(worker_app.die_once, label))
 
     assert [run.is_over for run in history.runs(label)] == [False, True]
 
 
-def test_calls_that_join_share_the_outcome_of_one_run(team, history, label):
-    calls = team.send(worker_app.share, label)
+def test_calls_that_join_share_the_outcome_of_one_run(fleet, history, label):
+    calls = fleet.send(worker_app.share, label)
     history.wait_for_starts(label)
-    calls += team.send(worker_app.share, label, count=4)
+    calls += fleet.send(worker_app.share, label, count=4)
     for each in calls[1:]:
-        team.wait_for_log(f"[{each.id}] was requeued to wait for")
+        fleet.wait_for_log(f"[{each.id}] was requeued to wait for")
 
     open_gate(label)
 
@@ -169,10 +182,10 @@ def test_calls_that_join_share_the_outcome_of_one_run(team, history, label):
     assert len(history.runs(label)) == 1
 
 
-def test_under_rerun_only_the_newest_call_follows(team, history, label):
-    calls = [team.call(rerun_tasks.update, label, 1)]
+def test_under_rerun_only_the_newest_call_follows(fleet, history, label):
+    calls = [call(fleet, rerun_tasks.update, label, 1)]
     history.wait_for_starts(label)
-    calls += [team.call(rerun_tasks.update, label, number) for number in range(2, 7)]
+    calls += [call(fleet, rerun_tasks.update, label, number) for number in range(2, 7)]
     wait_until(lambda: all(each.ready() for each in calls[1:-1]), "the older ones are skipped")
 
     open_gate(label)
@@ -181,12 +194,12 @@ def test_under_rerun_only_the_newest_call_follows(team, history, label):
     assert len(history.runs(label)) == 2
 
 
-def test_of_a_debounced_burst_only_the_newest_call_runs(team, history, label):
+def test_of_a_debounced_burst_only_the_newest_call_runs(fleet, history, label):
     open_gate(label)
     began, calls = time.monotonic(), []
     for number in range(1, 5):
-        calls.append(team.call(rerun_tasks.debounced, label, number, countdown=3))
-        team.wait_for_log(f"[{calls[-1].id}] received")
+        calls.append(call(fleet, rerun_tasks.debounced, label, number, countdown=3))
+        fleet.wait_for_log(f"[{calls[-1].id}] received")
     is_one_burst = time.monotonic() - began < 2  # on a busy machine it may be several
 
     outcomes = [outcome(each) for each in calls]
@@ -196,12 +209,12 @@ def test_of_a_debounced_burst_only_the_newest_call_runs(team, history, label):
     assert len(history.runs(label)) == 1 or not is_one_burst
 
 
-def test_a_newer_call_interrupts_the_running_one(team, history, label):
+def test_a_newer_call_interrupts_the_running_one(fleet, history, label):
     from interrupt_tasks import noted, render
 
     calls = []
     for _ in range(3):
-        calls.append(team.call(render, label))
+        calls.append(call(fleet, render, label))
         wait_until(lambda: noted(calls[-1].id, "started"), "the newest has started")
     open_gate(label)
 
@@ -213,24 +226,25 @@ def test_a_newer_call_interrupts_the_running_one(team, history, label):
 
 
 @pytest.mark.parametrize(
-    ("suffix", "timeout", "changed"),
+    ("ending", "timeout", "patched"),
     [
-        pytest.param("", 1800, {}, id="standard", marks=pytest.mark.long),
-        pytest.param(".fifo", 1800, {}, id="fifo", marks=pytest.mark.only_long),
-        pytest.param("", 30, {}, id="default_timeout_of_aws", marks=pytest.mark.only_long),
-        pytest.param("", 1800, {"most_parked": 100}, id="full", marks=pytest.mark.only_long),
+        pytest.param("", 1800, {}, id="standard"),
+        pytest.param(".fifo", 1800, {}, id="fifo"),
+        pytest.param("", 30, {}, id="default_timeout_of_aws"),
+        pytest.param("", 1800, {"worker.waiting.parking.MOST_PARKED": 100}, id="full"),
     ],
 )
 def test_each_call_of_a_long_line_runs_once(
-    sqs, new_app, launch_worker, history, label, given, suffix, timeout, changed
+    sqs, new_fleet, history, label, given, ending, timeout, patched
 ):
-    queue, count = sqs.create(label + suffix, timeout, max_receives=3), given.in_line_on_sqs
-    team = SqsTeam(sqs, queue, new_app, launch_worker, app_module="line_tasks", **changed)
+    queue, count = sqs.create(label + ending, timeout, max_receives=3), given.in_line_on_sqs
+    fleet = new_fleet(**of_caller(sqs, queue), include=["line_tasks"], patched=patched)
+    start_two(fleet, sqs)
 
     began = time.monotonic()
     with line_tasks.one.lock(label):
-        calls = team.send(line_tasks.six, label, count=count, ignore_result=True)
-        assert outcome(*team.send(worker_app.add, 1, 2)) == 3
+        calls = fleet.send(line_tasks.six, label, count=count, ignore_result=True)
+        assert outcome(*fleet.send(worker_app.add, 1, 2)) == 3
         if timeout < DEADLINE:
             time.sleep(timeout)
 
@@ -239,7 +253,7 @@ def test_each_call_of_a_long_line_runs_once(
         return len(history.runs(label)) >= count and not sqs.count(queue)
 
     wait_until(have_ended, f"{count} calls have run", DEADLINE + count / 2)
-    team.wait_until_empty()
+    wait_until_empty(sqs, queue)
     runs, requests = history.wait_for_ends(label, count=count), sqs.requests(queue)
     seconds, idle = time.monotonic() - began, longest_standstill(runs)
     print(f"{count} calls, {seconds:.0f} s, idle for {idle:.1f} s, requests of workers: {requests}")
@@ -247,5 +261,5 @@ def test_each_call_of_a_long_line_runs_once(
     assert most_at_once(runs) <= line_tasks.six.lock_limit
     # Each message that the caller or a worker has sent was deleted once, so none had a copy.
     assert requests["DeleteMessage"] == count + 1 + requests["SendMessage"]
-    if not changed:  # only a full worker sends calls round their queue until it has room
+    if not patched:  # only a full worker sends calls round their queue until it has room
         assert requests["SendMessage"] <= 5 * count

@@ -1,7 +1,7 @@
 """Shapes of workflows, and endings of one step in them: the lock lasts exactly until the last step.
 
-The table is in ``tests/support/apps/shape_tasks.py``. In each cell, a second workflow waits for the
-lock. All cells of a test run at once, on the same workers.
+The table is in ``tests/support/tasks/shape_tasks.py``. In each cell, a second workflow waits for
+the lock. All cells of a test run at once, on the same workers.
 """
 
 from __future__ import annotations
@@ -13,14 +13,17 @@ from uuid import uuid4
 import celery
 import pytest
 
-from asking import command
+from asking import ask, command
 from shape_tasks import ENDINGS, first, shaped, shapes, step, victim, with_errbacks
+from shape_tasks import notes as notes_of
+from shaped_workflows import SHAPED, left_in_store, send
 from waiting import DEADLINE, SHORT_TTL, wait_until
-from workflow_stage import staged
 
-pytestmark = pytest.mark.by_version
+SLOW = pytest.mark.nightly(part="slow")
 
 SHAPES = list(shapes("", "success"))
+#: These run on each version of Celery. So do all others, but at night.
+BASIC = ("chain", "chord")
 #: Not a shape: the first run itself is the victim.
 FIRST_RUN = "first-run"
 KNOWN = [each for each in ENDINGS if each != "killed-retried" or celery.VERSION >= (5, 7)]
@@ -30,18 +33,34 @@ MAY_NOT_START = (*NEVER_STARTS, "soft", "hard")
 NEEDS_CHILD = ("soft", "hard", "exit", "killed", "killed-late", "killed-retried", "terminated")
 WITHOUT_CHILDREN = [each for each in KNOWN if each not in NEEDS_CHILD]
 OF_FIRST_RUN = [(FIRST_RUN, each) for each in KNOWN if each not in NEVER_STARTS]
+#: Polls for a chord with an ignored part; and a thread's run whose error has left Celery's tracer.
+ENDLESS = {"celery.chord_unlock", "errback-raises-False"}
 
 
-def sample(endings, per_shape):
-    """So many endings for each shape, each of them about equally often."""
-    return [
-        (shape, endings[(row * per_shape + column) % len(endings)])
-        for row, shape in enumerate(SHAPES)
-        for column in range(min(per_shape, len(endings)))
-    ]
+@pytest.fixture(scope="module")
+def shared(open_fleet):
+    with open_fleet(**SHAPED) as fleet:
+        fleet.start(2)
+        yield fleet
 
 
-def begin(stage, label, shape, ending):
+@pytest.fixture
+def fleet(shared, new_log):
+    for worker in shared.workers:
+        new_log(worker)
+    return shared
+
+
+def calls_of(fleet):
+    """The names of the tasks that the workers have."""
+    return {
+        each.get("request", each)["name"]
+        for worker, question in product(fleet.workers, ("scheduled", "reserved", "active"))
+        for each in ask(fleet.app, worker.hostname(), question)
+    }
+
+
+def begin(fleet, label, shape, ending):
     call = shaped.si(label, shape, ending)
     if shape == FIRST_RUN:
         call = with_errbacks(victim(label, ending, is_first_run=True), label)
@@ -51,12 +70,12 @@ def begin(stage, label, shape, ending):
         for each in steps:  # as Celery does for a chain
             each.options.setdefault("task_id", uuid4().hex)
         # Protocol 1 has no field for the rest of a chain.
-        call.set(**{"link": steps} if stage.app.conf.task_protocol == 1 else {"chain": steps[::-1]})
-    stage.send(call, task_id=f"{label}.1")
+        call.set(**{"link": steps} if fleet.app.conf.task_protocol == 1 else {"chain": steps[::-1]})
+    send(fleet, call, task_id=f"{label}.1")
 
 
-def fault_of(stage, label, shape, ending, log):
-    notes = stage.notes(label)
+def fault_of(label, shape, ending, log):
+    notes = notes_of(label)
     # If an errback raises, Celery reports the failure again after the step's end.
     if ending == "errback-raises":
         notes = [each for each in notes if each.name not in ("errback", "alarm")]
@@ -85,93 +104,101 @@ def is_second(note):
     return note.name == "second"
 
 
-def check(stage, cells):
-    labels = {f"{shape}:{ending}": (shape, ending) for shape, ending in cells}
+def check(fleet, cells):
+    prefix = uuid4().hex[:8]
+    labels = {f"{prefix}:{shape}:{ending}": (shape, ending) for shape, ending in cells}
     revoked = [label for label, (_, ending) in labels.items() if ending == "revoked"]
-    for worker in stage.workers:
-        command(stage.app, worker.hostname(), "revoke", task_id=revoked)
+    for worker in fleet.workers:
+        command(fleet.app, worker.hostname(), "revoke", task_id=revoked)
     unsent, begun, waiting = list(labels), set(), set()
 
     def have_all_ended():
         """The second call is sent once the first has the lock, or has had it."""
         for label in list(begun):
-            if stage.notes(label) or stage.state(f"{label}.1") == "FAILURE":
-                stage.send(first.si(label, "second"), task_id=f"{label}.2")
+            if notes_of(label) or fleet.app.backend.get_state(f"{label}.1") == "FAILURE":
+                send(fleet, first.si(label, "second"), task_id=f"{label}.2")
                 begun.remove(label)
                 waiting.add(label)
         for label in list(waiting):
-            if sum(map(is_second, stage.notes(label))) == 2:
+            if sum(map(is_second, notes_of(label))) == 2:
                 waiting.remove(label)
         while unsent and len(begun) < 2:  # else all steps would queue behind all first runs
-            begin(stage, label := unsent.pop(), *labels[label])
+            begin(fleet, label := unsent.pop(), *labels[label])
             begun.add(label)
         return not (unsent or begun or waiting)
 
     with suppress(AssertionError):  # to say which cells are wrong
         wait_until(have_all_ended, "all second workflows have run", DEADLINE + len(labels))
-    stage.wait_until_idle()
+    wait_until(lambda: calls_of(fleet) <= ENDLESS, "the workers are idle")
 
-    log = stage.logs()
-    faults = {label: fault_of(stage, label, *cell, log) for label, cell in labels.items()}
+    log = fleet.logs()
+    faults = {label: fault_of(label, *cell, log) for label, cell in labels.items()}
     assert not any(faults.values()), "\n".join(f"{k}: {v}" for k, v in faults.items() if v)
-    wait_until(lambda: not stage.left_in_store(), "no lock and no step is left")
+    wait_until(lambda: not left_in_store(fleet), "no lock and no step is left")
 
 
-@pytest.mark.long
-def test_the_lock_lasts_until_the_last_step_has_ended(given, launch_worker):
-    with staged(launch_worker) as stage:
-        stage.start(2)
-        check(stage, [*sample(KNOWN, given.endings_per_shape), *OF_FIRST_RUN])
+@pytest.mark.parametrize(
+    "shape",
+    [pytest.param(each, marks=[pytest.mark.by_version] * (each in BASIC)) for each in SHAPES],
+)
+def test_the_lock_lasts_until_the_last_step_has_ended(fleet, shape):
+    check(fleet, product([shape], KNOWN))
 
 
-@pytest.mark.matrix
-def test_chords_that_poll_keep_the_lock_but_not_for_a_part_that_never_ends(launch_worker, tmp_path):
+@pytest.mark.by_version
+def test_it_does_so_however_the_first_run_ends(fleet):
+    check(fleet, OF_FIRST_RUN)
+
+
+@SLOW
+@pytest.mark.by_version
+def test_chords_that_poll_keep_the_lock_but_not_for_a_part_that_never_ends(new_fleet, tmp_path):
     endings = ("success", "error", "retry", "hard", "killed", "ignore")
-    with staged(
-        launch_worker,
+    fleet = new_fleet(
+        **SHAPED,
         result_backend=tmp_path.as_uri(),
         result_chord_retry_interval=0.3,
         singleton_lock_reservation_ttl=2 * SHORT_TTL,
-    ) as stage:
-        stage.start(2)
-        check(stage, product(("chord", "chord-in-chord", "step-replaces"), endings))
+    )
+    fleet.start(2)
+    check(fleet, product(("chord", "chord-in-chord", "step-replaces"), endings))
 
 
-@pytest.mark.long
+@SLOW
+@pytest.mark.by_version
 @pytest.mark.parametrize("pool", ["threads", "solo", "gevent"])
-def test_it_does_so_on_pools_without_children(given, launch_worker, pool):
-    with staged(launch_worker) as stage:
-        stage.start(2, pool=pool, concurrency=1 if pool == "solo" else 4)
-        # Celery's solo worker does not survive an errback that raises.
-        endings = [each for each in WITHOUT_CHILDREN if (pool, each) != ("solo", "errback-raises")]
-        cells = sample(endings, given.endings_per_shape // 2)
-        if pool == "gevent":  # it has time limits, and a newer Celery can terminate a greenlet
-            kills = ("hard", "terminated") if celery.VERSION >= (5, 7) else ("hard",)
-            cells += product(("chain", "chord", FIRST_RUN), kills)
-        check(stage, [*cells, (FIRST_RUN, "error"), (FIRST_RUN, "retry")])
+def test_it_does_so_on_pools_without_children(new_fleet, pool):
+    fleet = new_fleet(**SHAPED)
+    fleet.start(2, pool=pool, concurrency=1 if pool == "solo" else 4)
+    # Celery's solo worker does not survive an errback that raises.
+    endings = [each for each in WITHOUT_CHILDREN if (pool, each) != ("solo", "errback-raises")]
+    cells = list(product(SHAPES, endings))
+    if pool == "gevent":  # it has time limits, and a newer Celery can terminate a greenlet
+        kills = ("hard", "terminated") if celery.VERSION >= (5, 7) else ("hard",)
+        cells += product(("chain", "chord", FIRST_RUN), kills)
+    check(fleet, [*cells, (FIRST_RUN, "error"), (FIRST_RUN, "retry")])
 
 
-@pytest.mark.long
-@pytest.mark.matrix
-def test_it_does_so_on_rabbitmq(given, launch_worker, rabbitmq):
-    with staged(launch_worker, broker_url=rabbitmq.url) as stage:
-        stage.start(2)
-        expired = product(SHAPES, ["expired"])  # RabbitMQ can drop these by itself
-        check(stage, [*sample(KNOWN, given.endings_per_shape // 2), *OF_FIRST_RUN, *expired])
+@SLOW
+@pytest.mark.by_version
+def test_it_does_so_on_rabbitmq(new_fleet):
+    fleet = new_fleet("direct", **SHAPED)
+    fleet.start(2)
+    check(fleet, [*product(SHAPES, KNOWN), *OF_FIRST_RUN])
 
 
-@pytest.mark.matrix
-def test_it_does_so_with_message_protocol_1(launch_worker):
-    with staged(launch_worker, task_protocol=1) as stage:
-        stage.start(2)
-        check(stage, [*sample(KNOWN, 1), *OF_FIRST_RUN])
+@SLOW
+@pytest.mark.by_version
+def test_it_does_so_with_message_protocol_1(new_fleet):
+    fleet = new_fleet(**SHAPED, task_protocol=1)
+    fleet.start(2)
+    check(fleet, [*product(SHAPES, KNOWN), *OF_FIRST_RUN])
 
 
-@pytest.mark.matrix
+@SLOW
+@pytest.mark.by_version
 @pytest.mark.skipif(celery.VERSION < (5, 7), reason="Celery can spawn its children since 5.7")
-def test_it_does_so_in_spawned_children(launch_worker):
-    with staged(
-        launch_worker, worker_pool_start_method="spawn", worker_proc_alive_timeout=60
-    ) as stage:
-        stage.start(concurrency=2)
-        check(stage, [*sample(WITHOUT_CHILDREN, 1), ("chord", "killed"), (FIRST_RUN, "killed")])
+def test_it_does_so_in_spawned_children(new_fleet):
+    fleet = new_fleet(**SHAPED, worker_pool_start_method="spawn", worker_proc_alive_timeout=60)
+    fleet.start(concurrency=2)
+    check(fleet, [*product(SHAPES, WITHOUT_CHILDREN), ("chord", "killed"), (FIRST_RUN, "killed")])

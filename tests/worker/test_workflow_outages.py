@@ -11,7 +11,17 @@ from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest
 from celery_singleton_lock.locking.stores.workflows import MOST_PUBLISHED, Report, Workflow
 from fleets import ClusterFleet, SentinelFleet
-from flows import Flows, outcome
+from flows import (
+    FLOWS,
+    holders,
+    key_of,
+    outcome,
+    tasks_of,
+    wait_for_signal,
+    wait_for_steps,
+    wait_until_free,
+)
+from long_lines import wait_until_all_wait
 from patience import patient
 from redis_server import RedisServer
 from released import RELEASES
@@ -21,23 +31,21 @@ from wiretap import wiretap
 from worker_app import open_gate
 
 STEPS = ["plain", "plain_late", "locked", "locked_late"]
+SLOW = pytest.mark.nightly(part="slow")
 
 
 @pytest.fixture
-def flows_on(new_app, launch_worker, history, broker_server):
-    """Makes the queue, given the address of the store."""
+def fleet_on(new_fleet):
+    """Makes a fleet, given the address of the store, and returns it with its tasks."""
 
-    def flows_on(url):
-        own = {"singleton_store_url": url}
-        makers = partial(new_app, **own), partial(launch_worker, **own)
-        flows = Flows("redis", broker_server.url(), *makers, history)
-        flows.app.set_current()
-        return flows
+    def fleet_on(url):
+        fleet = new_fleet(singleton_store_url=url, **FLOWS)
+        return fleet, tasks_of(fleet)
 
-    return flows_on
+    return fleet_on
 
 
-@pytest.fixture(params=["keeps its data", "loses its data"])
+@pytest.fixture(params=[pytest.param("keeps its data", marks=SLOW), "loses its data"])
 def store(request):
     keeps = ("--appendonly", "yes", "--appendfsync", "always") * (request.param == "keeps its data")
     with RedisServer(*keeps) as server:
@@ -45,17 +53,17 @@ def store(request):
 
 
 def test_steps_wait_while_redis_is_down_and_then_have_the_lock_again(
-    flows_on, store, history, new_label, label
+    fleet_on, store, history, new_label, label
 ):
     # Given workflows whose first steps end in the outage, so that their second ones start in it
-    flows = flows_on(patient(store.url()))
-    worker, workflows, labels = flows.start(slots=4), [], [new_label() for _ in STEPS]
+    fleet, flows = fleet_on(patient(store.url()))
+    (worker,), workflows, labels = fleet.start(concurrency=4), [], [new_label() for _ in STEPS]
     for name, each in zip(STEPS, labels, strict=True):
         steps = flows.plain.si(each, label) | getattr(flows, name).si(each, each)
         workflows.append(flows.skip.delay(each, steps))
     history.wait_for_starts(*labels, count=4)
     for each in labels:
-        flows.wait_for_steps(each, running=1, queued=0)
+        wait_for_steps(fleet, each, running=1, queued=0)
     store.kill()
     open_gate(label)
     requeued = [f"[{each.id}] ignored" for each in workflows]  # also said of the first run
@@ -65,16 +73,17 @@ def test_steps_wait_while_redis_is_down_and_then_have_the_lock_again(
     store.restart()
 
     history.wait_for_starts(*labels, count=8)
-    assert [flows.holders(each) for each in labels] == [[each.id] for each in workflows]
+    assert [holders(fleet, each) for each in labels] == [[each.id] for each in workflows]
     open_gate(*labels)
     assert list(map(outcome, workflows)) == labels
-    flows.wait_until_free(*labels)
+    wait_until_free(fleet, *labels)
     assert len(history.runs(*labels)) == 8
 
 
-def test_a_workflow_that_ends_while_redis_is_down_leaves_no_lock(flows_on, store, history, label):
-    flows = flows_on(patient(store.url()))
-    worker = flows.start()
+@SLOW
+def test_a_workflow_that_ends_while_redis_is_down_leaves_no_lock(fleet_on, store, history, label):
+    fleet, flows = fleet_on(patient(store.url()))
+    (worker,) = fleet.start()
     workflow = flows.skip.delay(label, flows.plain_late.si(label, label))
     history.wait_for_starts(label)
     store.kill()
@@ -84,66 +93,68 @@ def test_a_workflow_that_ends_while_redis_is_down_leaves_no_lock(flows_on, store
 
     store.restart()
 
-    flows.wait_until_free(label)
+    wait_until_free(fleet, label)
 
 
-@pytest.mark.matrix
+@SLOW
 def test_a_running_step_takes_the_lock_back_after_redis_has_lost_it(
-    flows_on, private_server, history, label
+    fleet_on, private_server, history, label
 ):
-    flows = flows_on(patient(private_server.url()))
-    flows.start()
+    fleet, flows = fleet_on(patient(private_server.url()))
+    fleet.start()
     workflow = flows.aborting.delay(label, flows.plain.si(label, label) | flows.plain.si(label))
     history.wait_for_starts(label)
 
     with private_server.client() as client:
         client.flushall()
 
-    wait_until(lambda: flows.holders(label) == [workflow.id], "it has the lock again")
+    wait_until(lambda: holders(fleet, label) == [workflow.id], "it has the lock again")
     open_gate(label)
     assert outcome(workflow) == label
-    flows.wait_until_free(label)
+    wait_until_free(fleet, label)
 
 
-@pytest.mark.matrix
+@pytest.mark.nightly(part="failovers")
 @pytest.mark.parametrize(
     "kind", [SentinelFleet, partial(ClusterFleet, replicas=2)], ids=["sentinel", "cluster"]
 )
-def test_workflows_run_one_by_one_through_a_failover(flows_on, kind, history, label):
-    with kind() as fleet:
-        flows = flows_on(fleet.url())
-        worker = flows.start(slots=3, singleton_lock_ttl=SHORT_TTL)
+def test_workflows_run_one_by_one_through_a_failover(fleet_on, kind, history, label):
+    with kind() as servers:
+        fleet, flows = fleet_on(servers.url())
+        (worker,) = fleet.start(concurrency=3, singleton_lock_ttl=SHORT_TTL)
         parts = group(flows.locked.si(label, label) for _ in range(60))  # they get a backlog
         workflows = [flows.wait.delay(label, parts | flows.plain.si(label))]
         history.wait_for_starts(label)
         workflows += [flows.wait.delay(label, flows.plain.si(label)) for _ in range(3)]
-        flows.wait_until_all_wait(59 + 3, worker)
+        wait_until_all_wait(fleet, 59 + 3)
 
-        fleet.primary_of(flows.key(label)).kill()
+        servers.primary_of(key_of(fleet, label)).kill()
         open_gate(label)
 
         assert list(map(outcome, workflows)) == [label] * 4
-        flows.wait_until_free(label)
+        wait_until_free(fleet, label)
     assert history.runs(f"{label}-first")[1].start > history.runs(label)[60].end
     assert most_at_once(history.runs(label)) == 1
     assert "Traceback" not in worker.logs()
 
 
-@pytest.mark.matrix
+@pytest.mark.nightly(part="releases")
 @pytest.mark.parametrize("release", RELEASES, ids=lambda each: each.commit)
 def test_an_earlier_release_skips_or_waits_behind_a_workflow(
-    flows_on, private_server, unpacked, release, history, label
+    fleet_on, private_server, unpacked, release, history, label
 ):
-    flows = flows_on(patient(private_server.url()))
-    flows.start()
-    queue = f"{flows.name}-old"
-    flows.start(release=unpacked[release], has_no_workflows=True, task_default_queue=queue)
+    fleet, flows = fleet_on(patient(private_server.url()))
+    fleet.start()
+    queue = f"{fleet.queue}-old"
+    fleet.start(
+        release=unpacked[release], include=None, has_no_workflows=True, task_default_queue=queue
+    )
     workflow = flows.skip.delay(label, flows.plain.si(label) | flows.plain.si(label, label))
     history.wait_for_starts(label, count=2)
 
     assert outcome(flows.skip.apply_async((label,), queue=queue)) == "DuplicateTaskError"
     waiting = flows.wait.apply_async((label,), queue=queue)
-    wait_until(lambda: flows.locks.status(flows.key(label)).waiting, "it waits")
+    wait_until(lambda: fleet.locks.status(key_of(fleet, label)).waiting, "it waits")
     open_gate(label)
 
     assert [outcome(workflow), outcome(waiting)] == [label, "no steps"]
@@ -152,14 +163,14 @@ def test_an_earlier_release_skips_or_waits_behind_a_workflow(
 
 
 @pytest.mark.by_version
-def test_the_first_run_and_each_step_cost_two_round_trips(flows_on, private_server, label):
-    flows = flows_on(patient(private_server.url()))
-    flows.start(slots=1)
+def test_the_first_run_and_each_step_cost_two_round_trips(fleet_on, private_server, label):
+    fleet, flows = fleet_on(patient(private_server.url()))
+    fleet.start(concurrency=1)
 
     def run(count):
         parts = group(flows.plain.si(label) for _ in range(count))
         workflow = flows.wait.delay(label, parts | flows.plain.si(label))
-        flows.signals(workflow, "lock_released")
+        wait_for_signal(workflow, "lock_released")
 
     run(2)  # the child connects, and loads its scripts
     with wiretap(private_server) as tap:
@@ -168,7 +179,6 @@ def test_the_first_run_and_each_step_cost_two_round_trips(flows_on, private_serv
     assert [command.words[0] for command in tap.commands] == ["EVALSHA"] * 2 * (1 + 41)
 
 
-@pytest.mark.long
 def test_a_step_of_a_huge_workflow_costs_redis_as_much_as_one_of_ten(
     new_app, private_server, given
 ):

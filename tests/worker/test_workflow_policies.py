@@ -2,16 +2,23 @@
 
 from __future__ import annotations
 
-from contextlib import ExitStack
-
 import pytest
-from celery import Celery, group
+from celery import group
 from celery.beat import ScheduleEntry, Scheduler
 
 from asking import command
-from flows import Flows, outcome
+from flows import (
+    FLOWS,
+    holders,
+    key_of,
+    outcome,
+    tasks_of,
+    wait_for_signal,
+    wait_for_steps,
+    wait_until_free,
+)
+from long_lines import wait_until_all_wait
 from timeline import most_at_once
-from worker_app import history as history_of_bodies
 from worker_app import open_gate
 from workflow_app import SECONDS
 
@@ -19,26 +26,21 @@ SLOTS = 4
 
 
 @pytest.fixture(scope="module")
-def shared(app, settings, launch, close_app):
-    with ExitStack() as stack:
-
-        def new_app(**changed):
-            stack.callback(
-                close_app, made := Celery(set_as_current=False, changes=settings | changed)
-            )
-            return made
-
-        flows = Flows("redis", settings["broker_url"], new_app, launch, history_of_bodies())
-        flows.worker = flows.start(SLOTS)
-        stack.callback(flows.worker.teardown)
-        yield flows
+def shared(open_fleet):
+    with open_fleet(**FLOWS) as fleet:
+        fleet.start(concurrency=SLOTS)
+        yield fleet
 
 
 @pytest.fixture
-def flows(shared, new_log):
-    new_log(shared.worker)
-    shared.app.set_current()
+def fleet(shared, new_log):
+    new_log(shared.workers[0])
     return shared
+
+
+@pytest.fixture
+def flows(fleet):
+    return tasks_of(fleet)
 
 
 def two_steps(flows, label, gate=""):
@@ -58,21 +60,21 @@ def begin(flows, history, task, label):
 @pytest.mark.parametrize(
     ("policy", "error"), [("skip", "DuplicateTaskError"), ("fail", "LockHeldError")]
 )
-def test_a_call_during_a_later_step_is_a_duplicate(flows, history, label, policy, error):
+def test_a_call_during_a_later_step_is_a_duplicate(fleet, flows, history, label, policy, error):
     workflow = begin(flows, history, task := getattr(flows, policy), label)
 
     assert outcome(task.delay(label)) == error
 
     open_gate(label)
     assert outcome(workflow) == label
-    flows.wait_until_free(label)
+    wait_until_free(fleet, label)
     assert outcome(task.delay(label)) == "no steps"
 
 
 @pytest.mark.parametrize("policy", ["wait", "by_callable", "rerun", "debounce"])
 def test_a_call_that_waits_starts_after_the_last_step(flows, history, label, policy):
     workflow = begin(flows, history, task := getattr(flows, policy), label)
-    flows.signals(second := task.delay(label), "lock_refused")
+    wait_for_signal(second := task.delay(label), "lock_refused")
 
     open_gate(label)
 
@@ -83,7 +85,7 @@ def test_a_call_that_waits_starts_after_the_last_step(flows, history, label, pol
 @pytest.mark.parametrize("policy", ["rerun", "debounce"])
 def test_only_the_newest_of_the_calls_during_a_workflow_follows_it(flows, history, label, policy):
     workflow = begin(flows, history, task := getattr(flows, policy), label)
-    flows.signals(older := task.delay(label), "lock_refused")
+    wait_for_signal(older := task.delay(label), "lock_refused")
     newest = task.apply_async((label, two_steps(flows, label)), countdown=0.5)
     assert outcome(older) == "DuplicateTaskError"
 
@@ -97,7 +99,7 @@ def test_a_call_that_joins_gets_the_result_of_the_last_step(flows, history, labe
     workflow = flows.join.delay(label, steps := two_steps(flows, label, label))
     history.wait_for_starts(label, count=2)
     joined = flows.join.delay(label, steps)
-    flows.signals(joined, "lock_refused")
+    wait_for_signal(joined, "lock_refused")
 
     open_gate(label)
 
@@ -105,9 +107,11 @@ def test_a_call_that_joins_gets_the_result_of_the_last_step(flows, history, labe
     assert len(history.runs(f"{label}-first")) == 1
 
 
-def test_beat_skips_its_calls_while_the_workflow_of_an_earlier_one_lasts(flows, history, label):
-    scheduler, args = Scheduler(flows.app, lazy=True), (label, two_steps(flows, label, label))
-    entry = ScheduleEntry("nightly", flows.skip.name, schedule=1, args=args, app=flows.app)
+def test_beat_skips_its_calls_while_the_workflow_of_an_earlier_one_lasts(
+    fleet, flows, history, label
+):
+    scheduler, args = Scheduler(fleet.app, lazy=True), (label, two_steps(flows, label, label))
+    entry = ScheduleEntry("nightly", flows.skip.name, schedule=1, args=args, app=fleet.app)
     first = scheduler.apply_async(entry)
     history.wait_for_starts(label, count=2)
 
@@ -115,7 +119,7 @@ def test_beat_skips_its_calls_while_the_workflow_of_an_earlier_one_lasts(flows, 
 
     open_gate(label)
     assert outcome(first) == label
-    flows.wait_until_free(label)
+    wait_until_free(fleet, label)
     assert outcome(scheduler.apply_async(entry)) == label
 
 
@@ -123,13 +127,13 @@ def test_beat_skips_its_calls_while_the_workflow_of_an_earlier_one_lasts(flows, 
 
 
 @pytest.mark.parametrize("name", ["two", "two_by_callable"])
-def test_a_limit_counts_workflows(flows, history, label, name):
+def test_a_limit_counts_workflows(fleet, flows, history, label, name):
     steps = two_steps(flows, label, label)
     workflows = [getattr(flows, name).delay(label, steps) for _ in range(5)]
     history.wait_for_starts(label, count=4)
-    flows.wait_until_all_wait(3, flows.worker)
+    wait_until_all_wait(fleet, 3)
 
-    assert len(history.runs(f"{label}-first")) == len(flows.holders(label)) == 2
+    assert len(history.runs(f"{label}-first")) == len(holders(fleet, label)) == 2
 
     open_gate(label)
     assert list(map(outcome, workflows)) == [label] * 5
@@ -143,7 +147,7 @@ def test_a_rate_and_a_minimum_hold_count_from_the_first_run(flows, history, labe
 
     assert list(map(outcome, workflows)) == [label] * 2
 
-    first, second = (flows.signals(each, "lock_acquired")[0] for each in workflows)
+    first, second = (wait_for_signal(each, "lock_acquired")[0] for each in workflows)
     assert abs(second.fencing_token - first.fencing_token) >= 0.99 * SECONDS * 1e6  # Redis' clock
 
 
@@ -170,17 +174,18 @@ def test_the_retry_of_a_first_run_makes_other_workflows_back_off_too(flows, hist
     assert history.runs(f"{label}-first")[2].start > retry.start + 0.99 * SECONDS
 
 
-def test_outside_workflow_changes_nothing_for_locks_and_for_later_steps(flows, history, label):
+def test_outside_workflow_changes_nothing_for_locks_and_for_later_steps(
+    fleet, flows, history, label
+):
     workflow = flows.skip.delay(label, flows.plain.si(label, label), "call outside")
 
-    flows.wait_for_steps(label, running=1, queued=0)
+    wait_for_steps(fleet, label, running=1, queued=0)
 
     open_gate(label)
     assert outcome(workflow) == label
 
 
-@pytest.mark.long
-def test_a_limit_for_each_tenant_and_one_in_total_both_hold(flows, history, label, given):
+def test_a_limit_for_each_tenant_and_one_in_total_both_hold(fleet, flows, history, label, given):
     count = given.workflows_of_tenants
     tenants = [f"{label}-{n}" for n in range(count // 20 + 1)][:50]
     calls = [tenants[n * len(tenants) // count] for n in range(count)]
@@ -188,9 +193,9 @@ def test_a_limit_for_each_tenant_and_one_in_total_both_hold(flows, history, labe
 
     # Three bodies have three of the four slots, and all other calls wait without one.
     history.wait_for_starts(*tenants, count=3)
-    flows.wait_until_all_wait(count - 3, flows.worker)
+    wait_until_all_wait(fleet, count - 3)
     assert outcome(flows.plain.delay(label)) == label
-    assert [len(flows.holders(each)) for each in tenants] == [2] * len(tenants)
+    assert [len(holders(fleet, each)) for each in tenants] == [2] * len(tenants)
     open_gate(label)
 
     assert list(map(outcome, workflows)) == calls
@@ -204,51 +209,53 @@ def test_the_last_step_sends_lock_released_once(flows, history, label):
     history.wait_for_starts(label)
     open_gate(label)
 
-    (released,) = flows.signals(workflow, "lock_released")
+    (released,) = wait_for_signal(workflow, "lock_released")
 
     assert outcome(flows.wait.delay(label)) == "no steps"
-    assert flows.signals(workflow, "lock_released") == [released]
+    assert wait_for_signal(workflow, "lock_released") == [released]
     assert released.start > history.runs(label)[10].end
 
 
 # --- a workflow loses its lock ---
 
 
-def force_release(flows, label):
-    (holder,) = flows.locks.holders(key := flows.key(label))
-    assert flows.locks.force_release(key, holder)
+def force_release(fleet, label):
+    (holder,) = fleet.locks.holders(key := key_of(fleet, label))
+    assert fleet.locks.force_release(key, holder)
 
 
 @pytest.mark.parametrize("name", ["wait", "two"])
 @pytest.mark.parametrize("during", ["the first run", "a step"])
-def test_no_step_starts_after_a_forced_release(flows, history, label, new_label, name, during):
+def test_no_step_starts_after_a_forced_release(
+    fleet, flows, history, label, new_label, name, during
+):
     errback, gate = new_label(), label if during == "the first run" else ""
     steps = flows.plain.si(label, label) | flows.plain.si(label)
     steps.link_error(flows.plain.si(errback))
     workflow = getattr(flows, name).delay(label, steps, gate)
     history.wait_for_starts(f"{label}-first" if gate else label)
 
-    force_release(flows, label)
+    force_release(fleet, label)
     open_gate(label)
 
     assert outcome(workflow) == "LeaseLostError"
     history.wait_for_ends(errback)
     assert len(history.runs(label)) == (0 if gate else 1)
-    assert not flows.holders(label)
+    assert not holders(fleet, label)
 
 
-def test_a_running_step_is_aborted_if_its_workflow_asks_for_that(flows, history, label):
+def test_a_running_step_is_aborted_if_its_workflow_asks_for_that(fleet, flows, history, label):
     workflow = begin(flows, history, flows.aborting, label)
 
-    force_release(flows, label)
+    force_release(fleet, label)
 
     assert outcome(workflow) == "LeaseLostError"
-    assert len(flows.signals(workflow, "lease_lost")) == 1
+    assert len(wait_for_signal(workflow, "lease_lost")) == 1
 
 
-@pytest.mark.matrix
+@pytest.mark.nightly(part="slow")
 def test_a_late_step_takes_the_lock_back_unless_a_newer_workflow_has_had_it(
-    flows, history, new_label
+    fleet, flows, history, new_label
 ):
     late, overtaken, errback, queue = (new_label() for _ in range(4))
     workflows = []
@@ -256,15 +263,15 @@ def test_a_late_step_takes_the_lock_back_unless_a_newer_workflow_has_had_it(
         steps = flows.plain.si(label, label).set(queue=queue) | flows.plain.si(label)
         steps.link_error(flows.plain.si(errback))
         workflows.append(flows.impatient.delay(label, steps))
-        flows.wait_for_steps(label)
-    flows.wait_until_free(late, overtaken)
+        wait_for_steps(fleet, label)
+    wait_until_free(fleet, late, overtaken)
     assert outcome(flows.wait.delay(overtaken)) == "no steps"
-    flows.wait_until_free(overtaken)
+    wait_until_free(fleet, overtaken)
 
-    command(flows.app, flows.worker.hostname(), "add_consumer", queue=queue)
+    command(fleet.app, fleet.workers[0].hostname(), "add_consumer", queue=queue)
 
     history.wait_for_starts(late)
-    assert flows.holders(late) == [workflows[0].id]
+    assert holders(fleet, late) == [workflows[0].id]
     open_gate(late)
     assert list(map(outcome, workflows)) == [late, "LeaseLostError"]
     history.wait_for_ends(errback)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from itertools import product
 
 import pytest
 from celery import group
@@ -10,32 +11,42 @@ from celery import group
 from asking import command
 from celery_singleton_lock.locking.keys import beside
 from celery_singleton_lock.worker.waiting.overflow import LONGEST_LINE
-from flows import Flows, outcome
-from long_lines import BROKERS, RABBITMQ
+from flows import (
+    FLOWS,
+    assert_held_for,
+    outcome,
+    tasks_of,
+    wait_for_steps,
+    wait_until_free,
+)
+from long_lines import parked_on, wait_until_all_wait
 from waiting import DEADLINE, SHORT_TTL, wait_until
+from worker_fleet import needs_quorum_queues
 
 #: ``lock_reservation_ttl`` of the task ``impatient``.
 PATIENCE = SHORT_TTL
 #: Calls ahead of a step, so that no worker fetches it from its backlog.
 AHEAD = 200
 
+#: Each of these tests waits for longer than a workflow waits for a step, or fills a backlog.
+pytestmark = pytest.mark.nightly(part="slow")
+
 
 @pytest.fixture
-def flows(request, new_app, launch_worker, history):
-    kind = getattr(request, "param", "redis")
-    server = request.getfixturevalue("broker_server" if kind == "redis" else "rabbitmq")
-    flows = Flows(
-        kind, server.url() if kind == "redis" else server.url, new_app, launch_worker, history
-    )
-    flows.app.set_current()
-    return flows
+def fleet(request, new_fleet):
+    return new_fleet(getattr(request, "param", "redis"), **FLOWS)
 
 
-def fill_backlog(flows, label, *workers):
+@pytest.fixture
+def flows(fleet):
+    return tasks_of(fleet)
+
+
+def fill_backlog(fleet, flows, label):
     """Pause the steps' lock of this label, and have many calls wait for it."""
-    flows.locks.pause(flows.locked.lock(label).key, 10 * DEADLINE)
-    flows.send(flows.locked, label, count=AHEAD, ignore_result=True)
-    flows.wait_until_all_wait(AHEAD, *workers)
+    fleet.locks.pause(flows.locked.lock(label).key, 10 * DEADLINE)
+    fleet.publish(flows.locked, label, count=AHEAD, ignore_result=True)
+    wait_until_all_wait(fleet, AHEAD)
 
 
 def start_waiting(flows, label, behind):
@@ -43,50 +54,48 @@ def start_waiting(flows, label, behind):
     return flows.impatient.delay(label, flows.locked.si(behind) | flows.plain.si(label))
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("flows", BROKERS, indirect=True)
-def test_a_step_in_a_line_a_pause_or_a_backlog_keeps_its_workflow(flows, new_label, given):
-    worker, (busy, paused, crowded) = flows.start(), (new_label() for _ in range(3))
-    fill_backlog(flows, crowded, worker)
-    flows.locks.pause(flows.locked.lock(paused).key, 10 * DEADLINE)
+@pytest.mark.parametrize(
+    "fleet", ["redis", "direct", pytest.param("quorum", marks=needs_quorum_queues)], indirect=True
+)
+def test_a_step_in_a_line_a_pause_or_a_backlog_keeps_its_workflow(fleet, flows, new_label, given):
+    (worker,), (busy, paused, crowded) = fleet.start(), (new_label() for _ in range(3))
+    fill_backlog(fleet, flows, crowded)
+    fleet.locks.pause(flows.locked.lock(paused).key, 10 * DEADLINE)
     with flows.locked.lock(busy):
         workflows = {each: start_waiting(flows, each, each) for each in (busy, paused, crowded)}
-        flows.wait_until_all_wait(AHEAD + 3, worker)
-        assert flows.parked_on(worker) < 2 * LONGEST_LINE
+        wait_until_all_wait(fleet, AHEAD + 3)
+        assert parked_on(fleet, worker) < 2 * LONGEST_LINE
 
-        flows.assert_held_for(given.reservation_ttls * PATIENCE, workflows)
+        assert_held_for(fleet, given.reservation_ttls * PATIENCE, workflows)
 
     for each in (paused, crowded):
-        flows.locks.resume(flows.locked.lock(each).key)
+        fleet.locks.resume(flows.locked.lock(each).key)
     assert list(map(outcome, workflows.values())) == list(workflows)
-    flows.wait_until_free(*workflows)
+    wait_until_free(fleet, *workflows)
 
 
-@pytest.mark.matrix
 @pytest.mark.parametrize(
-    ("flows", "how"),
+    ("fleet", "how"),
     [
-        pytest.param("redis", "stopped", marks=pytest.mark.only_long),
-        ("redis", "killed"),
-        pytest.param("direct", "killed", marks=pytest.mark.only_long),
-        ("direct", "stopped"),
-        pytest.param("quorum", "killed", marks=[*RABBITMQ[1].marks, pytest.mark.only_long]),
+        *product(["redis", "direct"], ["stopped", "killed"]),
+        pytest.param("quorum", "killed", marks=needs_quorum_queues),
     ],
-    indirect=["flows"],
+    indirect=["fleet"],
 )
 def test_a_step_in_a_backlog_keeps_its_workflow_when_the_worker_that_moved_it_is_gone(
-    flows, how, label, lock_server
+    fleet, flows, how, label, lock_server
 ):
     # The next worker has started already, because a busy machine may take long for that.
     options = {"visibility_timeout": 7, "unacked_mutex_expire": 2, "unacked_restore_throttle": 1}
-    settings = {"broker_transport_options": options} if flows.kind == "redis" else {}
-    old = flows.start(pool="threads", returned_at_stop=0, never_looks=True, **settings)
-    new = flows.start(task_default_queue=f"{flows.name}-idle", **settings)
-    fill_backlog(flows, label, old)
-    before = flows.in_backlogs()
+    settings = {"broker_transport_options": options} if fleet.kind == "redis" else {}
+    patched = {"worker.backlog.stopping.RETURNED_AT_STOP": 0}
+    (old,) = fleet.start(pool="threads", patched=patched, never_looks=True, **settings)
+    (new,) = fleet.start(task_default_queue=f"{fleet.queue}-idle", **settings)
+    fill_backlog(fleet, flows, label)
+    before = fleet.in_backlogs()
     workflow = start_waiting(flows, label, label)
-    wait_until(lambda: flows.in_backlogs() > before, "the step is in the backlog")
-    flows.wait_for_steps(label)
+    wait_until(lambda: fleet.in_backlogs() > before, "the step is in the backlog")
+    wait_for_steps(fleet, label)
 
     if how == "killed":
         with lock_server.client() as client:
@@ -94,60 +103,60 @@ def test_a_step_in_a_backlog_keeps_its_workflow_when_the_worker_that_moved_it_is
             wait_until(lambda: client.exists(listed), "the store knows where the step is")
         old.kill()
     else:
-        flows.stop(old)
-    command(flows.app, new.hostname(), "add_consumer", queue=flows.name)
+        fleet.stop(old)
+    command(fleet.app, new.hostname(), "add_consumer", queue=fleet.queue)
 
-    flows.assert_held_for(1.5 * PATIENCE, {label: workflow})
-    flows.locks.resume(flows.locked.lock(label).key)
+    assert_held_for(fleet, 1.5 * PATIENCE, {label: workflow})
+    fleet.locks.resume(flows.locked.lock(label).key)
     assert outcome(workflow) == label
-    flows.wait_until_free(label)
+    wait_until_free(fleet, label)
 
 
-@pytest.mark.only_long
-def test_two_workers_keep_hundreds_of_workflows_whose_steps_are_in_one_backlog(flows, label):
-    workers = flows.start(), flows.start(pool="threads")
-    flows.locks.pause(key := flows.locked.lock(label).key, 10 * DEADLINE)
+def test_two_workers_keep_hundreds_of_workflows_whose_steps_are_in_one_backlog(fleet, flows, label):
+    fleet.start()
+    fleet.start(pool="threads")
+    fleet.locks.pause(key := flows.locked.lock(label).key, 10 * DEADLINE)
     workflows = {f"{label}{n}": start_waiting(flows, f"{label}{n}", label) for n in range(300)}
-    flows.wait_until_all_wait(300, *workers)
+    wait_until_all_wait(fleet, 300)
 
-    flows.assert_held_for(1.5 * PATIENCE, workflows)
+    assert_held_for(fleet, 1.5 * PATIENCE, workflows)
 
-    flows.locks.resume(key)
+    fleet.locks.resume(key)
     assert list(map(outcome, workflows.values())) == list(workflows)
-    flows.wait_until_free(*workflows)
+    wait_until_free(fleet, *workflows)
 
 
-@pytest.mark.parametrize("flows", ["redis", RABBITMQ[0]], indirect=True)
-def test_discarding_a_step_ends_its_workflow(flows, label, new_label, history):
+@pytest.mark.parametrize("fleet", ["redis", "direct"], indirect=True)
+def test_discarding_a_step_ends_its_workflow(fleet, flows, label, new_label, history):
     # These workflows would wait for a lost step for an hour.
-    worker, parked, in_backlog = flows.start(slots=3), new_label(), new_label()
-    flows.locks.pause(key := flows.locked.lock(label).key, 10 * DEADLINE)
+    fleet.start(concurrency=3)
+    parked, in_backlog = new_label(), new_label()
+    fleet.locks.pause(key := flows.locked.lock(label).key, 10 * DEADLINE)
     workflows = []
     for count, each in (1, parked), (AHEAD + 2, in_backlog):
         workflows.append(flows.wait.delay(each, flows.locked.si(label) | flows.plain.si(label)))
-        flows.wait_until_all_wait(count, worker)
-        flows.send(flows.locked, label, count=AHEAD * (each == parked), ignore_result=True)
+        wait_until_all_wait(fleet, count)
+        fleet.publish(flows.locked, label, count=AHEAD * (each == parked), ignore_result=True)
 
-    assert flows.locks.discard(key, timeout=5) == AHEAD + 2
+    assert fleet.locks.discard(key, timeout=5) == AHEAD + 2
 
     assert list(map(outcome, workflows)) == ["TaskRevokedError"] * 2
-    flows.wait_until_free(parked, in_backlog)
+    wait_until_free(fleet, parked, in_backlog)
     assert not history.runs(label)
-    flows.locks.resume(key)
+    fleet.locks.resume(key)
 
 
-@pytest.mark.matrix
 def test_a_purged_step_frees_the_lock_at_its_deadline_but_a_slow_queue_does_not(
-    flows, new_label, history
+    fleet, flows, new_label, history
 ):
-    flows.start(slots=1, pool="threads", task_default_queue=(slow := f"{flows.name}-slow"))
-    flows.start()
+    fleet.start(concurrency=1, pool="threads", task_default_queue=(slow := f"{fleet.queue}-slow"))
+    fleet.start()
     lost, long, began = new_label(), new_label(), time.monotonic()
     parts = group(flows.plain.si(long, seconds=PATIENCE / 20).set(queue=slow) for _ in range(30))
     workflow = flows.impatient.delay(long, parts | flows.plain.si(long))
     flows.impatient.delay(lost, flows.plain.si(lost).set(queue=lost))
-    flows.wait_for_steps(lost)
-    with flows.app.connection() as connection:
+    wait_for_steps(fleet, lost)
+    with fleet.app.connection() as connection:
         assert connection.default_channel.queue_purge(lost) == 1
 
     next_ones = [flows.wait.delay(each) for each in (lost, long)]

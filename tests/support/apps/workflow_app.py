@@ -27,7 +27,7 @@ from waiting import SHORT_TTL
 from worker_app import ENVIRONMENT_VARIABLE, _wait_at_gate, history, new_app
 
 #: ``lock_min_hold_from_start``, the period of ``lock_rate``, and a back-off.
-SECONDS = 3.0
+SECONDS = 1.5
 RERUN = {"acks_late": True, "reject_on_worker_lost": True}
 #: Workflow task → its options.
 WORKFLOWS = {

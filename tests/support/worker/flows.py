@@ -1,74 +1,69 @@
-"""One queue with workers of :mod:`workflow_app`, and the workflows that they run."""
+"""Call the tasks of :mod:`workflow_app` on a fleet, and see which workflow has a lock."""
 
 from __future__ import annotations
 
 import time
+from types import SimpleNamespace
 from typing import Any
 
-import workflow_app
-from celery_singleton_lock import locks
 from celery_singleton_lock.app.locks import AppLocks
 from history import Run
-from long_lines import Line
 from waiting import DEADLINE, wait_until
+from worker_app import history
+from worker_fleet import Fleet
+from workflow_app import add_tasks
+
+#: For ``new_fleet`` and ``open_fleet``. The module line_tasks lets a worker say what it has parked.
+FLOWS = {"app_module": "workflow_app", "include": ["line_tasks"]}
 
 
-class Flows(Line):
-    """A :class:`Line` whose attributes are also the tasks of :mod:`workflow_app`."""
+def tasks_of(fleet: Fleet) -> SimpleNamespace:
+    """The tasks by their short names, on the fleet's caller, which becomes the current app."""
+    if "flow.plain" not in fleet.app.tasks:
+        add_tasks(fleet.app)
+    fleet.app.set_current()  # before Celery 5.7, it sends a chain that begins with a chord
+    tasks = {name.removeprefix("flow."): task for name, task in fleet.app.tasks.items()}
+    return SimpleNamespace(**tasks)
 
-    def __init__(self, *args: Any) -> None:
-        super().__init__(*args)
-        self.locks = locks(workflow_app.add_tasks(self.app))
 
-    def __getattr__(self, name: str) -> Any:
-        return self.app.tasks[f"flow.{name}"]
+def key_of(fleet: Fleet, label: str) -> str:
+    """The lock key of the workflows of a label."""
+    return fleet.app.tasks["flow.wait"].lock(label).key
 
-    def start(self, slots: int = 2, pool: str = "prefork", **settings: Any) -> Any:
-        """A worker, which is ready."""
-        own = {"broker_kind": self._kind_of_queue, "broker_name": self.name, **self._settings}
-        worker = self._launch(
-            pool=pool,
-            concurrency=slots,
-            app_module="workflow_app",
-            include=["line_tasks"],
-            **own | settings,
-        )
-        worker.ready()
-        return worker
 
-    def key(self, label: str) -> str:
-        """The lock key of the workflows of a label."""
-        return self.wait.lock(label).key
+def holders(fleet: Fleet, label: str) -> list[str]:
+    """The task ids of the workflows that have it."""
+    return [each.task_id for each in fleet.locks.holders(key_of(fleet, label))]
 
-    def holders(self, label: str) -> list[str]:
-        """The task ids of the workflows that have it."""
-        return [each.task_id for each in self.locks.holders(self.key(label))]
 
-    def wait_until_free(self, *labels: str) -> None:
-        """Wait until no workflow of these labels has its lock."""
-        wait_until(lambda: not any(map(self.holders, labels)), "the workflows have ended")
+def wait_until_free(fleet: Fleet, *labels: str) -> None:
+    """Wait until no workflow of these labels has its lock."""
+    wait_until(lambda: not any(holders(fleet, each) for each in labels), "the workflows have ended")
 
-    def wait_for_steps(self, label: str, running: int = 0, queued: int = 1) -> None:
-        """Wait until the first run has ended, and the workflow has so many steps."""
 
-        def is_so() -> bool:
-            (found,) = AppLocks.of(self.app).store.workflows([self.key(label)])
-            states = [(each.is_first_run_on, each.running, each.queued) for each in found]
-            return states == [(False, running, queued)]
+def wait_for_steps(fleet: Fleet, label: str, running: int = 0, queued: int = 1) -> None:
+    """Wait until the first run has ended, and the workflow has so many steps."""
 
-        wait_until(is_so, f"{running} steps run, and {queued} are queued")
+    def is_so() -> bool:
+        (found,) = AppLocks.of(fleet.app).store.workflows([key_of(fleet, label)])
+        states = [(each.is_first_run_on, each.running, each.queued) for each in found]
+        return states == [(False, running, queued)]
 
-    def assert_held_for(self, seconds: float, workflows: dict[str, Any]) -> None:
-        """The lock of each label stays with the workflow that has this result."""
-        end = time.monotonic() + seconds
-        while time.monotonic() < end:
-            lost = [each for each in workflows if self.holders(each) != [workflows[each].id]]
-            assert not lost, f"{end - time.monotonic():.1f} s before the end"
-            time.sleep(0.25)
+    wait_until(is_so, f"{running} steps run, and {queued} are queued")
 
-    def signals(self, result: Any, name: str) -> list[Run]:
-        """Wait until a workflow has sent this signal, and return each time that it has."""
-        return self._history.wait_for_ends(f"{result.id}-{name}")
+
+def assert_held_for(fleet: Fleet, seconds: float, workflows: dict[str, Any]) -> None:
+    """The lock of each label stays with the workflow that has this result."""
+    end = time.monotonic() + seconds
+    while time.monotonic() < end:
+        lost = [each for each in workflows if holders(fleet, each) != [workflows[each].id]]
+        assert not lost, f"{end - time.monotonic():.1f} s before the end"
+        time.sleep(0.25)
+
+
+def wait_for_signal(result: Any, name: str) -> list[Run]:
+    """Wait until a workflow has sent this signal, and return each time that it has."""
+    return history().wait_for_ends(f"{result.id}-{name}")
 
 
 def outcome(result: Any) -> Any:
