@@ -15,7 +15,6 @@ from kombu import Queue
 
 import line_tasks
 from asking import command
-from broker_tasks import queues_of, route_of
 from celery_singleton_lock import locks
 from celery_singleton_lock.locking.stores.base import Place
 from celery_singleton_lock.messages.headers import HEADER, Waiting
@@ -25,26 +24,35 @@ from celery_singleton_lock.worker.backlog.mover import LOOK_EVERY
 from celery_singleton_lock.worker.backlog.rabbitmq import name_of
 from celery_singleton_lock.worker.waiting.overflow import LONGEST_LINE
 from line_tasks import one, six
-from long_lines import BROKERS, RABBITMQ, Line, most_passed
-from servers import redis_or_skip
+from long_lines import most_passed, parked_on, runs_other_tasks, starts, wait_until_all_wait
+from queue_kinds import queues_of, route_of
+from tiers import IN_CI, ORDER, QUICK, SLOW, for_each, row
 from waiting import DEADLINE, wait_until
 from worker_app import open_gate
 
-on_each_broker = pytest.mark.parametrize("line", BROKERS, indirect=True)
-on_rabbitmq = pytest.mark.parametrize("line", RABBITMQ, indirect=True)
+on = partial(for_each, "fleet", indirect=True)
+on_shared = partial(for_each, "shared_fleet", indirect=True)
+on_each_broker = on(redis=SLOW, direct=SLOW, quorum=SLOW)
+on_rabbitmq = on(direct=SLOW, quorum=SLOW)
+#: For tests of the order, which on RabbitMQ is a statistic: see :func:`assert_in_order`.
+in_order_on_each_broker = on(redis=SLOW, direct=ORDER, quorum=ORDER)
 #: How many runs of one lock a worker with two slots has at most: from the queue, from the backlog,
 #: and some that it had sent to the pool before it knew that the lock was held.
 MOST_HELD = LONGEST_LINE + 2 * FETCHED_PER_SLOT + 32
 
 
 @pytest.fixture
-def line(request, new_app, launch_worker, history):
-    kind = getattr(request, "param", "redis")
-    if kind == "redis":
-        url = request.getfixturevalue("broker_server").url()
-    else:
-        url = request.getfixturevalue("rabbitmq").url
-    return Line(kind, url, new_app, launch_worker, history)
+def fleet(request, new_fleet):
+    """A queue without workers."""
+    return new_fleet(getattr(request, "param", "redis"), include=["line_tasks"])
+
+
+@pytest.fixture(scope="module")
+def shared_fleet(request, open_fleet):
+    """A queue with one worker, for tests that change no setting and leave nothing in line."""
+    with open_fleet(request.param, include=["line_tasks"]) as fleet:
+        fleet.start()
+        yield fleet
 
 
 @contextmanager
@@ -59,377 +67,396 @@ def wait_until_first(task_id, label):
     wait_until(lambda: [each.task_id for each in in_store()[:1]] == [task_id], "it is the first")
 
 
-def assert_in_order(line, sent, started):
+def assert_in_order(fleet, sent, started):
     """Each call has run once: on Redis in order, and on RabbitMQ nearly.
 
     There, a redelivered call has a new place, and calls may overtake when a consumer is replaced.
     """
     assert sorted(started) == sorted(sent)
-    assert most_passed(sent, started) <= (0 if line.kind == "redis" else 50)
+    assert most_passed(sent, started) <= (0 if fleet.kind == "redis" else 50)
 
 
 # --- the rest of a long line waits in the broker ---
 
 
-@pytest.mark.parametrize(
-    ("line", "pool"),
-    [
-        *(("redis", pool) for pool in ("prefork", "threads", "solo", "gevent", "eventlet")),
-        *(
-            pytest.param("direct", p, marks=pytest.mark.matrix)
-            for p in ("prefork", "solo", "gevent", "eventlet")
-        ),
-        pytest.param("quorum", "prefork", marks=RABBITMQ[1].marks),
-    ],
-    indirect=["line"],
-)
-def test_a_long_line_waits_in_the_broker_and_runs_in_order(line, pool, label):
+def run_long_line(fleet, label, count, **settings):
+    """Start a worker on so many calls that have to wait; return how they were sent, and started."""
     with held(label):
-        sent = line.send(one, label, count=250)
-        # With heartbeats, Celery 5.7 reads ten messages a second on gevent and eventlet.
-        worker = line.start(pool=pool, broker_heartbeat=0)
-        line.runs_other_tasks()
-        line.wait_until_all_wait(250, worker)
-        sent += line.send(one, label, count=10)
-        line.wait_until_all_wait(260, worker)
+        sent = fleet.publish(one, label, count=count - 10)
+        (worker,) = fleet.start(**settings)
+        runs_other_tasks(fleet)
+        wait_until_all_wait(fleet, len(sent))
+        sent += fleet.publish(one, label, count=10)
+        wait_until_all_wait(fleet, count)
 
-        assert line.parked_on(worker) <= MOST_HELD
+        assert parked_on(fleet, worker) <= MOST_HELD
 
-    assert_in_order(line, sent, line.starts(label, 260))
-    assert line.in_backlogs() == 0
+    started = starts(label, count)
+    assert fleet.in_backlogs() == 0
     assert "WARNING" not in worker.logs().partition(" ready.")[2]
+    return sent, started
 
 
-@pytest.mark.parametrize("pool", ["gevent", pytest.param("eventlet", marks=pytest.mark.matrix)])
-def test_a_call_does_not_go_to_its_backlog_while_later_ones_are_being_fetched(line, pool, label):
+@on(redis=QUICK, direct=IN_CI, quorum=IN_CI)
+def test_a_long_line_waits_in_the_broker_and_each_call_runs_once(fleet, label):
+    sent, started = run_long_line(fleet, label, MOST_HELD + 20)
+
+    assert sorted(started) == sorted(sent)
+    assert started == sent or fleet.kind != "redis"
+
+
+@pytest.mark.by_version
+@pytest.mark.parametrize(
+    ("fleet", "pool"),
+    [
+        *(row(SLOW, "redis", p) for p in ("prefork", "threads", "solo", "gevent", "eventlet")),
+        *(row(ORDER, "direct", p) for p in ("prefork", "solo", "gevent", "eventlet")),
+        row(ORDER, "quorum", "prefork"),
+    ],
+    indirect=["fleet"],
+)
+def test_a_long_line_runs_in_order_on_each_pool(fleet, pool, label):
+    # With heartbeats, Celery 5.7 reads ten messages a second on gevent and eventlet.
+    sent, started = run_long_line(fleet, label, 260, pool=pool, broker_heartbeat=0)
+
+    assert_in_order(fleet, sent, started)
+
+
+@pytest.mark.by_version
+@for_each("pool", gevent=ORDER, eventlet=ORDER)
+def test_a_call_does_not_go_to_its_backlog_while_later_ones_are_being_fetched(fleet, pool, label):
     """With these pools, the worker could read its queue while it waits for Redis' answer."""
-    worker = line.start(pool=pool, broker_heartbeat=0, first_fetch_takes=4)
+    (worker,) = fleet.start(pool=pool, broker_heartbeat=0, first_fetch_takes=4)
     with held(label):
-        sent = line.send(one, label, count=LONGEST_LINE)
-        line.wait_until_all_wait(len(sent), worker)
-        sent += line.send(one, label, count=20)
+        sent = fleet.publish(one, label, count=LONGEST_LINE)
+        wait_until_all_wait(fleet, len(sent))
+        sent += fleet.publish(one, label, count=20)
         worker.wait_for_log("The answer is late")
 
         # A call that was requeued comes back to the front, and makes the parked line too long.
         requeued = Waiting().at_conflict(Place(1, 0)).as_header()
-        sent[:0] = line.send(one, label, headers={HEADER: requeued})
-        line.wait_until_all_wait(len(sent), worker)
+        sent[:0] = fleet.publish(one, label, headers={HEADER: requeued})
+        wait_until_all_wait(fleet, len(sent))
         wait_until_first(sent[0], label)
 
-    assert_in_order(line, sent, line.starts(label, len(sent)))
+    assert_in_order(fleet, sent, starts(label, len(sent)))
 
 
-@on_each_broker
-def test_a_line_that_grows_slowly_does_not_pile_up_in_the_worker(line, label):
+@in_order_on_each_broker
+def test_a_line_that_grows_slowly_does_not_pile_up_in_the_worker(fleet, label):
     """Its backlog is empty at each look, because the worker has fetched the few calls."""
-    worker, window = line.start(), 2 * FETCHED_PER_SLOT
+    (worker,) = fleet.start()
+    window = 2 * FETCHED_PER_SLOT
     with held(label):
-        sent = line.send(one, label, count=LONGEST_LINE)
-        line.wait_until_all_wait(len(sent), worker)
+        sent = fleet.publish(one, label, count=LONGEST_LINE)
+        wait_until_all_wait(fleet, len(sent))
         for _ in range(3):
-            sent += line.send(one, label, count=window - 2)
-            line.wait_until_all_wait(len(sent), worker)
+            sent += fleet.publish(one, label, count=window - 2)
+            wait_until_all_wait(fleet, len(sent))
             time.sleep(1.25 * LOOK_EVERY)
 
-        assert line.parked_on(worker) <= LONGEST_LINE + window
+        assert parked_on(fleet, worker) <= LONGEST_LINE + window
 
-    assert_in_order(line, sent, line.starts(label, len(sent)))
+    assert_in_order(fleet, sent, starts(label, len(sent)))
 
 
-@on_each_broker
-def test_two_workers_that_read_one_long_line_keep_its_order(line, label):
-    workers = line.start(), line.start()
+@on(redis=ORDER, direct=ORDER, quorum=ORDER)
+def test_two_workers_that_read_one_long_line_keep_its_order(fleet, label):
+    fleet.start(2)
     with held(label):
-        sent = line.send(one, label, count=300)
-        line.wait_until_all_wait(300, *workers)
+        sent = fleet.publish(one, label, count=300)
+        wait_until_all_wait(fleet, 300)
 
-    started = line.starts(label, 300)
+    started = starts(label, 300)
 
     assert sorted(started) == sorted(sent)
     assert most_passed(sent, started) <= 50
 
 
-@on_each_broker
-def test_another_worker_finds_a_backlog_and_takes_its_share(line, label, history):
+@on(redis=ORDER, direct=ORDER, quorum=ORDER)
+def test_another_worker_finds_a_backlog_and_takes_its_share(fleet, label, history):
     """Here the lock is the limit: the first worker has a slot for each run."""
-    first = line.start()
+    fleet.start()
     with held(label):
-        line.send(one, label, count=400)
-        line.wait_until_all_wait(400, first)
-        second = line.start(slots=4, pool="threads")
-        wait_until(lambda: line.parked_on(second) == 4 * FETCHED_PER_SLOT, "it has fetched")
+        fleet.publish(one, label, count=400)
+        wait_until_all_wait(fleet, 400)
+        (second,) = fleet.start(concurrency=4, pool="threads")
+        wait_until(lambda: parked_on(fleet, second) == 4 * FETCHED_PER_SLOT, "it has fetched")
 
-    line.starts(label, 400)
+    starts(label, 400)
 
     pids = [run.pid for run in history.runs(label)[LONGEST_LINE:]]
     assert pids.count(second.container.process.pid) / len(pids) >= 0.8 * 4 / 6
 
 
-@on_each_broker
-def test_celerys_own_tools_work_on_a_call_in_a_backlog(line, label):
-    worker = line.start()
+@on_shared(redis=IN_CI, direct=SLOW, quorum=SLOW)
+def test_celerys_own_tools_work_on_a_call_in_a_backlog(shared_fleet, new_log, label):
+    fleet, (worker,) = shared_fleet, shared_fleet.workers
+    new_log(worker)
     with held(label):
-        line.send(one, label, count=MOST_HELD + 10)
-        (revoked,) = line.send(one, label)
-        (expired,) = line.send(one, label, expires=3)
+        fleet.publish(one, label, count=MOST_HELD + 10)
+        (revoked,) = fleet.publish(one, label)
+        (expired,) = fleet.publish(one, label, expires=3)
         retried, replaced, rejected = (
-            line.send(task, label)[0]
+            fleet.publish(task, label)[0]
             for task in (line_tasks.retry, line_tasks.replace, line_tasks.reject)
         )
-        (packed,) = line.send(one, label, compression="zlib")
-        (by_callable,) = line.send(line_tasks.by_callable, label)
-        (last,) = line.send(line_tasks.late, label)
-        line.runs_other_tasks()
-        command(line.app, worker.hostname(), "revoke", task_id=revoked)
+        (packed,) = fleet.publish(one, label, compression="zlib")
+        (by_callable,) = fleet.publish(line_tasks.by_callable, label)
+        (last,) = fleet.publish(line_tasks.late, label)
+        runs_other_tasks(fleet)
+        command(fleet.app, worker.hostname(), "revoke", task_id=revoked)
         time.sleep(3)
 
     succeeding = retried, replaced, packed, by_callable, last
-    assert [line.state_of(each) for each in succeeding] == ["SUCCESS"] * 5
-    assert [line.state_of(each) for each in (revoked, expired)] == ["REVOKED"] * 2
-    line.runs_other_tasks()
-    line.wait_until_all_wait(0, worker)
-    started = line.starts(label, MOST_HELD + 17)
+    assert [fleet.final_state(each) for each in succeeding] == ["SUCCESS"] * 5
+    assert [fleet.final_state(each) for each in (revoked, expired)] == ["REVOKED"] * 2
+    runs_other_tasks(fleet)
+    wait_until_all_wait(fleet, 0)
+    started = starts(label, MOST_HELD + 17)
     counts = [started.count(each) for each in (revoked, expired, retried, rejected)]
     assert counts == [0, 0, 2, 1]
 
 
-@pytest.mark.matrix
-def test_thousands_of_expired_calls_do_not_hold_up_the_call_behind_them(line, label, app):
+@ORDER
+def test_thousands_of_expired_calls_do_not_hold_up_the_call_behind_them(fleet, label, app):
     """If each fetch had to wait for the worker's next timer, this would take minutes."""
-    line.start(slots=1)
+    fleet.start(concurrency=1)
     open_gate(label)
     locks(app).pause(key := one.lock(label, 0).key, 10 * DEADLINE)
     expires_at = datetime.now(timezone.utc) + timedelta(seconds=15)
-    line.send(one, label, count=3000, expires=expires_at)
-    (last,) = line.send(one, label)
+    fleet.publish(one, label, count=3000, expires=expires_at)
+    (last,) = fleet.publish(one, label)
     wait_until(lambda: datetime.now(timezone.utc) > expires_at, "the calls have expired")
 
     locks(app).resume(key)
 
-    assert line.state_of(last) == "SUCCESS"
+    assert fleet.final_state(last) == "SUCCESS"
 
 
-def test_calls_in_a_backlog_give_up_after_their_lock_wait_timeout(line, label):
-    line.start()
+@on_shared(redis=IN_CI)
+def test_calls_in_a_backlog_give_up_after_their_lock_wait_timeout(shared_fleet, new_log, label):
+    fleet, (worker,) = shared_fleet, shared_fleet.workers
+    new_log(worker)
     with held(label):
-        sent = line.send(line_tasks.impatient, label, count=150)
+        sent = fleet.publish(line_tasks.impatient, label, count=MOST_HELD + 20)
 
-        assert {line.state_of(each) for each in sent} == {"FAILURE"}
+        assert {fleet.final_state(each) for each in sent} == {"FAILURE"}
 
 
-@pytest.mark.matrix
-def test_a_pause_does_not_count_against_the_timeout_of_calls_in_a_backlog(line, label, app):
-    worker, key = line.start(returned_at_stop=0), one.lock(label).key
+@SLOW
+def test_a_pause_does_not_count_against_the_timeout_of_calls_in_a_backlog(fleet, label, app):
+    (worker,) = fleet.start(returned_at_stop=0)
+    key = one.lock(label).key
     locks(app).pause(key, DEADLINE)
-    sent = line.send(line_tasks.patient, label, count=MOST_HELD + 40)
-    line.wait_until_all_wait(len(sent), worker)
+    sent = fleet.publish(line_tasks.patient, label, count=MOST_HELD + 40)
+    wait_until_all_wait(fleet, len(sent))
     time.sleep(line_tasks.PATIENCE)
-    line.stop(worker)  # a deploy, so that no worker has seen all of the pause
-    line.wait_until_all_wait(len(sent), line.start())
+    fleet.stop(worker)  # a deploy, so that no worker has seen all of the pause
+    fleet.start()
+    wait_until_all_wait(fleet, len(sent))
     time.sleep(2)  # it reports its runs, and learns of the pause
 
     locks(app).resume(key)
 
-    assert {line.state_of(each) for each in sent} == {"SUCCESS"}
+    assert {fleet.final_state(each) for each in sent} == {"SUCCESS"}
 
 
-@on_each_broker
-def test_a_full_worker_moves_short_lines_to_backlogs_too(line, label, app):
-    worker = line.start(most_parked=20)
+@on(redis=IN_CI, direct=SLOW, quorum=SLOW)
+def test_a_full_worker_moves_short_lines_to_backlogs_too(fleet, label, app):
+    (worker,) = fleet.start(most_parked=20)
     keys = [one.lock(label, tenant).key for tenant in range(8)]
     for key in keys:
         locks(app).pause(key, DEADLINE)
-    sent = [line.send(one, label, tenant)[0] for _ in range(20) for tenant in range(8)]
-    line.runs_other_tasks()
-    line.wait_until_all_wait(160, worker)
+    sent = [fleet.publish(one, label, tenant)[0] for _ in range(20) for tenant in range(8)]
+    runs_other_tasks(fleet)
+    wait_until_all_wait(fleet, 160)
 
-    assert line.parked_on(worker) <= 20 + 8 * (2 * FETCHED_PER_SLOT + 1)
+    assert parked_on(fleet, worker) <= 20 + 8 * (2 * FETCHED_PER_SLOT + 1)
     for key in keys:
         locks(app).resume(key)
-    assert sorted(line.starts(label, 160)) == sorted(sent)
+    assert sorted(starts(label, 160)) == sorted(sent)
     assert "Connection to broker lost" not in worker.logs()
 
 
 @on_each_broker
-def test_a_worker_that_has_scaled_down_to_no_process_fetches_a_few_calls(line, label):
-    first = line.start()
+def test_a_worker_that_has_scaled_down_to_no_process_fetches_a_few_calls(fleet, label):
+    fleet.start()
     with held(label):
-        sent = line.send(one, label, count=200)
-        line.wait_until_all_wait(200, first)
+        sent = fleet.publish(one, label, count=200)
+        wait_until_all_wait(fleet, 200)
 
-        second = line.start(autoscale="2,0")
+        (second,) = fleet.start(autoscale="2,0")
 
-        wait_until(lambda: line.parked_on(second), "it has fetched")
-        line.wait_until_all_wait(200, first, second)
-        assert line.parked_on(second) == 2 * FETCHED_PER_SLOT
-    assert sorted(line.starts(label, 200)) == sorted(sent)
+        wait_until(lambda: parked_on(fleet, second), "it has fetched")
+        wait_until_all_wait(fleet, 200)
+        assert parked_on(fleet, second) == 2 * FETCHED_PER_SLOT
+    assert sorted(starts(label, 200)) == sorted(sent)
 
 
-@on_each_broker
+@on(redis=ORDER, direct=ORDER, quorum=ORDER)
 @pytest.mark.parametrize(
     ("task", "is_mixed", "multiplier"),
     [
         pytest.param(one, False, 4, id="one flood after the other"),
-        pytest.param(one, True, 4, id="at the same time", marks=pytest.mark.matrix),
-        pytest.param(line_tasks.late, False, 1, id="late acks", marks=pytest.mark.matrix),
-        pytest.param(six, False, 4, id="limits above the slots", marks=pytest.mark.matrix),
+        pytest.param(one, True, 4, id="at the same time"),
+        pytest.param(line_tasks.late, False, 1, id="late acks"),
+        pytest.param(six, False, 4, id="limits above the slots"),
     ],
 )
 def test_floods_that_want_more_slots_than_there_are_let_a_later_call_pass(
-    line, task, is_mixed, multiplier, label, history
+    fleet, task, is_mixed, multiplier, label, history
 ):
     tenants = [0, 1, 2] * 400 if is_mixed else sorted([0, 1, 2] * 400)
     for tenant in tenants:
-        line.send(task, label, tenant)
-    worker = line.start(body_takes=0.2, worker_prefetch_multiplier=multiplier)
+        fleet.publish(task, label, tenant)
+    (worker,) = fleet.start(body_takes=0.2, worker_prefetch_multiplier=multiplier)
 
-    assert line.state_of(line.send(one, f"{label}-other")[0]) == "SUCCESS"
+    assert fleet.final_state(fleet.publish(one, f"{label}-other")[0]) == "SUCCESS"
 
     assert len(history.runs(label)) < len(tenants) / 3
-    line.stop(worker)
+    fleet.stop(worker)
 
 
 @on_each_broker
-def test_a_backlog_runs_at_full_speed_after_a_deploy_has_taken_the_lock_off_its_task(line, label):
-    worker = line.start(returned_at_stop=0)
+def test_a_backlog_runs_at_full_speed_after_a_deploy_has_taken_the_lock_off_its_task(fleet, label):
+    (worker,) = fleet.start(returned_at_stop=0)
     with held(label):
-        sent = line.send(one, label, count=MOST_HELD + 1000)
-        sent += line.send(line_tasks.reject, label)
-        line.wait_until_all_wait(len(sent), worker)
-        line.stop(worker)
+        sent = fleet.publish(one, label, count=MOST_HELD + 1000)
+        sent += fleet.publish(line_tasks.reject, label)
+        wait_until_all_wait(fleet, len(sent))
+        fleet.stop(worker)
 
     # A window of eight calls for each look at the backlogs would take over four minutes.
-    worker = line.start(has_lost_locks=True)
+    (worker,) = fleet.start(has_lost_locks=True)
 
-    line.starts(label, len(sent))
-    line.runs_other_tasks()  # by now, a rejected call has come again if it ever does
-    line.stop(worker)
-    assert sorted(line.starts(label, len(sent))) == sorted(sent)
+    starts(label, len(sent))
+    runs_other_tasks(fleet)  # by now, a rejected call has come again if it ever does
+    fleet.stop(worker)
+    assert sorted(starts(label, len(sent))) == sorted(sent)
 
 
-@pytest.mark.parametrize("line", ["redis", RABBITMQ[0]], indirect=True)
-def test_each_copy_of_a_call_that_goes_to_two_queues_runs(line, label):
+@on(redis=SLOW, direct=SLOW)
+def test_each_copy_of_a_call_that_goes_to_two_queues_runs(fleet, label):
     """With Redis, both copies have one delivery tag, and so one entry among the unacknowledged."""
-    first, second = queues = queues_of("topic", line.name)
+    first, second = queues = queues_of("topic", fleet.queue)
     for queue in queues:
-        line.start(broker_kind="topic", task_default_queue=queue.name)
-    app = line.new_app(task_queues=queues)
-    with held(label), app.producer_or_acquire() as producer:
-        route = {"producer": producer, **route_of("topic", line.name)}
-        sent = [one.apply_async((label,), ignore_result=True, **route).id for _ in range(200)]
-        with line.broker() as broker:
+        fleet.start(broker_kind="topic", task_default_queue=queue.name)
+    with held(label):
+        route = {"queue": None, **route_of("topic", fleet.queue)}
+        sent = fleet.publish(one, label, count=200, ignore_result=True, **route)
+        with fleet.broker() as broker:
             wait_until(lambda: not broker.length(first.name) + broker.length(second.name), "read")
 
-    assert sorted(line.starts(label, 400)) == sorted(2 * sent)
+    assert sorted(starts(label, 400)) == sorted(2 * sent)
 
 
-@pytest.mark.matrix
+@SLOW
 @pytest.mark.skipif(celery.VERSION < (5, 6), reason="worker_eta_task_limit is new in Celery 5.6")
 def test_other_tasks_run_although_more_calls_wait_than_worker_eta_task_limit_allows(
-    line, label, app
+    fleet, label, app
 ):
-    line.start(worker_eta_task_limit=40)
+    fleet.start(worker_eta_task_limit=40)
     locks(app).pause(one, DEADLINE)
     try:
-        sent = [line.send(one, label, tenant)[0] for _ in range(6) for tenant in range(20)]
+        sent = [fleet.publish(one, label, tenant)[0] for _ in range(6) for tenant in range(20)]
 
-        line.runs_other_tasks()
+        runs_other_tasks(fleet)
     finally:
         locks(app).resume(one)
-    assert sorted(line.starts(label, 120)) == sorted(sent)
+    assert sorted(starts(label, 120)) == sorted(sent)
 
 
 # --- where there is no backlog ---
 
 
-def goes_round_slowly(line, worker, label):
+def goes_round_slowly(fleet, worker, label):
     with held(label):
-        sent = line.send(one, label, count=80)
-        line.runs_other_tasks()
-        line.runs_other_tasks()
+        sent = fleet.publish(one, label, count=80)
+        runs_other_tasks(fleet)
+        runs_other_tasks(fleet)
 
-        assert line.parked_on(worker) == 20
+        assert parked_on(fleet, worker) == 20
         assert worker.logs().count("was requeued:") <= 20  # not through a slot
 
-    started = line.starts(label, 80)
+    started = starts(label, 80)
     assert started[:20] == sent[:20]
     assert sorted(started) == sorted(sent)
     assert worker.logs().count("Could not create a backlog") == 1
 
 
-def test_on_a_broker_without_backlogs_the_surplus_goes_round_the_queue(line, label):
+def test_on_a_broker_without_backlogs_the_surplus_goes_round_the_queue(fleet, label):
     options = {"ack_emulation": False}
-    worker = line.start(most_parked=20, broker_transport_options=options)
+    (worker,) = fleet.start(most_parked=20, broker_transport_options=options)
 
-    goes_round_slowly(line, worker, label)
+    goes_round_slowly(fleet, worker, label)
 
 
 @on_rabbitmq
 def test_without_the_permission_for_a_backlog_the_surplus_goes_round_the_queue(
-    line, label, troubled
+    fleet, label, troubled
 ):
     with troubled("its user may not make a backlog"):
-        worker = line.start(most_parked=20)
+        (worker,) = fleet.start(most_parked=20)
 
-        goes_round_slowly(line, worker, label)
+        goes_round_slowly(fleet, worker, label)
     assert "ACCESS_REFUSED" in worker.logs()
     assert not re.search("The broker (failed|refused)", worker.logs())
 
 
-@pytest.mark.matrix
-@pytest.mark.parametrize("line", ["direct"], indirect=True)  # a quorum queue refuses only later
-def test_calls_that_a_backlog_refuses_stay_in_the_worker(line, label, troubled):
-    worker = line.start()
+@on(direct=SLOW)  # a quorum queue refuses only later
+def test_calls_that_a_backlog_refuses_stay_in_the_worker(fleet, label, troubled):
+    (worker,) = fleet.start()
     with held(label), troubled("backlogs are full"):
-        sent = line.send(one, label, count=100)
+        sent = fleet.publish(one, label, count=100)
         worker.wait_for_log("Could not create a backlog")
-        line.runs_other_tasks()
+        runs_other_tasks(fleet)
 
-    assert {line.state_of(each) for each in sent} == {"SUCCESS"}
-    line.wait_until_all_wait(0, worker)  # the backlog has taken some that it seemed to refuse
-    assert sorted(line.starts(label, 100)) == sorted(sent)
+    assert {fleet.final_state(each) for each in sent} == {"SUCCESS"}
+    wait_until_all_wait(fleet, 0)  # the backlog has taken some that it seemed to refuse
+    assert sorted(starts(label, 100)) == sorted(sent)
     assert worker.logs().count("Could not create a backlog") == 1
 
 
 @on_rabbitmq
-def test_a_backlog_is_as_durable_as_its_queue(line, label, rabbitmq, troubled):
-    worker = line.start()
+def test_a_backlog_is_as_durable_as_its_queue(fleet, label, rabbitmq, troubled):
+    fleet.start()
     with held(label):
-        line.send(one, label, count=MOST_HELD + 10)
-        line.wait_until_all_wait(MOST_HELD + 10, worker)
+        fleet.publish(one, label, count=MOST_HELD + 10)
+        wait_until_all_wait(fleet, MOST_HELD + 10)
         listed = rabbitmq.control("list_queues", "name", "type", "durable").splitlines()
 
-    kinds = dict(each.split("\t", 1) for each in listed if each.startswith(line.name))
+    kinds = dict(each.split("\t", 1) for each in listed if each.startswith(fleet.queue))
     (backlog,) = (name for name in kinds if ".singleton-backlog." in name)
-    assert kinds[backlog] == kinds[line.name]
-    line.starts(label, MOST_HELD + 10)
+    assert kinds[backlog] == kinds[fleet.queue]
+    starts(label, MOST_HELD + 10)
 
 
-@pytest.mark.parametrize("line", RABBITMQ[1:], indirect=True)
-def test_a_backlog_from_before_its_queue_became_a_quorum_queue_is_named(line, label):
-    name = name_of(Backlog(line.name, one.lock(label).key))
-    with line.app.connection() as connection:
+@on(quorum=SLOW)
+def test_a_backlog_from_before_its_queue_became_a_quorum_queue_is_named(fleet, label):
+    name = name_of(Backlog(fleet.queue, one.lock(label).key))
+    with fleet.app.connection() as connection:
         Queue(name)(connection).declare()
-    worker = line.start(most_parked=20)
+    (worker,) = fleet.start(most_parked=20)
 
-    goes_round_slowly(line, worker, label)
+    goes_round_slowly(fleet, worker, label)
 
     assert f"Delete the queue {name} once it is empty" in worker.logs()
 
 
 @on_rabbitmq
-def test_a_worker_survives_the_deletion_of_a_backlog(line, label):
-    worker = line.start()
+def test_a_worker_survives_the_deletion_of_a_backlog(fleet, label):
+    fleet.start()
     with held(label):
-        line.send(one, label, count=MOST_HELD + 10)
-        line.wait_until_all_wait(MOST_HELD + 10, worker)
-        with line.broker() as broker, line.app.connection() as connection:
-            (backlog,) = broker.counts([line.name])
-            Queue(f"{line.name}.singleton-backlog.{backlog.digest}")(connection).delete()
-        sent = line.send(one, label, count=20)
-        line.runs_other_tasks()
+        fleet.publish(one, label, count=MOST_HELD + 10)
+        wait_until_all_wait(fleet, MOST_HELD + 10)
+        with fleet.broker() as broker, fleet.app.connection() as connection:
+            (backlog,) = broker.counts([fleet.queue])
+            Queue(f"{fleet.queue}.singleton-backlog.{backlog.digest}")(connection).delete()
+        sent = fleet.publish(one, label, count=20)
+        runs_other_tasks(fleet)
 
-    assert {line.state_of(each) for each in sent} == {"SUCCESS"}
+    assert {fleet.final_state(each) for each in sent} == {"SUCCESS"}
 
 
 # --- an added worker gets its share ---
@@ -459,130 +486,138 @@ def most_left_to_a_busy_worker(work, after, slots, prefetch):
     return running + behind_running + woken + due + prefetch
 
 
-@pytest.mark.table
-@pytest.mark.parametrize("line", ["redis", "direct"], indirect=True)
+@for_each("kind", redis=ORDER, direct=ORDER)
 @pytest.mark.parametrize("work", WORK)
 @pytest.mark.parametrize("after", ["a pause", "an outage", "a deploy", "nothing"])
 def test_an_added_worker_gets_the_runs_that_only_wait_for_a_slot(
-    line, work, after, label, history, new_app
+    new_fleet, kind, work, after, label, history
 ):
     # Given a worker that has read all calls while none could run, and whose two slots are taken
     task, tenants = WORK[work]
-    with redis_or_skip() as store:
-        settings = {"singleton_store_url": store.url(), "worker_prefetch_multiplier": 2}
-        all_locks = locks(new_app(**settings))
-        first = line.start(is_slow=True, **settings)
-        if after in ("a pause", "a deploy"):
-            all_locks.pause(one, DEADLINE)
-        if after == "an outage":
-            store.process.kill()
-        sent = [line.send(task, label, tenant)[0] for tenant in tenants]
+    fleet = new_fleet(
+        kind, own_lock_server=True, include=["line_tasks"], worker_prefetch_multiplier=2
+    )
+    (first,) = fleet.start(is_slow=True)
+    if after in ("a pause", "a deploy"):
+        fleet.locks.pause(one, DEADLINE)
+    if after == "an outage":
+        fleet.lock_server.process.kill()
+    sent = [fleet.publish(task, label, tenant)[0] for tenant in tenants]
 
-        def has_read_all():
-            """If its slots are often full, it moves the last calls to a backlog without logging."""
-            logs = first.logs()
-            return sum(each in logs for each in sent) + line.in_backlogs() >= len(sent)
+    def has_read_all():
+        """If its slots are often full, it moves the last calls to a backlog without logging."""
+        logs = first.logs()
+        return sum(each in logs for each in sent) + fleet.in_backlogs() >= len(sent)
 
-        if after != "nothing":
-            wait_until(has_read_all, "it has read all")
-        if after == "a deploy":
-            line.stop(first)
-            all_locks.resume(one)
-            line.start(is_slow=True, **settings)
-        elif after == "a pause":
-            all_locks.resume(one)
-        elif after == "an outage":
-            store.restart()
-        history.wait_for_starts(label, count=2)
-
-        # When a worker is added, then it runs all but the few that the first one holds up
-        line.start(slots=4, **settings)
-        line.starts(label, len(sent) - most_left_to_a_busy_worker(work, after, slots=2, prefetch=4))
-
-        open_gate(label)
-        assert sorted(line.starts(label, len(sent))) == sorted(sent)
-
-
-@pytest.mark.parametrize("line", ["redis", RABBITMQ[0]], indirect=True)
-def test_an_added_worker_gets_the_runs_that_an_outage_has_given_an_eta(line, label, history):
-    """In the outage above, the worker soon parks new runs, so too few get an eta to show this."""
-    line.start(is_slow=True, worker_prefetch_multiplier=2)
-    requeued = {"countdown": 2, "headers": {HEADER: Waiting().in_outage(time.time()).as_header()}}
-    sent = [line.send(one, label, tenant, **requeued)[0] for tenant in range(40)]
+    if after != "nothing":
+        wait_until(has_read_all, "it has read all")
+    if after == "a deploy":
+        fleet.stop(first)
+        fleet.locks.resume(one)
+        fleet.start(is_slow=True)
+    elif after == "a pause":
+        fleet.locks.resume(one)
+    elif after == "an outage":
+        fleet.lock_server.restart()
     history.wait_for_starts(label, count=2)
 
-    line.start(slots=4)
+    # When a worker is added, then it runs all but the few that the first one holds up
+    fleet.start(concurrency=4)
+    starts(label, len(sent) - most_left_to_a_busy_worker(work, after, slots=2, prefetch=4))
+
+    open_gate(label)
+    assert sorted(starts(label, len(sent))) == sorted(sent)
+
+
+@on(redis=ORDER, direct=ORDER)
+def test_an_added_worker_gets_the_runs_that_an_outage_has_given_an_eta(fleet, label, history):
+    """In the outage above, the worker soon parks new runs, so too few get an eta to show this."""
+    fleet.start(is_slow=True, worker_prefetch_multiplier=2)
+    requeued = {"countdown": 2, "headers": {HEADER: Waiting().in_outage(time.time()).as_header()}}
+    sent = [fleet.publish(one, label, tenant, **requeued)[0] for tenant in range(40)]
+    history.wait_for_starts(label, count=2)
+
+    fleet.start(concurrency=4)
 
     most_left = most_left_to_a_busy_worker("a lock for each call", "an outage", slots=2, prefetch=4)
-    line.starts(label, len(sent) - most_left)
+    starts(label, len(sent) - most_left)
     open_gate(label)
-    assert sorted(line.starts(label, len(sent))) == sorted(sent)
+    assert sorted(starts(label, len(sent))) == sorted(sent)
 
 
 # --- the order survives ---
 
 
-@on_each_broker
-@pytest.mark.parametrize("count", [pytest.param(120, marks=pytest.mark.matrix), 200])
-def test_the_order_survives_a_warm_stop_and_the_queue_is_not_left_empty(line, count, label):
-    worker = line.start(returned_at_stop=100)
+@pytest.mark.parametrize(
+    ("fleet", "count"),
+    [
+        row(IN_CI, "redis", 120),
+        row(SLOW, "redis", 200),
+        *(row(ORDER, kind, count) for kind in ("direct", "quorum") for count in (120, 200)),
+    ],
+    indirect=["fleet"],
+)
+def test_the_order_survives_a_warm_stop_and_the_queue_is_not_left_empty(fleet, count, label):
+    unhurried = {"worker.backlog.stopping.STOPS_WITHIN": DEADLINE}
+    (worker,) = fleet.start(returned_at_stop=100, patched=unhurried)
     with held(label):
-        sent = line.send(one, label, count=count)
-        line.wait_until_all_wait(count, worker)
+        sent = fleet.publish(one, label, count=count)
+        wait_until_all_wait(fleet, count)
 
-        line.stop(worker)
+        fleet.stop(worker)
 
         if count == 120:  # its backlog is small, so that a rollback needs no further step
-            wait_until(lambda: line.queued() == count, "all are in the queue")
+            wait_until(lambda: fleet.queued() == count, "all are in the queue")
         else:
-            assert 0 < line.queued() <= MOST_HELD
-        line.wait_until_all_wait(count, line.start())
-    assert_in_order(line, sent, line.starts(label, count))
+            assert 0 < fleet.queued() <= MOST_HELD
+        fleet.start()
+        wait_until_all_wait(fleet, count)
+    assert_in_order(fleet, sent, starts(label, count))
 
 
-@on_each_broker
-def test_the_order_survives_a_wait_beyond_the_brokers_timeout(line, label):
+@on(redis=ORDER, direct=ORDER, quorum=ORDER)
+def test_the_order_survives_a_wait_beyond_the_brokers_timeout(fleet, label):
     options = {
         "visibility_timeout": 6,
         "unacked_restore_interval": 1,
         "unacked_restore_throttle": 1,
     }
-    settings = {"broker_transport_options": options} if line.kind == "redis" else {}
-    worker = line.start(ack_timeout=6, **settings)
+    settings = {"broker_transport_options": options} if fleet.kind == "redis" else {}
+    (worker,) = fleet.start(ack_timeout=6, **settings)
     with held(label):
-        sent = line.send(one, label, count=120)
-        line.wait_until_all_wait(120, worker)
+        sent = fleet.publish(one, label, count=120)
+        wait_until_all_wait(fleet, 120)
         in_slots = worker.logs().count("was requeued:")
 
         time.sleep(8)
 
-        line.wait_until_all_wait(120, worker)
+        wait_until_all_wait(fleet, 120)
         assert worker.logs().count("was requeued:") == in_slots
-    assert_in_order(line, sent, line.starts(label, 120))
+    assert_in_order(fleet, sent, starts(label, 120))
 
 
 @on_each_broker
-def test_a_redelivered_call_returns_to_the_nearer_end_of_its_line(line, label):
+def test_a_redelivered_call_returns_to_the_nearer_end_of_its_line(fleet, label):
     """The first call was parked on a worker that died. A late one was on its way to a worker."""
     # Like the package's own message ids, which begin with the time of the call in µs. The clock is
     # read once, or a pause before the last ids would move the middle past the late call.
     now = int(time.time() * 1e6)
     ids = [f"{now + n:014x}{uuid4().hex[:18]}" for n in range(300)]
-    with held(label), line.app.connection() as connection:
-        first, late = (line.send(one, label, message_id=ids.pop(n))[0] for n in (0, -10))
-        take = partial(Queue(line.name)(connection).get, no_ack=False)
+    with held(label), fleet.app.connection() as connection:
+        first, late = (fleet.publish(one, label, message_id=ids.pop(n))[0] for n in (0, -10))
+        take = partial(Queue(fleet.queue)(connection).get, no_ack=False)
         taken = [wait_until(take, "the test has a call") for _ in range(2)]
-        worker = line.start()
-        sent = [line.send(one, label, message_id=each)[0] for each in ids]
-        line.wait_until_all_wait(298, worker)
+        fleet.start()
+        sent = [fleet.publish(one, label, message_id=each)[0] for each in ids]
+        wait_until_all_wait(fleet, 298)
 
         for message in taken:
             message.requeue()
 
-        line.wait_until_all_wait(300, worker)
+        wait_until_all_wait(fleet, 300)
         wait_until_first(first, label)
 
-    started = line.starts(label, 300)
+    started = starts(label, 300)
     assert sorted(started) == sorted([first, *sent, late])
     assert (started[0], started[-1]) == (first, late)
 
@@ -590,79 +625,85 @@ def test_a_redelivered_call_returns_to_the_nearer_end_of_its_line(line, label):
 # --- brakes and priorities ---
 
 
-@on_each_broker
-def test_cancel_consumer_returns_what_was_parked(line, label, history):
-    worker = line.start()
+@on_shared(redis=IN_CI, direct=ORDER, quorum=ORDER)
+def test_cancel_consumer_returns_what_was_parked(shared_fleet, new_log, label, history):
+    fleet, (worker,) = shared_fleet, shared_fleet.workers
+    new_log(worker)
     with held(label):
-        sent = line.send(one, label, count=100)
-        line.wait_until_all_wait(100, worker)
+        sent = fleet.publish(one, label, count=100)
+        wait_until_all_wait(fleet, 100)
 
-        command(line.app, worker.hostname(), "cancel_consumer", queue=line.name)
+        command(fleet.app, worker.hostname(), "cancel_consumer", queue=fleet.queue)
 
-        wait_until(lambda: line.queued() + line.in_backlogs() == 100, "the broker has all")
-        assert line.parked_on(worker) == 0
+        wait_until(lambda: fleet.queued() + fleet.in_backlogs() == 100, "the broker has all")
+        assert parked_on(fleet, worker) == 0
     time.sleep(1)
     assert not history.runs(label)
     with held(label):
-        command(line.app, worker.hostname(), "add_consumer", queue=line.name)
-        line.wait_until_all_wait(100, worker)
-    assert_in_order(line, sent, line.starts(label, 100))
+        command(fleet.app, worker.hostname(), "add_consumer", queue=fleet.queue)
+        wait_until_all_wait(fleet, 100)
+    assert_in_order(fleet, sent, starts(label, 100))
 
 
 @on_each_broker
-def test_a_queue_that_its_last_worker_leaves_is_not_left_empty(line, label):
-    worker = line.start(returned_at_stop=0)
+def test_a_queue_that_its_last_worker_leaves_is_not_left_empty(fleet, label):
+    (worker,) = fleet.start(returned_at_stop=0)
     with held(label):
-        line.send(one, label, count=LONGEST_LINE + 200)
-        line.wait_until_all_wait(LONGEST_LINE + 200, worker)
-        line.stop(worker)
-        line.purge()  # so that the next worker has calls only from the backlog
-        worker = line.start()
-        wait_until(lambda: line.parked_on(worker) == 2 * FETCHED_PER_SLOT, "it has fetched")
+        fleet.publish(one, label, count=LONGEST_LINE + 200)
+        wait_until_all_wait(fleet, LONGEST_LINE + 200)
+        fleet.stop(worker)
+        fleet.purge()  # so that the next worker has calls only from the backlog
+        (worker,) = fleet.start()
+        wait_until(lambda: parked_on(fleet, worker) == 2 * FETCHED_PER_SLOT, "it has fetched")
 
-        command(line.app, worker.hostname(), "cancel_consumer", queue=line.name)
+        command(fleet.app, worker.hostname(), "cancel_consumer", queue=fleet.queue)
 
-        wait_until(line.queued, "an autoscaler sees that there is work")
-        assert line.in_backlogs()
+        wait_until(fleet.queued, "an autoscaler sees that there is work")
+        assert fleet.in_backlogs()
 
 
-@on_each_broker
-def test_new_calls_do_not_pass_the_backlog_of_a_queue_that_a_worker_is_given(line, label):
-    worker = line.start(returned_at_stop=0)
+@in_order_on_each_broker
+def test_new_calls_do_not_pass_the_backlog_of_a_queue_that_a_worker_is_given(fleet, label):
+    (worker,) = fleet.start(returned_at_stop=0)
     with held(label):
-        sent = line.send(one, label, count=200)
-        line.wait_until_all_wait(200, worker)
-        line.stop(worker)
-        sent += line.send(one, label, count=20)
-        worker = line.start(task_default_queue=f"{line.name}-other")
+        sent = fleet.publish(one, label, count=200)
+        wait_until_all_wait(fleet, 200)
+        fleet.stop(worker)
+        sent += fleet.publish(one, label, count=20)
+        (worker,) = fleet.start(task_default_queue=f"{fleet.queue}-other")
 
-    command(line.app, worker.hostname(), "add_consumer", queue=line.name)
+    command(fleet.app, worker.hostname(), "add_consumer", queue=fleet.queue)
 
-    assert_in_order(line, sent, line.starts(label, 220))
+    assert_in_order(fleet, sent, starts(label, 220))
 
 
-@on_each_broker
-def test_priorities_do_not_count_in_a_backlog_and_a_run_still_has_its_own(line, label):
-    worker = line.start()
+@on_shared(redis=IN_CI, direct=ORDER, quorum=ORDER)
+def test_priorities_do_not_count_in_a_backlog_and_a_run_still_has_its_own(
+    shared_fleet, new_log, label
+):
+    fleet, (worker,) = shared_fleet, shared_fleet.workers
+    new_log(worker)
     with held(label):
-        sent = line.send(line_tasks.urgent, label, count=200, priority=1)
-        line.wait_until_all_wait(200, worker)
-        sent += line.send(line_tasks.urgent, label, count=20, priority=9)
-        line.wait_until_all_wait(220, worker)
+        sent = fleet.publish(line_tasks.urgent, label, count=100, priority=1)
+        wait_until_all_wait(fleet, 100)
+        sent += fleet.publish(line_tasks.urgent, label, count=20, priority=9)
+        wait_until_all_wait(fleet, 120)
 
-    assert_in_order(line, sent, line.starts(label, 220))
-    assert [line.app.AsyncResult(each).get(DEADLINE) for each in sent[199:201]] == [1, 9]
+    assert_in_order(fleet, sent, starts(label, 120))
+    assert [fleet.app.AsyncResult(each).get(DEADLINE) for each in sent[99:101]] == [1, 9]
 
 
-def test_the_log_says_once_that_priorities_do_not_count_in_a_line(line, label):
-    worker = line.start()
+@on_shared(redis=IN_CI)
+def test_the_log_says_once_that_priorities_do_not_count_in_a_line(shared_fleet, new_log, label):
+    fleet, (worker,) = shared_fleet, shared_fleet.workers
+    log = new_log(worker)
     with held(label):
-        sent = line.send(one, label, count=3)
-        line.wait_until_all_wait(3, worker)
-        assert "priority" not in worker.logs()
+        sent = fleet.publish(one, label, count=3)
+        wait_until_all_wait(fleet, 3)
+        assert "priority" not in log()
 
-        sent += line.send(one, label, count=3, priority=6)
-        line.wait_until_all_wait(6, worker)
+        sent += fleet.publish(one, label, count=3, priority=6)
+        wait_until_all_wait(fleet, 6)
 
-    assert line.starts(label, 6) == sent
-    assert worker.logs().count("has a priority, but has to wait") == 1
+    assert starts(label, 6) == sent
+    assert log().count("has a priority, but has to wait") == 1

@@ -6,166 +6,166 @@ import json
 import math
 from collections import Counter
 from contextlib import ExitStack, closing
+from functools import partial
 from uuid import uuid4
 
 import pytest
 from celery import chord, group
-from celery.bin.base import CLIContext
 from celery.exceptions import ChordError, TaskRevokedError
-from click.testing import CliRunner
 
 from asking import command
+from broker_tasks import tasks_of
 from celery_singleton_lock import ConfigurationError, StoreError, locks, prometheus
-from celery_singleton_lock.cli import discarding, singleton
+from celery_singleton_lock.cli import discarding
 from celery_singleton_lock.discarding import Discard
-from celery_singleton_lock.worker.backlog import broker_of, survey
+from celery_singleton_lock.worker.backlog import survey
 from celery_singleton_lock.worker.waiting.overflow import LONGEST_LINE
-from discard_app import add_tasks
 from fault_proxy import FaultProxy
 from long_lines import most_passed
-from one_queue import needs_quorum_queues
+from operator_commands import run_command
 from released import LAST_OF_0_1, unpack
+from tiers import IN_CI, ORDER, QUICK, SLOW, for_each, row
 from waiting import DEADLINE, wait_until
 from worker_app import open_gate
 
-#: Calls that wait: more than a worker parks, and than one step moves.
-MANY = 280
+#: Calls that wait: more than a worker parks; and also more than one step moves.
+SOME, MANY = 110, 280
 #: Seconds in which a worker answers, even on a busy machine.
 ANSWERS_IN = 5.0
 #: For commands while no worker runs, and while one does.
-QUICK, PATIENT = ("--timeout", "0.3"), ("--timeout", str(ANSWERS_IN))
-only_redis = pytest.mark.parametrize("fleet", ["redis"], indirect=True)
+BRIEF, PATIENT = ("--timeout", "0.3"), ("--timeout", str(ANSWERS_IN))
+
+on = partial(for_each, "fleet", indirect=True)
+on_each_broker = on(redis=SLOW, direct=SLOW, quorum=SLOW)
 
 
-class Fleet:
-    """One queue, its workers, and an app that is both their caller and the operator's."""
-
-    def __init__(self, settings, new_app, start_worker):
-        self.settings, self._start_worker = settings, start_worker
-        self.app = add_tasks(new_app(**settings))
-        self.app.set_current()
-        self.queue, self.locks = settings["task_default_queue"], locks(self.app)
-        self.is_redis = settings["broker_url"].startswith("redis")
-        self.export, self.read, self.write, self.after = (
-            self.app.tasks[f"long.{name}"] for name in ("export", "read", "write", "after")
-        )
-
-    def start(self, **options):
-        options = {"pool": "threads", "concurrency": 3, "include": None, **self.settings, **options}
-        return self._start_worker(app_module="discard_app", **options)
-
-    def run(self, *words, answer=None):
-        context = CLIContext(self.app, no_color=True, workdir=None, quiet=False)
-        result = CliRunner().invoke(singleton, words, obj=context, input=answer)
-        if not isinstance(result.exception, (SystemExit, type(None))):
-            raise result.exception
-        return result.exit_code, result.output
-
-    def wait_for_line(self, key, count):
-        wait_until(lambda: self.locks.status(key).waiting == count, f"{count} wait")
-
-    def only_backlog(self, label):
-        """The results of calls that wait in a backlog, with no worker and nothing in the store."""
-        key = self.export.lock(label).key
-        self.locks.pause(key, 600)
-        worker = self.start()
-        results = [self.export.delay(label, n) for n in range(MANY)]
-        self.wait_for_line(key, MANY)
-        # Otherwise, the worker would move so small a backlog to its queue when it stops.
-        command(self.app, worker.hostname(), "cancel_consumer", queue=self.queue)
-        wait_until(lambda: self.queued() >= LONGEST_LINE, "the parked calls are in their queue")
-        worker.container.kill("SIGTERM")
-        worker.container.wait_for_exit()
-        wait_until(lambda: self.queued() + self.in_backlog() == MANY, "all are in the broker")
-        self.locks.resume(key)
-        self.wait_for_line(key, self.in_backlog())
-        # Not always the first calls: one that was requeued from a slot may have been overtaken.
-        with self.app.connection() as connection:
-            get = connection.default_channel.basic_get
-            in_queue = {get(self.queue).headers["id"] for _ in range(self.queued())}
-        wait_until(lambda: self.queued() == len(in_queue), "they are back in the queue")
-        return [each for each in results if each.id not in in_queue]
-
-    def in_backlog(self):
-        return sum(survey.waiting_in_backlogs(self.app).values())
-
-    def queued(self):
-        with (
-            self.app.connection() as connection,
-            closing(broker_of(self.app, connection)) as broker,
-        ):
-            return broker.length(self.queue)
-
-    def states(self, results):
-        return Counter(self.app.backend.get_state(each.id) for each in results)
-
-    def gauge(self, name):
-        samples = (s for each in prometheus._Watch(self.app).collect() for s in each.samples)
-        return sum(each.value for each in samples if each.name == f"celery_singleton_{name}")
-
-
-@pytest.fixture(
-    params=[
-        "redis",
-        pytest.param("direct", marks=pytest.mark.matrix),
-        pytest.param("quorum", marks=[pytest.mark.matrix, needs_quorum_queues]),
-    ]
-)
-def fleet(request, new_app, start_worker, monkeypatch):
+@pytest.fixture
+def fleet(request, new_fleet, settings, monkeypatch):
+    """A queue without workers. Its app is both their caller and the operator's."""
     # Otherwise, what a command prints would depend on how busy the machine is.
     monkeypatch.setattr(discarding, "PROGRESS_EVERY", math.inf)
-    name = uuid4().hex
-    settings = {"task_default_queue": name, "singleton_key_prefix": f"{name}:"}
-    settings |= {"control_exchange": name, "accept_content": ["json"]}
-    if request.param == "redis":
-        settings["broker_url"] = request.getfixturevalue("settings")["broker_url"]
-        settings["broker_transport_options"] = {"global_keyprefix": f"{name}:"}
-    else:
-        settings["broker_url"] = request.getfixturevalue("rabbitmq").url
-        settings |= {"broker_kind": request.param, "broker_name": name}
-    return Fleet(settings, new_app, start_worker)
+    monkeypatch.setattr(survey, "ANSWERS_IN", DEADLINE)
+    name, kind = uuid4().hex, getattr(request, "param", "redis")
+    own = {"task_default_queue": name, "singleton_key_prefix": f"{name}:", "control_exchange": name}
+    if kind == "redis":
+        own["broker_url"] = settings["broker_url"]
+        own["broker_transport_options"] = {"global_keyprefix": f"{name}:"}
+    fleet = new_fleet(
+        kind,
+        pool="threads",
+        concurrency=3,
+        include=["broker_tasks"],
+        accept_content=["json"],
+        **own,
+    )
+    fleet.app.set_current()
+    return fleet
 
 
-@pytest.mark.parametrize("pool", ["prefork", "gevent"])
-def test_discard_ends_what_waits_for_a_lock_and_nothing_else(fleet, history, new_label, pool):
+@pytest.fixture
+def tasks(fleet):
+    return tasks_of(fleet.app)
+
+
+@pytest.fixture
+def run(fleet, tasks):
+    return partial(run_command, fleet.app)
+
+
+def wait_for_line(fleet, key, count):
+    wait_until(lambda: fleet.locks.status(key).waiting == count, f"{count} wait")
+
+
+def only_backlog(fleet, label, count=SOME):
+    """Send so many calls. Return the results of those in the backlog, once their worker is gone."""
+    export = tasks_of(fleet.app).export
+    key = export.lock(label).key
+    fleet.locks.pause(key, 600)
+    (worker,) = fleet.start()
+    results = [export.delay(label, n) for n in range(count)]
+    wait_for_line(fleet, key, count)
+    # Otherwise, the worker would move so small a backlog to its queue when it stops.
+    command(fleet.app, worker.hostname(), "cancel_consumer", queue=fleet.queue)
+    wait_until(lambda: fleet.queued() >= LONGEST_LINE, "the parked calls are in their queue")
+    fleet.stop(worker)
+    wait_until(lambda: fleet.queued() + fleet.in_backlogs() == count, "all are in the broker")
+    fleet.locks.resume(key)
+    wait_for_line(fleet, key, fleet.in_backlogs())
+    # Not always the first calls: one that was requeued from a slot may have been overtaken.
+    with fleet.app.connection() as connection:
+        get = connection.default_channel.basic_get
+        in_queue = {get(fleet.queue).headers["id"] for _ in range(fleet.queued())}
+    wait_until(lambda: fleet.queued() == len(in_queue), "they are back in the queue")
+    return [each for each in results if each.id not in in_queue]
+
+
+def states(results):
+    return Counter(each.backend.get_state(each.id) for each in results)
+
+
+def gauges(fleet):
+    """How many calls wait, and how many could run, as Prometheus is told."""
+    samples = [s for each in prometheus._Watch(fleet.app).collect() for s in each.samples]
+    return tuple(
+        sum(each.value for each in samples if each.name == f"celery_singleton_{name}")
+        for name in ("waiting", "runnable")
+    )
+
+
+@pytest.mark.parametrize(
+    ("fleet", "pool", "count"),
+    [
+        row(IN_CI, "redis", "prefork", SOME),
+        *(
+            row(SLOW, kind, pool, MANY)
+            for kind in ("redis", "direct", "quorum")
+            for pool in ("prefork", "gevent")
+        ),
+    ],
+    indirect=["fleet"],
+)
+def test_discard_ends_what_waits_for_a_lock_and_nothing_else(
+    fleet, tasks, run, history, new_label, pool, count
+):
     # Given two locks with running bodies, of which one has a long line
-    worker, label, other = fleet.start(pool=pool, concurrency=5), new_label(), new_label()
-    key = fleet.export.lock(label).key
-    kept = [fleet.export.delay(each) for each in (label, label, other, other)]
+    (worker,) = fleet.start(pool=pool, concurrency=5)
+    label, other = new_label(), new_label()
+    key = tasks.export.lock(label).key
+    kept = [tasks.export.delay(each) for each in (label, label, other, other)]
     history.wait_for_starts(label, other, count=4)
-    kept.append(fleet.export.delay(other))
-    waiting = [fleet.export.delay(label, n) for n in range(MANY)]
-    fleet.wait_for_line(key, MANY)
-    assert fleet.in_backlog()
-    assert (fleet.gauge("waiting"), fleet.gauge("runnable")) == (MANY + 1, 4)
+    kept.append(tasks.export.delay(other))
+    waiting = [tasks.export.delay(label, n) for n in range(count)]
+    wait_for_line(fleet, key, count)
+    assert fleet.in_backlogs()
+    assert gauges(fleet) == (count + 1, 4)
 
     # When nobody answers the question, nothing happens
-    code, said = fleet.run("discard", key, *PATIENT, answer="")
-    assert (code, fleet.states(waiting)) == (1, {"PENDING": MANY})
-    assert f": {MANY} (" in said
+    code, said = run("discard", key, *PATIENT, answer="")
+    assert (code, states(waiting)) == (1, {"PENDING": count})
+    assert f": {count} (" in said
     assert f"on {worker.hostname()}" in said
 
     # When the operator agrees, those calls are revoked
-    code, said = fleet.run("discard", key, *PATIENT, answer="y\n")
-    assert (code, said.splitlines()[-1]) == (0, f"Discarded {MANY}")
-    assert fleet.states(waiting) == {"REVOKED": MANY}
+    code, said = run("discard", key, *PATIENT, answer="y\n")
+    assert (code, said.splitlines()[-1]) == (0, f"Discarded {count}")
+    assert states(waiting) == {"REVOKED": count}
 
     # Then the others end well, the lock works, and no discarded call comes back
     open_gate(label, other)
-    kept.append(fleet.export.delay(label))
+    kept.append(tasks.export.delay(label))
     assert [each.get(DEADLINE) for each in kept] == [each.id for each in kept]
-    worker.container.kill("SIGTERM")
-    worker.container.wait_for_exit()
-    assert (fleet.queued(), fleet.in_backlog(), len(history.runs(label))) == (0, 0, 3)
+    fleet.stop(worker)
+    assert (fleet.queued(), fleet.in_backlogs(), len(history.runs(label))) == (0, 0, 3)
 
 
-def test_each_call_runs_or_is_revoked_if_the_line_moves_meanwhile(fleet, history, label):
+@on(redis=ORDER, direct=ORDER, quorum=ORDER)
+def test_each_call_runs_or_is_revoked_if_the_line_moves_meanwhile(fleet, tasks, history, label):
     fleet.start()
-    key = fleet.export.lock(label).key
+    key = tasks.export.lock(label).key
     fleet.locks.pause(key, 600)
-    results = [fleet.export.delay(label, n) for n in range(MANY)]
-    fleet.wait_for_line(key, MANY)
-    assert fleet.gauge("runnable") == 0
+    results = [tasks.export.delay(label, n) for n in range(MANY)]
+    wait_for_line(fleet, key, MANY)
+    assert gauges(fleet)[1] == 0
     open_gate(label)
 
     with (
@@ -175,15 +175,16 @@ def test_each_call_runs_or_is_revoked_if_the_line_moves_meanwhile(fleet, history
         fleet.locks.resume(key)
         count = sum(discard.run())
 
-    wait_until(lambda: "PENDING" not in fleet.states(results), "all have ended")
+    wait_until(lambda: "PENDING" not in states(results), "all have ended")
     assert count
-    assert fleet.states(results) == Counter(REVOKED=count, SUCCESS=MANY - count)
+    assert states(results) == Counter(REVOKED=count, SUCCESS=MANY - count)
     assert len(history.runs(label)) == MANY - count
 
 
-def test_canvases_end_and_reservations_are_freed(fleet, history, label):
+@on(redis=IN_CI, direct=SLOW, quorum=SLOW)
+def test_canvases_end_and_reservations_are_freed(fleet, tasks, run, history, label):
     def send_canvases():
-        read, after = fleet.read.si(label), fleet.after.si()
+        read, after = tasks.read.si(label), tasks.answer.si()
         return [
             (read.clone() | after.clone() | after.clone()).delay(),
             (read.clone() | group(after.clone(), after.clone())).delay(),
@@ -192,73 +193,89 @@ def test_canvases_end_and_reservations_are_freed(fleet, history, label):
 
     # Given canvases that are parked, and others in the backlog
     fleet.start()
-    holder = fleet.read.delay(label)
+    holder = tasks.read.delay(label)
     history.wait_for_starts(label)
-    results = [fleet.write.delay(label), *send_canvases()]
-    plain = [fleet.read.delay(label) for _ in range(100)]
+    results = [tasks.write.delay(label), *send_canvases()]
+    plain = [tasks.read.delay(label) for _ in range(100)]
     results += send_canvases()
-    fleet.wait_for_line(fleet.read.lock(label).key, len(results) + len(plain))
+    wait_for_line(fleet, tasks.read.lock(label).key, len(results) + len(plain))
 
     # When one of two tasks with that lock name is named, nothing happens
-    with pytest.raises(ConfigurationError, match=r"pass their lock name: long\.disk"):
-        fleet.locks.discard(fleet.read)
-    code, said = fleet.run("discard", "read", "--yes")
-    assert (code, "long.read, long.write" in said) == (1, True)
+    with pytest.raises(ConfigurationError, match=r"pass their lock name: broker_tasks\.disk"):
+        fleet.locks.discard(tasks.read)
+    code, said = run("discard", "read", "--yes")
+    assert (code, "broker_tasks.read, broker_tasks.write" in said) == (1, True)
 
     # When the lock name is given, no caller waits, and the next call is no duplicate
-    assert fleet.locks.discard("long.disk", timeout=ANSWERS_IN) == len(results) + len(plain)
+    assert fleet.locks.discard("broker_tasks.disk", timeout=ANSWERS_IN) == len(results) + len(plain)
     for result in results:
         with pytest.raises((TaskRevokedError, ChordError)):
             result.get(DEADLINE)
-    wait_until(lambda: not fleet.write.delay(label).is_duplicate, "the reservation is freed")
+    wait_until(lambda: not tasks.write.delay(label).is_duplicate, "the reservation is freed")
     assert not holder.ready()
 
 
-def test_a_reservation_of_a_call_in_a_backlog_is_freed(fleet, history, label):
+@on_each_broker
+def test_a_reservation_of_a_call_in_a_backlog_is_freed(fleet, tasks, run, history, label):
     fleet.start()
-    fleet.read.delay(label)
+    tasks.read.delay(label)
     history.wait_for_starts(label)
     for _ in range(100):
-        fleet.read.delay(label)
-    reserved = fleet.write.delay(label)
-    fleet.wait_for_line(fleet.read.lock(label).key, 101)
-    assert fleet.write.delay(label).is_duplicate
-    if fleet.is_redis:
-        assert "in a backlog" in fleet.run("why", reserved.id)[1]
+        tasks.read.delay(label)
+    reserved = tasks.write.delay(label)
+    wait_for_line(fleet, tasks.read.lock(label).key, 101)
+    assert tasks.write.delay(label).is_duplicate
+    if fleet.kind == "redis":
+        assert "in a backlog" in run("why", reserved.id)[1]
 
-    fleet.locks.discard("long.disk", timeout=ANSWERS_IN)
+    fleet.locks.discard("broker_tasks.disk", timeout=ANSWERS_IN)
 
-    assert not fleet.write.delay(label).is_duplicate
+    assert not tasks.write.delay(label).is_duplicate
 
 
-def test_a_backlog_is_seen_and_discarded_without_a_worker(fleet, label):
-    results = fleet.only_backlog(label)
-    key, count = fleet.export.lock(label).key, len(results)
+@pytest.mark.parametrize(
+    ("fleet", "sent"),
+    [
+        row(QUICK, "redis", SOME),
+        row(IN_CI, "direct", SOME),
+        *(row(SLOW, kind, MANY) for kind in ("redis", "direct", "quorum")),
+    ],
+    indirect=["fleet"],
+)
+def test_a_backlog_is_seen_and_discarded_without_a_worker(fleet, tasks, run, new_app, label, sent):
+    results = only_backlog(fleet, label, sent)
+    key, count = tasks.export.lock(label).key, len(results)
 
     assert [(each.key, each.waiting) for each in fleet.locks] == [(key, count)]
-    assert (fleet.gauge("waiting"), fleet.gauge("runnable")) == (count, 2)
-    assert [each["waiting"] for each in json.loads(fleet.run("list", "--json")[1])] == [count]
-    assert f"{count} tasks are waiting" in fleet.run("holder", "export", f'"{label}"', *QUICK)[1]
-    assert f"{count} tasks are waiting" in fleet.run("why", "export", *QUICK)[1]
-    said = fleet.run("why", results[100].id, *QUICK)[1]
-    if fleet.is_redis:
-        assert f"in a backlog of the queue {fleet.queue}\n  100 calls ahead of it" in said
+    assert gauges(fleet) == (count, 2)
+    assert [each["waiting"] for each in json.loads(run("list", "--json")[1])] == [count]
+    without_queue = new_app(**{**fleet.settings, "task_default_queue": "other"})
+    said = run_command(without_queue, "list", "--json", "--queues", fleet.queue)[1]
+    assert [each["waiting"] for each in json.loads(said)] == [count]
+    assert f"{count} tasks are waiting" in run("holder", "export", f'"{label}"', *BRIEF)[1]
+    assert f"{count} tasks are waiting" in run("why", "export", *BRIEF)[1]
+    said = run("why", results[20].id, *BRIEF)[1]
+    if fleet.kind == "redis":
+        assert f"in a backlog of the queue {fleet.queue}\n  20 calls ahead of it" in said
     else:
         assert "may also be waiting in a backlog" in said
-    fleet.locks.pause(fleet.export, 600)
-    assert (fleet.gauge("waiting"), fleet.gauge("runnable")) == (count, 0)
+    fleet.locks.pause(tasks.export, 600)
+    assert gauges(fleet) == (count, 0)
 
-    code, said = fleet.run("discard", "export", "--yes", "--json", *QUICK)
+    code, said = run("discard", "export", "--yes", "--json", *BRIEF)
 
     answer = json.loads(said)
     assert (code, answer["discarded"]) == (0, count)
-    assert answer["left"]["in_queues"] == {fleet.queue: MANY - count}
-    assert fleet.states(results) == {"REVOKED": count}
-    assert fleet.in_backlog() == 0
+    assert answer["left"]["in_queues"] == {fleet.queue: sent - count}
+    assert states(results) == {"REVOKED": count}
+    assert fleet.in_backlogs() == 0
 
 
-def test_a_discard_that_cannot_go_on_leaves_the_other_calls_in_line(fleet, label, monkeypatch):
-    results = fleet.only_backlog(label)
+@on(redis=IN_CI, direct=SLOW, quorum=SLOW)
+def test_a_discard_that_cannot_go_on_leaves_the_other_calls_in_line(
+    fleet, tasks, label, monkeypatch
+):
+    results = only_backlog(fleet, label)
     backend = type(fleet.app.backend)
     errors, mark = (
         {results[10].id: OSError, results[20].id: KeyboardInterrupt},
@@ -278,75 +295,85 @@ def test_a_discard_that_cannot_go_on_leaves_the_other_calls_in_line(fleet, label
     ]:
         fleet.app.conf.accept_content = accepted
         with pytest.raises(error):
-            fleet.locks.discard(fleet.export, timeout=0.1)
-        fleet.wait_for_line(fleet.export.lock(label).key, len(results) - ended)
-        assert fleet.states(results)["REVOKED"] == ended
+            fleet.locks.discard(tasks.export, timeout=0.1)
+        wait_for_line(fleet, tasks.export.lock(label).key, len(results) - ended)
+        assert states(results)["REVOKED"] == ended
 
-    assert fleet.locks.discard(fleet.export, timeout=0.1) == len(results) - 20
+    assert fleet.locks.discard(tasks.export, timeout=0.1) == len(results) - 20
 
 
-def test_requeue_moves_a_backlog_to_its_queue_in_order(fleet, label):
-    results = fleet.only_backlog(label)
-
-    assert fleet.run("requeue", *QUICK) == (0, f"Requeued {len(results)}\n")
-
-    assert fleet.in_backlog() == 0
+def take_all(fleet):
+    """The task ids of all calls in the queue, in their order."""
     with fleet.app.connection() as connection:
         get = connection.default_channel.basic_get
-        ids = [get(fleet.queue, no_ack=True).headers["id"] for _ in range(MANY)]
-    sent, requeued = [each.id for each in results], ids[-len(results) :]
-    assert sorted(requeued) == sorted(sent)
-    assert most_passed(sent, requeued) <= (0 if fleet.is_redis else 50)  # as they went in
-    assert fleet.queued() == 0
+        return [get(fleet.queue, no_ack=True).headers["id"] for _ in range(fleet.queued())]
 
 
-@only_redis
-def test_a_long_command_says_how_far_it_has_got(fleet, label, monkeypatch):
-    count = len(fleet.only_backlog(label))
+@QUICK
+def test_requeue_keeps_the_order_and_says_how_far_it_has_got(fleet, run, label, monkeypatch):
+    waiting = [each.id for each in only_backlog(fleet, label)]
     monkeypatch.setattr(discarding, "PROGRESS_EVERY", 0)
-    monkeypatch.setattr(discarding, "MOVED_AT_ONCE", 100)
+    monkeypatch.setattr(discarding, "MOVED_AT_ONCE", step := len(waiting) // 3 + 1)
 
-    said = fleet.run("requeue", *QUICK)[1].splitlines()
+    code, said = run("requeue", *BRIEF)
 
-    assert said == [f"Requeued 100 of {count}", f"Requeued 200 of {count}", f"Requeued {count}"]
-
-
-def test_the_backlog_of_a_queue_that_the_settings_lack_is_found_by_its_name(fleet, new_app, label):
-    results = fleet.only_backlog(label)
-    fleet.app = new_app(**{**fleet.settings, "task_default_queue": "other"})
-
-    said = fleet.run("list", "--json", "--queues", fleet.queue)[1]
-
-    assert [each["waiting"] for each in json.loads(said)] == [len(results)]
+    progress = [f"Requeued {n} of {len(waiting)}" for n in (step, 2 * step)]
+    assert (code, said.splitlines()) == (0, [*progress, f"Requeued {len(waiting)}"])
+    assert (fleet.in_backlogs(), fleet.queued()) == (0, SOME)
+    assert take_all(fleet)[-len(waiting) :] == waiting
 
 
-def test_requeue_ends_and_names_a_worker_that_moves_the_calls_back(fleet, label):
-    worker, key = fleet.start(), fleet.export.lock(label).key
+@pytest.mark.parametrize(
+    ("fleet", "sent", "may_pass"),
+    [
+        row(IN_CI, "direct", SOME, math.inf),
+        row(SLOW, "redis", MANY, 0),
+        # On RabbitMQ, calls may overtake on their way into the backlog.
+        *(row(ORDER, kind, MANY, 50) for kind in ("direct", "quorum")),
+    ],
+    indirect=["fleet"],
+)
+def test_requeue_moves_a_backlog_to_its_queue(fleet, run, label, sent, may_pass):
+    waiting = [each.id for each in only_backlog(fleet, label, sent)]
+
+    assert run("requeue", *BRIEF) == (0, f"Requeued {len(waiting)}\n")
+
+    assert fleet.in_backlogs() == 0
+    wait_until(lambda: fleet.queued() == sent, "all are in the queue")
+    requeued = take_all(fleet)[-len(waiting) :]
+    assert sorted(requeued) == sorted(waiting)
+    assert most_passed(waiting, requeued) <= may_pass
+
+
+@on_each_broker
+def test_requeue_ends_and_names_a_worker_that_moves_the_calls_back(fleet, tasks, run, label):
+    (worker,) = fleet.start()
+    key = tasks.export.lock(label).key
     fleet.locks.pause(key, 600)
     for _ in range(100):
-        fleet.export.delay(label)
-    fleet.wait_for_line(key, 100)
+        tasks.export.delay(label)
+    wait_for_line(fleet, key, 100)
 
-    code, said = fleet.run("requeue", *PATIENT)
+    code, said = run("requeue", *PATIENT)
 
     assert code == 1
     assert f"still running: {worker.hostname()}\n" in said
-    fleet.wait_for_line(key, 100)
+    wait_for_line(fleet, key, 100)
 
 
-@only_redis
-def test_a_worker_keeps_a_call_whose_result_it_cannot_store(fleet, label):
-    key = fleet.export.lock(label).key
+@SLOW
+def test_a_worker_keeps_a_call_whose_result_it_cannot_store(fleet, tasks, run, label):
+    key = tasks.export.lock(label).key
     with ExitStack() as stack:
         proxy = FaultProxy(fleet.app.connection().port)
         stack.callback(proxy.stop)
         fleet.start(result_backend=proxy.url(1))
         fleet.locks.pause(key, 600)
-        results = [fleet.export.delay(label) for _ in range(3)]
-        fleet.wait_for_line(key, 3)
+        results = [tasks.export.delay(label) for _ in range(3)]
+        wait_for_line(fleet, key, 3)
         proxy.answer("ERR full")
 
-        code, said = fleet.run("discard", key, "--yes", *PATIENT)
+        code, said = run("discard", key, "--yes", *PATIENT)
         assert (code, "could not discard a call" in said) == (69, True)
 
         proxy.heal()
@@ -355,23 +382,26 @@ def test_a_worker_keeps_a_call_whose_result_it_cannot_store(fleet, label):
         assert [each.get(DEADLINE) for each in results] == [each.id for each in results]
 
 
-@only_redis
-def test_discard_names_a_worker_of_an_earlier_release(fleet, history, label, tmp_path):
-    worker = fleet.start(release=unpack(LAST_OF_0_1, tmp_path))
-    results = [fleet.read.delay(label) for _ in range(3)]
-    fleet.wait_for_line(fleet.read.lock(label).key, 2)
+@pytest.mark.nightly(part="releases")
+def test_discard_names_a_worker_of_an_earlier_release(fleet, tasks, run, history, label, tmp_path):
+    (worker,) = fleet.start(release=unpack(LAST_OF_0_1, tmp_path))
+    results = [tasks.read.delay(label) for _ in range(3)]
+    wait_for_line(fleet, tasks.read.lock(label).key, 2)
 
-    code, said = fleet.run("discard", "long.disk", "--yes", *PATIENT)
+    code, said = run("discard", "broker_tasks.disk", "--yes", *PATIENT)
 
     assert code == 1
     assert f"{worker.hostname()}, which runs an earlier release" in said
-    assert fleet.states(results) == {"PENDING": 3}
+    assert states(results) == {"PENDING": 3}
 
 
+@on(redis=IN_CI, direct=IN_CI, quorum=SLOW)
 @pytest.mark.parametrize("fault", ["refuse", "freeze"])
-def test_locks_are_listed_while_the_broker_is_down(fleet, new_app, monkeypatch, caplog, fault):
+def test_locks_are_listed_while_the_broker_is_down(
+    fleet, tasks, new_app, monkeypatch, caplog, fault
+):
     monkeypatch.setattr(survey, "ANSWERS_IN", 0.2)
-    key = fleet.export.lock("paused").key
+    key = tasks.export.lock("paused").key
     fleet.locks.pause(key, 60)
     port = int(fleet.app.connection().port)
     with ExitStack() as stack:

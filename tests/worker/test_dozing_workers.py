@@ -6,19 +6,16 @@ import json
 import time
 
 import pytest
-from celery.bin.base import CLIContext
-from click.testing import CliRunner
 
 from celery_singleton_lock import lock, locks
-from celery_singleton_lock.cli import singleton
 from celery_singleton_lock.locking.stores.scripts.constants import LONGEST_DOZE
 from fault_proxy import FaultProxy
+from operator_commands import run_command
 from patience import patient
+from tiers import ORDER, SLOW
 from waiting import DEADLINE, wait_until
 from wiretap import wiretap
 from worker_app import run_in_line
-
-pytestmark = pytest.mark.matrix
 
 
 @pytest.fixture
@@ -59,17 +56,9 @@ def line_up(held, start_worker, private_server, label):
     return line_up
 
 
-@pytest.mark.parametrize(
-    "pool",
-    [
-        "prefork",
-        "gevent",
-        *(
-            pytest.param(each, marks=pytest.mark.only_long)
-            for each in ("threads", "solo", "eventlet")
-        ),
-    ],
-)
+@ORDER
+@pytest.mark.by_version
+@pytest.mark.parametrize("pool", ["prefork", "gevent", "threads", "solo", "eventlet"])
 def test_a_worker_stays_in_line_with_few_round_trips(
     line_up, held, our_app, private_server, label, pool
 ):
@@ -87,6 +76,7 @@ def test_a_worker_stays_in_line_with_few_round_trips(
     assert [each.get(timeout=DEADLINE) for each in results] == [label] * 15
 
 
+@SLOW
 def test_a_killed_worker_is_handed_the_lock_once_however_many_runs_it_had(
     line_up, held, private_server, label
 ):
@@ -103,10 +93,10 @@ def test_a_killed_worker_is_handed_the_lock_once_however_many_runs_it_had(
     assert sum(" heir " in each and dead.hostname() in each for each in commands) <= 1
 
 
+@SLOW
 def test_why_does_not_trust_the_place_of_a_killed_worker(line_up, our_app, private_server):
     def why():
-        context = CLIContext(our_app, no_color=True, workdir=None, quiet=False)
-        return CliRunner().invoke(singleton, ["why", result.id], obj=context).output
+        return run_command(our_app, "why", result.id)[1]
 
     # Given a run that a dozing worker has parked
     dead, (result,) = line_up(1)
@@ -123,6 +113,7 @@ def test_why_does_not_trust_the_place_of_a_killed_worker(line_up, our_app, priva
     assert "is not responding. If it has crashed, the broker will redeliver the task" in why()
 
 
+@ORDER
 def test_a_silent_redis_does_not_use_up_the_wait_timeout_of_a_dozing_worker(
     line_up, held, private_server, label, request
 ):

@@ -11,6 +11,7 @@ from asking import command
 from celery_singleton_lock import Locks
 from lapsing import LIST, let_entries_lapse
 from rerun_tasks import debounced, update
+from tiers import IN_CI, SLOW, for_each
 from waiting import DEADLINE, wait_until
 from worker_app import (
     add,
@@ -42,7 +43,7 @@ def listed(client):
     return {each and json.loads(each)[0]["headers"]["id"] for each in messages}
 
 
-@pytest.mark.parametrize("pool", ["prefork", "threads"])
+@for_each("pool", prefork=IN_CI, threads=SLOW)
 def test_whatever_a_message_waits_for_it_is_redelivered_soon_after_its_worker_is_killed(
     start_worker, kill_settings, sender, client, history, new_label, pool
 ):
@@ -97,6 +98,8 @@ def test_whatever_a_message_waits_for_it_is_redelivered_soon_after_its_worker_is
     Locks(share_late.app).force_release(lock.key, share_late.holder(busy))  # its holder is dead
 
 
+@SLOW
+@pytest.mark.by_version
 @pytest.mark.parametrize("pool", ["prefork", "threads", "gevent"])
 def test_a_stopping_worker_requeues_what_waits_and_keeps_what_runs(
     start_worker, kill_settings, sender, client, history, new_label, pool
@@ -129,7 +132,7 @@ def test_a_stopping_worker_requeues_what_waits_and_keeps_what_runs(
     assert queued == [delayed.id]
 
 
-@pytest.mark.matrix
+@SLOW
 @pytest.mark.by_version
 def test_a_cold_shutdown_leaves_no_entry(start_worker, kill_settings, sender, client, label):
     worker = start_worker(**kill_settings)
@@ -142,11 +145,11 @@ def test_a_cold_shutdown_leaves_no_entry(start_worker, kill_settings, sender, cl
     assert (client.llen(kill_settings["task_default_queue"]), listed(client)) == (1, set())
 
 
-@pytest.mark.parametrize("pool", ["solo"])
+@SLOW
 def test_entries_are_kept_while_a_body_blocks_the_main_loop(
-    start_worker, kill_settings, sender, client, history, new_label, pool
+    start_worker, kill_settings, sender, client, history, new_label
 ):
-    start_worker(pool=pool, concurrency=1, **kill_settings)
+    start_worker(pool="solo", concurrency=1, **kill_settings)
     label = new_label()
     delayed = sender.send_task(debounced.name, (new_label(), 1), countdown=1800)
     sender.send_task(hold.name, (label,))
@@ -155,7 +158,7 @@ def test_entries_are_kept_while_a_body_blocks_the_main_loop(
     wait_until(lambda: listed(client) == {delayed.id}, "only the delayed call is listed")
 
 
-@pytest.mark.matrix
+@SLOW
 @pytest.mark.by_version
 def test_a_worker_lists_its_messages_again_after_a_lost_connection(
     start_worker, kill_settings, sender, client, label

@@ -9,6 +9,7 @@ import re
 import time
 from collections import Counter
 from functools import partial
+from itertools import product
 from uuid import uuid4
 
 import celery
@@ -16,251 +17,165 @@ import psutil
 import pytest
 from amqp.exceptions import NotFound
 
-import broker_tasks
+from broker_tasks import LOCK_KEYS, tasks_of
 from brokers import (
     BROKERS,
+    CLASSIC,
     FIFO,
     FIFO_GROUPS,
     LIST,
     MAX_RECEIVES,
     MISHAPS,
     PREDEFINED,
+    QUORUM,
     REDIS_BROADCAST,
     REDRIVE,
     SHORT_VISIBILITY,
     TWO_QUEUES,
 )
 from lock_watch import executes
-from patience import patient
-from rabbitmq_server import CONFIRMING, GivenRabbitmq
+from queue_kinds import queues_of, route_of
+from rabbitmq_server import GivenRabbitmq
 from rabbitmq_troubles import troubled
-from servers import redis_or_skip
+from tiers import SLOW
 from timeline import overlaps
 from waiting import wait_until
 from worker_app import open_gate
+from worker_fleet import needs_quorum_queues
 
-pytestmark = [pytest.mark.table, pytest.mark.by_version]
+pytestmark = pytest.mark.by_version
 
 WAITS = "(?:was requeued|is waiting in line)"
 GOES_BACK = "was requeued"
 HAS_ENDED = "(?:succeeded in|ignored|raised|rejected|is being requeued)"
 
 
-@pytest.fixture(scope="session")  # an app looks its store up once
-def store():
-    """A Redis for locks that these tests may end."""
-    with redis_or_skip() as server:
-        yield server
-
-
 @pytest.fixture(scope="module")
-def redis_broker():
-    with redis_or_skip() as server:
-        yield server
-
-
-@pytest.fixture(scope="session")
-def sender(app, settings, store, close_app):
-    """The app of these tests, as this process sends with it."""
-    changed = {**settings, "singleton_store_url": patient(store.url())}
-    broker_tasks.app.conf.update(changed)
-    vars(broker_tasks.app._local).clear()  # a result backend that another test has asked for
-    yield broker_tasks.app
-    close_app(broker_tasks.app)
-
-
-@pytest.fixture(scope="module")
-def fleets(request, launch, sender):
-    """Two workers for each broker, which the tests share."""
-    fleets = {}
-
-    def fleet_of(broker):
-        if broker.kind == "quorum" and celery.VERSION < (5, 5):
-            pytest.skip("Celery 5.4 cannot consume from quorum queues")
-        if broker not in fleets and broker.server == "sqs":
-            fleets[broker] = SqsFleet(broker, request.getfixturevalue("sqs"), launch, sender)
-        elif broker not in fleets:
-            is_rabbitmq = broker.server == "rabbitmq"
-            server = request.getfixturevalue("rabbitmq" if is_rabbitmq else "redis_broker")
-            url = server.url if is_rabbitmq else server.url()
-            fleets[broker] = Fleet(broker, url, server, launch, sender)
-        return fleets[broker]
-
-    yield fleet_of
-    for fleet in fleets.values():
-        fleet.end()
+def fleet(request, open_fleet):
+    """A queue on one of the table's brokers, and a Redis for locks that these tests may end."""
+    broker = request.param
+    name = f"{broker.kind}-{uuid4().hex[:8]}"
+    own = {"task_default_queue": name}
+    if broker.server == "sqs":
+        sqs = request.getfixturevalue("sqs")
+        if broker is PREDEFINED:
+            sqs.create(name)
+        elif broker is REDRIVE:
+            sqs.create(name, SHORT_VISIBILITY, MAX_RECEIVES)
+        suffix = ".fifo" if broker in (FIFO, FIFO_GROUPS) else ""
+        own = sqs.settings(name + suffix, predefined=broker is PREDEFINED)
+        own |= {"broker_url": sqs.caller_url, "workers_url": own["broker_url"]}
+    kind = broker.kind if broker.server == "rabbitmq" else "redis"
+    own |= {"broker_kind": broker.kind, "include": ["broker_tasks"], "concurrency": 4}
+    with open_fleet(kind, own_lock_server=True, row_of_table=broker.name, **own) as fleet:
+        yield fleet
 
 
 @pytest.fixture
-def label(store):
+def server(request, fleet):
+    """The broker itself."""
+    name = broker_of(fleet).server
+    return fleet.broker_server if name == "redis" else request.getfixturevalue(name)
+
+
+@pytest.fixture
+def label(fleet):
     """The name of one thing to lock, which is free in the end (R3)."""
     label = uuid4().hex[:12]
     yield label
     open_gate(label)
-    with store.client() as client:
-        wait_until(lambda: not list(client.scan_iter(broker_tasks.LOCK_KEYS)), "no lock is held")
+    with fleet.lock_server.client() as client:
+        wait_until(lambda: not list(client.scan_iter(LOCK_KEYS)), "no lock is held")
 
 
-class Fleet:
-    """Two workers, and what they have done with the messages of one broker."""
+def broker_of(fleet):
+    return next(each for each in BROKERS if each.name == fleet.settings["row_of_table"])
 
-    def __init__(self, broker, url, server, launch, sender):
-        self.broker = broker
-        self.url = url
-        self.server = server
-        self.name = f"{broker.kind}-{uuid4().hex[:8]}"
-        self._launch = launch
-        self._sender = sender
-        self._settings = {"broker_url": url}
-        self._all = []
-        self.workers = []
 
-    def start(self):
-        """Starts those that are missing; all are ready then."""
-        for n in range(2):
-            if len(self.workers) <= n:
-                self.workers.append(self._start_one(n))
-            elif self.workers[n].container.status == "exited":
-                self.workers[n] = self._start_one(n)
-        assert all(worker.ready() for worker in self.workers)
-        if self.broker.is_copied:
-            self._wait_for_subscriptions()
+def copies(fleet):
+    """Of each message."""
+    return 2 if broker_of(fleet).is_copied else 1
 
-    def _wait_for_subscriptions(self):
-        """What is sent to a broadcast on Redis before a worker listens never comes to it.
 
-        It listens a little after it is ready.
-        """
-        arrived = re.compile(r"broker_tasks\.arrive\[[^]]+\] received")
+def queue_names(fleet):
+    return [each.alias or each.name for each in queues_of(broker_of(fleet).kind, fleet.queue)]
 
-        def all_listen():
-            self._publish(broker_tasks.arrive, ())
-            return all(arrived.search(worker.logs()) for worker in self.workers)
 
+def alive(fleet):
+    return [each for each in fleet.workers if each.container.status == "running"]
+
+
+def fill_up(fleet, staying):
+    """Start workers until there are two with those that stay, and return the new ones."""
+    missing = Counter((2 * queue_names(fleet))[:2]) - Counter(w.worker_queue for w in staying)
+    url, new = fleet.settings.get("workers_url", fleet.settings["broker_url"]), []
+    for queue, number in missing.items():
+        new += fleet.start(number, task_default_queue=queue, broker_url=url)
+
+    def all_listen():
+        """A worker subscribes a little after it is ready, and misses broadcasts until then."""
+        send(fleet, "arrive")
+        return all("broker_tasks.arrive[" in worker.logs() for worker in new)
+
+    if new and broker_of(fleet).is_copied:
         wait_until(all_listen, "both workers get broadcasts")
+    return new
 
-    def _start_one(self, n):
-        worker = self._launch(
-            name=f"{self.broker.kind}-{n}",
-            concurrency=4,
-            app_module=broker_tasks.__name__,
-            include=None,
-            singleton_store_url=self._sender.conf.singleton_store_url,
-            broker_kind=self.broker.kind,
-            broker_name=self.name,
-            **{**self._settings, "task_default_queue": self.queues[n % len(self.queues)]},
-        )
-        self._all.append(worker)
-        return worker
 
-    @property
-    def copies(self):
-        """Of each message."""
-        return 2 if self.broker.is_copied else 1
+def send(fleet, name, *args, **options):
+    """Call the task of :mod:`broker_tasks` that has this name."""
+    broker = broker_of(fleet)
+    if broker is FIFO_GROUPS:
+        options.update(MessageGroupId=uuid4().hex, MessageDeduplicationId=uuid4().hex)
+    route = {"queue": None, **route_of(broker.kind, fleet.queue)}
+    return fleet.send(getattr(tasks_of(fleet.app), name), *args, **route, **options)[0]
 
-    @property
-    def queues(self):
-        """By name."""
-        queues = broker_tasks.queues_of(self.broker.kind, self.name)
-        return [queue.alias or queue.name for queue in queues]
 
-    def send(self, task, label, *args, **options):
-        """Publishes a call."""
-        return self._publish(task, (label, *args), **options)
+def logged(workers, what, *results):
+    """How often it is logged of these calls."""
+    ids = "|".join(result.id for result in results)
+    pattern = re.compile(rf"\[(?:{ids})\] {what}")
+    return sum(len(pattern.findall(worker.logs())) for worker in workers)
 
-    def _publish(self, task, args, **options):
-        route = {**options, **broker_tasks.route_of(self.broker.kind, self.name)}
-        with self._sender.connection(self.url, transport_options=CONFIRMING) as connection:
-            return task.apply_async(args, connection=connection, **route)
 
-    def count(self, what, *results, workers=None):
-        """How often it is logged of these calls."""
-        ids = "|".join(result.id for result in results)
-        pattern = re.compile(rf"\[(?:{ids})\] {what}")
-        return sum(len(pattern.findall(worker.logs())) for worker in workers or self._all)
+def wait_for_waiting(fleet, *results):
+    """All copies of these calls that a worker has."""
+    groups = [[each] for each in alive(fleet)] if copies(fleet) > 1 else [alive(fleet)]
+    for each, group in product(results, groups):
+        wait_until(partial(logged, group, WAITS, each), f"{each.id} waits")
 
-    def wait_for_waiting(self, *results):
-        """All copies of these calls that a worker has."""
-        alive = [each for each in self.workers if each.container.status == "running"]
-        for each in results:
-            for group in [[each] for each in alive] if self.copies > 1 else [alive]:
-                wait_until(
-                    lambda each=each, group=group: self.count(WAITS, each, workers=group),
-                    f"{each.id} waits",
-                )
 
-    def runs_other_tasks(self):
-        """Wait until a task without a lock has run, which is behind all that was sent."""
-        wait_until(self._publish(broker_tasks.answer, ()).ready, "a task without a lock has run")
+def wait_for_arrival(fleet, *results):
+    def have_come():
+        return all(logged(fleet.workers, "received", each) >= copies(fleet) for each in results)
 
-    def is_at_rest(self, results):
-        """Whether no worker that lives has any of these calls, and no queue has a message."""
-        alive = [each for each in self.workers if each.container.status == "running"]
-        received = self.count("received", *results, workers=alive)
-        return (
-            received == self.count(HAS_ENDED, *results, workers=alive) and not self.messages_left()
-        )
+    wait_until(have_come, "all copies have come")
 
-    def messages_left(self):
-        """How many are in the queues, and on Redis in the hands of workers."""
-        if self.broker.kind == "broadcast":
-            return 0  # its queues are the workers' own
-        with self._sender.connection(self.url) as connection:
-            if self.broker.server == "redis":
-                client = connection.default_channel.client
-                return client.llen(self.name) + client.hlen("unacked")
-            return sum(_messages(connection, name) for name in self.queues)
 
-    def kill_owner_of(self, run):
-        """As the kernel does when memory is short; its children end by themselves."""
-        parent = psutil.Process(run.pid).ppid()
-        (owner,) = [each for each in self.workers if each.container.process.pid == parent]
-        owner.container.process.kill()
-        owner.container.process.wait()
+def messages_left(fleet, server):
+    """How many are in the queues, and on Redis and SQS in the hands of workers."""
+    broker = broker_of(fleet)
+    if broker.kind == "broadcast":
+        return 0  # its queues are the workers' own
+    if broker.server == "sqs":
+        assert not server.dead_letters(fleet.queue)
+        return server.count(fleet.queue)
+    if broker.server == "redis":
+        with server.client() as client:
+            return client.llen(fleet.queue) + client.hlen("unacked")
+    with fleet.app.connection() as connection:
+        return sum(_messages(connection, name) for name in queue_names(fleet))
 
-    def end_visibility_timeout(self):
-        """Now is late enough for Redis messages that nobody has acknowledged to come again."""
-        with self._sender.connection(self.url) as connection:
-            client = connection.default_channel.client
+
+def end_visibility_timeout(fleet, server):
+    """Now is late enough for messages that nobody has acknowledged to come again."""
+    broker = broker_of(fleet)
+    if broker is LIST:
+        with server.client() as client:
             for tag in client.zrange("unacked_index", 0, -1):
                 client.zadd("unacked_index", {tag: 0}, xx=True)
-
-    def end(self):
-        """End the workers; what they have not acknowledged is in its queues again."""
-        for worker in self.workers:
-            worker.teardown()
-
-
-class SqsFleet(Fleet):
-    """The same on Amazon SQS."""
-
-    def __init__(self, broker, sqs, launch, sender):
-        super().__init__(broker, sqs.caller_url, sqs, launch, sender)
-        if broker in (FIFO, FIFO_GROUPS):
-            self.name += ".fifo"
-        elif broker is PREDEFINED:
-            sqs.create(self.name)
-        elif broker is REDRIVE:
-            sqs.create(self.name, SHORT_VISIBILITY, MAX_RECEIVES)
-        self._settings = sqs.settings(self.name, predefined=broker is PREDEFINED)
-        options = self._settings["broker_transport_options"]
-        self._connection = sender.connection(self.url, transport_options=options)
-
-    def _publish(self, task, args, **options):
-        if self.broker is FIFO_GROUPS:
-            options.update(MessageGroupId=uuid4().hex, MessageDeduplicationId=uuid4().hex)
-        route = broker_tasks.route_of(self.broker.kind, self.name)
-        return task.apply_async(args, connection=self._connection, **route, **options)
-
-    def messages_left(self):
-        """How many are in the queue, also in flight."""
-        assert not self.server.dead_letters(self.name)
-        return self.server.count(self.name)
-
-    def end_visibility_timeout(self):
-        """Now is late enough for messages that nobody has acknowledged to come again."""
-        if self.broker is not REDRIVE:  # its timeout is short enough to wait for
-            self.server.end_visibility_timeout(self.name)
+    elif broker.server == "sqs" and broker is not REDRIVE:  # whose timeout is short anyway
+        server.end_visibility_timeout(fleet.queue)
 
 
 def _messages(connection, queue):
@@ -274,139 +189,140 @@ def _messages(connection, queue):
 # --- what is played: each returns the results of its calls --------------------------------------
 
 
-def play_wait(fleet, history, label, store):
-    first = fleet.send(broker_tasks.wait, label)
+def play_wait(fleet, history, label, server):
+    first = send(fleet, "wait", label)
     history.wait_for_starts(label)
-    others = [fleet.send(broker_tasks.wait, label) for _ in range(2)]
-    fleet.wait_for_waiting(*others)
-    fleet.runs_other_tasks()
+    others = [send(fleet, "wait", label) for _ in range(2)]
+    wait_for_waiting(fleet, *others)
+    wait_until(send(fleet, "answer").ready, "a task without a lock has run")
     open_gate(label)
     return [first, *others]
 
 
-def play_join(fleet, history, label, store):
-    first = fleet.send(broker_tasks.join, label)
+def play_join(fleet, history, label, server):
+    first = send(fleet, "join", label)
     history.wait_for_starts(label)
-    second = fleet.send(broker_tasks.join, label)
-    fleet.wait_for_waiting(second)
+    second = send(fleet, "join", label)
+    wait_for_waiting(fleet, second)
     open_gate(label)
     return [first, second]
 
 
-def play_rerun(fleet, history, label, store):
-    first = fleet.send(broker_tasks.rerun, label)
+def play_rerun(fleet, history, label, server):
+    first = send(fleet, "rerun", label)
     history.wait_for_starts(label)
-    second = fleet.send(broker_tasks.rerun, label, 2)
-    if fleet.broker is not FIFO:
-        fleet.wait_for_waiting(second)
-    third = fleet.send(broker_tasks.rerun, label, 3)
-    if fleet.broker is not FIFO:
-        fleet.wait_for_waiting(third)
+    second = send(fleet, "rerun", label, 2)
+    if broker_of(fleet) is not FIFO:
+        wait_for_waiting(fleet, second)
+    third = send(fleet, "rerun", label, 3)
+    if broker_of(fleet) is not FIFO:
+        wait_for_waiting(fleet, third)
     open_gate(label)
     return [first, second, third]
 
 
-def play_queued_and_running(fleet, history, label, store):
-    first = fleet.send(broker_tasks.one_ahead, label)
+def play_queued_and_running(fleet, history, label, server):
+    first = send(fleet, "one_ahead", label)
     history.wait_for_starts(label)
-    second = fleet.send(broker_tasks.one_ahead, label)
-    third = fleet.send(broker_tasks.one_ahead, label)
+    second = send(fleet, "one_ahead", label)
+    third = send(fleet, "one_ahead", label)
     assert (second.is_duplicate, third.is_duplicate, third.id) == (False, True, second.id)
-    fleet.wait_for_waiting(second)
+    wait_for_waiting(fleet, second)
     open_gate(label)
     return [first, second]
 
 
-def play_killed(fleet, history, label, store):
-    first = fleet.send(broker_tasks.wait_late, label)
+def play_killed(fleet, history, label, server):
+    first = send(fleet, "wait_late", label)
     (run,) = history.wait_for_starts(label)
-    fleet.kill_owner_of(run)
+    parent = psutil.Process(run.pid).ppid()
+    (owner,) = [w.container.process for w in alive(fleet) if w.container.process.pid == parent]
+    owner.kill()  # as the kernel does when memory is short; its children end by themselves
+    owner.wait()
     wait_until(lambda: not executes(run.pid), "the child is dead")
     # Not before: what kombu takes from a Redis list while it is killed is lost.
-    second = fleet.send(broker_tasks.wait_late, label)
+    second = send(fleet, "wait_late", label)
     wait_until(
         lambda: (
-            fleet.broker is FIFO  # it is behind the dead run's message
-            or fleet.count(WAITS, second)
+            broker_of(fleet) is FIFO  # it is behind the dead run's message
+            or logged(fleet.workers, WAITS, second)
             or second.id in {each.task_id for each in history.runs(label)}
         ),
         "it waits, or the lock of the dead run was over",
     )
     open_gate(label)
-    if fleet.broker is LIST or fleet.broker.server == "sqs":
-        fleet.end_visibility_timeout()
-    if fleet.broker in (TWO_QUEUES, LIST):
-        fleet.start()
+    end_visibility_timeout(fleet, server)
+    if broker_of(fleet) in (TWO_QUEUES, LIST):
+        fill_up(fleet, alive(fleet))
     return [first, second]
 
 
-def play_store_away(fleet, history, label, store):
+def play_store_away(fleet, history, label, server):
     open_gate(label)
-    store.kill()
-    results = [fleet.send(broker_tasks.wait, label) for _ in range(2)]
-    for each in results:
-        wait_until(lambda each=each: fleet.count("received", each) >= fleet.copies, "it came")
-    if fleet.broker.can_requeue:
-        wait_until(lambda: fleet.count(HAS_ENDED, *results), "one has asked for its lock")
-    store.restart()
+    fleet.lock_server.kill()
+    results = [send(fleet, "wait", label) for _ in range(2)]
+    wait_for_arrival(fleet, *results)
+    if broker_of(fleet).can_requeue:
+        wait_until(lambda: logged(fleet.workers, HAS_ENDED, *results), "one has asked for its lock")
+    fleet.lock_server.restart()
     return results
 
 
-def play_refused(trouble, fleet, history, label, store):
-    if isinstance(fleet.server, GivenRabbitmq):
+def play_refused(trouble, fleet, history, label, server):
+    if isinstance(server, GivenRabbitmq):
         pytest.skip("rabbitmqctl tells RabbitMQ to be troubled, but not one that was given")
-    first = fleet.send(broker_tasks.wait, label)
+    first = send(fleet, "wait", label)
     history.wait_for_starts(label)
     # They come before the trouble, and meet the lock in it
-    others = [fleet.send(broker_tasks.wait, label, countdown=DUE_IN) for _ in range(2)]
-    for each in others:
-        wait_until(lambda each=each: fleet.count("received", each) >= fleet.copies, "it came")
-    with troubled(fleet.server, trouble):
-        fleet.wait_for_waiting(*others)
+    others = [send(fleet, "wait", label, countdown=DUE_IN) for _ in range(2)]
+    wait_for_arrival(fleet, *others)
+    with troubled(server, trouble):
+        wait_for_waiting(fleet, *others)
         open_gate(label)
         wait_until(lambda: all(each.ready() for each in others), "they need no broker to run")
     return [first, *others]
 
 
-def play_denied(fleet, history, label, store):
-    with fleet.server.denying("SendMessage", fleet.name):
-        results = play_wait(fleet, history, label, store)
+def play_denied(fleet, history, label, server):
+    with server.denying("SendMessage", fleet.queue):
+        results = play_wait(fleet, history, label, server)
         wait_until(lambda: all(each.ready() for each in results), "they run all the same")
-    fleet.end()  # for 30 s these workers would not try to requeue a run
+    fleet.teardown()  # for 30 s these workers would not try to requeue a run
     return results
 
 
-def play_long_wait(fleet, history, label, store):
+def play_long_wait(fleet, history, label, server):
     open_gate(label)
-    with broker_tasks.wait.lock(label):
-        results = [fleet.send(task, label) for task in (broker_tasks.wait, broker_tasks.fail)]
-        fleet.wait_for_waiting(*results)
+    with tasks_of(fleet.app).wait.lock(label):
+        results = [send(fleet, name, label) for name in ("wait", "fail")]
+        wait_for_waiting(fleet, *results)
         time.sleep(SHORT_VISIBILITY * (MAX_RECEIVES + 0.5))
-        for worker in [*fleet.workers]:
-            worker.container.kill("SIGTERM")
-            worker.container.wait_for_exit()
-            fleet.start()
+        for worker in alive(fleet):
+            fleet.stop(worker)
+            fill_up(fleet, alive(fleet))
     return results
 
 
-def play_shutdown(fleet, history, label, store):
-    first = fleet.send(broker_tasks.wait, label)
+def play_shutdown(fleet, history, label, server):
+    first = send(fleet, "wait", label)
     history.wait_for_starts(label)
-    second = fleet.send(broker_tasks.wait, label)
-    fleet.wait_for_waiting(second)
-    for worker in fleet.workers:
+    second = send(fleet, "wait", label)
+    wait_for_waiting(fleet, second)
+    stopped = alive(fleet)
+    for worker in stopped:
         worker.container.kill("SIGTERM")
-    for worker in fleet.workers:
+    for worker in stopped:
         wait_until(lambda worker=worker: "Warm shutdown" in worker.logs(), "it stops")
-    if fleet.broker is REDIS_BROADCAST:
-        wait_until(lambda: fleet.count("is lost", first, second) == 3, "all that wait are told")
+    if broker_of(fleet) is REDIS_BROADCAST:
+        wait_until(
+            lambda: logged(fleet.workers, "is lost", first, second) == 3, "all that wait are told"
+        )
     open_gate(label)
-    stopped, fleet.workers = fleet.workers, []
-    fleet.start()
+    new = fill_up(fleet, staying=[])
     for worker in stopped:
         worker.container.wait_for_exit()
-    if fleet.broker.server == "sqs" and not fleet.count("received", second, workers=fleet.workers):
-        fleet.end_visibility_timeout()
+    if broker_of(fleet).server == "sqs" and not logged(new, "received", second):
+        end_visibility_timeout(fleet, server)
     return [first, second]
 
 
@@ -431,39 +347,52 @@ DUE_IN = 4.0
 MOST_DELIVERIES = 30
 
 
+#: Beside the cases that need only running workers, these are in the second tier.
+ALSO_IN_CI = [(CLASSIC, "a worker is killed"), (LIST, "a worker is killed")]
+
+
+def case(broker, mishap):
+    if broker.server == "sqs":
+        marks = [pytest.mark.nightly(part="sqs")]
+    else:
+        is_cheap = mishap.name in (*COUNTED, "the lock Redis is away")
+        marks = [] if is_cheap or (broker, mishap.name) in ALSO_IN_CI else [SLOW]
+    if broker is QUORUM:
+        marks.append(needs_quorum_queues)
+    name = f"{broker.name}-{mishap.name}".replace(" ", "_")
+    return pytest.param(broker, mishap, id=name, marks=marks)
+
+
 @pytest.mark.parametrize(
-    ("broker", "mishap"),
+    ("fleet", "mishap"),
     [
-        pytest.param(
-            broker,
-            mishap,
-            id=f"{broker.name}-{mishap.name}".replace(" ", "_"),
-            marks=[pytest.mark.sqs] if broker.server == "sqs" else [],
-        )
-        for broker in BROKERS
-        for mishap in MISHAPS
+        case(broker, mishap)
+        for broker, mishap in product(BROKERS, MISHAPS)
         if broker.name in mishap.outcomes
     ],
+    indirect=["fleet"],
+    scope="module",  # or each case would get new workers
 )
 def test_what_becomes_of_runs_that_cannot_start_at_once(
-    broker, mishap, fleets, history, label, store, new_log
+    fleet, mishap, server, history, label, new_log
 ):
-    fleet, outcome = fleets(broker), mishap.outcomes[broker.name]
+    broker = broker_of(fleet)
+    outcome = mishap.outcomes[broker.name]
     if mishap.name == "a warm shutdown" and celery.VERSION < (5, 7):
         # It may hang then, and is killed. Workers whose queue has just refused a run would have
         # kept the next ones, and those would be lost.
-        fleet.end()
-    fleet.start()
-    for worker in fleet.workers:
+        fleet.teardown()
+    fill_up(fleet, alive(fleet))
+    for worker in alive(fleet):
         new_log(worker)
 
-    results = PLAYS[mishap.name](fleet, history, label, store)
+    results = PLAYS[mishap.name](fleet, history, label, server)
 
     # Each call comes to its end, in as many bodies as the table says, one at a time
     ids = [each.id for each in results]
     expected = Counter(dict(zip(ids, outcome.bodies, strict=True)))
     most = Counter(dict(zip(ids, outcome.most_bodies or outcome.bodies, strict=True)))
-    published = fleet.copies * len(results)
+    published = copies(fleet) * len(results)
     # With a short visibility timeout, workers publish waiting runs again in time.
     is_counted = mishap.name in COUNTED and broker is not REDRIVE
 
@@ -471,15 +400,23 @@ def test_what_becomes_of_runs_that_cannot_start_at_once(
         return Counter(run.task_id for run in history.runs(label) if run.is_over)
 
     def received():
-        return fleet.count("received", *results)
+        return logged(fleet.workers, "received", *results)
 
     def sent():
-        return published + fleet.count(GOES_BACK, *results)
+        return published + logged(fleet.workers, GOES_BACK, *results)
+
+    def is_at_rest():
+        """No worker that lives has any of these calls, and no queue has a message."""
+        workers = alive(fleet)
+        has_ended_all = logged(workers, "received", *results) == logged(
+            workers, HAS_ENDED, *results
+        )
+        return has_ended_all and not messages_left(fleet, server)
 
     wait_until(lambda: bodies() >= expected, f"{outcome.bodies} bodies have ended")
     if is_counted:
         wait_until(lambda: received() >= sent(), "all that was sent is delivered")
-    wait_until(lambda: fleet.is_at_rest(results), "all that was delivered is done with")
+    wait_until(is_at_rest, "all that was delivered is done with")
     for each, state in zip(results, outcome.states, strict=True):
         allowed = state.split(" or ")
         wait_until(lambda each=each, ok=allowed: each.state in ok, f"{each.id} is {state}")
@@ -492,5 +429,5 @@ def test_what_becomes_of_runs_that_cannot_start_at_once(
     else:
         assert received() <= published * MOST_DELIVERIES
     if mishap.name == "a warm shutdown":  # the last one
-        fleet.end()
-        wait_until(lambda: fleet.messages_left() == 0, "no queue holds a message")
+        fleet.teardown()
+        wait_until(lambda: messages_left(fleet, server) == 0, "no queue holds a message")

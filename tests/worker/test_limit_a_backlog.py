@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import json
 import re
-from uuid import uuid4
 
 from celery.bin.base import CLIContext
 from click.testing import CliRunner
 
-from celery_singleton_lock import locks
+from broker_tasks import tasks_of
 from celery_singleton_lock.cli import singleton
 from celery_singleton_lock.worker.backlog.survey import waiting_in_backlogs
-from discard_app import add_tasks
 from waiting import DEADLINE, wait_until
 from worker_app import open_gate
 
@@ -20,12 +18,9 @@ from worker_app import open_gate
 MANY = 200
 
 
-def test_limit_changes_what_a_backlog_waits_for(settings, new_app, start_worker, history, label):
-    name = uuid4().hex
-    own = {"task_default_queue": name, "singleton_key_prefix": f"{name}:", "control_exchange": name}
-    own |= {"broker_url": settings["broker_url"], "accept_content": ["json"]}
-    own["broker_transport_options"] = {"global_keyprefix": f"{name}:"}
-    app = add_tasks(new_app(**own))
+def test_limit_changes_what_a_backlog_waits_for(new_fleet, history, label):
+    fleet = new_fleet(own_lock_server=True, include=["broker_tasks"])
+    app, export = fleet.app, tasks_of(fleet.app).export
     app.set_current()
 
     def operator(*words):
@@ -35,14 +30,14 @@ def test_limit_changes_what_a_backlog_waits_for(settings, new_app, start_worker,
         return result.stdout
 
     def limit(*words):
-        return operator("limit", "long.export", f"label={label!r}", *words)
+        return operator("limit", export.name, f"label={label!r}", *words)
 
     # Given two running bodies, which is the limit, and a line that reaches into a backlog
-    start_worker(app_module="discard_app", pool="threads", concurrency=8, include=None, **own)
-    export, key = app.tasks["long.export"], app.tasks["long.export"].lock(label).key
+    fleet.start(pool="threads", concurrency=8)
+    key = export.lock(label).key
     results = [export.delay(label, number) for number in range(2 + MANY)]
     history.wait_for_starts(label, count=2)
-    wait_until(lambda: locks(app).status(key).waiting == MANY, "all others wait")
+    wait_until(lambda: fleet.locks.status(key).waiting == MANY, "all others wait")
     wait_until(lambda: waiting_in_backlogs(app), "some are in a backlog")
 
     # When the limit is raised, under a rate that allows fewer starts, then just those start
@@ -52,7 +47,7 @@ def test_limit_changes_what_a_backlog_waits_for(settings, new_app, start_worker,
 
     # And the operator sees who waits, why, and for how long
     def seen():
-        return json.loads(operator("holder", "long.export", json.dumps(label), "-wj"))
+        return json.loads(operator("holder", export.name, json.dumps(label), "-wj"))
 
     def is_all_listed():
         return len(seen()["waiters"]) + waiting_in_backlogs(app)[key] == MANY - 3

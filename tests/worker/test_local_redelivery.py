@@ -3,18 +3,18 @@
 from __future__ import annotations
 
 from contextlib import contextmanager
+from itertools import product
 
 import pytest
 
-import broker_tasks
-from one_queue import KINDS, OneQueue, needs_quorum_queues
+from broker_tasks import tasks
 from rabbitmq_server import GivenRabbitmq, RabbitmqServer
 from rabbitmq_troubles import REFUSALS
+from tiers import IN_CI, SLOW, row
 from timeline import overlaps
 from waiting import DEADLINE, wait_until
 from worker_app import open_gate
-
-pytestmark = pytest.mark.table
+from worker_fleet import NO_REMOTE_CONTROL, needs_quorum_queues
 
 
 @pytest.fixture
@@ -23,51 +23,56 @@ def labels(new_label):
 
 
 @pytest.fixture
-def start_conflict(new_queue, history, labels):
+def start_conflict(new_fleet, history, labels):
     """Has a run ask for a lock that another worker has, in the one slot of its own worker.
 
-    Returns its queue and its worker; that run, and one behind it that needs no lock. It asks for
+    Returns its fleet and its worker; that run, and one behind it that needs no lock. It asks for
     the lock when the gate of the second label is opened.
     """
 
-    def start_conflict(kind="direct", task=broker_tasks.wait, new_queue=new_queue):
-        elsewhere, queue = new_queue("direct"), new_queue(kind)
+    def start_conflict(kind="direct", task=tasks.wait, **settings):
+        settings |= {"include": ["broker_tasks"], **NO_REMOTE_CONTROL}
+        elsewhere, fleet = new_fleet("direct", **settings), new_fleet(kind, **settings)
         elsewhere.start()
         elsewhere.send(task, labels[0])
-        (worker,) = queue.start(concurrency=1)
-        queue.send(task, labels[1])
+        (worker,) = fleet.start(concurrency=1)
+        fleet.send(task, labels[1])
         history.wait_for_starts(*labels, count=2)
-        (waiter,), (plain,) = queue.send(task, labels[0]), queue.send(broker_tasks.answer)
+        (waiter,), (plain,) = fleet.send(task, labels[0]), fleet.send(tasks.answer)
         # More than the worker takes: a quorum queue is full only by those that nobody has
-        queue.send(broker_tasks.arrive, count=20)
+        fleet.send(tasks.arrive, count=20)
         wait_until(lambda: f"[{plain.id}] received" in worker.logs(), "all are in the worker")
-        return queue, worker, waiter, plain
+        return fleet, worker, waiter, plain
 
     return start_conflict
 
 
 @pytest.fixture
 def refused(start_conflict, troubled, labels):
-    """A block in which a worker may not requeue a run: their queue, and these two."""
+    """A block in which a worker may not requeue a run: their fleet, and these two."""
 
     @contextmanager
     def refused():
-        queue, worker, waiter, plain = start_conflict()
+        fleet, worker, waiter, plain = start_conflict()
         with troubled("its user may not write there"):
             open_gate(labels[1])
             plain.get(timeout=DEADLINE)
-            yield queue, worker, waiter
+            yield fleet, worker, waiter
 
     return refused
 
 
-@pytest.mark.parametrize("task", [broker_tasks.wait, broker_tasks.wait_late], ids=["early", "late"])
-@pytest.mark.parametrize("why", REFUSALS)
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize(
+    ("kind", "why", "task"),
+    [
+        row(IN_CI if case == ("quorum", "the queue is full", "wait") else SLOW, *case)
+        for case in product(["direct", "quorum"], REFUSALS, ["wait", "wait_late"])
+    ],
+)
 def test_a_run_that_its_queue_refuses_gets_its_lock(
     start_conflict, troubled, history, labels, kind, why, task
 ):
-    _, worker, waiter, plain = start_conflict(kind, task)
+    _, worker, waiter, plain = start_conflict(kind, getattr(tasks, task))
 
     with troubled(why):
         open_gate(labels[1])
@@ -84,16 +89,13 @@ def test_a_run_that_its_queue_refuses_gets_its_lock(
     assert overlaps(runs) == 0
 
 
+@pytest.mark.nightly(part="failovers")
 @needs_quorum_queues
-def test_a_run_whose_queue_has_lost_too_many_nodes_gets_its_lock(
-    start_conflict, rabbitmq, app, launch_worker, labels
-):
+def test_a_run_whose_queue_has_lost_too_many_nodes_gets_its_lock(start_conflict, rabbitmq, labels):
     if isinstance(rabbitmq, GivenRabbitmq):
         pytest.skip("stops a node of a cluster, but not one that was given")
     with RabbitmqServer() as node, RabbitmqServer(node) as other:
-        _, _, waiter, plain = start_conflict(
-            "quorum", new_queue=lambda kind: OneQueue(kind, node.url, app, launch_worker)
-        )
+        _, _, waiter, plain = start_conflict("quorum", broker_url=node.url)
 
         with other.down():
             open_gate(labels[1])
@@ -103,6 +105,7 @@ def test_a_run_whose_queue_has_lost_too_many_nodes_gets_its_lock(
             assert waiter.get(timeout=DEADLINE) == waiter.id
 
 
+@SLOW
 def test_a_refused_run_outlives_the_connection(refused, rabbitmq, history, labels):
     with refused() as (_, worker, waiter):
         rabbitmq.close_connections()
@@ -113,8 +116,9 @@ def test_a_refused_run_outlives_the_connection(refused, rabbitmq, history, label
     assert len(history.wait_for_ends(labels[0], count=2)) == 2
 
 
+@SLOW
 def test_a_refused_run_is_in_its_queue_again_when_its_worker_has_stopped(refused, labels):
-    with refused() as (queue, worker, waiter):
+    with refused() as (fleet, worker, waiter):
         pass
 
     worker.container.kill("SIGTERM")
@@ -123,10 +127,11 @@ def test_a_refused_run_is_in_its_queue_again_when_its_worker_has_stopped(refused
     worker.container.wait_for_exit()
 
     assert not waiter.ready()
-    queue.start()
+    fleet.start()
     assert waiter.get(timeout=DEADLINE) == waiter.id
 
 
+@SLOW
 def test_a_refused_run_that_is_lost_with_its_worker_is_reported_to_its_caller(refused, labels):
     with refused() as (_, worker, waiter):
         worker.container.kill("SIGTERM")

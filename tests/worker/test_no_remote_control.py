@@ -14,23 +14,23 @@ from uuid import uuid4
 import pytest
 from amqp.exceptions import NotFound
 from celery import Celery
-from celery.bin.base import CLIContext
-from click.testing import CliRunner
 
 from celery_singleton_lock import ConfigurationError, locks
-from celery_singleton_lock.cli import singleton
 from celery_singleton_lock.worker.backlog.survey import waiting_in_backlogs
 from celery_singleton_lock.worker.waiting.overflow import LONGEST_LINE
 from celery_singleton_lock.worker.waiting.report import REPORTED
-from waiting import DEADLINE, SHORT_TTL, wait_until
+from operator_commands import run_command
+from tiers import IN_CI, ORDER, SLOW, for_each, row
+from waiting import DEADLINE, LOCK_TTL, SHORT_TTL, wait_until
 from worker_app import open_gate
+from worker_fleet import NO_REMOTE_CONTROL
 from workflow_app import add_tasks
 
 pytestmark = [
     pytest.mark.filterwarnings("ignore:The ``noload`` loader"),  # kombu's, with SQLAlchemy 2.1
 ]
 
-OFF = {"worker_enable_remote_control": False}
+ON_SQS = pytest.mark.nightly(part="sqs")
 #: More calls than the store lists for one worker.
 WAITING = REPORTED + 2
 #: When one lock of a killed worker first looks dead, another may have only a fifth of its ttl left.
@@ -94,7 +94,14 @@ def on_sqlalchemy(request, _):
 def on_filesystem(request, _):
     folder = request.getfixturevalue("tmp_path")
     options = dict.fromkeys(("data_folder_in", "data_folder_out", "control_folder"), str(folder))
-    yield {"broker_url": "filesystem://localhost", "broker_transport_options": options, **OFF}, {}
+    yield (
+        {
+            "broker_url": "filesystem://localhost",
+            "broker_transport_options": options,
+            **NO_REMOTE_CONTROL,
+        },
+        {},
+    )
     assert not list(folder.glob("*pidbox*"))
 
 
@@ -103,13 +110,13 @@ def on_redis(request, _):
     with server.client() as client, closing(client.pubsub()) as listener:
         listener.psubscribe("*pidbox*")
         assert listener.get_message(timeout=DEADLINE)["type"] == "psubscribe"
-        yield {"broker_url": server.url(), **OFF}, {}
+        yield {"broker_url": server.url(), **NO_REMOTE_CONTROL}, {}
         assert (listener.get_message(), client.keys("*pidbox*")) == (None, [])
 
 
 def on_rabbitmq(request, name):
     settings = {"broker_url": request.getfixturevalue("rabbitmq").url, "control_exchange": name}
-    yield {**settings, **OFF}, {}
+    yield {**settings, **NO_REMOTE_CONTROL}, {}
     with request.getfixturevalue("new_app")(**settings).connection() as connection:
         with pytest.raises(NotFound):
             connection.channel().exchange_declare(f"{name}.pidbox", "fanout", passive=True)
@@ -129,126 +136,125 @@ BROKERS = {
 }
 
 
-class Fleet:
-    """One queue, with an app for its callers and one for the commands."""
+def settings_of(name):
+    """What workers, callers and commands agree on, whatever the broker."""
+    return {
+        "task_default_queue": name,
+        "singleton_key_prefix": f"{name}:",
+        "singleton_lock_ttl": SHORT_TTL,
+        "task_time_limit": 10 * DEADLINE,
+        "task_reject_on_worker_lost": True,
+        "task_routes": {"flow.three": {"queue": f"spare-{name}"}},  # nobody declares it
+        "include": [],
+    }
 
-    def __init__(self, name, settings, of_commands, new_app, start_worker):
-        self.label, self._start_worker = name, start_worker
-        self.settings = {
-            "task_default_queue": name,
-            "singleton_key_prefix": f"{name}:",
-            "singleton_lock_ttl": SHORT_TTL,
-            "task_time_limit": 10 * DEADLINE,
-            "task_reject_on_worker_lost": True,
-            "task_routes": {"flow.three": {"queue": f"spare-{name}"}},  # nobody declares it
-            "include": [],
-            **settings,
-        }
-        self.caller = add_tasks(new_app(**self.settings))
-        self._new_app = partial(new_app, **self.settings | of_commands)
-        self.app = self.new_app()
-        self.key = self.app.tasks["flow.locked"].lock(name).key
 
-    def use_ttl(self, seconds):
-        """For the commands, and for workers that start from now on."""
-        self.settings["singleton_lock_ttl"] = seconds
-        self.app = self.new_app(singleton_lock_ttl=seconds)
+@pytest.fixture
+def fleet(request, new_fleet, new_app):
+    """A queue without workers. Its setting ``of_commands`` has what differs for the commands."""
+    name = f"unasked-{uuid4().hex[:12]}"
+    own = {"app_module": "workflow_app", "concurrency": 4, **settings_of(name)}
+    for settings, of_commands in BROKERS[getattr(request, "param", "redis")](request, name):
+        fleet = new_fleet(**own | settings, of_commands=of_commands)
+        add_tasks(fleet.app)
+        yield fleet
+        open_gate(fleet.queue)
 
-    def new_app(self, **settings):
-        """An app for the commands, without the tasks that share a lock name with those in use."""
-        app = add_tasks(self._new_app(**settings))
+
+@pytest.fixture
+def operator(new_app):
+    """Makes an app for the commands, without the tasks that share a lock name with those in use."""
+
+    def operator(settings, **changed):
+        app = add_tasks(new_app(**settings | settings.get("of_commands", {}) | changed))
         for name in {*app.tasks} - {"flow.locked", "flow.wait", "flow.three", "flow.plain"}:
             app.tasks.unregister(name)
         return app
 
-    def start(self):
-        return self._start_worker(app_module="workflow_app", concurrency=4, **self.settings)
-
-    def send(self, task, *args, **options):
-        if self.settings["task_default_queue"].endswith(".fifo"):
-            options["MessageGroupId"] = uuid4().hex
-        return self.caller.tasks[task].apply_async(args, **options)
-
-    def fill_line(self, history, count):
-        self.send("flow.locked", self.label, self.label, task_id="holder")
-        history.wait_for_starts(self.label)
-        results = [self.send("flow.locked", self.label) for _ in range(count)]
-        wait_until(lambda: locks(self.app).status(self.key).waiting == count, "all are in line")
-        return results
-
-    def run(self, command, app=None):
-        context = CLIContext(app or self.app, no_color=True, workdir=None, quiet=False)
-        result = CliRunner().invoke(singleton, shlex.split(command), obj=context)
-        if not isinstance(result.exception, (SystemExit, type(None))):
-            raise result.exception
-        return result.exit_code, result.output
+    return operator
 
 
-@pytest.fixture
-def fleet(request, new_app, start_worker):
-    name = f"unasked-{uuid4().hex[:12]}"
-    for settings, of_commands in BROKERS[getattr(request, "param", "redis")](request, name):
-        yield Fleet(name, settings, of_commands, new_app, start_worker)
-        open_gate(name)
+def run(app, command):
+    return run_command(app, *shlex.split(command))
+
+
+def send(fleet, task, *args, **options):
+    if fleet.queue.endswith(".fifo"):
+        options["MessageGroupId"] = uuid4().hex
+    return fleet.app.tasks[task].apply_async(args, **options)
+
+
+def fill_line(fleet, app, history, count):
+    """Start a run whose label is the name of the queue, and line up so many calls behind it."""
+    label = fleet.queue
+    send(fleet, "flow.locked", label, label, task_id="holder")
+    history.wait_for_starts(label)
+    results = [send(fleet, "flow.locked", label) for _ in range(count)]
+    key = app.tasks["flow.locked"].lock(label).key
+    wait_until(lambda: locks(app).status(key).waiting == count, "all are in line")
+    return results
 
 
 @pytest.mark.parametrize(
     "fleet",
-    [pytest.param(each, marks=[pytest.mark.matrix] * (each != "redis")) for each in BROKERS],
+    [row(ON_SQS if "sqs" in each else SLOW, each) for each in BROKERS],
     indirect=True,
 )
-def test_each_command_tells_the_living_from_the_dead_by_their_renewals(fleet, history):
+def test_each_command_tells_the_living_from_the_dead_by_their_renewals(fleet, operator, history):
     # Given a run with a line behind it, and workflows whose first run or step runs, or whose step
     # waits for its countdown
-    fleet.use_ttl(LONGER_TTL)
-    worker, label = fleet.start(), fleet.label
-    fleet.fill_line(history, WAITING)
-    fleet.send("flow.wait", f"first-{label}", None, label, task_id="of-first")
+    (worker,) = fleet.start(singleton_lock_ttl=LONGER_TTL)
+    app, label = operator(fleet.settings, singleton_lock_ttl=LONGER_TTL), fleet.queue
+    key = app.tasks["flow.locked"].lock(label).key
+    fill_line(fleet, app, history, WAITING)
+    send(fleet, "flow.wait", f"first-{label}", None, label, task_id="of-first")
     for kind, options in ("running", {}), ("delayed", {"countdown": 5 * DEADLINE}):
         name = f"{kind}-{label}"
-        step = fleet.caller.signature("flow.plain", (name, label), task_id=name, **options)
-        before = fleet.caller.signature("flow.plain", (f"before-{name}",))
+        step = fleet.app.signature("flow.plain", (name, label), task_id=name, **options)
+        before = fleet.app.signature("flow.plain", (f"before-{name}",))
         steps = before | step.set(immutable=True) | before.clone().set(immutable=True)
-        fleet.send("flow.wait", name, steps, task_id=f"of-{kind}")
+        send(fleet, "flow.wait", name, steps, task_id=f"of-{kind}")
     history.wait_for_starts(f"first-{label}-first", f"running-{label}", count=2)
     history.wait_for_ends(f"before-delayed-{label}")
-    wait_until(lambda: "0 running, 1 queued" in fleet.run("list")[1], "the last step is queued")
+    wait_until(lambda: "0 running, 1 queued" in run(app, "list")[1], "the last step is queued")
     names = {
         "label": label,
         "worker": worker.hostname(),
-        "key": fleet.key,
-        "waiter": locks(fleet.app).line(fleet.key)[0].task_id,
+        "key": key,
+        "waiter": locks(app).line(key)[0].task_id,
     }
     time.sleep(LONGER_TTL / 2)  # by now, whatever is not renewed looks dead
 
     # Then no command doubts them, and each says what it has not checked
     for command, code, in_text, in_json in COMMANDS:
-        ended, text = fleet.run(command.format(**names))
+        ended, text = run(app, command.format(**names))
         assert (ended, in_text in text, DOUBT.search(text)) == (code, True, None), (command, text)
         if in_json:
             assert "remote control" in text, (command, text)
-            ended, text = fleet.run(f"{command.format(**names)} --json")
+            ended, text = run(app, f"{command.format(**names)} --json")
             assert (ended, in_json in text) == (code, True), (command, text)
             assert text == "[]\n" or '"not_checked": [' in text, (command, text)
     with pytest.raises(ConfigurationError, match="remote control"):
-        locks(fleet.app).discard(fleet.key)
+        locks(app).discard(key)
 
     # When the worker is killed, the commands find that out, and release what it had
     worker.kill()
-    wait_until(lambda: "dead" in fleet.run("list --task flow.locked")[1], "the holder is dead")
-    (code, text), why = fleet.run("doctor"), fleet.run("why holder --json")[1]
+    wait_until(lambda: "dead" in run(app, "list --task flow.locked")[1], "the holder is dead")
+    (code, text), why = run(app, "doctor"), run(app, "why holder --json")[1]
     assert (code, "stopped renewing" in text, json.loads(why)["is_alive"]) == (1, True, False)
     dead = "list --state dead --task flow.wait --json"
-    wait_until(lambda: "of-running" in fleet.run(dead)[1], "the workflow is dead")
-    assert fleet.run("release of-running --yes")[0] == 0
+    wait_until(lambda: "of-running" in run(app, dead)[1], "the workflow is dead")
+    assert run(app, "release of-running --yes")[0] == 0
 
 
-def test_release_watches_the_renewals_and_does_not_trust_its_own_ttl(fleet, history):
-    worker, label = fleet.start(), fleet.label
-    fleet.fill_line(history, 0)
-    fleet.send("flow.wait", f"first-{label}", None, label, task_id="of-first")
-    step = fleet.caller.signature("flow.plain", (f"step-{label}", label), immutable=True)
-    fleet.send("flow.wait", f"running-{label}", step, task_id="of-running")
+@ORDER
+def test_release_watches_the_renewals_and_does_not_trust_its_own_ttl(fleet, operator, history):
+    (worker,) = fleet.start()
+    app, label = operator(fleet.settings), fleet.queue
+    fill_line(fleet, app, history, 0)
+    send(fleet, "flow.wait", f"first-{label}", None, label, task_id="of-first")
+    step = fleet.app.signature("flow.plain", (f"step-{label}", label), immutable=True)
+    send(fleet, "flow.wait", f"running-{label}", step, task_id="of-running")
     history.wait_for_starts(f"first-{label}-first", f"step-{label}", count=2)
 
     for holder, factor, said in (
@@ -256,31 +262,33 @@ def test_release_watches_the_renewals_and_does_not_trust_its_own_ttl(fleet, hist
         ("of-first", 10, "It is renewing its lock"),
         ("of-running", 0.1, "its remaining steps will fail"),
     ):
-        mistaken = fleet.new_app(singleton_lock_ttl=max(1, factor * SHORT_TTL))
+        mistaken = operator(fleet.settings, singleton_lock_ttl=max(1, factor * SHORT_TTL))
         time.sleep(0.5)  # longer than the shortest of these ttls allows between two renewals
-        code, text = fleet.run(f"release {holder} --yes", mistaken)
+        code, text = run(mistaken, f"release {holder} --yes")
         assert (code, said in text) == (1, True), text
 
     worker.kill()
-    code, text = fleet.run("release holder --yes")
+    code, text = run(app, "release holder --yes")
     assert (code, "Released" in text) == (0, True), text
 
 
-def test_why_reads_a_redis_queue_and_does_not_guess_who_consumes_it(fleet):
-    code, text = fleet.run(f"why {fleet.send('flow.locked', fleet.label).id}")
+def test_why_reads_a_redis_queue_and_does_not_guess_who_consumes_it(fleet, operator):
+    result = send(fleet, "flow.locked", fleet.queue)
+
+    code, text = run(operator(fleet.settings), f"why {result.id}")
 
     assert (code, "is waiting in the queue" in text, DOUBT.search(text)) == (0, True, None)
 
 
-@pytest.mark.matrix
-@pytest.mark.parametrize("fleet", ["redis", "rabbitmq"], indirect=True)
-def test_discard_ends_the_calls_in_a_backlog_and_names_those_that_stay(fleet, history):
-    fleet.start()
-    results = fleet.fill_line(history, 3 * LONGEST_LINE)
-    wait_until(lambda: waiting_in_backlogs(fleet.app), "the line has a backlog")
+@for_each("fleet", indirect=True, redis=IN_CI, rabbitmq=SLOW)
+def test_discard_ends_the_calls_in_a_backlog_and_names_those_that_stay(fleet, operator, history):
+    fleet.start(singleton_lock_ttl=LOCK_TTL)
+    app = operator(fleet.settings, singleton_lock_ttl=LOCK_TTL)
+    results = fill_line(fleet, app, history, 3 * LONGEST_LINE)
+    wait_until(lambda: waiting_in_backlogs(app), "the line has a backlog")
 
-    code, text = fleet.run("discard flow.locked --yes")
-    open_gate(fleet.label)
+    code, text = run(app, "discard flow.locked --yes")
+    open_gate(fleet.queue)
 
     wait_until(lambda: all(each.ready() for each in results), "each has run, or was discarded")
     count = sum(each.state == "REVOKED" for each in results)
@@ -288,18 +296,17 @@ def test_discard_ends_the_calls_in_a_backlog_and_names_those_that_stay(fleet, hi
     assert 0 < count < len(results)
 
 
-@pytest.mark.matrix
 @pytest.mark.parametrize("trouble", ["none", "denied", "invalid queue"])
-def test_doctor_reads_the_redrive_policy_or_says_why_it_could_not(sqs, new_app, trouble):
+def test_doctor_reads_the_redrive_policy_or_says_why_it_could_not(sqs, operator, trouble):
     name = sqs.create(f"unasked-{uuid4().hex[:12]}", max_receives=1)
     # kombu refuses to connect if a FIFO queue has the name of a standard one.
     invalid = {"predefined_queues": {name: {"url": sqs.url(f"{name}.fifo")}}}
     settings = sqs.settings(name, **invalid if trouble == "invalid queue" else {})
-    fleet = Fleet(name, settings, {}, new_app, None)
+    app = operator(settings_of(name) | settings)
 
     with sqs.denying("GetQueueAttributes" if trouble == "denied" else "", name):
-        code, text = fleet.run("doctor --json")
-        others = [fleet.run(each)[0] for each in ("discard flow.locked --yes", "requeue", "list")]
+        code, text = run(app, "doctor --json")
+        others = [run(app, each)[0] for each in ("discard flow.locked --yes", "requeue", "list")]
 
     where, said = {
         "none": ("concerns", "maxReceiveCount of 1"),
@@ -310,26 +317,24 @@ def test_doctor_reads_the_redrive_policy_or_says_why_it_could_not(sqs, new_app, 
     assert said in json.loads(text)[where][-1]
 
 
-@pytest.mark.matrix
 @pytest.mark.parametrize("predefined", [False, True])
-def test_doctor_does_not_wait_for_an_sqs_that_is_silent(sqs, new_app, predefined):
+def test_doctor_does_not_wait_for_an_sqs_that_is_silent(sqs, operator, predefined):
     name = sqs.create(f"unasked-{uuid4().hex[:12]}")
     with socket.create_server(("127.0.0.1", 0)) as silent:
         url = f"sqs://a:b@127.0.0.1:{silent.getsockname()[1]}"
-        fleet = Fleet(name, sqs.settings(name, predefined), {"broker_url": url}, new_app, None)
+        app = operator(settings_of(name) | sqs.settings(name, predefined), broker_url=url)
         began = time.monotonic()
 
-        code, text = fleet.run("doctor --json")
+        code, text = run(app, "doctor --json")
 
     assert time.monotonic() - began < 60, "boto3 waits a minute for each of several tries"
     assert (code, "timeout" in json.loads(text)["not_checked"][-1]) == (0, True)
 
 
-@pytest.mark.matrix
-def test_why_creates_no_queue_to_look_for_an_rpc_result(sqs, settings, new_app):
+def test_why_creates_no_queue_to_look_for_an_rpc_result(sqs, settings):
     name, before = f"unasked-{uuid4().hex[:12]}", sqs.queues()
     changes = {**settings, **sqs.settings(name), "result_backend": "rpc://", "include": []}
     with Celery(set_as_current=False, changes=changes) as app:
-        code, _ = Fleet(name, {}, {}, new_app, None).run("why nobody", app)
+        code, _ = run(app, "why nobody")
 
     assert (code, sqs.queues()) == (1, before)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from other_transports import NOLOAD, url_of
+from tiers import SLOW, row
 from waiting import DEADLINE, wait_until
 from worker_app import add, run_in_line, run_in_line_late
 
@@ -17,9 +18,9 @@ ROUTE = {"exchange": "shop", "routing_key": "order.new"}
     ("broker", "pool", "task"),
     [
         ("pubsub", "prefork", run_in_line),
-        pytest.param("kafka", "prefork", run_in_line_late, marks=pytest.mark.matrix),
-        pytest.param("kafka", "threads", run_in_line, marks=pytest.mark.matrix),
-        pytest.param("database", "threads", run_in_line_late, marks=pytest.mark.matrix),
+        row(SLOW, "kafka", "prefork", run_in_line_late),
+        row(SLOW, "kafka", "threads", run_in_line),
+        row(SLOW, "database", "threads", run_in_line_late),
     ],
 )
 def test_runs_that_wait_for_their_lock_or_their_eta_outlive_a_warm_stop(

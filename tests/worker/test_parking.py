@@ -5,53 +5,53 @@ from __future__ import annotations
 import pytest
 
 from asking import ask, command
+from tiers import IN_CI, QUICK, SLOW, for_each
 from waiting import DEADLINE, wait_until
 from worker_app import hold_in_line, open_gate, run, run_in_line
 
 
 @pytest.fixture
-def waiting(shared_worker, start_worker, new_log, history, label):
-    """Runs on a worker with one slot, for a lock that another worker has."""
+def line_up(shared_worker, new_log, history, label):
+    """Sends so many runs to a worker, where they wait for a lock that another worker has."""
 
-    def waiting(pool, count=3, **settings):
-        hold_in_line.apply_async((label,), queue=shared_worker("prefork").worker_queue)
+    def line_up(worker, count):
+        hold_in_line.apply_async((label,), queue=shared_worker("prefork", 2).worker_queue)
         history.wait_for_starts(label)
-        worker = start_worker(pool=pool, concurrency=1, **settings)
-        log = new_log(worker)
-        results = [
-            run_in_line.apply_async((label,), queue=worker.worker_queue) for _ in range(count)
-        ]
+        log, queue = new_log(worker), worker.worker_queue
+        results = [run_in_line.apply_async((label,), queue=queue) for _ in range(count)]
         for each in results:
             wait_until(lambda each=each: f"[{each.id}] is waiting in line" in log(), "it waits")
-        return worker, results
+        return results
 
-    return waiting
+    return line_up
 
 
-@pytest.mark.parametrize("pool", ["prefork", "threads", "solo", "gevent"])
-def test_who_waits_fills_no_slot(waiting, label, new_label, pool):
-    worker, results = waiting(pool)
+@for_each("worker", indirect=True, prefork=QUICK, threads=IN_CI, solo=IN_CI, gevent=IN_CI)
+def test_who_waits_fills_no_slot(worker, line_up, label, new_label):
+    results = line_up(worker, 9)  # more than any shared worker has slots
 
     other = run.apply_async((new_label(),), queue=worker.worker_queue)
 
     assert other.get(timeout=DEADLINE)
     assert not any(each.ready() for each in results)
     open_gate(label)
-    assert [each.get(timeout=DEADLINE) for each in results] == [label] * 3
+    assert [each.get(timeout=DEADLINE) for each in results] == [label] * 9
 
 
-def test_who_waits_is_shown_with_what_waits_for_its_time(waiting, app, label):
-    worker, (result,) = waiting("prefork", count=1)
+@QUICK
+def test_who_waits_is_shown_with_what_waits_for_its_time(worker, line_up, app, label):
+    (result,) = line_up(worker, 1)
 
     scheduled = ask(app, worker.hostname(), "scheduled")
 
-    assert [each["request"]["id"] for each in scheduled] == [result.id]
+    assert [each["request"]["id"] for each in scheduled].count(result.id) == 1
     open_gate(label)
     result.get(timeout=DEADLINE)
 
 
-def test_a_task_with_a_rate_limit_waits_in_its_queue(waiting, app, history, label):
-    worker, (first,) = waiting("prefork", count=1)
+def test_a_task_with_a_rate_limit_waits_in_its_queue(start_worker, line_up, app, label):
+    worker = start_worker(concurrency=1)
+    (first,) = line_up(worker, 1)
     command(app, worker.hostname(), "rate_limit", task_name=run_in_line.name, rate_limit="100/s")
 
     second = run_in_line.apply_async((label,), queue=worker.worker_queue)
@@ -61,9 +61,11 @@ def test_a_task_with_a_rate_limit_waits_in_its_queue(waiting, app, history, labe
     assert [each.get(timeout=DEADLINE) for each in (first, second)] == [label] * 2
 
 
-def test_who_waits_does_not_mind_what_becomes_of_the_pool(waiting, app, label):
+@SLOW
+def test_who_waits_does_not_mind_what_becomes_of_the_pool(start_worker, line_up, app, label):
     settings = {"worker_pool_restarts": True, "worker_max_tasks_per_child": 1}
-    worker, results = waiting("prefork", count=2, **settings)
+    worker = start_worker(concurrency=1, **settings)
+    results = line_up(worker, 2)
 
     for change in ("pool_grow", "pool_restart"):
         getattr(app.control, change)(destination=[worker.hostname()], reply=True)
@@ -72,7 +74,7 @@ def test_who_waits_does_not_mind_what_becomes_of_the_pool(waiting, app, label):
     assert [each.get(timeout=DEADLINE) for each in results] == [label] * 2
 
 
-@pytest.mark.matrix
+@SLOW
 def test_runs_that_a_dead_worker_had_parked_do_not_wait_for_the_visibility_timeout(
     start_worker, kill_settings, broker_server, sender, history, label
 ):
@@ -100,7 +102,7 @@ def test_runs_that_a_dead_worker_had_parked_do_not_wait_for_the_visibility_timeo
 def test_beyond_the_cap_other_tasks_still_run_and_the_oldest_calls_go_first(
     start_worker, history, label, new_label
 ):
-    worker = start_worker(app_module="backlog_app", concurrency=2)
+    worker = start_worker(patched={"worker.waiting.parking.MOST_PARKED": 10})
     queue = worker.worker_queue
     hold_in_line.apply_async((label,), queue=queue)
     history.wait_for_starts(label)

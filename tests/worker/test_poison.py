@@ -7,15 +7,18 @@ from contextlib import suppress
 import pytest
 from kombu import Connection
 
-import broker_tasks
+from broker_tasks import tasks
 from celery_singleton_lock import DeliveryLimitError
-from one_queue import KINDS, needs_quorum_queues
 from rabbitmq_troubles import DEAD_LETTERS
+from tiers import SLOW
 from timeline import overlaps
 from waiting import DEADLINE, wait_until
 from worker_app import open_gate
+from worker_fleet import NO_REMOTE_CONTROL, needs_quorum_queues
 
-pytestmark = pytest.mark.table
+pytestmark = SLOW
+
+SETTINGS = {"include": ["broker_tasks"], **NO_REMOTE_CONTROL}
 
 
 @pytest.fixture
@@ -30,10 +33,10 @@ def dead_letters(rabbitmq):
 def die(dead_letters, label):
     """Sends runs for one lock that kill their worker, until all are in that other queue."""
 
-    def die(queue, deadly, name):
+    def die(fleet, deadly, name):
         before = dead_letters(name)
-        (worker,) = queue.start()
-        sent = queue.send(broker_tasks.kill, label, count=deadly)
+        (worker,) = fleet.start()
+        sent = fleet.send(tasks.kill, label, count=deadly)
 
         def are_dead_letters():
             if worker.container.status == "exited":
@@ -49,12 +52,12 @@ def die(dead_letters, label):
 @needs_quorum_queues
 @pytest.mark.parametrize("deadly", [1, 2], ids="{} of them".format)
 def test_runs_that_kill_their_worker_end_as_their_queue_says(
-    new_queue, die, history, label, deadly
+    new_fleet, die, history, label, deadly
 ):
     # Given a queue that lets a message return 3 times
-    queue = new_queue("limited")
+    fleet = new_fleet("limited", **SETTINGS)
 
-    sent = die(queue, deadly, f"{queue.name}-dead")
+    sent = die(fleet, deadly, f"{fleet.queue}-dead")
 
     # Then it has started four times at most, whether we counted that or RabbitMQ
     runs = history.runs(label)
@@ -67,56 +70,56 @@ def test_runs_that_kill_their_worker_end_as_their_queue_says(
 
 @needs_quorum_queues
 def test_a_run_that_kills_its_process_ends_although_others_use_its_lock(
-    new_queue, dead_letters, history, label
+    new_fleet, dead_letters, history, label
 ):
     # Given a queue that lets a message return 3 times, and a lock that is never free for long
-    queue = new_queue("limited")
-    assert dead_letters(f"{queue.name}-dead") == 0
-    queue.start()
-    (deadly,) = queue.send(broker_tasks.kill_process, label, True)
-    others = queue.send(broker_tasks.kill_process, label, count=200)
+    fleet = new_fleet("limited", **SETTINGS)
+    assert dead_letters(f"{fleet.queue}-dead") == 0
+    fleet.start()
+    (deadly,) = fleet.send(tasks.kill_process, label, True)
+    others = fleet.send(tasks.kill_process, label, count=200)
 
     for each in others:
         each.get(timeout=DEADLINE)
 
-    wait_until(lambda: dead_letters(f"{queue.name}-dead") == 1, "it has ended")
+    wait_until(lambda: dead_letters(f"{fleet.queue}-dead") == 1, "it has ended")
     assert sum(run.task_id == deadly.id for run in history.runs(label)) == 4
 
 
 @needs_quorum_queues
 def test_a_run_that_kills_its_worker_ends_as_a_policy_says(
-    new_queue, die, troubled, history, label
+    new_fleet, die, troubled, history, label
 ):
     with troubled("it takes a message back 3 times"):
-        (sent,) = die(new_queue("quorum"), 1, DEAD_LETTERS)
+        (sent,) = die(new_fleet("quorum", **SETTINGS), 1, DEAD_LETTERS)
 
     assert [run.task_id for run in history.runs(label)] == [sent.id] * 4
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", ["direct", pytest.param("quorum", marks=needs_quorum_queues)])
 def test_runs_wait_for_longer_than_rabbitmq_does(
-    new_queue, rabbitmq, troubled, history, label, kind
+    new_fleet, rabbitmq, troubled, history, label, kind
 ):
     if kind == "direct" and rabbitmq.version >= (4, 3):
         pytest.skip("since 4.3 RabbitMQ does not wait so for messages of classic queues")
-    elsewhere, queue = new_queue("direct"), new_queue(kind)
+    elsewhere, fleet = new_fleet("direct", **SETTINGS), new_fleet(kind, **SETTINGS)
     elsewhere.start()
-    holder = elsewhere.send(broker_tasks.wait, label)
+    holder = elsewhere.send(tasks.wait, label)
     history.wait_for_starts(label)
     with troubled("it waits 3 s for an acknowledgement"):
-        (worker,) = queue.start()
-        waiting = queue.send(broker_tasks.wait, label, count=5)
+        (worker,) = fleet.start()
+        waiting = fleet.send(tasks.wait, label, count=5)
 
         def has_closed():
             with suppress(AssertionError):
                 return wait_until(lambda: "acknowledgement" in worker.logs(), "now", timeout=6)
             # RabbitMQ 4.3 may have them all under consumer tags that are cancelled. It waits for
             # those as long as it takes, so the tag of now needs a message.
-            waiting.extend(queue.send(broker_tasks.wait, label))
+            waiting.extend(fleet.send(tasks.wait, label))
             return False
 
         wait_until(has_closed, "it has closed the channel")
-        (plain,) = queue.send(broker_tasks.answer)
+        (plain,) = fleet.send(tasks.answer)
 
         assert plain.get(timeout=DEADLINE) == "done"
         open_gate(label)

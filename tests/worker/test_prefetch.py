@@ -6,28 +6,37 @@ import re
 
 import pytest
 
-import broker_tasks
-from one_queue import KINDS, needs_quorum_queues
+from broker_tasks import tasks
+from tiers import IN_CI, SLOW, for_each, row
 from timeline import overlaps
 from waiting import DEADLINE, wait_until
 from worker_app import open_gate
+from worker_fleet import NO_REMOTE_CONTROL, needs_quorum_queues
 
 #: Each version of Celery is tested with another RabbitMQ.
-pytestmark = [pytest.mark.table, pytest.mark.by_version]
+pytestmark = pytest.mark.by_version
+
+SETTINGS = {"include": ["broker_tasks"], **NO_REMOTE_CONTROL}
 
 
-@pytest.mark.parametrize("waiting", [10, 500], ids="{} wait".format)
-@pytest.mark.parametrize("kind", [*KINDS, "temporary"])
-def test_a_task_without_a_lock_ends_while_others_wait(new_queue, history, label, kind, waiting):
+@pytest.mark.parametrize(
+    ("kind", "waiting"),
+    [
+        *(row(IN_CI, kind, 10) for kind in ("direct", "quorum")),
+        row(SLOW, "temporary", 10),
+        *(row(SLOW, kind, 500) for kind in ("direct", "quorum", "temporary")),
+    ],
+)
+def test_a_task_without_a_lock_ends_while_others_wait(new_fleet, history, label, kind, waiting):
     # Given more runs that wait than messages may come to a worker
-    queue = new_queue(kind)
-    (worker,) = queue.start()
-    holder = queue.send(broker_tasks.wait, label)
+    fleet = new_fleet(kind, **SETTINGS)
+    (worker,) = fleet.start()
+    holder = fleet.send(tasks.wait, label)
     history.wait_for_starts(label)
-    others = queue.send(broker_tasks.wait, label, count=waiting)
+    others = fleet.send(tasks.wait, label, count=waiting)
 
     # When a message comes after them
-    (plain,) = queue.send(broker_tasks.answer)
+    (plain,) = fleet.send(tasks.answer)
 
     # Then it does not wait for their lock; and each of them runs once
     assert plain.get(timeout=DEADLINE)
@@ -38,33 +47,33 @@ def test_a_task_without_a_lock_ends_while_others_wait(new_queue, history, label,
     runs = history.wait_for_ends(label, count=1 + waiting)
     assert sorted(run.task_id for run in runs) == sorted(each.id for each in holder + others)
     assert overlaps(runs) == 0
-    wait_until(lambda: "Traceback" not in worker.logs(), "nothing went wrong")
+    assert "Traceback" not in worker.logs()
 
 
+@SLOW
 @pytest.mark.parametrize("pool", ["threads", "gevent"])
-def test_waiting_runs_block_no_other_message_whatever_the_pool(new_queue, history, label, pool):
-    queue = new_queue("direct")
-    queue.start(pool=pool)
-    queue.send(broker_tasks.wait, label)
+def test_waiting_runs_block_no_other_message_whatever_the_pool(new_fleet, history, label, pool):
+    fleet = new_fleet("direct", **SETTINGS)
+    fleet.start(pool=pool)
+    fleet.send(tasks.wait, label)
     history.wait_for_starts(label)
-    others = queue.send(broker_tasks.wait, label, count=30)
+    others = fleet.send(tasks.wait, label, count=30)
 
-    (plain,) = queue.send(broker_tasks.answer)
+    (plain,) = fleet.send(tasks.answer)
 
     assert plain.get(timeout=DEADLINE)
     open_gate(label)
     assert [each.get(timeout=DEADLINE) for each in others] == [each.id for each in others]
 
 
-@pytest.mark.parametrize("kind", KINDS)
-def test_who_waits_in_a_worker_that_is_killed_runs_elsewhere(new_queue, history, label, kind):
-    queue = new_queue(kind)
-    workers = queue.start(2)
-    holder = queue.send(broker_tasks.wait_late, label)
+@for_each("kind", direct=SLOW, quorum=SLOW)
+def test_who_waits_in_a_worker_that_is_killed_runs_elsewhere(new_fleet, history, label, kind):
+    fleet = new_fleet(kind, **SETTINGS)
+    workers = fleet.start(2)
+    holder = fleet.send(tasks.wait_late, label)
     history.wait_for_starts(label)
-    others = queue.send(broker_tasks.wait_late, label, count=50)
-    logs = [worker.logs for worker in workers]
-    wait_until(lambda: sum(log().count("] is waiting in line") for log in logs) >= 50, "all wait")
+    others = fleet.send(tasks.wait_late, label, count=50)
+    fleet.wait_for_log("] is waiting in line", count=50)
 
     workers[0].container.process.kill()
     open_gate(label)
@@ -75,15 +84,16 @@ def test_who_waits_in_a_worker_that_is_killed_runs_elsewhere(new_queue, history,
     assert overlaps([run for run in runs if run.is_over]) == 0
 
 
+@SLOW
 @needs_quorum_queues
-def test_workers_that_die_again_and_again_cost_no_run_that_waits(new_queue, history, label):
+def test_workers_that_die_again_and_again_cost_no_run_that_waits(new_fleet, history, label):
     # Given runs that wait in a queue which drops what comes back more than three times
-    elsewhere, queue = new_queue("direct"), new_queue("limited")
+    elsewhere, fleet = new_fleet("direct", **SETTINGS), new_fleet("limited", **SETTINGS)
     elsewhere.start()
-    holder = elsewhere.send(broker_tasks.wait, label)
+    holder = elsewhere.send(tasks.wait, label)
     history.wait_for_starts(label)
-    (worker,) = queue.start()
-    waiting = queue.send(broker_tasks.wait, label, count=20)
+    (worker,) = fleet.start()
+    waiting = fleet.send(tasks.wait, label, count=20)
 
     # When their worker dies five times, with all that it has parked
     known = 0
@@ -104,13 +114,13 @@ def test_workers_that_die_again_and_again_cost_no_run_that_waits(new_queue, hist
         assert each.get(timeout=DEADLINE) == each.id
 
 
-@pytest.mark.parametrize("kind", KINDS)
-def test_a_retry_that_keeps_its_lock_comes_before_all_who_wait(new_queue, history, label, kind):
-    queue = new_queue(kind)
-    queue.start()
-    (retried,) = queue.send(broker_tasks.hold_on, label, True)
+@for_each("kind", direct=SLOW, quorum=SLOW)
+def test_a_retry_that_keeps_its_lock_comes_before_all_who_wait(new_fleet, history, label, kind):
+    fleet = new_fleet(kind, **SETTINGS)
+    fleet.start()
+    (retried,) = fleet.send(tasks.hold_on, label, True)
     history.wait_for_starts(label)
-    others = queue.send(broker_tasks.hold_on, label, count=10)
+    others = fleet.send(tasks.hold_on, label, count=10)
 
     open_gate(label)
 

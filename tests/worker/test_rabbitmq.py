@@ -7,7 +7,6 @@ import os
 import signal
 import time
 from datetime import datetime, timedelta, timezone
-from uuid import uuid4
 
 import celery
 import psutil
@@ -20,13 +19,14 @@ from lock_watch import executes
 from rabbitmq_server import GivenRabbitmq
 from rerun_tasks import effect_of, update
 from scope_tasks import hold_once
+from tiers import SLOW
 from timeline import overlaps
 from waiting import DEADLINE, SHORT_TTL, wait_until
 from worker_app import count, die_once, hold, open_gate, return_message, run, run_later
-
-pytestmark = pytest.mark.table
+from worker_fleet import NO_REMOTE_CONTROL
 
 BACK = "was requeued:"
+SETTINGS = {"include": ["ending_tasks", "rerun_tasks", "scope_tasks"], **NO_REMOTE_CONTROL}
 
 
 @pytest.fixture
@@ -38,29 +38,26 @@ def close_connections(rabbitmq):
 
 
 @pytest.fixture
-def start_workers(launch_worker, rabbitmq):
-    """Starts workers that share a queue: ``start_workers(2, concurrency=1, **settings)``."""
+def own_fleet(new_fleet):
+    """A classic queue without workers."""
+    return new_fleet("direct", **SETTINGS)
 
-    def start_workers(number=1, **options):
-        options = {"broker_url": rabbitmq.url, "task_default_queue": uuid4().hex, **options}
-        workers = [launch_worker(name=f"worker-{n}", **options) for n in range(number)]
-        assert all(worker.ready() for worker in workers)
-        return workers
 
-    return start_workers
+@pytest.fixture(scope="module")
+def shared_fleet(open_fleet):
+    # By default, the worker requeues the message of a dead run after a tenth of a second, even if
+    # its lock is not released yet.
+    unhurried = {"app.background.LONGEST_WAIT": DEADLINE}
+    with open_fleet("direct", patched=unhurried, **SETTINGS) as fleet:
+        fleet.start(concurrency=4, worker_prefetch_multiplier=2)
+        yield fleet
 
 
 @pytest.fixture
-def send(app, rabbitmq):
-    """Publishes to the queue of a worker: ``send(worker, task, *args, **options)``."""
-
-    def send(worker, task, *args, **options):
-        with app.connection(rabbitmq.url) as connection:
-            return task.apply_async(
-                args, queue=worker.worker_queue, connection=connection, **options
-            )
-
-    return send
+def worker(shared_fleet, new_log):
+    """A worker that these tests share. It takes eight messages at a time."""
+    new_log(shared_fleet.workers[0])
+    return shared_fleet.workers[0]
 
 
 @pytest.fixture
@@ -74,15 +71,16 @@ def wait_for_empty_queue(rabbitmq):
     return wait_for_empty_queue
 
 
+@SLOW
 @pytest.mark.parametrize("others", [0, 10], ids=["alone", "among others"])
 def test_a_killed_workers_run_is_redelivered_and_waits_until_the_dead_ones_lock_lapses(
-    start_workers, send, history, label, wait_for_empty_queue, others
+    own_fleet, history, label, wait_for_empty_queue, others
 ):
     # Given a run, and others that want its lock
-    workers = start_workers(2, concurrency=1, task_acks_late=True, singleton_lock_ttl=SHORT_TTL)
-    result = send(workers[0], hold, label)
+    workers = own_fleet.start(2, concurrency=1, task_acks_late=True, singleton_lock_ttl=SHORT_TTL)
+    (result,) = own_fleet.send(hold, label)
     (first,) = history.wait_for_starts(label)
-    results = [result, *(send(workers[0], run_later, label) for _ in range(others))]
+    results = [result, *own_fleet.send(run_later, label, count=others)]
     workers.sort(
         key=lambda worker: worker.container.process.pid == psutil.Process(first.pid).ppid()
     )
@@ -107,49 +105,44 @@ def test_a_killed_workers_run_is_redelivered_and_waits_until_the_dead_ones_lock_
 
 
 def test_a_killed_childs_lock_is_free_before_its_message_is_requeued(
-    start_workers, send, history, label, wait_for_empty_queue
+    shared_fleet, worker, history, label, wait_for_empty_queue
 ):
-    (worker,) = start_workers(app_module="unhurried_app")
-
-    result = send(worker, die_once, label)
+    (result,) = shared_fleet.send(die_once, label)
 
     assert result.get(timeout=DEADLINE) == label
     first, second = history.wait_for_ends(label)
     assert (first.task_id, first.is_over) == (second.task_id, False)
     assert not executes(first.pid)
-    assert BACK not in worker.logs()
+    assert f"[{result.id}] {BACK}" not in worker.logs()
     wait_for_empty_queue(worker)
 
 
 def test_a_body_that_requeues_its_own_message_does_not_conflict_with_its_own_lock(
-    start_workers, send, history, label, wait_for_empty_queue
+    shared_fleet, worker, history, label, wait_for_empty_queue
 ):
-    (worker,) = start_workers(task_acks_late=True)
-
-    result = send(worker, end_late, label, "body: Reject to the queue, once")
+    (result,) = shared_fleet.send(end_late, label, "body: Reject to the queue, once")
 
     assert result.get(timeout=DEADLINE) == label
     first, second = history.wait_for_ends(label, count=2)
     assert first.task_id == second.task_id
     assert overlaps([first, second]) == 0
-    assert BACK not in worker.logs()
+    assert f"[{result.id}] {BACK}" not in worker.logs()
     wait_for_empty_queue(worker)
 
 
 def test_runs_that_wait_for_a_lock_let_others_by_and_all_run_in_the_end(
-    start_workers, send, history, label, new_label, wait_for_empty_queue
+    shared_fleet, worker, history, label, new_label, wait_for_empty_queue
 ):
-    # Given one slot for ten contenders
-    (worker,) = start_workers(concurrency=2)
-    holder = send(worker, hold, label)
+    # Given more contenders than the worker takes messages
+    (holder,) = shared_fleet.send(hold, label)
     history.wait_for_starts(label)
-    contenders = [send(worker, run_later, label, number) for number in range(10)]
+    contenders = [shared_fleet.send(run_later, label, number)[0] for number in range(10)]
     for each in contenders:
         wait_until(lambda each=each: f"[{each.id}] is waiting in line" in worker.logs(), "it waits")
 
     # When other messages come, they are not starved
     other = new_label()
-    others = [send(worker, run, f"{other}{n}") for n in range(20)]
+    others = [shared_fleet.send(run, f"{other}{n}")[0] for n in range(20)]
     assert [each.get(timeout=DEADLINE) for each in others] == [f"{other}{n}" for n in range(20)]
     assert not holder.ready()
 
@@ -163,15 +156,14 @@ def test_runs_that_wait_for_a_lock_let_others_by_and_all_run_in_the_end(
 
 
 def test_a_requeued_message_says_what_it_said_before(
-    start_workers, send, history, label, wait_for_empty_queue
+    shared_fleet, worker, history, label, wait_for_empty_queue
 ):
-    (worker,) = start_workers()
-    send(worker, hold, label)
+    shared_fleet.send(hold, label)
     history.wait_for_starts(label)
     expires = datetime.now(timezone.utc) + timedelta(minutes=5)
 
-    reporting = send(
-        worker, return_message, label, headers={"mine": 1}, priority=3, expires=expires
+    (reporting,) = shared_fleet.send(
+        return_message, label, headers={"mine": 1}, priority=3, expires=expires
     )
     wait_until(lambda: f"[{reporting.id}] is waiting in line" in worker.logs(), "it waits")
     open_gate(label)
@@ -183,24 +175,58 @@ def test_a_requeued_message_says_what_it_said_before(
     wait_for_empty_queue(worker)
 
 
-def test_fifty_runs_of_two_workers_count_to_fifty(
-    start_workers, send, history, label, wait_for_empty_queue
+def test_one_update_follows_a_run_and_a_killed_one_comes_again(
+    shared_fleet, worker, history, label, wait_for_empty_queue
 ):
-    workers = start_workers(2)
+    (first,) = shared_fleet.send(update, label, 1)
+    (run,) = history.wait_for_starts(label)
+    *older, newest = [shared_fleet.send(update, label, number)[0] for number in range(2, 8)]
+    wait_until(lambda: f"[{newest.id}] {BACK}" in worker.logs(), "it was requeued")
 
-    results = [send(workers[0], count, label) for _ in range(50)]
+    os.kill(run.pid, signal.SIGKILL)
+    open_gate(label)
+
+    assert newest.get(timeout=DEADLINE) == 7
+    wait_until(lambda: all(each.ready() for each in [first, *older]), "all others are done with")
+    assert effect_of(label) == 7
+    assert overlaps([each for each in history.runs(label) if each.is_over]) == 0
+    wait_for_empty_queue(worker)
+
+
+def test_a_call_is_published_once_from_its_publish_to_its_end(
+    shared_fleet, worker, history, label, wait_for_empty_queue
+):
+    (first,) = shared_fleet.send(hold_once, label, countdown=1)
+
+    duplicates = shared_fleet.send(hold_once, label)
+    history.wait_for_starts(label)
+    duplicates += shared_fleet.send(hold_once, label)
+    open_gate(label)
+
+    assert {each.id for each in duplicates} == {first.id}
+    assert first.get(timeout=DEADLINE) == label
+    assert len(history.runs(label)) == 1
+    wait_for_empty_queue(worker)
+
+
+@SLOW
+def test_fifty_runs_of_two_workers_count_to_fifty(own_fleet, history, label, wait_for_empty_queue):
+    workers = own_fleet.start(2)
+
+    results = own_fleet.send(count, label, count=50)
 
     assert sorted(each.get(timeout=DEADLINE) for each in results) == list(range(1, 51))
     assert overlaps(history.wait_for_ends(label, count=50)) == 0
     wait_for_empty_queue(workers[0])
 
 
+@SLOW
 @pytest.mark.by_version
 def test_a_run_that_outlives_its_connection_does_not_run_again(
-    start_workers, close_connections, send, history, label, wait_for_empty_queue
+    own_fleet, close_connections, history, label, wait_for_empty_queue
 ):
-    (worker,) = start_workers(task_acks_late=True)
-    result = send(worker, hold, label)
+    (worker,) = own_fleet.start(task_acks_late=True)
+    (result,) = own_fleet.send(hold, label)
     history.wait_for_starts(label)
 
     # When the connection is lost, a copy comes, finds the lock under its own id, and waits
@@ -217,15 +243,16 @@ def test_a_run_that_outlives_its_connection_does_not_run_again(
     wait_for_empty_queue(worker)
 
 
+@SLOW
 @pytest.mark.by_version
 def test_a_run_that_waits_while_the_connection_is_lost_blocks_no_others_later(
-    start_workers, close_connections, send, app, rabbitmq, history, label
+    own_fleet, close_connections, app, rabbitmq, history, label
 ):
     # Given more runs that wait than messages may come ahead of their time
-    (worker,) = start_workers(concurrency=2)
-    send(worker, hold, label)
+    (worker,) = own_fleet.start(worker_enable_remote_control=True)
+    own_fleet.send(hold, label)
     history.wait_for_starts(label)
-    waiting = [send(worker, run_later, label, number) for number in range(10)]
+    waiting = [own_fleet.send(run_later, label, number)[0] for number in range(10)]
 
     def times(what):
         return [worker.logs().count(f"[{each.id}] {what}") for each in waiting]
@@ -249,19 +276,22 @@ def test_a_run_that_waits_while_the_connection_is_lost_blocks_no_others_later(
         )
 
 
+@SLOW
 @pytest.mark.by_version
 def test_a_run_that_stands_behind_another_one_keeps_nobody_waiting(
-    start_workers, close_connections, send, history, label
+    own_fleet, close_connections, history, label
 ):
     # Given a worker that forgets with its connection, before Celery 5.7, which process is busy
-    (worker,) = start_workers(concurrency=2)
-    holder = send(worker, hold, label)
+    (worker,) = own_fleet.start(concurrency=2)
+    (holder,) = own_fleet.send(hold, label)
     history.wait_for_starts(label)
     close_connections()
     wait_until(lambda: worker.logs().count("Connected to amqp") > 1, "it is connected again")
 
     # When the first of two runs that wait in line may stand behind the busy one
-    pairs = [[send(worker, run_later, f"{label}{n}", each) for each in (1, 2)] for n in range(3)]
+    pairs = [
+        [own_fleet.send(run_later, f"{label}{n}", each)[0] for each in (1, 2)] for n in range(3)
+    ]
 
     # Then the second one runs nevertheless
     assert [second.get(timeout=DEADLINE) for _, second in pairs] == [2, 2, 2]
@@ -271,12 +301,12 @@ def test_a_run_that_stands_behind_another_one_keeps_nobody_waiting(
 
 
 def test_a_run_that_is_cancelled_with_its_connection_runs_again(
-    start_workers, close_connections, send, history, label, wait_for_empty_queue
+    own_fleet, close_connections, history, label, wait_for_empty_queue
 ):
-    (worker,) = start_workers(
+    (worker,) = own_fleet.start(
         task_acks_late=True, worker_cancel_long_running_tasks_on_connection_loss=True
     )
-    result = send(worker, hold, label)
+    (result,) = own_fleet.send(hold, label)
     history.wait_for_starts(label)
 
     close_connections()
@@ -290,11 +320,12 @@ def test_a_run_that_is_cancelled_with_its_connection_runs_again(
     wait_for_empty_queue(worker)
 
 
+@SLOW
 def test_a_run_that_was_acknowledged_early_outlives_its_connection(
-    start_workers, close_connections, send, history, label, wait_for_empty_queue
+    own_fleet, close_connections, history, label, wait_for_empty_queue
 ):
-    (worker,) = start_workers()
-    result = send(worker, hold, label)
+    (worker,) = own_fleet.start()
+    (result,) = own_fleet.send(hold, label)
     history.wait_for_starts(label)
 
     close_connections()
@@ -302,41 +333,5 @@ def test_a_run_that_was_acknowledged_early_outlives_its_connection(
     open_gate(label)
 
     assert result.get(timeout=DEADLINE) == label
-    assert len(history.runs(label)) == 1
-    wait_for_empty_queue(worker)
-
-
-def test_one_update_follows_a_run_and_a_killed_one_comes_again(
-    start_workers, send, history, label, wait_for_empty_queue
-):
-    (worker,) = start_workers(concurrency=4)
-    first = send(worker, update, label, 1)
-    (run,) = history.wait_for_starts(label)
-    *older, newest = [send(worker, update, label, number) for number in range(2, 8)]
-    wait_until(lambda: f"[{newest.id}] {BACK}" in worker.logs(), "it was requeued")
-
-    os.kill(run.pid, signal.SIGKILL)
-    open_gate(label)
-
-    assert newest.get(timeout=DEADLINE) == 7
-    wait_until(lambda: all(each.ready() for each in [first, *older]), "all others are done with")
-    assert effect_of(label) == 7
-    assert overlaps([each for each in history.runs(label) if each.is_over]) == 0
-    wait_for_empty_queue(worker)
-
-
-def test_a_call_is_published_once_from_its_publish_to_its_end(
-    start_workers, send, history, label, wait_for_empty_queue
-):
-    (worker,) = start_workers()
-    first = send(worker, hold_once, label, countdown=1)
-
-    duplicates = [send(worker, hold_once, label)]
-    history.wait_for_starts(label)
-    duplicates.append(send(worker, hold_once, label))
-    open_gate(label)
-
-    assert {each.id for each in duplicates} == {first.id}
-    assert first.get(timeout=DEADLINE) == label
     assert len(history.runs(label)) == 1
     wait_for_empty_queue(worker)

@@ -13,10 +13,10 @@ import pytest
 from billiard.exceptions import TimeLimitExceeded
 
 import rate_tasks as tasks
-from broker_tasks import queues_of
 from fleets import ClusterFleet
 from one_queue import DEAF, needs_quorum_queues
 from paced_runs import Team, assert_rate, assert_rate_of_bodies, finish, ids, key_of, started
+from queue_kinds import queues_of
 from rabbitmq_server import CONFIRMING
 from timeline import most_at_once
 from waiting import DEADLINE, SHORT_TTL, wait_until

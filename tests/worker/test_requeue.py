@@ -10,16 +10,15 @@ from celery import Celery
 from kombu import Queue
 from kombu.common import Broadcast
 
-import broker_tasks
+from broker_tasks import tasks
 from celery_singleton_lock import SingletonTask
 from celery_singleton_lock.messages.requeueing import RequeueError
 from messages import OPTIONS, Hands, parts
+from queue_kinds import route_of
 from servers import redis_or_skip
+from tiers import SLOW
 from timeline import overlaps
-from waiting import wait_until
 from worker_app import open_gate
-
-pytestmark = pytest.mark.table
 
 KINDS = ["classic", "quorum", "redis"]
 
@@ -116,24 +115,16 @@ def test_a_run_that_was_refused_during_an_alarm_does_not_come_after_it(new_hands
     assert hands.receive(1) is None
 
 
-def test_a_worker_that_consumes_from_both_queues_runs_each_copy_once(
-    app, rabbitmq, launch_worker, history, label
-):
-    name = uuid4().hex
-    worker = launch_worker(
-        concurrency=3,
-        app_module=broker_tasks.__name__,
-        include=None,
-        broker_url=rabbitmq.url,
-        broker_kind="topic",
-        broker_name=name,
-        task_default_queue=f"{name}-1,{name}-2",
-    )
-    worker.ready()
+@SLOW
+def test_a_worker_that_consumes_from_both_queues_runs_each_copy_once(new_fleet, history, label):
+    fleet = new_fleet("topic", include=["broker_tasks"])
+    (worker,) = fleet.start(concurrency=3, task_default_queue=f"{fleet.queue}-1,{fleet.queue}-2")
+    route = {"queue": None, **route_of("topic", fleet.queue)}
 
-    results = send(app, rabbitmq, "topic", name, label, 2, history)
-    waits = "] is waiting in line"
-    wait_until(lambda: worker.logs().count(waits) >= 3, "three of the four copies wait")
+    results = fleet.send(tasks.wait, label, **route)
+    history.wait_for_starts(label)
+    results += fleet.send(tasks.wait, label, **route)
+    fleet.wait_for_log("] is waiting in line", count=3)
     open_gate(label)
 
     runs = history.wait_for_ends(label, count=4)
@@ -141,16 +132,3 @@ def test_a_worker_that_consumes_from_both_queues_runs_each_copy_once(
     assert overlaps(runs) == 0
     back = worker.logs().count("] was requeued:")
     assert worker.logs().count("] received") == 4 + back
-
-
-def send(app, rabbitmq, kind, name, label, number, history):
-    """Publishes so many calls; the first has the lock."""
-    results = []
-    route = broker_tasks.route_of(kind, name)
-    with app.connection(rabbitmq.url) as connection:
-        for _ in range(number):
-            task = broker_tasks.wait
-            sent = task.apply_async((label,), connection=connection, **route)
-            results.append(app.AsyncResult(sent.id))
-            history.wait_for_starts(label)
-    return results

@@ -22,9 +22,6 @@ from sqs_tasks import describe_message, fail_at_gate, hold_one_of_six, leave_to_
 from waiting import DEADLINE, wait_until
 from worker_app import add, hold_in_line, hold_late, open_gate, run_in_line, run_in_line_late
 
-#: Only some jobs install the dependency group "sqs".
-pytestmark = pytest.mark.matrix
-
 EXTEND = "ChangeMessageVisibilityBatch"
 #: A visibility timeout that a test can outwait, and that a busy machine can keep.
 TIMEOUT = 9
@@ -37,7 +34,7 @@ def start(sqs, start_worker, new_app):
     def start(queue, pool="prefork", **options):
         settings = sqs.settings(queue, **options)
         worker, sender = (
-            start_worker(app_module="sqs_tasks", pool=pool, **settings),
+            start_worker(include=["sqs_tasks"], pool=pool, **settings),
             new_app(**settings),
         )
 
@@ -61,6 +58,7 @@ def wait_until_parked(task, label, count):
 # --- the queue's visibility timeout ---
 
 
+@pytest.mark.by_version
 @pytest.mark.parametrize("pool", ["prefork", "solo", "gevent"])
 def test_sqs_delivers_no_copy_of_a_run_that_waits_or_runs(sqs, start, history, label, pool):
     # Given a queue that dead-letters a message instead of delivering it again
@@ -91,6 +89,7 @@ def test_a_waiting_run_is_sent_anew_if_its_timeout_cannot_be_extended(sqs, start
     assert worker.logs().count("the permission sqs:ChangeMessageVisibility") == 1
 
 
+@pytest.mark.by_version
 @pytest.mark.parametrize("pool", ["solo", "gevent"])
 def test_a_worker_that_stops_reading_has_received_nothing_that_it_does_not_extend(
     sqs, start_worker, new_app, history, label, new_label, pool
@@ -99,7 +98,7 @@ def test_a_worker_that_stops_reading_has_received_nothing_that_it_does_not_exten
     labels = [label, *(new_label() for _ in range(3))]
     for each in labels:
         new_app(**settings).send_task(fail_at_gate.name, [each])
-    start_worker(app_module="sqs_tasks", pool=pool, concurrency=1, **settings)
+    start_worker(include=["sqs_tasks"], pool=pool, concurrency=1, **settings)
 
     wait_until(lambda: sqs.requests(label)[EXTEND] >= 5, "the timeout would have ended")
     for each in labels:
@@ -219,7 +218,7 @@ def test_a_redelivered_run_is_sent_anew_although_no_slot_is_free(
     while received < 3:  # as by a worker that was killed
         received += len(sqs.client.receive_message(QueueUrl=sqs.url(label)).get("Messages", ()))
     send()
-    start_worker(app_module="sqs_tasks", concurrency=1, **settings)
+    start_worker(include=["sqs_tasks"], concurrency=1, **settings)
     history.wait_for_starts(label)
 
     sqs.end_visibility_timeout(label)
@@ -327,6 +326,7 @@ def test_a_busy_worker_keeps_most_of_a_long_line(sqs, start, history, label):
 # --- what a requeued message keeps ---
 
 
+@pytest.mark.by_version
 @pytest.mark.skipif(kombu.VERSION < (5, 6), reason="This kombu fetches no message attributes")
 @pytest.mark.parametrize(
     ("kind", "pool", "sent", "kept"),

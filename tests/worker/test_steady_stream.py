@@ -10,6 +10,8 @@ import pytest
 from waiting import DEADLINE, wait_until
 from worker_app import open_gate, run_later, stream_skip, stream_wait
 
+pytestmark = pytest.mark.nightly(part="order")
+
 #: Newcomers a second, and seconds that each holds the lock: twice as much as it can bear.
 RATE, HOLD = 7, 0.3
 #: Newcomers that have had the lock before the other run comes.

@@ -9,8 +9,10 @@ import time
 import pytest
 from celery import states
 
+from asking import command
 from celery_singleton_lock import LockHeldError
 from lock_watch import LockWatch
+from tiers import IN_CI, ORDER, QUICK, SLOW, for_each, row
 from timeline import overlaps
 from waiting import DEADLINE, wait_until
 from worker_app import (
@@ -26,14 +28,12 @@ from worker_app import (
     wait_a_second,
 )
 
-POOLS = ["prefork", "threads", "gevent", "eventlet"]
-
 
 def stands_in_line(log, result):
     wait_until(lambda: f"[{result.id}] is waiting in line" in log(), "it stands in line")
 
 
-@pytest.mark.parametrize("pool", POOLS)
+@for_each("pool", prefork=QUICK, threads=IN_CI, gevent=IN_CI, eventlet=IN_CI)
 def test_waiting_runs_have_their_turn_in_the_order_in_which_they_came(
     shared_worker, new_log, history, label, pool
 ):
@@ -54,6 +54,7 @@ def test_waiting_runs_have_their_turn_in_the_order_in_which_they_came(
     assert overlaps(runs) == 0
 
 
+@QUICK
 def test_a_release_wakes_a_waiting_run_of_another_worker_at_once(
     shared_worker, new_log, history, label
 ):
@@ -71,6 +72,7 @@ def test_a_release_wakes_a_waiting_run_of_another_worker_at_once(
     assert second.start > first.end
 
 
+@QUICK
 def test_a_run_that_has_waited_for_its_wait_timeout_fails(worker, history, label):
     holder = hold.apply_async((label,), queue=worker.worker_queue)
     history.wait_for_starts(label)
@@ -84,6 +86,7 @@ def test_a_run_that_has_waited_for_its_wait_timeout_fails(worker, history, label
     assert [each.task_id for each in history.runs(label)] == [holder.id]
 
 
+@ORDER
 def test_no_time_limit_counts_while_a_run_waits(worker, new_log, history, label):
     log = new_log(worker)
     hold_in_line.apply_async((label,), queue=worker.worker_queue)
@@ -107,8 +110,7 @@ def test_a_run_that_has_released_its_lock_may_publish_its_own_successor(worker, 
     assert both[1].fencing_token > both[0].fencing_token
 
 
-def test_a_waiting_run_that_is_revoked_leaves_the_line(start_worker, new_log, history, label, app):
-    worker = start_worker(concurrency=3)
+def test_a_waiting_run_that_is_revoked_leaves_the_line(worker, new_log, history, label, app):
     log = new_log(worker)
     hold_in_line.apply_async((label,), queue=worker.worker_queue)
     history.wait_for_starts(label)
@@ -117,7 +119,7 @@ def test_a_waiting_run_that_is_revoked_leaves_the_line(start_worker, new_log, hi
     next_one = run_in_line.apply_async((label,), queue=worker.worker_queue)
     stands_in_line(log, next_one)
 
-    app.control.revoke(revoked.id, terminate=True, destination=[worker.hostname()])
+    command(app, worker.hostname(), "revoke", task_id=revoked.id, terminate=True)
     wait_until(lambda: revoked.state == states.REVOKED, "it is revoked")
     open_gate(label)
 
@@ -126,10 +128,15 @@ def test_a_waiting_run_that_is_revoked_leaves_the_line(start_worker, new_log, hi
     assert revoked.id not in {each.task_id for each in runs}
 
 
-@pytest.mark.matrix
 @pytest.mark.by_version
-@pytest.mark.parametrize("task", [run_in_line, run_in_line_late])
-@pytest.mark.parametrize("pool", ["prefork", "threads", "solo"])
+@pytest.mark.parametrize(
+    ("pool", "task"),
+    [
+        row(IN_CI if pool == "prefork" and task is run_in_line else SLOW, pool, task)
+        for pool in ("prefork", "threads", "solo")
+        for task in (run_in_line, run_in_line_late)
+    ],
+)
 def test_a_warm_shutdown_requeues_waiting_runs(
     start_worker, shared_worker, new_log, history, label, pool, task
 ):
@@ -155,6 +162,7 @@ def test_a_warm_shutdown_requeues_waiting_runs(
     assert [each.task_id for each in runs] == [holder.id, waiting.id]
 
 
+@SLOW
 def test_nobody_waits_in_a_slot_for_a_lock_that_is_kept_for_a_retry(
     start_worker, new_log, history, label
 ):
@@ -194,6 +202,7 @@ def test_waiting_runs_are_requeued_once_their_lock_is_kept_for_a_retry(
     assert {each.task_id for each in runs[:2]} == {retrying.id}
 
 
+@ORDER
 def test_when_the_heads_of_the_line_are_killed_with_their_worker_the_next_has_it_soon(
     start_worker, shared_worker, new_log, lock_server, history, label
 ):
@@ -220,8 +229,9 @@ def test_when_the_heads_of_the_line_are_killed_with_their_worker_the_next_has_it
     print(f"{second.start - first.end:.1f} s, {len(holders)} holders")
 
 
+@pytest.mark.parametrize("grace", [row(IN_CI, DEADLINE, id="at all"), row(ORDER, 10, id="soon")])
 def test_a_waiting_run_gets_the_lock_of_a_killed_worker_when_its_ttl_is_over(
-    start_worker, shared_worker, new_log, history, label
+    start_worker, shared_worker, new_log, history, label, grace
 ):
     here, doomed = shared_worker("prefork"), start_worker(pool="threads")
     log = new_log(here)
@@ -234,4 +244,4 @@ def test_a_waiting_run_gets_the_lock_of_a_killed_worker_when_its_ttl_is_over(
     killed_at = time.monotonic()
     waiting.get(timeout=DEADLINE)
 
-    assert time.monotonic() - killed_at < hold_in_line_with_short_ttl.lock_ttl + 10.0
+    assert time.monotonic() - killed_at < hold_in_line_with_short_ttl.lock_ttl + grace

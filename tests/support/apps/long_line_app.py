@@ -27,8 +27,8 @@ from celery.worker.request import Request
 
 import celery_singleton_lock
 from accident_tasks import _stay
-from broker_tasks import queues_of
 from history import KEPT_FOR
+from queue_kinds import queues_of
 from waiting import DEADLINE, SHORT_TTL, wait_until
 from worker_app import _client, _gate, _recorded, app, by_label, history
 

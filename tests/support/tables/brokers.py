@@ -18,7 +18,7 @@ class Broker:
     Attributes:
         name: For people.
         server: ``"rabbitmq"``, ``"redis"`` or ``"sqs"``.
-        kind: Of its queues. ``broker_tasks.queues_of`` takes those of SQS for ``"direct"``.
+        kind: Of its queues. ``queue_kinds.queues_of`` takes those of SQS for ``"direct"``.
         explanation: Of the queues, for people.
     """
 

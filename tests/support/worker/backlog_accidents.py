@@ -18,12 +18,12 @@ from pytest_celery import CeleryTestWorker
 import long_line_app
 from accident_tasks import bodies_stay
 from accidents import LONGEST_STOP, forbidden_overlaps
-from broker_tasks import queues_of
 from celery_singleton_lock import SingletonTask
 from celery_singleton_lock.worker.backlog import broker_of
 from crowds import RabbitmqQueue, RedisQueue
 from history import History, Run
 from long_line_app import LIMIT
+from queue_kinds import queues_of
 from rabbitmq_server import CONFIRMING
 from random_kills import Kill, Killer, suspended
 from waiting import DEADLINE, LOCK_TTL, wait_until

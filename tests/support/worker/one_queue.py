@@ -10,6 +10,7 @@ import celery
 import pytest
 
 import broker_tasks
+from queue_kinds import queues_of
 from rabbitmq_server import CONFIRMING
 
 needs_quorum_queues = pytest.mark.skipif(
@@ -38,7 +39,7 @@ class OneQueue:
     def __init__(self, kind: str, url: str, app: Any, launch_worker: Callable[..., Any]) -> None:
         self.name = uuid4().hex
         self._kind, self._url, self._app, self._launch = kind, url, app, launch_worker
-        (self._queue,) = broker_tasks.queues_of(kind, self.name)
+        (self._queue,) = queues_of(kind, self.name)
 
     def start(self, number: int = 1, **settings: Any) -> list[Any]:
         """So many workers, each with two slots by default; all are ready."""

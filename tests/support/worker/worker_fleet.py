@@ -66,7 +66,10 @@ class Fleet:
             "broker_name": self.queue,
             **settings,
         }
-        options = {**CONFIRMING, **settings.get("broker_transport_options", {})}
+        options = settings.get("broker_transport_options", {})
+        if "amqp" in settings["broker_url"].partition(":")[0]:
+            # Apps with equal options share connections, which an earlier test may have closed.
+            options = {**CONFIRMING, "client_properties": {"fleet": self.queue}, **options}
         own = {
             "broker_transport_options": options,
             "task_queues": queues_of(queue_kind, self.queue),
