@@ -14,18 +14,23 @@ from uuid import uuid4
 import pytest
 from celery import chain, chord, group, states
 from celery.exceptions import ChordError, TaskRevokedError
+from tiers import QUICK, SLOW
 
-from asking import has_done_all
+from asking import ask
 from celery_singleton_lock import LockHeldError
 from conflict_tasks import DUPLICATES, SHARED, failing_step, hold, step
 from conflicts import HOLDERS_ENDS, JOIN, NOT_STORED, PLACES, POLICIES, End, Outcome
 from waiting import DEADLINE, wait_until
 from worker_app import note_error, open_gate
 
-pytestmark = pytest.mark.table
-
 #: How the task names its policy. Once it is known, both are one: test_skip_fail_requeue shows that.
-BY_A_CALLABLE = pytest.param("by a callable", marks=pytest.mark.only_long)
+BY_A_CALLABLE = pytest.param("by a callable", marks=SLOW)
+#: Celery itself fails the plain steps of a chain, but not the members of a group in it.
+IN_FIRST_TIER = {
+    "before a group-fail",
+    "in the middle of a chain-skip",
+    "in the header of a chord-skip",
+}
 
 
 class Parts(dict):
@@ -108,9 +113,8 @@ class Scene:
 
     def settle(self, expected):
         """The outcome, when there is nothing left that could change it."""
-        wait_until(
-            lambda: has_done_all(self._app, self._worker, self._broker), "the worker has done all"
-        )
+        # Between the two looks a run may end that has just published another one: look again.
+        wait_until(lambda: all(self._is_idle() for _ in range(3)), "the worker has done all")
         parts = {task_id: part for part, task_id in self._ids.items()}
         bodies, errbacks = Counter(), Counter()
         for run in self._history.runs(self._label):
@@ -118,6 +122,14 @@ class Scene:
                 counter = errbacks if run.task_name == note_error.name else bodies
                 counter[parts[run.task_id]] += 1
         return Outcome(self.ends(expected), bodies, errbacks)
+
+    def _is_idle(self):
+        """Whether nothing with this label is at the broker, or is running."""
+        with self._broker.client() as client:
+            looks = client.pipeline().lrange(self._worker.worker_queue, 0, -1).hvals("unacked")
+            if self._label in str(looks.execute()):
+                return False
+        return self._label not in str(ask(self._app, self._worker.hostname(), "active"))
 
     def _end(self, part, right):
         # In an app of its own, and when it is there: before Celery 5.7 the end of one result
@@ -156,9 +168,16 @@ def steady_places():
         yield pytest.param(place, id=param.id, marks=[*param.marks, mark])
 
 
+def places_and_policies_that_end_a_duplicate():
+    for param in places():
+        for policy in (each for each in POLICIES if each.end):
+            name = f"{param.id}-{policy.name}"
+            marks = [*param.marks, *[QUICK] * (name in IN_FIRST_TIER)]
+            yield pytest.param(*param.values, policy, id=name, marks=marks)
+
+
 @pytest.mark.parametrize("said", ["by its name", BY_A_CALLABLE])
-@pytest.mark.parametrize("policy", named(each for each in POLICIES if each.end))
-@pytest.mark.parametrize("place", list(places()))
+@pytest.mark.parametrize(("place", "policy"), list(places_and_policies_that_end_a_duplicate()))
 def test_all_callers_learn_at_once_of_a_duplicate_that_does_not_run(scene, place, policy, said):
     expected = place.outcome(policy)
     scene.hold()
@@ -176,9 +195,7 @@ def test_all_callers_learn_at_once_of_a_duplicate_that_does_not_run(scene, place
     ("said", "holders_end"),
     [
         *(pytest.param("by its name", each, id=f"holder {each.name}") for each in HOLDERS_ENDS),
-        pytest.param(
-            "by a callable", HOLDERS_ENDS[0], id="by a callable", marks=pytest.mark.only_long
-        ),
+        pytest.param("by a callable", HOLDERS_ENDS[0], id="by a callable", marks=SLOW),
     ],
 )
 @pytest.mark.parametrize("policy", named(each for each in POLICIES if not each.end))

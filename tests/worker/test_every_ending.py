@@ -7,13 +7,13 @@ overlapped, and message and result have come to what they should.
 
 from __future__ import annotations
 
-import json
 import os
 import signal
 from contextlib import suppress
 from uuid import uuid4
 
 import pytest
+from tiers import QUICK, SLOW
 
 import ending_tasks
 from asking import ask, command
@@ -26,21 +26,38 @@ from worker_app import open_gate
 
 PREFIX = "singleton:"
 
-pytestmark = pytest.mark.table
+#: The first tier, on prefork.
+IN_FIRST_TIER = {
+    "`self.retry()`",
+    "hard time limit",
+    "child killed, late, `reject_on_worker_lost`",
+    "`revoke(terminate=True)`",
+    "redelivered (visibility timeout) while it runs",
+}
+#: The second tier has each row that the shared prefork worker can run, and these with their own.
+WITH_OWN_WORKER = {
+    "`SystemExit`",
+    "warm shutdown",
+    "cold shutdown, late acknowledgement",
+    "main process killed (power cut), late acknowledgement",
+    "broker connection lost, late acknowledgement",
+    "redelivered, and the copy comes when it has succeeded",
+}
+#: It also has these on each other pool. All other rows run at night.
+ON_EACH_POOL = {"it returns", "it raises", "`self.retry()`"}
 
 
-class Stage:
+class Scene:
     """A worker, one run that is to end, and all that can be seen of it."""
 
-    def __init__(self, app, ending, pool, worker, broker, label, history, watch):
-        self.worker = worker
+    def __init__(self, app, ending, pool, worker, log, broker, label, history, watch):
+        self.worker, self._log = worker, log
         self.result = None
         self._task = getattr(ending_tasks, ending.outcome(pool).task or ending.task)
         self.is_late = self._task.acks_late
         self.pool, self.ending = pool, ending
         self._app, self._broker = app, broker
         self._label, self._history, self._watch = label, history, watch
-        self._is_workers_end = ending.own_worker or ending.settings
         self._task_id = str(uuid4())
 
     def send(self):
@@ -83,9 +100,7 @@ class Stage:
         wait_until(lambda: self._state() == state, f"the state is {state}")
 
     def wait_for_log(self, *texts):
-        wait_until(
-            lambda: any(text in self.worker.logs() for text in texts), f"the log has {texts}"
-        )
+        wait_until(lambda: any(text in self._log() for text in texts), f"the log has {texts}")
 
     def wait_for_death(self):
         wait_until(lambda: self.runs()[0].is_over, "the first run is over")
@@ -94,7 +109,7 @@ class Stage:
         """Until the worker has the message a second time, if it can while a body runs."""
         if self.pool != "solo":
             received = f"[{self._task_id}] received"
-            wait_until(lambda: self.worker.logs().count(received) >= 2, "it was delivered twice")
+            wait_until(lambda: self._log().count(received) >= 2, "it was delivered twice")
 
     def signal_worker(self, name):
         """To the main process alone."""
@@ -110,7 +125,7 @@ class Stage:
     def redeliver(self):
         """As kombu does it for a message whose visibility timeout is over."""
         with self._app.connection(self._broker.url()) as connection:
-            (tag,) = [tag for tag, queue in self._unacknowledged() if queue == self._queue]
+            (tag,) = self._unacknowledged()
             connection.default_channel.qos.restore_by_tag(tag)
 
     def drop_connections(self):
@@ -121,8 +136,8 @@ class Stage:
     def messages(self):
         """How many of its messages the broker has, delivered ones that nobody acknowledged too."""
         with self._broker.client() as client:
-            waiting = client.llen(self._queue)
-        return waiting + sum(queue == self._queue for _, queue in self._unacknowledged())
+            waiting = client.lrange(self.worker.worker_queue, 0, -1)
+        return sum(self._task_id in each for each in waiting) + len(self._unacknowledged())
 
     def settle(self, outcome):
         """Wait until all has come to what it should; the runs."""
@@ -132,7 +147,7 @@ class Stage:
         )
         wait_until(self._watch.is_free, "the lock is free")
         self._come_to("messages at the broker", self.messages, outcome.message.left)
-        if outcome.states == {"PENDING"} and not self._is_workers_end:
+        if outcome.states == {"PENDING"} and not self.ending.needs_own_worker(self.pool):
             self._wait_until_idle()
         self._come_to("state", self._state, outcome.states)
         return self.runs()
@@ -148,22 +163,25 @@ class Stage:
         """As it is stored now; a result object remembers the first final one."""
         return self._app.backend.get_state(self._task_id)
 
-    @property
-    def _queue(self):
-        return self.worker.worker_queue
-
     def _unacknowledged(self):
         with self._broker.client() as client:
-            return [
-                (tag, json.loads(message)[2]) for tag, message in client.hgetall("unacked").items()
-            ]
+            return [tag for tag, each in client.hgetall("unacked").items() if self._task_id in each]
 
     def _wait_until_idle(self):
         host = self.worker.hostname()
-        wait_until(lambda: not ask(self._app, host, "active"), "the worker has done with it")
+        wait_until(lambda: self._task_id not in str(ask(self._app, host, "active")), "it is over")
+
+
+def tier_of(ending, pool):
+    if pool != "prefork":
+        return [pytest.mark.by_version] if ending.name in ON_EACH_POOL else [SLOW]
+    if ending.needs_own_worker(pool):
+        return [] if ending.name in WITH_OWN_WORKER else [SLOW]
+    return [QUICK] if ending.name in IN_FIRST_TIER else []
 
 
 def cases():
+    assert {each.name for each in ENDINGS} >= IN_FIRST_TIER | WITH_OWN_WORKER | ON_EACH_POOL
     for ending in ENDINGS:
         known = pytest.mark.skipif(
             not ending.is_known_to_this_celery, reason=f"Celery has this since {ending.since}"
@@ -172,7 +190,7 @@ def cases():
             if isinstance(ending.outcome(pool), Outcome):
                 name = f"{ending.name.replace('`', '')}-{pool}"
                 marks = [known, pytest.mark.by_version] if ending.is_by_celery(pool) else [known]
-                yield pytest.param(ending, pool, id=name, marks=marks)
+                yield pytest.param(ending, pool, id=name, marks=marks + tier_of(ending, pool))
 
 
 @pytest.fixture
@@ -188,9 +206,9 @@ def broker(ending, redis_server):
 @pytest.fixture
 def worker_of_ending(ending, pool, broker, shared_worker, start_worker):
     """A shared worker, or one that may be harmed."""
-    settings = dict(ending.settings)
-    if not settings and not ending.own_worker:
+    if not ending.needs_own_worker(pool):
         return shared_worker(pool)
+    settings = dict(ending.settings)
     if settings.pop("own_broker", False):
         settings["broker_url"] = broker.url()
     slots = 1 if pool == "solo" else 2
@@ -205,16 +223,17 @@ def watch(lock_server, label):
 
 
 @pytest.fixture
-def stage(app, ending, pool, worker_of_ending, broker, label, history, watch):
-    return Stage(app, ending, pool, worker_of_ending, broker, label, history, watch)
+def scene(app, ending, pool, worker_of_ending, new_log, broker, label, history, watch):
+    log = new_log(worker_of_ending)
+    return Scene(app, ending, pool, worker_of_ending, log, broker, label, history, watch)
 
 
 @pytest.mark.parametrize(("ending", "pool"), list(cases()))
-def test_the_lock_leaves_with_its_run(ending, pool, stage, watch):
+def test_the_lock_leaves_with_its_run(request, ending, pool, scene, watch):
     outcome = ending.outcome(pool)
 
-    ending.trigger(stage)
-    runs = stage.settle(outcome)
+    ending.trigger(scene)
+    runs = scene.settle(outcome)
 
     assert len(runs) == outcome.runs
     assert overlaps(runs) == 0
@@ -226,6 +245,8 @@ def test_the_lock_leaves_with_its_run(ending, pool, stage, watch):
         assert {sample.owner_token for sample in watch.samples} == {None}
     elif runs:
         over = max(watch.over(run) for run in runs)
-        assert watch.free_since() - over < outcome.free.within
+        # No clock is needed to tell a release from an expiry: a ttl outlasts the wait for it.
+        if request.node.get_closest_marker("nightly"):
+            assert watch.free_since() - over < outcome.free.within
         if outcome.free is BY_TTL and len(runs) == 1:
             assert watch.free_since() - over > 0.1, "nobody could have seen it"

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 import signal
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, Union
 
@@ -16,6 +16,7 @@ import celery
 from packaging.version import Version
 
 POOLS = ("prefork", "threads", "solo", "gevent", "eventlet")
+OTHER_POOLS = POOLS[1:]
 CELERY = Version(celery.__version__)
 #: What is supported.
 OLDEST = "5.4"
@@ -26,7 +27,7 @@ class Free(NamedTuple):
 
     Attributes:
         text: For people.
-        within: Seconds after the body's end, generous: far less than any other ttl.
+        within: Seconds after the body's end. Only the nightly rows are held to it.
     """
 
     text: str
@@ -103,8 +104,8 @@ class Ending:
         task: The task, of ``ending_tasks``.
         trigger: Makes it happen.
         options: For ``apply_async``.
-        settings: For the worker; with some, or with ``own_worker``, the worker is this run's alone.
-        own_worker: It does not survive this, or not as it was.
+        settings: For the worker, which is then this run's alone.
+        own_worker: The pools on which a worker does not survive this, or not as it was.
         since: The first Celery that has this.
     """
 
@@ -112,15 +113,19 @@ class Ending:
     how: str
     outcomes: Mapping[str, Fates]
     task: str = "end"
-    trigger: Callable[[Any], None] = lambda stage: stage.send()
+    trigger: Callable[[Any], None] = lambda scene: scene.send()
     options: Mapping[str, Any] = field(default_factory=dict)
     settings: Mapping[str, Any] = field(default_factory=dict)
-    own_worker: bool = False
+    own_worker: Collection[str] = ()
     since: str = OLDEST
 
     def outcome(self, pool: str) -> Fate:
         """On this pool, with the Celery that is installed."""
         return of_this_celery(self.outcomes[pool])
+
+    def needs_own_worker(self, pool: str) -> bool:
+        """Whether on this pool it cannot happen in a worker that other tests use."""
+        return bool(self.settings) or pool in self.own_worker
 
     def is_by_celery(self, pool: str) -> bool:
         """Whether on this pool the Celery makes a difference, to how it ends or how it is made."""
@@ -147,184 +152,184 @@ def of_this_celery(value: Any) -> Any:
 # --- how to make them happen --------------------------------------------------------------------
 
 
-def kill_the_child(stage: Any) -> None:
+def kill_the_child(scene: Any) -> None:
     """As the kernel does when memory is short."""
-    os.kill(stage.start().pid, signal.SIGKILL)
+    os.kill(scene.start().pid, signal.SIGKILL)
 
 
-def terminate_the_child(stage: Any) -> None:
+def terminate_the_child(scene: Any) -> None:
     """SIGTERM from outside."""
-    os.kill(stage.start().pid, signal.SIGTERM)
+    os.kill(scene.start().pid, signal.SIGTERM)
 
 
 def revoke_with(name: str) -> Callable[[Any], None]:
     """``revoke(terminate=True)`` with this signal, while the body runs."""
 
-    def revoke(stage: Any) -> None:
-        stage.control("ping")  # a revoke is lost if the worker does not listen yet
-        stage.start()
-        stage.result.revoke(terminate=True, signal=name)
+    def revoke(scene: Any) -> None:
+        scene.control("ping")  # a revoke is lost if the worker does not listen yet
+        scene.start()
+        scene.result.revoke(terminate=True, signal=name)
 
     return revoke
 
 
-def revoke_in_vain(stage: Any) -> None:
+def revoke_in_vain(scene: Any) -> None:
     """The body survives it, and goes on for as long as it likes."""
-    revoke_with("SIGTERM")(stage)
-    stage.worker.wait_for_log("Terminating")
-    stage.wait_for_state("REVOKED")
-    stage.open_gate()
+    revoke_with("SIGTERM")(scene)
+    scene.wait_for_log("Terminating")
+    scene.wait_for_state("REVOKED")
+    scene.open_gate()
 
 
-def terminate_in_vain(stage: Any) -> None:
+def terminate_in_vain(scene: Any) -> None:
     """The pool cannot end single runs."""
-    revoke_with("SIGTERM")(stage)
-    stage.worker.wait_for_log("Terminating")
-    stage.open_gate()
+    revoke_with("SIGTERM")(scene)
+    scene.wait_for_log("Terminating")
+    scene.open_gate()
 
 
-def revoke_before_the_start(stage: Any) -> None:
+def revoke_before_the_start(scene: Any) -> None:
     """The worker knows of it when the message comes."""
-    stage.revoke_and_wait()
-    stage.send()
+    scene.revoke_and_wait()
+    scene.send()
 
 
-def shut_down_warm(stage: Any) -> None:
+def shut_down_warm(scene: Any) -> None:
     """SIGTERM; the body has all the time that it wants."""
-    stage.start()
-    stage.signal_worker("SIGTERM")
-    stage.worker.wait_for_log("Warm shutdown")
-    stage.open_gate()
-    stage.worker.container.wait_for_exit()
+    scene.start()
+    scene.signal_worker("SIGTERM")
+    scene.wait_for_log("Warm shutdown")
+    scene.open_gate()
+    scene.worker.container.wait_for_exit()
 
 
-def shut_down_cold(stage: Any) -> None:
+def shut_down_cold(scene: Any) -> None:
     """SIGQUIT; a body that it cannot end has all the time that it wants."""
-    stage.start()
-    stage.signal_worker("SIGQUIT")
-    if stage.pool == "threads" or (stage.pool == "solo" and Version("5.5") > CELERY):
-        stage.wait_for_log("Cold shutdown", "will terminate all running tasks")
-        stage.open_gate()
-    if "ignore the end" in stage.ending.how:
-        stage.wait_for_log("The end is ignored")
+    scene.start()
+    scene.signal_worker("SIGQUIT")
+    if scene.pool == "threads" or (scene.pool == "solo" and Version("5.5") > CELERY):
+        scene.wait_for_log("Cold shutdown", "will terminate all running tasks")
+        scene.open_gate()
+    if "ignore the end" in scene.ending.how:
+        scene.wait_for_log("The end is ignored")
         # The main process stores that the run was ended. It must not do so after the body's end.
-        if stage.pool == "prefork" and Version("5.5") <= CELERY:
-            stage.wait_for_state("RETRY")
-        stage.open_gate()
+        if scene.pool == "prefork" and Version("5.5") <= CELERY:
+            scene.wait_for_state("RETRY")
+        scene.open_gate()
     # From 5.5 to 5.6 an error of Celery's own comes up there on threads, wherever the worker is at
     # that moment, and may be caught: then it goes on.
-    may_go_on = stage.pool == "threads" and Version("5.5") <= CELERY < Version("5.7")
-    if not may_go_on and (stage.pool != "solo" or Version("5.7") <= CELERY):
-        stage.worker.container.wait_for_exit()
+    may_go_on = scene.pool == "threads" and Version("5.5") <= CELERY < Version("5.7")
+    if not may_go_on and (scene.pool != "solo" or Version("5.7") <= CELERY):
+        scene.worker.container.wait_for_exit()
 
 
-def shut_down_softly(stage: Any) -> None:
+def shut_down_softly(scene: Any) -> None:
     """SIGQUIT, with a time in which the body may end."""
-    stage.start()
-    stage.signal_worker("SIGQUIT")
-    stage.worker.wait_for_log("Initiating Soft Shutdown")
-    stage.open_gate()
-    if stage.pool != "solo" or Version("5.7") <= CELERY:
-        stage.worker.container.wait_for_exit()
+    scene.start()
+    scene.signal_worker("SIGQUIT")
+    scene.wait_for_log("Initiating Soft Shutdown")
+    scene.open_gate()
+    if scene.pool != "solo" or Version("5.7") <= CELERY:
+        scene.worker.container.wait_for_exit()
 
 
-def kill_the_worker(stage: Any) -> None:
+def kill_the_worker(scene: Any) -> None:
     """SIGKILL to the main process, as after a power cut."""
-    stage.start()
-    stage.signal_worker("SIGKILL")
-    stage.worker.container.wait_for_exit()
+    scene.start()
+    scene.signal_worker("SIGKILL")
+    scene.worker.container.wait_for_exit()
 
 
-def kill_the_worker_that_shuts_down(stage: Any) -> None:
+def kill_the_worker_that_shuts_down(scene: Any) -> None:
     """The grace period of a supervisor is over."""
-    stage.start()
-    stage.signal_worker("SIGTERM")
-    stage.worker.wait_for_log("Warm shutdown")
-    stage.signal_worker("SIGKILL")
-    stage.worker.container.wait_for_exit()
+    scene.start()
+    scene.signal_worker("SIGTERM")
+    scene.wait_for_log("Warm shutdown")
+    scene.signal_worker("SIGKILL")
+    scene.worker.container.wait_for_exit()
 
 
 def restart_after(trigger: Callable[[Any], None]) -> Callable[[Any], None]:
     """Then a new worker, for whatever the first one left at the broker."""
 
-    def trigger_and_restart(stage: Any) -> None:
-        trigger(stage)
-        stage.wait_for_death()
-        stage.redeliver()
-        stage.worker.container.start()
-        stage.worker.ready()
+    def trigger_and_restart(scene: Any) -> None:
+        trigger(scene)
+        scene.wait_for_death()
+        scene.redeliver()
+        scene.worker.container.start()
+        scene.worker.ready()
 
     return trigger_and_restart
 
 
-def die_of_memory(stage: Any) -> None:
+def die_of_memory(scene: Any) -> None:
     """The worker stops by itself, where Celery sees it."""
-    stage.send()
-    if stage.pool in ("prefork", "solo"):
-        stage.worker.container.wait_for_exit()
+    scene.send()
+    if scene.pool in ("prefork", "solo"):
+        scene.worker.container.wait_for_exit()
 
 
-def lose_the_connection(stage: Any) -> None:
+def lose_the_connection(scene: Any) -> None:
     """The broker drops the worker's connections while the body runs."""
-    stage.start()
-    stage.drop_connections()
+    scene.start()
+    scene.drop_connections()
 
 
-def lose_the_connection_for_a_while(stage: Any) -> None:
+def lose_the_connection_for_a_while(scene: Any) -> None:
     """The copy that it delivers then finds the first one's lock, if it comes at all."""
-    lose_the_connection(stage)
-    if stage.is_late:
-        stage.wait_for_copy()
+    lose_the_connection(scene)
+    if scene.is_late:
+        scene.wait_for_copy()
         # Before 5.7 the copy stands behind the first one in the same child.
-        if stage.pool != "prefork" or Version("5.7") <= CELERY:
-            stage.worker.wait_for_log("was requeued:")
-    stage.open_gate()
+        if scene.pool != "prefork" or Version("5.7") <= CELERY:
+            scene.wait_for_log("was requeued:")
+    scene.open_gate()
 
 
-def lose_the_connection_and_the_run(stage: Any) -> None:
+def lose_the_connection_and_the_run(scene: Any) -> None:
     """The worker ends the run, where its pool can do that."""
-    lose_the_connection(stage)
-    if stage.pool != "prefork":
-        stage.wait_for_copy()
-        stage.open_gate()
+    lose_the_connection(scene)
+    if scene.pool != "prefork":
+        scene.wait_for_copy()
+        scene.open_gate()
 
 
-def redeliver_while_it_runs(stage: Any) -> None:
+def redeliver_while_it_runs(scene: Any) -> None:
     """What the broker does when the visibility timeout is over."""
-    stage.start()
-    stage.redeliver()
-    stage.worker.wait_for_log("was requeued:")
-    stage.open_gate()
+    scene.start()
+    scene.redeliver()
+    scene.wait_for_log("was requeued:")
+    scene.open_gate()
 
 
-def redeliver_while_it_dies(stage: Any) -> None:
+def redeliver_while_it_dies(scene: Any) -> None:
     """The copy that was refused for a while is the one that is left."""
-    pid = stage.start().pid
-    stage.redeliver()
-    stage.worker.wait_for_log("was requeued:")
+    pid = scene.start().pid
+    scene.redeliver()
+    scene.wait_for_log("was requeued:")
     os.kill(pid, signal.SIGKILL)
 
 
-def redeliver_behind_it(stage: Any) -> None:
+def redeliver_behind_it(scene: Any) -> None:
     """The copy waits for the only slot, and finds the result."""
-    stage.start()
-    stage.redeliver()
-    stage.wait_for_copy()
-    stage.open_gate()
+    scene.start()
+    scene.redeliver()
+    scene.wait_for_copy()
+    scene.open_gate()
 
 
-def shrink_the_pool(stage: Any) -> None:
+def shrink_the_pool(scene: Any) -> None:
     """By remote control."""
-    stage.start()
-    stage.control("pool_shrink", n=1)
-    stage.open_gate()
+    scene.start()
+    scene.control("pool_shrink", n=1)
+    scene.open_gate()
 
 
-def restart_the_pool(stage: Any) -> None:
+def restart_the_pool(scene: Any) -> None:
     """By remote control."""
-    stage.start()
-    stage.control("pool_restart")
-    stage.open_gate()
+    scene.start()
+    scene.control("pool_restart")
+    scene.open_gate()
 
 
 #: What they do, or wait for, is not the same on all Celerys.
@@ -347,7 +352,7 @@ REJECTED = {"5.4": "PENDING", "5.7": "FAILURE"}
 
 def _ending(name: str, how: str, prefork: Any, others: Any = SAME, **more: Any) -> Ending:
     outcomes: dict[str, Any] = {"prefork": prefork}
-    for pool in POOLS[1:]:
+    for pool in OTHER_POOLS:
         outcome = more.pop(pool, others)
         outcomes[pool] = prefork if outcome is SAME else outcome
     return Ending(name, how, outcomes, **more)
@@ -418,7 +423,7 @@ HOOKS: Sequence[Ending] = [
     ),
     _ending("`on_success` raises", "on_success: raise", SUCCESS),
     # Before Celery 5.7 this ends a worker whose pool is solo.
-    _ending("`on_failure` raises", "body: raise; on_failure: raise", FAILURE, own_worker=True),
+    _ending("`on_failure` raises", "body: raise; on_failure: raise", FAILURE, own_worker=["solo"]),
     # Celery stores FAILURE when the retry is at the broker already: who stores first is a race.
     _ending(
         "`on_retry` raises",
@@ -429,8 +434,8 @@ HOOKS: Sequence[Ending] = [
     _ending("`after_return` raises before `super()`", "before after_return: raise", SUCCESS),
 ]
 
-SOFT = {"options": {"soft_time_limit": 2}}
-HARD = {"options": {"time_limit": 2}, "own_worker": True}
+SOFT = {"options": {"soft_time_limit": 3}}
+HARD = {"options": {"time_limit": 3}, "own_worker": OTHER_POOLS}
 TIMED_OUT = Outcome("FAILURE", KILLED)
 
 LIMITS: Sequence[Ending] = [
@@ -472,7 +477,8 @@ LIMITS: Sequence[Ending] = [
         Outcome({"5.4": "FAILURE", "5.7": "SUCCESS"}, KILLED),
         NO_LIMITS,
         gevent="hooks run in the body's greenlet",
-        **HARD,
+        options={"time_limit": 2},
+        own_worker=POOLS,
     ),
     _ending(
         "hard time limit in `before_start`",
@@ -505,7 +511,6 @@ DEATHS: Sequence[Ending] = [
         DEAD,
         NO_CHILDREN,
         trigger=kill_the_child,
-        own_worker=True,
     ),
     _ending(
         "child killed, late acknowledgement",
@@ -513,7 +518,6 @@ DEATHS: Sequence[Ending] = [
         DEAD,
         NO_CHILDREN,
         trigger=kill_the_child,
-        own_worker=True,
         **LATE,
     ),
     _ending(
@@ -521,7 +525,6 @@ DEATHS: Sequence[Ending] = [
         "body: kill itself, once",
         Outcome("SUCCESS", NOTICED, AGAIN, runs=2),
         NO_CHILDREN,
-        own_worker=True,
         task="end_rejecting",
     ),
     _ending(
@@ -529,7 +532,6 @@ DEATHS: Sequence[Ending] = [
         "body: kill itself, once",
         Outcome("SUCCESS", NOTICED, AGAIN, runs=2),
         NO_CHILDREN,
-        own_worker=True,
         task="end_retrying",
         since="5.7",
     ),
@@ -538,7 +540,6 @@ DEATHS: Sequence[Ending] = [
         "after_return: kill itself, once",
         Outcome("SUCCESS", NOTICED),
         NO_CHILDREN,
-        own_worker=True,
         task="end_rejecting",
     ),
     _ending(
@@ -546,39 +547,37 @@ DEATHS: Sequence[Ending] = [
         "before after_return: kill itself, once",
         Outcome("SUCCESS", NOTICED),
         NO_CHILDREN,
-        own_worker=True,
         task="end_rejecting",
     ),
-    _ending("`os._exit()`", "body: exit", DEAD, NO_CHILDREN, own_worker=True),
-    _ending("segmentation fault", "body: crash", DEAD, NO_CHILDREN, own_worker=True),
+    _ending("`os._exit()`", "body: exit", DEAD, NO_CHILDREN),
+    _ending("segmentation fault", "body: crash", DEAD, NO_CHILDREN),
     _ending(
         "SIGTERM to the child from outside",
         "body: wait",
         FAILURE,
         NO_CHILDREN,
         trigger=terminate_the_child,
-        own_worker=True,
     ),
     _ending(
         "`SystemExit`",
         "body: SystemExit",
         Outcome(EXITED),
         NO_CALLBACK,
-        own_worker=True,
+        own_worker=POOLS,
     ),
     _ending(
         "`KeyboardInterrupt`",
         "body: KeyboardInterrupt",
         Outcome(EXITED),
         NO_CALLBACK,
-        own_worker=True,
+        own_worker=POOLS,
     ),
     _ending(
         "`MemoryError`, early acknowledgement (on prefork and solo the worker stops)",
         "body: MemoryError",
         FAILURE,
         trigger=die_of_memory,
-        own_worker=True,
+        own_worker=POOLS,
     ),
     _ending(
         "`MemoryError`, late acknowledgement (on prefork and solo the worker stops)",
@@ -587,7 +586,7 @@ DEATHS: Sequence[Ending] = [
         Outcome("FAILURE", AT_ONCE, UNACKNOWLEDGED),
         solo=Outcome("FAILURE", AT_ONCE, BACK),
         trigger=die_of_memory,
-        own_worker=True,
+        own_worker=POOLS,
         **LATE,
     ),
 ]
@@ -603,7 +602,7 @@ REVOCATIONS: Sequence[Ending] = [
         threads="this pool cannot end single runs",
         solo=ONE_THREAD,
         trigger=revoke_with("SIGTERM"),
-        own_worker=True,
+        own_worker=OTHER_POOLS,
     ),
     _ending(
         "`revoke(terminate=True)` that the body survives",
@@ -613,7 +612,7 @@ REVOCATIONS: Sequence[Ending] = [
         threads="this pool cannot end single runs",
         solo=ONE_THREAD,
         trigger=revoke_in_vain,
-        own_worker=True,
+        own_worker=OTHER_POOLS,
     ),
     _ending(
         "`revoke(terminate=True)` in a C call that holds the GIL",
@@ -622,7 +621,7 @@ REVOCATIONS: Sequence[Ending] = [
         ONE_THREAD,
         threads="this pool cannot end single runs",
         trigger=revoke_with("SIGTERM"),
-        own_worker=True,
+        own_worker=OTHER_POOLS,
     ),
     _ending(
         '`revoke(terminate=True, signal="SIGKILL")`',
@@ -630,7 +629,7 @@ REVOCATIONS: Sequence[Ending] = [
         Outcome("REVOKED", NOTICED),
         NO_CHILDREN,
         trigger=revoke_with("SIGKILL"),
-        own_worker=True,
+        own_worker=OTHER_POOLS,
     ),
     _ending(
         '`revoke(terminate=True, signal="SIGUSR1")`',
@@ -638,7 +637,7 @@ REVOCATIONS: Sequence[Ending] = [
         Outcome("REVOKED or FAILURE"),
         NO_CHILDREN,
         trigger=revoke_with("SIGUSR1"),
-        own_worker=True,
+        own_worker=OTHER_POOLS,
     ),
     _ending(
         "`revoke(terminate=True)` on a pool that cannot",
@@ -648,7 +647,7 @@ REVOCATIONS: Sequence[Ending] = [
         threads=SUCCESS,
         solo=ONE_THREAD,
         trigger=terminate_in_vain,
-        own_worker=True,
+        own_worker=OTHER_POOLS,
     ),
     _ending(
         "revoked before its start",
@@ -697,7 +696,7 @@ COLD_SOLO = {"5.4": SUCCESS, "5.5": FAILURE}
 STILL_UNACKNOWLEDGED = Outcome("PENDING", BY_TTL, BACK)
 
 SHUTDOWNS: Sequence[Ending] = [
-    _ending("warm shutdown", "body: wait", SUCCESS, trigger=shut_down_warm, own_worker=True),
+    _ending("warm shutdown", "body: wait", SUCCESS, trigger=shut_down_warm, own_worker=POOLS),
     _ending(
         "cold shutdown, late acknowledgement",
         "body: wait",
@@ -706,7 +705,7 @@ SHUTDOWNS: Sequence[Ending] = [
         threads=COLD_LATE_THREADS,
         solo=COLD_SOLO,
         trigger=shut_down_cold,
-        own_worker=True,
+        own_worker=POOLS,
         **LATE,
     ),
     _ending(
@@ -717,7 +716,7 @@ SHUTDOWNS: Sequence[Ending] = [
         threads=SUCCESS,
         solo=COLD_SOLO,
         trigger=shut_down_cold,
-        own_worker=True,
+        own_worker=POOLS,
     ),
     _ending(
         "cold shutdown that the body survives",
@@ -725,7 +724,7 @@ SHUTDOWNS: Sequence[Ending] = [
         SUCCESS,
         "see above",
         trigger=shut_down_cold,
-        own_worker=True,
+        own_worker=POOLS,
     ),
     _ending(
         "soft shutdown, the body takes longer",
@@ -765,7 +764,7 @@ SHUTDOWNS: Sequence[Ending] = [
         Outcome("PENDING", BY_TTL, LOST),
         solo=STILL_UNACKNOWLEDGED,
         trigger=kill_the_worker_that_shuts_down,
-        own_worker=True,
+        own_worker=POOLS,
         task="end_with_ttl",
     ),
     _ending(
@@ -774,7 +773,7 @@ SHUTDOWNS: Sequence[Ending] = [
         Outcome("PENDING", BY_TTL, LOST),
         solo=STILL_UNACKNOWLEDGED,
         trigger=kill_the_worker,
-        own_worker=True,
+        own_worker=POOLS,
         task="end_with_ttl",
     ),
     _ending(
@@ -782,7 +781,7 @@ SHUTDOWNS: Sequence[Ending] = [
         "body: wait, once",
         Outcome("SUCCESS", BY_TTL, AGAIN, runs=2),
         trigger=restart_after(kill_the_worker),
-        own_worker=True,
+        own_worker=POOLS,
         task="end_late_with_ttl",
     ),
     _ending(
@@ -805,7 +804,7 @@ SHUTDOWNS: Sequence[Ending] = [
         SUCCESS,
         "see prefork",
         trigger=shrink_the_pool,
-        own_worker=True,
+        own_worker=POOLS,
     ),
     _ending(
         "`pool_restart`",

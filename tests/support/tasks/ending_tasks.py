@@ -101,7 +101,7 @@ end_requeued = ending_task(
 )
 end_autoretried = ending_task("end_autoretried", autoretry_for=(RetriedError,), retry_backoff=False)
 end_unstored = ending_task("end_unstored", base=FailsToStore)
-end_rarely = ending_task("end_rarely", acks_late=True, lock_min_hold_from_start=10.0)
+end_rarely = ending_task("end_rarely", acks_late=True, lock_min_hold_from_start=300.0)
 #: For workers that are killed: nobody can see that but the ttl.
 end_with_ttl = ending_task("end_with_ttl", lock_ttl=SHORT_TTL)
 end_late_with_ttl = ending_task("end_late_with_ttl", acks_late=True, lock_ttl=SHORT_TTL)
@@ -190,6 +190,7 @@ def _ignore_the_end(self: Any, label: str) -> None:
 
 def _hold_the_gil(self: Any, label: str) -> None:
     hold_the_gil(4.0)
+    _wait_at_gate(label)  # on a busy machine, what is to end it may come later
 
 
 def _kill(number: int, self: Any, label: str) -> None:
@@ -238,9 +239,7 @@ ACTIONS = {
     "return what cannot be stored": lambda self, label: object(),
     "exit": _exit,
     "crash": _crash,
-    "kill itself": partial(_kill, signal.SIGKILL),
     "kill itself, once": partial(_kill_once, signal.SIGKILL),
-    "terminate itself": partial(_kill, signal.SIGTERM),
     "sleep for 4 s": partial(_sleep, 4.0),
     "sleep for 6 s": partial(_sleep, 6.0),
 }
