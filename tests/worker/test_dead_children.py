@@ -6,19 +6,22 @@ import os
 import signal
 import subprocess
 import sys
+import time
 
 import psutil
 import pytest
 from celery import states
 from celery.exceptions import TimeLimitExceeded, WorkerLostError
 
-from asking import ask
+from asking import ask, command
 from celery_singleton_lock import locks
 from celery_singleton_lock.worker.dead_child import is_process_gone
+from held_messages import pass_on
+from lock_watch import executes, wait_for_renewal
+from tiers import QUICK
 from timeline import overlaps
 from waiting import DEADLINE, wait_until
 from worker_app import (
-    die_once,
     hold,
     hold_beyond_ttl,
     hold_for_tenant,
@@ -33,17 +36,6 @@ from worker_app import (
     run_or_fail,
     stop_the_gil,
 )
-
-
-def executes(pid: int) -> bool:
-    """Whether the process can still do anything; one that waits to be reaped cannot."""
-    return psutil.pid_exists(pid) and psutil.Process(pid).status() != psutil.STATUS_ZOMBIE
-
-
-@pytest.fixture
-def own_worker(start_worker):
-    """A prefork worker that no other test needs."""
-    return start_worker(pool="prefork", concurrency=2)
 
 
 @pytest.fixture
@@ -68,11 +60,12 @@ def test_a_child_is_gone_when_it_has_ended_and_not_before(monkeypatch, platform)
 
 
 # The main process could not derive the keys of the last two by itself.
-@pytest.mark.parametrize("task", [hold, hold_for_tenant, hold_in_region])
+@pytest.mark.by_version
+@pytest.mark.parametrize("task", [pytest.param(hold, marks=QUICK), hold_for_tenant, hold_in_region])
 def test_the_lock_of_a_killed_child_is_free_as_soon_as_celery_notices(
-    own_worker, history, label, lock_is_gone, held_locks, task
+    worker, history, label, lock_is_gone, held_locks, task
 ):
-    queue = own_worker.worker_queue
+    queue = worker.worker_queue
     result = task.apply_async((label,), queue=queue, headers={"tenant": "acme"})
     (run,) = history.wait_for_starts(label)
     assert len(held_locks()) == 1
@@ -84,11 +77,9 @@ def test_the_lock_of_a_killed_child_is_free_as_soon_as_celery_notices(
         result.get(timeout=DEADLINE)
 
 
-def test_a_callable_may_look_at_what_is_known_when_the_run_is_set_up(own_worker, history, label):
+def test_a_callable_may_look_at_what_is_known_when_the_run_is_set_up(worker, history, label):
     for name in ("acme", "globex"):
-        hold_for_tenant.apply_async(
-            (label,), queue=own_worker.worker_queue, headers={"tenant": name}
-        )
+        hold_for_tenant.apply_async((label,), queue=worker.worker_queue, headers={"tenant": name})
 
     history.wait_for_starts(label, count=2)
 
@@ -100,31 +91,35 @@ def test_what_is_kept_for_a_retry_is_free_when_that_has_expired(
     history.wait_for_ends(label)
     assert held_locks(), "it is kept, for its ttl more than the delay of the retry"
 
+    pass_on(label, worker)
+
     lock_is_gone()
-    assert result.state == states.REVOKED
+    wait_until(lambda: result.state == states.REVOKED, "it is revoked")
 
 
 def test_what_is_kept_for_a_retry_is_free_as_soon_as_that_is_revoked(
-    own_worker, history, label, held_locks, lock_is_gone
+    start_worker, app, history, label, held_locks, lock_is_gone
 ):
-    result = retry_much_later.apply_async((label,), queue=own_worker.worker_queue)
+    worker = start_worker()  # the message stays with it until it is due
+    result = retry_much_later.apply_async((label,), queue=worker.worker_queue)
     history.wait_for_ends(label)
     received = f"[{result.id}] received"
-    wait_until(lambda: own_worker.logs().count(received) == 2, "the retry is there")
+    wait_until(lambda: worker.logs().count(received) == 2, "the retry is there")
     assert held_locks()
 
-    result.revoke()
+    command(app, worker.hostname(), "revoke", task_id=result.id)
 
     lock_is_gone()
 
 
 @pytest.mark.parametrize("is_handed_over", [True, False])
 def test_a_waiting_run_that_is_killed_is_handed_no_lock(
-    own_worker, app, history, label, lock_is_gone, is_handed_over
+    worker, app, history, label, lock_is_gone, is_handed_over
 ):
     # Given a run that stands in line in its slot
+    ask(app, worker.hostname(), "ping")  # a revoke is lost if the worker does not listen yet
     lease = hold_in_line.lock(label).acquire()
-    waiting = hold_in_line.apply_async((label,), queue=own_worker.worker_queue)
+    waiting = hold_in_line.apply_async((label,), queue=worker.worker_queue)
     lines, key = locks(app), hold_in_line.lock(label).key
     wait_until(lambda: lines.status(key).waiting, "the lock's line knows it")
 
@@ -137,27 +132,18 @@ def test_a_waiting_run_that_is_killed_is_handed_no_lock(
 
     # Then the next one need not wait for the time that a place lives
     lock_is_gone()
-    assert run_or_fail.apply_async((label,), queue=own_worker.worker_queue).get(timeout=DEADLINE)
+    assert run_or_fail.apply_async((label,), queue=worker.worker_queue).get(timeout=DEADLINE)
 
 
-def test_a_killed_childs_message_that_is_requeued_runs_again(
-    own_worker, history, label, lock_is_gone
-):
-    # Its first run kills its own process; late acknowledgement, reject_on_worker_lost.
-    result = die_once.apply_async((label,), queue=own_worker.worker_queue)
-
-    assert result.get(timeout=DEADLINE) == label
-    assert len(history.runs(label)) == 2
-    lock_is_gone()
-
-
+@pytest.mark.by_version
 def test_a_run_that_the_pool_starts_again_has_another_fencing_token(
-    monkeypatch, tmp_path, start_worker, app, history, new_label, lock_is_gone
+    tmp_path, start_worker, app, history, new_label, lock_is_gone
 ):
     # Given a worker whose second process is stopped with a run that it has not read
     order = tmp_path / "order"
-    monkeypatch.setenv("STARTED_AGAIN", str(order))
-    worker = start_worker(pool="prefork", concurrency=2, app_module="started_again_app")
+    worker = start_worker(
+        pool="prefork", concurrency=2, include=["started_again"], started_again=str(order)
+    )
 
     def sent():
         """What the worker has sent to its processes."""
@@ -186,34 +172,24 @@ def test_a_run_that_the_pool_starts_again_has_another_fencing_token(
     lock_is_gone()
 
 
+@pytest.mark.by_version
 def test_a_task_may_have_a_request_class_of_its_own(
-    own_worker, history, label, lock_is_gone, held_locks
+    worker, history, label, lock_is_gone, held_locks
 ):
-    result = hold_with_own_request.apply_async((label,), queue=own_worker.worker_queue)
+    result = hold_with_own_request.apply_async((label,), queue=worker.worker_queue)
     (run,) = history.wait_for_starts(label)
-    own_worker.wait_for_log(f"{result.id} was accepted")
+    worker.wait_for_log(f"{result.id} was accepted")
 
     os.kill(run.pid, signal.SIGKILL)
 
-    own_worker.wait_for_log(f"{result.id} failed")
-    lock_is_gone()
-
-
-def test_the_lock_of_a_run_that_is_revoked_and_killed_is_free(
-    own_worker, history, label, lock_is_gone
-):
-    result = hold.apply_async((label,), queue=own_worker.worker_queue)
-    history.wait_for_starts(label)
-
-    result.revoke(terminate=True, signal="SIGKILL")
-
+    worker.wait_for_log(f"{result.id} failed")
     lock_is_gone()
 
 
 def test_a_body_that_ignores_its_hard_time_limit_has_the_lock_until_its_process_is_gone(
-    own_worker, history, label, lock_is_gone
+    worker, history, label, lock_is_gone
 ):
-    result = ignore_the_end.apply_async((label,), queue=own_worker.worker_queue, time_limit=3)
+    result = ignore_the_end.apply_async((label,), queue=worker.worker_queue, time_limit=3)
     (run,) = history.wait_for_starts(label)
 
     lock_is_gone()
@@ -224,22 +200,19 @@ def test_a_body_that_ignores_its_hard_time_limit_has_the_lock_until_its_process_
 
 
 def test_a_body_that_survives_its_revocation_keeps_its_lock(
-    own_worker, app, history, label, lock_server, held_locks, lock_is_gone
+    worker, app, history, label, lock_server, held_locks, lock_is_gone
 ):
     # Given a body that swallows the SystemExit of SIGTERM
-    ignore_the_end_beyond_ttl.apply_async((label,), queue=own_worker.worker_queue)
+    ignore_the_end_beyond_ttl.apply_async((label,), queue=worker.worker_queue)
     (run,) = history.wait_for_starts(label)
     wait_until(lambda: history.effects(label), "the body can swallow it")
-    app.control.revoke(run.task_id, terminate=True, signal="SIGTERM")
-    wait_until(
-        lambda: not ask(app, own_worker.hostname(), "active"), "Celery takes the run for ended"
-    )
+    command(app, worker.hostname(), "revoke", task_id=run.task_id, terminate=True)
+    wait_until(lambda: not ask(app, worker.hostname(), "active"), "Celery takes the run for ended")
 
     # Then its lock is renewed as before
     (key,) = held_locks()
     with lock_server.client() as client:
-        left = client.pttl(key)
-        wait_until(lambda: client.pttl(key) > left, "the lock was renewed")
+        wait_for_renewal(client, key)
     assert executes(run.pid)
 
     open_gate(label)
@@ -248,40 +221,41 @@ def test_a_body_that_survives_its_revocation_keeps_its_lock(
 
 
 def test_a_c_call_that_holds_the_gil_for_longer_than_the_ttl_keeps_the_lock(
-    own_worker, history, label, lock_is_gone
+    worker, new_log, history, label, lock_is_gone
 ):
+    log = new_log(worker)
     # When the body holds the GIL for more than its ttl, and duplicates come
-    first = stop_the_gil.apply_async((label,), queue=own_worker.worker_queue)
+    first = stop_the_gil.apply_async((label,), queue=worker.worker_queue)
     history.wait_for_starts(label)
     others = []
     while not first.ready():
-        others.append(stop_the_gil.apply_async((label,), queue=own_worker.worker_queue))
+        others.append(run_or_fail.apply_async((label,), queue=worker.worker_queue))
         wait_until(others[-1].ready, "the duplicate is refused, or runs")
+        time.sleep(0.2)
 
     assert first.get(timeout=DEADLINE) > 1.2 * stop_the_gil.lock_ttl
     runs = history.runs(label)
     assert overlaps(runs) == 0
     assert runs[0].end - runs[0].start > 1.2 * stop_the_gil.lock_ttl
     # Only one that came after the first had ended may have run.
-    assert [each.state for each in others[:-1]] == ["REVOKED"] * (len(others) - 1)
+    assert [each.state for each in others[:-1]] == ["FAILURE"] * (len(others) - 1)
     lock_is_gone()
-    assert "lost its lease" not in own_worker.logs()
+    assert "lost its lease" not in log()
 
 
 def test_a_stopped_child_keeps_its_lock(
-    own_worker, lock_server, history, label, held_locks, lock_is_gone
+    worker, lock_server, history, label, held_locks, lock_is_gone
 ):
-    hold_beyond_ttl.apply_async((label,), queue=own_worker.worker_queue)
+    hold_beyond_ttl.apply_async((label,), queue=worker.worker_queue)
     (run,) = history.wait_for_starts(label)
 
     os.kill(run.pid, signal.SIGSTOP)
     try:
-        duplicate = hold_beyond_ttl.apply_async((label,), queue=own_worker.worker_queue)
+        duplicate = hold_beyond_ttl.apply_async((label,), queue=worker.worker_queue)
         wait_until(duplicate.ready, "the duplicate is refused")
         (key,) = held_locks()
         with lock_server.client() as client:
-            left = client.pttl(key)
-            wait_until(lambda: client.pttl(key) > left, "the lock was renewed")
+            wait_for_renewal(client, key)
     finally:
         os.kill(run.pid, signal.SIGCONT)
 

@@ -9,11 +9,38 @@ from itertools import count, cycle
 import pytest
 from celery import states
 
+from held_messages import held_queue, pass_on
 from rerun_tasks import debounced, debounced_by_itself, effect_of, impatient, update
+from tiers import ORDER, QUICK, on_pools
 from waiting import DEADLINE, wait_until
 from worker_app import open_gate
 
 
+def burst_key(label):
+    return debounced.lock(label, 0).key.replace("}:", "}:burst:") + f":{debounced.name}"
+
+
+@QUICK
+def test_of_a_burst_only_the_newest_call_runs(worker, history, label, lock_server):
+    # Given older calls that reach the worker only when it has noted the newest, however busy it is
+    open_gate(label)
+    older = [
+        debounced.apply_async((label, number), countdown=2, queue=held_queue(label))
+        for number in range(1, 5)
+    ]
+    newest = debounced.apply_async((label, 5), countdown=2.5, queue=worker.worker_queue)
+    with lock_server.client() as client:
+        wait_until(lambda: client.exists(burst_key(label)) or newest.ready(), "it is noted")
+
+    pass_on(label, worker, count=len(older))
+
+    assert newest.get(timeout=DEADLINE) == 5
+    wait_until(lambda: all(each.ready() for each in older), "each caller has an answer")
+    assert {each.state for each in older} == {states.REVOKED}
+    assert [run.task_id for run in history.runs(label)] == [newest.id]
+
+
+@ORDER
 def test_of_a_burst_on_two_workers_the_newest_runs(shared_worker, history, label, lock_server):
     queues = cycle([shared_worker(pool).worker_queue for pool in ("prefork", "threads")])
     open_gate(label)
@@ -24,7 +51,7 @@ def test_of_a_burst_on_two_workers_the_newest_runs(shared_worker, history, label
         for number in range(1, 43)
     ]
     with lock_server.client() as client:
-        burst = debounced.lock(label, 0).key.replace("}:", "}:burst:") + f":{debounced.name}"
+        burst = burst_key(label)
         wait_until(lambda: client.hget(burst, "task_id") == calls[-1].id, "the last is noted")
         assert client.ttl(burst) > 0
     is_one_burst = time.monotonic() - began < countdown  # on a busy machine it may be two
@@ -37,12 +64,13 @@ def test_of_a_burst_on_two_workers_the_newest_runs(shared_worker, history, label
     assert skipped >= (41 if is_one_burst else 1)
 
 
-@pytest.mark.parametrize("worker", ["prefork", "gevent"], indirect=True)
+@on_pools("gevent")
 def test_a_call_runs_while_a_steady_stream_goes_on(worker, history, label):
     open_gate(label)
     numbers, calls = count(1), []
 
     def call_and_look():
+        time.sleep(0.05)  # a pace that a busy worker keeps up with
         options = {"countdown": 0.25, "queue": worker.worker_queue}
         calls.append(debounced.apply_async((label, next(numbers)), **options))
         return history.runs(label)
@@ -62,6 +90,7 @@ def test_under_rerun_a_delayed_call_gives_way_to_none_that_is_still_to_come(work
     assert "left to the newer" not in str(first.get(timeout=DEADLINE, propagate=False))
 
 
+@ORDER
 @pytest.mark.parametrize("way", ["delay", "signature"])
 def test_lock_debounce_needs_no_countdown_from_the_caller(worker, history, label, way, monkeypatch):
     task = debounced_by_itself
@@ -80,6 +109,7 @@ def test_lock_debounce_needs_no_countdown_from_the_caller(worker, history, label
     assert effect_of(label) == 10
 
 
+@ORDER
 def test_a_steady_stream_puts_a_run_off_until_the_max_wait(worker, history, label):
     open_gate(label)
     sent_at, calls = [], []

@@ -14,12 +14,12 @@ from uuid import uuid4
 import pytest
 from celery import chain, chord, group, states
 from celery.exceptions import ChordError, TaskRevokedError
-from tiers import QUICK, SLOW
 
 from asking import ask
 from celery_singleton_lock import LockHeldError
 from conflict_tasks import DUPLICATES, SHARED, failing_step, hold, step
 from conflicts import HOLDERS_ENDS, JOIN, NOT_STORED, PLACES, POLICIES, End, Outcome
+from tiers import QUICK, SLOW
 from waiting import DEADLINE, wait_until
 from worker_app import note_error, open_gate
 

@@ -13,13 +13,13 @@ from contextlib import suppress
 from uuid import uuid4
 
 import pytest
-from tiers import QUICK, SLOW
 
 import ending_tasks
 from asking import ask, command
 from endings import BY_TTL, ENDINGS, NEVER_TAKEN, POOLS, Outcome
 from lock_watch import LockWatch
 from redis_server import RedisServer
+from tiers import QUICK, SLOW
 from timeline import overlaps
 from waiting import wait_until
 from worker_app import open_gate

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from contextlib import closing
 
+import pytest
+
 from celery_singleton_lock.locking.keys import probe_key
 from celery_singleton_lock.locking.stores import store_from_url
 from patience import patient
@@ -12,6 +14,7 @@ from waiting import DEADLINE, wait_until
 from worker_app import hold_in_line, open_gate, run_in_line
 
 
+@pytest.mark.nightly(part="failovers")
 def test_runs_that_wait_for_several_locks_start_when_these_are_free(
     start_worker, history, new_label
 ):

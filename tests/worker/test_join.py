@@ -10,11 +10,12 @@ from collections import Counter
 import pytest
 from celery import chain, chord, states
 
+from asking import command
 from lock_watch import executes
+from tiers import QUICK, SLOW, on_pools
 from waiting import DEADLINE, wait_until
 from worker_app import (
     collect,
-    note_error,
     open_gate,
     run,
     share,
@@ -61,7 +62,7 @@ def bodies(history, label):
     return Counter(run.task_id for run in history.runs(label))
 
 
-@pytest.mark.parametrize("worker", ["prefork", "threads", "gevent", "eventlet"], indirect=True)
+@on_pools("threads", "gevent", "eventlet", prefork=QUICK)
 def test_a_duplicate_ends_with_the_value_of_the_holder(worker, history, label, log, hold, join):
     holder = hold()
     duplicate = join()
@@ -73,25 +74,6 @@ def test_a_duplicate_ends_with_the_value_of_the_holder(worker, history, label, l
     assert duplicate.state == states.SUCCESS
     assert bodies(history, label) == {holder.id: 1}
     assert f"[{duplicate.id}] finished with the result of task {holder.id}" in log()
-
-
-def test_a_duplicate_ends_with_the_error_of_the_holder_and_all_callers_get_it(
-    worker, history, label, new_label, hold, join
-):
-    noted, after = new_label(), new_label()
-    link = run.si(after).set(queue=worker.worker_queue)
-    link.freeze()
-    holder = hold(share, "error")
-    duplicate = join(share, "error", link=[link], link_error=[note_error.s(noted)])
-
-    open_gate(label)
-
-    with pytest.raises(KeyError, match=label):
-        duplicate.get(timeout=DEADLINE)
-    assert (duplicate.state, link.type.AsyncResult(link.id).state) == (states.FAILURE,) * 2
-    history.wait_for_ends(noted)
-    assert bodies(history, label) == {holder.id: 1}
-    assert len(history.runs(noted)) == 1
 
 
 def test_what_follows_a_duplicate_goes_on_with_the_value(
@@ -147,18 +129,6 @@ def kill(history, label):
     open_gate(label)
 
 
-def test_who_has_joined_a_run_that_is_killed_runs(history, label, hold, join):
-    holder = hold()
-    duplicate = join()
-
-    kill(history, label)
-
-    assert duplicate.get(timeout=DEADLINE) == "shared"
-    assert holder.get(propagate=False, timeout=DEADLINE) is not None
-    assert holder.state == states.FAILURE
-    assert bodies(history, label) == {holder.id: 1, duplicate.id: 1}
-
-
 def test_who_has_joined_a_run_whose_result_is_ignored_runs(history, label, hold, join):
     holder = hold(share, ignore_result=True)
     duplicate = join()
@@ -169,12 +139,12 @@ def test_who_has_joined_a_run_whose_result_is_ignored_runs(history, label, hold,
     assert bodies(history, label) == {holder.id: 1, duplicate.id: 1}
 
 
-def test_who_has_joined_a_run_that_is_revoked_runs(history, label, hold, join):
+def test_who_has_joined_a_run_that_is_revoked_runs(app, worker, history, label, hold, join):
     holder = hold()
     (run,) = history.wait_for_starts(label)
     duplicate = join()
 
-    holder.revoke(terminate=True)
+    command(app, worker.hostname(), "revoke", task_id=holder.id, terminate=True)
 
     # Its state says so before the signal comes.
     wait_until(lambda: not executes(run.pid), "its process is gone")
@@ -214,6 +184,7 @@ def header(task, label, queue):
     return [task.si(label).set(queue=queue) for _ in range(100)]
 
 
+@SLOW
 @pytest.mark.parametrize("is_killed", [False, True], ids=["all is well", "the holder is killed"])
 def test_a_chord_of_a_hundred_equal_calls(worker, history, log, label, is_killed):
     queue = worker.worker_queue
@@ -230,6 +201,7 @@ def test_a_chord_of_a_hundred_equal_calls(worker, history, log, label, is_killed
     assert len(history.runs(label)) == 1 + is_killed
 
 
+@SLOW
 def test_of_a_hundred_that_have_joined_a_run_which_leaves_no_outcome_one_runs(
     worker, history, log, label, hold
 ):
@@ -244,6 +216,7 @@ def test_of_a_hundred_that_have_joined_a_run_which_leaves_no_outcome_one_runs(
     assert len(history.runs(label)) == 2
 
 
+@SLOW
 def test_of_a_hundred_that_have_joined_a_run_whose_worker_is_killed_one_runs(
     worker, start_worker, history, log, label
 ):

@@ -7,6 +7,8 @@ import signal
 import pytest
 
 from celery_singleton_lock import DuplicateTaskError, LeaseLostError
+from patience import patient
+from tiers import ORDER, QUICK, SLOW, on_pools
 from timeline import overlaps
 from waiting import DEADLINE, wait_until
 from worker_app import (
@@ -18,10 +20,8 @@ from worker_app import (
     stop_when_lost,
 )
 
-POOLS = ["prefork", "threads", "solo", "gevent", "eventlet"]
 
-
-@pytest.mark.parametrize("worker", POOLS, indirect=True)
+@on_pools("threads", "solo", "gevent", "eventlet", prefork=QUICK)
 def test_a_body_that_lost_its_lease_is_stopped_if_the_task_says_so(
     worker, lock_server, history, label, held_locks
 ):
@@ -46,11 +46,13 @@ def test_a_body_that_lost_its_lease_is_stopped_if_the_task_says_so(
     )
 
 
-@pytest.mark.parametrize("pool", ["prefork", "threads"])
+@pytest.mark.parametrize(
+    "pool", ["prefork", pytest.param("threads", marks=[SLOW, pytest.mark.by_version])]
+)
 def test_a_lock_that_the_store_has_lost_is_restored_under_its_body(
     start_worker, private_server, history, label, pool
 ):
-    worker = start_worker(pool=pool, singleton_store_url=private_server.url())
+    worker = start_worker(pool=pool, singleton_store_url=patient(private_server.url()))
     first = hold_beyond_ttl.apply_async((label,), queue=worker.worker_queue)
     (body,) = history.wait_for_starts(label)
 
@@ -74,6 +76,7 @@ def test_a_lock_that_the_store_has_lost_is_restored_under_its_body(
     assert overlaps(history.runs(label)) == 0
 
 
+@ORDER
 def test_a_lock_that_somebody_else_has_by_then_is_not_taken_from_them(
     start_worker, private_server, history, label
 ):
@@ -95,6 +98,7 @@ def test_a_lock_that_somebody_else_has_by_then_is_not_taken_from_them(
     history.wait_for_ends(label, count=2)
 
 
+@ORDER
 def test_a_store_that_is_down_for_less_than_half_a_ttl_costs_no_lease(
     start_worker, private_server, history, label
 ):

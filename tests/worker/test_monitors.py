@@ -9,6 +9,7 @@ import pytest
 from celery import states
 from celery.events.state import State
 
+from tiers import QUICK, SLOW
 from waiting import DEADLINE, wait_until
 from worker_app import hold, hold_in_line, open_gate, run_in_line, stop_when_lost
 
@@ -55,14 +56,17 @@ def monitor(app):
 
 THREADS = pytest.param(
     "threads",
-    marks=pytest.mark.skipif(
-        celery.VERSION < (5, 7),
-        reason="before 5.7 Celery loses events of one thread while another one sends some",
-    ),
+    marks=[
+        SLOW,
+        pytest.mark.skipif(
+            celery.VERSION < (5, 7),
+            reason="before 5.7 Celery loses events of one thread while another one sends some",
+        ),
+    ],
 )
 
 
-@pytest.mark.parametrize("worker", ["prefork", THREADS], indirect=True)
+@pytest.mark.parametrize("worker", [pytest.param("prefork", marks=QUICK), THREADS], indirect=True)
 def test_a_skipped_run_is_revoked_and_the_holder_is_named(monitor, worker, history, label):
     holder = hold.apply_async((label,), queue=worker.worker_queue)
     history.wait_for_starts(label)

@@ -8,32 +8,45 @@ import pytest
 from celery import states
 
 from celery_singleton_lock import DuplicateTaskError
+from lock_watch import wait_for_renewal
+from tiers import QUICK, SLOW, on_pools
 from timeline import most_at_once, overlaps
 from waiting import DEADLINE, wait_until
 from worker_app import hold, hold_beyond_ttl, open_gate, run
 
-POOLS = ["prefork", "threads", "solo", "gevent", "eventlet"]
+OTHER_POOLS = ["threads", "solo", "gevent", "eventlet"]
 
 
 @pytest.fixture
-def second_worker(worker, shared_worker, request):
+def second_worker(worker, shared_worker):
     """A worker with a free slot while ``worker`` runs one body: for solo, another one."""
     return shared_worker("solo", number=2) if "solo" in worker.hostname() else worker
 
 
-@pytest.mark.parametrize("worker", POOLS, indirect=True)
-def test_duplicates_of_a_task_that_outlives_its_ttl_are_all_skipped(
-    worker, second_worker, history, label
+@pytest.mark.by_version
+@pytest.mark.parametrize(
+    ("worker", "ttls"),
+    [
+        ("prefork", 1.3),
+        *((pool, 0) for pool in OTHER_POOLS),
+        *(pytest.param(pool, 1.3, marks=SLOW) for pool in OTHER_POOLS),
+    ],
+    indirect=["worker"],
+)
+def test_a_lock_is_renewed_and_all_duplicates_are_skipped_meanwhile(
+    worker, second_worker, lock_server, history, label, ttls
 ):
-    # Given a body that is renewed, since it runs longer than its ttl
+    # Given a body whose lock has been renewed
     first = hold_beyond_ttl.apply_async((label,), queue=worker.worker_queue)
-    history.wait_for_starts(label)
+    (body,) = history.wait_for_starts(label)
+    with lock_server.client() as client:
+        wait_for_renewal(client, hold_beyond_ttl.lock(label).key)
 
-    # When duplicates arrive all the time
+    # When duplicates arrive, until it has run for so many ttls
     duplicates = []
-    for _ in range(20):
+    while len(duplicates) < 3 or time.monotonic() < body.start + ttls * hold_beyond_ttl.lock_ttl:
         duplicates.append(hold_beyond_ttl.apply_async((label,), queue=second_worker.worker_queue))
-        time.sleep(1.3 * hold_beyond_ttl.lock_ttl / 20)
+        time.sleep(0.3 * ttls)
     wait_until(
         lambda: all(each.ready() for each in duplicates) or len(history.runs(label)) > 1,
         "every duplicate is skipped, or one runs",
@@ -44,7 +57,7 @@ def test_duplicates_of_a_task_that_outlives_its_ttl_are_all_skipped(
     # Then one body ran, and each duplicate learnt whose
     (body,) = history.runs(label)
     assert body.task_id == first.id
-    assert body.end - body.start > 1.3 * hold_beyond_ttl.lock_ttl
+    assert body.end - body.start > ttls * hold_beyond_ttl.lock_ttl
     assert first.get(timeout=DEADLINE) == label
     assert {each.state for each in duplicates} == {states.REVOKED}
     assert {type(each.result) for each in duplicates} == {DuplicateTaskError}
@@ -53,13 +66,13 @@ def test_duplicates_of_a_task_that_outlives_its_ttl_are_all_skipped(
     assert {each.result.holder.worker for each in duplicates} == {worker.hostname()}
 
 
-@pytest.mark.parametrize("worker", POOLS, indirect=True)
+@on_pools(*OTHER_POOLS, prefork=QUICK)
 def test_runs_that_come_one_after_the_other_all_run_and_their_fencing_tokens_grow(
-    worker, history, label
+    worker, history, label, held_locks
 ):
     for _ in range(5):
         assert run.apply_async((label,), queue=worker.worker_queue).get(timeout=DEADLINE) == label
-        history.wait_for_ends(label)
+        wait_until(lambda: not held_locks(), "the lock is released")
 
     runs = history.runs(label)
     tokens = [each.fencing_token for each in runs]
@@ -69,7 +82,7 @@ def test_runs_that_come_one_after_the_other_all_run_and_their_fencing_tokens_gro
     assert tokens[0] > 0
 
 
-@pytest.mark.parametrize("worker", POOLS, indirect=True)
+@on_pools(*OTHER_POOLS)
 def test_runs_with_different_keys_run_side_by_side(worker, second_worker, history, new_label):
     slots = [worker, second_worker] if second_worker is not worker else [worker] * 4
     labels = [new_label() for _ in slots]

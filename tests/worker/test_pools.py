@@ -12,11 +12,17 @@ from click.testing import CliRunner
 
 from celery_singleton_lock.cli import singleton
 from celery_singleton_lock.worker.pools import name_of, pool_named
+from tiers import SLOW
 from waiting import DEADLINE, wait_until
 from worker_app import hold, hold_beyond_ttl, open_gate
 
 LIMIT = 1.0
-POOLS = ["prefork", "threads", "solo", "gevent", "eventlet"]
+POOLS = [
+    "prefork",
+    *(pytest.param(pool, marks=SLOW) for pool in ("threads", "solo", "gevent", "eventlet")),
+]
+
+pytestmark = pytest.mark.by_version
 
 
 @pytest.mark.parametrize("pool", POOLS)

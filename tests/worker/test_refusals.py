@@ -10,6 +10,7 @@ import pytest
 import rerun_tasks
 from patience import patient
 from store_commands import COMMANDS
+from tiers import SLOW
 from waiting import DEADLINE, wait_until
 from worker_app import hold_in_line, open_gate, run_in_line
 
@@ -39,7 +40,9 @@ def warnings_of(worker):
     ("rules", "named"),
     [
         ("-incr", "INCR"),
-        ("resetkeys ~*:fencing ~*:check:* ~*:calls:*", r"such as singleton:\S+:1:"),
+        pytest.param(
+            "resetkeys ~*:fencing ~*:check:* ~*:calls:*", r"such as singleton:\S+:1:", marks=SLOW
+        ),
     ],
 )
 def test_a_worker_does_not_start_without_what_it_needs_later(
@@ -54,8 +57,9 @@ def test_a_worker_does_not_start_without_what_it_needs_later(
     assert "Traceback" not in worker.logs()
 
 
-@pytest.mark.table
-@pytest.mark.parametrize("rules", DENIALS)
+@pytest.mark.parametrize(
+    "rules", [pytest.param(each, marks=[SLOW] * (each != "-BLPOP")) for each in DENIALS]
+)
 def test_what_is_denied_while_runs_wait_is_one_warning_and_they_start_afterwards(
     start_worker, private_server, history, label, rules
 ):
@@ -93,7 +97,7 @@ def test_what_is_denied_while_runs_wait_is_one_warning_and_they_start_afterwards
     assert set(Counter(warnings_of(worker)).values()) <= {1}
 
 
-@pytest.mark.matrix
+@SLOW
 def test_a_refusal_that_comes_back_is_a_warning_again(start_worker, private_server, history, label):
     worker = start_worker(pool="threads", singleton_store_url=patient(private_server.url()))
     hold_in_line.apply_async((label,), queue=worker.worker_queue)
@@ -131,7 +135,7 @@ def _row(feature, *row):
     return pytest.param(*row, id=feature)
 
 
-@pytest.mark.matrix
+@SLOW
 @pytest.mark.parametrize(
     ("tasks", "start", "consequence"),
     [
@@ -157,7 +161,7 @@ def test_a_feature_says_once_what_does_not_work(
     assert once(worker, consequence)
 
 
-@pytest.mark.matrix
+@SLOW
 @pytest.mark.parametrize(
     ("command", "consequence"),
     [("zcount", "until the visibility_timeout"), ("hgetall", "calls in a long line")],

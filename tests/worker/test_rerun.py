@@ -13,6 +13,7 @@ from celery.exceptions import TaskRevokedError
 from celery_singleton_lock import DuplicateTaskError
 from celery_singleton_lock.messages.headers import GENERATION
 from rerun_tasks import effect_of, update, update_too, update_with_retry
+from tiers import ORDER, QUICK, on_pools
 from waiting import DEADLINE, wait_until
 from worker_app import collect, open_gate
 
@@ -37,7 +38,7 @@ def wait_for_requeue(worker, result):
     wait_until(lambda: f"[{result.id}] was requeued:" in worker.logs(), "it was requeued")
 
 
-@pytest.mark.parametrize("worker", ["prefork", "threads", "gevent"], indirect=True)
+@on_pools("threads", "gevent", prefork=QUICK)
 def test_one_run_follows_with_the_newest_arguments(worker, publish, first, history, label):
     others = [publish(number) for number in range(2, 22)]
     *older, newest = others
@@ -75,8 +76,7 @@ def test_what_comes_late_although_it_is_older_does_not_undo_the_newer(publish, h
 def test_no_update_is_left_out_for_a_newer_one_that_expires(worker, publish, first, label):
     older = publish(2)
     wait_for_requeue(worker, older)
-    newer = publish(3, expires=4.0)
-    wait_for_requeue(worker, newer)
+    newer = publish(3, expires=2.0)
     with pytest.raises(TaskRevokedError, match="expired"):
         newer.get(timeout=DEADLINE)
     assert not older.ready()
@@ -134,7 +134,13 @@ def test_a_retry_that_nothing_newer_came_before_is_run(publish, label):
     assert publish(1, update_with_retry).get(timeout=DEADLINE) == 1
 
 
-def test_tasks_that_share_a_lock_follow_each_for_itself(worker, publish, first, history, label):
+@pytest.mark.parametrize(
+    "arrange",
+    [pytest.param(sorted, id="all run"), pytest.param(list, id="in order", marks=ORDER)],
+)
+def test_tasks_that_share_a_lock_follow_each_for_itself(
+    worker, publish, first, history, label, arrange
+):
     theirs = [publish(number, update_too) for number in (2, 3)]
     wait_for_requeue(worker, theirs[1])
     ours = publish(4)
@@ -146,7 +152,9 @@ def test_tasks_that_share_a_lock_follow_each_for_itself(worker, publish, first, 
     assert ours.get(timeout=DEADLINE) == 4
     with pytest.raises(DuplicateTaskError):
         theirs[0].get(timeout=DEADLINE)
-    assert [each.task_id for each in history.runs(label)] == [first.id, theirs[1].id, ours.id]
+    assert arrange(each.task_id for each in history.runs(label)) == arrange(
+        [first.id, theirs[1].id, ours.id]
+    )
 
 
 def test_steps_after_one_that_was_left_out_get_an_outcome(worker, publish, first, label):
@@ -179,6 +187,7 @@ def test_who_is_killed_is_run_again_and_the_newest_is_last(
     assert effect_of(label) == 2
 
 
+@ORDER
 def test_a_revoked_follow_up_keeps_nobody_out(worker, publish, first, held_locks, label):
     follow_up = publish(2)
     wait_for_requeue(worker, follow_up)

@@ -21,6 +21,8 @@ from celery_singleton_lock import (
 from celery_singleton_lock.messages.headers import HEADER
 from ending_tasks import end_rarely
 from hearing import hearing
+from held_messages import pass_on
+from tiers import ORDER, QUICK
 from timeline import overlaps
 from waiting import DEADLINE, wait_until
 from worker_app import (
@@ -29,9 +31,9 @@ from worker_app import (
     leave_slowly,
     leave_slowly_in_turn,
     open_gate,
-    retry_in_place,
     retry_in_place_soon,
     retry_once,
+    retry_when_passed_on,
     run,
     run_later,
     run_or_fail,
@@ -62,8 +64,8 @@ def test_the_next_call_after_get_runs_although_the_lock_is_not_released_yet(work
     assert overlaps(history.runs(label)) == 0
 
 
-@pytest.mark.long
-def test_a_thousand_calls_that_wait_for_the_one_before_all_run(worker, history, label, given):
+@ORDER  # each waits for at most a second for the release of the one before
+def test_many_calls_that_wait_for_the_one_before_all_run(worker, history, label, given):
     for _ in range(given.calls_one_after_another):
         assert run.apply_async((label,), queue=worker.worker_queue).get(timeout=DEADLINE) == label
 
@@ -79,6 +81,7 @@ def test_the_steps_of_a_chain_that_share_a_lock_all_run(worker, history, label):
     assert overlaps(history.runs(label)) == 0
 
 
+@QUICK
 def test_the_steps_of_a_chain_that_share_a_lock_all_run_without_results(worker, history, label):
     steps = [
         leave_slowly.si(label).set(queue=worker.worker_queue, ignore_result=True) for _ in range(3)
@@ -196,6 +199,7 @@ def test_a_run_that_got_its_lock_starts_afresh_when_it_is_retried(app, history, 
     assert seen == [{"mine": 1}]
 
 
+@ORDER
 def test_a_lock_is_kept_for_as_long_as_the_task_says(worker, history, label, held_locks):
     first = run_rarely.apply_async((label,), queue=worker.worker_queue)
     assert first.get(timeout=DEADLINE) == label
@@ -227,7 +231,7 @@ def test_a_lock_is_kept_for_as_long_as_the_task_says(worker, history, label, hel
 def test_a_lock_is_kept_for_that_long_however_its_run_ends(
     worker, lock_server, history, label, held_locks, how, count
 ):
-    end_rarely.apply_async((label, how), queue=worker.worker_queue)
+    result = end_rarely.apply_async((label, how), queue=worker.worker_queue)
     if count:
         history.wait_for_ends(label, count=count)
 
@@ -235,15 +239,18 @@ def test_a_lock_is_kept_for_that_long_however_its_run_ends(
         (key,) = wait_until(held_locks, "the lock is taken")
         wait_until(lambda: client.hget(key, "owner_token") == "", "it is nobody's, and kept")
         kept = kept_for(client, key)
+        with pytest.raises(LockHeldError) as caught:
+            run_or_fail.apply_async((label,), queue=worker.worker_queue).get(timeout=DEADLINE)
         client.delete(key)
 
+    assert caught.value.holder.task_id == result.id
     assert kept == pytest.approx(end_rarely.lock_min_hold_from_start, abs=0.1)
 
 
 def test_a_kept_lock_does_not_bar_the_runs_own_retry(
     worker, lock_server, history, label, held_locks
 ):
-    result = run_rarely.apply_async((label, True), queue=worker.worker_queue)
+    result = end_rarely.apply_async((label, "body: retry, once"), queue=worker.worker_queue)
 
     assert result.get(timeout=DEADLINE) == label
     (key,) = held_locks()  # still kept, from the first attempt on
@@ -254,6 +261,7 @@ def test_a_kept_lock_does_not_bar_the_runs_own_retry(
     assert first.fencing_token < second.fencing_token
 
 
+@ORDER
 def test_a_retry_that_comes_too_late_for_its_promise_is_like_anyones(
     start_worker, worker, lock_server, history, label, held_locks
 ):
@@ -292,6 +300,7 @@ def test_a_run_that_changes_its_arguments_keeps_its_lock_for_its_retry(worker, h
         sort_and_retry.apply_async((labels,), **send).get(timeout=DEADLINE)
 
     assert caught.value.holder.task_id == result.id
+    pass_on(second, worker)
     assert result.get(timeout=DEADLINE) == second
 
 
@@ -307,14 +316,16 @@ def test_a_step_without_a_lock_key_fails_and_the_one_before_it_does_not(worker, 
     assert last.parent.parent.get(timeout=DEADLINE) == label
 
 
+@QUICK
 def test_nobody_gets_in_before_a_retry_that_holds_the_lock(worker, history, label, held_locks):
-    result = retry_in_place.apply_async((label,), queue=worker.worker_queue)
+    result = retry_when_passed_on.apply_async((label,), queue=worker.worker_queue)
     history.wait_for_ends(label)
 
     with pytest.raises(LockHeldError) as caught:
         run_or_fail.apply_async((label,), queue=worker.worker_queue).get(timeout=DEADLINE)
 
     assert caught.value.holder.task_id == result.id
+    pass_on(label, worker)
     # When the last retry is used up, the promise is withdrawn.
     with pytest.raises(MaxRetriesExceededError):
         result.get(timeout=DEADLINE)

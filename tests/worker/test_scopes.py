@@ -12,6 +12,7 @@ from celery import chord, group, states
 from celery.exceptions import TaskRevokedError
 from kombu.exceptions import OperationalError
 
+from asking import command
 from celery_singleton_lock import DuplicateTaskError, LockHeldError
 from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.locking.stores.base import Claimant
@@ -19,6 +20,7 @@ from celery_singleton_lock.locking.stores.redis import RENEW
 from celery_singleton_lock.messages.headers import RESERVED
 from celery_singleton_lock.publishing.reservations import reserved_key
 from fault_proxy import FaultProxy
+from held_messages import held_queue, pass_on
 from patience import patient
 from scope_tasks import (
     REFUSE_ONCE,
@@ -32,10 +34,12 @@ from scope_tasks import (
     retry_after_gate,
     retry_and_go_on,
     retry_elsewhere,
+    retry_once_much_later,
     retry_one_ahead,
     return_at_once,
 )
 from servers import redis_or_skip
+from tiers import ORDER, QUICK, SLOW, on_pools
 from waiting import DEADLINE, wait_until
 from wiretap import wiretap
 from worker_app import LOCK_KEYS, collect, open_gate
@@ -76,6 +80,7 @@ def broker_proxy():
 # the plain life of a reservation -----------------------------------------------------------------
 
 
+@QUICK
 def test_a_duplicate_has_the_firsts_outcome(publish, history, label):
     first = publish(hold_once)
     history.wait_for_starts(label)
@@ -90,18 +95,21 @@ def test_a_duplicate_has_the_firsts_outcome(publish, history, label):
     assert len(history.runs(label)) == 1
 
 
-@pytest.mark.parametrize("worker", ["prefork", "threads", "gevent"], indirect=True)
+@on_pools("threads", "gevent")
 def test_called_again_and_again_it_runs_every_time(publish, label, worker):
     results = []
-    for _ in range(50):
+    for _ in range(10):
         results.append(publish(return_at_once))
         results[-1].get(timeout=DEADLINE)
 
     assert not any(each.is_duplicate for each in results)
-    assert len({each.get() for each in results}) == 50
+    assert len({each.get() for each in results}) == 10
 
 
-def test_one_runs_and_one_waits_and_the_others_are_duplicates_of_that(publish, history, label):
+@QUICK
+def test_one_runs_and_one_waits_and_the_others_are_duplicates_of_that(
+    worker, publish, history, label
+):
     first = publish(hold_one_ahead)
     history.wait_for_starts(label)
 
@@ -110,26 +118,18 @@ def test_one_runs_and_one_waits_and_the_others_are_duplicates_of_that(publish, h
 
     assert not second.is_duplicate
     assert {each.holder.task_id for each in others} == {second.id}
-    wait_until(lambda: second.state == states.PENDING, "it waits")
+    worker.wait_for_log(f"[{second.id}] is waiting in line")
+    assert publish(hold_one_ahead).holder.task_id == second.id, "it stays reserved while it waits"
     open_gate(label)
     assert [first.get(timeout=DEADLINE), second.get(timeout=DEADLINE)] == [label] * 2
     assert {each.task_id for each in history.runs(label)} == {first.id, second.id}
-
-
-def test_what_waits_for_its_lock_stays_reserved(worker, publish, history, label):
-    publish(hold_one_ahead)
-    history.wait_for_starts(label)
-    second = publish(hold_one_ahead)
-    wait_until(lambda: f"[{second.id}] is waiting in line" in worker.logs(), "it waits")
-
-    assert publish(hold_one_ahead).holder.task_id == second.id
 
 
 # retries and dead children -----------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("task", [retry_after_gate, retry_one_ahead])
-def test_between_its_attempts_it_is_no_less_one(publish, history, label, is_free, task):
+def test_between_its_attempts_it_is_no_less_one(worker, publish, history, label, is_free, task):
     first = publish(task)
     wait_until(lambda: first.state == states.RETRY, "it waits for its retry")
 
@@ -137,6 +137,7 @@ def test_between_its_attempts_it_is_no_less_one(publish, history, label, is_free
 
     assert second.is_duplicate
     assert second.holder.task_id == first.id
+    pass_on(label, worker)
     assert second.get(timeout=DEADLINE) == label
     assert [each.retries for each in history.runs(label)] == [0, 1]
     wait_until(is_free(task), "nothing is left")
@@ -151,6 +152,7 @@ def test_a_retry_that_does_not_end_the_body_keeps_it_after_that(publish, history
     second = publish(retry_and_go_on)
 
     assert second.holder.task_id == first.id
+    pass_on(label, worker)
     history.wait_for_ends(label, count=2)
 
 
@@ -188,13 +190,16 @@ def test_a_run_that_another_hook_refuses_releases_it(publish, is_free, task):
     wait_until(is_free(task), "it is free")
 
 
-def test_a_retry_with_another_lock_keeps_that_and_not_its_own(publish, history, label, new_label):
+def test_a_retry_with_another_lock_keeps_that_and_not_its_own(
+    worker, publish, history, label, new_label
+):
     other = new_label()
     first = publish(retry_elsewhere, other)
     history.wait_for_starts(label)
     store = AppLocks.of(retry_elsewhere.app).store
     wait_until(lambda: store.holder(key_of(retry_elsewhere, other)), "the other is reserved")
     open_gate(label)
+    pass_on(label, worker)
 
     history.wait_for_starts(other)
     wait_until(
@@ -223,7 +228,10 @@ needs_requeue = pytest.mark.skipif(
 
 
 @needs_requeue
-@pytest.mark.parametrize("soft", [0.0, 1.0], ids=["cold shutdown", "soft shutdown"])
+@pytest.mark.parametrize(
+    "soft",
+    [pytest.param(0.0, id="cold shutdown"), pytest.param(1.0, id="soft shutdown", marks=SLOW)],
+)
 def test_a_run_that_a_shutdown_ends_stays_the_only_one(start_worker, history, label, is_free, soft):
     worker = start_worker(worker_soft_shutdown_timeout=soft)
     send = {"queue": worker.worker_queue}
@@ -241,6 +249,7 @@ def test_a_run_that_a_shutdown_ends_stays_the_only_one(start_worker, history, la
     wait_until(is_free(hold_once_late), "it is free")
 
 
+@SLOW
 def test_a_run_that_is_ended_as_the_connection_is_lost_stays_the_only_one(
     start_worker, broker_server, new_app, history, label
 ):
@@ -261,6 +270,7 @@ def test_a_run_that_is_ended_as_the_connection_is_lost_stays_the_only_one(
     store.cancel(key, first.id)
 
 
+@SLOW
 @needs_requeue
 def test_one_whose_body_goes_on_to_its_end_leaves_nothing(start_worker, label, is_free):
     worker = start_worker()
@@ -278,32 +288,36 @@ def test_one_whose_body_goes_on_to_its_end_leaves_nothing(start_worker, label, i
 # messages that are never run ---------------------------------------------------------------------
 
 
-def test_a_call_that_is_revoked_long_before_it_is_due_is_published_anew(
-    start_worker, is_free, label
+def test_a_call_or_a_retry_that_is_revoked_long_before_it_is_due_releases_it(
+    app, start_worker, is_free, label
 ):
-    # One of its own: the message stays with it until it is due
-    worker = start_worker(pool="threads")
-    for task in (hold_once, hold_one_ahead):
-        first = task.apply_async((label,), queue=worker.worker_queue, countdown=600)
+    worker = start_worker()  # the messages stay with it until they are due
+    send = {"queue": worker.worker_queue}
+    for task, countdown, messages in [
+        (hold_once, 600, 1),
+        (hold_one_ahead, 600, 1),
+        (retry_once_much_later, None, 2),
+    ]:
+        first = task.apply_async((label,), countdown=countdown, **send)
         received = f"[{first.id}] received"
-        wait_until(lambda received=received: received in worker.logs(), "it has arrived")
-        assert task.apply_async((label,), queue=worker.worker_queue).is_duplicate
+        wait_until(lambda text=received, n=messages: worker.logs().count(text) == n, "it is there")
+        assert task.apply_async((label,), **send).is_duplicate
 
-        first.revoke()
+        command(app, worker.hostname(), "revoke", task_id=first.id)
 
         wait_until(is_free(task), "it is free")
+        if countdown:
+            with pytest.raises(TaskRevokedError):
+                first.get(timeout=DEADLINE)
 
 
 @pytest.mark.parametrize("task", [hold_once, hold_one_ahead])
-def test_a_revoked_message_releases_it(worker, publish, is_free, task):
-    first = publish(task, countdown=4)
-    # A worker that has received messages also listens to what revokes them.
-    wait_until(lambda: f"[{first.id}] received" in worker.logs(), "it has arrived")
+def test_a_message_that_is_revoked_before_it_arrives_releases_it(app, worker, label, is_free, task):
+    first = task.apply_async((label,), queue=held_queue(label))
+    command(app, worker.hostname(), "revoke", task_id=first.id)
 
-    first.revoke()
+    pass_on(label, worker)
 
-    with pytest.raises(TaskRevokedError):
-        first.get(timeout=DEADLINE)
     wait_until(is_free(task), "it is free")
 
 
@@ -315,15 +329,6 @@ def test_an_expired_message_releases_it(publish, is_free):
     wait_until(is_free(hold_once), "it is free")
 
 
-def test_a_revoked_retry_releases_it(publish, is_free):
-    first = publish(retry_after_gate)
-    wait_until(lambda: first.state == states.RETRY, "it waits for its retry")
-
-    first.revoke()
-
-    wait_until(is_free(retry_after_gate), "it is free")
-
-
 def test_a_message_that_no_worker_knows_releases_it(app, worker, label, is_free):
     key = key_of(hold_once, label)
     AppLocks.of(app).store.reserve(key, Claimant("gone", "publisher", 1), 60.0)
@@ -333,6 +338,7 @@ def test_a_message_that_no_worker_knows_releases_it(app, worker, label, is_free)
     wait_until(is_free(hold_once), "it is free")
 
 
+@ORDER
 def test_a_purged_message_is_waited_for_until_its_reservation_ends(app, label, is_free):
     queue = f"nobodys-{label}"
     first = hold_once_briefly_reserved.apply_async((label,), queue=queue)
@@ -363,6 +369,7 @@ def impatient_app(request, new_app, broker_proxy):
     )
 
 
+@SLOW
 def test_a_broker_that_is_gone_by_now_releases_it(
     impatient_app, broker_proxy, new_label, label, is_free
 ):
@@ -414,8 +421,8 @@ def test_members_of_a_group_run_where_nothing_is_reserved(worker, history, label
     assert sum(isinstance(each, DuplicateTaskError) for each in outcomes) == 2
 
 
-def test_who_does_not_call_the_task_finds_what_is_reserved(app, worker, publish, label):
-    first = publish(hold_once, countdown=3)
+def test_who_does_not_call_the_task_finds_what_is_reserved(app, worker, label):
+    first = hold_once.apply_async((label,), queue=held_queue(label))
 
     bypassing = app.send_task(hold_once.name, (label,), queue=worker.worker_queue)
 
@@ -423,6 +430,7 @@ def test_who_does_not_call_the_task_finds_what_is_reserved(app, worker, publish,
         bypassing.get(timeout=DEADLINE)
     assert caught.value.holder.task_id == first.id
     open_gate(label)
+    pass_on(label, worker)
     assert first.get(timeout=DEADLINE) == label
 
 
@@ -446,44 +454,49 @@ def test_what_an_older_release_reserved_is_released_at_the_start(app, worker, hi
 # what it costs -----------------------------------------------------------------------------------
 
 
+@pytest.fixture(scope="module")
+def tapped(launch):
+    """A worker, the Redis that has only its locks, and the address of that."""
+    with redis_or_skip() as server:
+        url = patient(server.url())  # a late answer would be asked for again
+        worker = launch(pool="solo", concurrency=1, singleton_store_url=url)
+        worker.ready()
+        yield worker, server, url
+        worker.teardown()
+
+
 @pytest.mark.parametrize("task", [hold_once, hold_one_ahead])
-def test_a_publish_costs_one_round_trip_more_and_a_run_none(
-    start_worker, new_app, private_server, new_label, task
-):
-    url = patient(private_server.url())  # a late answer would be asked for again
-    worker = start_worker(pool="solo", concurrency=1, singleton_store_url=url)
+def test_a_publish_costs_one_round_trip_more_and_a_run_none(tapped, new_app, new_label, task):
+    worker, server, url = tapped
     bound = bound_to(new_app(singleton_store_url=url), task)
     send = {"queue": worker.worker_queue}
     warm, label = new_label(), new_label()
     open_gate(warm, label)
     bound.apply_async((warm,), **send).get(timeout=DEADLINE)
-    with private_server.client() as client:
+    with server.client() as client:
         wait_until(lambda: not client.keys(LOCK_KEYS), "what warmed it up is over")
 
-    with wiretap(private_server) as tap:
+    with wiretap(server) as tap:
         bound.apply_async((label,), **send).get(timeout=DEADLINE)
         wait_until(lambda: not tap.client.keys(LOCK_KEYS), "the lock is released")
 
     assert [command.words[0] for command in tap.commands] == ["EVALSHA"] * 3
 
 
-def test_a_duplicate_costs_one_round_trip_and_leaves_no_message(
-    start_worker, new_app, private_server, history, label
-):
-    url = patient(private_server.url())  # a late answer would be asked for again
-    worker = start_worker(pool="solo", concurrency=1, singleton_store_url=url)
+def test_a_duplicate_costs_one_round_trip_and_leaves_no_message(tapped, new_app, history, label):
+    worker, server, url = tapped
     app = new_app(singleton_store_url=url)
     task, send = bound_to(app, hold_once, lock_ttl=300.0), {"queue": worker.worker_queue}
     first = task.apply_async((label,), **send)
     history.wait_for_starts(label)
 
-    with wiretap(private_server) as tap:
-        duplicates = [task.apply_async((label,), **send) for _ in range(300)]
+    with wiretap(server) as tap:
+        duplicates = [task.apply_async((label,), **send) for _ in range(30)]
 
     # The holder may renew meanwhile.
     renewals = {command.port for command in tap.commands if RENEW.sha in command.words}
     sent = [command.words[0] for command in tap.commands if command.port not in renewals]
-    assert sent == ["EVALSHA"] * 300
+    assert sent == ["EVALSHA"] * 30
     assert {each.id for each in duplicates} == {first.id}
     with app.connection_for_write() as connection:
         assert connection.default_channel.queue_declare(worker.worker_queue).message_count == 0

@@ -7,6 +7,7 @@ from celery import states
 from celery.exceptions import TaskRevokedError
 
 from celery_singleton_lock import DuplicateTaskError, LockHeldError
+from tiers import QUICK
 from timeline import overlaps
 from waiting import DEADLINE, wait_until
 from worker_app import (
@@ -32,9 +33,11 @@ def wait_for_requeue(worker, result):
     wait_until(lambda: f"[{result.id}] is waiting in line" in worker.logs(), "the run was requeued")
 
 
-@pytest.fixture(params=["json", "pickle"])
-def sender_and_worker(request, new_app, start_worker):
+@pytest.fixture(params=[pytest.param("json", marks=QUICK), "pickle"])
+def sender_and_worker(request, app, new_app, shared_worker, start_worker):
     """An app and a worker that agree on how results are written."""
+    if request.param == app.conf.result_serializer:
+        return app, shared_worker("prefork")
     own = {"result_serializer": request.param, "result_accept_content": [request.param]}
     return new_app(**own), start_worker(pool="threads", **own)
 
@@ -56,6 +59,7 @@ def test_the_caller_of_a_skipped_run_learns_who_holds_the_lock(sender_and_worker
     assert holder.id in str(caught.value)
 
 
+@QUICK
 def test_a_run_that_fails_on_conflict_says_so_and_its_errback_runs(
     worker, history, holder, label, new_label
 ):
@@ -74,6 +78,7 @@ def test_a_run_that_fails_on_conflict_says_so_and_its_errback_runs(
     assert errback.task_id == failed.id
 
 
+@QUICK
 def test_every_requeued_run_runs_once_with_its_own_id_and_all_its_retries(
     worker, history, holder, label
 ):
@@ -108,8 +113,7 @@ def test_a_requeued_run_fails_when_its_wait_timeout_is_over(worker, history, hol
 
 
 def test_a_run_that_expires_while_it_waits_ends_as_revoked(worker, history, holder, label):
-    waiting = run_later.apply_async((label,), queue=worker.worker_queue, expires=4)
-    wait_for_requeue(worker, waiting)
+    waiting = run_later.apply_async((label,), queue=worker.worker_queue, expires=2)
 
     with pytest.raises(TaskRevokedError, match="expired") as caught:
         waiting.get(timeout=DEADLINE)

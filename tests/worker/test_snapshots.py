@@ -4,31 +4,50 @@ from __future__ import annotations
 
 import pytest
 
+from held_messages import held_queue, pass_on
 from patience import patient
 from scope_tasks import bound_to, hold_once_in_line, return_at_once
+from servers import redis_or_skip
+from tiers import SLOW
 from waiting import DEADLINE, wait_until
 from worker_app import open_gate
 
-#: Seconds until a call is due whose reservation the snapshot has.
-SOON = 2.0
+
+@pytest.fixture(scope="module")
+def server():
+    """The Redis with the locks, which these tests restart."""
+    with redis_or_skip() as server:
+        yield server
+
+
+@pytest.fixture(scope="module")
+def module_worker(launch, server):
+    worker = launch(pool="threads", singleton_store_url=patient(server.url()))
+    yield worker
+    worker.teardown()
 
 
 @pytest.fixture
-def worker(start_worker, private_server):
-    return start_worker(pool="threads", singleton_store_url=patient(private_server.url()))
+def worker(module_worker, new_log):
+    new_log(module_worker)
+    return module_worker
 
 
 @pytest.fixture
-def new_task(new_app, private_server):
+def new_task(new_app, server):
     def new_task(task, **options):
-        return bound_to(new_app(singleton_store_url=patient(private_server.url())), task, **options)
+        return bound_to(new_app(singleton_store_url=patient(server.url())), task, **options)
 
     return new_task
 
 
-def save(server):
+def publish_into_snapshot(task, label, server, worker):
+    """Have Redis save the reservation of a call, and only then let the worker have it."""
+    result = task.apply_async((label,), queue=held_queue(label))
     with server.client() as client:
         client.save()
+    pass_on(label, worker)
+    return result
 
 
 def publish_again(task, label, send):
@@ -44,20 +63,20 @@ def lock_manually(task, label, send):
         return True
 
 
-@pytest.mark.parametrize("is_stored", [True, False], ids=["", "nothing is stored"])
-@pytest.mark.parametrize("again", [publish_again, publish_in_any_case, lock_manually])
-def test_what_was_reserved_for_a_run_that_has_ended_is_free(
-    worker, private_server, new_task, history, label, again, is_stored
-):
+@pytest.mark.parametrize(
+    "again",
+    [publish_again, publish_in_any_case, lock_manually, pytest.param(None, id="nothing is stored")],
+)
+def test_what_was_reserved_for_a_run_that_has_ended_is_free(worker, server, new_task, label, again):
+    is_stored = again is not None
     # Where nothing is stored, it lives one ttl more.
     ttl = 30.0 if is_stored else 1.0
     task = new_task(return_at_once, ignore_result=not is_stored, lock_ttl=ttl)
     send = {"queue": worker.worker_queue}
-    task.apply_async((label,), countdown=SOON, **send)
-    save(private_server)
-    history.wait_for_ends(label)
+    first = publish_into_snapshot(task, label, server, worker)
+    worker.wait_for_log(f"[{first.id}] succeeded")
 
-    private_server.restart()
+    server.restart()
 
     if is_stored:
         assert again(task, label, send)
@@ -66,26 +85,26 @@ def test_what_was_reserved_for_a_run_that_has_ended_is_free(
 
 
 def test_who_waits_in_line_does_not_wait_for_a_run_that_has_ended(
-    worker, private_server, new_task, history, label
+    worker, server, new_task, history, label
 ):
     # Given a run whose reservation the snapshot has, and one that waits for it
     task, send = new_task(hold_once_in_line), {"queue": worker.worker_queue}
-    first = task.apply_async((label,), countdown=SOON, **send)
-    save(private_server)
+    first = publish_into_snapshot(task, label, server, worker)
     history.wait_for_starts(label)
     second = task.apply_async((label,), task_id=f"own-{label}", **send)
     worker.wait_for_log(f"[{second.id}] is waiting in line")
 
     # When the first one ends, and Redis does not learn of it
-    private_server.kill()
+    server.kill()
     open_gate(label)
     assert first.get(timeout=DEADLINE) == label
-    private_server.restart()
+    server.restart()
 
     # Then the second one has its turn, long before the reservation is over
     assert second.get(timeout=DEADLINE) == label
 
 
+@SLOW
 def test_results_that_were_lost_as_well_do_not_block_a_call(
     start_worker, private_server, new_app, history, label
 ):
@@ -94,8 +113,7 @@ def test_results_that_were_lost_as_well_do_not_block_a_call(
     worker = start_worker(pool="threads", **settings)
     task = bound_to(new_app(**settings), return_at_once, lock_ttl=1.0)
     send = {"queue": worker.worker_queue}
-    task.apply_async((label,), countdown=SOON, **send)
-    save(private_server)
+    publish_into_snapshot(task, label, private_server, worker)
     history.wait_for_ends(label)
 
     private_server.restart()

@@ -8,6 +8,7 @@ import celery
 import pytest
 
 from patience import patient
+from tiers import SLOW
 from waiting import DEADLINE, wait_until
 from worker_app import run, run_late
 
@@ -35,7 +36,7 @@ def wait_for_acknowledgement(worker, broker_server):
 
 
 @pytest.mark.promised("the primary dies", "one server")
-@pytest.mark.parametrize("task", [run, run_late])
+@pytest.mark.parametrize("task", [run, pytest.param(run_late, marks=SLOW)])
 def test_a_run_waits_in_its_queue_until_the_store_is_back(
     start_worker, private_server, history, label, task
 ):
@@ -92,6 +93,7 @@ def test_with_the_broker_down_too_a_run_waits_in_its_slot(
     history.wait_for_ends(label)
 
 
+@SLOW
 def test_a_worker_that_waits_for_both_shuts_down_and_logs_what_early_acknowledgement_loses(
     start_worker, private_server, broker_server, send, history, label
 ):

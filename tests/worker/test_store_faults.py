@@ -17,11 +17,10 @@ from celery_singleton_lock.messages.headers import RESERVED
 from fault_proxy import FaultProxy
 from scope_tasks import hold_once
 from servers import redis_or_skip
+from tiers import SLOW
 from timeline import overlaps
 from waiting import DEADLINE, wait_until
 from worker_app import add, hold, hold_with_short_ttl, open_gate, run, run_late
-
-pytestmark = pytest.mark.table
 
 OUTAGE_WARNING = "Until it recovers, tasks are requeued"
 PROCESSES = 2
@@ -135,8 +134,11 @@ def own_server():
 
 @pytest.fixture(scope="module")
 def proxies():
-    """All of them. They end with the process: so do the workers that reach their Redis by them."""
-    return []
+    """All that these tests have made."""
+    proxies = []
+    yield proxies
+    for each in proxies:
+        each.stop()
 
 
 @pytest.fixture(scope="module")
@@ -161,7 +163,9 @@ def locks_down(launch, own_server, new_proxy):
     """A worker whose locks are in a Redis of their own."""
     site = Site(own_server, new_proxy())
     url = site.store.url(2) + "?socket_timeout=2"
-    return site, launch(name="locks-away", concurrency=PROCESSES, singleton_store_url=url)
+    worker = launch(name="locks-down", concurrency=PROCESSES, singleton_store_url=url)
+    yield site, worker
+    worker.teardown()
 
 
 @pytest.fixture(scope="module")
@@ -169,7 +173,9 @@ def patient(launch, own_server, new_proxy):
     """The same, but it does not take a busy machine for another failure of its store."""
     site = Site(own_server, new_proxy())
     url = site.store.url(2) + f"?socket_timeout={DEADLINE / 4:g}"
-    return site, launch(name="patient", concurrency=PROCESSES, singleton_store_url=url)
+    worker = launch(name="patient", concurrency=PROCESSES, singleton_store_url=url)
+    yield site, worker
+    worker.teardown()
 
 
 @pytest.fixture
@@ -194,7 +200,9 @@ def has_nothing_left(worker, site, log):
     return ended == log.count("] received") and not site.client().llen(worker.worker_queue)
 
 
-@pytest.mark.parametrize("fault", FAULTS)
+@pytest.mark.parametrize(
+    "fault", [pytest.param(each, marks=[SLOW] * (each == "silent")) for each in FAULTS]
+)
 def test_runs_that_hit_a_failure_of_the_store_are_requeued_until_it_is_over(
     request, new_log, history, new_label, fault
 ):
@@ -229,6 +237,7 @@ def test_runs_that_hit_a_failure_of_the_store_are_requeued_until_it_is_over(
     assert asked <= 4 * (ignored + PROCESSES), "no busy loop"
 
 
+@SLOW
 def test_the_main_loop_does_not_wait_for_a_store_that_hangs(locks_down, app, new_log, label):
     # Given a hundred messages that have expired, and for which something was reserved
     site, worker = locks_down
@@ -249,6 +258,7 @@ def test_the_main_loop_does_not_wait_for_a_store_that_hangs(locks_down, app, new
     site.recover(FAULTS["silent"])
 
 
+@SLOW
 @pytest.mark.parametrize(("fault", "task"), BROKER_FAULTS)
 def test_with_the_broker_in_the_same_redis_they_wait_in_their_slots(
     app, all_down, new_log, history, new_label, fault, task
@@ -281,9 +291,9 @@ def test_with_the_broker_in_the_same_redis_they_wait_in_their_slots(
 
 
 def test_a_key_that_is_no_lock_is_named_and_its_run_waits_until_somebody_removes_it(
-    locks_down, new_log, history, label
+    patient, new_log, history, label
 ):
-    site, worker = locks_down
+    site, worker = patient
     log = new_log(worker)
     first = hold.apply_async((label,), queue=worker.worker_queue)
     (lock,) = wait_until(site.locks, "the lock is taken")
@@ -293,7 +303,7 @@ def test_a_key_that_is_no_lock_is_named_and_its_run_waits_until_somebody_removes
     site.client(2).set(lock, "somebody else's data")
     second = hold.apply_async((label,), queue=worker.worker_queue)
     wait_until(lambda: OUTAGE_WARNING in log(), "it says that it waits")
-    (line,) = [line for line in log().splitlines() if OUTAGE_WARNING in line]
+    line = next(line for line in log().splitlines() if OUTAGE_WARNING in line)
     assert "WRONGTYPE" in line
     assert line.endswith(lock)
 
@@ -303,6 +313,7 @@ def test_a_key_that_is_no_lock_is_named_and_its_run_waits_until_somebody_removes
     assert len(history.runs(label)) == 2
 
 
+@SLOW
 def test_copies_of_one_message_that_hit_a_failure_do_not_overlap(
     app, all_down, new_log, history, label
 ):
@@ -330,6 +341,7 @@ def test_copies_of_one_message_that_hit_a_failure_do_not_overlap(
     assert len(runs) in (1, 2)
 
 
+@SLOW
 def test_a_run_comes_again_if_the_broker_was_down_when_kombu_tried_to_restore_it(
     app, all_down, new_log, history, label
 ):
@@ -356,6 +368,7 @@ def test_a_run_comes_again_if_the_broker_was_down_when_kombu_tried_to_restore_it
     assert len(history.runs(label)) == 1
 
 
+@SLOW
 def test_a_run_whose_grant_got_lost_gets_the_same_lock_when_it_asks_again(
     app, all_down, new_log, history, label
 ):
@@ -382,6 +395,7 @@ def test_a_run_whose_grant_got_lost_gets_the_same_lock_when_it_asks_again(
     wait_until(lambda: not site.locks(), "no lock is left")
 
 
+@SLOW
 def test_a_run_whose_grant_got_lost_and_that_was_requeued_runs_when_the_ttl_is_over(
     locks_down, new_log, history, label
 ):
@@ -403,6 +417,7 @@ def test_a_run_whose_grant_got_lost_and_that_was_requeued_runs_when_the_ttl_is_o
     assert only.fencing_token > int(taken["fencing_token"])
 
 
+@SLOW
 @pytest.mark.parametrize("fault", ["refused", "silent", "loading"])
 def test_a_body_outlives_a_failure_that_is_shorter_than_its_ttl(
     locks_down, new_log, history, label, fault
@@ -429,9 +444,9 @@ def test_a_body_outlives_a_failure_that_is_shorter_than_its_ttl(
 
 
 def test_a_release_that_the_store_does_not_answer_leaves_the_lock_to_its_ttl(
-    locks_down, new_log, history, label
+    patient, new_log, history, label
 ):
-    site, worker = locks_down
+    site, worker = patient
     log = new_log(worker)
     result = hold_with_short_ttl.apply_async((label,), queue=worker.worker_queue)
     history.wait_for_starts(label)
@@ -448,6 +463,7 @@ def test_a_release_that_the_store_does_not_answer_leaves_the_lock_to_its_ttl(
     wait_until(lambda: not site.locks(), "the lock is gone", timeout=DEADLINE)
 
 
+@SLOW
 def test_a_worker_that_stops_while_the_store_is_down_leaves_its_runs_in_their_queue(
     start_worker, own_server, new_proxy, redis_server, history, new_label
 ):
@@ -477,6 +493,7 @@ def test_a_worker_that_stops_while_the_store_is_down_leaves_its_runs_in_their_qu
     assert len(history.runs(*labels)) == 2
 
 
+@SLOW
 def test_a_worker_that_stops_while_both_are_down_leaves_a_late_acknowledged_run_with_the_broker(
     app, start_worker, own_server, new_proxy, history, label
 ):

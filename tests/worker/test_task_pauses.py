@@ -6,8 +6,9 @@ import pytest
 
 from celery_singleton_lock import locks
 from paused_tasks import BY_POLICY, LOCK_NAME, one_of_three, pause_and_retry, reserved
+from tiers import QUICK
 from waiting import DEADLINE, wait_until
-from worker_app import open_gate
+from worker_app import open_gate, run_or_fail
 
 
 @pytest.fixture
@@ -15,6 +16,22 @@ def all_locks(app, new_label):
     """Ends the pause before ``new_label`` waits for all locks to go."""
     yield locks(app)
     locks(app).resume(LOCK_NAME)
+
+
+@QUICK
+def test_a_call_of_a_paused_task_waits_and_runs_when_it_is_resumed(
+    app, worker, new_log, history, label
+):
+    log = new_log(worker)
+    locks(app).pause(run_or_fail, 600, "deploy")
+    try:
+        result = run_or_fail.apply_async((label,), queue=worker.worker_queue)
+        wait_until(lambda: "for all of" in log(), "it finds the pause")
+        assert history.runs(label) == []
+    finally:
+        assert locks(app).resume(run_or_fail)
+
+    assert result.get(timeout=DEADLINE) == label
 
 
 def test_a_paused_task_waits_through_a_restart_and_then_all_runs_start(

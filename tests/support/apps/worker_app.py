@@ -27,6 +27,7 @@ from celery.worker.request import Request
 
 from celery_singleton_lock import Conflict, SingletonTask
 from dying import kill_own_process
+from held_messages import held_queue
 from history import KEPT_FOR, History, Run
 from old_hangs import prevent_old_hangs
 from queue_kinds import queues_of
@@ -124,9 +125,9 @@ def hold_in_region(self, label, region=None):
 
 @by_label(lock_on_retry="hold", max_retries=1, on_conflict="fail")
 def retry_too_late(self, label):
-    """Its retry has expired when it is due."""
+    """Its retry has expired when it is due, and is held until the test passes it on."""
     with _recorded(self, label):
-        raise self.retry(countdown=5.5, expires=5.0)
+        raise self.retry(countdown=1.5, expires=1.0, queue=held_queue(label))
 
 
 @by_label(lock_ttl=SHORT_TTL)
@@ -223,7 +224,7 @@ def hold_the_gil(seconds: float) -> None:
         signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
-@by_label(lock_ttl=6.0)
+@by_label(lock_ttl=SHORT_TTL)
 def stop_the_gil(self, label):
     """Spends more than its ttl in one C call that holds the GIL; returns how long."""
     with _recorded(self, label):
@@ -268,6 +269,13 @@ def retry_in_place(self, label):
         raise self.retry()
 
 
+@by_label(lock_on_retry="hold", max_retries=1, default_retry_delay=0.1)
+def retry_when_passed_on(self, label):
+    """Fails for good after one retry, which is held until the test passes it on."""
+    with _recorded(self, label):
+        raise self.retry(queue=held_queue(label))
+
+
 @by_label(lock_on_retry="hold", max_retries=1)
 def retry_much_later(self, label):
     """Its lock is kept for longer than any test takes."""
@@ -277,12 +285,12 @@ def retry_much_later(self, label):
 
 @locked_task(lock_on_retry="hold", max_retries=1)
 def sort_and_retry(self, labels):
-    """Changes its argument before its retry."""
+    """Changes its argument before its retry, which is held until the test passes it on."""
     label = max(labels)
     labels.sort()
     with _recorded(self, label):
         if self.request.retries == 0:
-            raise self.retry(countdown=4)
+            raise self.retry(countdown=0.1, queue=held_queue(label))
     return label
 
 

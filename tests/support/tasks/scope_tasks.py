@@ -6,6 +6,7 @@ from celery import Task
 from celery.exceptions import Ignore, Reject
 
 from celery_singleton_lock import SingletonTask
+from held_messages import held_queue
 from worker_app import _recorded, _wait_at_gate, by_label
 
 once = {"lock_scope": "one_in_total", "on_conflict": "skip"}
@@ -52,20 +53,26 @@ def return_at_once(self, label):
 
 
 @by_label(name="scope_tasks.retry_after_gate", **once)
-def retry_after_gate(self, label, countdown=5.0):
-    """Its first attempt ends in a retry."""
+def retry_after_gate(self, label):
+    """Its first attempt ends in a retry, which is held until the test passes it on."""
     with _recorded(self, label):
         if not self.request.retries:
-            raise self.retry(countdown=countdown)
+            raise self.retry(countdown=0.1, queue=held_queue(label))
     return label
+
+
+@by_label(name="scope_tasks.retry_once_much_later", **once)
+def retry_once_much_later(self, label):
+    """Its retry is not due before the test is over."""
+    raise self.retry(countdown=600)
 
 
 @by_label(name="scope_tasks.retry_and_go_on", **once)
 def retry_and_go_on(self, label):
-    """Its first attempt publishes its retry, and ends when its gate is open."""
+    """Its first attempt publishes its held retry, and ends when its gate is open."""
     with _recorded(self, label):
         if not self.request.retries:
-            self.retry(countdown=5.0, throw=False)
+            self.retry(countdown=0.1, queue=held_queue(label), throw=False)
             _wait_at_gate(label)
     return label
 
@@ -75,16 +82,16 @@ def retry_one_ahead(self, label):
     """As retry_after_gate, where one more may wait."""
     with _recorded(self, label):
         if not self.request.retries:
-            raise self.retry(countdown=5.0, headers={"mine": 1})
+            raise self.retry(countdown=0.1, queue=held_queue(label), headers={"mine": 1})
     return label
 
 
 @by_label(name="scope_tasks.retry_elsewhere", **once)
 def retry_elsewhere(self, label, other=None):
-    """Its first attempt publishes a retry with another lock, and ends when its gate is open."""
+    """Its first attempt publishes a held retry with another lock, and waits at its gate."""
     with _recorded(self, label):
         if other is not None and not self.request.retries:
-            self.retry((other,), countdown=4.0, throw=False)
+            self.retry((other,), countdown=0.1, queue=held_queue(label), throw=False)
             _wait_at_gate(label)
     return label
 

@@ -13,6 +13,7 @@ import psutil
 import redis
 
 from history import Run
+from waiting import wait_until
 
 #: Seconds between two looks; a busy machine makes it more.
 LOOK_EVERY = 0.003
@@ -120,6 +121,17 @@ def executes(pid: int) -> bool:
         return bool(psutil.Process(pid).status() != psutil.STATUS_ZOMBIE)
     except psutil.NoSuchProcess:
         return False
+
+
+def wait_for_renewal(client: redis.Redis, key: str) -> None:
+    """Wait until a lock has more time left than at the look before."""
+    left = [client.pttl(key)]
+
+    def has_risen() -> bool:
+        left.append(client.pttl(key))
+        return left[-1] > left[-2] > 0
+
+    wait_until(has_risen, "the lock was renewed")
 
 
 @contextmanager

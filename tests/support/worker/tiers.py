@@ -27,3 +27,9 @@ def for_each(name: str, *, indirect: bool = False, **tiers: Any) -> pytest.MarkD
     """Parametrize with a tier for each value: ``for_each("pool", prefork=QUICK, solo=SLOW)``."""
     rows = [row(tier, value) for value, tier in tiers.items()]
     return pytest.mark.parametrize(name, rows, indirect=indirect)
+
+
+def on_pools(*others: str, prefork: Any = IN_CI) -> pytest.MarkDecorator:
+    """Run a test on the shared prefork worker, and at night on the workers of these pools too."""
+    rows = [pytest.param(pool, marks=[SLOW, pytest.mark.by_version]) for pool in others]
+    return pytest.mark.parametrize("worker", [row(prefork, "prefork"), *rows], indirect=True)

@@ -1,9 +1,9 @@
-"""The app of the worker tests, in a pool that starts a run again whose process was killed.
+"""Has the pool of a worker that includes this start a run again whose process was killed.
 
 Celery's prefork pool does so if it has not read yet that the run had begun. It reads that of each
 dead process, but for one that dies while it deals with another. This pool has that happen as soon
-as the file that ``STARTED_AGAIN`` names is there. In it is the label of a run, whose process is
-stopped before it begins.
+as the file that the setting ``started_again`` names is there. In it is the label of a run, whose
+process is stopped before it begins.
 """
 
 from __future__ import annotations
@@ -18,14 +18,12 @@ from celery.concurrency.asynpool import AsynPool
 
 from worker_app import app, history
 
-__all__ = ["app"]
-
 _read_all_of = AsynPool.process_flush_queues
 
 
 @wraps(_read_all_of)
 def _read_all_while_the_other_one_dies(pool: AsynPool, dead: Any) -> None:
-    order = Path(os.environ["STARTED_AGAIN"])
+    order = Path(app.conf.started_again)
     if order.exists():
         label = order.read_text()
         order.unlink()
