@@ -12,8 +12,10 @@ from celery_singleton_lock.testing.store_suite import *  # noqa: F403
 from patience import have_the_line_live_long, patient
 from released_store import ReleasedStore, StoresInTurn
 
+pytestmark = pytest.mark.nightly(part="releases")
 
-@pytest.fixture(params=["current", pytest.param("released", marks=pytest.mark.matrix)])
+
+@pytest.fixture(params=["current", "released"])
 def store(request, redis_server, client, earlier, release, monkeypatch):
     """The first question goes to the current store, or to the released one."""
     if "let_time_pass" not in request.fixturenames:
@@ -29,10 +31,9 @@ def store(request, redis_server, client, earlier, release, monkeypatch):
     store.close()
 
 
-@pytest.fixture(params=[pytest.param(time.sleep, marks=pytest.mark.matrix, id="later")])
-def let_time_pass(request):
-    """Takes its time, so only the longest runs include it. How long each key lives is on record."""
-    return request.param
+@pytest.fixture
+def let_time_pass():
+    return time.sleep
 
 
 @pytest.fixture

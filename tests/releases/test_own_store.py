@@ -18,6 +18,8 @@ from celery_singleton_lock.testing.store_suite import *  # noqa: F403
 from fake_clock import FakeClock
 from released import write_own_store
 
+pytestmark = pytest.mark.nightly(part="releases")
+
 
 @pytest.fixture(scope="module")
 def shop(release, tmp_path_factory) -> Path:

@@ -20,6 +20,8 @@ from celery_singleton_lock.locking.stores.base import (
     Place,
     Reserved,
 )
+from celery_singleton_lock.locking.stores.limits import Override
+from celery_singleton_lock.locking.stores.terms import Rate
 from left_in_redis import (
     BUCKET,
     HOLDER,
@@ -36,9 +38,15 @@ from left_in_redis import (
     UPDATES,
     WILDCARD,
     delayed,
+    note_call,
+    rated,
+    report,
+    waiting_workflows,
 )
 from patience import have_the_line_live_long, patient
 from released_store import ReleasedStore
+
+pytestmark = pytest.mark.quick
 
 LONG = 60.0
 OTHER = Claimant("another run", "celery@elsewhere", 99, "c1")
@@ -56,13 +64,11 @@ def left(request, redis_server, client, current, earlier, release, monkeypatch):
     """Brings a lock into a state as one release leaves it, and gives the store of the other."""
     record = records.read(earlier, "in_redis")
     is_from_record = request.param == "the record for the current tree"
-    reading = redis_store if is_from_record else released.module(release, "locking.stores.redis")
-    have_the_line_live_long(monkeypatch.setattr, reading)
+    for module in (redis_store, released.module(release, "locking.stores.redis")):
+        have_the_line_live_long(monkeypatch.setattr, module)
     theirs = ReleasedStore(release, patient(redis_server.url()))
 
     def leave(state):
-        if state not in record:
-            pytest.skip(f"{earlier.commit} does not know this state: {state}")
         if is_from_record:
             left_in_redis.put(record[state], client)
             return current
@@ -71,6 +77,12 @@ def left(request, redis_server, client, current, earlier, release, monkeypatch):
 
     yield leave
     theirs.close()
+
+
+def only_if(feature):
+    """Leaves out the releases that came before a feature."""
+    releases = released.releases_with(feature)
+    return pytest.mark.parametrize("earlier", releases, indirect=True, ids=lambda each: each.commit)
 
 
 def ask(store, claimant, token="another's", **more):
@@ -372,6 +384,7 @@ def test_a_pause(left):
     assert ask(store, OTHER).is_acquired
 
 
+@only_if("has_task_pauses")
 def test_the_pause_of_a_whole_task(left):
     store = left("paused with its whole task")
 
@@ -387,6 +400,7 @@ def seats(store):
     return {each.holder.task_id: each.holder.state for each in store.seats([LOCK])[0]}
 
 
+@only_if("has_limits")
 def test_seats_that_are_held(left):
     store = left("two of three seats are held")
 
@@ -405,6 +419,7 @@ def test_seats_that_are_held(left):
     assert store.holder(LOCK) is None
 
 
+@only_if("has_limits")
 def test_a_run_that_waits_for_a_seat(left):
     store = left("all seats are held, with a line")
 
@@ -414,6 +429,7 @@ def test_a_run_that_waits_for_a_seat(left):
     assert seats(store) == {"seat-0": "held", "seat-2": "held", "seat-3": "handed_over"}
 
 
+@only_if("has_limits")
 def test_a_seat_that_is_handed_over(left):
     store = left("a seat is handed over")
 
@@ -422,6 +438,7 @@ def test_a_seat_that_is_handed_over(left):
     assert ask(store, SEATED["3.seat-3"], "3.seat-3").is_acquired
 
 
+@only_if("has_limits")
 def test_seats_that_are_kept(left):
     store = left("seats are kept for a retry, and for a time")
 
@@ -432,6 +449,7 @@ def test_seats_that_are_kept(left):
 
 
 @pytest.mark.parametrize("state", ["held, and a process dozes", "held, and a process dozes on"])
+@only_if("has_dozes")
 def test_a_process_that_dozes_is_handed_the_lock(left, state):
     store = left(state)
 
@@ -441,6 +459,7 @@ def test_a_process_that_dozes_is_handed_the_lock(left, state):
     assert store.await_call(store.box_of(MAILBOX, LOCK), LONG) == (LOCK, "parked-7's")
 
 
+@only_if("has_dozes")
 def test_a_process_that_dozes_is_roused_by_a_pause(left):
     store = left("held, and a process dozes")
 
@@ -449,6 +468,7 @@ def test_a_process_that_dozes_is_roused_by_a_pause(left):
     assert store.await_call(store.box_of(MAILBOX, LOCK), LONG) == (LOCK, ROUSED)
 
 
+@only_if("has_dozes")
 def test_a_process_that_was_roused(left):
     store = left("held, and a process was roused")
 
@@ -456,6 +476,7 @@ def test_a_process_that_was_roused(left):
 
 
 @pytest.mark.parametrize("state", ["a debounced call is noted", "a debounced call has given way"])
+@only_if("has_debouncing")
 def test_an_older_call_gives_way_to_a_debounced_one(left, state):
     store = left(state)
 
@@ -465,6 +486,7 @@ def test_an_older_call_gives_way_to_a_debounced_one(left, state):
     assert store.newer_delayed(delayed(2)) is None
 
 
+@only_if("has_debouncing")
 def test_the_copy_of_a_debounced_call_that_was_let_through_does_not_give_way(left):
     store = left("a debounced call was let through")
 
@@ -472,8 +494,123 @@ def test_the_copy_of_a_debounced_call_that_was_let_through_does_not_give_way(lef
     assert store.newer_delayed(delayed(0)).task_id == UPDATES[2].task_id
 
 
+@only_if("has_debouncing")
 def test_no_call_gives_way_to_a_debounced_one_that_is_revoked(left):
     assert left("a debounced call is revoked").newer_delayed(delayed(1)) is None
+
+
+@only_if("has_rates")
+def test_the_starts_of_a_rate(left):
+    store = left("all starts of a rate are used")
+
+    ((use,), *overrides) = store.limits([LOCK])[0]
+    assert (use.rate, use.used, overrides) == ((2, 600.0), 2, [None, None])
+    assert 600.0 - LONG < use.next_in <= 600.0
+    assert ask(store, OTHER, rated("another's")).is_rate_limited
+    assert ask(store, OTHER, "another's/3/600000").is_acquired
+
+
+@only_if("has_rates")
+def test_a_run_that_waits_for_a_start_gets_it_when_the_rate_is_raised(left):
+    store = left("a run is held back for a rate")
+    assert store.status(LOCK).waiting == 1
+
+    store.set_override(LOCK, Override((Rate(3, 600.0),), False, "ann@desk", LONG))
+
+    assert store.holder(LOCK).task_id == "parked-7"
+
+
+@only_if("has_rates")
+def test_a_start_that_is_set_aside_for_the_heir_of_a_seat(left):
+    store = left("a start is set aside with a seat")
+
+    assert not ask(store, OTHER, rated("another's", "3.")).is_acquired
+    assert ask(store, SLOT, rated("slot's", "3.")).is_acquired
+    assert store.limits([LOCK])[0].rates[0].used == 2
+
+
+@only_if("has_rates")
+def test_a_back_off_is_not_shortened_by_a_later_one(left):
+    store = left("a run has backed off")
+
+    store.back_off(LOCK, "celery@elsewhere", 99, 1.0)
+
+    assert store.status(LOCK).pause.worker == "celery@there: backing off"
+    assert ask(store, OTHER, rated("another's")).is_paused
+
+
+@only_if("has_overrides")
+def test_the_override_of_a_limit(left):
+    store = left("its limit is overridden")
+
+    found = store.limits([LOCK])[0].limit_override
+    assert (*found[:3], found.is_of_task) == (1, False, "ann@desk: a migration", False)
+    assert is_now(found.since)
+    assert ask(store, OTHER, "3.another's").is_acquired
+    assert not ask(store, PASSING, "3.passing's").is_acquired
+    assert store.end_override(LOCK, "limit")
+    assert ask(store, PASSING, "3.passing's").is_acquired
+
+
+@only_if("has_overrides")
+def test_the_override_of_the_rate_of_a_whole_task(left):
+    store = left("the rate of its task is overridden")
+
+    found = store.limits([LOCK])[0].rate_override
+    assert (*found[:3], found.is_of_task) == (((1, 600.0),), True, "ann@desk: a quota", True)
+    assert ask(store, OTHER, rated("another's", "3.")).is_acquired
+    assert ask(store, PASSING, rated("passing's", "3.")).is_rate_limited
+    assert store.end_override(WILDCARD, "rate")
+    assert ask(store, PASSING, rated("passing's", "3.")).is_acquired
+
+
+@only_if("has_workflows")
+def test_a_workflow_has_its_lock_until_its_last_step_has_ended(left):
+    store = left("held by a workflow")
+
+    (flow,) = store.workflows([LOCK])[0]
+    assert flow[:3] == (LAST_TOKEN + 1, False, False)
+    assert flow.running_steps == (("shop.step", "running", "celery@here"),)
+    assert flow.queued_steps == (("shop.step", "queued", ""),)
+    assert not ask(store, OTHER).is_acquired
+    assert report(store, "renew", "running") == "held"
+    assert report(store, "end", "running", "ended") == "held"  # reported after it has run
+    assert report(store, "start", "queued") == "held"
+    assert report(store, "end", "queued") == "ended"
+    assert store.holder(LOCK) is None
+
+
+@only_if("has_workflows")
+def test_only_a_newer_call_interrupts_a_workflow(left):
+    store = left("held by a workflow")
+
+    assert not store.stop_steps(LOCK, "shop.buy", 100, LONG)
+    assert store.stop_steps(LOCK, "shop.buy", 101, LONG)
+
+
+@only_if("has_workflows")
+def test_no_step_of_an_interrupted_workflow_starts(left):
+    store = left("held by a workflow that is interrupted")
+
+    assert store.workflows([LOCK])[0][0].is_interrupted
+    assert report(store, "start", "queued") == "interrupted"
+    assert report(store, "renew", "running") == "interrupted"
+    assert report(store, "end", "running") == "ended"
+
+
+@only_if("has_workflows")
+def test_a_workflow_whose_step_waits_in_a_backlog(left):
+    assert waiting_workflows(left("a step waits in a backlog")) == ['["a workflow"]']
+
+
+@only_if("has_interrupts")
+def test_only_a_newer_call_replaces_the_one_that_interrupts(left):
+    store = left("an interrupting call is noted")
+    noted = ["update-1", "celery@1", "51", "101", "a workflow"]
+
+    assert note_call(store, "received", 0) == noted
+    assert note_call(store, "received", 2) == noted
+    assert note_call(store, "asked", 0)[0] == "update-2"
 
 
 def test_a_worker_of_either_release_may_start_beside_the_other(left):

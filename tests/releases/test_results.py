@@ -9,6 +9,8 @@ import pytest
 import left_as_results
 import records
 
+pytestmark = pytest.mark.quick
+
 HOLDER = {
     "task_id": "its id",
     "worker": "celery@there",
@@ -67,6 +69,14 @@ def test_callers_get_the_same_error_from_a_result_of_another_release(read, seria
         *outcome, found = read[f"{run}, {serializer}"]
         assert outcome == [state, kind, text]
         assert attributes.items() <= found.items()  # a later release may add attributes
+
+
+@pytest.mark.parametrize("serializer", ["json", "pickle"])
+def test_callers_learn_which_rate_has_skipped_their_call(read, earlier, serializer):
+    if earlier.has_rates:
+        *_, attributes = read[f"over its rate, {serializer}"]
+        expected = {"state": "rate_limited", "worker": "100 per 60 s", "ttl_left": 3.0}
+        assert expected.items() <= attributes["holder"].items()
 
 
 def test_a_pickled_result_of_a_duplicate_still_names_the_holder(read):

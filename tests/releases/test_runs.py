@@ -19,17 +19,21 @@ import records
 import released
 from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.cli import singleton
+from celery_singleton_lock.features.workflow import header as workflow_header
 from celery_singleton_lock.locking.stores import store_from_url
 from celery_singleton_lock.locking.stores.base import Parked, ParkedRun
 from celery_singleton_lock.messages import delivery, headers
 from left_by_runs import WAITING
 from steady import at
 
+pytestmark = pytest.mark.quick
+
+RATES = ((10, 1.0), (1, 3600.0))
 WORKER = "celery@here"
 PACKAGE = Path(celery_singleton_lock.__file__).parents[1]
 
 
-def check_meaning(left, earlier, headers, delivery):
+def check_meaning(left, earlier, headers, delivery, steps):
     """Read all that the messages say, with the modules of a release that do so."""
     now = time.time()
     waiting_in = released.attribute(headers.Waiting, "from_headers")
@@ -63,6 +67,22 @@ def check_meaning(left, earlier, headers, delivery):
         (noted,) = left["bursts"]["keys"]
         assert noted == f"singleton:{key.replace(':', ':burst:', 1)}:shop.index"
 
+    if earlier.has_rates:
+        assert headers.terms_header_in(message("rates")["headers"]) == (3, RATES)
+
+    if earlier.has_workflows:
+        sent = steps.sent_in(message("workflows", "a step")["headers"], "singleton:")
+        (flow,) = sent.workflows
+        assert sent.step == "<message id>\tshop.buy\tthe step"
+        assert flow.key in left["workflows"]["keys"]
+        assert (flow.task_name, flow.task_id) == ("shop.nightly", "<the first run>")
+        assert (flow.owner_token, flow.patience, flow.min_hold) == ("flow-<secret>", 3600, 0)
+        assert flow.fencing_token == flow.since_us == int(now * 1_000_000)
+        assert message("workflows", "the next workflow")["headers"][headers.AFTER] == flow.task_id
+
+    if earlier.has_interrupts:
+        assert headers.generation_in(message("interrupts")["headers"]) == int(now * 1_000_000)
+
 
 def test_what_is_played_with_the_release_is_the_release(release):
     line = "from importlib.util import find_spec as f; print(f('celery_singleton_lock').origin)"
@@ -83,11 +103,12 @@ def test_the_current_tree_leaves_what_is_on_record_and_the_release_reads_its_mes
 
     records.check(earlier, "by_runs", left)
     names = (f"{earlier.messages}.{name}" for name in ("headers", "delivery"))
-    check_meaning(left, earlier, *(released.module(release, name) for name in names))
+    steps = earlier.has_workflows and released.module(release, "features.workflow.header")
+    check_meaning(left, earlier, *(released.module(release, name) for name in names), steps)
 
 
 def test_the_current_tree_reads_the_messages_on_record(earlier):
-    check_meaning(records.read(earlier, "by_runs"), earlier, headers, delivery)
+    check_meaning(records.read(earlier, "by_runs"), earlier, headers, delivery, workflow_header)
 
 
 def test_the_current_command_line_asks_workers_of_the_release_and_reads_their_answers(

@@ -35,12 +35,13 @@ def test_all_that_programs_use_is_still_there_and_takes_the_same_calls(earlier, 
     assert not broken, "\n".join([f"Programs written for {earlier.commit} use this:", *broken])
 
 
-@pytest.mark.matrix
+@pytest.mark.nightly(part="releases")
 @pytest.mark.by_version
 def test_the_record_is_what_the_release_says(recorded, release):
     assert run_with(release, surface.__file__).splitlines() == recorded
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("kind", "pickled"),
     [

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 
@@ -15,7 +16,7 @@ SLOW = "test_worker.py"
 
 
 def test_tasks_are_defined_as_the_pages_say(earlier, monkeypatch):
-    monkeypatch.setenv("PYTHONPATH", str(SUPPORT))
+    monkeypatch.setenv("PYTHONPATH", str(SUPPORT), prepend=os.pathsep)
     pages = sorted(each for each in earlier.recorded.glob("pages/*.md") if each.name != ABOUT_TESTS)
 
     process = subprocess.run(

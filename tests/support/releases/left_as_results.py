@@ -24,6 +24,7 @@ from celery_singleton_lock import (
     SingletonTask,
     StoreError,
 )
+from released import imported
 
 LOST = "The lease ended while its run was still going on: another run may have the lock now"
 HOLDER = Holder("its id", "celery@there", 7, 1_700_000_000.5, 42, "held", 30.5)
@@ -37,6 +38,9 @@ OUTCOMES = {
     "misconfigured": (states.FAILURE, ConfigurationError("is wrong")),
     "failed somehow": (states.FAILURE, SingletonError("is wrong")),
 }
+if imported().has_rates:
+    RATE_LIMIT = Holder("", "100 per 60 s", 0, 1_700_000_000.5, 0, "rate_limited", 3.0)
+    OUTCOMES["over its rate"] = (states.REVOKED, DuplicateTaskError("is skipped", RATE_LIMIT))
 
 
 def _new_app(serializer: str) -> Celery:

@@ -72,7 +72,19 @@ def _reprice(self: Any, items: list[str]) -> None:
         raise self.retry()
 
 
-BODIES = {"drop": _drop, "reprice": _reprice}
+def _nightly(self: Any, item: Any) -> None:
+    """Publish a step, and the next workflow of the same lock."""
+    self.app.tasks["shop.buy"].apply_async((item,), task_id="the step", **ELSEWHERE)
+    self.apply_async((item,), task_id="the next workflow", **ELSEWHERE)
+
+
+def _render(self: Any, item: Any) -> Any:
+    """Wait in short steps, because an interrupt cannot reach a thread that is blocked."""
+    wait_until(GATE.is_set, "the gate is open")
+    return item
+
+
+BODIES = {"drop": _drop, "reprice": _reprice, "nightly": _nightly, "render": _render}
 #: A task → its options.
 TASKS = {
     "buy": {"acks_late": True},
@@ -90,6 +102,17 @@ if imported().has_limits:
 if imported().has_debouncing:
     # With a callable, the message has to name the lock for the worker's main process.
     TASKS["index"] = {**TASKS["update"], "on_conflict": "debounce", "lock_args": lambda item: item}
+if imported().has_rates:
+    TASKS["notify"] = {
+        "on_conflict": "skip",
+        "lock_args": "item",
+        "lock_limit": lambda item: 3,
+        "lock_rate": lambda item: ("1/h", "10/s"),
+    }
+if imported().has_workflows:
+    TASKS["nightly"] = {"lock_scope": "workflow", "on_conflict": "wait", "lock_args": "item"}
+if imported().has_interrupts:
+    TASKS["render"] = {**TASKS["update"], "on_conflict": "interrupt"}
 
 
 class Shop:
@@ -327,7 +350,12 @@ def _of_retries(shop: Shop) -> dict[str, Any]:
 
 def _of_a_lost_lease(shop: Shop) -> dict[str, Any]:
     lost = shop.call("its id", "lose", "anvil")
-    shop.locks.delete(shop.await_lock("lose"))
+    key = shop.tasks["lose"].lock("anvil").key
+
+    def is_lost() -> bool:  # on a busy machine, it may expire before we see it
+        return shop.locks.delete(key) or "singleton-lost" in [each["type"] for each in shop.events]
+
+    wait_until(is_lost, "its lock is gone")
     event = shop.event_of(lost)
     GATE.set()
     lost.get(timeout=DEADLINE)
@@ -399,10 +427,88 @@ def _of_task_pauses(shop: Shop) -> dict[str, Any]:
     return found
 
 
+def _of_rates(shop: Shop) -> dict[str, Any]:
+    """A call whose limits come from callables, and a second one that its rate does not allow."""
+    GATE.set()
+    first = shop.call("the rated one", "notify", "anvil", **_named("the rated one"))
+    first.get(timeout=DEADLINE)
+    shop.await_lock("notify", is_held=False)
+    GATE.clear()
+    skipped = shop.call("the skipped one", "notify", "anvil")
+    outcome = shop.outcome_of(skipped)
+    holder = outcome["result"]["exc_message"][1]
+    holder["ttl_left"] = 3000 < holder["ttl_left"] <= 3600
+    return {
+        "messages": shop.messages_of(first),
+        "skipped": outcome,
+        "keys": shop.found(),
+        "why": shop.operator("why", skipped.id, "--json"),
+        "holder": shop.operator("holder", "shop.notify", "--args", '["anvil"]', "--json"),
+    }
+
+
+def _of_overrides(shop: Shop) -> dict[str, Any]:
+    """The limit of one lock, and the rate of its whole task, as an operator has changed them."""
+    task, how = shop.tasks["notify"], {"seconds": 3 * DEADLINE, "reason": "a quota"}
+    locks(shop.app).set_limit(task.lock("anvil").key, limit=5, **how)
+    locks(shop.app).set_limit(task, rate="1/h", **how)
+    keys = shop.found()
+    values = {key.split("}")[1]: json.loads(shop.locks.get(key)) for key in keys}
+    for each in values.values():
+        each["worker"] = each["worker"].partition("@")[2]
+    return {
+        "number of keys": len(keys),
+        "values": values,
+        "holder": shop.operator("holder", task.name, "--args", '["anvil"]', "--json"),
+        "limit": shop.operator("limit", task.name, "2", "--for", "1h"),
+        "limit --reset": shop.operator("limit", task.name, "--reset"),
+        "limit --reset again": shop.operator("limit", task.name, "--reset"),
+    }
+
+
+def _of_workflows(shop: Shop) -> dict[str, Any]:
+    """A workflow whose first run has ended, its step, and the call that is to follow it."""
+    shop.call("the first run", "nightly", "anvil").get(timeout=DEADLINE)
+    key = shop.await_lock("nightly")
+    wait_until(lambda: shop.locks.hget(key, "owner_token").endswith("+"), "its first run has left")
+    step, following = map(shop.app.AsyncResult, ("the step", "the next workflow"))
+    name, (_, owner_token, *_) = shop.messages_of(step)[0]["headers"]["singleton_workflow"]
+    shop.names |= {name.partition("\t")[0]: "<message id>", owner_token[5:]: "<secret>"}
+    return {
+        "a step": {"messages": shop.messages_of(step)},
+        "the next workflow": {"messages": shop.messages_of(following)},
+        "keys": shop.found(),
+        "holder": shop.operator("holder", "shop.nightly", "--args", '["anvil"]', "--json"),
+    }
+
+
+def _of_interrupts(shop: Shop) -> dict[str, Any]:
+    """A run that a newer call has interrupted."""
+    older = shop.call("the older one", "render", "anvil")
+    shop.await_lock("render")
+    newer = shop.call("the newer one", "render", "anvil")
+    outcome = shop.outcome_of(older)
+    del outcome["result"]["exc_message"][1]["worker"]  # the main process or the run may name it
+    found = {
+        "interrupted": outcome,
+        # By these words, ``why`` tells it from a run that was skipped.
+        "says so": " was interrupted by " in older.result.message,
+        "why": shop.operator("why", older.id, "--json"),
+        "messages": shop.messages_of(newer)[:1],
+        "keys": [each for each in shop.found() if ":called:" in each],
+    }
+    GATE.set()
+    assert newer.get(timeout=DEADLINE) == "anvil"
+    shop.await_lock("render", is_held=False)
+    GATE.clear()
+    return found
+
+
 def _of_setups(shop: Shop) -> dict[str, Any]:
     """The fields in which a worker tells ``doctor`` what it has. Their values are the machine's."""
     setup = shop.ask(probe=shop.tasks["buy"].lock("anvil").key)["setup"]
-    return {"fields": dict.fromkeys(setup, True), "lock_limits": setup["lock_limits"]}
+    told = ("lock_limits", "knows", "interrupting_tasks", "workflow_tasks")
+    return {"fields": dict.fromkeys(setup, True), **{n: setup[n] for n in told if n in setup}}
 
 
 SCENES = {
@@ -419,6 +525,14 @@ if imported().has_debouncing:
     SCENES["bursts"] = _of_bursts
 if imported().has_task_pauses:
     SCENES["task pauses"] = _of_task_pauses
+if imported().has_rates:
+    SCENES["rates"] = _of_rates
+if imported().has_overrides:
+    SCENES["overrides"] = _of_overrides
+if imported().has_workflows:
+    SCENES["workflows"] = _of_workflows
+if imported().has_interrupts:
+    SCENES["interrupts"] = _of_interrupts
 if imported().reports_setup:
     SCENES["setups"] = _of_setups
 SCENES["chords"] = _of_chords  # the last one, because it leaves runs behind

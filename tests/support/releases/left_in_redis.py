@@ -31,6 +31,15 @@ from celery_singleton_lock.locking.stores.base import (
 from released import imported
 from steady import at, steady
 
+if imported().has_overrides:
+    from celery_singleton_lock.locking.stores.limits import Override
+    from celery_singleton_lock.locking.stores.terms import Rate
+if imported().has_workflows:
+    from celery_singleton_lock.features.workflow.waiting import WAITING
+    from celery_singleton_lock.locking.stores import workflows
+if imported().has_interrupts:
+    from celery_singleton_lock.features.interrupt import NEWEST_CALL
+
 BUCKET = "singleton:{23}"
 LOCK = f"{BUCKET}:1:shop.buy:{'0d5f' * 10}"
 QUEUED = f"{BUCKET}:queued:1:shop.buy:{'0d5f' * 10}"
@@ -38,6 +47,7 @@ MARK = f"{BUCKET}:done:{'5e' * 12}"
 #: Stands for all locks of that name in the bucket.
 WILDCARD = f"{BUCKET}:1:shop.buy:*"
 MAILBOX = "mailbox"
+FLOW_TOKEN = "flow-secret"
 #: The last fencing token of the bucket. It lies in the future, so the next ones are known.
 LAST_TOKEN = 9_000_000_000_000_000
 
@@ -242,6 +252,87 @@ def _task_paused(store: LockStore) -> None:
     store.pause(WILDCARD, "ann@desk, for all of shop.buy: a migration", 47, 300.0)
 
 
+def rated(name: str, seats: str = "") -> str:
+    """An owner token that allows two starts in ten minutes."""
+    return f"{seats}{name}/2/600000"
+
+
+def _starts_used(store: Any) -> None:
+    for each in ("first", "second"):
+        assert store.acquire(LockRequest(LOCK, rated(each), 60.0, HOLDER)).is_acquired
+        store.release(LOCK, rated(each))
+
+
+def _waiting_for_a_start(store: Any) -> None:
+    _starts_used(store)
+    runs = [ParkedRun(7, rated("parked-7"), "parked-7")]
+    store.park([Parked(LOCK, MAILBOX, "celery@here", 45, runs)])
+
+
+def _start_set_aside(store: Any) -> None:
+    """One start is used, and the other one goes with a seat to a run that has waited."""
+    store.acquire(LockRequest(LOCK, rated("first", "1."), 60.0, HOLDER))
+    store.acquire(LockRequest(LOCK, rated("slot's", "3."), 60.0, SLOT, Place(5)))
+    store.release(LOCK, rated("first", "1."))
+
+
+def _backed_off(store: Any) -> None:
+    store.back_off(LOCK, "celery@there: backing off", 41, 300.0)
+
+
+def _limit_overridden(store: Any) -> None:
+    store.set_override(LOCK, Override(1, False, "ann@desk: a migration", 300.0))
+
+
+def _rate_of_task_overridden(store: Any) -> None:
+    store.set_override(WILDCARD, Override((Rate(1, 600.0),), True, "ann@desk: a quota", 300.0))
+
+
+def report(store: Any, event: str, step: str = "", *published: str) -> str:
+    """Tell the store what has become of a step of the workflow. Returns the workflow's state."""
+
+    def named(step: str) -> str:
+        return workflows.step_name(f"message of {step}", "shop.step", step)
+
+    about = LOCK, FLOW_TOKEN, "shop.buy", HOLDER.task_id, LAST_TOKEN + 1, 1, 60.0, 600.0
+    told = workflows.Report(
+        workflows.Workflow(*about, generation=100),
+        event,
+        execution=step and workflows.execution_name("secret", "celery@here", named(step)),
+        step=step and named(step),
+        published=[(named(each), 0.0) for each in published],
+    )
+    return store.report_steps([told])[0].state
+
+
+def _workflow(store: Any) -> None:
+    store.acquire(LockRequest(LOCK, FLOW_TOKEN, 60.0, HOLDER))
+    report(store, "leave", "", "ended", "running", "queued")
+    for event, step in (("start", "ended"), ("end", "ended"), ("start", "running")):
+        assert report(store, event, step) == "held"
+
+
+def _workflow_interrupted(store: Any) -> None:
+    _workflow(store)
+    assert store.stop_steps(LOCK, "shop.buy", 101, 60.0)
+
+
+def waiting_workflows(store: Any, listed: str = "") -> list[Any]:
+    """List a workflow that has a step in the backlog of the lock, or read that list."""
+    about = {"front_us": "0", "first": -1, "count": 9, "turn_ms": 60_000, "lives_ms": 600_000}
+    key = f"{BUCKET}:waiting:1:shop.buy:{'0d5f' * 10}"
+    return store.run_operation(WAITING, key, listed=listed and json.dumps([listed]), **about)[1:]
+
+
+def note_call(store: Any, event: str, number: int) -> Any:
+    """Tell the store of a call that interrupts older ones. Returns the newest call until now."""
+    task_id, worker, pid, _ = UPDATES[number]
+    key = f"{BUCKET}:called:1:shop.buy:{'0d5f' * 10}:shop.buy"
+    own = {"own_task_id": task_id, "own_worker": worker, "own_pid": pid, "own_after": "a workflow"}
+    more = {"own_generation": 100 + number, "lives_ms": 3_600_000}
+    return store.run_operation(NEWEST_CALL, key, event=event, **own, **more)
+
+
 #: A state of a lock → how it comes to be.
 STATES: dict[str, Callable[[LockStore], None]] = {
     "held": _held,
@@ -288,6 +379,26 @@ if imported().has_debouncing:
     }
 if imported().has_task_pauses:
     STATES["paused with its whole task"] = _task_paused
+if imported().has_rates:
+    STATES |= {
+        "all starts of a rate are used": _starts_used,
+        "a run is held back for a rate": _waiting_for_a_start,
+        "a start is set aside with a seat": _start_set_aside,
+        "a run has backed off": _backed_off,
+    }
+if imported().has_overrides:
+    STATES |= {
+        "its limit is overridden": _limit_overridden,
+        "the rate of its task is overridden": _rate_of_task_overridden,
+    }
+if imported().has_workflows:
+    STATES |= {
+        "held by a workflow": _workflow,
+        "held by a workflow that is interrupted": _workflow_interrupted,
+        "a step waits in a backlog": lambda store: waiting_workflows(store, '["a workflow"]'),
+    }
+if imported().has_interrupts:
+    STATES["an interrupting call is noted"] = lambda store: note_call(store, "received", 1)
 
 
 def leave(state: str, store: LockStore, client: redis.Redis) -> dict[str, Any]:
@@ -298,7 +409,7 @@ def leave(state: str, store: LockStore, client: redis.Redis) -> dict[str, Any]:
         began = time.monotonic()
         store.agree([LOCK])
         STATES[state](store)
-        found = dict(sorted(_read(client)))
+        found = dict(sorted(read_keys(client)))
         if time.monotonic() - began < _AT_ONCE:
             return found
 
@@ -307,7 +418,8 @@ def _begin(client: redis.Redis) -> None:
     client.hset(f"{BUCKET}:fencing", "fencing_token", LAST_TOKEN)
 
 
-def _read(client: redis.Redis) -> Iterator[tuple[str, Any]]:
+def read_keys(client: redis.Redis) -> Iterator[tuple[str, Any]]:
+    """Each key in Redis, with its type, ttl and value."""
     for key in client.scan_iter():
         kind, ttl_ms = client.type(key), client.pttl(key)
         ask = {
@@ -343,7 +455,7 @@ def put(record: dict[str, Any], client: redis.Redis) -> None:
 
 def _packed(value: Any) -> Any:
     """JSON as cjson writes it, without spaces."""
-    is_json = isinstance(value, dict)
+    is_json = isinstance(value, (dict, list))
     return json.dumps(value, ensure_ascii=False, separators=(",", ":")) if is_json else value
 
 

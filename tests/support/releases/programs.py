@@ -63,6 +63,7 @@ def run_page(page: Path) -> None:
         if not (block.is_addition and block.name in files):
             sys.modules[name] = files[block.name] = ModuleType(name)
         exec(compile(text, name, "exec"), vars(files[block.name]))
+        current_app.conf.singleton_store_url = "memory://"
         current_app.finalize()
         print(name, flush=True)
 

@@ -14,7 +14,7 @@ import released
 from released import Release
 
 #: A record → how deep its text is folded out: what lies deeper is on one line.
-RECORDS = {"in_redis": 2, "as_results": 2, "by_runs": 2}
+RECORDS = {"in_redis": 2, "as_results": 2, "by_runs": 2, "in_backlogs": 2}
 
 _LONGER_QUEUE = {
     f"in_redis / {state} / singleton:{{23}}:line:1:shop.buy:{'0d5f' * 10}:queue / ttl": (

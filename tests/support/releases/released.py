@@ -13,7 +13,9 @@ from importlib.util import find_spec
 from pathlib import Path
 from types import ModuleType
 from typing import Any, NamedTuple
+from unittest.mock import patch
 
+from celery.utils.dispatch import Signal
 from packaging.version import Version
 
 #: Programs of this folder import modules from there.
@@ -88,6 +90,11 @@ RELEASES = tuple(
 LAST_OF_0_1 = Release("fd2ca13", "0.1.0")
 
 
+def releases_with(feature: str) -> list[Release]:
+    """The releases for which this property is true: ``releases_with("has_rates")``."""
+    return [each for each in RELEASES if getattr(each, feature)]
+
+
 def unpack(release: Release, parent: Path) -> Path:
     """Put that release into a new folder in ``parent``, and return it for ``PYTHONPATH``."""
     (wheel,) = release.recorded.glob("*.whl")
@@ -105,14 +112,20 @@ def imported() -> Release:
 def module(release: Path, name: str) -> ModuleType:
     """A module of that release, beside the current one: ``module(folder, "locking.keys")``.
 
-    Not for modules that connect signals of Celery, such as ``task``: the release would act on the
-    runs of other tests.
+    It connects no signal of Celery, or the release would act on the runs of other tests.
     """
     package = f"celery_singleton_lock_{release.name}"
     if package not in sys.modules:  # its __init__ imports everything, and is left out
         sys.modules[package] = ModuleType(package)
         sys.modules[package].__path__ = [str(release / "celery_singleton_lock")]
-    return import_module(f"{package}.{name}")
+    connect = Signal.connect
+
+    def connect_others(signal: Signal, *args: Any, **kwargs: Any) -> Any:
+        is_ours = args and getattr(args[0], "__module__", "").startswith(package)
+        return args[0] if is_ours else connect(signal, *args, **kwargs)
+
+    with patch.object(Signal, "connect", connect_others):
+        return import_module(f"{package}.{name}")
 
 
 def run_with(release: Path, *words: str, told: str = "") -> str:
@@ -161,19 +174,24 @@ def write_own_store(release: Path, package: Path) -> None:
     """
     stores = release / "celery_singleton_lock" / "locking" / "stores"
     package.mkdir()
-    for path in stores.glob("memory*.py"):
-        text = path.read_text("utf-8")
-        for dots, within in (("...", ""), ("..", "locking."), (".", "locking.stores.")):
+    for path in _memory_modules(stores):
+        # Since 0.2.0 they lie in a folder, so their imports have one more dot.
+        text, dots = path.read_text("utf-8"), "." * len(path.relative_to(stores).parts)
+        for more, within in (("..", ""), (".", "locking."), ("", "locking.stores.")):
             text = re.sub(
-                rf"^from {re.escape(dots)}(?!memory_)(?=\w)",
+                rf"^from {re.escape(dots + more)}(?!memory_)(?=\w)",
                 f"from celery_singleton_lock.{within}",
                 text,
                 flags=re.M,
             )
-        if path.name == "memory.py":
+        if path.name in ("memory.py", "__init__.py"):
             (package / "__init__.py").write_text(text + _slow_store(stores), "utf-8")
         else:
             (package / path.name).write_text(text, "utf-8")
+
+
+def _memory_modules(stores: Path) -> list[Path]:
+    return [*stores.glob("memory*.py"), *stores.glob("memory/*.py")]
 
 
 def _slow_store(stores: Path) -> str:
@@ -181,7 +199,7 @@ def _slow_store(stores: Path) -> str:
     (interface,) = (
         each for each in ast.parse(base).body if getattr(each, "name", "") == "LockStore"
     )
-    written = "".join(path.read_text("utf-8") for path in stores.glob("memory*.py"))
+    written = "".join(path.read_text("utf-8") for path in _memory_modules(stores))
     methods = [
         ast.get_source_segment(base, each, padded=True) or ""
         for each in interface.body

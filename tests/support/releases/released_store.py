@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Iterator
+from contextlib import suppress
 from itertools import cycle
 from pathlib import Path
-from types import ModuleType
 from typing import Any
 
 import released
-from celery_singleton_lock.locking.stores import base
+from celery_singleton_lock.locking.stores import base, limits, terms, workflows
+
+#: Have the classes of what stores are asked, and of what they answer.
+_MODULES = (terms, limits, workflows, base)
+_CLASSES = {name: each for module in _MODULES for name, each in vars(module).items()}
 
 
 class ReleasedStore:
@@ -22,8 +26,20 @@ class ReleasedStore:
     """
 
     def __init__(self, release: Path, url: str) -> None:
-        self._base = released.module(release, "locking.stores.base")
+        self._release, self._classes = release, {}
+        for name in (each.__name__.partition(".")[2] for each in _MODULES):
+            with suppress(ModuleNotFoundError):  # it came with a later release
+                self._classes |= vars(released.module(release, name))
+        with suppress(ModuleNotFoundError):
+            released.module(release, "features")  # since 0.2.0, they bring methods of the store
         self._store = released.module(release, "locking.stores").store_from_url(url, "the test")
+
+    def run_operation(self, operation: Any, key: str, **args: Any) -> Any:
+        """Run the script that the release has in the place of this one."""
+        module = operation.in_memory.__module__.partition(".")[2]
+        found = vars(released.module(self._release, module)).values()
+        (theirs,) = (each for each in found if type(each).__name__ == "Operation")
+        return self._store.run_operation(theirs, key, **args)
 
     def __getattr__(self, name: str) -> Any:
         asked = getattr(self._store, name)
@@ -31,8 +47,8 @@ class ReleasedStore:
             return asked
 
         def ask(*args: Any, **kwargs: Any) -> Any:
-            theirs = _as_of(self._base, args), _as_of(self._base, kwargs)
-            return _as_of(base, asked(*theirs[0], **theirs[1]))
+            theirs = _as_of(self._classes, args), _as_of(self._classes, kwargs)
+            return _as_of(_CLASSES, asked(*theirs[0], **theirs[1]))
 
         return ask
 
@@ -52,7 +68,7 @@ class StoresInTurn:
             each.close()
 
 
-def _as_of(classes: ModuleType, value: Any) -> Any:
+def _as_of(classes: dict[str, Any], value: Any) -> Any:
     """The same data in the classes of another release, without the fields that it does not know."""
     if isinstance(value, (list, Iterator)):
         return [_as_of(classes, each) for each in value]
@@ -66,6 +82,6 @@ def _as_of(classes: ModuleType, value: Any) -> Any:
             return tuple(_as_of(classes, each) for each in value)
     else:
         return value
-    theirs = getattr(classes, type(value).__name__)
+    theirs = classes[type(value).__name__]
     known = [name for name in names if name in theirs.__annotations__]
     return theirs(**{name: _as_of(classes, getattr(value, name)) for name in known})

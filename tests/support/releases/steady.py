@@ -14,6 +14,9 @@ US, US_TEXT, S, MS = "<now, µs>", "<now, µs, as text>", "<now, s>", "<in half 
 PADDED_US_TEXT, MS_TEXT = "<now, µs, as text, after a 0>", "<in half a minute, ms, as text>"
 _MOMENTS_IN_TEXTS = {r"1\d{15}": US_TEXT, r"01\d{15}": PADDED_US_TEXT, r"1\d{12}": MS_TEXT}
 
+#: A workflow adds half a ms to the time of a step that has ended.
+MS_AND_A_HALF = "<in half a minute, ms, and a half>"
+
 #: Likewise, as a message id begins.
 ID = "<now, µs, in 14 hex digits, and 18 random ones>"
 
@@ -43,6 +46,8 @@ def steady(value: Any, names: Mapping[Any, str] = {}) -> Any:
         if value in names:
             return names[value]
         size = len(str(int(value)))
+        if size == 13 and value % 1:
+            return MS_AND_A_HALF
         return {10: S, 13: MS, 16: US}.get(size if str(value).startswith("1") else 0, value)
     return value
 
@@ -67,5 +72,6 @@ def at(now: float, value: Any) -> Any:
     us = int(now * 1_000_000)
     moments = {US: us, US_TEXT: str(us), S: now, MS: us // 1000 + 30_000}
     moments |= {PADDED_US_TEXT: f"0{us}", MS_TEXT: str(moments[MS])}
+    moments[MS_AND_A_HALF] = moments[MS] + 0.5
     moments[ID] = f"{us:014x}{'5e' * 9}"
     return moments.get(value, value) if isinstance(value, str) else value

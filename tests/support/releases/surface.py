@@ -15,6 +15,7 @@ because it differs between their versions.
 from __future__ import annotations
 
 import inspect
+import re
 import sys
 import traceback
 from abc import ABC
@@ -28,6 +29,15 @@ from released import imported
 
 PACKAGE = "celery_singleton_lock"
 _BASE = f"{PACKAGE}.locking.stores.base"
+#: The modules of those base classes of MemoryStore that programs do not know of.
+_INTERNAL_BASES = tuple(
+    f"{PACKAGE}.locking.stores.{name}" for name in ("memory_", "limits", "operations", "workflows")
+)
+#: What only our own stores have, for our own features. It may change with any release.
+_INTERNAL_MEMBERS = re.compile(
+    r"Store\.(back_off|(set|end)_override|limits|report_steps|stop_steps|workflows|run_operations?"
+    r"|knows_(operations|overrides|workflows))$"
+)
 #: Where the docs have people import from, and which names: none for all that ``__all__`` names.
 #: The last three are for a store of one's own, as MemoryStore uses them.
 PUBLIC: dict[str, str] = {
@@ -125,7 +135,8 @@ def _of_class(path: str, each: type, members: set[str], bases: Iterable[type]) -
     if _is_ours(next(makers)) and each.__name__ not in MADE_BY_US:
         yield f"{path}{_signature(each)}"
     for name in members:
-        if not name.startswith("_") or name in SYNTAX:
+        is_internal = name.startswith("_") or _INTERNAL_MEMBERS.search(f"{path}.{name}")
+        if not is_internal or name in SYNTAX:
             yield _of_member(path, name, inspect.getattr_static(each, name, None))
 
 
@@ -157,9 +168,7 @@ def _own_bases(each: type) -> Iterator[type]:
     ours = [owner for owner in each.__mro__ if _is_ours(owner)]
     for base in each.__mro__[1:]:
         is_chosen = base in ours or any(base in owner.__bases__ for owner in ours)
-        is_internal = base in ours and base.__module__.startswith(
-            f"{PACKAGE}.locking.stores.memory_"
-        )
+        is_internal = base in ours and base.__module__.startswith(_INTERNAL_BASES)
         if is_chosen and not is_internal and base not in (object, ABC):
             yield base
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import logging
+import math
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -60,7 +61,7 @@ if RELEASE.has_debouncing:
     OPTIONS["on_conflict"] += ("debounce",)
 if RELEASE.has_rates:
     OPTIONS["lock_rate"] = ("100/m", "2/s", ("10/s", "1000/h"), sku_of)
-    OPTIONS["lock_limit"] += (float("inf"), sku_of)
+    OPTIONS["lock_limit"] += (math.inf, sku_of)
     OPTIONS["lock_debounce"] = SPANS
 if RELEASE.has_workflows:
     OPTIONS["lock_scope"] += ("workflow",)
@@ -128,10 +129,7 @@ def of_options() -> Iterator[str]:
         setting = f"singleton_{option}"
         for value in values:
             with _if_accepted():
-                # A lock that leaves arguments out needs a policy, and so does a callable limit.
-                needs_policy = option == "lock_args" or value is sku_of
-                more = {"on_conflict": "wait"} if needs_policy else {}
-                task = new_task(new_app(), **{option: value, **more})
+                task = new_task(new_app(), **{option: value, **_needed_with(option, value)})
                 yield f"{name}={_shown(value)}: {_shown(getattr(task, option))}"
             with _if_accepted():
                 told = _shown(getattr(new_task(new_app(**{setting: value})), option))
@@ -140,6 +138,16 @@ def of_options() -> Iterator[str]:
     with _if_accepted():
         task = new_task(new_app(), lock_scope="one_queued_one_running")
         yield f"task option on_conflict beside {task.lock_scope!r} by default: {task.on_conflict!r}"
+
+
+def _needed_with(option: str, value: Any) -> dict[str, Any]:
+    """The options without which a task is refused if it has this one."""
+    if option == "lock_args":
+        return {"on_conflict": "wait"}
+    if option == "lock_rate" or value in ("workflow", math.inf, sku_of):
+        rate = {"lock_rate": "1/s"} if value == math.inf else {}
+        return {"on_conflict": "wait", "lock_limit": 1, "lock_args": "sku", **rate, option: value}
+    return {"lock_args": "sku"} if option == "lock_debounce" else {}
 
 
 def of_settings() -> Iterator[str]:

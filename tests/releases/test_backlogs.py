@@ -1,0 +1,87 @@
+"""Calls that one release has moved to a backlog are found, and fetched in order, by the other."""
+
+from __future__ import annotations
+
+import json
+from types import SimpleNamespace
+
+import pytest
+
+import left_in_backlogs
+import left_in_redis
+import records
+import released
+from celery_singleton_lock.worker import backlog as backlogs
+from left_in_backlogs import BACKLOG, PLACES, broker_at
+
+pytestmark = [pytest.mark.quick, pytest.mark.usefixtures("client")]
+
+IN_ORDER = sorted(PLACES, key=PLACES.get)
+
+
+@pytest.fixture(
+    scope="module", params=released.releases_with("has_backlogs"), ids=lambda each: each.commit
+)
+def earlier(request):
+    return request.param
+
+
+@pytest.fixture(params=["the record for the current tree", "the current tree for the release"])
+def left(request, redis_server, client, earlier, release):
+    """What one release has left, which is in Redis too; and ``worker.backlog`` of the other."""
+    if request.param == "the current tree for the release":
+        found = left_in_backlogs.leave(redis_server.url(), client)
+        return found, released.module(release, "worker.backlog")
+    found = records.read(earlier, "in_backlogs")
+    left_in_redis.put(found["redis"], client)
+    return found, backlogs
+
+
+@pytest.fixture
+def broker(left, redis_server):
+    with broker_at(redis_server.url(), left[1]) as broker:
+        yield broker
+
+
+def test_the_current_tree_leaves_what_is_on_record(earlier, redis_server, client):
+    records.check(earlier, "in_backlogs", left_in_backlogs.leave(redis_server.url(), client))
+
+
+def test_a_backlog_is_found_and_its_calls_are_counted(broker):
+    ((last, _),) = broker.search(["tag of third"])
+
+    assert broker.counts([BACKLOG.queue]) == {BACKLOG: 3}
+    assert broker.look_after([BACKLOG.queue], 60.0) == {BACKLOG: True}
+    assert broker.place_of(last) == (BACKLOG.key, 2)
+
+
+def test_its_calls_come_in_order_and_leave_nothing_behind(broker, client):
+    (backlog,) = broker.counts([BACKLOG.queue])
+
+    calls = broker.take(backlog)
+    broker.drop(calls)
+
+    assert [each.message.headers["id"] for each in calls] == IN_ORDER
+    assert [each.waiting.place for each in calls] == sorted(PLACES.values())
+    assert client.keys() == []
+
+
+def test_its_calls_can_be_requeued(broker, client):
+    (backlog,) = broker.counts([BACKLOG.queue])
+
+    assert broker.requeue(backlog) == 3
+
+    (queue,) = client.keys()
+    assert [json.loads(client.rpop(queue))["headers"]["id"] for _ in PLACES] == IN_ORDER
+
+
+@pytest.mark.parametrize("kind", ["classic", "quorum"])
+def test_on_rabbitmq_a_backlog_is_found_and_its_calls_keep_their_priority(left, kind):
+    found, reader = left[0][f"rabbitmq, {kind}"], left[1]
+    call = found["call"]
+    message = SimpleNamespace(headers=call["headers"], properties={"priority": call["priority"]})
+
+    backlog = reader.broker.Backlog(BACKLOG.queue, json.loads(found["listed as"]))
+
+    assert reader.rabbitmq.name_of(backlog) == call["queue"]
+    assert reader.rabbitmq._with_priority(message).properties == {"priority": 3}
