@@ -45,6 +45,7 @@ def operator(app):
     return operator
 
 
+@pytest.mark.quick
 def test_an_operator_sees_who_waits_and_lets_the_next_one_in(operator, worker, history, label):
     # Given a run that goes on, and many that wait for it
     key = hold_in_line.lock(label).key

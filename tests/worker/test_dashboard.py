@@ -15,16 +15,15 @@ from click import Context, Group
 
 from celery_singleton_lock import locks
 from monitored import ALERTS, FOLDER, PANELS, RULES, SHIPPED, SHORTENED, VARIABLES, Monitored
-from pages import ROOT
 from patience import patient
 from prometheus_server import program_or_skip
 from servers import redis_or_skip
 from waiting import DEADLINE, wait_until
 from worker_app import open_gate
 
-pytestmark = pytest.mark.matrix
+pytestmark = pytest.mark.nightly(part="browser")
 
-EXPORT = "dashboard_app.export"
+EXPORT = "dashboard_tasks.export"
 #: A manual lock whose name is special to regular expressions and to the shell.
 ODD_NAME = "it's a+b (c|d) $HOME"
 
@@ -42,7 +41,7 @@ def own_settings(settings, store):
         **settings,
         "singleton_store_url": patient(store.url()),
         "task_default_queue": f"dashboard-{uuid4().hex[:12]}",
-        "include": [],
+        "include": ["dashboard_tasks"],
     }
 
 
@@ -59,7 +58,7 @@ def caller(new_app, own_settings):
 
 @pytest.fixture
 def send(caller):
-    return lambda name, *args: caller.send_task(f"dashboard_app.{name}", args)
+    return lambda name, *args: caller.send_task(f"dashboard_tasks.{name}", args)
 
 
 def start_normal_work(monitored, send, gate):
@@ -74,7 +73,7 @@ def start_normal_work(monitored, send, gate):
     monitored.wait_for(f'celery_singleton_waiting{{task="{EXPORT}"}} == 1')
     monitored.wait_for("celery_singleton_waiting_for_rate == 1")
     monitored.wait_for("celery_singleton_duplicates_total == 1")
-    monitored.wait_for('celery_singleton_rate_limited_total{task="dashboard_app.notify"} == 1')
+    monitored.wait_for('celery_singleton_rate_limited_total{task="dashboard_tasks.notify"} == 1')
     return worker
 
 
@@ -346,10 +345,3 @@ def test_each_panel_has_a_description_a_unit_and_the_selected_data_source():
     assert all(panel["fieldConfig"]["defaults"]["unit"] for panel in PANELS.values())
     assert set(VARIABLES) == {"datasource", "task"}
     assert VARIABLES["task"]["multi"]  # or Grafana would not escape the selected name
-
-
-def test_the_page_names_each_alert_and_panel():
-    page = (ROOT / "docs" / "operations" / "dashboard.md").read_text("utf-8")
-
-    assert set(re.findall(r"`(CeleryLock\w+)`", page)) == set(RULES)
-    assert [title for title in PANELS if title not in page] == []

@@ -12,6 +12,8 @@ from browser import browser_or_skip
 from django_site import LOCKS, Site, frozen
 from waiting import wait_until
 
+pytestmark = pytest.mark.nightly(part="browser")
+
 TASK = f"{LOCKS}task/"
 SCRIPT = "<script>document.title = 'attacked'</script><img src=x onerror='alert(1)'>"
 #: A task id is any text that a caller chooses. This one would create a file in a careless shell.
@@ -161,7 +163,6 @@ def paste(site):
     return paste
 
 
-@pytest.mark.matrix
 def test_the_commands_for_lines_limits_and_whole_tasks_work_when_they_are_pasted(site, paste):
     fill(site)
     site.send("shop.resize", "resize-1")
@@ -178,7 +179,6 @@ def test_the_commands_for_lines_limits_and_whole_tasks_work_when_they_are_pasted
     page_with(site.visitor("viewer"), link, "No tasks are waiting")
 
 
-@pytest.mark.matrix
 def test_the_commands_work_and_are_safe_whatever_the_task_id_and_the_name(site, paste, tmp_path):
     site.start_worker()
     site.send("-odd <b>name", ODD_ID)
@@ -193,7 +193,6 @@ def test_the_commands_work_and_are_safe_whatever_the_task_id_and_the_name(site, 
     assert not (tmp_path / "attacked").exists()
 
 
-@pytest.mark.matrix
 def test_the_pages_stay_up_and_say_what_is_down(tmp_path, stack):
     site = Site(tmp_path, stack, has_real_timeouts=True)
     worker = fill(site)
@@ -248,7 +247,6 @@ def load_until(browser, url, text):
     wait_until(lambda: browser.get(url) or text in shown(browser), f"the page shows {text}")
 
 
-@pytest.mark.matrix
 def test_in_a_browser_staff_see_nothing_without_permission_and_scripts_are_only_text(site, stack):
     browser = stack.enter_context(browser_or_skip())
     site.start_worker()
@@ -277,8 +275,6 @@ def test_in_a_browser_staff_see_nothing_without_permission_and_scripts_are_only_
         assert browser.find_elements("css selector", "#content :is(script, b, img[onerror])") == []
 
 
-@pytest.mark.matrix
-@pytest.mark.long
 def test_a_thousand_locks_load_in_a_second(tmp_path, stack, pytestconfig):
     """A busy machine would break a limit on the clock, so only the long form has that one."""
     is_long, browser = pytestconfig.getoption("long"), stack.enter_context(browser_or_skip())

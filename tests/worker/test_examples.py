@@ -22,7 +22,8 @@ import redis
 from redis_server import RedisServer, given_url
 from waiting import DEADLINE, wait_until
 
-pytestmark = pytest.mark.matrix
+#: What goes wrong without our lock, and how often beat fires, is a matter of timing.
+by_the_clock = pytest.mark.nightly(part="order")
 
 ROOT = Path(__file__).parents[2]
 EXAMPLES = ROOT / "examples"
@@ -101,7 +102,18 @@ def beat(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, dict[str, dict
     return folder, {each["name"]: each for each in runs}
 
 
+def test_in_the_demo_singleton_task_sells_ten_tickets_whatever_happens(tmp_path):
+    options = "--only=singleton", "--buyers=20", "--calm-buyers=20", "--workers=1", "--slots=4"
+
+    runs = figures(run("flash_sale", *options, f"--output={tmp_path}"))
+
+    assert sorted(each["killed"] for each in runs) == [0, 1]
+    assert [(each["served"], each["sold"], each["overlaps"]) for each in runs] == [(20, 10, 0)] * 2
+    assert (tmp_path / "flash-sale.png").read_bytes().startswith(PNG)
+
+
 @pytest.mark.parametrize("name", ["plain Task", "tutorial lock", "SingletonTask"])
+@by_the_clock
 def test_the_same_failures_happen_to_all_and_every_buyer_is_served(sale, name):
     rough, calm = sale.runs[name, True], sale.runs[name, False]
 
@@ -109,6 +121,7 @@ def test_the_same_failures_happen_to_all_and_every_buyer_is_served(sale, name):
     assert (calm["served"], calm["killed"]) == (20, 0)
 
 
+@by_the_clock
 def test_a_plain_task_oversells(sale):
     plain = sale.runs["plain Task", True]
 
@@ -116,6 +129,7 @@ def test_a_plain_task_oversells(sale):
     assert plain["overlaps"] > 0
 
 
+@by_the_clock
 def test_the_tutorial_lock_is_right_until_something_goes_wrong(sale):
     calm, rough = sale.runs["tutorial lock", False], sale.runs["tutorial lock", True]
 
@@ -124,18 +138,21 @@ def test_the_tutorial_lock_is_right_until_something_goes_wrong(sale):
 
 
 @pytest.mark.parametrize("has_accidents", [False, True])
+@by_the_clock
 def test_singleton_task_sells_what_there_is_whatever_happens(sale, has_accidents):
     singleton = sale.runs["SingletonTask", has_accidents]
 
     assert (singleton["sold"], singleton["overlaps"]) == (10, 0)
 
 
+@by_the_clock
 def test_buyers_who_wait_for_singleton_task_occupy_no_worker_process(sale):
     singleton, tutorial = sale.runs["SingletonTask", True], sale.runs["tutorial lock", True]
 
     assert singleton["unrelated_waited"] < tutorial["unrelated_waited"]
 
 
+@by_the_clock
 def test_the_sale_saves_a_table_and_two_charts_and_leaves_no_key(sale):
     assert "SingletonTask" in (sale.folder / "flash-sale.txt").read_text("utf-8")
     assert (sale.folder / "flash-sale.png").read_bytes().startswith(PNG)
@@ -143,6 +160,7 @@ def test_the_sale_saves_a_table_and_two_charts_and_leaves_no_key(sale):
     assert not sale.keys_left
 
 
+@by_the_clock
 def test_beat_without_a_lock_starts_a_copy_before_the_last_one_has_ended(beat):
     _, runs = beat
 
@@ -150,6 +168,7 @@ def test_beat_without_a_lock_starts_a_copy_before_the_last_one_has_ended(beat):
 
 
 @pytest.mark.parametrize("name", ["SingletonTask", "SingletonTask, away"])
+@by_the_clock
 def test_beat_with_a_lock_never_has_two_copies(beat, name):
     _, runs = beat
 
@@ -158,6 +177,7 @@ def test_beat_with_a_lock_never_has_two_copies(beat, name):
     assert runs[name]["skipped"] > 0
 
 
+@by_the_clock
 def test_what_waited_too_long_ends_as_expired(beat):
     _, runs = beat
 
@@ -166,6 +186,7 @@ def test_what_waited_too_long_ends_as_expired(beat):
     assert runs["SingletonTask + expires, away"]["overlaps"] == 0
 
 
+@by_the_clock
 def test_every_firing_of_beat_is_accounted_for(beat):
     _, runs = beat
 
@@ -175,6 +196,7 @@ def test_every_firing_of_beat_is_accounted_for(beat):
 
 
 @pytest.mark.parametrize("picture", ["beat-overlap.png", "beat-away.png"])
+@by_the_clock
 def test_beat_leaves_pictures(beat, picture):
     folder, _ = beat
 
@@ -208,6 +230,7 @@ def test_wrong_input_is_refused_at_once(module, option, message, monkeypatch, ca
         ("beat_overlap", ("--seconds=60",), " sent, "),
     ],
 )
+@pytest.mark.nightly(part="slow")
 def test_ctrl_c_ends_everything(module, options, under_way, tmp_path):
     # Given an example that is under way
     with start(module, *options, f"--output={tmp_path}") as process:
@@ -224,6 +247,7 @@ def test_ctrl_c_ends_everything(module, options, under_way, tmp_path):
     assert_gone(started)
 
 
+@by_the_clock
 def test_each_recipe_is_broken_by_its_failure(recipes):
     as_published, *others = recipes
 
@@ -231,10 +255,12 @@ def test_each_recipe_is_broken_by_its_failure(recipes):
     assert [each["recipe"] for each in others if each["is_good"]["recipe"]] == []
 
 
+@by_the_clock
 def test_our_lock_survives_them_all(recipes):
     assert [each["accident"] for each in recipes if not each["is_good"]["ours"]] == []
 
 
+@by_the_clock
 def test_the_page_of_the_recipes_shows_what_happened(recipes):
     page = (ROOT / "examples" / "lock_recipes" / "README.md").read_text("utf-8")
     columns = ("recipe", "accident", "happened", "ours", "commands")

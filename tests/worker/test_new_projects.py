@@ -12,8 +12,6 @@ import pytest
 from pages import ROOT, blocks
 from waiting import DEADLINE
 
-pytestmark = pytest.mark.matrix
-
 PAGE = ROOT / "docs" / "how-to" / "test-your-tasks.md"
 FILES = {block.name: block.text for block in blocks(PAGE) if block.name}
 DJANGO = {block.name: block.text for block in blocks(PAGE.with_name("django.md"))}
@@ -45,6 +43,7 @@ def project(tmp_path):
     return tmp_path
 
 
+@pytest.mark.nightly(part="slow")
 def test_the_examples_run_with_both_test_runners(project):
     (project / "test_worker.py").unlink()  # it takes 5 s, and knows nothing of Django
 

@@ -7,132 +7,127 @@ import os
 import re
 import subprocess
 import sys
-from functools import partial
 from uuid import uuid4
 
 import pytest
+from celery.bin.base import CLIContext
+from click.testing import CliRunner
 
-import fleet_app
-import worker_app
+from asking import ask
+from celery_singleton_lock.cli import singleton
 from celery_singleton_lock.worker.brokers.redis_restore import RETURNS_AFTER
 from lock_watch import not_expiring
-from waiting import DEADLINE, wait_until
+from patience import patient
+from waiting import DEADLINE, SHORT_TTL, wait_until
+from worker_app import ENVIRONMENT_VARIABLE, PYTHON_PATH
 
-pytestmark = pytest.mark.matrix
-SUPPORT = os.pathsep.join(worker_app.PYTHON_PATH)
-
-
-@pytest.fixture
-def own_settings(private_server):
-    return {
-        "broker_url": private_server.url(0),
-        "result_backend": private_server.url(1),
-        "singleton_store_url": private_server.url(2),
-        "singleton_lock_ttl": 40.0,
-        "broker_transport_options": {},
-        "task_default_queue": "celery",
-        "task_time_limit": 900,
-        "worker_prefetch_multiplier": 1,
-    }
+slow = pytest.mark.nightly(part="slow")
 
 
 @pytest.fixture
-def start(launch_worker, own_settings):
-    """Starts a worker of the shop; ``ready()`` waits for it."""
-    return partial(launch_worker, app_module="fleet_app", **own_settings)
+def new_shop(new_fleet, private_server):
+    """Makes fleets of ``shop_app``. Their runs never end, so they have a Redis of their own."""
 
-
-@pytest.fixture
-def say(own_settings):
-    """Runs ``celery singleton`` in a shell of its own; the exit code and what it says."""
-
-    def say(*words, **changed):
-        as_json = json.dumps({**own_settings, **changed})
-        done = subprocess.run(
-            [sys.executable, "-m", "celery", "-A", "fleet_app", "singleton", *words],
-            env={**os.environ, "PYTHONPATH": SUPPORT, "WORKER_APP_SETTINGS": as_json},
-            capture_output=True,
-            text=True,
+    def new_shop(kind="redis", **settings):
+        return new_fleet(
+            kind,
+            app_module="shop_app",
+            result_backend=private_server.url(1),
+            singleton_store_url=patient(private_server.url(2)),
+            **settings,
         )
-        return done.returncode, done.stdout + done.stderr
 
-    return say
+    return new_shop
 
 
 @pytest.fixture
-def send(new_app, own_settings):
-    sender = new_app(**own_settings)
-
-    def send(task, *args, **options):
-        return sender.send_task(task.name, args, **options).id
-
-    return send
+def shop(new_shop):
+    return new_shop(singleton_lock_ttl=40.0, task_time_limit=900, worker_prefetch_multiplier=1)
 
 
-def test_why_a_run_does_not_run_is_known_in_each_case(start, say, send, private_server):
-    # Given two workers, one of which is about to die
-    dead = start(name="dead", concurrency=1, task_default_queue="old")
-    dead.ready()
-    lost = send(fleet_app.bill, "lost", queue="old")
-    wait_until(lambda: "has held" in say("why", lost)[1], "it runs")
-    waiters = [send(fleet_app.bill, "lost", queue="old") for _ in range(3)]
-    wait_until(lambda: "not using a worker process" in say("why", waiters[2])[1], "they wait")
-    start(name="alive", concurrency=4, task_default_queue="celery,old").ready()
+def send(shop, task, *args, **options):
+    return shop.app.send_task(f"shop_app.{task}", args, **options).id
+
+
+def says(shop, command, pattern, timeout=DEADLINE):
+    """Wait until a command says this to an operator whose app has imported no task."""
+
+    def matches():
+        context = CLIContext(shop.app, no_color=True, workdir=None)
+        said = CliRunner().invoke(singleton, command.split(), obj=context).output
+        print(said)
+        return re.search(pattern, said)
+
+    wait_until(matches, f"{command} says {pattern}", timeout)
+
+
+def in_a_shell(shop, *words, **changed):
+    """Run ``celery -A shop_app singleton``, and return its exit code and what it says."""
+    own = {
+        "PYTHONPATH": os.pathsep.join([*PYTHON_PATH, os.environ.get("PYTHONPATH", "")]),
+        ENVIRONMENT_VARIABLE: json.dumps(shop.settings | changed),
+    }
+    command = [sys.executable, "-m", "celery", "-A", "shop_app", "singleton", *words]
+    done = subprocess.run(command, env=os.environ | own, capture_output=True, text=True)
+    return done.returncode, done.stdout + done.stderr
+
+
+def test_why_a_run_does_not_run_is_known_in_each_case(shop):
+    # Given two locks that are held, and one that is paused
+    shop.start(name="alive", concurrency=4)
+    first, report = send(shop, "bill", "acme"), send(shop, "report", "May")
+    for each in (first, report):
+        says(shop, f"why {each}", "has held")
+    _, listed = in_a_shell(shop, "holder", "report", "June")
+    shop.locks.pause(listed.splitlines()[0], 600, "stock count")
 
     # When there is a run for each reason not to run
-    first = send(fleet_app.bill, "acme")
-    wait_until(lambda: "has held" in say("why", first)[1], "it runs")
-    report = send(fleet_app.report, "May")
-    wait_until(lambda: "has held" in say("why", report)[1], "it runs")
-    _, listed = say("holder", "report", "June")
-    assert say("pause", listed.splitlines()[0], "--reason", "stock count")[0] == 0
-    ids = {
-        "waits behind another": send(fleet_app.bill, "acme"),
-        "skipped": send(fleet_app.report, "May"),
-        "waited too long": send(fleet_app.remind, "acme"),
-        "paused": send(fleet_app.report, "June"),
-        "to be retried": send(fleet_app.ask_again, "acme"),
-        "not due yet": send(fleet_app.report, "July", countdown=500),
-        "no worker": send(fleet_app.report, "August", queue="reports"),
-        "expired": send(fleet_app.report, "September", countdown=1, expires=0.1),
-        "never published": str(uuid4()),
-    }
     reasons = {
-        "waits behind another": rf"(?s)Position 1 of 1 in line.* held by task {first} on alive",
-        "skipped": rf"skipped because its lock was held by task {report} on alive@\S+ \(pid \d+\)",
-        "waited too long": rf"failed because its lock was held by task {first} on alive",
-        "paused": r"The lock is paused by .*: stock count",
-        "to be retried": r"is waiting on \S+ for its ETA",
-        "not due yet": r"is waiting on \S+ for its ETA",
-        "no worker": r"(?s)is waiting in the queue reports\n.* No worker consumes that queue",
-        "expired": r"The task finished with state REVOKED",
-        "never published": r"(?s)Task not found.* the queues .* never published",
+        send(shop, "bill", "acme"): rf"(?s)Position 1 of 1 in line.* by task {first} on alive",
+        send(shop, "report", "May"): rf"skipped because .* task {report} on alive@\S+ \(pid \d+\)",
+        send(shop, "remind", "acme"): rf"failed because its lock was held by task {first} on alive",
+        send(shop, "report", "June"): r"The lock is paused by .*: stock count",
+        send(shop, "ask_again", "acme"): r"is waiting on \S+ for its ETA",
+        send(shop, "report", "July", countdown=500): r"is waiting on \S+ for its ETA",
+        send(shop, "report", "August", queue="reports"): (
+            r"(?s)is waiting in the queue reports\n.* No worker consumes that queue"
+        ),
+        send(shop, "report", "September", countdown=1, expires=0.1): "finished with state REVOKED",
+        str(uuid4()): r"(?s)Task not found.* the queues .* never published",
     }
+
     # Then the reason is shown
-    for kind, reason in reasons.items():
-        wait_until(lambda k=kind, r=reason: re.search(r, say("why", ids[k])[1]), kind)
+    for task_id, reason in reasons.items():
+        says(shop, f"why {task_id}", reason)
 
-    # And a dead worker is said to be dead, and its message to come again
+
+@slow
+def test_a_dead_worker_is_said_to_be_dead_and_its_messages_to_come_again(shop, private_server):
+    # Given a worker with a run and three that wait for it, and a worker with another run
+    (dead,) = shop.start(name="dead", concurrency=1)
+    lost = send(shop, "bill", "lost")
+    says(shop, f"why {lost}", "has held")
+    *_, waiter = [send(shop, "bill", "lost") for _ in range(3)]
+    says(shop, f"why {waiter}", "not using a worker process")
+    shop.start(name="alive", concurrency=4, task_default_queue=f"{shop.queue},other")
+    living = send(shop, "bill", "acme", queue="other")
+    says(shop, f"why {living}", "has held")
+
     dead.kill()
-    with not_expiring(private_server.url(2), lost, ttl=40.0):
-        wait_until(lambda: "appears to be dead" in say("why", lost)[1], "its worker is dead")
-        assert re.search(r"fleet_app.bill:\w+ +dead ", say("list")[1])
-    # By now, the dead worker's place may have lapsed or not.
-    assert re.search(
-        r"Waiting on dead@\w+ \(not using a worker process\)\n  That worker is not responding"
-        r"|the broker will redeliver it in \d+s|Waiting on alive\S+ \(not using|has held",
-        say("why", waiters[2])[1],
-    )
-    wait_until(
-        lambda: "alive" in say("why", waiters[2])[1],
-        "the other worker has it",
-        timeout=DEADLINE + RETURNS_AFTER,
-    )
 
-    # And the other questions have an answer
-    assert f"Held by task {first}" in say("holder", "bill", "acme")[1]
-    listed = json.loads(say("list", "--json", "--state", "held")[1])
-    assert {each["holder"]["task_id"]: each["is_alive"] for each in listed}[first] is True
+    with not_expiring(private_server.url(2), lost, ttl=40.0):
+        says(shop, f"why {lost}", "appears to be dead")
+        says(shop, "list", r"shop_app.bill:\w+ +dead ", timeout=0)
+    # By now, the dead worker's place may have lapsed or not.
+    either = (
+        r"Waiting on dead@\w+ \(not using a worker process\)\n  That worker is not responding"
+        r"|the broker will redeliver it in \d+s|Waiting on alive\S+ \(not using|has held"
+    )
+    says(shop, f"why {waiter}", either, timeout=0)
+    says(shop, f"why {waiter}", "alive", timeout=DEADLINE + RETURNS_AFTER)
+    assert f"Held by task {living}" in in_a_shell(shop, "holder", "bill", "acme")[1]
+    listed = json.loads(in_a_shell(shop, "list", "--json", "--state=held", "--timeout=5")[1])
+    assert {each["holder"]["task_id"]: each["is_alive"] for each in listed}[living] is True
 
 
 @pytest.fixture
@@ -150,30 +145,33 @@ def wrong(private_server):
         "hasty": ({"broker_transport_options": {"visibility_timeout": 700}}, "visibility_timeout"),
         "results": ({"result_backend": private_server.url(7)}, "store results in different places"),
         "locks": (
-            {"task_annotations": {"fleet_app.bill": {"lock_args": "month"}}},
-            "Runs of fleet_app.bill can overlap",
+            {"task_annotations": {"shop_app.bill": {"lock_args": "month"}}},
+            "Runs of shop_app.bill can overlap",
         ),
         "late": ({"task_acks_late": True}, "is lost if its process is killed"),
         "few": ({"worker_eta_task_limit": 9}, "no more than 9 messages may wait"),
         "idle": ({"singleton_lock_ttl": None, "lock_ttl": 9}, "Rename it to singleton_lock_ttl"),
-        "older": ({"fleet_app_is_older": True}, "has not registered that task"),
+        "older": ({"shop_app_is_older": True}, "has not registered that task"),
     }
 
 
-def test_doctor_names_each_worker_that_is_set_up_wrongly(start, say, send, wrong):
+@slow
+def test_doctor_names_each_worker_that_is_set_up_wrongly(shop, wrong):
     # Given a good worker, which is all that there is to see
-    start(name="good", concurrency=1).ready()
-    code, said = say("doctor")
+    shop.start(name="good", concurrency=1)
+    code, said = in_a_shell(shop, "doctor", "--timeout=5")
     assert (code, "No problems found" in said) == (0, True), said
 
     # When others are added that are wrong, and one queue has no worker
     for name, (changed, _) in wrong.items():
-        start(name=name, pool="prefork" if name == "endless" else "threads", **changed)
-    send(fleet_app.mail, "acme", queue="mails")
-    routes = {"fleet_app.mail": {"queue": "mails"}}
+        shop.start(name=name, pool="prefork" if name == "endless" else "threads", **changed)
+    send(shop, "mail", "acme", queue="mails")
+    routes = {"shop_app.mail": {"queue": "mails"}}
 
     def found():
-        found = json.loads(say("doctor", "--json", "--timeout", "5", task_routes=routes)[1])
+        found = json.loads(
+            in_a_shell(shop, "doctor", "--json", "--timeout=5", task_routes=routes)[1]
+        )
         return found["concerns"] if len(found["setups"]) == 1 + len(wrong) else None
 
     concerns = wait_until(found, "all answer")
@@ -182,3 +180,71 @@ def test_doctor_names_each_worker_that_is_set_up_wrongly(start, say, send, wrong
     for name, (_, reason) in wrong.items():
         assert any(f"{name}@" in line and reason in line for line in concerns), (name, concerns)
     assert any("queue mails" in line and "1 message waiting" in line for line in concerns), concerns
+
+
+@slow
+@pytest.mark.parametrize("kind", ["redis", "direct"])
+def test_living_and_dead_workflows_are_told_apart(new_shop, kind):
+    queue = f"later-{uuid4().hex[:8]}"
+    routes = {"on_call_workflows.load": {"queue": queue}}
+    shop = new_shop(kind, singleton_lock_ttl=SHORT_TTL, task_routes=routes)
+    (worker,) = shop.start(concurrency=3, include=["on_call_workflows"])
+    ask(shop.app, worker.hostname(), "ping")
+
+    def start(task, task_id, *args):
+        shop.app.send_task(f"on_call_workflows.{task}", args, task_id=task_id)
+
+    # Steps that run, wait for a lock of their own, for their time, and in a queue that is purged
+    start("nightly", "monday", "mon", *[{"args": ["acme"]}] * 2)
+    start("nightly", "tuesday", "tue", {"countdown": 500, "args": ["other"]})
+    start("nightly", "thursday", "thu", {})
+    says(shop, "why thursday", f"Its steps may be waiting in the queue {queue}")
+    with shop.app.connection_for_write() as connection:
+        connection.default_channel.queue_purge(queue)
+    says(shop, "why thu-0", "(?s)The task was published .* appears to be dead")
+    says(shop, "release thursday --yes", "Released")
+    start("nightly", "wednesday", "wed", {})
+    says(shop, "list", r"workflow +monday .* 1 running, 1 queued")
+    says(
+        shop,
+        "why mon-1",
+        r"a step in the workflow of task monday, (?s:.*) 1 running \(\S+ on worker",
+    )
+    says(
+        shop,
+        "release tuesday --yes",
+        "(?s)A step is waiting on worker.* its remaining steps will fail",
+    )
+    start("nightly", "again", "mon")
+    says(shop, "why again", r"(?s)in line, .* held by the workflow of task monday")
+
+    # Steps that come after their workflow was released or interrupted
+    says(shop, "why wednesday", "0 running, 1 queued")
+    says(shop, "release wednesday --yes --force", "Released")
+    start("render", "oldest", False)
+    says(shop, "why oldest", "Its first task started on worker")
+    start("render", "older", True)
+    says(shop, "why oldest", "The task was interrupted by the newer task older")
+    says(shop, "why older", f"Its steps may be waiting in the queue {queue}")
+    start("render", "newest", True)
+    says(shop, "why newest", "(?s)The task's workflow has held .* 1 queued")
+    with shop.app.connection_for_write() as connection:
+        shop.app.control.add_consumer(queue, connection=connection)
+    says(
+        shop,
+        "why wed-0",
+        r"The task failed because its workflow \S+\[wednesday\] has lost the lock",
+    )
+    says(
+        shop,
+        "why older-0",
+        "The task was dropped because a newer call has interrupted its workflow",
+    )
+
+    # The worker is killed. The broker still has the message of a step that had not started
+    worker.kill()
+    says(
+        shop,
+        "why tuesday",
+        f"the step is redelivered within|may be waiting in the queue {shop.queue}",
+    )

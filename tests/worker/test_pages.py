@@ -11,13 +11,7 @@ from reader import Reader
 from redis_server import RedisServer
 from servers import redis_or_skip
 
-#: What newcomers read is run by each test command, and of the other pages a sample.
-FIRST_READ = ("README.md", "docs/tutorial/")
-WITH_BLOCKS = [
-    pytest.param(name, marks=() if name.startswith(FIRST_READ) else pytest.mark.table)
-    for name in NAMES
-    if any(blocks(ROOT / name))
-]
+WITH_BLOCKS = [name for name in NAMES if any(blocks(ROOT / name))]
 
 
 @pytest.fixture(scope="module")
@@ -30,5 +24,4 @@ def server() -> Iterator[RedisServer]:
 def test_the_blocks_of_a_page_can_be_pasted(name, server, tmp_path):
     server.client().flushall()
     with Reader(tmp_path, server) as reader:
-        for block in blocks(ROOT / name):
-            reader.does(block)
+        reader.reads(blocks(ROOT / name))

@@ -41,7 +41,7 @@ from ported_tasks import (
 from waiting import DEADLINE, wait_until
 from worker_app import open_gate
 
-pytestmark = pytest.mark.table
+waits_for_an_expiry = pytest.mark.nightly(part="slow")
 
 
 @pytest.fixture
@@ -110,6 +110,7 @@ def test_singleton_another_once_it_has_failed(delay, label):
         second.get(timeout=DEADLINE)
 
 
+@waits_for_an_expiry
 def test_singleton_deadlocks_end_without_clear_locks(start_worker, delay, history, label):
     doomed = start_worker(pool="solo", concurrency=1)
     first = do_stuff_with_short_ttl.apply_async((label,), queue=doomed.worker_queue)
@@ -162,6 +163,7 @@ def test_singleton_raise_on_duplicate_for_the_whole_app(delay, new_app, label, g
     assert first.get(timeout=DEADLINE) == "woke up"
 
 
+@waits_for_an_expiry
 def test_singleton_lock_expiry_but_never_two_side_by_side(delay, history, label):
     first = delay(do_once_in_a_while, label)
     (run,) = history.wait_for_starts(label)
@@ -240,6 +242,7 @@ def test_once_no_keys(delay, new_label):
     assert first.get(timeout=DEADLINE) == 1
 
 
+@waits_for_an_expiry
 def test_once_timeout_need_not_be_longer_than_the_body(delay, history, label):
     first = delay(long_running_task, label)
     (run,) = history.wait_for_starts(label)
@@ -250,6 +253,7 @@ def test_once_timeout_need_not_be_longer_than_the_body(delay, history, label):
     assert_already_queued(first, delay, long_running_task, label)
 
 
+@waits_for_an_expiry
 def test_once_timeout_ends_what_a_lost_message_has_locked(app, label):
     queue = f"nobodys-{label}"
     first = lost_task.apply_async((label,), queue=queue)
@@ -279,6 +283,7 @@ def test_once_unlock_before_run(delay, history, label):
     assert len(history.runs(label)) == 2
 
 
+@waits_for_an_expiry
 def test_once_unlock_before_run_without_its_caveat(delay, label):
     open_gate(label)
     first = delay(unlock_before_run, label, is_to_retry=True)
@@ -322,6 +327,7 @@ def test_heimdall_ten_times_the_button_is_one_report(delay, history, label):
     assert len(history.runs(label)) == 1
 
 
+@waits_for_an_expiry
 def test_heimdall_expiry_of_what_is_stuck(delay, history, label):
     first = delay(generate_report_within, label)
     history.wait_for_starts(label)
@@ -376,6 +382,7 @@ def test_heimdall_unique_raises(delay, label):
     assert_already_queued(first, delay, generate_report_or_raise, label)
 
 
+@waits_for_an_expiry
 def test_heimdall_unique_interval_and_singleton_lock_expiry(delay, history, label):
     open_gate(label)
     first = delay(do_once_in_a_while, label)

@@ -12,7 +12,7 @@ from pages import ROOT, Block, blocks
 from reader import Reader
 from servers import redis_or_skip
 
-pytestmark = pytest.mark.matrix
+of_a_release = pytest.mark.nightly(part="releases")
 
 WORKERS = ("one@shop", "two@shop")
 HOW_TO = ROOT / "docs" / "how-to"
@@ -30,9 +30,8 @@ class Caller(Reader):
     _scripts = 0  # each script gets a file of its own
 
     def saves(self, page, *only, folder=HOW_TO):
-        for block in blocks(folder / page):
-            if block.name and (not only or block.name in only):
-                self.does(block)
+        files = (each for each in blocks(folder / page) if each.name)
+        self.reads(each for each in files if not only or each.name in only)
 
     def adds_a_workflow_task(self):
         self.does(Block("python", A_WORKFLOW_TASK, 0, "shop.py", True))
@@ -55,6 +54,7 @@ def caller(tmp_path):
         yield caller
 
 
+@of_a_release
 @pytest.mark.by_version
 @pytest.mark.parametrize("has_workflows", [False, True])
 def test_the_newest_call_stops_all_others_and_runs_to_its_end(caller, has_workflows):
@@ -70,6 +70,7 @@ def test_the_newest_call_stops_all_others_and_runs_to_its_end(caller, has_workfl
     )
 
 
+@of_a_release
 @pytest.mark.by_version
 @pytest.mark.parametrize("has_workflows", [False, True])
 @pytest.mark.parametrize("limit", [1, 2])
@@ -85,6 +86,7 @@ def test_a_chain_has_its_lock_to_its_end_whichever_step_fails_or_retries(
     caller.runs("chains_in_a_burst(7)", "groups_and_chords_are_refused()")
 
 
+@of_a_release
 @pytest.mark.parametrize("has_workflows", [False, True])
 @pytest.mark.parametrize("page", ["lock-a-workflow.md", "replace-the-running-run.md"])
 def test_the_first_version_of_a_recipe_still_does_what_its_page_said(caller, page, has_workflows):
@@ -94,7 +96,9 @@ def test_the_first_version_of_a_recipe_still_does_what_its_page_said(caller, pag
             caller.adds_a_workflow_task()
 
 
-@pytest.mark.parametrize("pool", ["prefork", "threads"])
+@pytest.mark.parametrize(
+    "pool", ["prefork", pytest.param("threads", marks=pytest.mark.nightly(part="slow"))]
+)
 def test_an_interrupted_body_ends_the_children_of_its_subprocess(caller, pool):
     caller.saves("cancel-the-running-task.md")
     caller.starts_workers(pool)
@@ -113,6 +117,7 @@ def test_exactly_five_runs_of_each_burst_wait_and_the_others_fail(caller):
     caller.runs(*["too_many_in_a_burst()"] * 3)
 
 
+@of_a_release
 @pytest.mark.parametrize("web", ["django", "flask", "fastapi"])
 def test_only_staff_see_the_locks_and_nobody_can_change_them(caller, web):
     if web == "django":

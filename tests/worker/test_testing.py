@@ -21,6 +21,8 @@ from celery_singleton_lock.testing import (
 )
 from waiting import DEADLINE
 
+pytestmark = pytest.mark.quick
+
 
 def pay(self, order_id):
     return order_id
@@ -47,14 +49,15 @@ def app():
     app.task(name="lose", **options)(lose_lock)
     root = logging.getLogger()
     level = root.level
-    with start_worker(app, pool="threads", concurrency=2, perform_ping_check=False):
+    how = {"pool": "threads", "concurrency": 2, "shutdown_timeout": DEADLINE}
+    with start_worker(app, perform_ping_check=False, **how):
         root.setLevel(level)  # other tests want to see warnings
         yield app
 
 
 @pytest.fixture(autouse=True)
 def no_locks_of_other_tests(app):
-    with fresh_locks(app):
+    with fresh_locks(app, longest_wait=DEADLINE):
         yield
 
 
@@ -66,10 +69,10 @@ def test_a_duplicate_is_skipped_and_the_lock_is_free_after_a_run(app):
     pay = app.tasks["pay"]
 
     with held(pay.lock(7)) as holder, assert_not_run(pay):
-        assert_duplicate(pay.delay(7), of=holder)
+        assert_duplicate(pay.delay(7), of=holder, timeout=DEADLINE)
 
     assert value(pay.delay(7)) == 7
-    assert_free(pay.lock(7))
+    assert_free(pay.lock(7), timeout=DEADLINE)
 
 
 def test_a_run_waits_for_a_held_lock_but_not_for_long(app):

@@ -99,12 +99,12 @@ class Monitored:
         """Run the page's ``exporter.py`` with the tests' app, on loopback."""
         page = blocks(ROOT / "docs" / "operations" / "metrics.md")
         code = next(block.text for block in page if block.name == "exporter.py")
-        code = code.replace("from shop ", "from dashboard_app ")
+        code = code.replace("from shop ", "from dashboard_tasks ")
         code = code.replace("(9541)", f"({self._exporter_port}, '127.0.0.1')")
         environment = {
             **os.environ,
             "PYTHONPATH": os.pathsep.join([*worker_app.PYTHON_PATH, os.getenv("PYTHONPATH", "")]),
-            "DASHBOARD_APP_PORT": "0",  # only a worker opens it
+            "METRICS_PORT": "0",  # only a worker opens it
             worker_app.ENVIRONMENT_VARIABLE: json.dumps(self._settings),
         }
         self._exporter = Popen(
@@ -122,10 +122,10 @@ class Monitored:
     def start_worker(self, has_directory: bool = True) -> Any:
         """Start a prefork worker, with a new ``PROMETHEUS_MULTIPROC_DIR`` or without one."""
         with pytest.MonkeyPatch.context() as patch:
-            patch.setenv("DASHBOARD_APP_PORT", str(self.worker_port))
+            patch.setenv("METRICS_PORT", str(self.worker_port))
             if has_directory:
                 patch.setenv("PROMETHEUS_MULTIPROC_DIR", mkdtemp(dir=self._folder))
-            return self._start_worker(concurrency=3, app_module="dashboard_app", **self._settings)
+            return self._start_worker(concurrency=3, **self._settings)
 
     def wait_for(self, query: str) -> None:
         """Wait until the query returns something."""

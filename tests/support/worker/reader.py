@@ -9,8 +9,10 @@ import shutil
 import sqlite3
 import subprocess
 import sys
+from collections.abc import Iterable
 from contextlib import closing, suppress
 from importlib.metadata import version
+from itertools import pairwise
 from pathlib import Path
 
 import yaml
@@ -62,18 +64,20 @@ class Reader:
         programs = os.pathsep.join(map(str, folders))  # redis-cli lies beside the server
         self._environment = {**os.environ, "PATH": programs, "PYTHONPATH": str(folder)}
 
+    def reads(self, page: Iterable[Block]) -> None:
+        """Run these blocks. A file that grows over several of them is run once, after the last."""
+        for block, following in pairwise([*page, None]):
+            if following and following.is_addition and following.name == block.name:
+                self._save(block)
+            else:
+                self.does(block)
+
     def does(self, block: Block) -> None:
         """Run one block.
 
         Raises:
             AssertionError: It does not do what the page says.
         """
-        text = block.text.replace("localhost:6379", f"localhost:{self._server.port}")
-        if block.is_addition:
-            file = self._folder / str(block.name)
-            if file.name == _TUTORIAL_APP.name and not file.exists():
-                self.does(_TUTORIAL_APP)
-            text = file.read_text("utf-8") + text
         run_block = {
             "": self._sh,
             "console": self._console,
@@ -85,7 +89,22 @@ class Reader:
             "toml": self._toml,
             "yaml": self._yaml,
         }[block.language]
-        run_block(text, block.name or f"line_{block.line}.py")
+        run_block(self._text_of(block), block.name or f"line_{block.line}.py")
+
+    def _text_of(self, block: Block) -> str:
+        """What the block says, after what its file has already."""
+        text = block.text.replace("localhost:6379", f"localhost:{self._server.port}")
+        if not block.is_addition:
+            return text
+        file = self._folder / str(block.name)
+        if file.name == _TUTORIAL_APP.name and not file.exists():
+            self._save(_TUTORIAL_APP)
+        return file.read_text("utf-8") + text
+
+    def _save(self, block: Block) -> None:
+        path = self._folder / str(block.name)
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(self._text_of(block), "utf-8")
 
     def __enter__(self) -> Reader:
         return self

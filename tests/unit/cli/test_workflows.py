@@ -1,4 +1,4 @@
-"""What is said of workflows. With real workers: tests/worker/test_workflows_on_call.py."""
+"""What is said of workflows. With real workers: tests/worker/test_on_call.py."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Tasks that give each panel of the dashboard something to show, and each alert a reason to fire.
 
-A worker serves its metrics on the loopback port in ``DASHBOARD_APP_PORT``.
+A worker serves its metrics on the loopback port in ``METRICS_PORT``.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from celery_singleton_lock import lock, prometheus
 from worker_app import _wait_at_gate, app, locked_task, task
 
 prometheus.start_http_server = partial(prometheus.start_http_server, addr="127.0.0.1")
-prometheus.count_locks(int(os.environ["DASHBOARD_APP_PORT"]))
+prometheus.count_locks(int(os.environ["METRICS_PORT"]))
 
 
 @locked_task(on_conflict="wait")

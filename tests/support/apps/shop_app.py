@@ -2,23 +2,19 @@
 
 from __future__ import annotations
 
-import json
-import os
 import time
 from functools import partial
 
-from celery import Celery
-
 from celery_singleton_lock import SingletonTask
+from worker_app import new_app
 
 LONG = 600.0
 
-app = Celery("fleet_app", set_as_current=False)
-app.conf.update(json.loads(os.environ.get("WORKER_APP_SETTINGS", "{}")))
+app = new_app("shop_app")
 #: Not shared, which would bind these tasks to every app that other tests make.
 locked_task = partial(app.task, shared=False, base=SingletonTask)
 #: Only with this setting does the process know the task: code that is older, or not imported.
-IS_COMPLETE = not app.conf.get("fleet_app_is_older", False)
+IS_COMPLETE = not app.conf.get("shop_app_is_older", False)
 
 
 @locked_task(on_conflict="wait", lock_args="customer")
@@ -42,7 +38,7 @@ def mail(customer):
 @locked_task(
     on_conflict="wait",
     lock_wait_timeout=0.1,
-    lock_name="fleet_app.bill",
+    lock_name="shop_app.bill",
     lock_args="customer",
 )
 def remind(customer):
