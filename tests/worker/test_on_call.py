@@ -116,8 +116,9 @@ def test_a_dead_worker_is_said_to_be_dead_and_its_messages_to_come_again(shop, p
     dead.kill()
 
     with not_expiring(private_server.url(2), lost, ttl=40.0):
-        says(shop, f"why {lost}", "appears to be dead")
-        says(shop, "list", r"shop_app.bill:\w+ +dead ", timeout=0)
+        # In a shell, because only the task says how often its lock has to be renewed.
+        wait_until(lambda: "appears to be dead" in in_a_shell(shop, "why", lost)[1], "it is dead")
+        assert re.search(r"shop_app.bill:\w+ +dead ", in_a_shell(shop, "list")[1])
     # By now, the dead worker's place may have lapsed or not.
     either = (
         r"Waiting on dead@\w+ \(not using a worker process\)\n  That worker is not responding"
@@ -182,8 +183,7 @@ def test_doctor_names_each_worker_that_is_set_up_wrongly(shop, wrong):
     assert any("queue mails" in line and "1 message waiting" in line for line in concerns), concerns
 
 
-@slow
-@pytest.mark.parametrize("kind", ["redis", "direct"])
+@pytest.mark.parametrize("kind", ["redis", pytest.param("direct", marks=slow)])
 def test_living_and_dead_workflows_are_told_apart(new_shop, kind):
     queue = f"later-{uuid4().hex[:8]}"
     routes = {"on_call_workflows.load": {"queue": queue}}
