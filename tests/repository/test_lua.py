@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter
+from functools import cache
 from importlib import import_module
 from pathlib import Path
 from pkgutil import walk_packages
@@ -41,6 +42,7 @@ COMMANDS = files_in("commands") | dict(operations())
 FILES = COMMANDS | {f"includes/{name}": text for name, text in INCLUDES.items()}
 
 
+@cache
 def declared(text, *kinds):
     """The names in the header lines of these kinds."""
     lines = [found.groups() for line in text.splitlines() if (found := HEADER_LINE.match(line))]
@@ -62,6 +64,7 @@ def offered_by(include):
     return [include] if "\n-- LAZY\n" in text else top_level_names(text)
 
 
+@cache
 def with_includes(text):
     """The text, and those of all includes that it uses, directly or not."""
     return {text}.union(*(with_includes(INCLUDES[name]) for name in declared(text, "USES")))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass
+from functools import cache
 from itertools import pairwise
 from pathlib import Path
 
@@ -78,6 +79,7 @@ def links(page: Path) -> Iterator[tuple[str, Path, str]]:
                 yield following.content, (page.parent / (file or page.name)).resolve(), anchor
 
 
+@cache
 def anchors(page: Path) -> set[str]:
     """The anchors of a page's headings, as GitHub and the site spell them."""
     tokens = _MARKDOWN.parse(page.read_text("utf-8"))
