@@ -29,7 +29,7 @@ from redis_server import RedisServer, RedisServerNotFound, server_binary
 from servers import redis_or_skip, sqs_or_skip
 from sqs_server import SqsServer
 
-pytest_plugins = ["garbage_collection", "run_summary"]
+pytest_plugins = ["garbage_collection", "leaks", "run_summary"]
 
 UNIT_TESTS = Path(__file__).with_name("unit")
 #: The parts of the nightly tier that are chosen by a mark. tests/README.md describes them.
