@@ -3,17 +3,16 @@ from __future__ import annotations
 import os
 import socket
 import subprocess
-import threading
 from collections.abc import Callable, Iterator
 from typing import NoReturn
 from weakref import WeakSet
 
 import pytest
 from celery import _state
-from celery.backends import cache
 from celery.worker import state
 
 from absent_store import AbsentStore
+from alone_with_celery import no_results_of_other_tests, no_tasks_of_other_tests  # noqa: F401
 from celery_singleton_lock.locking.store_lease import StoreLease, new_owner_token
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest
 from fake_clock import FakeClock
@@ -35,16 +34,13 @@ def no_io(request: pytest.FixtureRequest) -> Iterator[None]:
     # Not the fixture monkeypatch, which would then be undone after all other fixtures.
     with pytest.MonkeyPatch.context() as monkeypatch:
         if request.node.originalname != EXCEPTED:
-            earlier = {*threading.enumerate()} - {threading.current_thread()}
             for owner, name, what in IO:
-                monkeypatch.setattr(owner, name, _refuse(what, earlier), raising=False)
+                monkeypatch.setattr(owner, name, _refuse(what), raising=False)
         yield
 
 
-def _refuse(what: str, earlier: set[threading.Thread]) -> Callable[..., NoReturn]:
+def _refuse(what: str) -> Callable[..., NoReturn]:
     def refuse(*args: object, **_: object) -> NoReturn:
-        if threading.current_thread() in earlier:  # it still tries the server of an earlier test
-            raise OSError
         if args[1:2] and list(args[1])[:1] == ["git"]:  # Hypothesis, before it reports a failure
             raise OSError
         pytest.fail(
@@ -53,12 +49,6 @@ def _refuse(what: str, earlier: set[threading.Thread]) -> Callable[..., NoReturn
         )
 
     return refuse
-
-
-@pytest.fixture(autouse=True)
-def no_results_of_other_tests() -> None:
-    """All ``cache+memory://`` backends of a process are one."""
-    cache._DUMMY_CLIENT_CACHE.clear()
 
 
 @pytest.fixture(autouse=True)

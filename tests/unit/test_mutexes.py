@@ -310,19 +310,27 @@ def test_no_signal_leaves_it_locked(interrupter, place):  # noqa: F811
 
 
 def is_free(mutex):
-    is_taken = mutex.acquire(timeout=10.0)  # another thread may have it for a moment
+    is_taken = mutex.acquire(timeout=DEADLINE)  # another thread may have it for a moment
     if is_taken:
         mutex.release()
     return is_taken
 
 
-def test_all_that_threads_share_is_known_here():
+@pytest.fixture(scope="module")
+def modules():
+    """Each file of the package, and all nodes of its syntax tree that the tests below look at."""
+    kinds = ast.Assign, ast.Attribute, ast.ImportFrom, ast.With
+    trees = ((path, ast.parse(path.read_text("utf-8"))) for path in PACKAGE.rglob("*.py"))
+    return {path: [n for n in ast.walk(tree) if isinstance(n, kinds)] for path, tree in trees}
+
+
+def test_all_that_threads_share_is_known_here(modules):
     mutexes, others = set(), set()
-    for path in PACKAGE.rglob("*.py"):
+    for path, nodes in modules.items():
         name = path.relative_to(PACKAGE).as_posix()
         if name == "mutexes.py":
             continue
-        for node in ast.walk(ast.parse(path.read_text("utf-8"))):
+        for node in nodes:
             match node:
                 case ast.Assign([target], ast.Call(ast.Name("new_mutex"))):
                     mutexes.add((name, ast.unparse(target).removeprefix("self.")))
@@ -335,13 +343,13 @@ def test_all_that_threads_share_is_known_here():
     assert others == set(OTHERS)
 
 
-def test_no_loop_with_a_condition_is_in_the_block_of_a_mutex():
+def test_no_loop_with_a_condition_is_in_the_block_of_a_mutex(modules):
     # Python's compiler puts the jump to the start of such a loop outside of the block.
     mutexes = {name for _, name in OPERATIONS}
     found = [
         f"{path}:{loop.lineno}"
-        for path in PACKAGE.rglob("*.py")
-        for block in ast.walk(ast.parse(path.read_text("utf-8")))
+        for path, nodes in modules.items()
+        for block in nodes
         if isinstance(block, ast.With)
         and mutexes & {ast.unparse(each).removeprefix("self.") for each in block.items}
         for loop in with_conditions(block)

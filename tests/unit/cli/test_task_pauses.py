@@ -20,10 +20,16 @@ from celery_singleton_lock.locking.keys import queued_key
 from celery_singleton_lock.locking.stores.base import Claimant, Place
 from cli_of_one_app import HERE, THERE
 
+#: A bucket → a lock key of the task "buy" in it. They are the same in all tests.
+IN_EACH_BUCKET = {}
+
 
 def paused(app):
     """Whether new calls are paused, for calls in all buckets."""
-    return {bool(locks(app).status(app.tasks["buy"].lock(sku).key).pause) for sku in range(500)}
+    if not IN_EACH_BUCKET:
+        keys = (app.tasks["buy"].lock(sku).key for sku in range(500))
+        IN_EACH_BUCKET.update((key.partition("}")[0], key) for key in keys)
+    return {bool(locks(app).status(key).pause) for key in IN_EACH_BUCKET.values()}
 
 
 def copies(store):

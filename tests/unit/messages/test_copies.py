@@ -12,6 +12,7 @@ from celery_singleton_lock.callers.result_backend import has_succeeded
 from celery_singleton_lock.messages.copies import LONG_AGO, MARGIN, mark_for
 from celery_singleton_lock.messages.delivery import Delivery, new_message_id
 from celery_singleton_lock.messages.headers import NEVER, Waiting
+from waiting import DEADLINE
 
 KEY = "singleton:{7}:1:report:42"
 
@@ -35,7 +36,8 @@ def body():
 
 def mark(task, waiting=NEVER, **delivery):
     """What the run of a message leaves that has just come."""
-    given = {"owner_token": "mine", "message_id": "one", "received_at": time.monotonic()}
+    just_now = time.monotonic() + DEADLINE  # however slow this machine is
+    given = {"owner_token": "mine", "message_id": "one", "received_at": just_now}
     return mark_for(task, "its id", Delivery(**{**given, **delivery}), waiting, KEY)
 
 
