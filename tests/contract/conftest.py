@@ -1,7 +1,8 @@
 """One suite, every store: a new store is done when it passes.
 
-``let_time_pass`` moves the clock of a store that has one, and sleeps through the short ttl of a
-store that goes by a server's clock. ``lose_data`` does what a restart without a disk does.
+``let_time_pass`` moves a stopped clock in memory and on a plain Redis, so that a busy machine
+cannot make a short ttl run out. On the other kinds of Redis, which run at night, it really sleeps.
+``lose_data`` does what a restart without a disk does.
 """
 
 from __future__ import annotations
@@ -9,13 +10,18 @@ from __future__ import annotations
 import ssl
 import time
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing
 from typing import NamedTuple
 
 import pytest
 import redis
 import trustme
+from hypothesis import HealthCheck, settings
+from hypothesis.stateful import run_state_machine_as_test
 
+from alone_with_celery import no_results_of_other_tests, no_tasks_of_other_tests  # noqa: F401
 from celery_singleton_lock.locking.keys import probe_key
+from celery_singleton_lock.locking.stores import redis as redis_store
 from celery_singleton_lock.locking.stores import store_from_url
 from celery_singleton_lock.locking.stores.base import LockStore
 from celery_singleton_lock.locking.stores.client import connections, endpoint
@@ -25,6 +31,7 @@ from fault_proxy import FaultProxy
 from fleets import ClusterFleet, SentinelFleet
 from patience import have_the_line_live_long
 from servers import LEAST_PRIVILEGES, hidden_shards, redis_or_skip
+from stopped_time import StoppedTime
 
 #: What must be over soon there is the subject.
 ABOUT_LATE_SERVERS = ("test_failovers", "test_topologies")
@@ -44,7 +51,7 @@ def long_lines(monkeypatch):
     have_the_line_live_long(monkeypatch.setattr)
 
 
-class Stage(NamedTuple):
+class StoreSetup(NamedTuple):
     """A store, and what tests do to it."""
 
     store: LockStore
@@ -119,47 +126,81 @@ def shards_servers() -> Iterator[Servers]:
         "memory",
         "redis",
         *(
-            pytest.param(name, marks=mark)
-            for name, mark in {
-                "limited": pytest.mark.matrix,
-                "cluster": pytest.mark.matrix,
-                "shards": pytest.mark.only_long,  # the same keys as in a cluster
-                # Another way to the same Redis: test_topologies has what is special there.
-                "tls": pytest.mark.only_long,
-                "sentinel": pytest.mark.only_long,
-            }.items()
+            pytest.param(name, marks=pytest.mark.nightly(part="failovers"))
+            for name in ("limited", "cluster", "shards", "tls", "sentinel")
         ),
     ]
 )
-def stage(request, monkeypatch):
+def store_setup(request, monkeypatch):
     if request.param == "memory":
         clock = FakeClock()
         store = MemoryStore(clock=clock)
-        yield Stage(store, clock.advance, store.lose_data)
+        yield StoreSetup(store, clock.advance, store.lose_data)
         return
     servers = request.getfixturevalue(f"{request.param}_servers")
     servers.empty()
+    let_time_pass = time.sleep
     if "let_time_pass" not in request.fixturenames:
         have_the_line_live_long(monkeypatch.setattr)
+    elif request.param == "redis":
+        # Places in line are ordered by their times, so no two scripts may see the same time.
+        clock = StoppedTime(servers.primaries[0], now=time.time(), tick=0.000_01)
+        clock.govern(redis_store, monkeypatch)
+        let_time_pass = clock.advance
     # A wait that nobody ends is half as long as the limit of its connection.
     store = store_from_url(f"{servers.url}socket_timeout=20", "the test")
     if request.param == "shards":
         store.check(probe_key("singleton:"))  # as a starting worker does
         servers.empty()
-    yield Stage(store, time.sleep, servers.empty)
+    yield StoreSetup(store, let_time_pass, servers.empty)
     store.close()
+    servers.empty()
 
 
 @pytest.fixture
-def store(stage):
-    return stage.store
+def store(store_setup):
+    return store_setup.store
 
 
 @pytest.fixture
-def let_time_pass(stage):
-    return stage.let_time_pass
+def let_time_pass(store_setup):
+    return store_setup.let_time_pass
 
 
 @pytest.fixture
-def lose_data(stage):
-    return stage.lose_data
+def lose_data(store_setup):
+    return store_setup.lose_data
+
+
+@pytest.fixture(params=["memory", "redis"])
+def new_stopped_store(request, monkeypatch) -> Iterator[Callable[[], tuple[LockStore, FakeClock]]]:
+    """Makes an empty store, and the clock by which alone its time passes. It ends the last one."""
+    if request.param == "memory":
+        yield lambda: (MemoryStore(clock=(clock := FakeClock())), clock)
+        return
+    server = request.getfixturevalue("redis_server")
+    with server.client() as client, closing(store_from_url(server.url(), "the test")) as store:
+        clock = StoppedTime(client)
+        clock.govern(redis_store, monkeypatch)
+
+        def empty():
+            clock.start_again()
+            return store, clock
+
+        yield empty
+        client.flushdb()  # by the real clock, these keys would live for a day
+
+
+@pytest.fixture(params=["brief", pytest.param("full", marks=pytest.mark.nightly(part="model"))])
+def run_machine(request):
+    """Runs a state machine for so many examples at night, and for a fifth of them otherwise."""
+
+    def run_machine(new_machine, examples, **more):
+        if request.config.getoption("long"):
+            examples *= 30
+        elif request.param == "brief":
+            examples //= 5
+        chosen = settings(max_examples=examples, suppress_health_check=list(HealthCheck), **more)
+        run_state_machine_as_test(new_machine, settings=chosen)
+
+    return run_machine

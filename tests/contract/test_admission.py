@@ -14,6 +14,8 @@ from celery_singleton_lock.locking.stores.base import (
     Place,
 )
 
+pytestmark = pytest.mark.quick
+
 KEY, LONG = "singleton:{7}:1:report:42", 600.0
 
 

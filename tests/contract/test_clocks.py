@@ -13,6 +13,8 @@ from celery_singleton_lock.locking.stores.base import Claimant, Generation, Lock
 from celery_singleton_lock.locking.stores.memory import MemoryStore
 from fake_clock import FakeClock
 
+pytestmark = pytest.mark.quick
+
 KEY = "singleton:{7}:1:report:42"
 LONG = 60.0
 ME = Claimant("me", "celery@here", 11)
@@ -98,7 +100,7 @@ def test_a_clock_that_steps_back_does_not_lengthen_what_a_lock_is_kept_for_in_me
         store.acquire(LockRequest(KEY + name, "a", LONG, ME))
         clock.advance(-3600)
         release(KEY + name)
-        clock.advance(5.1)
+        clock.advance(30.1)
         assert store.holder(KEY + name) is None, name
 
 
@@ -109,18 +111,18 @@ def test_a_clock_that_steps_back_does_not_lengthen_it_in_redis(redis_server):
         in_an_hour = round((time.time() + 3600) * 1_000_000)
         client.hset(KEY + name, "since_us", in_an_hour)  # a server's clock is not to be moved
         release(KEY + name)
-        assert 0 < client.pttl(KEY + name) <= 5000, name
+        assert 0 < client.pttl(KEY + name) <= 30_000, name
         client.delete(KEY + name)
     store.close()
 
 
 def _ways_to_keep(store):
     def release(key):
-        store.release(key, "a", at_least_for=5.0)
+        store.release(key, "a", at_least_for=30.0)
 
     def cancel(key):
         store.hold(key, "a", LONG)
         store.release(key, "a")
-        store.cancel(key, ME.task_id, at_least_for=5.0)
+        store.cancel(key, ME.task_id, at_least_for=30.0)
 
     return [("r", release), ("c", cancel)]

@@ -7,6 +7,8 @@ import pytest
 from celery_singleton_lock.locking.stores.base import Claimant, DelayedCall
 from celery_singleton_lock.testing.store_suite.limits import KEY
 
+pytestmark = pytest.mark.quick
+
 
 def call(number, due_in=0.0, countdown=60.0, task_name="index"):
     claimant = Claimant(f"call {number}", "celery@here", 7)

@@ -297,7 +297,7 @@ def test_a_roll_call_finds_fifty_dead_processes_at_once(line):
     assert line.seconds_until_served() <= 2 * (HANDED_OVER_FOR + BEAT)
 
 
-@pytest.mark.matrix
+@pytest.mark.nightly(part="slow")
 @pytest.mark.parametrize("dead", [WATCHERS + 1, 50, 250])
 @pytest.mark.parametrize("way", [released_by_its_run, its_holder_dies, a_minimum_hold_ends])
 def test_a_single_survivor_gets_the_lock_when_the_other_places_have_lapsed(line, way, dead):
@@ -415,6 +415,7 @@ def old(clock, release, private_server, monkeypatch):
         yield Room(store)
 
 
+@pytest.mark.nightly(part="releases")
 def test_dozing_processes_share_a_line_with_the_earlier_release(store, clock, old):
     line = DozingLine(store, clock)
     old.enter("a", ttl=FOR_EVER)
@@ -434,6 +435,7 @@ def test_dozing_processes_share_a_line_with_the_earlier_release(store, clock, ol
         line.leave(line.served[-1])
 
 
+@pytest.mark.nightly(part="releases")
 @pytest.mark.parametrize(("dead", "at_least_for"), [(1, 0.0), (0, 2.0)])
 def test_watchers_stay_alert_behind_a_holder_of_the_earlier_release(
     store, clock, old, dead, at_least_for
@@ -451,6 +453,7 @@ def test_watchers_stay_alert_behind_a_holder_of_the_earlier_release(
     assert line.seconds_until_served() <= 2.0 + BEAT
 
 
+@pytest.mark.nightly(part="releases")
 def test_a_process_that_moves_up_behind_a_holder_of_the_earlier_release_stops_dozing(
     store, clock, old
 ):
@@ -465,6 +468,7 @@ def test_a_process_that_moves_up_behind_a_holder_of_the_earlier_release_stops_do
     assert not line.living[-1].dozes.of(KEY)
 
 
+@pytest.mark.nightly(part="releases")
 def test_a_process_returns_to_a_line_that_the_earlier_release_has_let_expire(store, clock, old):
     line = DozingLine(store, clock)
     line.enter("a", ttl=FOR_EVER)

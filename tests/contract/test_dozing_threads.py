@@ -108,6 +108,7 @@ def test_a_process_that_dozes_is_handed_its_lock_on_every_kind_of_redis(store, d
     assert calls.dozes.due([KEY]) == [KEY]
 
 
+@pytest.mark.nightly(part="order")
 @pytest.mark.parametrize("is_repeated", [True, False])
 def test_the_listener_renews_its_doze_over_its_one_connection(
     own_store, dozing, doze, client, monkeypatch, is_repeated
@@ -186,6 +187,7 @@ def test_a_long_wait_ends_when_another_connection_fails(own_store, client, monke
             waiting.result()
 
 
+@pytest.mark.nightly(part="order")
 def test_a_wait_may_outlast_the_time_limit_of_a_command_but_not_a_silent_server(
     private_server, request
 ):

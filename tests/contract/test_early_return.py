@@ -84,7 +84,7 @@ def deliver():
 
 def fetch(worker, count):
     while len(worker.fetched) < count:
-        worker.connection.drain_events(timeout=10)
+        worker.connection.drain_events(timeout=DEADLINE)
 
 
 def noted(client, prefix=""):

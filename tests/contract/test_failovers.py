@@ -28,7 +28,7 @@ from patience import patient
 from redis_server import END_WITH_PARENT
 from waiting import DEADLINE, wait_until
 
-pytestmark = [pytest.mark.matrix, pytest.mark.long]
+pytestmark = pytest.mark.nightly(part="failovers")
 
 USERS, THREADS = 2, 8
 #: Seconds that replicas are late.

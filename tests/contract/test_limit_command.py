@@ -7,32 +7,15 @@ import re
 
 import pytest
 
+from both_stores import store_by_real_clock as store
 from celery_singleton_lock import locks, prometheus
-from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.cli.output import short
-from celery_singleton_lock.locking.stores import store_from_url
-from celery_singleton_lock.locking.stores.memory import MemoryStore
 from cli_of_one_app import THERE, app, singleton_says
 from limited_tasks import runs
 
-__all__ = ["app", "runs", "singleton_says"]
+__all__ = ["app", "runs", "singleton_says", "store"]
 
 FOR_A_DAY = ("--for", "1d")
-
-
-@pytest.fixture(params=["memory", "redis"])
-def store(request, app, long_lines):
-    """By the real clock, because the verbs compare it with the store's."""
-    if request.param == "memory":
-        store = MemoryStore()
-        store.is_shared_between_processes = True
-    else:
-        servers = request.getfixturevalue("redis_servers")
-        servers.empty()
-        store = store_from_url(servers.url, "the test")
-    AppLocks.of(app).store = store
-    yield store
-    store.close()
 
 
 def cells(said):

@@ -32,6 +32,7 @@ from token_provider import OPTION, accept_only
 from waiting import wait_until
 
 pytestmark = pytest.mark.by_version
+OTHER_TOPOLOGY = pytest.mark.nightly(part="failovers")
 
 KEY, PROBE = "singleton:{7}:1:report:" + "0" * 40, probe_key("singleton:")
 REQUEST = LockRequest(KEY, "a", 60.0, Claimant("me", "celery@here", 11))
@@ -104,7 +105,7 @@ def error_of(use, *args):
 
 
 @pytest.mark.parametrize(
-    "kind", ["redis", *(pytest.param(k, marks=pytest.mark.matrix) for k in ("sentinel", "cluster"))]
+    "kind", ["redis", *(pytest.param(k, marks=OTHER_TOPOLOGY) for k in ("sentinel", "cluster"))]
 )
 def test_each_new_connection_logs_in_with_a_new_token(request, kind, new_store, fetch):
     servers = request.getfixturevalue(f"{kind}_servers")
@@ -181,7 +182,7 @@ def test_a_provider_that_fails_is_an_outage_until_it_works_again(
         use(store)
 
 
-@pytest.mark.matrix
+@OTHER_TOPOLOGY
 def test_the_check_finds_that_a_user_could_not_follow_a_moving_slot(
     cluster_servers, new_store, fetch
 ):
@@ -249,7 +250,9 @@ def use_each_command(store):
 
 
 @pytest.mark.parametrize("command", re.findall(r"\+(?!hello)(\w+)", LEAST_PRIVILEGES))
-@pytest.mark.parametrize("is_removed", [False, pytest.param(True, marks=pytest.mark.matrix)])
+@pytest.mark.parametrize(
+    "is_removed", [False, pytest.param(True, marks=pytest.mark.nightly(part="slow"))]
+)
 def test_a_blocked_command_is_named_with_its_remedy(
     server, client, stack, new_store, fetch, command, is_removed
 ):
@@ -345,6 +348,7 @@ def authority(server, tmp_path, monkeypatch):
     return authority
 
 
+@OTHER_TOPOLOGY
 @pytest.mark.parametrize(
     ("fault", "remedy"),
     [
@@ -407,7 +411,7 @@ def test_each_provider_that_the_manual_calls_emulated_is():
     assert emulated_addresses().keys() == EMULATED.keys()
 
 
-@pytest.mark.matrix
+@OTHER_TOPOLOGY
 @pytest.mark.parametrize("provider", EMULATED)
 def test_locks_work_with_the_address_that_the_manual_gives(
     stack, authority, new_store, fetch, provider

@@ -14,7 +14,7 @@ KEY = "singleton:{7}:1:report:42"
 PROCESSES = 4
 
 
-@pytest.mark.long
+@pytest.mark.nightly(part="slow")
 def test_processes_that_take_one_lock_thousands_of_times_each_never_overlap(redis_server, given):
     with redis_server.client() as client:
         client.flushdb()  # an earlier test may have left this lock held or paused for ten minutes

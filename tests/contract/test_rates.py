@@ -28,6 +28,8 @@ from dozing_line import BEAT, FOR_EVER, KEY, DozingLine
 from fake_clock import FakeClock
 from stopped_time import StoppedTime
 
+pytestmark = pytest.mark.quick
+
 DAY, LINE = 86_400.0, "singleton:{7}:line:1:report:42"
 with_and_without_seats = pytest.mark.parametrize("seats", [0, UNLIMITED], ids=["alone", "seats"])
 

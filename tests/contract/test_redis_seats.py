@@ -128,6 +128,7 @@ def test_a_server_without_memory_renews_keeps_hands_over_and_frees_seats(room, c
     assert client.exists(mark.key)
 
 
+@pytest.mark.nightly(part="releases")
 @pytest.mark.parametrize("state", ["held", "kept", "handed_over"])
 def test_an_old_operator_never_deletes_the_guard(room, old_room, state):
     room.park("2.a")
@@ -144,6 +145,7 @@ def test_an_old_operator_never_deletes_the_guard(room, old_room, state):
     assert room.store.renew(KEY, "2.b", LONG)
 
 
+@pytest.mark.nightly(part="releases")
 def test_a_report_fills_the_seats_beside_a_run_that_an_old_worker_has_called(room, old_room):
     old_room.enter("a")
     room.wait("2.b")
@@ -223,6 +225,7 @@ def commands_by_step(room, client):
     return counts
 
 
+@pytest.mark.nightly(part="releases")
 def test_a_limit_of_one_costs_about_as_many_commands_as_in_the_earlier_release(
     room, old_room, client
 ):
@@ -240,7 +243,6 @@ def test_a_limit_of_one_costs_about_as_many_commands_as_in_the_earlier_release(
     }
 
 
-@pytest.mark.long
 def test_a_hundred_seats_serve_a_crowd_in_order(room, client, given, monkeypatch):
     monkeypatch.setattr(redis_store, "PLACE_LIVES", 3600.0)
     crowd = [f"100.{number}" for number in range(given.parked_at_once)]

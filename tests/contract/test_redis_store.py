@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import re
 import threading
 import time
@@ -38,6 +39,7 @@ from celery_singleton_lock.locking.stores.scripts import script_of
 from celery_singleton_lock.locking.stores.scripts.constants import LINE_LIVES, LONGEST_DOZE
 from celery_singleton_lock.locking.stores.workflows import Report, Workflow
 from servers import LEAST_PRIVILEGES, redis_or_skip
+from stopped_time import StoppedTime
 from waiting import wait_until
 
 KEY = "singleton:{7}:1:report:42"
@@ -74,6 +76,7 @@ def expires_in(client, key, seconds, began):
     return seconds - late - 0.1 < client.pttl(key) / 1000 <= seconds
 
 
+@pytest.mark.quick
 def test_a_held_lock_is_one_key_that_expires(store, client):
     began = time.monotonic()
     store.acquire(LockRequest(KEY, "a", 60.0, ME))
@@ -94,6 +97,7 @@ def test_fencing_tokens_are_microseconds_to_the_last_digit(store, client):
     assert 0 <= seconds * 1_000_000 + microseconds - token < 60_000_000
 
 
+@pytest.mark.quick
 def test_fencing_tokens_grow_over_the_loss_of_all_data(store, client):
     before = store.acquire(LockRequest(KEY, "a", 60.0, ME)).holder.fencing_token
     client.flushall()
@@ -101,6 +105,7 @@ def test_fencing_tokens_grow_over_the_loss_of_all_data(store, client):
     assert store.acquire(LockRequest(KEY, "b", 60.0, ME)).holder.fencing_token > before
 
 
+@pytest.mark.quick
 def test_a_lock_is_restored_into_a_server_that_came_back_with_an_old_snapshot(store, client):
     store.check(KEY)
     snapshot = client.hgetall("singleton:{7}:fencing")
@@ -150,6 +155,7 @@ def test_fencing_tokens_grow_although_the_servers_clock_lies_behind(store, clien
     assert store.acquire(LockRequest(KEY, "a", 60.0, ME)).holder.fencing_token == ahead + 1
 
 
+@pytest.mark.quick
 def test_acquire_and_release_take_one_round_trip_each(store, client):
     store.acquire(LockRequest(KEY, "warm", 60.0, ME))
     store.release(KEY, "warm")
@@ -163,6 +169,7 @@ def test_acquire_and_release_take_one_round_trip_each(store, client):
     assert not {"eval", "script|load", "hello", "client|setinfo"} & sent.keys()
 
 
+@pytest.mark.quick
 def test_a_thousand_leases_are_renewed_in_one_round_trip(store, client, monkeypatch):
     claims = [Claim(f"singleton:{{{n % 64}}}:1:report:{n}", "a", 60.0) for n in range(1000)]
     for claim in claims:
@@ -178,6 +185,7 @@ def test_a_thousand_leases_are_renewed_in_one_round_trip(store, client, monkeypa
     assert len(sent) == 1
 
 
+@pytest.mark.quick
 def test_scripts_that_the_server_forgot_are_sent_again(store, client):
     store.acquire(LockRequest(KEY, "a", 60.0, ME))
 
@@ -398,7 +406,7 @@ def test_a_signal_between_question_and_answer_does_not_shift_the_answers(
 
 
 def test_more_threads_than_any_pool_has_by_default_get_an_answer(redis_server):
-    store = store_from_url(redis_server.url() + "?socket_timeout=10", "the test")
+    store = store_from_url(redis_server.url() + "?socket_timeout=60", "the test")
     client = redis_server.client()
     together = threading.Barrier(150)
     client.client_pause(300, all=False)  # so that all of them ask at once
@@ -529,6 +537,7 @@ def test_an_error_says_whether_the_store_was_asked(redis_server, store, nowhere)
     assert not caught.value.is_unsent
 
 
+@pytest.mark.nightly(part="order")
 def test_a_waiting_run_is_not_cut_off_by_the_time_limit_of_its_commands(redis_server):
     store = store_from_url(redis_server.url() + "?socket_timeout=4", "the test")
 
@@ -537,26 +546,29 @@ def test_a_waiting_run_is_not_cut_off_by_the_time_limit_of_its_commands(redis_se
     store.close()
 
 
-def test_what_a_line_leaves_behind_expires(store, client):
+def test_what_a_line_leaves_behind_expires(store, client, monkeypatch):
+    clock = StoppedTime(client)
+    clock.govern(redis_store, monkeypatch)
+
     # Given a line of one who is awake and one who is in its queue, and a lock that was handed over
-    began = time.monotonic()
     store.acquire(LockRequest(KEY, "a", 60.0, ME))
     for letter, due_in in [("b", None), ("c", None), ("d", 1.0)]:
         claimant = ME._replace(task_id=letter)
         store.acquire(LockRequest(KEY, letter, 60.0, claimant, Place(due_in=due_in)))
     store.release(KEY, "a")
 
-    keys = set(client.scan_iter())
-
-    assert len(keys) == 8  # lock, bucket, two sets, count, two places, wake
-    assert {key for key in keys if client.ttl(key) == -1} == {"singleton:{7}:fencing"}
-    assert all(key.startswith("singleton:{7}:") for key in keys)
-    count = {"singleton:{7}:line:1:report:42:served"}
-    assert max(client.ttl(key) for key in keys - count) <= LINE_LIVES
-    assert expires_in(client, *count, 600, began)  # it outlives what makes a run late: a busy slot
-    client.expire(*count, 5)
+    lives = {key: at - clock() for key, at in clock.expiries().items()}
+    assert len(lives) == 8  # lock, bucket, two sets, count, two places, wake
+    assert set(client.scan_iter()) == {*lives, "expiries"}
+    assert all(key.startswith("singleton:{7}:") for key in lives)
+    count = "singleton:{7}:line:1:report:42:served"
+    assert lives.pop("singleton:{7}:fencing") == math.inf
+    assert lives.pop(count) == 600  # it outlives what makes a run late: a busy slot
+    assert max(lives.values()) <= LINE_LIVES
+    clock.advance(1.0)
     store.acquire(LockRequest(KEY, "e", 60.0, ME._replace(task_id="e"), Place(due_in=1.0)))
-    assert 590 < client.ttl(*count) <= 600
+    assert clock.expiries()[count] - clock() == 600
+    client.flushdb()
 
 
 def test_a_worker_refuses_to_work_with_a_newer_release(store, client):

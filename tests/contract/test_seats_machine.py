@@ -5,8 +5,6 @@ from __future__ import annotations
 from contextlib import ExitStack, closing
 
 import pytest
-from hypothesis import HealthCheck, settings
-from hypothesis.stateful import run_state_machine_as_test
 
 import released
 from celery_singleton_lock.locking.stores import redis as redis_store
@@ -19,18 +17,6 @@ from released_store import ReleasedStore
 from seats_machine import RedisSeatsMachine, SeatsMachine
 from stopped_time import StoppedTime
 from twins import Twins
-
-pytestmark = pytest.mark.long
-
-
-@pytest.fixture
-def run_machine(pytestconfig):
-    def run_machine(new_machine, examples):
-        examples *= 30 if pytestconfig.getoption("long") else 1
-        chosen = settings(max_examples=examples, suppress_health_check=list(HealthCheck))
-        run_state_machine_as_test(new_machine, settings=chosen)
-
-    return run_machine
 
 
 @pytest.fixture
@@ -56,6 +42,8 @@ def test_seats_in_memory_keep_their_promises(run_machine):
     run_machine(new_machine, 50)
 
 
+@pytest.mark.nightly(part="releases")
+@pytest.mark.parametrize("run_machine", ["full"], indirect=True)
 def test_seats_in_redis_keep_their_promises_beside_an_earlier_release(
     run_machine, store, clock, release, private_server, monkeypatch
 ):
@@ -66,6 +54,14 @@ def test_seats_in_redis_keep_their_promises_beside_an_earlier_release(
     clock.govern(released.module(release, "locking.stores.redis"), monkeypatch)
     with closing(ReleasedStore(release, patient(private_server.url()))) as old:
         run_machine(new_machine, 60)
+
+
+def test_seats_in_redis_keep_their_promises_over_restarts(run_machine, store, clock):
+    def new_machine():
+        clock.start_again()
+        return RedisSeatsMachine(store, clock, clock.client.flushdb, store)
+
+    run_machine(new_machine, 40)
 
 
 def test_both_stores_give_the_same_seats_to_the_same_runs(run_machine, store, clock):
@@ -85,6 +81,8 @@ def test_rates_in_memory_keep_their_promises(run_machine):
     run_machine(new_machine, 100)
 
 
+@pytest.mark.nightly(part="releases")
+@pytest.mark.parametrize("run_machine", ["full"], indirect=True)
 def test_rates_in_redis_keep_their_promises_beside_both_earlier_releases(
     run_machine, store, clock, unpacked, private_server, monkeypatch
 ):

@@ -1,7 +1,27 @@
 """What every store promises, run on all of ours: see conftest.py."""
 
+from functools import wraps
+
+import pytest
+
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest, Place
 from celery_singleton_lock.testing.store_suite import *  # noqa: F403
+from celery_singleton_lock.testing.store_suite import line
+
+pytestmark = pytest.mark.quick
+
+
+def at_night(test):
+    """A copy of a test that limits the wall clock. The suite itself cannot have our marks."""
+    return pytest.mark.nightly(part="order")(wraps(test)(lambda **fixtures: test(**fixtures)))
+
+
+test_a_waiting_run_is_woken_by_the_release = at_night(
+    line.test_a_waiting_run_is_woken_by_the_release
+)
+test_who_has_no_time_left_to_wait_does_not = at_night(
+    line.test_who_has_no_time_left_to_wait_does_not
+)
 
 
 def test_a_store_counts_each_start_of_a_run_once(store, let_time_pass):  # others need not

@@ -52,6 +52,7 @@ def test_an_end_that_is_far_away_is_not_announced(room):
     assert room.called() == ""
 
 
+@pytest.mark.nightly(part="order")
 @pytest.mark.parametrize(("holders", "waiter"), [("a", "z"), ("2.a 2.b", "2.z")])
 def test_a_run_that_is_awake_is_woken_to_learn_when_a_minimum_hold_ends(room, holders, waiter):
     room.enter(holders)

@@ -25,7 +25,7 @@ from waiting import SHORT_TTL, wait_until
 KEYS = [f"singleton:{{{number}}}:1:report" for number in range(64)]
 KEY = KEYS[7]
 #: How a client fails over differs between versions of redis-py.
-pytestmark = [pytest.mark.table, pytest.mark.by_version]
+pytestmark = [pytest.mark.nightly(part="failovers"), pytest.mark.by_version]
 ME, YOU = Claimant("me", "celery@here", 11), Claimant("you", "celery@there", 12)
 
 

@@ -6,8 +6,7 @@ from contextlib import closing
 from hashlib import sha1
 
 import pytest
-from hypothesis import HealthCheck, Phase, settings
-from hypothesis.stateful import run_state_machine_as_test
+from hypothesis import Phase
 
 from celery_singleton_lock.locking.stores import redis as redis_store
 from celery_singleton_lock.locking.stores import store_from_url
@@ -17,9 +16,7 @@ from patience import patient
 from stopped_time import StoppedTime
 from workflow_machine import WorkflowMachine, WorkflowTwins
 
-pytestmark = pytest.mark.long
-
-#: How many orders of events the short form tries on Redis.
+#: How many orders of events are tried on Redis.
 EXAMPLES = 40
 #: What step.lua has, what a faulty script has instead, and how the machine notices.
 MUTANTS = {
@@ -60,16 +57,6 @@ MUTANTS = {
         "never expires",
     ),
 }
-
-
-@pytest.fixture
-def run_machine(pytestconfig):
-    def run_machine(new_machine, examples, **more):
-        examples *= 30 if pytestconfig.getoption("long") else 1
-        chosen = settings(max_examples=examples, suppress_health_check=list(HealthCheck), **more)
-        run_state_machine_as_test(new_machine, settings=chosen)
-
-    return run_machine
 
 
 @pytest.fixture
@@ -125,10 +112,9 @@ def test_both_stores_hand_an_expired_seat_over_when_they_refuse_a_step(store, cl
     assert sorted(each.state for each, _ in machine.seats()) == ["handed_over", "held"]
 
 
-@pytest.mark.parametrize(
-    "fault",
-    [pytest.param(each, marks=[pytest.mark.matrix] * (i > 1)) for i, each in enumerate(MUTANTS)],
-)
+@pytest.mark.nightly(part="model")
+@pytest.mark.parametrize("run_machine", ["full"], indirect=True)
+@pytest.mark.parametrize("fault", MUTANTS)
 def test_the_machine_finds_a_fault_in_the_script(run_machine, store, clock, monkeypatch, fault):
     def new_machine():
         clock.start_again()

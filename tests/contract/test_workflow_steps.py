@@ -22,6 +22,8 @@ from patience import patient
 from servers import redis_or_skip
 from waiting import LOCK_TTL, wait_until
 
+pytestmark = pytest.mark.quick
+
 KEY, OTHER_KEY = "singleton:{7}:1:nightly:42", "singleton:{8}:1:nightly:43"
 HOUR = 3600.0
 
@@ -167,7 +169,7 @@ def test_a_workflow_goes_on_and_ends_in_a_server_without_memory(own_store, priva
     assert store.holder(KEY).task_id == "next"
 
 
-@pytest.mark.matrix
+@pytest.mark.nightly(part="failovers")
 def test_no_step_starts_unless_the_replica_has_confirmed_it(private_server, monkeypatch):
     client = private_server.client()
     with closing(store_from_url(f"{patient(private_server.url())}&confirm=1", "the test")) as store:

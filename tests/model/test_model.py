@@ -21,7 +21,7 @@ RUNS = re.findall(r"^\| `(\w+)\.pml ?([^`]*)` \| (holds|fails) \|", README, re.M
 FUNCTIONS = re.findall(r"`(\w+/[\w/]+\.(?:lua|py))`(?: `([\w.]+)`)?", README)
 
 
-pytestmark = pytest.mark.matrix
+pytestmark = pytest.mark.nightly(part="model")
 
 
 @pytest.fixture(scope="module", autouse=True)

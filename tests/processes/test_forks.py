@@ -22,7 +22,7 @@ def forked(check):
         warnings.simplefilter("ignore", DeprecationWarning)  # Python warns of such forks
         pid = os.fork()
     if pid == 0:
-        signal.alarm(10)  # ends one that hangs
+        signal.alarm(round(DEADLINE))  # ends one that hangs
         os._exit(not check())
     return os.waitpid(pid, 0)[1] == 0
 

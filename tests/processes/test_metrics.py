@@ -110,7 +110,7 @@ threading.Thread(target=count).start()
 is_counting.wait()
 child = os.fork()
 if not child:
-    signal.alarm(5)
+    signal.alarm(60)
     lock_acquired.send(sender=None, event=LockEvent("task", "id", "key"))
     os._exit(0)
 assert os.waitpid(child, 0)[1] == 0

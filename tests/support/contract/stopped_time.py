@@ -30,6 +30,15 @@ local function by_test_clock(call)
 end
 local redis = {call = by_test_clock(real.call), pcall = by_test_clock(real.pcall)}
 """
+#: Surrounds each script. One that puts off a wake-up has to send it before it ends, by any path.
+WAKES_ITS_HEIRS = """
+local unwoken = {}
+local answer = (function()
+%s
+end)()
+assert(not unwoken[1], "the script has ended without wake_heirs()")
+return answer
+"""
 EXPIRIES = """
 local found = {}
 for _, key in ipairs(redis.call("KEYS", "singleton:*")) do
@@ -40,17 +49,21 @@ return cjson.encode(found)
 
 
 class StoppedTime(FakeClock):
-    """The clock of one Redis. ``client`` must not decode its answers."""
+    """The clock of one Redis. It moves on by ``tick`` seconds with each script.
 
-    def __init__(self, client):
-        super().__init__()
-        self.client = client
+    For snapshots, ``client`` must not decode its answers.
+    """
+
+    def __init__(self, client, now=1_000.0, tick=0.0):
+        super().__init__(now)
+        self.client, self._tick = client, tick
 
     def govern(self, module, monkeypatch):
         """Have the ``RedisStore`` of this module go by this clock, and never block."""
         pop = module.RedisStore.await_call
 
         def with_time(asked):
+            self.now += self._tick
             values = (*asked.values, int(self.now * 1_000_000))
             return asked._replace(script=_with_prelude(asked.script), values=values)
 
@@ -91,5 +104,5 @@ class StoppedTime(FakeClock):
 
 @cache
 def _with_prelude(script):
-    source = PRELUDE + script.source
+    source = PRELUDE + WAKES_ITS_HEIRS % script.source.replace("local unwoken = {}", "")
     return script._replace(source=source, sha=sha1(source.encode()).hexdigest())

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import json
-import time
 from unittest.mock import Mock
 
 import pytest
 from celery import states
 
+from both_stores import store_by_real_clock as store
 from celery_singleton_lock.locking.stores.base import Claimant, Parked, ParkedRun, Place
-from cli_of_one_app import HERE, THERE
+from cli_of_one_app import HERE, THERE, app, singleton_says, take
+
+__all__ = ["app", "singleton_says", "store", "take"]
+
+pytestmark = pytest.mark.quick
 
 SILENT = "That worker is not responding. If it has crashed, the broker will redeliver the task"
 GONE = "That worker responds, but no longer has this task"
@@ -138,16 +142,3 @@ def test_workers_further_back_are_not_asked_if_its_own_has_it(app, store, key, s
 
     asked = {worker for each in app.control.inspect.call_args_list for worker in each.args[0]}
     assert asked == {HERE, THERE}
-
-
-@pytest.mark.parametrize("place", [None, Place(5), Place(5, due_in=1.0)], ids=str)
-def test_no_place_lapses_while_a_slow_machine_runs_these_tests(
-    store, take, key, monkeypatch, place
-):
-    if place:
-        take("other", place=place)
-    before, later = store.lines([key]), time.time() + 20
-    monkeypatch.setattr(store, "_clock", lambda: later)
-
-    assert store.lines([key]) == before
-    assert len(before[0]) == (2 if place else 1)

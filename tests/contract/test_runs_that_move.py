@@ -5,9 +5,14 @@ from __future__ import annotations
 import pytest
 from celery import states
 
+from both_stores import store_by_real_clock as store
 from celery_singleton_lock.cli.queues import Message, Queues
 from celery_singleton_lock.locking.stores.base import Claimant
-from cli_of_one_app import THERE
+from cli_of_one_app import THERE, app, singleton_says, take
+
+__all__ = ["app", "singleton_says", "store", "take"]
+
+pytestmark = pytest.mark.quick
 
 UNACKNOWLEDGED = [Message("a", "buy", "celery", due_in=3600.0)]
 

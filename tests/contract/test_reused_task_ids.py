@@ -4,7 +4,13 @@ from __future__ import annotations
 
 import pytest
 
+from both_stores import clock, store_and_clock
+from both_stores import store_by_stopped_clock as store
 from one_worker import RUNS, OneWorker
+
+__all__ = ["clock", "store", "store_and_clock"]
+
+pytestmark = pytest.mark.quick
 
 
 @pytest.mark.parametrize("limit", [1, 2])
