@@ -1,7 +1,7 @@
 """``lock_limit``: so many runs have a lock at once, never more, and no fewer while others wait.
 
 That no seat is idle until a worker's next report is shown without a clock, by
-``tests/unit/worker/test_parking.py``.
+``tests/contract/test_parking.py``.
 """
 
 from __future__ import annotations

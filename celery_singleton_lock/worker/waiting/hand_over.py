@@ -7,6 +7,10 @@ The store gives the run two seconds to take the lock. What the process does depe
 - If enough runs of other locks wait in the pool like that, it stays parked, and declines too.
 - If it has missed a turn that way before, it keeps this turn for a while: see ``Waiting.grace``.
 - If it may overlap with others, it first waits :data:`SLOT_COMES_WITHIN` for the end of one.
+
+Redis delivers the newest wake-up first, so those of several seats may come in any order. A run that
+was handed a seat therefore stays parked until the earlier runs of its line have gone to the pool.
+If their wake-ups do not come, it goes after :data:`SLOT_COMES_WITHIN`.
 """
 
 from __future__ import annotations
@@ -15,12 +19,12 @@ import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
-from itertools import islice
+from itertools import islice, takewhile
 from typing import Any
 
 from ...locking.stores.base import announced_in
 from .in_pool import ON_ITS_WAY_TO_A_SEAT, InPool
-from .parked_runs import ParkedRuns
+from .parked_runs import ParkedRuns, Waiter
 from .report import REPORTED
 from .reporter import WaitReporter
 
@@ -41,7 +45,8 @@ class HandOver:
     #: The two steps by which a run leaves :class:`Parking`: under the mutex, and after it.
     _unpark: Callable[..., None]
     _to_pool: Callable[[Any], None]
-    #: Owner token of a run that was handed a seat, and stays parked for a slot → the lock key.
+    #: Owner token of a run that was handed a seat, and waits for a slot or for an earlier run → the
+    #: lock key.
     _seated: dict[str, str] = field(default_factory=dict)
 
     def on_wakeup(self, key: str, word: str) -> None:
@@ -59,18 +64,47 @@ class HandOver:
                 later(ON_ITS_WAY_TO_A_SEAT, self._reporter.decline, (key, owner_token))
                 return
             waiter = self._parked.by_token.get(owner_token)
-            if waiter and waiter.request.may_overlap and self._in_pool.free_slots <= 0:
+            stays_parked = waiter is not None and self._has_to_wait(waiter)
+            if stays_parked:
                 self._seated[owner_token] = key
-                later(SLOT_COMES_WITHIN, self._stop_waiting_for_slot, (owner_token,))
-                return
-        self._send_heir(key, owner_token)
-
-    def _stop_waiting_for_slot(self, owner_token: str) -> None:
-        """Celery's timer: if the run still has its seat and no slot, it gives up the seat."""
-        with self._mutex:
-            key = self._seated.pop(owner_token, "")
-        if key:
+                later(SLOT_COMES_WITHIN, self._stop_waiting, (owner_token,))
+            else:
+                self._seated.pop(owner_token, None)
+        if not stays_parked:
             self._send_heir(key, owner_token)
+        while self._seated and (next_heir := self._take_next_seated(key)):
+            self._send_heir(key, next_heir)
+
+    def _has_to_wait(self, heir: Waiter) -> bool:
+        """Whether an heir waits for a slot, or for an earlier run. Needs the mutex."""
+        if heir.request.terms.seats and self._parked.waiting_for(heir.key)[0] is not heir:
+            return True
+        return bool(heir.request.may_overlap and self._in_pool.free_slots <= 0)
+
+    def _take_next_seated(self, key: str) -> str | None:
+        """The owner token of the first run of a line, if that has a seat and need wait no more."""
+        with self._mutex:
+            first = next(iter(self._parked.waiting_for(key)), None)
+            if first is None or first.owner_token not in self._seated or self._has_to_wait(first):
+                return None
+            del self._seated[first.owner_token]
+            return first.owner_token
+
+    def _stop_waiting(self, owner_token: str) -> None:
+        """Celery's timer: a run that still waits with its seat goes to the pool, or gives it up.
+
+        The earlier runs of its line that have a seat go first, even if they were woken after it.
+        """
+        with self._mutex:
+            key = self._seated.pop(owner_token, None)
+            if key is None:
+                return
+            own = self._parked.by_token.get(owner_token)
+            ahead = takewhile(lambda each: each is not own, self._parked.waiting_for(key))
+            tokens = (each.owner_token for each in ahead) if own else ()
+            earlier = tuple(each for each in tokens if self._seated.pop(each, None))
+        for each in (*earlier, owner_token):
+            self._send_heir(key, each)
 
     def _send_heir(self, key: str, owner_token: str) -> None:
         """Send a run to the pool, because the store has handed the lock or a seat to it."""

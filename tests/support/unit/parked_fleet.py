@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import math
+import time
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import nullcontext
 from dataclasses import replace
 from itertools import count
@@ -16,6 +17,7 @@ from celery.worker import state
 from kombu.common import QoS
 
 from celery_singleton_lock.locking.stores.base import (
+    ROUSED,
     Claimant,
     LockRequest,
     LockStore,
@@ -73,7 +75,7 @@ class WaitReporter:
         self.dozes = Dozes()
         self._late: list[tuple[str, str]] = []
 
-    seconds_out_of_reach, is_paused = 0.0, False
+    seconds_out_of_reach, is_paused, may_doze = 0.0, False, False
 
     def out_of_reach_for(self, key: str) -> float:
         """As long as a test says."""
@@ -88,8 +90,12 @@ class WaitReporter:
 
     def report(self, key: str) -> None:
         """Report to the store at once."""
-        who = self._name, self._worker, 7
-        self.is_paused = bool(self.store.park([Parked(key, *who, *self._waiting(key))]))
+        parked = [Parked(key, self._name, self._worker, 7, *self._waiting(key))]
+        if self.may_doze:
+            dozes = self.store.park_and_doze(parked).values()
+            self.is_paused = any(each.is_paused for each in dozes)
+        else:
+            self.is_paused = bool(self.store.park(parked))
 
     def decline(self, key: str, owner_token: str) -> None:
         """Decline at once."""
@@ -100,11 +106,17 @@ class WaitReporter:
         late, self._late = self._late, []
         for each in late:
             self._on_handover(*each)
-        while wakeup := self.store.await_call(self.store.box_of(self._name, KEY), 0.0):
+        for wakeup in self.unread():
             if is_late:
                 self._late.append(wakeup)
             elif not is_lost:
                 self._on_handover(*wakeup)
+
+    def unread(self) -> Iterator[tuple[str, str]]:
+        """Take the wake-ups from the store, but for those that only end a doze."""
+        while wakeup := self.store.await_call(self.store.box_of(self._name, KEY), 0.0):
+            if wakeup[1] != ROUSED:
+                yield wakeup
 
     def heartbeat(self) -> None:
         """Only a real clock makes that necessary."""
@@ -372,3 +384,5 @@ def without_threads(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(parking, "WaitReporter", WaitReporter)
     monkeypatch.setattr(parking, "Mover", Mover)
     monkeypatch.setattr(in_pool, "slots_of", _slots_of)
+    began = time.monotonic()  # no run counts as stuck because the machine is busy
+    monkeypatch.setattr(in_pool, "time", SimpleNamespace(time=time.time, monotonic=lambda: began))

@@ -269,6 +269,7 @@ else
     "heir", "", "hold_ms", 0, "others", concerns_others and 1 or "")
 end
 if failure then
+  wake_heirs()
   return failure
 end
 

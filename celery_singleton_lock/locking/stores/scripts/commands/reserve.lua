@@ -49,6 +49,7 @@ if entry.state == "free" then
   if place then
     if may_hand_over(place) then
       hand_over(place, is_anybody_queued)
+      wake_heirs()
     end
     return refuse(place, string.format("%.0f", place.number), "0")
   end

@@ -29,7 +29,7 @@
 --                          before it restarted
 -- Returns  the bucket's epoch now, or nil if the lock was not restored
 --
--- USES  replication clock limit entry admission seats guard
+-- USES  replication clock limit entry admission seats hand_over guard
 
 local own_number, limit = tonumber(own_fencing_token), limit_of(own_token)
 
@@ -79,6 +79,7 @@ end
 local function guard_seats()
   if limit > 0 and guard().tidy() then
     guard().update_guard()
+    wake_heirs()  -- if all seats had expired, tidy() has handed the lock over
   end
 end
 

@@ -1,5 +1,5 @@
 -- Fills a lock's seats, and updates their guard: see seats.lua. A script that has changed a seat
--- ends with settle().
+-- ends with settle(), which also wakes the runs that were handed a seat.
 --
 -- LAZY
 -- USES  clock limit state state_at seats rousing line expiry hand_over followers succession
@@ -61,7 +61,7 @@ end
 -- run. The arguments are those of next_in_line. Returns whether it is the asking run's turn, and
 -- how many seats were handed over.
 local function fill_seats(...)
-  local heirs = {}
+  local heirs = 0
   local place, is_anybody_queued = next_in_line(...)
   while place do
     local seat = seats().seat_key(place.owner_token)
@@ -73,24 +73,23 @@ local function fill_seats(...)
         -- The run still waits for a slot, or its wake-up was lost. Hand the seat over again.
         redis.call("PEXPIRE", seat, HANDED_OVER_MS)
         seats().index(seat)
-        heirs[#heirs + 1] = place
+        wake_later(place)
+        heirs = heirs + 1
       end
     elseif may_hand_over(place) and may_sit(limit_of(place.owner_token), place.number) then
       set_aside_for(seat, place, is_anybody_queued)
       seats().index(seat)
-      heirs[#heirs + 1] = place
+      wake_later(place)
+      heirs = heirs + 1
     else
       break
     end
     place, is_anybody_queued = next_in_line(...)
   end
-  for i = #heirs, 1, -1 do  -- a process reads first what was written last
-    wake(heirs[i], heirs[i].owner_token)
-  end
-  if heirs[1] then
+  if heirs > 0 then
     rouse_watchers()  -- an heir may be dead
   end
-  return not place, #heirs
+  return not place, heirs
 end
 
 -- The kept seat that expires first, if it does so within ANNOUNCED_MS.
@@ -134,6 +133,7 @@ local function settle(is_released)
     return
   end
   local is_line_empty, heirs = fill_seats()
+  wake_heirs()
   local ending = not is_line_empty and ending_seat()
   update_guard()
   if ending then

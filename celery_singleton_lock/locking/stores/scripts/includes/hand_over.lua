@@ -1,6 +1,6 @@
 -- How a lock or a seat goes to a run that waits in line. The run is then the entry's heir.
 --
--- USES  clock admission admission_fast rousing line
+-- USES  clock limit admission admission_fast rousing line
 -- CONST ANNOUNCED_MS HANDED_OVER_MS
 
 -- No script runs when a rate allows the next start. So shortly before, send "+<ms left>" to the run
@@ -39,10 +39,31 @@ local function set_aside_for(key, place, is_anybody_queued)
   end
 end
 
--- Give the lock to a waiting run and wake it. Returns the run's owner token.
+-- The places of the heirs with a limit that this script has yet to wake, in the order of the line.
+local unwoken = {}
+
+-- A process reads first what was written last, so the first heir has to be woken last. That is why
+-- no heir with a limit is woken before all are known. settle() in guard.lua calls this.
+local function wake_heirs()
+  while unwoken[1] do
+    local place = table.remove(unwoken)
+    wake(place, place.owner_token)
+  end
+end
+
+local function wake_later(place)
+  unwoken[#unwoken + 1] = place
+end
+
+-- Give the lock to a waiting run, and return its owner token. If the run has a limit, further runs
+-- may get seats beside it, and the script has to end with settle() or wake_heirs().
 local function hand_over(place, is_anybody_queued)
   set_aside_for(lock, place, is_anybody_queued)
-  wake(place, place.owner_token)
+  if limit_of(place.owner_token) > 0 then
+    wake_later(place)
+  else
+    wake(place, place.owner_token)
+  end
   rouse_watchers()  -- the run may be dead
   return place.owner_token
 end

@@ -1,4 +1,7 @@
-"""Runs that wait for their lock in the main process: whatever happens, none is lost."""
+"""Runs that wait for their lock in the main process: whatever happens, none is lost.
+
+Each test runs on both stores, because they differ in how they deliver wake-ups.
+"""
 
 from __future__ import annotations
 
@@ -7,25 +10,24 @@ import time
 
 import pytest
 from celery.concurrency import solo
-from hypothesis import settings
-from hypothesis.stateful import run_state_machine_as_test
 
-from celery_singleton_lock.locking.stores.memory import MemoryStore
+from celery_singleton_lock.locking.keys import wildcard_of
+from celery_singleton_lock.locking.stores.base import Claimant, LockRequest, Place
+from celery_singleton_lock.locking.stores.limits import Override
+from celery_singleton_lock.locking.stores.terms import Rate
 from celery_singleton_lock.messages.headers import FIRST_GRACE, Waiting
 from celery_singleton_lock.worker.waiting.hand_over import SLOT_COMES_WITHIN
 from celery_singleton_lock.worker.waiting.in_pool import ON_ITS_WAY_TO_A_SEAT
 from celery_singleton_lock.worker.waiting.report import REPORTED
-from fake_clock import FakeClock
 from parked_fleet import KEY, Fleet, Run, without_threads
 from parking_machine import ParkingMachine
 
-pytestmark = pytest.mark.usefixtures(without_threads.__name__)
+pytestmark = [pytest.mark.quick, pytest.mark.usefixtures(without_threads.__name__)]
 
 
 @pytest.fixture
-def new_fleet():
-    clock = FakeClock()
-    return lambda *slots, **options: Fleet(MemoryStore(clock=clock), clock, slots, **options)
+def new_fleet(new_stopped_store):
+    return lambda *slots, **options: Fleet(*new_stopped_store(), slots, **options)
 
 
 def ids(runs):
@@ -447,8 +449,11 @@ def test_a_solo_worker_is_handed_no_seat_that_it_cannot_pass_on(new_fleet):
     assert seated(fleet) == [2, 5]
 
 
-def test_no_seat_is_idle_while_a_run_waits_beside_a_free_slot(new_fleet):
-    for seed in range(30):
+@pytest.mark.parametrize(
+    "seeds", [range(10), pytest.param(range(10, 30), marks=pytest.mark.nightly(part="model"))]
+)
+def test_no_seat_is_idle_while_a_run_waits_beside_a_free_slot(new_fleet, seeds):
+    for seed in seeds:
         chance = random.Random(seed)
         limit, slots = chance.choice([2, 3, 12]), chance.choices([1, 2, 14], k=2)
         fleet = new_fleet(*slots, limits=[1, *[limit] * 30])
@@ -467,6 +472,220 @@ def test_no_seat_is_idle_while_a_run_waits_beside_a_free_slot(new_fleet):
                 waiting = (each for each in fleet.workers if each.parked)
                 assert all(len(each.in_pool) >= each.pool.limit for each in waiting), seed
             fleet.lets_time_pass(0.001)
+
+
+# --- several seats at once ---
+#
+# Each of these generators keeps all runs from the lock until its ``yield``, and then frees three
+# seats before any worker has read a wake-up.
+
+
+def ask(fleet, owner_token, ttl=600.0, place=None):
+    claimant = Claimant(owner_token, "celery@elsewhere", 8)
+    return fleet.store.acquire(LockRequest(KEY, owner_token, ttl, claimant, place))
+
+
+def take_all_seats(fleet, ttl=600.0):
+    return {token: ask(fleet, token, ttl).holder for token in ("3.a", "3.b", "3.c")}
+
+
+def report(fleet):
+    for worker in fleet.workers:
+        worker.parking._reporter.report(KEY)
+
+
+def a_pause_is_ended(fleet):
+    fleet.store.pause(KEY, "ann", 7, 600.0)
+    yield
+    fleet.store.resume(KEY)
+
+
+def a_pause_of_the_task_is_ended(fleet):
+    fleet.store.pause(wildcard_of(KEY), "ann", 7, 600.0)
+    yield
+    fleet.store.resume(wildcard_of(KEY))
+    report(fleet)
+
+
+def a_pause_runs_out(fleet):
+    fleet.store.pause(KEY, "ann", 7, 1.0)
+    yield
+    fleet.clock.advance(1.1)
+    report(fleet)
+
+
+def the_limit_is_raised(fleet):
+    take_all_seats(fleet)
+    yield
+    fleet.store.set_override(KEY, Override(6, False, "ann", 600.0))
+
+
+def the_rate_allows_more_starts(fleet):
+    fleet.store.set_override(KEY, Override((Rate(3, 1.0),), False, "ann", 600.0))
+    for token in take_all_seats(fleet):
+        fleet.store.release(KEY, token)
+    yield
+    fleet.clock.advance(1.1)
+    report(fleet)
+
+
+def the_whole_lock_is_released(fleet):
+    ask(fleet, "whole")
+    yield
+    fleet.store.release(KEY, "whole")
+
+
+def the_whole_lock_is_force_released(fleet):
+    holder = ask(fleet, "whole").holder
+    yield
+    assert fleet.store.force_release(KEY, holder)
+
+
+def the_whole_lock_is_declined(fleet):
+    ask(fleet, "whole")
+    ask(fleet, "heir", place=Place())
+    fleet.store.release(KEY, "whole")
+    yield
+    assert fleet.store.decline(KEY, "heir")
+
+
+def the_whole_lock_expires(fleet):
+    ask(fleet, "whole", ttl=1.0)
+    yield
+    fleet.clock.advance(1.1)
+    report(fleet)
+
+
+def a_new_run_finds_the_seats_expired(fleet):
+    take_all_seats(fleet, ttl=1.0)
+    yield
+    fleet.clock.advance(1.1)
+    assert not ask(fleet, "3.new").is_acquired
+
+
+def each_seat_is_released(fleet):
+    holders = take_all_seats(fleet)
+    yield
+    for token in holders:
+        fleet.store.release(KEY, token)
+
+
+def each_seat_is_force_released(fleet):
+    holders = take_all_seats(fleet)
+    yield
+    for holder in holders.values():
+        assert fleet.store.force_release(KEY, holder)
+
+
+IN_ONE_COMMAND = [
+    a_pause_is_ended,
+    a_pause_of_the_task_is_ended,
+    a_pause_runs_out,
+    the_limit_is_raised,
+    the_rate_allows_more_starts,
+    the_whole_lock_is_released,
+    the_whole_lock_is_force_released,
+    the_whole_lock_is_declined,
+    the_whole_lock_expires,
+    a_new_run_finds_the_seats_expired,
+]
+IN_SEVERAL_COMMANDS = [each_seat_is_released, each_seat_is_force_released]
+
+
+def free_seats_for(fleet, how, homes, may_doze=False):
+    """Park runs 0, 1 and so on in the workers with these numbers, and free three seats."""
+    steps = how(fleet)
+    next(steps)
+    for run_id, home in enumerate(homes):
+        fleet.workers[home].parking._reporter.may_doze = may_doze
+        send(fleet, fleet.workers[home], run_id)
+    assert sum(len(worker.parked) for worker in fleet.workers) == len(homes)
+    next(steps, None)
+    assert len(fleet.store.lines([KEY])[0]) <= len(homes) - 3
+
+
+@pytest.mark.parametrize("how", IN_ONE_COMMAND + IN_SEVERAL_COMMANDS)
+@pytest.mark.parametrize(
+    ("slots", "homes", "may_doze"),
+    [
+        pytest.param([1], [0, 0, 0], False, id="one slot"),
+        pytest.param([2], [0, 0, 0], False, id="two slots"),
+        pytest.param([3], [0, 0, 0, 0], False, id="enough slots"),
+        pytest.param([1], [0, 0, 0], True, id="dozing"),
+        pytest.param([1, 1], [0, 1, 0, 1], False, id="two workers"),
+    ],
+)
+def test_runs_that_get_their_seats_together_start_in_the_order_in_which_they_came(
+    new_fleet, how, slots, homes, may_doze
+):
+    fleet = new_fleet(*slots, limits=[3])
+    free_seats_for(fleet, how, homes, may_doze)
+
+    for _ in range(2 * len(homes)):
+        fleet.settles()
+        fleet.settles(SLOT_COMES_WITHIN)
+        for worker in fleet.workers:
+            worker.finishes()
+        fleet.lets_time_pass(0.5)
+        while fleet.queue:  # a run without a slot has left its start to another worker
+            fleet.delivers_to(fleet.workers[homes[fleet.queue[0][0]]])
+
+    for number in range(len(slots)):
+        came = [run_id for run_id, home in enumerate(homes) if home == number]
+        assert [run_id for run_id in fleet.done if run_id in came] == came
+
+
+@pytest.mark.parametrize("how", IN_ONE_COMMAND)
+def test_the_wakeups_of_one_command_are_read_in_order(new_fleet, how):
+    # Workers of earlier releases start their runs in the order in which they read of them.
+    fleet = new_fleet(3, limits=[3])
+    (worker,) = fleet.workers
+
+    free_seats_for(fleet, how, [0, 0, 0])
+
+    tokens = [run.delivery.owner_token for run in worker.parked]
+    assert [word for _, word in worker.parking._reporter.unread() if word in tokens] == tokens
+
+
+@pytest.mark.parametrize("slots", [0, 1, 2, 3])
+@pytest.mark.parametrize("order", ["021", "102", "120", "201", "210"])
+def test_runs_go_to_the_pool_in_order_however_their_wakeups_come(new_fleet, slots, order):
+    fleet = new_fleet(3, limits=[3])
+    (worker,) = fleet.workers
+    free_seats_for(fleet, a_pause_is_ended, [0, 0, 0])
+    worker.pool.limit, tokens = slots, [run.delivery.owner_token for run in worker.parked]
+
+    for run_id in order:
+        worker.parking._on_wakeup(KEY, tokens[int(run_id)])
+    assert [run.id for run in worker.in_pool] == [0, 1, 2][:slots]
+    fleet.clock.advance(SLOT_COMES_WITHIN)
+    worker.timer.fire()
+
+    assert [run.id for run in worker.in_pool] == [0, 1, 2][: slots + 1]
+
+
+def test_a_run_does_not_wait_long_for_an_earlier_one_whose_wakeup_is_lost(new_fleet):
+    fleet = new_fleet(3, limits=[3])
+    (worker,) = fleet.workers
+    free_seats_for(fleet, a_pause_is_ended, [0, 0, 0])
+    next(worker.parking._reporter.unread())
+
+    fleet.settles()
+    fleet.settles(SLOT_COMES_WITHIN)
+
+    assert [run.id for run in worker.bodies] == [1, 2]
+
+
+def test_an_heir_is_woken_if_a_publisher_finds_the_lock_expired(new_fleet):
+    fleet = new_fleet(1, limits=[3])
+    ask(fleet, "whole", ttl=1.0)
+    send(fleet, fleet.workers[0], 0)
+    fleet.clock.advance(1.1)
+
+    fleet.store.reserve(KEY, Claimant("new", "web", 9), 60.0)
+    fleet.settles()
+
+    assert ids(fleet.bodies()) == [0]
 
 
 # --- with a minimum hold ---
@@ -532,9 +751,7 @@ def test_a_run_that_had_no_slot_keeps_no_run_waiting_after_its_release(new_fleet
     assert ids(full.bodies) == [2]
 
 
-def test_nobody_is_lost_and_never_too_many_have_the_lock_whatever_happens():
-    def machine():
-        clock = FakeClock()
-        return ParkingMachine(MemoryStore(clock=clock), clock)
-
-    run_state_machine_as_test(machine, settings=settings())
+def test_nobody_is_lost_and_never_too_many_have_the_lock_whatever_happens(
+    new_stopped_store, run_machine
+):
+    run_machine(lambda: ParkingMachine(*new_stopped_store()), 150)
