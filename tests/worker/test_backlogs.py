@@ -34,8 +34,6 @@ on = partial(for_each, "fleet", indirect=True)
 on_shared = partial(for_each, "shared_fleet", indirect=True)
 on_each_broker = on(redis=SLOW, direct=SLOW, quorum=SLOW)
 on_rabbitmq = on(direct=SLOW, quorum=SLOW)
-#: For tests of the order, which on RabbitMQ is a statistic: see :func:`assert_in_order`.
-in_order_on_each_broker = on(redis=SLOW, direct=ORDER, quorum=ORDER)
 #: How many runs of one lock a worker with two slots has at most: from the queue, from the backlog,
 #: and some that it had sent to the pool before it knew that the lock was held.
 MOST_HELD = LONGEST_LINE + 2 * FETCHED_PER_SLOT + 32
@@ -71,6 +69,7 @@ def assert_in_order(fleet, sent, started):
     """Each call has run once: on Redis in order, and on RabbitMQ nearly.
 
     There, a redelivered call has a new place, and calls may overtake when a consumer is replaced.
+    That is a statistic, so the rows for RabbitMQ run nightly.
     """
     assert sorted(started) == sorted(sent)
     assert most_passed(sent, started) <= (0 if fleet.kind == "redis" else 50)
@@ -142,7 +141,7 @@ def test_a_call_does_not_go_to_its_backlog_while_later_ones_are_being_fetched(fl
     assert_in_order(fleet, sent, starts(label, len(sent)))
 
 
-@in_order_on_each_broker
+@on(redis=SLOW, direct=ORDER, quorum=ORDER)
 def test_a_line_that_grows_slowly_does_not_pile_up_in_the_worker(fleet, label):
     """Its backlog is empty at each look, because the worker has fetched the few calls."""
     (worker,) = fleet.start()
@@ -596,7 +595,7 @@ def test_the_order_survives_a_wait_beyond_the_brokers_timeout(fleet, label):
     assert_in_order(fleet, sent, starts(label, 120))
 
 
-@on_each_broker
+@on(redis=IN_CI, direct=SLOW, quorum=SLOW)
 def test_a_redelivered_call_returns_to_the_nearer_end_of_its_line(fleet, label):
     """The first call was parked on a worker that died. A late one was on its way to a worker."""
     # Like the package's own message ids, which begin with the time of the call in µs. The clock is
@@ -645,7 +644,7 @@ def test_cancel_consumer_returns_what_was_parked(shared_fleet, new_log, label, h
     assert_in_order(fleet, sent, starts(label, 100))
 
 
-@on_each_broker
+@on(redis=IN_CI, direct=SLOW, quorum=SLOW)
 def test_a_queue_that_its_last_worker_leaves_is_not_left_empty(fleet, label):
     (worker,) = fleet.start(returned_at_stop=0)
     with held(label):
@@ -662,7 +661,7 @@ def test_a_queue_that_its_last_worker_leaves_is_not_left_empty(fleet, label):
         assert fleet.in_backlogs()
 
 
-@in_order_on_each_broker
+@on(redis=IN_CI, direct=ORDER, quorum=ORDER)
 def test_new_calls_do_not_pass_the_backlog_of_a_queue_that_a_worker_is_given(fleet, label):
     (worker,) = fleet.start(returned_at_stop=0)
     with held(label):

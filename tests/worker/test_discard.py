@@ -36,7 +36,7 @@ ANSWERS_IN = 5.0
 BRIEF, PATIENT = ("--timeout", "0.3"), ("--timeout", str(ANSWERS_IN))
 
 on = partial(for_each, "fleet", indirect=True)
-on_each_broker = on(redis=SLOW, direct=SLOW, quorum=SLOW)
+on_each_broker = on(redis=IN_CI, direct=SLOW, quorum=SLOW)
 
 
 @pytest.fixture
@@ -181,7 +181,7 @@ def test_each_call_runs_or_is_revoked_if_the_line_moves_meanwhile(fleet, tasks, 
     assert len(history.runs(label)) == MANY - count
 
 
-@on(redis=IN_CI, direct=SLOW, quorum=SLOW)
+@on_each_broker
 def test_canvases_end_and_reservations_are_freed(fleet, tasks, run, history, label):
     def send_canvases():
         read, after = tasks.read.si(label), tasks.answer.si()
@@ -271,7 +271,7 @@ def test_a_backlog_is_seen_and_discarded_without_a_worker(fleet, tasks, run, new
     assert fleet.in_backlogs() == 0
 
 
-@on(redis=IN_CI, direct=SLOW, quorum=SLOW)
+@on_each_broker
 def test_a_discard_that_cannot_go_on_leaves_the_other_calls_in_line(
     fleet, tasks, label, monkeypatch
 ):
@@ -361,7 +361,6 @@ def test_requeue_ends_and_names_a_worker_that_moves_the_calls_back(fleet, tasks,
     wait_for_line(fleet, key, 100)
 
 
-@SLOW
 def test_a_worker_keeps_a_call_whose_result_it_cannot_store(fleet, tasks, run, label):
     key = tasks.export.lock(label).key
     with ExitStack() as stack:
