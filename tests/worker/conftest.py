@@ -26,7 +26,6 @@ import rabbitmq_server
 import worker_app
 from history import KEPT_FOR, History
 from local_nodes import WORKERS, LocalWorker, LocalWorkerNode, close_app
-from one_queue import OneQueue
 from paced_runs import PACED
 from patience import patient
 from rabbitmq_troubles import troubled as troubled_server
@@ -278,14 +277,6 @@ def troubled(rabbitmq: Any) -> Callable[[str], AbstractContextManager[None]]:
     if isinstance(rabbitmq, rabbitmq_server.GivenRabbitmq):
         pytest.skip("rabbitmqctl tells RabbitMQ to be troubled, but not one that was given")
     return partial(troubled_server, rabbitmq)
-
-
-@pytest.fixture
-def new_queue(
-    rabbitmq: Any, app: Celery, launch_worker: Callable[..., CeleryTestWorker]
-) -> Callable[[str], OneQueue]:
-    """Makes queues of a kind of ``broker_tasks.queues_of``."""
-    return lambda kind: OneQueue(kind, rabbitmq.url, app, launch_worker)
 
 
 @pytest.fixture

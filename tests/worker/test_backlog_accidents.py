@@ -21,10 +21,11 @@ from backlog_accidents import LongLine, repeats
 from crowds import RabbitmqQueue, RedisQueue
 from history import Run
 from long_line_app import ADDING, FETCHING, STOPPING
-from one_queue import DEAF, needs_quorum_queues
 from patience import patient
 from rabbitmq_server import GivenRabbitmq
 from released import RELEASES
+from worker_fleet import NO_REMOTE_CONTROL as DEAF
+from worker_fleet import needs_quorum_queues
 
 #: The last release without backlogs.
 (EARLIER,) = (each for each in RELEASES if each.commit == "fd2ca13")

@@ -14,13 +14,14 @@ from billiard.exceptions import TimeLimitExceeded
 
 import rate_tasks as tasks
 from fleets import ClusterFleet
-from one_queue import DEAF, needs_quorum_queues
 from paced_runs import Team, assert_rate, assert_rate_of_bodies, finish, ids, key_of, started
 from queue_kinds import queues_of
 from rabbitmq_server import CONFIRMING
 from timeline import most_at_once
 from waiting import DEADLINE, SHORT_TTL, wait_until
 from worker_app import open_gate
+from worker_fleet import NO_REMOTE_CONTROL as DEAF
+from worker_fleet import needs_quorum_queues
 
 #: How many bodies may overlap.
 AT_ONCE = {"unlimited": float("inf"), "three": 3, "one": 1}
