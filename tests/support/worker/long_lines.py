@@ -4,50 +4,15 @@ from __future__ import annotations
 
 import time
 from bisect import bisect_left, insort
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, contextmanager
+from collections.abc import Sequence
 from functools import partial
-from typing import Any
-from uuid import uuid4
 
-import pytest
-from celery import Celery
 from pytest_celery import CeleryTestWorker
 
 import worker_app
 from celery_singleton_lock.internals import answers_to
-from celery_singleton_lock.worker.backlog import broker_of
-from history import History
-from queue_kinds import queues_of
-from rabbitmq_server import CONFIRMING
 from waiting import DEADLINE, wait_until
-from worker_fleet import Fleet, needs_quorum_queues
-
-
-def parked_on(self, worker: Any) -> int:
-        """How many runs a worker has parked."""
-        host = worker.hostname()
-        ask = partial(answers_to, self.app.control.inspect([host], timeout=5), "parked")
-        return wait_until(ask, f"{host} answers")[host]["count"]
-
-    def wait_until_all_wait(self, count: int, *workers: Any) -> None:
-        """Wait until so many calls are parked on these workers, or in a backlog."""
-
-        def is_so() -> bool:
-            time.sleep(0.1)
-            return sum(map(self.parked_on, workers)) + self.in_backlogs() == count
-
-        wait_until(is_so, f"{count} calls wait")
-
-    def starts(self, label: str, count: int) -> list[str]:
-        """The task ids in the order of their starts, once so many bodies have ended."""
-
-        def have_ended() -> bool:
-            time.sleep(0.1)  # reading a long history takes CPU that the workers need
-            return sum(run.is_over for run in self._history.runs(label)) >= count
-
-        wait_until(have_ended, f"{count} runs have ended", DEADLINE + count / 10)
-        return [run.task_id for run in self._history.runs(label)]
+from worker_fleet import Fleet
 
 
 def parked_on(fleet: Fleet, worker: CeleryTestWorker) -> int:
