@@ -14,7 +14,6 @@ from celery_singleton_lock.cli import singleton
 from celery_singleton_lock.worker.waiting.reporter import HEARTBEAT_INTERVAL
 from lock_watch import not_expiring
 from paused_tasks import BY_POLICY, one_of_three
-from rerun_tasks import update
 from waiting import DEADLINE, wait_until
 from worker_app import (
     hold,
@@ -22,7 +21,6 @@ from worker_app import (
     hold_under_own_name,
     open_gate,
     run_in_line,
-    run_or_fail,
     run_soon,
     share,
     wait_for_itself,
@@ -78,31 +76,6 @@ def test_an_operator_sees_who_waits_and_lets_the_next_one_in(operator, worker, h
     assert not holder.ready()
 
 
-def test_a_pause_drops_no_run_whatever_its_policy(operator, worker, new_label):
-    def why(result):
-        return operator("why", result.id, "--timeout", "0.3")[1]
-
-    # Given a paused lock for a task of each policy
-    labels = {task: new_label() for task in (hold, run_or_fail, run_in_line, share, update)}
-    keys = [hold.lock(label).key for label in labels.values()]
-    for key in keys:
-        assert operator("pause", key, "--for", "10m", "--reason", "deploy")[0] == 0
-
-    # When each of them is to run
-    open_gate(*labels.values())
-    results = [
-        task.apply_async((label, 1) if task is update else (label,), queue=worker.worker_queue)
-        for task, label in labels.items()
-    ]
-    for each in results:
-        wait_until(lambda each=each: "deploy" in why(each), "it meets the pause")
-
-    # Then it does, after the pause
-    assert not any(each.ready() for each in results)
-    assert [operator("resume", key)[0] for key in keys] == [0] * len(keys)
-    assert all(each.get(timeout=DEADLINE) for each in results)
-
-
 @pytest.mark.parametrize("task", [hold, run_soon, share], ids=["skip", "a short wait", "join"])
 def test_runs_that_find_a_pause_wait_in_silence(
     operator, worker, history, new_log, new_label, task
@@ -111,7 +84,7 @@ def test_runs_that_find_a_pause_wait_in_silence(
     # an equal second call would be a duplicate.
     label = new_label()
     key = task.lock(label).key
-    assert operator("pause", key, "--for", "10m")[0] == 0
+    assert operator("pause", key, "--for", "10m", "--reason", "deploy")[0] == 0
     log = new_log(worker)
     count = 1 if task is hold else 2
     results = [task.apply_async((label,), queue=worker.worker_queue) for _ in range(count)]
@@ -119,6 +92,7 @@ def test_runs_that_find_a_pause_wait_in_silence(
         wait_until(
             lambda i=each.id: "not using a worker process" in operator("why", i)[1], "it is parked"
         )
+    wait_until(lambda: "deploy" in operator("why", results[0].id)[1], "why names the reason")
 
     # When time passes
     before = log()

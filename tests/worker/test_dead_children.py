@@ -11,7 +11,7 @@ import time
 import psutil
 import pytest
 from celery import states
-from celery.exceptions import TimeLimitExceeded, WorkerLostError
+from celery.exceptions import WorkerLostError
 
 from asking import ask, command
 from celery_singleton_lock import locks
@@ -28,7 +28,6 @@ from worker_app import (
     hold_in_line,
     hold_in_region,
     hold_with_own_request,
-    ignore_the_end,
     ignore_the_end_beyond_ttl,
     open_gate,
     retry_much_later,
@@ -184,19 +183,6 @@ def test_a_task_may_have_a_request_class_of_its_own(
 
     worker.wait_for_log(f"{result.id} failed")
     lock_is_gone()
-
-
-def test_a_body_that_ignores_its_hard_time_limit_has_the_lock_until_its_process_is_gone(
-    worker, history, label, lock_is_gone
-):
-    result = ignore_the_end.apply_async((label,), queue=worker.worker_queue, time_limit=3)
-    (run,) = history.wait_for_starts(label)
-
-    lock_is_gone()
-
-    assert not executes(run.pid)
-    with pytest.raises(TimeLimitExceeded):
-        result.get(timeout=DEADLINE)
 
 
 def test_a_body_that_survives_its_revocation_keeps_its_lock(

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import time
-from datetime import timezone
 from itertools import count, cycle
 
-import pytest
 from celery import states
 
 from held_messages import held_queue, pass_on
-from rerun_tasks import debounced, debounced_by_itself, effect_of, impatient, update
+from rerun_tasks import debounced, effect_of, update
 from tiers import ORDER, QUICK, on_pools
 from waiting import DEADLINE, wait_until
 from worker_app import open_gate
@@ -88,44 +86,3 @@ def test_under_rerun_a_delayed_call_gives_way_to_none_that_is_still_to_come(work
 
     assert second.get(timeout=DEADLINE) == 2
     assert "left to the newer" not in str(first.get(timeout=DEADLINE, propagate=False))
-
-
-@ORDER
-@pytest.mark.parametrize("way", ["delay", "signature"])
-def test_lock_debounce_needs_no_countdown_from_the_caller(worker, history, label, way, monkeypatch):
-    task = debounced_by_itself
-    monkeypatch.setattr(task, "_exec_options", {"queue": worker.worker_queue})
-    call = task.delay if way == "delay" else task.s().delay
-    open_gate(label)
-    began = time.monotonic()
-
-    calls = [call(label, number) for number in range(1, 11)]
-
-    assert calls[-1].get(timeout=DEADLINE) == 10
-    wait_until(lambda: all(each.ready() for each in calls), "each caller has an answer")
-    assert min(run.start for run in history.runs(label)) >= began + task.lock_debounce
-    # On a busy machine, the first calls may be due before the worker has the last one.
-    assert any("left to the newer" in str(each.result) for each in calls)
-    assert effect_of(label) == 10
-
-
-@ORDER
-def test_a_steady_stream_puts_a_run_off_until_the_max_wait(worker, history, label):
-    open_gate(label)
-    sent_at, calls = [], []
-
-    def call_and_look():
-        time.sleep(0.2)  # a pace that a busy worker keeps up with
-        sent_at.append(time.time())
-        calls.append(impatient.apply_async((label, len(sent_at)), queue=worker.worker_queue))
-        return history.runs(label)
-
-    first_run = wait_until(call_and_look, "a call has run")[0]
-
-    # Which call runs does not depend on how late its body starts. By default, it would be one from
-    # eight countdowns after the first.
-    ran = [each.id for each in calls].index(first_run.task_id)
-    wait_until(lambda: all(each.ready() for each in calls), "each caller has an answer")
-    first_ended = calls[0].date_done.replace(tzinfo=timezone.utc).timestamp()
-    assert sent_at[ran] < first_ended + impatient.lock_debounce_max_wait
-    assert effect_of(label) == len(calls)

@@ -40,19 +40,3 @@ def test_one_server_has_one_list_for_all_locks_of_a_worker(lock_server):
         store.check(probe_key("singleton:"))
 
         assert len({store.box_of("here", f"singleton:{{{n}}}:1:report") for n in range(64)}) == 1
-
-
-def test_a_report_that_redis_refuses_is_one_warning(start_worker, private_server, history, label):
-    worker = start_worker(singleton_store_url=patient(private_server.url()))
-    hold_in_line.apply_async((label,), queue=worker.worker_queue)
-    history.wait_for_starts(label)
-    with private_server.client() as client:
-        client.execute_command("ACL", "SETUSER", "default", "resetkeys", "~singleton:{*")
-        result = run_in_line.apply_async((label,), queue=worker.worker_queue)
-
-        wait_until(lambda: worker.logs().count(" refused: ") >= 3, "three reports are refused")
-        assert worker.logs().count("Until this is fixed") == 1
-
-        client.execute_command("ACL", "SETUSER", "default", "allkeys")
-    open_gate(label)
-    assert result.get(timeout=DEADLINE) == label

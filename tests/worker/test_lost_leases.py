@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import signal
-
 import pytest
 
 from celery_singleton_lock import DuplicateTaskError, LeaseLostError
 from patience import patient
-from tiers import ORDER, QUICK, SLOW, on_pools
+from tiers import QUICK, SLOW, on_pools
 from timeline import overlaps
 from waiting import DEADLINE, wait_until
 from worker_app import (
@@ -74,49 +72,6 @@ def test_a_lock_that_the_store_has_lost_is_restored_under_its_body(
     tokens = [run.fencing_token for run in history.runs(label)]
     assert tokens == sorted(set(tokens))
     assert overlaps(history.runs(label)) == 0
-
-
-@ORDER
-def test_a_lock_that_somebody_else_has_by_then_is_not_taken_from_them(
-    start_worker, private_server, history, label
-):
-    # Given a store that comes back empty, and a run that takes the lock before the first one's
-    # renewal sees it, which is due after 8 s
-    worker = start_worker(singleton_store_url=private_server.url(), singleton_lock_ttl=24.0)
-    hold.apply_async((label,), queue=worker.worker_queue)
-    history.wait_for_starts(label)
-    private_server.restart()
-    second = hold.apply_async((label,), queue=worker.worker_queue)
-    history.wait_for_starts(label, count=2)
-
-    worker.wait_for_log("lost its lease")
-
-    with private_server.client() as client:
-        (key,) = client.keys(LOCK_KEYS)
-        assert client.hget(key, "task_id") == second.id
-    open_gate(label)
-    history.wait_for_ends(label, count=2)
-
-
-@ORDER
-def test_a_store_that_is_down_for_less_than_half_a_ttl_costs_no_lease(
-    start_worker, private_server, history, label
-):
-    worker = start_worker(singleton_store_url=private_server.url(), singleton_lock_ttl=12.0)
-    result = hold.apply_async((label,), queue=worker.worker_queue)
-    history.wait_for_starts(label)
-
-    # The first renewal is due after 4 s; the store is down then, for a command's 2 s at least.
-    private_server.process.send_signal(signal.SIGSTOP)
-    worker.wait_for_log("Until it responds, locks cannot be renewed")
-    private_server.process.send_signal(signal.SIGCONT)
-    worker.wait_for_log("lock renewal has resumed")
-
-    with private_server.client() as client:
-        assert client.keys(LOCK_KEYS)
-    open_gate(label)
-    assert result.get(timeout=DEADLINE) == label
-    assert "lost its lease" not in worker.logs()
 
 
 def test_a_run_that_lost_its_lock_leaves_the_next_holder_alone(

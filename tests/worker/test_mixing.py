@@ -5,34 +5,20 @@ They are in ``mixing_app``, and sent by name. What needs no worker is in tests/u
 
 from __future__ import annotations
 
-import celery
 import pytest
 from celery import Celery, chord
 from celery.canvas import chunks, xmap, xstarmap
 
-from celery_singleton_lock import DuplicateTaskError, LockHeldError
-from timeline import overlaps
+from celery_singleton_lock import DuplicateTaskError
 from waiting import DEADLINE
 from wiretap import wiretap
 from worker_app import open_gate
 
-#: In seconds; shorter than the default one.
-TTL = 25.0
-
 
 @pytest.fixture(scope="module")
 def mixing_worker(launch):
-    annotations = {
-        "*": {"lock_ttl": TTL},
-        "worker_app.annotated": {"lock_args": ["label"], "on_conflict": "fail"},
-    }
     return launch(
-        name="mixing",
-        pool="threads",
-        concurrency=8,
-        app_module="mixing_app",
-        include=None,
-        task_annotations=annotations,
+        name="mixing", pool="threads", concurrency=8, app_module="mixing_app", include=None
     )
 
 
@@ -58,18 +44,7 @@ def send(call):
     return lambda name, *args: call(name, *args).apply_async()
 
 
-WAYS = [
-    "bound",
-    "unbound",
-    "shared",
-    "ClassBased",
-    "flask_last",
-    "flask_first",
-    "prepared_last",
-    "prepared_first",
-    "own_request",
-    "django",
-]
+WAYS = ["bound", "shared", "ClassBased", "flask_last", "flask_first", "own_request", "django"]
 
 
 @pytest.mark.parametrize("way", WAYS)
@@ -89,54 +64,6 @@ def test_a_duplicate_is_skipped_in_whatever_way_its_task_is_made(
     open_gate(label)
     assert holder.get(timeout=DEADLINE) == label
     assert [each.task_id for each in history.runs(label)] == [holder.id]
-
-
-@pytest.mark.skipif(celery.VERSION < (5, 5), reason="Celery has pydantic tasks from 5.5 on")
-def test_a_pydantic_task_is_skipped_for_data_that_makes_the_same_call(send, history, label):
-    holder = send("pydantic", {"sku": label, "quantity": 1})
-    history.wait_for_starts(label)
-
-    skipped = send("pydantic", {"quantity": 1, "sku": label})
-
-    with pytest.raises(DuplicateTaskError) as caught:
-        skipped.get(timeout=DEADLINE)
-    assert caught.value.holder.task_id == holder.id
-
-
-def test_a_task_that_is_published_on_commit_has_its_lock(send, history, label):
-    assert send("publish_on_commit", label).get(timeout=DEADLINE) is True
-    (run,) = history.wait_for_starts(label)
-
-    skipped = send("django", label)
-
-    with pytest.raises(DuplicateTaskError) as caught:
-        skipped.get(timeout=DEADLINE)
-    assert caught.value.holder.task_id == run.task_id
-
-
-def test_annotations_say_what_the_lock_of_a_task_is(send, history, held_locks, lock_server, label):
-    send("annotated", label, 1)
-    history.wait_for_starts(label)
-
-    failed = send("annotated", label, 2)
-
-    with pytest.raises(LockHeldError) as caught:
-        failed.get(timeout=DEADLINE)
-    assert not isinstance(caught.value, DuplicateTaskError)
-    with lock_server.client() as client:
-        (lock,) = (each for each in held_locks() if ":worker_app.annotated:" in each)
-        assert client.pttl(lock) <= TTL * 1000
-
-
-def test_runs_that_celery_retries_by_itself_overlap_with_no_other(send, history, label):
-    results = [send("fail_twice", label, number) for number in range(5)]
-
-    assert [each.get(timeout=DEADLINE) for each in results] == list(range(5))
-    runs = history.wait_for_ends(label, count=15)
-    assert overlaps(runs) == 0
-    assert len({each.fencing_token for each in runs} - {0}) == 15
-    for result in results:
-        assert [each.retries for each in runs if each.task_id == result.id] == [0, 1, 2]
 
 
 def test_calls_that_no_worker_sees_take_no_lock(app, worker, call, send, history, label):

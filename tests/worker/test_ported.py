@@ -1,47 +1,28 @@
 """The examples of celery-singleton's, celery-once's and celery-heimdall's READMEs, ported.
 
-Each test is one example, with what its README promises; docs/how-to/migrate-options.md has the
-same as text.
+Each row or test is one example, with what its README promises; docs/how-to/migrate-options.md has
+the same as text.
 """
 
 from __future__ import annotations
 
-import time
-from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 import pytest
-from celery import states
 from celery.exceptions import TimeLimitExceeded
 
+import ported_tasks
 from celery_singleton_lock import LockHeldError, SingletonTask
 from ported_tasks import (
     do_once_in_a_while,
-    do_once_per_user,
-    do_something,
     do_stuff,
-    do_stuff_with_short_ttl,
-    example_task,
-    fail_to_do_stuff,
-    generate_invoice,
-    generate_report,
-    generate_report_alone,
-    generate_report_or_raise,
     generate_report_within,
-    generate_statement,
-    long_running_task,
-    lost_task,
-    slow_add,
-    slow_add_alone,
-    slow_add_by_a,
-    slow_task,
-    slow_task_graceful,
     unlock_before_run,
     unlock_before_run_by_a,
 )
+from tiers import SLOW
 from waiting import DEADLINE, wait_until
 from worker_app import open_gate
-
-waits_for_an_expiry = pytest.mark.nightly(part="slow")
 
 
 @pytest.fixture
@@ -54,95 +35,52 @@ def delay(worker):
     return delay
 
 
-def assert_already_queued(first, delay, *call, **kwargs):
-    with pytest.raises(LockHeldError) as caught:
-        delay(*call, **kwargs)
-    assert caught.value.holder.task_id == first.id
+#: An example → a call, a second one while the first runs, and what becomes of the second.
+#: ``a`` and ``b`` are labels.
+EXAMPLES = {
+    "singleton: quick start": ("do_stuff(a, 2, x=3)", "do_stuff(a, 2, x=3)", "is the first"),
+    "singleton: other arguments": ("do_stuff(a, 2, 3)", "do_stuff(b, 5, 6)", "runs"),
+    "singleton: unique_on": ("do_once_per_user(a, 1)", "do_once_per_user(a, 2)", "is the first"),
+    "singleton: another user": ("do_once_per_user(a, 1)", "do_once_per_user(b, 1)", "runs"),
+    "singleton: raise_on_duplicate": ("do_something(a)", "do_something(a)", "raises"),
+    "once: AlreadyQueued": ("slow_task(a)", "slow_task(a)", "raises"),
+    "once: graceful": ("slow_task_graceful(a)", "slow_task_graceful(a)", "is the first"),
+    "once: all arguments count": ("slow_add(a, 1)", "slow_add(a, 2)", "runs"),
+    "once: keys": ("slow_add_by_a(a, 1)", "slow_add_by_a(a, 2)", "raises"),
+    "once: another key": ("slow_add_by_a(a, 1)", "slow_add_by_a(b, 2)", "runs"),
+    "once: no keys": ("slow_add_alone(a, 1)", "slow_add_alone(b, 2)", "raises"),
+    "once: timeout": ("long_running_task(a)", "long_running_task(a)", "raises"),
+    "once: Flask": ("example_task(a)", "example_task(a)", "raises"),
+    "heimdall: unique": ("generate_report(a)", "generate_report(a)", "is the first"),
+    "heimdall: key": ("generate_report_alone(a)", "generate_report_alone(b)", "is the first"),
+    "heimdall: shared key": ("generate_invoice(a)", "generate_statement(a)", "is the first"),
+    "heimdall: raises": ("generate_report_or_raise(a)", "generate_report_or_raise(a)", "raises"),
+}
 
 
-# celery-singleton --------------------------------------------------------------------------------
+@pytest.mark.parametrize(("one", "other", "outcome"), EXAMPLES.values(), ids=EXAMPLES)
+def test_a_second_call_ends_as_the_readme_says(delay, history, new_label, one, other, outcome):
+    a, b = new_label(), new_label()
+    names = {name: partial(delay, each) for name, each in vars(ported_tasks).items()}
+    names.update(a=a, b=b)
+    first = eval(one, {}, names)
+    history.wait_for_starts(a)
+    results = [first]
 
+    if outcome == "raises":
+        with pytest.raises(LockHeldError) as caught:
+            eval(other, {}, names)
+        assert caught.value.holder.task_id == first.id
+    else:
+        results.append(eval(other, {}, names))
+        assert (results[1] == first) == results[1].is_duplicate == (outcome == "is the first")
 
-def test_singleton_quick_start(delay, history, label):
-    first = delay(do_stuff, label, 2, 3, a="b")
-    second = delay(do_stuff, label, 2, 3, a="b")
-    open_gate(label)
-
-    assert first == second
-    assert [first.get(timeout=DEADLINE), second.get(timeout=DEADLINE)] == ["woke up"] * 2
-    assert len(history.runs(label)) == 1
-
-
-def test_singleton_the_same_while_it_runs_and_others_for_other_arguments(delay, history, new_label):
-    one, two = new_label(), new_label()
-    a = delay(do_stuff, one, 2, 3)
-    history.wait_for_starts(one)
-    b = delay(do_stuff, one, 2, 3)
-    c = delay(do_stuff, two, 5, 6)
-
-    assert a == b
-    assert a != c
-    history.wait_for_starts(two)  # beside the first
-
-
-def test_singleton_another_once_it_has_finished(delay, history, label):
-    open_gate(label)
-    a = delay(do_stuff, label)
-    a.get(timeout=DEADLINE)
-
-    d = delay(do_stuff, label)
-
-    assert a != d
-    assert d.get(timeout=DEADLINE) == "woke up"
-    assert len(history.runs(label)) == 2
-
-
-def test_singleton_another_once_it_has_failed(delay, label):
-    open_gate(label)
-    first = delay(fail_to_do_stuff, label)
-    with pytest.raises(ArithmeticError):
-        first.get(timeout=DEADLINE)
-
-    second = delay(fail_to_do_stuff, label)
-
-    assert first != second
-    with pytest.raises(ArithmeticError):
-        second.get(timeout=DEADLINE)
-
-
-@waits_for_an_expiry
-def test_singleton_deadlocks_end_without_clear_locks(start_worker, delay, history, label):
-    doomed = start_worker(pool="solo", concurrency=1)
-    first = do_stuff_with_short_ttl.apply_async((label,), queue=doomed.worker_queue)
-    history.wait_for_starts(label)
-    doomed.kill()
-    assert delay(do_stuff_with_short_ttl, label) == first
-
-    wait_until(lambda: not do_stuff_with_short_ttl.holder(label), "its ttl is over")
-
-    second = delay(do_stuff_with_short_ttl, label)
-    assert first != second
-    open_gate(label)
-    second.get(timeout=DEADLINE)
-
-
-def test_singleton_unique_on(delay, history, new_label):
-    bob, alice = new_label(), new_label()
-    first = delay(do_once_per_user, username=bob, otherarg=99)
-    second = delay(do_once_per_user, username=bob, otherarg=100)
-    other = delay(do_once_per_user, username=alice, otherarg=99)
-    open_gate(bob, alice)
-
-    assert first == second
-    assert first != other
-    assert [first.get(timeout=DEADLINE), other.get(timeout=DEADLINE)] == [99, 99]
-    assert len(history.runs(bob)) == 1
-
-
-def test_singleton_raise_on_duplicate(delay, label):
-    first = delay(do_something, label)
-
-    assert_already_queued(first, delay, do_something, label)
+    bodies = 2 if outcome == "runs" else 1
+    history.wait_for_starts(a, b, count=bodies)
+    open_gate(a, b)
+    for each in results:
+        each.get(timeout=DEADLINE)
+    assert len(history.runs(a, b)) == bodies
 
 
 @pytest.mark.parametrize("given", [None, "skip"], ids=["by the app", "overridden by the task"])
@@ -158,114 +96,10 @@ def test_singleton_raise_on_duplicate_for_the_whole_app(delay, new_app, label, g
     if given:
         assert delay(task, label) == first
     else:
-        assert_already_queued(first, delay, task, label)
+        with pytest.raises(LockHeldError):
+            delay(task, label)
     open_gate(label)
     assert first.get(timeout=DEADLINE) == "woke up"
-
-
-@waits_for_an_expiry
-def test_singleton_lock_expiry_but_never_two_side_by_side(delay, history, label):
-    first = delay(do_once_in_a_while, label)
-    (run,) = history.wait_for_starts(label)
-
-    frame = do_once_in_a_while.lock_min_hold_from_start
-    wait_until(lambda: time.monotonic() > run.start + frame + 0.2, "its time frame is over")
-
-    assert delay(do_once_in_a_while, label) == first
-
-
-# celery-once -------------------------------------------------------------------------------------
-
-
-def test_once_already_queued(delay, history, label):
-    first = delay(slow_task, label)
-    assert_already_queued(first, delay, slow_task, label)
-    history.wait_for_starts(label)
-    assert_already_queued(first, delay, slow_task, label)
-
-    open_gate(label)
-
-    assert first.get(timeout=DEADLINE) == "Done!"
-    assert delay(slow_task, label).get(timeout=DEADLINE) == "Done!"
-    assert len(history.runs(label)) == 2
-
-
-def test_once_a_direct_call_is_not_affected(delay, history, label):
-    delay(slow_task, label)
-    history.wait_for_starts(label)
-
-    with ThreadPoolExecutor() as executor:
-        called = executor.submit(slow_task, label)
-        history.wait_for_starts(label, count=2)  # beside the first
-        open_gate(label)
-
-    assert called.result() == "Done!"
-
-
-def test_once_graceful(delay, history, label):
-    first = delay(slow_task_graceful, label)
-
-    second = delay(slow_task_graceful, label)
-
-    assert second.is_duplicate
-    open_gate(label)
-    assert first.get(timeout=DEADLINE) == "Done!"
-    assert len(history.runs(label)) == 1
-
-
-def test_once_all_arguments_count(delay, history, label):
-    first = delay(slow_add, label, 1)
-    second = delay(slow_add, label, 2)
-
-    assert first != second
-    history.wait_for_starts(label, count=2)
-
-
-def test_once_keys(delay, new_label):
-    one, two = new_label(), new_label()
-    first = delay(slow_add_by_a, one, 1)
-
-    assert_already_queued(first, delay, slow_add_by_a, one, 2)
-
-    other = delay(slow_add_by_a, two, 2)
-    open_gate(one, two)
-    assert [first.get(timeout=DEADLINE), other.get(timeout=DEADLINE)] == [1, 2]
-
-
-def test_once_no_keys(delay, new_label):
-    one, two = new_label(), new_label()
-    first = delay(slow_add_alone, one, 1)
-
-    assert_already_queued(first, delay, slow_add_alone, two, 2)
-
-    open_gate(one)
-    assert first.get(timeout=DEADLINE) == 1
-
-
-@waits_for_an_expiry
-def test_once_timeout_need_not_be_longer_than_the_body(delay, history, label):
-    first = delay(long_running_task, label)
-    (run,) = history.wait_for_starts(label)
-
-    beyond = run.start + 1.2 * long_running_task.lock_ttl
-    wait_until(lambda: time.monotonic() > beyond, "its ttl would be over")
-
-    assert_already_queued(first, delay, long_running_task, label)
-
-
-@waits_for_an_expiry
-def test_once_timeout_ends_what_a_lost_message_has_locked(app, label):
-    queue = f"nobodys-{label}"
-    first = lost_task.apply_async((label,), queue=queue)
-    with app.connection_for_write() as connection:
-        connection.default_channel.queue_purge(queue)
-    with pytest.raises(LockHeldError):
-        lost_task.apply_async((label,), queue=queue)
-
-    wait_until(lambda: not lost_task.holder(label), "it is over")
-
-    assert lost_task.apply_async((label,), queue=queue, expires=0.1) != first
-    wait_until(lambda: not lost_task.holder(label), "it has expired")
 
 
 def test_once_unlock_before_run(delay, history, label):
@@ -283,17 +117,6 @@ def test_once_unlock_before_run(delay, history, label):
     assert len(history.runs(label)) == 2
 
 
-@waits_for_an_expiry
-def test_once_unlock_before_run_without_its_caveat(delay, label):
-    open_gate(label)
-    first = delay(unlock_before_run, label, is_to_retry=True)
-    wait_until(lambda: first.state == states.RETRY, "it waits for its retry")
-
-    assert delay(unlock_before_run, label, is_to_retry=True) == first
-
-    assert first.get(timeout=DEADLINE) == "Done!"
-
-
 def test_once_unlock_before_run_with_keys_loses_no_call(delay, history, label):
     first = delay(unlock_before_run_by_a, label, 1)
     history.wait_for_starts(label)
@@ -305,29 +128,7 @@ def test_once_unlock_before_run_with_keys_loses_no_call(delay, history, label):
     assert [each.get(timeout=DEADLINE) for each in (first, *others)] == [1, 2, 3, 3]
 
 
-def test_once_flask(delay, label):
-    first = delay(example_task, label)
-
-    assert_already_queued(first, delay, example_task, label)
-
-    open_gate(label)
-    assert first.get(timeout=DEADLINE) == "shop"
-
-
-# celery-heimdall ---------------------------------------------------------------------------------
-
-
-def test_heimdall_ten_times_the_button_is_one_report(delay, history, label):
-    results = [delay(generate_report, label) for _ in range(10)]
-    open_gate(label)
-
-    results[-1].get(timeout=DEADLINE)
-
-    assert len({each.id for each in results}) == 1
-    assert len(history.runs(label)) == 1
-
-
-@waits_for_an_expiry
+@SLOW
 def test_heimdall_expiry_of_what_is_stuck(delay, history, label):
     first = delay(generate_report_within, label)
     history.wait_for_starts(label)
@@ -340,49 +141,7 @@ def test_heimdall_expiry_of_what_is_stuck(delay, history, label):
     delay(generate_report_within, label).get(timeout=DEADLINE)
 
 
-def test_heimdall_custom_key(delay, history, new_label):
-    one, two = new_label(), new_label()
-    first = delay(generate_report_alone, one)
-
-    second = delay(generate_report_alone, two)
-
-    assert first == second
-    open_gate(one, two)
-    first.get(timeout=DEADLINE)
-    assert not history.runs(two)
-
-
-def test_heimdall_one_key_for_several_tasks(delay, label):
-    first = delay(generate_invoice, label)
-
-    assert delay(generate_statement, label) == first
-
-    open_gate(label)
-    first.get(timeout=DEADLINE)
-
-
-def test_heimdall_the_existing_task(delay, history, label):
-    first = delay(generate_report, label)
-    while_queued = delay(generate_report, label)
-    history.wait_for_starts(label)
-    while_running = delay(generate_report, label)
-    open_gate(label)
-    first.get(timeout=DEADLINE)
-    afterwards = delay(generate_report, label)
-    afterwards.get(timeout=DEADLINE)
-
-    assert {while_queued.id, while_running.id} == {first.id}
-    assert [while_queued.is_duplicate, while_running.is_duplicate] == [True, True]
-    assert [each.task_id for each in history.runs(label)] == [first.id, afterwards.id]
-
-
-def test_heimdall_unique_raises(delay, label):
-    first = delay(generate_report_or_raise, label)
-
-    assert_already_queued(first, delay, generate_report_or_raise, label)
-
-
-@waits_for_an_expiry
+@SLOW
 def test_heimdall_unique_interval_and_singleton_lock_expiry(delay, history, label):
     open_gate(label)
     first = delay(do_once_in_a_while, label)

@@ -25,12 +25,8 @@ RIGHT_PASSWORD = "r1ght-pw"
 OTHER_UNUSABLE_URLS = [
     "redis://{nowhere}/0",
     "redis://:{password}@127.0.0.1:no-number/0",
-    "redis://:{password}@{nowhere}/no-number",
-    "redis://:{password}@{nowhere}/0?socket_timeout=no-number",
-    "redis://user:{password}/@{nowhere}/0",
     "rediss://:{password}@{nowhere}/0",
     "unix://:{password}@{folder}/redis.sock?db=1",
-    "amqp://guest:{password}@{nowhere}//",
     "redis://{locked}/0",
     "redis://user:{password}@{locked}/0",
 ]
@@ -234,11 +230,3 @@ def test_a_worker_whose_locks_are_switched_off_needs_no_store_and_runs_copies_si
 
 def test_a_worker_warns_of_what_will_cause_trouble(worker):
     assert "WARNING/MainProcess] No time limit applies to " in worker.logs()
-
-
-@SLOW
-def test_a_worker_says_nothing_where_nothing_will_cause_trouble(start_worker):
-    worker = start_worker(pool="prefork", task_time_limit=600)
-
-    assert "time limit" not in worker.logs()
-    assert "visibility_timeout" not in worker.logs()

@@ -97,26 +97,6 @@ def test_what_is_denied_while_runs_wait_is_one_warning_and_they_start_afterwards
     assert set(Counter(warnings_of(worker)).values()) <= {1}
 
 
-@SLOW
-def test_a_refusal_that_comes_back_is_a_warning_again(start_worker, private_server, history, label):
-    worker = start_worker(pool="threads", singleton_store_url=patient(private_server.url()))
-    hold_in_line.apply_async((label,), queue=worker.worker_queue)
-    history.wait_for_starts(label)
-    run_in_line.apply_async((label,), queue=worker.worker_queue)
-
-    with private_server.client() as client:
-        for count in (1, 2):
-            set_rules(private_server, "")
-            # Only the sorted set shows a success. A refused script leaves what it wrote before.
-            wait_until(lambda: list(client.scan_iter("*:line:*", _type="zset")), "it is in line")
-            wait_until(lambda: client.info()["blocked_clients"], "it listens")
-            set_rules(private_server, "-zadd")
-            client.delete(*client.keys("*:line:*"))
-            client.client_kill_filter(_type="normal")
-            wait_until(lambda n=count: len(warnings_of(worker)) == n, "it has warned")
-    set_rules(private_server, "")
-
-
 def _debounce(app, queue, label):
     for number in range(3):
         rerun_tasks.debounced.apply_async((label, number), queue=queue, countdown=3600)

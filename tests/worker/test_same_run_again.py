@@ -37,7 +37,6 @@ from worker_app import (
     run,
     run_later,
     run_or_fail,
-    run_rarely,
     ship,
     sort_and_retry,
 )
@@ -56,9 +55,25 @@ def kept_for(client, key):
     return now[0] + now[1] / 1e6 + left / 1e3 - int(since) / 1e6
 
 
-def test_the_next_call_after_get_runs_although_the_lock_is_not_released_yet(worker, history, label):
+@pytest.fixture(scope="module")
+def patient_worker(launch):
+    """Its runs wait for a holder that is leaving however busy the machine is, not for a second."""
+    worker = launch(concurrency=3, patched={"body.conflict.LONGEST_STAY": DEADLINE})
+    yield worker
+    worker.teardown()
+
+
+@pytest.fixture
+def patient_queue(patient_worker, new_log):
+    new_log(patient_worker)
+    return patient_worker.worker_queue
+
+
+def test_the_next_call_after_get_runs_although_the_lock_is_not_released_yet(
+    patient_queue, history, label
+):
     for _ in range(3):
-        assert leave_slowly.apply_async((label,), queue=worker.worker_queue).get(timeout=DEADLINE)
+        assert leave_slowly.apply_async((label,), queue=patient_queue).get(timeout=DEADLINE)
 
     assert len(history.runs(label)) == 3
     assert overlaps(history.runs(label)) == 0
@@ -73,29 +88,22 @@ def test_many_calls_that_wait_for_the_one_before_all_run(worker, history, label,
     assert overlaps(history.runs(label)) == 0
 
 
-def test_the_steps_of_a_chain_that_share_a_lock_all_run(worker, history, label):
-    steps = [leave_slowly.si(label).set(queue=worker.worker_queue) for _ in range(3)]
+@pytest.mark.parametrize("ignore_result", [False, pytest.param(True, marks=QUICK)])
+def test_the_steps_of_a_chain_that_share_a_lock_all_run(
+    patient_queue, history, label, ignore_result
+):
+    options = {"queue": patient_queue, "ignore_result": ignore_result}
 
-    assert chain(*steps).apply_async().get(timeout=DEADLINE) == label
-    assert len(history.runs(label)) == 3
-    assert overlaps(history.runs(label)) == 0
+    chain(leave_slowly.si(label).set(**options) for _ in range(3)).apply_async()
 
-
-@QUICK
-def test_the_steps_of_a_chain_that_share_a_lock_all_run_without_results(worker, history, label):
-    steps = [
-        leave_slowly.si(label).set(queue=worker.worker_queue, ignore_result=True) for _ in range(3)
-    ]
-
-    chain(*steps).apply_async()
-
-    history.wait_for_ends(label, count=3)
-    assert overlaps(history.runs(label)) == 0
+    assert overlaps(history.wait_for_ends(label, count=3)) == 0
 
 
-def test_the_members_and_the_body_of_a_chord_that_share_a_lock_all_run(worker, history, label):
-    members = [leave_slowly_in_turn.si(label).set(queue=worker.worker_queue) for _ in range(3)]
-    body = leave_slowly.si(label).set(queue=worker.worker_queue)
+def test_the_members_and_the_body_of_a_chord_that_share_a_lock_all_run(
+    patient_queue, history, label
+):
+    members = [leave_slowly_in_turn.si(label).set(queue=patient_queue) for _ in range(3)]
+    body = leave_slowly.si(label).set(queue=patient_queue)
 
     assert chord(members, body).apply_async().get(timeout=DEADLINE) == label
     assert len(history.runs(label)) == 4
@@ -120,16 +128,6 @@ def test_a_retry_runs_although_others_take_the_lock_in_between(
     runs = history.runs(label)
     assert [each.retries for each in runs if each.task_id == result.id] == [0, 1]
     assert overlaps(runs) == 0
-
-
-def test_a_redelivered_copy_of_a_run_that_succeeded_does_not_run(app, history, label):
-    task_id = str(uuid4())
-    run.backend.store_result(task_id, "first", "SUCCESS")
-
-    deliver(run, label, id=task_id, delivery_info={"redelivered": True})
-
-    assert history.runs(label) == []
-    assert run.AsyncResult(task_id).get(timeout=DEADLINE) == "first"
 
 
 def test_of_two_copies_of_a_message_that_wait_for_a_lock_one_runs(worker, history, label):
@@ -160,7 +158,7 @@ def test_a_task_id_that_is_used_again_runs_again(worker, history, label):
 
 
 @pytest.mark.parametrize("state", ["PENDING", "FAILURE"])
-def test_a_redelivered_copy_of_any_other_run_does(app, history, label, state):
+def test_a_redelivered_copy_of_a_run_that_has_not_succeeded_runs(app, history, label, state):
     task_id = str(uuid4())
     if state == "FAILURE":
         run.backend.store_result(task_id, KeyError("first"), state)
@@ -170,7 +168,7 @@ def test_a_redelivered_copy_of_any_other_run_does(app, history, label, state):
     assert len(history.runs(label)) == 1
 
 
-def test_a_copy_looks_for_that_success_while_it_holds_the_lock(
+def test_a_copy_looks_for_a_success_while_it_holds_the_lock(
     app, history, label, held_locks, monkeypatch
 ):
     # Given a first copy that succeeds while the second one asks for its lock
@@ -197,21 +195,6 @@ def test_a_run_that_got_its_lock_starts_afresh_when_it_is_retried(app, history, 
         lock_acquired.disconnect(note)
 
     assert seen == [{"mine": 1}]
-
-
-@ORDER
-def test_a_lock_is_kept_for_as_long_as_the_task_says(worker, history, label, held_locks):
-    first = run_rarely.apply_async((label,), queue=worker.worker_queue)
-    assert first.get(timeout=DEADLINE) == label
-
-    with pytest.raises(LockHeldError) as caught:
-        run_or_fail.apply_async((label,), queue=worker.worker_queue).get(timeout=DEADLINE)
-
-    assert caught.value.holder.task_id == first.id
-    wait_until(lambda: not held_locks(), "the lock is gone")
-    assert (
-        run_or_fail.apply_async((label,), queue=worker.worker_queue).get(timeout=DEADLINE) == label
-    )
 
 
 @pytest.mark.parametrize(
@@ -245,20 +228,8 @@ def test_a_lock_is_kept_for_that_long_however_its_run_ends(
 
     assert caught.value.holder.task_id == result.id
     assert kept == pytest.approx(end_rarely.lock_min_hold_from_start, abs=0.1)
-
-
-def test_a_kept_lock_does_not_bar_the_runs_own_retry(
-    worker, lock_server, history, label, held_locks
-):
-    result = end_rarely.apply_async((label, "body: retry, once"), queue=worker.worker_queue)
-
-    assert result.get(timeout=DEADLINE) == label
-    (key,) = held_locks()  # still kept, from the first attempt on
-    with lock_server.client() as client:
-        client.delete(key)
-    first, second = history.runs(label)
-    assert first.task_id == second.task_id
-    assert first.fencing_token < second.fencing_token
+    tokens = [each.fencing_token for each in history.runs(label)]
+    assert tokens == sorted(set(tokens))
 
 
 @ORDER

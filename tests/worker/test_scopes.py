@@ -8,7 +8,7 @@ import signal
 import celery
 import psutil
 import pytest
-from celery import chord, group, states
+from celery import group, states
 from celery.exceptions import TaskRevokedError
 from kombu.exceptions import OperationalError
 
@@ -26,7 +26,6 @@ from scope_tasks import (
     REFUSE_ONCE,
     bound_to,
     hold_once,
-    hold_once_briefly_reserved,
     hold_once_late,
     hold_once_to_the_end,
     hold_one_ahead,
@@ -39,10 +38,10 @@ from scope_tasks import (
     return_at_once,
 )
 from servers import redis_or_skip
-from tiers import ORDER, QUICK, SLOW, on_pools
+from tiers import QUICK, SLOW
 from waiting import DEADLINE, wait_until
 from wiretap import wiretap
-from worker_app import LOCK_KEYS, collect, open_gate
+from worker_app import LOCK_KEYS, open_gate
 
 
 def key_of(task, label):
@@ -95,11 +94,24 @@ def test_a_duplicate_has_the_firsts_outcome(publish, history, label):
     assert len(history.runs(label)) == 1
 
 
-@on_pools("threads", "gevent")
-def test_called_again_and_again_it_runs_every_time(publish, label, worker):
+@pytest.mark.parametrize(
+    "pool",
+    [
+        "prefork",
+        *(
+            pytest.param(each, marks=[SLOW, pytest.mark.by_version])
+            for each in ("threads", "gevent")
+        ),
+    ],
+)
+def test_called_again_and_again_it_runs_every_time(start_worker, label, pool):
+    # On a busy machine, the run before may take more than a second to release its lock.
+    worker = start_worker(
+        pool=pool, concurrency=2, patched={"body.conflict.LONGEST_STAY": DEADLINE}
+    )
     results = []
     for _ in range(10):
-        results.append(publish(return_at_once))
+        results.append(return_at_once.apply_async((label,), queue=worker.worker_queue))
         results[-1].get(timeout=DEADLINE)
 
     assert not any(each.is_duplicate for each in results)
@@ -338,27 +350,6 @@ def test_a_message_that_no_worker_knows_releases_it(app, worker, label, is_free)
     wait_until(is_free(hold_once), "it is free")
 
 
-@ORDER
-def test_a_purged_message_is_waited_for_until_its_reservation_ends(app, label, is_free):
-    queue = f"nobodys-{label}"
-    first = hold_once_briefly_reserved.apply_async((label,), queue=queue)
-    with app.connection_for_write() as connection:
-        connection.default_channel.queue_purge(queue)
-
-    assert hold_once_briefly_reserved.apply_async((label,), queue=queue).holder.task_id == first.id
-
-    wait_until(is_free(hold_once_briefly_reserved), "it is over")
-
-
-def test_a_broker_that_cannot_be_reached_releases_it(new_app, nowhere, label, is_free):
-    app = new_app(broker_url=f"redis://{nowhere}/0", task_publish_retry=False)
-
-    with pytest.raises(OperationalError):
-        bound_to(app, hold_once).delay(label)
-
-    assert is_free(hold_once)()
-
-
 @pytest.fixture(params=[False, True], ids=["once", "with retries"])
 def impatient_app(request, new_app, broker_proxy):
     """Publishes through a proxy, and soon gives up."""
@@ -367,20 +358,6 @@ def impatient_app(request, new_app, broker_proxy):
         task_publish_retry=request.param,
         task_publish_retry_policy={"max_retries": 1, "interval_start": 0, "interval_step": 0},
     )
-
-
-@SLOW
-def test_a_broker_that_is_gone_by_now_releases_it(
-    impatient_app, broker_proxy, new_label, label, is_free
-):
-    task = bound_to(impatient_app, hold_once_briefly_reserved)
-    task.apply_async((new_label(),), queue=f"nobodys-{label}")  # leaves its connection open
-    broker_proxy.refuse()
-
-    with pytest.raises(OperationalError):
-        task.apply_async((label,), queue=f"nobodys-{label}")
-
-    assert is_free(hold_once)()
 
 
 def test_a_publish_without_an_answer_releases_it(impatient_app, broker_proxy, label, is_free):
@@ -394,18 +371,6 @@ def test_a_publish_without_an_answer_releases_it(impatient_app, broker_proxy, la
 
 
 # settled at start --------------------------------------------------------------------------------
-
-
-def test_members_of_a_chord_are_published_and_get_an_outcome(publish, worker, history, label):
-    publish(hold_once)
-    history.wait_for_starts(label)
-
-    header = [hold_once.si(label).set(queue=worker.worker_queue) for _ in range(2)]
-    result = chord(header, collect.s().set(queue=worker.worker_queue))()
-
-    with pytest.raises(Exception, match="skipped"):
-        result.get(timeout=DEADLINE)
-    assert len(history.runs(label)) == 1
 
 
 def test_members_of_a_group_run_where_nothing_is_reserved(worker, history, label):

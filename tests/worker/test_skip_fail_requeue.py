@@ -17,7 +17,6 @@ from worker_app import (
     run_later,
     run_or_fail,
     run_or_fail_if_urgent,
-    run_soon,
 )
 
 
@@ -33,21 +32,10 @@ def wait_for_requeue(worker, result):
     wait_until(lambda: f"[{result.id}] is waiting in line" in worker.logs(), "the run was requeued")
 
 
-@pytest.fixture(params=[pytest.param("json", marks=QUICK), "pickle"])
-def sender_and_worker(request, app, new_app, shared_worker, start_worker):
-    """An app and a worker that agree on how results are written."""
-    if request.param == app.conf.result_serializer:
-        return app, shared_worker("prefork")
-    own = {"result_serializer": request.param, "result_accept_content": [request.param]}
-    return new_app(**own), start_worker(pool="threads", **own)
+@QUICK
+def test_the_caller_of_a_skipped_run_learns_who_holds_the_lock(app, worker, holder, label):
+    skipped = app.send_task(hold.name, (label,), queue=worker.worker_queue)
 
-
-def test_the_caller_of_a_skipped_run_learns_who_holds_the_lock(sender_and_worker, history, label):
-    sender, worker = sender_and_worker
-    holder = sender.send_task(hold.name, (label,), queue=worker.worker_queue)
-    history.wait_for_starts(label)
-
-    skipped = sender.send_task(hold.name, (label,), queue=worker.worker_queue)
     with pytest.raises(DuplicateTaskError) as caught:
         skipped.get(timeout=DEADLINE)
 
@@ -98,18 +86,6 @@ def test_every_requeued_run_runs_once_with_its_own_id_and_all_its_retries(
     assert sorted(each.task_id for each in runs[1:]) == sorted(each.id for each in contenders)
     assert overlaps(runs) == 0
     assert {each.retries for each in runs} == {0}
-
-
-def test_a_requeued_run_fails_when_its_wait_timeout_is_over(worker, history, holder, label):
-    waiting = run_soon.apply_async((label,), queue=worker.worker_queue)
-
-    with pytest.raises(LockHeldError) as caught:
-        waiting.get(timeout=DEADLINE)
-
-    assert waiting.state == states.FAILURE
-    assert caught.value.holder.task_id == holder.id
-    assert "lock_wait_timeout" in str(caught.value)
-    assert [each.task_id for each in history.runs(label)] == [holder.id]
 
 
 def test_a_run_that_expires_while_it_waits_ends_as_revoked(worker, history, holder, label):

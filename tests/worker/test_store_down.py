@@ -13,26 +13,6 @@ from waiting import DEADLINE, wait_until
 from worker_app import run, run_late
 
 OUTAGE_WARNING = "Until it recovers, tasks are requeued"
-#: So long a run waits for an answer. The broker has to be gone by then, or the run is requeued.
-ASKED_FOR = "?socket_timeout=8"
-
-
-@pytest.fixture
-def send(app, broker_server):
-    """Publishes to that broker."""
-
-    def send(task, label, worker):
-        with app.connection(broker_server.url()) as connection:
-            task.apply_async((label,), queue=worker.worker_queue, connection=connection)
-
-    return send
-
-
-def wait_for_acknowledgement(worker, broker_server):
-    """Until the run is in its slot, and nowhere else."""
-    wait_until(lambda: "received" in worker.logs(), "it is received")
-    with broker_server.client() as client:
-        wait_until(lambda: not client.exists("unacked"), "the message is acknowledged")
 
 
 @pytest.mark.promised("the primary dies", "one server")
@@ -72,41 +52,45 @@ def test_a_store_that_takes_commands_and_does_not_answer_loses_no_run(
     wait_until(lambda: not held_locks(), "the lock is gone")
 
 
-def test_with_the_broker_down_too_a_run_waits_in_its_slot(
-    start_worker, private_server, broker_server, send, history, label
-):
+@pytest.fixture
+def stranded_worker(app, start_worker, private_server, broker_server, label):
+    """Has a run in its slot, and nowhere else, while its store and its broker are down."""
     worker = start_worker(
         concurrency=1,
-        singleton_store_url=private_server.url() + ASKED_FOR,
+        singleton_store_url=patient(private_server.url()),
         broker_url=broker_server.url(),
     )
+    # The store only hangs at first: a run that learns of the outage before the broker is gone
+    # would be requeued.
     private_server.process.send_signal(signal.SIGSTOP)
     try:
-        send(run, label, worker)
-        wait_for_acknowledgement(worker, broker_server)
+        with app.connection(broker_server.url()) as connection:
+            run.apply_async((label,), queue=worker.worker_queue, connection=connection)
+        worker.wait_for_log("received")
+        with broker_server.client() as client:
+            wait_until(lambda: not client.exists("unacked"), "the message is acknowledged")
         broker_server.kill()
-        worker.wait_for_log(OUTAGE_WARNING)
-        assert history.runs(label) == []
     finally:
-        private_server.process.send_signal(signal.SIGCONT)
+        private_server.kill()
+    worker.wait_for_log(OUTAGE_WARNING)
+    return worker
+
+
+def test_with_the_broker_down_too_a_run_waits_in_its_slot(
+    stranded_worker, private_server, history, label
+):
+    assert history.runs(label) == []
+
+    private_server.restart()
 
     history.wait_for_ends(label)
 
 
 @SLOW
 def test_a_worker_that_waits_for_both_shuts_down_and_logs_what_early_acknowledgement_loses(
-    start_worker, private_server, broker_server, send, history, label
+    stranded_worker, history, label
 ):
-    worker = start_worker(
-        concurrency=1,
-        singleton_store_url=private_server.url() + ASKED_FOR,
-        broker_url=broker_server.url(),
-    )
-    private_server.process.send_signal(signal.SIGSTOP)
-    send(run, label, worker)
-    wait_for_acknowledgement(worker, broker_server)
-    broker_server.kill()
-    worker.wait_for_log(OUTAGE_WARNING)
+    worker = stranded_worker
 
     worker.container.kill("SIGTERM")
     worker.wait_for_log("is lost")

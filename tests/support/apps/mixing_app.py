@@ -1,21 +1,18 @@
 """An app whose task class is SingletonTask, with tasks made in every other way there is.
 
 Run by workers, never imported by the tests: its shared task, and Django's settings, would be
-there for all of them. Nor are annotations strings here: Celery 5.5 reads no such ones.
+there for all of them.
 """
 
 import json
 import os
-import time
 
-from celery import Celery, Task, current_task, shared_task
+from celery import Celery, Task, shared_task
 from celery.worker.request import Request
-from django.db import transaction
 from flask import Flask, current_app
 
 from celery_singleton_lock import SingletonTask
 from celery_singleton_lock.django import DjangoSingletonTask
-from orders import Order
 from worker_app import ENVIRONMENT_VARIABLE, _recorded, _wait_at_gate
 
 os.environ["DJANGO_SETTINGS_MODULE"] = "django_settings"  # as the manage.py of a project does
@@ -43,11 +40,6 @@ def bound(self, label):
     return _hold(self, label)
 
 
-@app.task
-def unbound(label):
-    return _hold(current_task, label)
-
-
 @shared_task(bind=True)
 def shared(self, label):
     return _hold(self, label)
@@ -57,11 +49,6 @@ def shared(self, label):
 class ClassBased(SingletonTask):
     def run(self, label):
         return _hold(self, label)
-
-
-@app.task(bind=True, pydantic=True)
-def pydantic(self, order: Order):
-    return _hold(self, order.sku)
 
 
 class FlaskTask(Task):
@@ -89,39 +76,6 @@ flask_last = app.task(base=FlaskLast, bind=True, name="worker_app.flask_last")(_
 flask_first = app.task(base=FlaskFirst, bind=True, name="worker_app.flask_first")(_hold_in_context)
 
 
-class PreparingTask(Task):
-    """Prepares its runs, and tidies up after them."""
-
-    def before_start(self, task_id, args, kwargs):
-        self.request.is_prepared = True
-        super().before_start(task_id, args, kwargs)
-
-    def after_return(self, *args):
-        del self.request.is_prepared
-        super().after_return(*args)
-
-
-class PreparingLast(SingletonTask, PreparingTask):
-    pass
-
-
-class PreparingFirst(PreparingTask, SingletonTask):
-    pass
-
-
-def _hold_prepared(self, label):
-    assert self.request.is_prepared
-    return _hold(self, label)
-
-
-prepared_last = app.task(base=PreparingLast, bind=True, name="worker_app.prepared_last")(
-    _hold_prepared
-)
-prepared_first = app.task(base=PreparingFirst, bind=True, name="worker_app.prepared_first")(
-    _hold_prepared
-)
-
-
 class MarkingRequest(Request):
     """Somebody's own request class."""
 
@@ -139,36 +93,6 @@ def own_request(self, label):
 @app.task(base=DjangoSingletonTask, bind=True)
 def django(self, label):
     return _hold(self, label)
-
-
-@app.task(base=Task)
-def publish_on_commit(label):
-    """Returns whether Django's transaction was still open when it asked for that."""
-    with transaction.atomic():
-        django.delay_on_commit(label)
-        return transaction.get_connection().in_atomic_block
-
-
-@app.task(bind=True)
-def annotated(self, label, number):
-    """What is said of its lock is said by the setting ``task_annotations``."""
-    return _hold(self, label)
-
-
-@app.task(
-    bind=True,
-    lock_args="label",
-    on_conflict="wait",
-    autoretry_for=(KeyError,),
-    max_retries=2,
-    default_retry_delay=0,
-)
-def fail_twice(self, label, number):
-    with _recorded(self, label):
-        time.sleep(0.05)
-        if self.request.retries < 2:
-            raise KeyError
-    return number
 
 
 @app.task(bind=True, lock_name="worker_app.bound")

@@ -199,17 +199,9 @@ def _ignore_the_end(self: Any, label: str) -> None:
             continue
 
 
-@by_label
-def ignore_the_end(self, label):
-    """As ``hold``, and swallows what would end it once it has had its effect."""
-    with _recorded(self, label):
-        _ignore_the_end(self, label)
-    return label
-
-
 @by_label(lock_ttl=SHORT_TTL)
 def ignore_the_end_beyond_ttl(self, label):
-    """As ``ignore_the_end``, with renewals that a test can wait for."""
+    """As ``hold_beyond_ttl``, and swallows what would end it once it has had its effect."""
     with _recorded(self, label):
         _ignore_the_end(self, label)
     return label
@@ -251,14 +243,6 @@ def leave_slowly(self, label):
 @by_label(base=SlowToLeave, on_conflict="wait")
 def leave_slowly_in_turn(self, label):
     with _recorded(self, label):
-        return label
-
-
-@by_label(lock_min_hold_from_start=10, on_conflict="skip")
-def run_rarely(self, label, is_to_retry=False):
-    with _recorded(self, label):
-        if is_to_retry and self.request.retries == 0:
-            raise self.retry(countdown=0)
         return label
 
 
@@ -505,20 +489,6 @@ def share_after_retry(self, label):
         if self.request.retries == 0:
             raise self.retry(countdown=1)
     return "shared"
-
-
-class InContext(Task):
-    """As Flask's documentation has it: bodies run in a context."""
-
-    def __call__(self, *args, **kwargs):
-        return ["in context", self.run(*args, **kwargs)]
-
-
-@by_label(base=type("Both", (SingletonTask, InContext), {}), on_conflict="join")
-def share_in_context(self, label):
-    with _recorded(self, label):
-        _wait_at_gate(label)
-    return label
 
 
 def fail_if_urgent(conflict: Conflict) -> str:

@@ -38,19 +38,6 @@ def do_stuff(self, *args, **kwargs):
     return _run(self, args[0], "woke up")
 
 
-@ported("fail_to_do_stuff")
-def fail_to_do_stuff(self, label):
-    """As ``do_stuff``, with an error at its end."""
-    _run(self, label)
-    raise ArithmeticError("no stuff")
-
-
-@ported("do_stuff_with_short_ttl", lock_ttl=6)
-def do_stuff_with_short_ttl(self, label):
-    """As ``do_stuff``, with a ttl that a test can wait for."""
-    return _run(self, label)
-
-
 @ported("do_once_per_user", lock_args="username", on_conflict="skip")
 def do_once_per_user(self, username, otherarg=None):
     """Its ``unique_on``."""
@@ -102,24 +89,16 @@ def slow_add_alone(self, a, b):
     return _run(self, a, b)
 
 
-@ported("long_running_task", lock_ttl=4, on_conflict="fail")
+@ported("long_running_task", on_conflict="fail")
 def long_running_task(self, label):
-    """Its ``timeout``, for a body that is longer."""
+    """Its ``timeout``, which is left out, because the lock is renewed while the body runs."""
     return _run(self, label)
 
 
-@ported("lost_task", lock_reservation_ttl=5, on_conflict="fail")
-def lost_task(self, label):
-    """Its ``timeout``, for a message that nobody will run."""
-
-
 @ported("unlock_before_run", base=SingletonTask, lock_scope="one_queued_one_running")
-def unlock_before_run(self, label, is_to_retry=False):
+def unlock_before_run(self, label):
     """Its option of that name."""
-    _run(self, label)
-    if is_to_retry and not self.request.retries:
-        raise self.retry(countdown=4)
-    return "Done!"
+    return _run(self, label, "Done!")
 
 
 @ported(

@@ -52,12 +52,3 @@ def update_soon(self, label, number):
 
 
 debounced = by_label(name="rerun_tasks.debounced", **{**newest, "on_conflict": "debounce"})(_update)
-
-
-def _debounced_by(name, **options):
-    options["on_conflict"] = None
-    return by_label(name=f"rerun_tasks.{name}", **{**newest, **options})(_update)
-
-
-debounced_by_itself = _debounced_by("debounced_by_itself", lock_debounce=2.0)
-impatient = _debounced_by("impatient", lock_debounce=1.0, lock_debounce_max_wait=3.0)

@@ -27,7 +27,6 @@ def _task(name, **options):
 hold_once = _task("hold_once", **once)
 hold_once_late = _task("hold_once_late", **once, **late)
 hold_once_in_line = _task("hold_once_in_line", lock_scope="one_in_total", on_conflict="wait")
-hold_once_briefly_reserved = _task("hold_once_briefly_reserved", **once, lock_reservation_ttl=6.0)
 hold_one_ahead = _task("hold_one_ahead", **one_ahead)
 hold_one_ahead_impatiently = _task("hold_one_ahead_impatiently", **one_ahead, lock_wait_timeout=0.5)
 
