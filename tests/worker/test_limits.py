@@ -416,12 +416,12 @@ def test_a_worker_of_a_release_without_limits_runs_alone(
 
 
 @SLOW
-def test_a_hundred_run_at_a_time_while_thousands_wait(start_worker, history, label, given):
-    workers = [start_worker(pool="threads", concurrency=64, **WITH_LIMITS) for _ in range(2)]
+def test_a_hundred_run_at_a_time_while_thousands_wait(new_fleet, history, label, given):
+    fleet, count = new_fleet(**WITH_LIMITS), 100 + given.behind_a_hundred
+    fleet.start(2, pool="threads", concurrency=64)
     with tasks.alone.lock(label):
-        count = 100 + given.behind_a_hundred
-        sent = ids(send(tasks.many, label, *workers, count=count, ignore_result=True))
-        wait_until(lambda: sent <= logged("is waiting in line", workers), "all wait", 5 * DEADLINE)
+        sent = fleet.publish(tasks.many, label, count=count, ignore_result=True)
+        fleet.wait_until_parked(tasks.many.lock(label).key, count)
 
     history.wait_for_starts(label, count=100)
     open_gate(label)
