@@ -24,12 +24,12 @@ from pytest_celery import (
 
 import rabbitmq_server
 import worker_app
+from experiments import Experiment, Scenario
 from history import KEPT_FOR, History
 from local_nodes import WORKERS, LocalWorker, LocalWorkerNode, close_app
 from paced_runs import PACED
 from patience import patient
 from rabbitmq_troubles import troubled as troubled_server
-from random_kills import Broker
 from redis_server import RedisServer, given_url
 from servers import missing, rabbitmq_or_skip, redis_or_skip
 from waiting import LOCK_TTL, wait_until
@@ -421,12 +421,32 @@ def sender(new_app: Callable[..., Celery], kill_settings: dict[str, Any]) -> Cel
 
 
 @pytest.fixture
-def broker(
-    sender: Celery, kill_settings: dict[str, Any], broker_server: RedisServer
-) -> Iterator[Broker]:
-    """Their queue."""
-    with sender.connection_for_write() as connection, broker_server.client() as client:
-        yield Broker(kill_settings["task_default_queue"], connection, client)
+def experiment(
+    request: pytest.FixtureRequest,
+    given: Any,
+    new_fleet: Callable[..., Fleet],
+    monkeypatch: pytest.MonkeyPatch,
+) -> Iterator[Callable[[Scenario], Experiment]]:
+    """Sets up a scenario of the accident runner."""
+
+    def broker_for(scenario: Scenario) -> Any:
+        server, earlier = request.getfixturevalue("rabbitmq"), scenario.earlier
+        if isinstance(server, rabbitmq_server.GivenRabbitmq):
+            pytest.skip("rabbitmqctl counts the messages, but not in a RabbitMQ that was given")
+        if earlier and not earlier.waits_on_rabbitmq_4 and server.version >= (4,):
+            monkeypatch.delenv(rabbitmq_server.PROGRAM_VARIABLE, raising=False)
+            server = stack.enter_context(rabbitmq_or_skip())
+            if server.version >= (4,):
+                pytest.skip("that release cannot wait on RabbitMQ 4, and there is no other one")
+        return server
+
+    def experiment(scenario: Scenario) -> Experiment:
+        rabbitmq = None if scenario.broker == "redis" else broker_for(scenario)
+        package = scenario.earlier and request.getfixturevalue("unpacked")[scenario.earlier]
+        return Experiment(scenario, given, new_fleet, stack, rabbitmq, package)
+
+    with ExitStack() as stack:
+        yield experiment
 
 
 @pytest.fixture(scope="session")

@@ -396,7 +396,7 @@ def test_a_raised_limit_lets_several_in_when_the_lower_one_has_left(
 def test_a_worker_of_a_release_without_limits_runs_alone(
     pair, start_worker, release, seat, history, label
 ):
-    old = start_worker(release=release, include=["deploy_tasks"])
+    old = start_worker(release=release, include=["accident_tasks"])
     assert f"The package is {release}" in old.logs()
     (first,) = seat(hold_at_other_gate, old, count=1, kwargs={"gate": (gate := uuid4().hex)})
     shared = line_up(tasks.wait, label, *pair, count=LIMIT)

@@ -7,102 +7,95 @@ from urllib.request import urlopen
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+import invariants
+from accident_tasks import name_of
+from accidents import a_body_is_killed, runs_go_on
+from experiments import Scenario
 from ports import ReservedPort
-from random_kills import Killer, Load, children_of, plan
-from waiting import DEADLINE, wait_until
-from worker_app import have_effect
+from safe_kills import children_of
+from waiting import LOCK_TTL, wait_until
+from worker_app import die_once
+from workloads import Stream, Workload
 
-LABELS = 3
-#: Runs that are published and not done.
-BACKLOG = 2 * LABELS
-#: Seconds that each sixteenth of them takes.
-LONG = 0.5
-#: Seconds for what is left after the last kill.
-LONGEST_REST = 3 * DEADLINE
 #: Processes of the pool.
-SLOTS = 3
-#: Short-lived, so that some are replaced that nobody has killed.
-RUNS_PER_CHILD = 4
-
-
-@pytest.fixture
-def port(monkeypatch):
-    reserved = ReservedPort()
-    monkeypatch.setenv("METRICS_APP_PORT", str(reserved.number))
-    yield reserved.number
-    reserved.release()
+SLOTS = 2
+#: One file for each place in the pool and kind of metric, however many children there were.
+MOST_FILES = 2 * (SLOTS + 1)
 
 
 @pytest.fixture
 def folder(tmp_path, monkeypatch):
     """Where the processes of the worker leave their counts."""
-    folder = tmp_path / "metrics"
-    folder.mkdir()
-    monkeypatch.setenv("PROMETHEUS_MULTIPROC_DIR", str(folder))
-    return folder
+    monkeypatch.setenv("PROMETHEUS_MULTIPROC_DIR", str(tmp_path))
+    return tmp_path
 
 
 @pytest.fixture
-def counting_worker(port, folder, kill_settings, start_worker):
-    return start_worker(
-        concurrency=SLOTS,
-        app_module="metrics_app",
-        worker_max_tasks_per_child=RUNS_PER_CHILD,
-        # On a busy machine a dead child is noticed late: its lock must not have expired by then.
-        task_annotations={have_effect.name: {"lock_ttl": 30.0}},
-        **kill_settings,
-    )
+def counting(folder):
+    """The settings of a worker that serves metrics, and often replaces its children."""
+    port = ReservedPort()
+    yield {
+        "include": ["accident_tasks", "metrics_server"],
+        "metrics_port": port.number,
+        "concurrency": SLOTS,
+        "worker_max_tasks_per_child": 2,
+    }
+    port.release()
 
 
-@pytest.fixture
-def scraped(port):
+def scraped(settings, task_name):
     """What the worker serves for the task: sample → value."""
-
-    def scraped():
-        with urlopen(f"http://127.0.0.1:{port}/metrics") as answer:
-            families = list(text_string_to_metric_families(answer.read().decode()))
-        return {
-            sample.name.removeprefix("celery_singleton_"): sample.value
-            for family in families
-            for sample in family.samples
-            if sample.labels.get("task") == have_effect.name and "le" not in sample.labels
-        }
-
-    return scraped
+    with urlopen(f"http://127.0.0.1:{settings['metrics_port']}/metrics") as answer:
+        families = list(text_string_to_metric_families(answer.read().decode()))
+    return {
+        sample.name.removeprefix("celery_singleton_"): sample.value
+        for family in families
+        for sample in family.samples
+        if sample.labels.get("task") == task_name and "le" not in sample.labels
+    }
 
 
-@pytest.fixture
-def load(given, sender, new_label, history):
-    def publish(label, seconds):
-        return sender.send_task(have_effect.name, (label, seconds)).id
-
-    labels = [new_label() for _ in range(LABELS)]
-    return Load(given.seed, labels, publish, history)
-
-
-@pytest.mark.long
-def test_the_counters_equal_the_history_although_children_are_killed(
-    given, counting_worker, folder, scraped, load, broker, held_locks
+@pytest.mark.quick
+def test_the_runs_of_killed_and_replaced_children_are_counted(
+    new_fleet, counting, folder, history, label
 ):
-    killer = Killer([counting_worker], broker, load)
+    fleet = new_fleet(**counting)
+    fleet.start()
 
-    for step in plan(given.seed, given.counted_kills, 0):
-        killer.carry_out(step._replace(target="body"), lambda: load.top_up(BACKLOG, LONG))
-        # Of two that die at once, the pool may start a run again as if it had not begun.
-        wait_until(lambda: len(children_of(counting_worker)) == SLOTS, "the killed one is replaced")
-    wait_until(killer.is_idle, "every task is done and acknowledged", LONGEST_REST)
-    wait_until(lambda: not held_locks(), "no lock is left")
+    for _ in range(5):  # the first one kills its process, and runs again
+        assert fleet.final_state(*fleet.publish(die_once, label)) == "SUCCESS"
 
-    runs = load.runs()
-    killed = sum(not run.is_over for run in runs)
-    # Those that fell between two bodies may have cut off a signal.
-    missed = given.counted_kills - killed
-    print(f"{len(runs)} bodies, {killed} killed, {missed} kills between bodies: {scraped()}")
-    assert killed
     wait_until(
-        lambda: abs(scraped()["hold_seconds_count"] - len(runs)) <= missed, "all ends are counted"
+        lambda: scraped(counting, die_once.name)["hold_seconds_count"] == 6, "all ends are counted"
     )
-    assert abs(scraped()["acquired_total"] - len(runs)) <= missed
-    # One file for each place in the pool and kind of metric, however many children there were.
-    assert len({run.pid for run in runs}) > SLOTS
-    assert len(list(folder.iterdir())) <= 2 * (SLOTS + 1)
+    assert scraped(counting, die_once.name)["acquired_total"] == len(history.runs(label)) == 6
+    assert len({run.pid for run in history.runs(label)}) > SLOTS
+    assert len(list(folder.iterdir())) <= MOST_FILES
+
+
+def the_child_is_replaced(it):
+    """Of two that die at once, the pool may start a run again as if it had not begun."""
+    it.work_until(lambda: len(children_of(*it.workers)) == SLOTS, "the pool is complete")
+
+
+@pytest.mark.nightly(part="accidents")
+def test_the_counters_equal_the_history_although_children_are_killed_at_random(
+    experiment, counting, folder
+):
+    settings = {**counting, "worker_max_tasks_per_child": 4, "singleton_lock_ttl": LOCK_TTL}
+    workload = Workload((Stream("wait", 2, (0.05, 0.3), locks=3),), settings)
+    steps = {"after_each": [the_child_is_replaced], "last": [runs_go_on]}
+    it = experiment(Scenario(workload, [a_body_is_killed] * 3, workers=1, **steps))
+
+    it.run()
+
+    invariants.check(it)
+    # A kill that fell between two bodies may have cut off a signal.
+    missed = len(it.kills) - len(it.hits())
+
+    def is_near(sample):
+        return abs(scraped(counting, name_of("wait"))[sample] - len(it.runs())) <= missed
+
+    wait_until(lambda: is_near("hold_seconds_count"), "all ends are counted")
+    assert is_near("acquired_total")
+    assert len(list(folder.iterdir())) <= MOST_FILES

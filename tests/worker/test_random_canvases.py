@@ -86,7 +86,7 @@ POOL_CAN_LOCK_ITSELF_OUT = type(redis.ConnectionPool()._lock) is type(threading.
     POOL_CAN_LOCK_ITSELF_OUT,
     reason="this redis-py hangs when a result is collected while its pool is locked",
 )
-@pytest.mark.long
+@pytest.mark.nightly(part="slow")
 @pytest.mark.parametrize("policy", POLICIES, ids=lambda policy: policy.name)
 def test_every_part_of_any_canvas_with_a_duplicate_comes_to_an_end(
     given, app, worker, new_log, redis_server, history, held, label, policy

@@ -1,72 +1,221 @@
-"""Tasks of all policies and scopes, and with limits, for random accidents; see worker_app."""
+"""The tasks of the accident runner, and what their bodies write down; see worker_app.
+
+A worker has only the tasks that the setting ``accident_ways`` names. Earlier releases refuse the
+options that they do not know, and one workflow task changes how all tasks of its app run.
+"""
 
 from __future__ import annotations
 
+import json
+import math
 import os
 import time
+from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import Any, NamedTuple
 
-from celery_singleton_lock.locking.stores.base import LockStore
-from waiting import SHORT_TTL
-from worker_app import LONGEST_HOLD, _client, _recorded, by_label
+import billiard.pool
+import redis
+from celery import Celery, bootsteps, chain, chord, group, states
+from celery.signals import task_postrun
+from celery.worker.consumer.tasks import Tasks
 
+import celery_singleton_lock
+import worker_app
+from celery_singleton_lock import LeaseLostError, SingletonTask, lock
+from dying import wait_until_accepted
+from history import KEPT_FOR
+from worker_app import LONGEST_HOLD, _client, _gate, _wait_at_gate
+
+#: A body that takes so many seconds runs until the gate of its label is opened.
+GATED = LONGEST_HOLD
+#: A worker prints this once it has been told to stop.
+RECEIVES_NO_MORE = "This worker receives no more messages"
+#: The ways with a rate allow so many starts in a second.
+RATE = 5
+
+
+class ArrivesLate(SingletonTask):
+    """A run whose task id has the flag "late" waits at a gate before it asks for its lock."""
+
+    def before_start(self, task_id, args, kwargs):
+        if client().delete(flag("late", task_id)):  # only once, so that its copies go on
+            _wait_at_gate(task_id)
+        super().before_start(task_id, args, kwargs)
+
+
+_WAIT = {"on_conflict": "wait"}
 _ONCE = {"lock_scope": "one_in_total"}
-#: Way → its options.
-WAYS = {
-    "wait": {"on_conflict": "wait"},
-    "skip": {"on_conflict": "skip"},
-    "fail": {"on_conflict": "fail"},
-    "join": {"on_conflict": "join"},
-    "rerun": {"on_conflict": "rerun"},
+_RATE = {**_WAIT, "lock_rate": f"{RATE}/s"}
+#: A way of locking → the options of its task. Each has a lock name of its own unless it says
+#: otherwise, so that it can be paused alone.
+WAYS: dict[str, dict[str, Any]] = {
+    **{
+        policy: {"on_conflict": policy}
+        for policy in ("wait", "skip", "fail", "join", "rerun", "debounce", "interrupt")
+    },
+    **{
+        f"once_or_{policy}": {**_ONCE, "on_conflict": policy}
+        for policy in ("wait", "skip", "fail", "join")
+    },
     "one_queued": {"lock_scope": "one_queued_one_running"},
-    "once_or_skip": {**_ONCE, "on_conflict": "skip"},
-    "once_or_fail": {**_ONCE, "on_conflict": "fail"},
-    "once_or_wait": {**_ONCE, "on_conflict": "wait"},
-    "once_or_join": {**_ONCE, "on_conflict": "join"},
-    "limit": {"on_conflict": "wait", "lock_limit": 3},
+    "retry": {**_WAIT, "lock_on_retry": "hold"},
+    "limit": {**_WAIT, "lock_limit": 3},
     "limit_or_skip": {"on_conflict": "skip", "lock_limit": 2},
+    # A release without rates refuses math.inf.
+    "rate": {**_RATE, "lock_limit": math.inf if hasattr(SingletonTask, "lock_rate") else 1000},
+    "rate_and_limit": {**_RATE, "lock_limit": 3},
+    "rate_and_lock": {**_RATE, "lock_limit": 1},
+    "workflow": {**_WAIT, "lock_scope": "workflow"},
+    # Without results, only the package keeps a copy of a message from running.
+    "long_line": {**_WAIT, "lock_limit": 3, "ignore_result": True},
+    "whole_line": {**_WAIT, "lock_name": "accident.long_line", "lock_ttl": LONGEST_HOLD},
+    **{
+        f"shared_{policy}": {"on_conflict": policy, "lock_name": "accident.shared"}
+        for policy in ("wait", "skip", "fail", "join", "rerun")
+    },
+    "shared_late": {"on_conflict": "skip", "lock_name": "accident.shared", "base": ArrivesLate},
 }
-if hasattr(LockStore, "note_delayed"):  # workers of 64d00bf import this module too
-    WAYS["debounce"] = {"on_conflict": "debounce"}
 
 
-def limit_of(way: str) -> int:
-    """How many of its runs may go on at once."""
-    return WAYS[way].get("lock_limit", 1)
+class Run(NamedTuple):
+    """One execution of a body. Times are ``time.monotonic()``.
+
+    Attributes:
+        is_old: Whether an earlier release ran it.
+        fencing_token: Of its lease; 0 for a step of a workflow.
+        workflow: The owner token of the workflow of which it is a step.
+        end: Infinite while it runs, and after a kill.
+        is_done: Whether it has done all its work.
+        had_lock: False if it is a step, and its lock was free when it ended.
+    """
+
+    task_id: str
+    root_id: str
+    label: str
+    pid: int
+    is_old: bool
+    retries: int
+    fencing_token: int
+    workflow: str | None
+    start: float
+    end: float = math.inf
+    is_done: bool = False
+    had_lock: bool = True
+
+
+def client() -> redis.Redis:
+    """The Redis with notes, flags and gates."""
+    return _client(os.getpid())
+
+
+def flag(name: str, of: str) -> str:
+    """The key by which a test tells workers something about a label, a call or a queue."""
+    return f"accident_tasks:{name}:{of}"
+
+
+def note(kind: str, *values: Any) -> None:
+    """In a worker, append to the one list from which its test reads all that has happened."""
+    key = flag("notes", worker_app.app.conf.task_default_queue)
+    client().pipeline(False).rpush(key, json.dumps([kind, *values])).expire(key, KEPT_FOR).execute()
+
+
+def name_of(way: str) -> str:
+    """The name of its task."""
+    return f"accident_tasks.{way}"
+
+
+def define(app: Celery, ways: list[str]) -> None:
+    """Give a worker's or a caller's app the tasks of these ways."""
+    for way in ways:
+        options = {"base": SingletonTask, "lock_name": f"accident.{way}", **WAYS[way]}
+        app.task(name=name_of(way), bind=True, shared=False, lock_args="label", **options)(work)
+    app.task(name=name_of("step"), bind=True, shared=False)(step)
+
+
+def work(self, label, seconds, number=0, canvas=""):
+    """Takes so long, or until its gate is open. With the text of a canvas, it goes on as that."""
+    if seconds == GATED:
+        wait_until_accepted()  # so that Celery notices if the test kills it
+    with _recorded(self, label, self.lease.fencing_token):
+        _take(label, seconds)
+        if self.name == name_of("retry") and not self.request.retries:
+            raise self.retry(countdown=0.5)
+    if not canvas:
+        return self.request.id
+    steps = self.app.tasks[name_of("step")]
+    names = {"chain": chain, "chord": chord, "group": group, "errback": steps.si(label, 0, True)}
+    parts = defaultdict(lambda: steps.si(label, seconds), names)
+    return self.replace(eval(canvas, {}, parts) | steps.si(label, 0))
+
+
+def step(self, label, seconds, is_errback=False):
+    """A part of a workflow."""
+    header = (self.request.headers or {}).get("singleton_workflow")
+    if header or not is_errback:  # the errbacks of a refused step run without the lock
+        with _recorded(self, label, 0, header and header[1][1]) as ending:
+            _take(label, seconds)
+            ending["had_lock"] = bool(lock(self.app, "accident.workflow", label).holders())
+
+
+def _take(label: str, seconds: float) -> None:
+    until = time.monotonic() + seconds
+    while True:
+        is_open, stays = client().mget(_gate(label), flag("stay", label))
+        left = until - time.monotonic()
+        if not stays and (is_open or left <= 0):
+            return
+        time.sleep(left if 0 < left < 0.1 else 0.1)
 
 
 @contextmanager
-def bodies_stay(label: str) -> Iterator[None]:
-    """No body of that label ends during the block, so that a kill finds even a short one."""
-    _client(os.getpid()).set(_stay(label), 1, ex=round(LONGEST_HOLD))
+def _recorded(self: Any, label: str, token: int, workflow: str | None = None) -> Iterator[dict]:
+    request, is_old, ending = self.request, self.app.conf.is_old_release, {}
+    who = request.id, request.root_id, label, os.getpid(), is_old, request.retries
+    run = Run(*who, token, workflow, time.monotonic())
     try:
-        yield
-    finally:
-        _client(os.getpid()).delete(_stay(label))
+        try:
+            note("run", *run)
+            yield ending
+            ending["is_done"] = True
+        finally:
+            note("run", *run._replace(end=time.monotonic(), **ending))
+    except LeaseLostError:  # an interrupt can come in the middle of a note
+        _client.cache_clear()
+        note("run", *run._replace(end=time.monotonic(), **ending))
+        raise
 
 
-def _stay(label: str) -> str:
-    return f"accident_tasks:stay:{label}"
+def _note_success(task, task_id, state, **_):
+    """By now the run has released its lock, and so has left its mark for copies."""
+    if state == states.SUCCESS and isinstance(task, SingletonTask):
+        note("success", task_id, time.monotonic())
 
 
-def work(self, label, seconds, number=0):
-    """Takes so long."""
-    with _recorded(self, label):
-        time.sleep(seconds)
-        while _client(os.getpid()).exists(_stay(label)):
-            time.sleep(0.02)
-    return number
+class AnnouncesItsStop(bootsteps.Step):
+    """Prints a line once a worker that stops has cancelled its consumer, while runs still go on.
+
+    It wraps Celery's step, because steps that depend on that one stop earlier. RabbitMQ still
+    delivers messages then.
+    """
+
+    def create(self, consumer):
+        """Called once, when the worker starts."""
+        cancel = Tasks.stop
+
+        def cancel_and_announce(step, consumer):
+            cancel(step, consumer)
+            print(RECEIVES_NO_MORE, flush=True)
+
+        Tasks.stop = cancel_and_announce
 
 
-TASKS = {
-    way: by_label(
-        name=f"accident_tasks.{way}",
-        lock_name=f"worker_app.accident_{way}",  # so that each task can be paused alone
-        lock_ttl=SHORT_TTL,
-        acks_late=True,
-        reject_on_worker_lost=True,
-        **options,
-    )(work)
-    for way, options in WAYS.items()
-}
+if _ways := worker_app.app.conf.get("accident_ways"):
+    define(worker_app.app, _ways)
+    task_postrun.connect(_note_success)
+    worker_app.app.steps["consumer"].add(AnnouncesItsStop)
+    # If a run ends just when its worker is told to stop, billiard would wait for 30 s.
+    billiard.pool.GUARANTEE_MESSAGE_CONSUMPTION_RETRY_LIMIT = 30
+if worker_app.ENVIRONMENT_VARIABLE in os.environ:
+    print(f"The package is {celery_singleton_lock.__file__}", flush=True)

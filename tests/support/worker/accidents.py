@@ -1,325 +1,431 @@
-"""Random accidents by a plan, to workers and to the Redis that has their locks."""
+"""The table of accidents, and of the other steps that a scenario can have.
+
+Each is a function of the experiment that returns when it is over, and its name is its line in the
+log. If it excuses something, it says so in the experiment's ``kills``, ``losses`` or ``copyings``.
+Steps that wait for something make sure that a scenario has tested what it is there for.
+"""
 
 from __future__ import annotations
 
-import random
-import subprocess
-import threading
+import json
+import math
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
-from itertools import chain, islice, repeat
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
-from typing import Any, NamedTuple
 
 import psutil
-from celery import Celery, states
-from pytest_celery import CeleryTestWorker
+from celery import states
+from celery.bin.base import CLIContext
+from click.testing import CliRunner
 
-from accident_tasks import TASKS, limit_of
-from celery_singleton_lock import LockHeldError, StoreError
-from celery_singleton_lock.locking.stores.base import LockStore
-from history import Run
-from random_kills import Killer, Step, children_of, suspended
-from redis_server import RedisServer
-from released import RELEASES, Release
-from scope_tasks import bound_to
-from waiting import DEADLINE, SHORT_TTL, wait_until
+from accident_tasks import GATED, WAYS, client, flag, name_of
+from backlog_traps import STOPPING
+from celery_singleton_lock.cli import singleton
+from experiments import NEWEST_WINS, Call, Experiment, Kill, Lock, Loss, Pause, Step
+from fleets import SentinelFleet
+from history import KEPT_FOR
+from safe_kills import children_of, main_of, suspended
+from timeline import most_at_once
+from waiting import SHORT_TTL, wait_until
+from worker_app import _gate
+from workloads import is_0_1
 
-#: What the store goes through without any loss; workers; and what loses data.
-TO_REDIS = ("redis hangs", "redis is full")
-TO_WORKERS = ("child", "worker", "worker stops", "worker stops at once", "worker hangs")
-LOSSES = ("redis is emptied", "redis restarts")
-#: Seconds of a pause at most: a lease has twice as many left at any time.
-LONGEST_PAUSE = SHORT_TTL / 3
-#: Seconds after an accident until the next one: all leases have been renewed by then.
-GAP = SHORT_TTL / 3 + 2
-#: Seconds after a loss within which locks whose runs go on are restored.
-RESTORED_WITHIN = SHORT_TTL / 3 + 3
-#: Seconds that the earlier release has to stop.
-LONGEST_STOP = 30.0
-#: Ways of which each call has to run, or to share what another one has returned.
-SURE = ("wait", "join", "one_queued", "once_or_wait", "once_or_join", "limit")
-#: Calls in a debounced burst, and their countdown in seconds.
-BURST, COUNTDOWN = 4, 1.5
-#: How many ways are paused during each accident.
+#: Seconds between two renewals of a lease. No process is frozen for longer, so no lease expires.
+RENEWED_EVERY = SHORT_TTL / 3
+#: How many locks an operator pauses at once.
 PAUSED = 3
 
 
-class Accident(NamedTuple):
-    """One of a plan.
-
-    Attributes:
-        kind: What happens.
-        seconds: For how long, if it is a pause.
-        pick: Which worker or child it meets: from 0 to below 1.
-        is_saved: Whether the Redis takes a snapshot before it.
-        victim: The way of which a running body is killed before it.
-        paused: The ways that are paused meanwhile → whether as a whole task.
-    """
-
-    kind: str
-    seconds: float
-    pick: float
-    is_saved: bool
-    victim: str
-    paused: dict[str, bool]
+def named(name: str, step: Step) -> Step:
+    """Give a step that a function has made its line in the log."""
+    step.__name__ = name
+    return step
 
 
-def release_of(seed: int) -> Release | None:
-    """Which release the plan deploys beside the current tree: with even seeds, each in turn."""
-    return None if seed % 2 else RELEASES[-(seed // 2) % len(RELEASES)]
+def command(it: Experiment, *words: str) -> str:
+    """What ``celery singleton`` prints."""
+    context = CLIContext(it.fleet.app, no_color=True, workdir=None, quiet=False)
+    return CliRunner().invoke(singleton, words, obj=context).stdout
 
 
-def plan(seed: int, count: int, ways: Sequence[str]) -> list[Accident]:
-    """So many accidents, each kind about as often. So is each way a victim, and paused.
-
-    Every other plan has deploys in place of losses: 64d00bf cannot go on after one.
-    """
-    chance = random.Random(seed)
-
-    def shuffled(items: Sequence[str]) -> Iterator[str]:
-        return chain.from_iterable(chance.sample(items, len(items)) for _ in repeat(None))
-
-    kinds = (*TO_REDIS, *TO_WORKERS, *(("deploy", "deploy") if release_of(seed) else LOSSES))
-    to_pause, accidents = shuffled(ways), []
-    for _, kind, victim in zip(range(count), shuffled(kinds), shuffled(ways), strict=False):
-        paused = {way: chance.random() < 0.5 for way in islice(to_pause, PAUSED) if way != victim}
-        seconds, pick = chance.uniform(0.3, LONGEST_PAUSE), chance.random()
-        accidents.append(Accident(kind, seconds, pick, chance.random() < 0.6, victim, paused))
-    return accidents
+# --- time passes ---
 
 
-class Call(NamedTuple):
-    """One call, as its caller knows it."""
-
-    way: str
-    task_id: str
-    number: int
+def a_moment_passes(it: Experiment) -> None:
+    it.work_for(it.chance.uniform(0.1, 1.5))
 
 
-class Calls:
-    """Calls of each way, published as fast as they end. To the killer they are its load.
-
-    Args:
-        seed: How long the bodies of each way take.
-        app: Publishes them.
-        labels: Way → what it locks.
-        runs: Tells what the bodies have written down.
-
-    Attributes:
-        tasks: Way → its task.
-        made: All calls that were published.
-        bursts: Those that were debounced, burst by burst.
-    """
-
-    def __init__(
-        self, seed: int, app: Celery, labels: Mapping[str, str], runs: Callable[[], list[Run]]
-    ) -> None:
-        chance = random.Random(seed)
-        self._app, self._labels, self.runs = app, labels, runs
-        self._seconds = {way: chance.choice((0.2, 1.0, 1.3 * SHORT_TTL)) for way in labels}
-        late = {"acks_late": True, "reject_on_worker_lost": True}
-        self.tasks = {way: bound_to(app, TASKS[way], work, **late) for way in labels}
-        self._due = dict.fromkeys(labels, 0.0)
-        self._left: set[Call] = set()
-        self.made: list[Call] = []
-        self.bursts: list[list[Call]] = []
-
-    def call(self, way: str, is_new: bool = False) -> Call | None:
-        """Make one; ``None`` if an earlier one covers it.
-
-        It is the same call again, unless ``is_new`` is true, or only the newest call counts.
-        """
-        number = len(self.made) + 1 if is_new or way in ("rerun", "debounce") else 0
-        args = self._labels[way], self._seconds[way], number
-        countdown = COUNTDOWN if way == "debounce" else None
-        try:
-            result = self.tasks[way].apply_async(args, countdown=countdown)
-        except LockHeldError:
-            return None
-        if result.is_duplicate:
-            return None
-        self.made.append(Call(way, result.id, number))
-        self._left.add(self.made[-1])
-        return self.made[-1]
-
-    def top_up(self) -> None:
-        """See that two more calls of each way are under way than can run, if its scope allows.
-
-        A debounced burst follows when the last one is over, so the newest call of each has to run.
-        """
-        self.undone()
-        for way, due in self._due.items():
-            under_way = sum(each.way == way for each in self._left)
-            if way == "debounce":
-                if not under_way:
-                    self.bursts.append([self.call(way) for _ in range(BURST)])
-            elif due < time.monotonic():
-                self._due[way] = time.monotonic() + 0.5  # some end as soon as they start
-                for _ in range(limit_of(way) + 2 - under_way):
-                    self.call(way)
-
-    def undone(self) -> set[str]:
-        """The task ids of those without an outcome."""
-        self._left = {each for each in self._left if not self._is_over(each)}
-        return {each.task_id for each in self._left}
-
-    def outcome(self, call: Call) -> tuple[str, Any]:
-        """State and result."""
-        meta = self._app.backend.get_task_meta(call.task_id, cache=False)
-        return meta["status"], meta["result"]
-
-    def _is_over(self, call: Call) -> bool:
-        return self._app.backend.get_state(call.task_id) in states.READY_STATES
-
-
-def work(label, seconds, number=0):
-    """Workers run the other one."""
-
-
-class Accidents(Killer):
-    """Has a plan happen.
-
-    Args:
-        server: Where the locks are.
-        releases: Folders for ``PYTHONPATH``, ``None`` for the current tree.
-        more: As for :class:`Killer`.
-    """
-
-    def __init__(self, server: RedisServer, releases: Sequence[Path | None], *more: Any) -> None:
-        super().__init__(*more)
-        self._server, self._releases = server, list(releases)
-        #: When data was lost.
-        self.losses: list[float] = []
-
-    def have(self, accident: Accident) -> None:
-        """Have it happen, and return when it is over."""
-        if accident.is_saved:
-            with self._server.client() as client:
-                client.save()
-        kind, seconds = accident.kind, accident.seconds
-        if kind == "child":
-            self.carry_out(Step(0.0, kind, accident.pick))
-            return
-        if kind == "worker":
-            wait_until(lambda: self._kill_busy_worker(accident.pick), "a busy worker is killed")
-            return
-        workers = self._busy_workers() or self._workers
-        worker = workers[int(accident.pick * len(workers))]
-        worker.ready()
-        if kind == "worker hangs":
-            pids = [worker.container.process.pid, *children_of(worker)]
-            with suspended([psutil.Process(pid) for pid in pids]):
-                time.sleep(seconds)
-        elif kind == "redis hangs":
-            with suspended([psutil.Process(self._server.process.pid)]):
-                time.sleep(seconds)
-        elif kind == "redis is full":
-            with self._server.client() as client:
-                client.config_set("maxmemory", 1)
-                time.sleep(seconds)
-                client.config_set("maxmemory", 0)
-        elif kind == "redis is emptied":
-            self.losses.append(time.monotonic())
-            with self._server.client() as client:
-                client.flushall()
-        elif kind == "redis restarts":
-            self.losses.append(time.monotonic())
-            self._server.restart()
-        else:
-            self._stop(worker, "SIGQUIT" if kind == "worker stops at once" else "SIGTERM")
-            if kind == "deploy":
-                self._releases.append(self._releases.pop(0))
-                release = self._releases[0]
-                worker.container._release = release and str(release)
-            worker.container.start()
-            worker.ready()
-
-    def _busy_workers(self) -> list[CeleryTestWorker]:
-        running = {run.pid for run in self.runs() if not run.is_over}
-        return [each for each in self._workers if running.intersection(children_of(each))]
-
-    def _kill_busy_worker(self, pick: float) -> bool:
-        self.supervise()
-        self._load.top_up()
-        if not (workers := self._busy_workers()):
-            return False
-        worker = workers[int(pick * len(workers))]
-        if is_killed := self.kill_worker(worker):
-            worker.container.start()
-        return is_killed
-
-    def _stop(self, worker: CeleryTestWorker, name: str) -> None:
-        """Have it end. The earlier release may hang then, and is killed, as by a supervisor."""
-        worker.container.kill(name)
-        try:
-            is_old = worker.container._release is not None
-            worker.container.wait_for_exit(LONGEST_STOP if is_old else DEADLINE)
-        except subprocess.TimeoutExpired:
-            if not is_old:
-                raise
-            wait_until(lambda: self.kill_worker(worker), "no message would be lost with it")
-
-
-def forbidden_overlaps(
-    runs: Sequence[Run], losses: Sequence[float], limit: int = 1
-) -> list[tuple[Run, ...]]:
-    """Runs with one lock of which more than ``limit`` went on at once, unless a loss explains it.
-
-    Until a lock is restored that was lost, another run can take it. Then the first one has lost its
-    lease for good.
-    """
-
-    def is_lost(run: Run) -> bool:
-        return any(
-            run.start < loss < run.end and loss < other.start < loss + RESTORED_WITHIN
-            for loss in losses
-            for other in runs
-        )
-
-    by_start = sorted(runs, key=lambda run: run.start)
-    safe = [run for run in by_start if not is_lost(run)]
-    crowds = (
-        (*(one for one in safe if one is not run and one.start <= run.start < one.end), run)
-        for run in by_start
+def runs_go_on(it: Experiment) -> None:
+    since = time.monotonic()
+    it.work_until(
+        lambda: all(sum(run.start > since for run in it.runs(lock)) > 6 for lock in it.load),
+        "each lock has had more runs",
     )
-    return [crowd for crowd in crowds if len(crowd) > limit]
 
 
-def wrong_outcome(call: Call, state: str, result: Any) -> str:
-    """Why a call cannot have ended so; empty if it can."""
-    allowed = {states.SUCCESS}
-    if call.way not in SURE:
-        is_refused = call.way.endswith("fail")
-        allowed.add(states.FAILURE if is_refused else states.REVOKED)
-        if state == states.FAILURE and not isinstance(result, LockHeldError):
-            return f"{call} has failed with {result!r}"
-    return "" if state in allowed else f"{call} has ended as {state}: {result!r}"
+def a_run_outlasts_the_ttl(it: Experiment) -> None:
+    it.work_until(
+        lambda: any(run.is_done and run.end - run.start > SHORT_TTL for run in it.runs()),
+        "a lease has been renewed",
+    )
+
+
+def all_seats_are_used(it: Experiment) -> None:
+    def is_used(lock: Lock) -> bool:
+        return most_at_once(run for run in it.runs(lock) if run.end < math.inf) >= lock.limit
+
+    it.work_until(lambda: all(map(is_used, it.load)), "each lock has had as many runs as it allows")
+
+
+def calls_give_way_to_newer_ones(it: Experiment) -> None:
+    locks = {lock for lock in it.load if WAYS[lock.way].get("on_conflict") in NEWEST_WINS}
+    it.work_until(
+        lambda: locks <= {call.lock for call in it.calls if call.state == states.REVOKED},
+        "each lock has had a call that was skipped",
+    )
+
+
+def workflows_end(it: Experiment) -> None:
+    it.work_until(
+        lambda: {*it.load} <= {call.lock for call in it.calls if call.state == states.SUCCESS},
+        "each lock has had a workflow that succeeded",
+    )
+
+
+# --- pool processes ---
+
+
+def _children(it: Experiment) -> list[int]:
+    return [pid for worker in it.workers for pid in children_of(worker)]
+
+
+def any_child_is_killed(it: Experiment) -> None:
+    pids = it.work_until(lambda: _children(it), "there is a child")
+    it.kill_child(it.pick(pids))
+
+
+def a_body_is_killed(it: Experiment, *locks: Lock) -> None:
+    """A short body may have ended by then, so it kills until one is hit."""
+    hits, pick = len(it.hits()), it.chance.random()
+
+    def has_hit() -> bool:
+        children = _children(it)
+        if pids := [run.pid for run in it.running(*locks) if run.pid in children]:
+            it.kill_child(pids[int(pick * len(pids))])
+        return len(it.hits()) > hits
+
+    it.work_until(has_hit, "a body is killed")
+
+
+def a_body_of_the_next_lock_is_killed(it: Experiment) -> None:
+    lock = it.next_lock("kill")
+    client().set(flag("stay", lock.label), 1, ex=round(GATED))  # its bodies do not end meanwhile
+    a_body_is_killed(it, lock)
+    client().delete(flag("stay", lock.label))
+
+
+# --- workers ---
+
+
+def a_worker_starts(it: Experiment) -> None:
+    it.start()
+
+
+def a_worker_is_killed(it: Experiment) -> None:
+    it.kill(worker := it.pick_worker())
+    it.restart(worker)
+
+
+def a_worker_stops(it: Experiment) -> None:
+    it.stop(worker := it.pick_worker())
+    it.restart(worker)
+
+
+def a_worker_stops_cold(it: Experiment) -> None:
+    worker = it.pick_worker()
+    pids, began = children_of(worker), time.monotonic()
+    it.tell_to_stop(worker, "SIGQUIT")
+    it.wait_for_exit(worker)
+    it.kills.append(Kill(pids, began, time.monotonic()))
+    it.copyings.append(time.monotonic())
+    it.restart(worker)
+
+
+def a_worker_freezes(it: Experiment) -> None:
+    main = main_of(it.pick_worker())
+    with suspended([main, *main.children()]):
+        time.sleep(it.chance.uniform(0.3, RENEWED_EVERY))
+
+
+def all_workers_stop(it: Experiment) -> None:
+    it.stop(*it.workers)
+
+
+def a_worker_is_gone_for_good(it: Experiment) -> None:
+    it.kill(it.pick_worker())
+
+
+# --- releases ---
+
+
+def an_old_worker_starts(it: Experiment) -> None:
+    it.start(is_old=True)
+
+
+def a_worker_changes_its_release(it: Experiment) -> None:
+    it.stop(worker := it.pick_worker())
+    it.start(is_old=worker not in it.old)
+
+
+def both_releases_run_calls(it: Experiment) -> None:
+    since = time.monotonic()
+
+    def is_shared(lock: Lock) -> bool:
+        return len({run.is_old for run in it.runs(lock) if run.start > since}) == 2
+
+    it.work_until(lambda: all(map(is_shared, it.load)), "both releases have had each lock")
+
+
+def an_old_worker_comes_and_goes(it: Experiment) -> None:
+    it.stop(it.workers[0])
+    it.start(is_old=True)
+    both_releases_run_calls(it)
+    it.pick([it.stop, it.kill])(it.workers[-1])
+    it.start()
+
+
+def the_old_workers_stop(it: Experiment) -> None:
+    it.stop(*(worker for worker in it.workers if worker in it.old))
+
+
+# --- the store ---
+
+
+def the_store_freezes(it: Experiment) -> None:
+    with suspended([psutil.Process(it.store.process.pid)]):
+        time.sleep(it.chance.uniform(0.3, RENEWED_EVERY))
+
+
+def the_store_is_full(it: Experiment) -> None:
+    with it.store.client() as store:
+        store.config_set("maxmemory", 1)
+        time.sleep(it.chance.uniform(0.3, RENEWED_EVERY))
+        store.config_set("maxmemory", 0)
+
+
+def the_store_takes_a_snapshot(it: Experiment) -> None:
+    with it.store.client() as store:
+        store.save()
 
 
 @contextmanager
-def watching_for_idle_locks(store: LockStore, prefix: str) -> Iterator[dict[str, float]]:
-    """Lock key → the longest time in seconds for which it was free, unpaused and waited for."""
-    longest: dict[str, float] = {}
-    is_over = threading.Event()
+def _losing_data(it: Experiment) -> Iterator[None]:
+    _end_pauses(it)  # they promise nothing from now on
+    began = time.monotonic()
+    yield
+    it.losses.append(Loss(began, time.monotonic(), time.time() * 1e6))
+    for lock in it.load if it.pauses else ():  # a snapshot may have brought back any pause
+        it.caller.resume(lock.way, None)
+        it.caller.resume(lock.way, lock.label)
 
-    def watch() -> None:
-        since: dict[str, float] = {}
-        while not is_over.wait(0.3):
-            now, idle = time.monotonic(), set()
-            with suppress(StoreError):
-                idle = {
-                    each.key for each in store.statuses(prefix) if not (each.holder or each.pause)
-                }
-            since = {key: since.get(key, now) for key in idle}
-            for key, began in since.items():
-                longest[key] = max(longest.get(key, 0.0), now - began)
 
-    watcher = threading.Thread(target=watch)
-    watcher.start()
-    try:
-        yield longest
-    finally:
-        is_over.set()
-        watcher.join(DEADLINE)
+def the_store_is_emptied(it: Experiment) -> None:
+    with _losing_data(it), it.store.client() as store:
+        store.flushall()
+
+
+def the_store_restarts_with_its_last_snapshot(it: Experiment) -> None:
+    with _losing_data(it):
+        it.store.restart()
+
+
+def the_store_restarts_with_a_new_snapshot(it: Experiment) -> None:
+    the_store_takes_a_snapshot(it)
+    the_store_restarts_with_its_last_snapshot(it)
+
+
+def the_store_restarts_empty(it: Experiment) -> None:
+    with it.store.client() as store:
+        Path(store.config_get("dir")["dir"], "dump.rdb").unlink(missing_ok=True)
+    the_store_restarts_with_its_last_snapshot(it)
+
+
+def the_store_fails_over(it: Experiment) -> None:
+    """The primary of a lock is killed, and comes back once a replica has taken over."""
+    lock = it.next_lock("failover")
+    key = it.caller.key(lock.way, lock.label)
+    primary = it.store.primary_of(key)
+    primary.kill()
+    wait_until(lambda: it.store.primary_of(key) is not primary, "a replica has taken over")
+    if isinstance(it.store, SentinelFleet):
+        primary.come_back(behind=it.store.primary())
+        wait_until(lambda: it.store.primary().copies() == 2, "it has both replicas again")
+    else:
+        primary.come_back()
+    wait_until(it.store.is_settled, "the servers agree again")
+
+
+# --- the broker ---
+
+
+def the_broker_restarts(it: Experiment) -> None:
+    it.work_until(lambda: it.queue.restart(it.mains()), "the broker can be restarted")
+    it.copyings.append(time.monotonic())
+
+
+def the_broker_closes_all_connections(it: Experiment) -> None:
+    it.work_until(lambda: it.queue.close_connections(it.mains()), "the connections can be closed")
+    it.copyings.append(time.monotonic())
+
+
+# --- an operator ---
+
+
+def an_operator_pauses(it: Experiment) -> None:
+    earlier = it.scenario.earlier
+    for lock in [it.next_lock("pause") for _ in range(PAUSED)]:
+        pause = Pause(lock, it.chance.random() < 0.5 and (not earlier or earlier.has_task_pauses))
+        it.caller.pause(lock.way, None if pause.is_of_task else lock.label)
+        # Release 0.1 drops such a call while the last run goes on.
+        if lock.way in ("skip", "fail", "limit_or_skip") and not is_0_1(earlier):
+            pause.probe = it.call(lock, is_new=True)
+        it.pauses.append(pause)
+    # Most are quiet after that time, and all leases have been renewed since the last accident.
+    for _ in range(round(RENEWED_EVERY) + 2):
+        it.work_for(1.0)
+        _are_quiet(it)
+
+
+def the_operator_resumes(it: Experiment) -> None:
+    it.work_until(lambda: _are_quiet(it), "nothing runs that is paused")
+    it.work_for(1.0)
+    for pause in _end_pauses(it):
+        assert it.caller.resume(pause.lock.way, None if pause.is_of_task else pause.lock.label)
+
+
+def _are_quiet(it: Experiment) -> bool:
+    """Look whether paused locks still have runs, in the way that the manual describes."""
+    # In 0.1, a run that was handed the lock before the pause still takes it.
+    busy = ("held", "handed_over") if is_0_1(it.scenario.earlier) else ("held",)
+
+    def has_runs(lock: Lock) -> bool:
+        # The command takes up to a second while it lists a run, so ask the store first.
+        return any(holder.state in busy for holder in it.holders(lock)) or json.loads(
+            command(it, "list", "--task", name_of(lock.way), "--state", "held", "--json")
+        )
+
+    current = [pause for pause in it.pauses if pause.until == math.inf]
+    for pause in current:
+        if pause.quiet_since == math.inf and not has_runs(pause.lock):
+            pause.quiet_since = time.monotonic()
+    return all(pause.quiet_since < math.inf for pause in current)
+
+
+def _end_pauses(it: Experiment) -> list[Pause]:
+    it.read()
+    current = [pause for pause in it.pauses if pause.until == math.inf]
+    for pause in current:
+        pause.until = time.monotonic()
+        pause.has_dropped_probe = bool(pause.probe) and pause.probe.state != states.PENDING
+    return current
+
+
+def an_operator_requeues_the_backlogs(it: Experiment) -> None:
+    with it.fleet.broker() as broker:
+        for backlog in broker.counts([it.fleet.queue]):
+            while broker.requeue(backlog):
+                pass
+
+
+# --- backlogs ---
+
+
+def _long_line(it: Experiment) -> Lock:
+    return next(lock for lock in it.load if lock.way == "long_line")
+
+
+def a_burst_arrives(it: Experiment) -> None:
+    """So that workers are moving calls to the backlog."""
+    for _ in range((lock := _long_line(it)).under_way // 8):
+        it.call(lock)
+
+
+def a_backlog_forms(it: Experiment) -> None:
+    line = _long_line(it)
+
+    def is_long() -> bool:
+        if it.fleet.queued() > sum(lock.under_way for lock in it.load if lock is not line):
+            return False
+        return it.fleet.in_backlogs() >= line.under_way // 3 or a_burst_arrives(it)
+
+    it.work_until(is_long, "the queue is read, and a third of the calls are in the backlog")
+
+
+def a_backlog_is_left(it: Experiment) -> None:
+    assert it.fleet.in_backlogs()
+
+
+def no_backlog_is_left(it: Experiment) -> None:
+    assert not it.fleet.in_backlogs()
+
+
+def all_calls_so_far_end(it: Experiment) -> None:
+    load, it.load = it.load, []
+    it.drain()
+    client().delete(*(_gate(lock.label) for lock in load))
+    it.load = load
+
+
+def while_no_call_can_start(*steps: Step) -> Step:
+    """The test holds the whole lock, so that no kill finds a call that was acknowledged early."""
+
+    def while_no_call_can_start(it: Experiment) -> None:
+        with it.fleet.app.tasks[name_of("whole_line")].lock(_long_line(it).label, 0):
+            for step in steps:
+                it.log(step.__name__.replace("_", " "))
+                step(it)
+            assert not it.runs()
+
+    return while_no_call_can_start
+
+
+def a_worker_dies(where: str, cause: Step = a_burst_arrives) -> Step:
+    """At this step of a move; see ``backlog_traps``. Without workers, it starts one for that."""
+
+    def a_worker_dies(it: Experiment) -> None:
+        kills, count = len(it.kills), len(it.workers)
+        if where in STOPPING:
+            return _die_in_a_stop(it, where)
+        client().set(flag(where, it.fleet.queue), 1, ex=KEPT_FOR)
+        cause(it)
+        if not count:
+            it.launch()
+        it.work_until(lambda: len(it.kills) > kills, f"a worker dies {where}")
+        return it.start(count - len(it.workers))
+
+    return named(f"a worker dies {where}", a_worker_dies)
+
+
+def _die_in_a_stop(it: Experiment, where: str) -> None:
+    """A worker comes to that step only if its queue is empty, so it can take several of them."""
+
+    def has_died() -> bool:
+        it.start()
+        a_backlog_forms(it)
+        worker = it.workers[-1]
+        client().set(flag(where, it.fleet.queue), 1, ex=KEPT_FOR)
+        worker.container.kill("SIGTERM")
+        if is_orderly := worker.container.wait_for_exit() == 0:
+            it.workers.remove(worker)
+        return not is_orderly
+
+    it.work_until(has_died, f"a worker dies {where}")
+    it.work_until(lambda: not it.workers, "its messages are requeued")
+
+
+def calls_are_sent_by_name(it: Experiment) -> None:
+    lock = _long_line(it)
+    for _ in range(10):
+        (result,) = it.fleet.send(name_of(lock.way), lock.label, 0, ignore_result=True)
+        it.expect(Call(lock, lock.way, result.id))

@@ -1,0 +1,284 @@
+"""The checker: what has to hold after any scenario, unless the scenario excuses it.
+
+Each invariant is a function of the experiment that yields what contradicts it.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from itertools import pairwise
+from statistics import median_high
+from typing import Any
+
+from celery import states
+
+from accident_tasks import RATE, WAYS, Run
+from accidents import RENEWED_EVERY
+from celery_singleton_lock import LockHeldError
+from celery_singleton_lock.locking.stores.scripts.constants import LINE_LIVES
+from experiments import NEWEST_WINS, Call, Experiment
+from waiting import DEADLINE, SHORT_TTL, wait_until
+
+Found = Iterator[Any]
+INVARIANTS: list[Callable[[Experiment], Found]] = []
+
+#: Seconds after a loss of data within which the locks of running bodies are restored.
+RESTORED_WITHIN = RENEWED_EVERY + 3
+#: What a plain run may leave in the store for longer than a ttl: the last fencing token of a
+#: bucket, the mark that it has succeeded, and how often others went before who was in its queue.
+KEPT = (":fencing", ":done:", ":served")
+
+
+class BrokenInvariantsError(AssertionError):
+    """An experiment has come to its end, and its record shows a fault."""
+
+
+def check(it: Experiment) -> None:
+    """Check all invariants before one fails, because an experiment can take minutes."""
+    broken = [
+        f"{each.__name__}: {len(found)} times, such as {found[0]}"
+        for each in INVARIANTS
+        if each not in it.scenario.excused and (found := list(each(it)))
+    ]
+    if broken:
+        when = f"With --seed={it.given.seed}, from {it.began:.1f} on the clock of the runs:"
+        raise BrokenInvariantsError("\n".join([when, *broken]))
+
+
+def invariant(function: Callable[[Experiment], Found]) -> Callable[[Experiment], Found]:
+    """Add it to the table. They are checked in the order of this file."""
+    INVARIANTS.append(function)
+    return function
+
+
+# --- what is left ---
+
+
+def _remaining(look: Callable[[], list[Any]], seconds: float) -> list[Any]:
+    with suppress(AssertionError):
+        wait_until(lambda: not look() or time.sleep(0.1), "nothing is left", seconds)
+    return look()
+
+
+def _keys(it: Experiment) -> dict[str, int]:
+    """Each key in the store → its ttl."""
+    found = {}
+    for server in getattr(it.store, "servers", [it.store]):
+        with server.client() as client:
+            if client.role()[0] == "master":
+                found |= {key: client.ttl(key) for key in client.scan_iter(count=1000)}
+    return found
+
+
+@invariant
+def no_lock_is_left(it: Experiment) -> Found:
+    for lock in it.locks:
+        if lock.override:
+            assert it.fleet.locks.reset_limit(it.caller.key(lock.way, lock.label))
+    is_plain = {lock.way for lock in it.locks} == {"wait"}
+
+    def left() -> list[Any]:
+        if is_plain:
+            return [key for key in _keys(it) if not any(each in key for each in KEPT)]
+        steps = re.compile(":flow:.*:(running|queued)$")
+        return it.statuses() or list(filter(steps.search, _keys(it)))
+
+    # A line may still name a killed worker.
+    yield from _remaining(left, SHORT_TTL + LINE_LIVES + 1 if is_plain else DEADLINE)
+
+
+@invariant
+def each_lock_is_free_for_one_more_call(it: Experiment) -> Found:
+    # A snapshot may have brought back the reservation of a call that has ended.
+    patience = 2 * SHORT_TTL if it.losses else 0
+    calls = [
+        wait_until(lambda lock=lock: it.call(lock), f"{lock} takes a call", patience)
+        for lock in it.locks
+    ]
+    for call in calls:
+        call.is_last = True
+    it.work_until(lambda: all(call.state != states.PENDING for call in calls), "they have ended")
+    yield from (call for call in calls if call.state != states.SUCCESS)
+    yield from _remaining(lambda: it.running() or it.statuses(), DEADLINE)
+
+
+@invariant
+def all_keys_expire(it: Experiment) -> Found:
+    yield from (key for key, ttl in _keys(it).items() if ttl == -1 and not key.endswith(":fencing"))
+
+
+# --- locks ---
+
+
+@invariant
+def never_more_runs_than_the_limit(it: Experiment) -> Found:
+    """The steps of one workflow count as one run.
+
+    A loss of data excuses a run that had the lock, if another one took it before it could be
+    restored: the first has lost its lease for good then.
+    """
+    for lock in it.locks:
+        runs = it.runs(lock)
+        lost = {
+            run
+            for loss in it.losses
+            if any(loss.began < run.start < loss.done + RESTORED_WITHIN for run in runs)
+            for run in runs
+            if run.fencing_token <= loss.fencing_token and loss.began < run.end
+        }
+        others: list[Run] = []
+        for run in runs:
+            others = [other for other in others if other.end > run.start]
+            if len({each.workflow or each for each in (*others, run)}) > lock.limit:
+                yield lock, *others, run
+            others += [run] * (run not in lost)
+
+
+@invariant
+def steps_run_under_the_lock_of_their_workflow(it: Experiment) -> Found:
+    yield from (run for run in it.runs() if not run.had_lock)
+
+
+@invariant
+def fencing_tokens_grow(it: Experiment) -> Found:
+    """With several seats, bodies may start in another order than their tokens."""
+    for lock in it.locks:
+        runs = [run for run in it.runs(lock) if run.fencing_token]
+        if lock.limit > 1:
+            runs.sort(key=lambda run: run.fencing_token)
+        yield from ((a, b) for a, b in pairwise(runs) if a.fencing_token >= b.fencing_token)
+
+
+def _paced(it: Experiment) -> Iterator[list[Run]]:
+    """The runs of each lock with a rate, without those of a release that ignores rates."""
+    for lock in it.locks:
+        if "lock_rate" in WAYS[lock.way]:
+            yield [run for run in it.runs(lock) if not run.is_old or it.scenario.earlier.has_rates]
+
+
+def _spans(times: list[float]) -> list[float]:
+    return [last - first for first, last in zip(times, times[RATE:], strict=False)]
+
+
+@invariant
+def the_rate_holds(it: Experiment) -> Found:
+    """Exactly, by the clock of Redis: a fencing token is its time in µs."""
+    for runs in _paced(it):
+        spans = _spans(sorted(run.fencing_token for run in runs))
+        yield from (f"{RATE + 1} starts in {span} µs" for span in spans if span < 1e6)
+        yield from (run for n, run in enumerate(runs) if run.start - it.began < n // RATE)
+
+
+@invariant
+def most_bodies_keep_the_rate(it: Experiment) -> Found:
+    """By their own clocks. A busy machine can hold up any one body after it has got its lock."""
+    for runs in _paced(it):
+        if (span := median_high(_spans([run.start for run in runs]) or [math.inf])) < 0.9:
+            yield f"{RATE + 1} starts in {span:.2f} s"
+
+
+@invariant
+def nothing_starts_in_a_pause(it: Experiment) -> Found:
+    for pause in it.pauses:
+        runs = it.runs(pause.lock)
+        yield from ((run, pause) for run in runs if pause.quiet_since < run.start < pause.until)
+
+
+@invariant
+def nothing_is_dropped_in_a_pause(it: Experiment) -> Found:
+    yield from (pause for pause in it.pauses if pause.has_dropped_probe)
+
+
+@invariant
+def no_free_lock_keeps_calls_waiting(it: Experiment) -> Found:
+    yield from (each for each in it.longest_idle.items() if each[1] >= it.scenario.longest_idle)
+
+
+# --- calls ---
+
+
+@invariant
+def no_call_is_lost(it: Experiment) -> Found:
+    """Apart from workflows that Celery stalls, with or without a lock.
+
+    Celery 5.7 acknowledges a step whose child died just after it had stored the result. If the
+    child had not yet told the step's chord, nobody does.
+    """
+    steps = re.findall(r"\[(\S+)\] succeeded before the worker was lost", it.fleet.logs())
+    stalled = {run.root_id for run in it.runs() if run.task_id in steps}
+    it.read()
+    for task_id, call in it.unfinished.items():
+        if task_id not in stalled:
+            yield call, [run for run in it.runs(call.lock) if run.root_id == task_id][-3:]
+
+
+@invariant
+def calls_end_as_their_policy_says(it: Experiment) -> Found:
+    have_run = {(run.label, run.task_id) for run in it.runs()}
+
+    def is_right(call: Call) -> bool:
+        policy = WAYS[call.way].get("on_conflict", "wait")
+        if call.way == "workflow":  # its steps fail if a kill has cost it the lock
+            return call.state == states.SUCCESS or any(call.published < at for at in it.copyings)
+        if call.state == states.SUCCESS:
+            is_its_result = call.result == call.task_id or policy == "join"
+            return is_its_result and (call.lock.label, call.result) in have_run
+        if policy == "fail":
+            return call.state == states.FAILURE and isinstance(call.result, LockHeldError)
+        return call.state == states.REVOKED and policy not in ("wait", "join")
+
+    yield from (call for call in it.calls if call.state != states.PENDING and not is_right(call))
+
+
+@invariant
+def the_newest_call_wins(it: Experiment) -> Found:
+    """It runs to its end, and no older call does after it, unless the store has forgotten it."""
+    updates = defaultdict(list)
+    for call in it.calls:
+        if WAYS[call.way].get("on_conflict") in NEWEST_WINS and not call.is_last:
+            updates[call.lock].append(call)
+    for lock, calls in updates.items():
+        ids = {call.task_id for call in calls}
+        done = [run.task_id for run in it.runs(lock) if run.is_done and run.task_id in ids]
+        newest = [call for call in calls if call.is_newest or call is calls[-1]]
+        yield from (call for call in newest if call.task_id not in done)
+        if not it.losses and done[-1:] != [calls[-1].task_id]:
+            yield f"the last to run was {done[-1:]}, and not {calls[-1]}"
+
+
+def _repeats(it: Experiment) -> Iterator[tuple[Run, Run, bool]]:
+    """Each run of a call that has run before, after that run, and whether it may be a copy."""
+    published = {call.task_id: call.published for call in it.calls if call.way != "workflow"}
+    before: dict[str, Run] = {}
+    for run in it.runs():
+        if run.task_id in before and run.task_id in published:
+            is_copied = any(published[run.task_id] < at for at in it.copyings)
+            yield before[run.task_id], run, is_copied or bool(it.scenario.visibility_timeout)
+        before[run.task_id] = run
+
+
+@invariant
+def no_success_runs_again(it: Experiment) -> Found:
+    """A loss of data excuses a copy of a message, because the mark of the success was lost too."""
+    for before, run, may_be_copy in _repeats(it):
+        is_forgotten = any(before.start < e.done and e.began < run.start for e in it.losses)
+        if run.start > it.successes.get(run.task_id, math.inf):
+            yield from [run] * (not (may_be_copy and is_forgotten))
+
+
+@invariant
+def only_a_kill_a_retry_or_a_copy_starts_a_call_again(it: Experiment) -> Found:
+    killed = {pid for kill in it.kills for pid in kill.pids}
+    for before, run, may_be_copy in _repeats(it):
+        if not (may_be_copy or before.pid in killed or run.retries == before.retries + 1):
+            yield before, run
+
+
+@invariant
+def workers_understand_all_headers(it: Experiment) -> Found:
+    yield from re.findall("Ignored the (?:message )?header.*", it.fleet.logs())

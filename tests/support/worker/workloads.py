@@ -1,0 +1,135 @@
+"""The table of workloads: which calls are under way while accidents happen."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from accident_tasks import WAYS
+from released import Release
+from waiting import DEADLINE, SHORT_TTL
+from worker_fleet import NO_REMOTE_CONTROL
+
+#: Seconds of a body whose lease has to be renewed.
+BEYOND_TTL = 1.3 * SHORT_TTL
+
+
+class Stream(NamedTuple):
+    """Calls of one way, published as fast as they end.
+
+    Attributes:
+        way: One of ``accident_tasks.WAYS``.
+        under_way: How many calls of each lock have no outcome yet, or the name of one of
+            ``COUNTS``. Debounced calls come in bursts of this size.
+        seconds: How long bodies take. The seed chooses one of these for each lock.
+        locks: How many locks there are.
+        override: A limit that an operator sets before the first call.
+    """
+
+    way: str
+    under_way: int | str
+    seconds: tuple[float, ...]
+    locks: int = 1
+    override: int | None = None
+
+
+class Workload(NamedTuple):
+    """Streams of calls, and what their workers need.
+
+    Attributes:
+        streams: The calls.
+        settings: For workers and callers, on top of ``experiments.SETTINGS``.
+        more_ways: Of tasks that only accidents call.
+    """
+
+    streams: tuple[Stream, ...]
+    settings: Mapping[str, Any] = {}
+    more_ways: tuple[str, ...] = ()
+
+    def but(self, **settings: Any) -> Workload:
+        """The same with other settings."""
+        return self._replace(settings={**self.settings, **settings})
+
+    def known_to(self, release: Release) -> Workload:
+        """The same without the streams whose options this release does not support."""
+
+        def is_known(stream: Stream) -> bool:
+            options = WAYS[stream.way]
+            needs = {
+                "has_limits": "lock_limit" in options,
+                "has_debouncing": stream.way == "debounce",
+                "has_rates": "lock_rate" in options,
+                "has_overrides": stream.override,
+                "has_backlogs": stream.way == "long_line",
+                "has_workflows": stream.way == "workflow",
+                "has_interrupts": stream.way == "interrupt",
+            }
+            return all(getattr(release, name) for name, is_needed in needs.items() if is_needed)
+
+        return self._replace(streams=tuple(filter(is_known, self.streams)))
+
+
+def is_0_1(release: Release | None) -> bool:
+    """Whether it is a build of 0.1, some of whose faults a scenario has to avoid."""
+    return release is not None and release.version == "0.1.0"
+
+
+_ONE_AT_A_TIME = {"worker_prefetch_multiplier": 1}
+_ANY_LENGTH = (0.2, 1.0, BEYOND_TTL)
+_SCOPES = ("one_queued", "once_or_skip", "once_or_fail", "once_or_wait", "once_or_join")
+
+POLICIES = Workload(
+    (
+        *(Stream(way, 3, _ANY_LENGTH) for way in ("wait", "skip", "fail", "join", "rerun")),
+        *(Stream(way, 3, _ANY_LENGTH) for way in _SCOPES),
+        Stream("limit", 5, _ANY_LENGTH),
+        Stream("limit_or_skip", 4, _ANY_LENGTH),
+        Stream("debounce", 4, _ANY_LENGTH),
+    ),
+    {**_ONE_AT_A_TIME, "concurrency": 10},
+)
+MANY_LOCKS = Workload(
+    (Stream("wait", 2, (0.05, 0.3, 0.6), locks=10), Stream("wait", 2, (BEYOND_TTL,), locks=2)),
+    {**_ONE_AT_A_TIME, "concurrency": 6},
+)
+CROWD = Workload((Stream("wait", "parked_for_each_lock", (0.1,), locks=4),), NO_REMOTE_CONTROL)
+#: The lock passes so often that a failover finds a release or a hand-over under way.
+BUSY_LOCK = Workload((Stream("wait", 30, (0.005,)),))
+UPDATES = Workload((Stream("rerun", 12, (0.2,)), Stream("rerun", 2, (0.2,))), _ONE_AT_A_TIME)
+RATES = Workload(
+    tuple(Stream(way, 8, (0.1,)) for way in ("rate", "rate_and_limit", "rate_and_lock")),
+    NO_REMOTE_CONTROL,
+)
+WORKFLOWS = Workload((Stream("workflow", 2, (0.1,), locks=4),))
+
+
+def long_line(**patched: Any) -> Workload:
+    """One line whose far end is in a backlog, with new values for constants of the package."""
+    patched = {
+        "stopping.RETURNED_AT_STOP": 0,  # or a stop would leave no backlog of this size behind
+        "stopping.STOPS_WITHIN": DEADLINE,  # or a busy worker would give up before a trap
+        **patched,
+    }
+    settings = {
+        "include": ["accident_tasks", "backlog_traps"],
+        "patched": {f"worker.backlog.{name}": value for name, value in patched.items()},
+    }
+    stream = Stream("long_line", "in_backlog", (0.15,))
+    return Workload((stream,), settings | NO_REMOTE_CONTROL, ("whole_line",))
+
+
+#: A little of each feature. ``deploys`` adds the calls that have to meet in a certain order.
+DEPLOY = Workload(
+    (
+        Stream("wait", 3, (0.05,)),
+        Stream("limit", 4, (0.8,)),
+        Stream("limit", 3, (0.8,), override=2),
+        Stream("debounce", 4, (0.0,)),
+        Stream("rate_and_limit", 3, (0.0,)),
+        Stream("interrupt", 2, (2.0,)),
+        Stream("workflow", 1, (0.2,)),
+        Stream("long_line", 70, (0.8,)),
+    ),
+    {"concurrency": 18},
+    ("one_queued", "once_or_skip", "retry", *(way for way in WAYS if way.startswith("shared_"))),
+)

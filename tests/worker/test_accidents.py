@@ -1,0 +1,266 @@
+"""Whatever happens to workers, brokers and the store, all of ``invariants`` hold.
+
+Each row is a scenario: one of ``workloads``, some of ``accidents``, and a broker. ``--seed 7``
+runs the seventh plan of each, and ``--long`` has more accidents and longer lines.
+"""
+
+from __future__ import annotations
+
+import celery
+import pytest
+
+import accidents as a
+import deploys
+import invariants
+import workloads as w
+from backlog_traps import ADDING, FETCHING, STOPPING
+from experiments import Scenario
+from released import LAST_OF_0_1, RELEASES
+from waiting import LOCK_TTL, SHORT_TTL
+from worker_fleet import needs_quorum_queues
+
+BROKERS = ("redis", "direct", "quorum")
+
+stops_workers = pytest.mark.skipif(
+    celery.VERSION < (5, 7), reason="Celery may hang in a warm shutdown before 5.7"
+)
+
+
+def row(part, name, scenario, *marks, **changed):
+    """A scenario in this part of the nightly tier, or with ``None`` in the second tier."""
+    scenario = scenario._replace(**changed)
+    marks += (pytest.mark.nightly(part=part),) if part else ()
+    marks += (needs_quorum_queues,) if scenario.broker == "quorum" else ()
+    words = name, scenario.earlier and scenario.earlier.commit, scenario.broker
+    return pytest.param(scenario, id="-".join(filter(None, words)), marks=marks)
+
+
+# --- policies, scopes and limits, under all that can happen to workers and to the store ---
+
+WITHOUT_LOSS = [
+    *(a.any_child_is_killed, a.a_worker_is_killed, a.a_worker_freezes),
+    *(a.a_worker_stops, a.a_worker_stops_cold),
+    *(a.the_store_freezes, a.the_store_is_full, a.the_store_takes_a_snapshot),
+]
+LOSSES = [
+    *(a.the_store_is_emptied, a.the_store_restarts_empty),
+    *(a.the_store_restarts_with_a_new_snapshot, a.the_store_restarts_with_its_last_snapshot),
+]
+POLICIES = Scenario(
+    w.POLICIES,
+    [*WITHOUT_LOSS, *LOSSES, a.a_worker_is_killed],  # as many as locks, so each loses a body
+    before_each=[a.a_body_of_the_next_lock_is_killed, a.an_operator_pauses],
+    after_each=[a.the_operator_resumes],
+    last=[a.all_seats_are_used, a.calls_give_way_to_newer_ones],
+    store="server with default timeouts",
+    visibility_timeout=7,
+    longest_idle=30,  # the messages of a dead worker have come again by then
+)
+
+# --- kills in quick succession ---
+
+KILLS = Scenario(
+    w.MANY_LOCKS,
+    [a.a_body_is_killed] * 8 + [a.any_child_is_killed, a.a_worker_is_killed] * 2,
+    before_each=[a.a_moment_passes],
+    visibility_timeout=7,
+)
+WORKFLOWS = KILLS._replace(workload=w.WORKFLOWS, last=[a.workflows_end])
+ACKED_EARLY = {"task_acks_late": False, "task_reject_on_worker_lost": False}
+CROWD = Scenario(
+    w.CROWD,
+    [a.a_worker_is_killed, a.the_broker_restarts],
+    before_each=[a.runs_go_on],
+    visibility_timeout=12,
+)
+RATES = Scenario(
+    w.RATES,
+    [a.a_body_is_killed, a.a_worker_is_killed, a.a_worker_stops],
+    before_each=[a.runs_go_on],
+    visibility_timeout=7,
+)
+FAILOVER = Scenario(
+    w.BUSY_LOCK, [a.the_store_fails_over], [a.runs_go_on], after_each=[a.runs_go_on]
+)
+
+# --- backlogs ---
+
+EACH_STEP_OF_A_MOVE = Scenario(
+    # A call that is acknowledged early leaves a mark for copies only if they are likely.
+    w.long_line(**{"stopping.RETURNED_AT_STOP": 100_000}).but(**ACKED_EARLY),
+    first=[a.while_no_call_can_start(*map(a.a_worker_dies, (*ADDING, FETCHING, *STOPPING)))],
+    last=[a.a_worker_starts],
+    workers=0,
+)
+SENT_BY_NAME = EACH_STEP_OF_A_MOVE._replace(
+    first=[
+        a.while_no_call_can_start(
+            a.a_worker_starts,
+            a.a_backlog_forms,
+            a.a_worker_dies(ADDING[1], a.calls_are_sent_by_name),
+        )
+    ],
+    last=[],
+)
+BACKLOG = Scenario(
+    w.long_line(),
+    [
+        *map(a.a_worker_dies, (*ADDING, FETCHING)),
+        *(a.a_worker_is_killed, a.a_worker_stops),
+        *(a.the_store_is_emptied, a.the_broker_closes_all_connections),
+    ],
+    before_each=[a.a_backlog_forms, a.a_burst_arrives],
+    after_each=[a.runs_go_on],
+    visibility_timeout=10,
+)
+ROLLBACK_WITH_REQUEUE = Scenario(
+    w.long_line(),
+    first=[
+        *(a.a_backlog_forms, a.all_workers_stop, a.a_backlog_is_left),
+        *(a.an_operator_requeues_the_backlogs, a.no_backlog_is_left),
+        *(a.an_old_worker_starts, a.all_calls_so_far_end),
+        *(a.a_worker_starts, a.a_backlog_forms, a.both_releases_run_calls, a.the_old_workers_stop),
+    ],
+    workers=1,
+    earlier=LAST_OF_0_1,
+)
+ROLLBACK_WITHOUT_REQUEUE = Scenario(
+    w.long_line(**{"rabbitmq.RETURNS_AFTER": 10, "rabbitmq.LISTED_FOR": 1}),
+    first=[
+        *(a.a_backlog_forms, a.a_worker_is_gone_for_good, a.all_workers_stop),
+        *(a.an_old_worker_starts, a.all_calls_so_far_end),
+        # Nothing that the old backlog has left behind disturbs a new one.
+        *(a.runs_go_on, a.all_workers_stop, a.a_worker_starts, a.a_worker_starts),
+        a.a_backlog_forms,
+    ],
+    visibility_timeout=10,
+    earlier=LAST_OF_0_1,
+)
+
+# --- two releases ---
+
+#: No lock expires and no message comes again, so nothing depends on the machine being punctual.
+DEPLOY = Scenario(
+    w.DEPLOY.but(singleton_lock_ttl=LOCK_TTL),
+    first=[deploys.the_earlier_release_is_at_work, deploys.the_other_release_takes_over],
+    workers=0,
+    earlier=RELEASES[-1],
+    excused=[invariants.most_bodies_keep_the_rate],
+)
+DEPLOY_AND_ROLLBACK = Scenario(
+    w.DEPLOY,
+    [deploys.the_other_release_takes_over] * 2,
+    first=[deploys.the_earlier_release_is_at_work],
+    before_each=[deploys.the_worker_dies_with_its_locks],
+    workers=0,
+)
+
+SCENARIOS = [
+    row(None, "deploy", DEPLOY, stops_workers),
+    row("accidents", "policies", POLICIES, stops_workers),
+    row("accidents", "many_locks", KILLS, last=[a.a_run_outlasts_the_ttl]),
+    row("accidents", "updates", KILLS, workload=w.UPDATES, last=[a.calls_give_way_to_newer_ones]),
+    row("accidents", "workflows", WORKFLOWS),
+    row(
+        "accidents",
+        "workflows_acked_early",
+        WORKFLOWS,
+        # A worker that is killed after it has acknowledged a message loses that step.
+        workload=w.WORKFLOWS.but(**ACKED_EARLY, singleton_lock_reservation_ttl=2 * SHORT_TTL),
+        excused=[invariants.no_call_is_lost, invariants.calls_end_as_their_policy_says],
+    ),
+    *(row("accidents", "crowd", CROWD, broker=each) for each in ("redis", "direct")),
+    *(row("accidents", "rates", RATES, stops_workers, broker=each) for each in BROKERS),
+    row(
+        "accidents",
+        "rates_on_threads",
+        RATES,
+        workload=w.RATES.but(pool="threads"),
+        accidents=[a.a_worker_stops] * 2,
+        visibility_timeout=None,  # so that no call may start twice
+    ),
+    *(row("accidents", "backlog", BACKLOG, stops_workers, broker=each) for each in BROKERS),
+    *(row("slow", "each_step_of_a_move", EACH_STEP_OF_A_MOVE, broker=each) for each in BROKERS),
+    row(
+        "slow",
+        "move_of_calls_sent_by_name",
+        SENT_BY_NAME,
+        pytest.mark.xfail(
+            reason="such a message has no id on RabbitMQ, so the move gives its copy a new one",
+            raises=invariants.BrokenInvariantsError,
+            strict=True,
+        ),
+        broker="direct",
+    ),
+    *(row("failovers", each, FAILOVER, store=each) for each in ("sentinel", "cluster")),
+    row(
+        "failovers",
+        "crowd_on_sentinel",
+        FAILOVER,
+        workload=w.CROWD,
+        store="sentinel with confirm=all",
+    ),
+    *(
+        row("failovers", "rates_on_cluster", RATES, stops_workers, broker=each, store="cluster")
+        for each in ("redis", "direct")
+    ),
+    *(
+        row(
+            "releases",
+            "deploy_and_rollback",
+            DEPLOY_AND_ROLLBACK,
+            stops_workers,
+            workload=w.DEPLOY.known_to(release),
+            earlier=release,
+            broker=broker,
+        )
+        for release in RELEASES
+        for broker in ("redis", "direct")
+    ),
+    *(
+        row(
+            "releases",
+            "policies",
+            POLICIES,
+            stops_workers,
+            workload=w.POLICIES.known_to(release),
+            # Without losses, because 64d00bf cannot go on after one.
+            accidents=[*WITHOUT_LOSS, *[a.a_worker_changes_its_release] * 2],
+            first=[a.a_worker_changes_its_release],
+            earlier=release,
+        )
+        for release in RELEASES
+    ),
+    *(
+        row(
+            "releases",
+            "rates_beside_a_release_without",
+            Scenario(w.RATES, [a.both_releases_run_calls, a.runs_go_on] * 2, workers=1),
+            first=[a.an_old_worker_starts],
+            earlier=release,
+        )
+        for release in RELEASES
+        if not release.has_rates
+    ),
+    *(
+        row("releases", name, scenario, stops_workers, broker=broker)
+        for name, scenario in {
+            "rollback_with_requeue": ROLLBACK_WITH_REQUEUE,
+            "rollback_without_requeue": ROLLBACK_WITHOUT_REQUEUE,
+            "backlog": BACKLOG._replace(
+                accidents=[a.an_old_worker_comes_and_goes, a.a_worker_is_killed],
+                earlier=LAST_OF_0_1,
+            ),
+        }.items()
+        for broker in BROKERS
+    ),
+]
+
+
+@pytest.mark.parametrize("scenario", SCENARIOS)
+def test_all_invariants_hold(experiment, scenario):
+    it = experiment(scenario)
+
+    it.run()
+
+    invariants.check(it)
