@@ -19,15 +19,12 @@ import time
 from collections.abc import Generator
 from contextlib import suppress
 from functools import partial
-from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 from weakref import WeakSet
 
 import pytest
 
-#: The tests here share an app, whose threads start in whichever test needs them first.
-UNCHECKED = Path(__file__).parents[1] / "worker"
 #: Seconds in which a thread has to end after its test. It is long for the sake of busy machines.
 ENDS_WITHIN = 30.0
 
@@ -66,10 +63,10 @@ def pytest_fixture_setup(fixturedef: pytest.FixtureDef[object]) -> Generator[Non
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_teardown(item: pytest.Item) -> Generator[None, None, None]:
+def pytest_runtest_teardown() -> Generator[None, None, None]:
     try:
         yield
-        if not item.path.is_relative_to(UNCHECKED) and (names := _still_running()):
+        if names := _still_running():
             pytest.fail(f"These threads have outlived the test: {', '.join(names)}", pytrace=False)
     finally:
         _of_this_test.clear()
