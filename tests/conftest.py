@@ -50,7 +50,6 @@ COUNTS = {
     "reservation_ttls": (1.5, 6),
     "calls_one_after_another": (100, 1000),
     "times_each_takes_one_lock": (200, 10_000),
-    "workflow_steps": (2000, 100_000),
     "workflows_of_tenants": (60, 1000),
 }
 

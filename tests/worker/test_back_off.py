@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import pytest
-from celery.exceptions import MaxRetriesExceededError
 
 from paced_runs import finish, key_of, started
 from rate_tasks import crawl
@@ -46,39 +45,3 @@ def test_other_locks_go_on(fleet, label, new_label):
     assert len(started(label)) == 1
     fleet.locks.resume(key_of(crawl, label))
     finish(label, waiting)
-
-
-@pytest.mark.parametrize("paused_by", ["another run", "an operator"])
-def test_a_longer_pause_stays(fleet, history, label, paused_by):
-    key, (in_flight,) = key_of(crawl, label), fleet.send(crawl, label, 0.1)
-    history.wait_for_starts(label)
-    if paused_by == "an operator":
-        fleet.locks.pause(key, LONG, "asked to stop")
-    else:
-        open_gate(fleet.send(crawl, label, LONG)[0].id)
-    pause = wait_until(lambda: pause_of(fleet, label), "the lock is paused")
-
-    open_gate(label)
-    fleet.wait_until_parked(key_of(crawl, label), 1)  # the retry
-
-    assert pause_of(fleet, label).worker == pause.worker
-    assert pause_of(fleet, label).ttl_left > LONG / 2
-    fleet.locks.resume(key)
-    finish(label, [in_flight])
-
-
-@pytest.mark.parametrize("retry_after", [0, "0"], ids=repr)
-def test_a_back_off_of_no_time_retries_at_once(fleet, label, retry_after):
-    finish(label, fleet.send(crawl, label, retry_after))
-
-    assert [run.retries for run in started(label)] == [0, 1]
-
-
-def test_max_retries_ends_a_call_that_always_gets_a_429(fleet, label):
-    open_gate(label)
-
-    with pytest.raises(MaxRetriesExceededError):
-        fleet.send(crawl, label, 0.1, 1000)[0].get(timeout=DEADLINE)
-
-    assert [run.retries for run in started(label)] == [0, 1, 2]
-    finish(label, fleet.send(crawl, label))

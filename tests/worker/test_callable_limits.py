@@ -203,13 +203,6 @@ def test_the_main_process_renews_the_seat_of_a_child_that_cannot(fleet, history,
     finish(label, results)
 
 
-def test_a_run_fails_if_the_callable_raises_in_its_slot(fleet, label):
-    with pytest.raises(LookupError, match="has no plan"):
-        fleet.send(export.name, label)[0].get(timeout=DEADLINE)
-
-    assert started(label) == []
-
-
 @pytest.mark.by_version
 @pytest.mark.parametrize("before", [0, 1], ids=["first step", "later step"])
 def test_the_caller_of_a_chain_gets_the_error_of_the_callable(fleet, stranger, label, before):

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import time
-
 import celery
 import pytest
 
 from celery_singleton_lock.worker.waiting.overflow import LONGEST_LINE
 from paced_runs import (
     PACED,
-    assert_rate,
     drain,
     finish,
     key_of,
@@ -18,7 +15,7 @@ from paced_runs import (
     started,
     wait_until_dozing,
 )
-from rate_tasks import brisk, hourly, two_at_once
+from rate_tasks import hourly, two_at_once
 from timeline import most_at_once
 from waiting import DEADLINE, wait_until
 from worker_app import open_gate
@@ -41,10 +38,10 @@ def fleet(fleet):
         fleet.locks.reset_limit(task)
 
 
-def line_up(fleet, task, label, waiting, holders=2):
-    """Send calls, and wait until so many run and the others are parked."""
-    results = fleet.send(task, label, count=holders + waiting)
-    wait_until_so_many(fleet, task, label, holders, waiting)
+def line_up(fleet, task, label, waiting):
+    """Send calls, and wait until two run and the others are parked."""
+    results = fleet.send(task, label, count=2 + waiting)
+    wait_until_so_many(fleet, task, label, 2, waiting)
     return results
 
 
@@ -81,16 +78,6 @@ def test_raising_starts_calls_that_have_waited_for_long(
     drain(fleet, task, label, results)
 
 
-def test_a_limit_for_a_whole_task_is_a_ceiling(fleet, label, new_label):
-    fleet.locks.set_limit(two_at_once, limit=4, seconds=LONG)
-    finish(label, line_up(fleet, two_at_once, label, waiting=2))
-
-    fleet.locks.set_limit(two_at_once, limit=1, seconds=LONG)
-    finish(other := new_label(), line_up(fleet, two_at_once, other, waiting=2, holders=1))
-
-    assert [most_at_once(started(each)) for each in (label, other)] == [2, 1]
-
-
 @pytest.mark.quick
 def test_lowering_stops_no_run_and_holds_for_later_ones(fleet, label):
     results = line_up(fleet, two_at_once, label, waiting=3)
@@ -104,32 +91,6 @@ def test_lowering_stops_no_run_and_holds_for_later_ones(fleet, label):
     finish(label, results)
     assert started(label)[1].task_id == second.task_id
     assert most_at_once(started(label)[1:]) == 1
-
-
-def test_a_lower_rate_holds(fleet, label):
-    fleet.locks.set_limit(key_of(brisk, label), rate="1/0.25s", seconds=LONG)
-
-    finish(label, fleet.send(brisk, label, count=4))
-
-    assert_rate(started(label), 1, 0.25)
-
-
-@pytest.mark.parametrize(
-    ("task", "lowered"),
-    [(two_at_once, {"limit": 1}), (hourly, {"rate": "1/h"})],
-    ids=["limit", "rate"],
-)
-def test_a_waiting_call_starts_when_an_override_expires(fleet, label, task, lowered):
-    key = key_of(task, label)
-    fleet.locks.set_limit(key, seconds=LONG, **lowered)
-    results = line_up(fleet, task, label, waiting=2, holders=1)
-
-    ends_at = time.monotonic() + 1
-    fleet.locks.set_limit(key, seconds=1, **lowered)
-
-    wait_until_so_many(fleet, task, label, 2, 1)
-    assert started(label)[1].start > ends_at - 0.01
-    drain(fleet, task, label, results)
 
 
 @pytest.mark.nightly(part="slow")

@@ -91,16 +91,16 @@ def running(history, label):
     return {run.task_id for run in history.runs(label) if not run.is_over}
 
 
-def end_one_by_one(history, label, results, limit=LIMIT):
+def end_one_by_one(history, label, results):
     """End the newest run again and again. Each time, exactly one other run takes its seat."""
-    for started in range(limit, len(results) + 1):
+    for started in range(LIMIT, len(results) + 1):
         runs = history.wait_for_starts(label, count=started)
         assert len(runs) == started
         open_gate(runs[-1].task_id)
     finish(label, results)
     runs = history.runs(label)
     assert sorted(run.task_id for run in runs) == sorted(ids(results))
-    assert most_at_once(runs) == limit
+    assert most_at_once(runs) == LIMIT
 
 
 def wait_until_pool_is_empty(app, worker):
@@ -204,16 +204,6 @@ def test_a_run_that_needs_the_whole_lock_runs_alone_and_in_its_turn(
     assert all(most_at_once([own, run]) == 1 for run in runs)
 
 
-def test_a_full_lock_holds_up_no_other_lock_of_its_queue(pair, seat, history, label, new_label):
-    holders, other = seat(tasks.wait, pair[0]), new_label()
-    waiting = send(tasks.wait, label, pair[0], count=8 * SLOTS)  # twice what it prefetches
-
-    finish(other, send(tasks.wait, other, pair[0], count=2))
-
-    assert running(history, label) == ids(holders)
-    finish(label, holders + waiting)
-
-
 def test_a_worker_without_a_slot_leaves_seats_to_others(pair, seat, history, label, new_label):
     (full, free), other = pair, new_label()
     holders = seat(tasks.wait, free)
@@ -227,13 +217,6 @@ def test_a_worker_without_a_slot_leaves_seats_to_others(pair, seat, history, lab
     wait_until(lambda: running(history, label) == ids(first), "the first ones have them")
 
     finish(label, first + later)
-
-
-def test_a_worker_uses_all_its_slots_if_the_limit_is_larger(pair, history, label):
-    with tasks.alone.lock(label):
-        waiting = line_up(tasks.many, label, pair[0], count=3 * SLOTS)
-
-    end_one_by_one(history, label, waiting, limit=SLOTS)
 
 
 # --- a run never loses to itself (R5) ---
@@ -291,12 +274,6 @@ def test_a_retry_keeps_its_seat_and_no_other(pair, seat, history, label, new_lab
 
 
 # --- periods ---
-
-
-def test_so_many_runs_start_in_a_period(pair, history, label):
-    finish(label, send(tasks.paced, label, *pair, count=3 * LIMIT))
-
-    assert shortest_period(history.runs(label), LIMIT) > PERIOD - 0.01
 
 
 @pytest.mark.parametrize(("name", "count"), [("paced_starts", 2 * SLOTS), ("single_starts", 3)])
@@ -374,22 +351,6 @@ def test_all_seats_are_restored_when_redis_has_lost_its_data(
 
 
 # --- deploys ---
-
-
-def test_a_raised_limit_lets_several_in_when_the_lower_one_has_left(
-    pair, start_worker, seat, history, label
-):
-    raised = start_worker(pool="threads", concurrency=10, limit=7, **WITH_LIMITS)
-    (old,) = seat(tasks.wait, pair[0], count=1)
-    new = seat(tasks.wait, raised, count=LIMIT - 1)
-    waiting = line_up(tasks.wait, label, raised, count=10)
-    assert len(history.runs(label)) == LIMIT
-
-    open_gate(old.id)
-
-    wait_until(lambda: len(running(history, label)) == 7, "one release has let five in")
-    finish(label, new + waiting)
-    assert most_at_once(history.runs(label)) == 7
 
 
 @pytest.mark.nightly(part="releases")

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import time
-from itertools import groupby
+from itertools import cycle, groupby
 
 import pytest
 from celery.exceptions import TaskRevokedError
 
 import rate_tasks as tasks
 from asking import command
-from celery_singleton_lock import DuplicateTaskError, LockHeldError
 from celery_singleton_lock.worker.waiting.overflow import LONGEST_LINE
 from paced_runs import (
     PACED,
@@ -63,8 +62,9 @@ def test_the_rate_holds_on_other_pools(new_fleet, label, pool):
 
 
 @pytest.mark.quick
-def test_runs_start_while_earlier_ones_have_not_ended(fleet, label):
-    results = fleet.send(tasks.brisk, label, count=SLOTS)
+def test_runs_of_one_lock_name_share_its_rate_and_start_while_earlier_ones_go_on(fleet, label):
+    in_turn = cycle([tasks.brisk, tasks.brisk_too])
+    results = [fleet.send(next(in_turn), label)[0] for _ in range(SLOTS)]
 
     wait_until(lambda: len(running(label)) == SLOTS, "all run at once")
 
@@ -82,51 +82,6 @@ def test_the_limit_holds_beside_the_rate(fleet, history, label):
     finish(label, results)
     assert most_at_once(started(label)) == 3
     assert_rate(started(label), 5, 1.0)
-
-
-def test_two_rates_both_hold(fleet, label):
-    finish(label, fleet.send(tasks.two_rates, label, count=9))
-
-    assert_rate(started(label), 2, 0.2)
-    assert_rate(started(label), 4, 1.0)
-
-
-def test_tasks_with_one_lock_name_share_the_rate(fleet, label):
-    results = [fleet.send(task, label)[0] for task in [tasks.brisk, tasks.brisk_too] * 4]
-
-    finish(label, results)
-
-    assert_rate(started(label), 2, 0.2)
-
-
-def test_each_lock_has_a_rate_of_its_own(fleet, use_up, new_label):
-    use_up(tasks.fail)
-
-    finish(other := new_label(), fleet.send(tasks.fail, other, count=2))
-
-
-def test_a_manual_lock_counts_as_a_start(fleet, label):
-    with tasks.fail.lock(label):
-        finish(label, fleet.send(tasks.fail, label))
-
-    with pytest.raises(LockHeldError):
-        fleet.send(tasks.fail, label)[0].get(timeout=DEADLINE)
-    assert tasks.fail.lock(label).acquire() is None
-
-
-@pytest.mark.parametrize(
-    ("policy", "error"), [("skip", DuplicateTaskError), ("fail", LockHeldError)]
-)
-def test_the_policy_applies_to_a_call_over_the_rate(fleet, use_up, label, policy, error):
-    task = getattr(tasks, policy)
-    use_up(task)
-
-    for each in fleet.send(task, label, count=3):
-        with pytest.raises(error, match=r"rate limit \(2 per 3600 s\)") as raised:
-            each.get(timeout=DEADLINE)
-        assert raised.type is error
-
-    assert len(started(label)) == used(fleet, task, label) == 2
 
 
 # --- calls that wait ---

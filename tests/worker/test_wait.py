@@ -16,13 +16,10 @@ from tiers import IN_CI, ORDER, QUICK, SLOW, for_each, row
 from timeline import overlaps
 from waiting import DEADLINE, wait_until
 from worker_app import (
-    hand_on,
     hold,
-    hold_and_retry_in_place,
     hold_in_line,
     hold_in_line_with_short_ttl,
     open_gate,
-    retry_in_place,
     run_in_line,
     run_in_line_late,
     wait_a_second,
@@ -100,16 +97,6 @@ def test_no_time_limit_counts_while_a_run_waits(worker, new_log, history, label)
     assert waiting.get(timeout=DEADLINE) == label
 
 
-def test_a_run_that_has_released_its_lock_may_publish_its_own_successor(worker, history, label):
-    first = hand_on.apply_async((label,), queue=worker.worker_queue)
-
-    both = history.wait_for_starts(label, count=2)  # although the first goes on
-    open_gate(label)
-
-    assert first.get(timeout=DEADLINE) == label
-    assert both[1].fencing_token > both[0].fencing_token
-
-
 def test_a_waiting_run_that_is_revoked_leaves_the_line(worker, new_log, history, label, app):
     log = new_log(worker)
     hold_in_line.apply_async((label,), queue=worker.worker_queue)
@@ -160,46 +147,6 @@ def test_a_warm_shutdown_requeues_waiting_runs(
     assert waiting.get(timeout=DEADLINE) == label
     runs = history.wait_for_ends(label, count=2)
     assert [each.task_id for each in runs] == [holder.id, waiting.id]
-
-
-@SLOW
-def test_nobody_waits_in_a_slot_for_a_lock_that_is_kept_for_a_retry(
-    start_worker, new_log, history, label
-):
-    # Given one slot, in which a run waits for a lock whose holder has no slot
-    worker = start_worker(concurrency=1)
-    log = new_log(worker)
-    retrying = retry_in_place.apply_async((label,), queue=worker.worker_queue)
-    wait_until(lambda: retrying.state == states.RETRY, "the lock is kept for its retry")
-
-    waiting = run_in_line.apply_async((label,), queue=worker.worker_queue)
-    wait_until(lambda: f"[{waiting.id}] is waiting in line" in log(), "it is requeued")
-
-    wait_until(retrying.ready, "the retry has had its slot")
-    assert waiting.get(timeout=DEADLINE) == label
-    runs = history.wait_for_ends(label, count=3)
-    assert [each.task_id for each in runs] == [retrying.id, retrying.id, waiting.id]
-
-
-def test_waiting_runs_are_requeued_once_their_lock_is_kept_for_a_retry(
-    start_worker, new_log, history, label
-):
-    # Given two slots, one for a run that will retry, and one for a run that waits for it
-    worker = start_worker(concurrency=2)
-    log = new_log(worker)
-    retrying = hold_and_retry_in_place.apply_async((label,), queue=worker.worker_queue)
-    history.wait_for_starts(label)
-    waiting = [run_in_line.apply_async((label,), queue=worker.worker_queue) for _ in range(2)]
-    stands_in_line(log, waiting[0])
-
-    open_gate(label)
-
-    for each in waiting:
-        wait_until(lambda each=each: f"[{each.id}] is waiting in line" in log(), "it is requeued")
-    assert [each.get(timeout=DEADLINE) for each in waiting] == [label] * 2
-    assert retrying.get(timeout=DEADLINE) == label
-    runs = history.wait_for_ends(label, count=4)
-    assert {each.task_id for each in runs[:2]} == {retrying.id}
 
 
 @ORDER

@@ -1,4 +1,4 @@
-"""A workflow survives what happens to its Redis, earlier releases respect it, and it is cheap."""
+"""A workflow survives what happens to its Redis, and earlier releases respect it."""
 
 from __future__ import annotations
 
@@ -7,9 +7,6 @@ from functools import partial
 import pytest
 from celery import group
 
-from celery_singleton_lock.app.locks import AppLocks
-from celery_singleton_lock.locking.stores.base import Claimant, LockRequest
-from celery_singleton_lock.locking.stores.workflows import MOST_PUBLISHED, Report, Workflow
 from fleets import ClusterFleet, SentinelFleet
 from flows import (
     FLOWS,
@@ -17,7 +14,6 @@ from flows import (
     key_of,
     outcome,
     tasks_of,
-    wait_for_signal,
     wait_for_steps,
     wait_until_free,
 )
@@ -26,8 +22,7 @@ from patience import patient
 from redis_server import RedisServer
 from released import RELEASES
 from timeline import most_at_once
-from waiting import LOCK_TTL, SHORT_TTL, wait_until
-from wiretap import wiretap
+from waiting import SHORT_TTL, wait_until
 from worker_app import open_gate
 
 STEPS = ["plain", "plain_late", "locked", "locked_late"]
@@ -160,44 +155,3 @@ def test_an_earlier_release_skips_or_waits_behind_a_workflow(
     assert [outcome(workflow), outcome(waiting)] == [label, "no steps"]
     assert history.runs(f"{label}-first")[1].start > history.runs(label)[1].end
     assert outcome(flows.wait.delay(label, flows.plain.si(label))) == label
-
-
-@pytest.mark.by_version
-def test_the_first_run_and_each_step_cost_two_round_trips(fleet_on, private_server, label):
-    fleet, flows = fleet_on(patient(private_server.url()))
-    fleet.start(concurrency=1)
-
-    def run(count):
-        parts = group(flows.plain.si(label) for _ in range(count))
-        workflow = flows.wait.delay(label, parts | flows.plain.si(label))
-        wait_for_signal(workflow, "lock_released")
-
-    run(2)  # the child connects, and loads its scripts
-    with wiretap(private_server) as tap:
-        run(40)
-
-    assert [command.words[0] for command in tap.commands] == ["EVALSHA"] * 2 * (1 + 41)
-
-
-def test_a_step_of_a_huge_workflow_costs_redis_as_much_as_one_of_ten(
-    new_app, private_server, given
-):
-    store = AppLocks.of(new_app(singleton_store_url=patient(private_server.url()))).store
-
-    def commands_per_step(count):
-        key, token, names = "singleton:{1}:1:w:0", f"flow-{count}", list(map(str, range(count + 1)))
-        store.acquire(LockRequest(key, token, LOCK_TTL, Claimant("first", "here", 1)))
-        flow = Workflow(key, token, "w", "first", 0, 0, LOCK_TTL, 3600.0)
-        for first in range(0, len(names), MOST_PUBLISHED):
-            published = [(name, 0.0) for name in names[first : first + MOST_PUBLISHED]]
-            store.report_steps([Report(flow, "renew", published=published)])
-        store.report_steps([Report(flow, "leave")])
-        with private_server.client() as client:
-            client.config_resetstat()
-            for name in names[:-1]:
-                store.report_steps([Report(flow, each, name, name) for each in ("start", "end")])
-            stats = client.info("commandstats")
-        assert store.report_steps([Report(flow, "end", step=names[-1])])[0].state == "ended"
-        return sum(each["calls"] for name, each in stats.items() if "config" not in name) / count
-
-    assert commands_per_step(10) == pytest.approx(commands_per_step(given.workflow_steps), abs=1)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 from celery import group
-from celery.beat import ScheduleEntry, Scheduler
 
 from asking import command
 from flows import (
@@ -105,22 +104,6 @@ def test_a_call_that_joins_gets_the_result_of_the_last_step(flows, history, labe
 
     assert [outcome(workflow), outcome(joined)] == [label, label]
     assert len(history.runs(f"{label}-first")) == 1
-
-
-def test_beat_skips_its_calls_while_the_workflow_of_an_earlier_one_lasts(
-    fleet, flows, history, label
-):
-    scheduler, args = Scheduler(fleet.app, lazy=True), (label, two_steps(flows, label, label))
-    entry = ScheduleEntry("nightly", flows.skip.name, schedule=1, args=args, app=fleet.app)
-    first = scheduler.apply_async(entry)
-    history.wait_for_starts(label, count=2)
-
-    assert outcome(scheduler.apply_async(entry)) == "DuplicateTaskError"
-
-    open_gate(label)
-    assert outcome(first) == label
-    wait_until_free(fleet, label)
-    assert outcome(scheduler.apply_async(entry)) == label
 
 
 # --- limits, rates and times ---

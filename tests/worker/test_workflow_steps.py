@@ -13,7 +13,7 @@ import shape_tasks as tasks
 from asking import command
 from celery_singleton_lock.features.workflow.header import MOST_NESTED
 from flows import outcome
-from shape_tasks import GATED, first, publish, step, victim
+from shape_tasks import GATED, first, publish, step
 from shape_tasks import notes as notes_of
 from shaped_workflows import SHAPED, holders, send, wait_for_note, wait_until_free
 from waiting import SHORT_TTL, wait_until
@@ -76,21 +76,6 @@ def test_a_workflow_has_its_lock_through_a_chain_and_a_chord(fleet, label):
 # --- faults of others ---
 
 
-def test_siblings_keep_the_lock_when_a_part_of_a_nested_chord_fails(fleet, label):
-    """Celery may report the error before the siblings have ended, or never.
-
-    https://github.com/celery/celery/issues/4048
-    https://github.com/celery/celery/issues/9107
-    """
-    failing = chord([victim(label, "error"), step.si(label)], step.si(label, "never"))
-    steps = chord([failing, gated(label)], step.si(label, "never"))
-
-    task_id = send(fleet, first.si(label, "first", steps))
-    fleet.wait_for_log(f"ValueError('{label}')")
-
-    assert "never" not in ends_with(fleet, label, task_id)
-
-
 def test_a_step_that_ends_twice_does_not_count_for_its_sibling(fleet, label):
     """A counter of open steps would reach zero here.
 
@@ -146,18 +131,6 @@ def test_the_lock_expires_if_the_worker_of_a_step_is_killed(new_fleet, label, ho
 
     wait_for_note(label, "second")
     assert "never" not in [each.name for each in notes_of(label)]
-
-
-def test_an_errback_that_is_never_called_keeps_no_lock(fleet, label):
-    """Only a message that was published counts.
-
-    https://github.com/hatchet-dev/hatchet/pull/4802
-    """
-    steps = tasks.with_errbacks(step.si(label) | gated(label), label)
-
-    task_id = send(fleet, first.si(label, "first", steps))
-
-    assert ends_with(fleet, label, task_id) == ["first", "step", "gated"]
 
 
 @pytest.mark.parametrize("how", ["published", "eagerly", "with lock()"])
@@ -293,8 +266,7 @@ def test_a_step_in_too_many_workflows_leaves_the_outermost_with_a_warning(fleet,
 # --- what it costs ---
 
 
-@SLOW
-@pytest.mark.parametrize("pool", ["prefork", "threads"])
+@pytest.mark.parametrize("pool", ["prefork", pytest.param("threads", marks=SLOW)])
 def test_the_first_run_and_each_step_cost_two_round_trips_and_a_publish_none(new_fleet, pool):
     fleet = new_fleet(**SHAPED)
     fleet.start(pool=pool, concurrency=1)

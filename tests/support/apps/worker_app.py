@@ -246,13 +246,6 @@ def leave_slowly_in_turn(self, label):
         return label
 
 
-@by_label(lock_on_retry="hold", max_retries=1, default_retry_delay=4)
-def retry_in_place(self, label):
-    """Fails for good after one retry."""
-    with _recorded(self, label):
-        raise self.retry()
-
-
 @by_label(lock_on_retry="hold", max_retries=1, default_retry_delay=0.1)
 def retry_when_passed_on(self, label):
     """Fails for good after one retry, which is held until the test passes it on."""
@@ -312,17 +305,6 @@ def describe(self, label):
     told = {name: getattr(self.request, name, None) for name in names.split()}
     delivery = {name: self.request.delivery_info.get(name) for name in ("priority", "routing_key")}
     return {**told, **delivery, "mine": (self.request.headers or {}).get("mine")}
-
-
-@by_label(on_conflict="skip")
-def hand_on(self, label, is_last=False):
-    """Gives its lock back early, publishes its successor, and runs until its gate is opened."""
-    with _recorded(self, label):
-        if not is_last:
-            self.lease.release()
-            self.apply_async((label, True), queue=self.request.delivery_info["routing_key"])
-            _wait_at_gate(label)
-    return label
 
 
 @by_label(on_conflict="wait")
@@ -439,14 +421,6 @@ def count(self, label):
         time.sleep(0.005)
         _client(os.getpid()).set(_counter(label), counted + 1, ex=KEPT_FOR)
     return counted + 1
-
-
-@by_label(on_conflict="wait")
-def return_message(self, label):
-    """Returns what its message says: a header of the test's, priority, expiry, put back or not."""
-    with _recorded(self, label):
-        request = self.request
-        return [request.headers, request.delivery_info["priority"], request.expires]
 
 
 @by_label(on_conflict="wait", lock_wait_timeout=0.5)

@@ -1,7 +1,4 @@
-"""Tasks of which several runs may have one lock; see worker_app.
-
-The setting ``limit`` changes the limit of ``wait``.
-"""
+"""Tasks of which several runs may have one lock; see worker_app."""
 
 from __future__ import annotations
 
@@ -14,7 +11,7 @@ from celery.worker.control import inspect_command
 from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.worker.waiting.parking import parking_of
 from rate_tasks import wait_at_gates
-from worker_app import SlowToLeave, _recorded, app, by_label
+from worker_app import SlowToLeave, _recorded, by_label
 
 #: How many runs have a lock at once.
 LIMIT = 3
@@ -38,7 +35,7 @@ def _start_and_release(self, label):
         wait_at_gates(self, label)
 
 
-wait = limited(name="limit_tasks.wait", lock_limit=app.conf.get("limit", LIMIT))(_hold)
+wait = limited(name="limit_tasks.wait")(_hold)
 skip = limited(name="limit_tasks.skip", on_conflict="skip")(_hold)
 fail = limited(name="limit_tasks.fail", on_conflict="fail")(_hold)
 late = limited(name="limit_tasks.late", on_conflict="skip", acks_late=True)(_hold)
@@ -47,7 +44,6 @@ many = limited(name="limit_tasks.many", lock_limit=100)(_hold)
 by_callable = limited(name="limit_tasks.by_callable", lock_args=lambda label: label)(_hold)
 
 periodic = partial(limited, lock_min_hold_from_start=PERIOD)
-paced = periodic(name="limit_tasks.paced")(_hold)
 paced_starts = periodic(name="limit_tasks.paced_starts")(_start_and_release)
 single_starts = periodic(name="limit_tasks.single_starts", lock_limit=1)(_start_and_release)
 

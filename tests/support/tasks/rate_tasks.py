@@ -63,12 +63,10 @@ FIVE_A_SECOND = {
 brisk = define("brisk", _call, lock_rate="2/0.2s")
 brisk_too = define("brisk_too", _call, lock_rate="2/0.2s", lock_name=brisk.lock_name)
 spaced = define("spaced", _call, lock_rate="1/0.1s")
-two_rates = define("two_rates", _call, lock_rate=("2/0.2s", "4/s"))
 bulk = define("bulk", _call, lock_rate="50/0.25s", ignore_result=True)
 
 # No test sees the end of their period.
 hourly = define("hourly", _call, lock_rate="2/h", **LATE)
-skip = define("skip", _call, lock_rate="2/h", on_conflict="skip")
 fail = define("fail", _call, lock_rate="2/h", on_conflict="fail")
 
 #: By ``lock_limit``. Their retries keep the lock, or their seat.
@@ -81,15 +79,15 @@ KEEPING = {
 two_at_once = define("two_at_once", _call, lock_limit=2, on_conflict="wait")
 
 
-def _crawl(self, label, retry_after=None, refusals=1):
-    """Once one of its gates is open, the partner answers so many attempts with a 429."""
+def _crawl(self, label, retry_after=None):
+    """Once one of its gates is open, the partner answers the first attempt with a 429."""
     with _recorded(self, label):
         wait_at_gates(self, label)
-    if retry_after is not None and self.request.retries < refusals:
+    if retry_after is not None and not self.request.retries:
         raise self.back_off(retry_after)
     return label
 
 
-crawl = define("crawl", _crawl, lock_limit=2, on_conflict="wait", max_retries=2)
+crawl = define("crawl", _crawl, lock_limit=2, on_conflict="wait")
 
 print(f"The package is {celery_singleton_lock.__file__}", flush=True)
