@@ -156,11 +156,10 @@ def test_chords_that_poll_keep_the_lock_but_not_for_a_part_that_never_ends(new_f
     endings = ("success", "error", "retry", "hard", "killed", "ignore")
     fleet = new_fleet(
         **SHAPED,
-        result_backend=tmp_path.as_uri(),
         result_chord_retry_interval=0.3,
         singleton_lock_reservation_ttl=2 * SHORT_TTL,
     )
-    fleet.start(2)
+    fleet.start(2, result_backend=tmp_path.as_uri())
     check(fleet, product(("chord", "chord-in-chord", "step-replaces"), endings))
 
 
@@ -192,7 +191,9 @@ def test_it_does_so_on_rabbitmq(new_fleet):
 def test_it_does_so_with_message_protocol_1(new_fleet):
     fleet = new_fleet(**SHAPED, task_protocol=1)
     fleet.start(2)
-    check(fleet, [*product(SHAPES, KNOWN), *OF_FIRST_RUN])
+    # Celery sends the steps of some shapes twice, and then terminates only one of the copies.
+    endings = [each for each in KNOWN if each != "terminated"]
+    check(fleet, [*product(SHAPES, endings), ("chain", "terminated"), *OF_FIRST_RUN])
 
 
 @SLOW
