@@ -32,6 +32,7 @@ from celery_singleton_lock.testing.store_suite.limits import KEY, Room
 from dozing_line import BEAT, FOR_EVER, DozingLine
 from patience import patient
 from released_store import ReleasedStore
+from servers import redis_or_skip
 from stopped_time import StoppedTime
 
 LINE = "singleton:{7}:line:1:report:42"
@@ -39,17 +40,33 @@ LINE = "singleton:{7}:line:1:report:42"
 SOON = 4.0
 
 
+@pytest.fixture(scope="module")
+def shared_server():
+    with redis_or_skip() as server:
+        yield server
+
+
 @pytest.fixture
-def clock(private_server, monkeypatch):
-    with private_server.client() as client:
+def server(shared_server):
+    """As good as new, which is much cheaper than starting one for each test."""
+    with shared_server.client() as client:
+        client.config_set("maxmemory", 0)
+        client.flushall()
+        client.config_resetstat()
+    return shared_server
+
+
+@pytest.fixture
+def clock(server, monkeypatch):
+    with server.client() as client:
         clock = StoppedTime(client)
         clock.govern(redis_store, monkeypatch)
         yield clock
 
 
 @pytest.fixture
-def store(private_server):
-    with closing(store_from_url(private_server.url(), "the test")) as store:
+def store(server):
+    with closing(store_from_url(server.url(), "the test")) as store:
         yield store
 
 
@@ -408,10 +425,10 @@ def test_whatever_happens_no_watcher_dozes_past_the_time_when_the_lock_is_free(
 
 
 @pytest.fixture
-def old(clock, release, private_server, monkeypatch):
+def old(clock, release, server, monkeypatch):
     """The same lock, as workers of the earlier release use it."""
     clock.govern(released.module(release, "locking.stores.redis"), monkeypatch)
-    with closing(ReleasedStore(release, patient(private_server.url()))) as store:
+    with closing(ReleasedStore(release, patient(server.url()))) as store:
         yield Room(store)
 
 
@@ -482,10 +499,10 @@ def test_a_process_returns_to_a_line_that_the_earlier_release_has_let_expire(sto
     assert line.seconds_until_served() <= LONGEST_DOZE - OLD_LINE_LIVES
 
 
-def test_a_manual_lock_dozes_although_memory_is_full(store, private_server, long_lines):
+def test_a_manual_lock_dozes_although_memory_is_full(store, server, long_lines):
     Room(store).enter("a")
     Room(store).wait("b")
-    private_server.client().config_set("maxmemory", 1)
+    server.client().config_set("maxmemory", 1)
 
     assert store.doze(KEY, "b", 0.5)
 

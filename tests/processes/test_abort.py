@@ -21,7 +21,10 @@ OUTCOMES = {
 
 
 @pytest.mark.by_version  # each Python delivers asynchronous exceptions in its own way
-@pytest.mark.parametrize(("kind", "when"), [("trace", "before"), ("profile", "after")])
+@pytest.mark.parametrize(
+    ("kind", "when"),
+    [("trace", "before"), pytest.param("profile", "after", marks=pytest.mark.nightly(part="slow"))],
+)
 @pytest.mark.parametrize("case", OUTCOMES)
 def test_all_threads_continue_after_an_abort(case, kind, when):
     done = subprocess.run(
