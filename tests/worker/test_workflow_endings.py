@@ -191,9 +191,9 @@ def test_it_does_so_on_rabbitmq(new_fleet):
 def test_it_does_so_with_message_protocol_1(new_fleet):
     fleet = new_fleet(**SHAPED, task_protocol=1)
     fleet.start(2)
-    # Celery sends the steps of some shapes twice, and then terminates only one of the copies.
-    endings = [each for each in KNOWN if each != "terminated"]
-    check(fleet, [*product(SHAPES, endings), ("chain", "terminated"), *OF_FIRST_RUN])
+    # Celery sends some steps twice. If one copy is killed or terminated, the other one still runs.
+    endings = ("success", "error", "retry", "hard", "revoked", "expired", "requeue")
+    check(fleet, [*product(SHAPES, endings), *OF_FIRST_RUN])
 
 
 @SLOW

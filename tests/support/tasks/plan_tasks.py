@@ -12,9 +12,7 @@ import os
 from history import KEPT_FOR
 from rate_tasks import wait_at_gates
 from waiting import SHORT_TTL
-from worker_app import _client, _recorded, app, by_label
-
-__all__ = ["app"]
+from worker_app import _client, _recorded, by_label
 
 
 def set_plan(label, value):

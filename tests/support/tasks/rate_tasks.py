@@ -12,7 +12,7 @@ import time
 import celery_singleton_lock
 from celery_singleton_lock import SingletonTask
 from dying import kill_own_process
-from worker_app import LONGEST_HOLD, _client, _gate, _recorded, app, by_label, history  # noqa: F401
+from worker_app import LONGEST_HOLD, _client, _gate, _recorded, by_label, history
 
 #: Earlier releases refuse ``math.inf``, and do not know that calls over a rate wait by default.
 IS_EARLIER = not hasattr(SingletonTask, "lock_rate")

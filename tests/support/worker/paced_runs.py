@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from statistics import median_high
 from typing import Any
-from uuid import uuid4
 
-from celery_singleton_lock import locks
 from history import Run
 from waiting import DEADLINE, wait_until
 from worker_app import history, open_gate
@@ -20,69 +18,6 @@ SLOTS = 5
 TOLERANCE = 0.1
 #: For ``new_fleet`` and ``open_fleet``.
 PACED = {"include": ["rate_tasks", "plan_tasks"], "concurrency": SLOTS, "worker_lost_wait": 0.1}
-
-
-class Team:
-    """Workers on one queue.
-
-    Args:
-        app: What sends to them, and looks at their locks.
-        launch: Starts a worker.
-        settings: For all workers.
-
-    Attributes:
-        workers: All that were started.
-        locks: Their locks.
-    """
-
-    def __init__(self, app: Any, launch: Callable[..., Any], **settings: Any) -> None:
-        self.queue = settings.pop("task_default_queue", uuid4().hex)
-        self.app, self.locks, self.workers = app, locks(app), []
-        self._launch = launch
-        self._settings = {
-            "app_module": "plan_tasks",
-            "include": None,
-            "concurrency": SLOTS,
-            "task_default_queue": self.queue,
-            "worker_lost_wait": 0.1,
-            **settings,
-        }
-
-    def start(self, count: int = 1, **settings: Any) -> list[Any]:
-        """So many more workers, which are ready."""
-        new = [self._launch(**{**self._settings, **settings}) for _ in range(count)]
-        self.workers += new
-        assert all(worker.ready() for worker in new)
-        return new
-
-    def send(self, task: Any, *args: Any, count: int = 1, **options: Any) -> list[Any]:
-        """The results of so many equal calls."""
-        options = {"queue": self.app.amqp.queues[self.queue], **options}
-        with self.app.producer_or_acquire() as producer:
-            return [task.apply_async(args, producer=producer, **options) for _ in range(count)]
-
-    def send_task(self, task: Any, *args: Any, count: int = 1) -> list[Any]:
-        """The same, from a caller that only knows the task's name."""
-        return [self.app.send_task(task.name, args, queue=self.queue) for _ in range(count)]
-
-    def wait_until_parked(self, task: Any, label: str, count: int) -> None:
-        """Wait until so many calls wait for this lock, and none of them has a slot."""
-        key = key_of(task, label)
-
-        def are_parked() -> bool:
-            states = {each.state for each in self.locks.line(key)}
-            return states == {"parked"} and self.locks.status(key).waiting == count
-
-        wait_until(are_parked, f"{count} calls are parked")
-
-    def wait_for_log(self, text: str) -> None:
-        """Wait until any of the workers has printed this."""
-        wait_until(lambda: any(text in each.logs() for each in self.workers), f"{text!r} is logged")
-
-    def drain(self, task: Any, label: str, results: Iterable[Any]) -> None:
-        """Lift the lock's rate, so that calls end which would wait for an hour."""
-        self.locks.set_limit(key_of(task, label), rate="1000/s", seconds=DEADLINE)
-        finish(label, results)
 
 
 def key_of(task: Any, label: str) -> str:
