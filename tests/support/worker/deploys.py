@@ -7,6 +7,7 @@ import math
 import re
 import time
 from collections import Counter
+from functools import partial
 from itertools import combinations, groupby, pairwise
 
 from celery import states
@@ -69,8 +70,9 @@ def the_other_release_takes_over(it: Experiment) -> None:
     for step in (_pause, _ask_doctor, _kill_children, _debounce):
         it.log(step.__name__.replace("_", " ").strip())
         step(it)
-    it.log("locks pass between the releases")
-    it.work_until(lambda: all(_is_shared(it, lock, since) for lock in it.load), "all locks pass")
+    for lock in it.load:
+        it.log(f"both releases use the lock of {lock.way}")
+        it.work_until(partial(_is_shared, it, lock, since), f"they have shared {lock}")
 
     # The worker stops while its runs have their locks, so all that comes now goes to the other one.
     it.log("the first worker stops")

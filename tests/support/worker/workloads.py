@@ -128,7 +128,7 @@ DEPLOY = Workload(
         Stream("rate_and_limit", 3, (0.0,)),
         Stream("interrupt", 2, (2.0,)),
         Stream("workflow", 1, (0.2,)),
-        Stream("long_line", 70, (0.8,)),
+        Stream("long_line", 64, (0.3,)),
     ),
     {"concurrency": 18},
     ("one_queued", "once_or_skip", "retry", *(way for way in WAYS if way.startswith("shared_"))),
