@@ -58,11 +58,6 @@ MARKERS = [
     "nightly(part): the third tier; it wins over quick",
     "unit: is in tests/unit, and therefore quick",
     "by_version: its outcome depends on the Python, Celery or redis-py; each supported one runs it",
-    "matrix: OLD",
-    "table: OLD",
-    "long: OLD",
-    "only_long: OLD",
-    "sqs: OLD",
     "promised(when, where): holds a cell of the table in docs/operations/choose-a-redis.md",
 ]
 
