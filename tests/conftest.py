@@ -31,7 +31,6 @@ from sqs_server import SqsServer
 
 pytest_plugins = ["garbage_collection", "leaks", "run_summary"]
 
-UNIT_TESTS = Path(__file__).with_name("unit")
 #: The parts of the nightly tier that are chosen by a mark. tests/README.md describes them.
 NIGHTLY_PARTS = ("accidents", "order", "failovers", "releases", "sqs", "browser", "model", "slow")
 
@@ -57,6 +56,7 @@ MARKERS = [
     "quick: the first tier, which `tox run` runs; a test without a tier's mark is in the second",
     "nightly(part): the third tier; it wins over quick",
     "unit: is in tests/unit, and therefore quick",
+    "contract: is in tests/contract; each supported Redis and Valkey runs it",
     "by_version: its outcome depends on the Python, Celery or redis-py; each supported one runs it",
     "promised(when, where): holds a cell of the table in docs/operations/choose-a-redis.md",
 ]
@@ -222,9 +222,11 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         if "sqs" in item.fixturenames:
             item.add_marker(pytest.mark.nightly(part="sqs"))
-        if item.path.is_relative_to(UNIT_TESTS):
+        if item.nodeid.startswith("tests/unit/"):
             item.add_marker("unit")
             item.add_marker("quick")
+        elif item.nodeid.startswith("tests/contract/"):
+            item.add_marker("contract")
         for mark in item.iter_markers("nightly"):
             if mark.kwargs.get("part") not in NIGHTLY_PARTS:  # or no job would ever run it
                 raise pytest.UsageError(f"{item.nodeid}: nightly needs part= of {NIGHTLY_PARTS}")

@@ -19,6 +19,10 @@ CLIENTS = {
     "pycurl": "c = pycurl.Curl(); c.setopt(c.URL, url); c.setopt(c.TIMEOUT, 5); c.perform()",
     "boto3": "boto3.client('sqs', 'us-east-1', endpoint_url=url).list_queues()",
 }
+#: Only the tests of SQS have these installed.
+WITH_SQS = [
+    pytest.param(name, marks=pytest.mark.nightly(part="sqs")) for name in ("pycurl", "boto3")
+]
 
 
 def test_nothing_is_left_of_a_developers_credentials_and_proxies():
@@ -43,7 +47,7 @@ def test_the_default_endpoint_and_the_metadata_services_are_a_closed_loopback_po
 
 @pytest.mark.skipif(sys.platform != "linux", reason="Only Linux has 127.0.0.2 by default")
 @pytest.mark.parametrize("scheme", ["http", "https"])
-@pytest.mark.parametrize("library", CLIENTS)
+@pytest.mark.parametrize("library", ["urllib", *WITH_SQS])
 def test_a_started_process_cannot_reach_another_host_even_by_its_url(library, scheme):
     if not find_spec(library):
         pytest.skip(f"{library} is not installed, so no test can use it")

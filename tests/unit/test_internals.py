@@ -10,9 +10,17 @@ import pytest
 
 from celery_singleton_lock.internals import PRIVATE, SINCE
 
+#: kombu's module for SQS imports boto3.
+ON_SQS = [pytest.mark.nightly(part="sqs"), pytest.mark.by_version]
+
 
 @pytest.mark.parametrize(
-    ("where", "name"), [(where, name) for where, names in PRIVATE.items() for name in names]
+    ("where", "name"),
+    [
+        pytest.param(where, name, marks=ON_SQS if ".SQS" in where else ())
+        for where, names in PRIVATE.items()
+        for name in names
+    ],
 )
 def test_the_installed_release_has_what_we_use(where, name):
     if celery.VERSION[:2] < SINCE.get(name, (0, 0)):

@@ -19,7 +19,7 @@ from celery_singleton_lock.worker.brokers.redis_restore import RETURNS_AFTER
 from lock_watch import not_expiring
 from patience import patient
 from waiting import DEADLINE, SHORT_TTL, wait_until
-from worker_app import ENVIRONMENT_VARIABLE, PYTHON_PATH
+from worker_environment import ENVIRONMENT_VARIABLE, PYTHON_PATH
 
 slow = pytest.mark.nightly(part="slow")
 

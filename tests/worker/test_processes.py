@@ -10,7 +10,6 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from celery import Celery
 
-import worker_app
 from celery_singleton_lock import DuplicateTaskError, SingletonTask
 from patience import patient
 from servers import redis_or_skip
@@ -18,6 +17,7 @@ from tiers import SLOW
 from waiting import DEADLINE
 from wiretap import wiretap
 from worker_app import hold, open_gate, run
+from worker_environment import PROGRAMS
 
 #: In URLs that lead nowhere, or to a server that wants another one.
 PASSWORD = "s3cr3t-pw"
@@ -85,7 +85,7 @@ def lock_commands(tap, key_part):
 
 
 def test_a_forked_child_shares_neither_connections_nor_renewal_with_its_parent(private_server):
-    program = worker_app.PROGRAMS / "forked_child.py"
+    program = PROGRAMS / "forked_child.py"
 
     with wiretap(private_server) as tap:
         subprocess.run(
@@ -101,7 +101,7 @@ def test_a_forked_child_shares_neither_connections_nor_renewal_with_its_parent(p
 
 @pytest.mark.parametrize("whose", ["task", "manual"])
 def test_a_forked_child_that_unwinds_leaves_its_parents_lock_alone(private_server, whose):
-    program = worker_app.PROGRAMS / "forked_exit.py"
+    program = PROGRAMS / "forked_exit.py"
 
     done = subprocess.run(
         [sys.executable, str(program), private_server.url(), whose], timeout=DEADLINE

@@ -32,7 +32,7 @@ from history import KEPT_FOR, History, Run
 from old_hangs import prevent_old_hangs
 from queue_kinds import queues_of
 from waiting import DEADLINE, SHORT_TTL
-from worker_environment import ENVIRONMENT_VARIABLE, PROGRAMS, PYTHON_PATH  # noqa: F401
+from worker_environment import ENVIRONMENT_VARIABLE
 
 #: What all lock keys of these tasks match, and nobody else's.
 LOCK_KEYS = "singleton:{*}:1:worker_app.*"

@@ -13,10 +13,10 @@ from typing import Any
 from celery import Celery
 
 import celery_singleton_lock
-import worker_app
 from accident_tasks import name_of
 from celery_singleton_lock import LockHeldError, locks
 from waiting import DEADLINE
+from worker_environment import ENVIRONMENT_VARIABLE, PROGRAMS, PYTHON_PATH
 
 #: Seconds after which a pause or an override would end by itself. Tests end them long before.
 LONGEST = 30 * DEADLINE
@@ -72,11 +72,11 @@ class OldCaller:
 
     def __init__(self, release: Path, settings: Mapping[str, Any]) -> None:
         self._process = subprocess.Popen(
-            [sys.executable, str(worker_app.PROGRAMS / "old_caller.py")],
+            [sys.executable, str(PROGRAMS / "old_caller.py")],
             env={
                 **os.environ,
-                "PYTHONPATH": os.pathsep.join([str(release), *worker_app.PYTHON_PATH]),
-                worker_app.ENVIRONMENT_VARIABLE: json.dumps(settings),
+                "PYTHONPATH": os.pathsep.join([str(release), *PYTHON_PATH]),
+                ENVIRONMENT_VARIABLE: json.dumps(settings),
             },
             stdin=subprocess.PIPE,  # it ends when this is closed
             stdout=subprocess.PIPE,

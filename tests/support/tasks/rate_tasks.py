@@ -9,21 +9,16 @@ import math
 import os
 import time
 
-import celery_singleton_lock
-from celery_singleton_lock import SingletonTask
 from dying import kill_own_process
 from worker_app import LONGEST_HOLD, _client, _gate, _recorded, by_label, history
 
-#: Earlier releases refuse ``math.inf``, and do not know that calls over a rate wait by default.
-IS_EARLIER = not hasattr(SingletonTask, "lock_rate")
-DEFAULTS = {"lock_limit": 1000, "on_conflict": "wait"} if IS_EARLIER else {"lock_limit": math.inf}
 #: Runs that are killed start again.
 LATE = {"acks_late": True, "reject_on_worker_lost": True}
 
 
 def define(name, body, **options):
     """A task with a lock name of its own, and one lock for each label."""
-    options = {"lock_name": f"worker_app.rate_{name}", **DEFAULTS, **options}
+    options = {"lock_name": f"worker_app.rate_{name}", "lock_limit": math.inf, **options}
     return by_label(name=f"rate_tasks.{name}", **options)(body)
 
 
@@ -89,5 +84,3 @@ def _crawl(self, label, retry_after=None):
 
 
 crawl = define("crawl", _crawl, lock_limit=2, on_conflict="wait")
-
-print(f"The package is {celery_singleton_lock.__file__}", flush=True)

@@ -17,12 +17,12 @@ from typing import Any
 import pytest
 import yaml
 
-import worker_app
 from pages import ROOT, blocks
 from ports import ReservedPort
 from prometheus_server import PrometheusServer
 from redis_server import END_WITH_PARENT
 from waiting import wait_until
+from worker_environment import ENVIRONMENT_VARIABLE, PYTHON_PATH
 
 FOLDER = ROOT / "examples" / "monitoring"
 ALERTS = FOLDER / "alerts.yml"
@@ -103,9 +103,9 @@ class Monitored:
         code = code.replace("(9541)", f"({self._exporter_port}, '127.0.0.1')")
         environment = {
             **os.environ,
-            "PYTHONPATH": os.pathsep.join([*worker_app.PYTHON_PATH, os.getenv("PYTHONPATH", "")]),
+            "PYTHONPATH": os.pathsep.join([*PYTHON_PATH, os.getenv("PYTHONPATH", "")]),
             "METRICS_PORT": "0",  # only a worker opens it
-            worker_app.ENVIRONMENT_VARIABLE: json.dumps(self._settings),
+            ENVIRONMENT_VARIABLE: json.dumps(self._settings),
         }
         self._exporter = Popen(
             [sys.executable, "-c", code],
