@@ -17,7 +17,7 @@ from typing import Any
 
 from celery import states
 
-from accident_tasks import RATE, WAYS, Run
+from accident_tasks import RATE, WAYS, Run, client
 from accidents import RENEWED_EVERY
 from celery_singleton_lock import LockHeldError
 from celery_singleton_lock.locking.stores.scripts.constants import LINE_LIVES
@@ -202,14 +202,26 @@ def no_free_lock_keeps_calls_waiting(it: Experiment) -> Found:
 # --- calls ---
 
 
+def _parts_of_complete_chords() -> Iterator[str]:
+    """The task ids in each chord whose parts have all reported, and whose body was never sent."""
+    for key in client().scan_iter("celery-taskset-meta-*.d", count=1000):
+        size, added = client().mget(f"{key[:-1]}s", f"{key[:-1]}t")
+        parts = client().smembers(key)
+        if size and len(parts) == int(size) + int(added or 0):
+            yield from (part.partition(":")[0] for part in parts)
+
+
 @invariant
 def no_call_is_lost(it: Experiment) -> Found:
-    """Apart from workflows that Celery stalls, with or without a lock.
+    """Apart from workflows that Celery 5.7 stalls, with or without a lock.
 
-    Celery 5.7 acknowledges a step whose child died just after it had stored the result. If the
-    child had not yet told the step's chord, nobody does.
+    It acknowledges a step whose child died just after it had stored the result. If the child had
+    not yet told the step's chord, nobody does. And the last part of a chord claims the right to
+    send the body for some seconds. If it is killed then, and comes again within those seconds, it
+    leaves the body to its dead self.
     """
     steps = re.findall(r"\[(\S+)\] succeeded before the worker was lost", it.fleet.logs())
+    steps += _parts_of_complete_chords()
     stalled = {run.root_id for run in it.runs() if run.task_id in steps}
     it.read()
     for task_id, call in it.unfinished.items():
