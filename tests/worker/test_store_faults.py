@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Callable
+from contextlib import ExitStack
 from datetime import datetime, timedelta, timezone
 from typing import Any, NamedTuple
 
@@ -134,20 +135,23 @@ def own_server():
 
 @pytest.fixture(scope="module")
 def proxies():
-    """All that these tests have made."""
+    """Those of the shared workers."""
     proxies = []
     yield proxies
     for each in proxies:
         each.stop()
 
 
-@pytest.fixture(scope="module")
-def new_proxy(own_server, proxies):
-    def new_proxy():
-        proxies.append(FaultProxy(own_server.port))
-        return proxies[-1]
+@pytest.fixture
+def new_proxy(own_server):
+    with ExitStack() as stack:
 
-    return new_proxy
+        def new_proxy():
+            proxy = FaultProxy(own_server.port)
+            stack.callback(proxy.stop)
+            return proxy
+
+        yield new_proxy
 
 
 @pytest.fixture(autouse=True)
@@ -159,9 +163,10 @@ def healed(proxies):
 
 
 @pytest.fixture(scope="module")
-def locks_down(launch, own_server, new_proxy):
+def locks_down(launch, own_server, proxies):
     """A worker whose locks are in a Redis of their own."""
-    site = Site(own_server, new_proxy())
+    site = Site(own_server, FaultProxy(own_server.port))
+    proxies.append(site.store)
     url = site.store.url(2) + "?socket_timeout=2"
     worker = launch(name="locks-down", concurrency=PROCESSES, singleton_store_url=url)
     yield site, worker
@@ -169,9 +174,10 @@ def locks_down(launch, own_server, new_proxy):
 
 
 @pytest.fixture(scope="module")
-def patient(launch, own_server, new_proxy):
+def patient(launch, own_server, proxies):
     """The same, but it does not take a busy machine for another failure of its store."""
-    site = Site(own_server, new_proxy())
+    site = Site(own_server, FaultProxy(own_server.port))
+    proxies.append(site.store)
     url = site.store.url(2) + f"?socket_timeout={DEADLINE / 4:g}"
     worker = launch(name="patient", concurrency=PROCESSES, singleton_store_url=url)
     yield site, worker
