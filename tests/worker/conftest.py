@@ -251,13 +251,34 @@ def launch_worker(
         _remove_locks(lock_server)
 
 
+def _lock_keys(lock_server: Any) -> list[str]:
+    """Those of all locks that are held. A Redis that was given may also have other people's."""
+    pattern = worker_app.LOCK_KEYS if isinstance(lock_server, GivenRedis) else "singleton:{*}:1:*"
+    with lock_server.client() as client:
+        return list(client.scan_iter(pattern, count=1000))
+
+
 def _remove_locks(lock_server: Any) -> dict[str, dict[str, str]]:
     """Delete all locks, and return the fields that each had."""
     with lock_server.client() as client:
-        locks = {key: client.hgetall(key) for key in client.scan_iter(worker_app.LOCK_KEYS)}
+        locks = {key: client.hgetall(key) for key in _lock_keys(lock_server)}
         if locks:
             client.delete(*locks)
     return locks
+
+
+def _wait_until_free(lock_server: Any, held_locks: Callable[[], list[str]]) -> None:
+    try:
+        wait_until(lambda: not held_locks(), "all locks are gone")
+    except AssertionError as error:
+        left = _remove_locks(lock_server)  # or all later tests would fail, too
+        raise AssertionError(f"{error}. Left: {left}") from None
+
+
+@pytest.fixture(autouse=True)
+def no_lock_outlives_its_test(lock_server: Any) -> Iterator[None]:
+    yield
+    _wait_until_free(lock_server, partial(_lock_keys, lock_server))
 
 
 @pytest.fixture(scope="session")
@@ -378,11 +399,7 @@ def new_label(
 
     yield new_label
     worker_app.open_gate(*labels)
-    try:
-        wait_until(lambda: not held_locks(), "all locks are gone")
-    except AssertionError as error:
-        left = _remove_locks(lock_server)  # or all later tests would fail, too
-        raise AssertionError(f"{error}. Left: {left}") from None
+    _wait_until_free(lock_server, held_locks)
 
 
 @pytest.fixture
