@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import json
+import warnings
 from typing import Any
+
+from celery.exceptions import DuplicateNodenameWarning
 
 from waiting import DEADLINE, wait_until
 
@@ -19,7 +22,10 @@ def ask(app: Any, host: str, question: str) -> Any:
     def answer() -> list[Any]:
         nonlocal patience
         patience *= 2
-        replies = getattr(app.control.inspect([host], timeout=patience), question)()
+        with warnings.catch_warnings():
+            # On RabbitMQ, an answer has come twice. No two workers of the tests have one name.
+            warnings.simplefilter("ignore", DuplicateNodenameWarning)
+            replies = getattr(app.control.inspect([host], timeout=patience), question)()
         return [replies[host]] if replies else []
 
     return wait_until(answer, f"{host} answers")[0]
