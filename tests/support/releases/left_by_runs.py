@@ -352,10 +352,12 @@ def _of_a_lost_lease(shop: Shop) -> dict[str, Any]:
     lost = shop.call("its id", "lose", "anvil")
     key = shop.tasks["lose"].lock("anvil").key
 
-    def is_lost() -> bool:  # on a busy machine, it may expire before we see it
-        return shop.locks.delete(key) or "singleton-lost" in [each["type"] for each in shop.events]
+    def is_lost() -> bool:
+        # Again and again: a run whose grant arrives after its ttl asks anew, and has lost nothing.
+        shop.locks.delete(key)
+        return "singleton-lost" in [each["type"] for each in shop.events]
 
-    wait_until(is_lost, "its lock is gone")
+    wait_until(is_lost, "it has lost its lease")
     event = shop.event_of(lost)
     GATE.set()
     lost.get(timeout=DEADLINE)
