@@ -355,7 +355,10 @@ def _of_a_lost_lease(shop: Shop) -> dict[str, Any]:
     def is_lost() -> bool:
         # Again and again: a run whose grant arrives after its ttl asks anew, and has lost nothing.
         shop.locks.delete(key)
-        return "singleton-lost" in [each["type"] for each in shop.events]
+        # A run of the scene before may have lost its lock too, when Redis was emptied.
+        return any(
+            each["type"] == "singleton-lost" and each["uuid"] == lost.id for each in shop.events
+        )
 
     wait_until(is_lost, "it has lost its lease")
     event = shop.event_of(lost)
