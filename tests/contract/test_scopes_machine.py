@@ -160,7 +160,7 @@ class ScopeMachine(RuleBasedStateMachine):
         if self._is_void(delivery) or (delivery.is_known_as_redelivered and has_succeeded):
             assert not has_begun
             assert not published
-            self._cancel(delivery)
+            self._cancel(delivery, ends_the_run=self._is_void(delivery))
         elif has_begun:
             assert self.lock is None or self._is_kept_for(self.lock, run.task_id)
             assert not published
@@ -177,7 +177,7 @@ class ScopeMachine(RuleBasedStateMachine):
         delivery = self._take(self._due(), which)
         if how == "unknown":
             self.fleet.throw_away(delivery)
-            self._cancel(delivery, is_known=False)
+            self._cancel(delivery, ends_the_run=False)
         else:
             request = self.fleet.request(delivery)
             is_released = self.fleet.report_death(request, is_lost=how == "lost")
@@ -367,13 +367,13 @@ class ScopeMachine(RuleBasedStateMachine):
         kept_for = self.lock.kept_for
         self.lock = Slot(run.task_id, self.fleet.now + kept_for) if kept_for else None
 
-    def _cancel(self, delivery, is_known=True):
+    def _cancel(self, delivery, ends_the_run=True):
         """Free what was reserved for a message that is thrown away.
 
-        A worker that knows the task also frees what is kept for the same task id, in its queue or
-        for a lifetime: the run was revoked or has expired, and so will its copies and retries be.
+        If the run was revoked or has expired, so will its copies and retries be. A worker that
+        knows the task then also frees what is kept for that id, in its queue or for a lifetime.
         """
-        is_kept = is_known and (delivery.stands_in_line or self.is_lifetime)
+        is_kept = ends_the_run and (delivery.stands_in_line or self.is_lifetime)
         is_lock_cancelled = is_kept or (self.is_lifetime and delivery.is_reserved)
         if is_lock_cancelled and self._is_kept_for(self.lock, delivery.task_id):
             self.lock = None
@@ -451,6 +451,20 @@ def test_nobody_waits_for_a_copy_of_a_run_that_died_with_its_success_stored(flee
     fleet.report_death(run.request, is_lost=is_lost)
 
     assert not fleet.publish().is_duplicate
+
+
+def test_a_copy_of_a_run_that_has_succeeded_leaves_the_reservation_of_its_retry(fleet):
+    machine = ScopeMachine(fleet)
+    machine.publish_what_somebody_waits_for()
+    machine.start(0)
+    machine.retry(0, countdown=1, is_thrown=False)
+    machine.redeliver(0)
+    machine.end(0, is_failure=False)
+
+    machine.start_what_came_last()
+
+    machine.redis_says_the_same()
+    assert fleet.publish().is_duplicate
 
 
 def test_what_is_reserved_is_what_should_be_whatever_happens(fleet):
