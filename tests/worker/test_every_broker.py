@@ -287,6 +287,7 @@ def play_denied(fleet, history, label, server):
     with server.denying("SendMessage", fleet.queue):
         results = play_wait(fleet, history, label, server)
         wait_until(lambda: all(each.ready() for each in results), "they run all the same")
+        wait_until(lambda: not server.count(fleet.queue), "their messages are deleted")
     fleet.teardown()  # for 30 s these workers would not try to requeue a run
     return results
 
