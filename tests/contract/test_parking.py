@@ -105,6 +105,18 @@ def test_all_run_in_the_order_in_which_they_came_and_wait_in_no_slot(new_fleet):
     assert fleet.store.holder(KEY) is None
 
 
+def test_the_thread_that_reads_wake_ups_leaves_the_pool_to_the_timer(new_fleet, monkeypatch):
+    """Some pools wait for a free slot, and no other lock's wake-up would be read meanwhile."""
+    fleet, timed = new_fleet(2), []
+    worker = park_behind_one_that_runs(fleet, 1)
+    monkeypatch.setattr(worker.timer, "call_after", lambda _, call, args: timed.append(call))
+
+    worker.finishes()
+    worker.parking._reporter.read_wakeups()
+
+    assert (worker.in_pool, timed) == ([], [worker.apply_eta_task])
+
+
 def test_a_run_that_is_woken_without_a_slot_declines_the_lock_and_takes_it_in_its_slot(new_fleet):
     fleet = new_fleet(1, 1)
 

@@ -1,5 +1,6 @@
 """What every store promises, run on all of ours: see conftest.py."""
 
+import time
 from functools import wraps
 
 import pytest
@@ -48,3 +49,10 @@ def test_an_heir_has_had_its_lock_since_it_took_it(store, let_time_pass):
     let_time_pass(0.3)
 
     assert ask("heir").holder.since >= handed_over + 0.3
+
+
+def test_a_process_without_a_wake_up_waits_for_one_instead_of_spinning(store):
+    before = time.monotonic()
+
+    assert store.await_call(store.box_of("here", "singleton:{7}:1:report:42"), 0.2) is None
+    assert time.monotonic() - before >= 0.1  # Redis counts in steps of 0.1 s

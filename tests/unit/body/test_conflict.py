@@ -481,6 +481,19 @@ def test_a_chord_counts_its_part_when_all_is_stored_and_once(
     assert told == [(member.id, failed, failed), (inner.id, failed, failed)]
 
 
+def test_the_body_of_a_chord_gets_one_outcome_however_many_parts_lead_to_it(
+    new_booking, new_link, app, monkeypatch
+):
+    booking, body = new_booking(on_conflict="skip"), new_link()
+    chord, stored = booking.task.si().set(task_id=body.id), []
+    monkeypatch.setattr(app.backend, "on_chord_part_return", lambda *_: None)
+    monkeypatch.setattr(followers, "_store", lambda _, step: stored.append(step.request.id))
+
+    booking.deliver(callbacks=[booking.task.si().set(task_id=each, chord=chord) for each in "ab"])
+
+    assert stored == ["a", "b", body.id]
+
+
 def test_a_chord_counts_a_part_once_for_which_two_ended_at_the_same_moment(
     new_booking, new_link, app, monkeypatch
 ):

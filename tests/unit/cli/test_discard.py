@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import json
 
-from celery_singleton_lock import locks
-from celery_singleton_lock.locking.stores.base import Place
+from celery_singleton_lock import lock, locks
+from celery_singleton_lock.locking.stores.base import Claimant, LockRequest, Place
 
 
-def test_a_run_that_polls_is_out_of_reach(take, singleton_says):
+def test_a_run_that_polls_is_out_of_reach(take, singleton_says, app, store):
     take("holds")
     take("polls", place=Place())
+    for task_id in ("holds another lock", "waits for that"):  # and does not count
+        claimant = Claimant(task_id, "celery@here", 7)
+        store.acquire(LockRequest(lock(app, "stock").key, task_id, 30.0, claimant, Place()))
 
     code, said = singleton_says("discard", "buy")
 

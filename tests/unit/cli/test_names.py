@@ -69,6 +69,21 @@ def test_only_verbs_that_change_nothing_take_any_part_of_a_name(singleton_says, 
     assert singleton_says("pause", "repo")[0] == singleton_says("release", "repo", *FORCE)[0] == 2
 
 
+def test_a_name_that_is_cut_in_the_middle_has_to_fit_at_both_ends(singleton_says, hold):
+    meant, *others = (short(hold(each)) for each in ("shop.report", "shop.mail", "crm.report"))
+
+    said = singleton_says("list", "--task", "sh\u2026ort")[1]
+
+    assert [each for each in (meant, *others) if each in said] == [meant]
+
+
+@pytest.mark.parametrize("typed", ["'report'", "report.", " report "])
+def test_a_name_may_be_pasted_with_what_stood_around_it(singleton_says, hold, typed):
+    hold("shop.report")
+
+    assert singleton_says("pause", typed)[1].startswith("Paused all locks of shop.report")
+
+
 @pytest.mark.parametrize(
     "typed",
     [

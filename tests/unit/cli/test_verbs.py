@@ -9,6 +9,7 @@ from celery import states
 
 from celery_singleton_lock import DuplicateTaskError, SingletonTask, lock, locks
 from celery_singleton_lock.cli import liveness
+from celery_singleton_lock.cli.lookup import MOST_NAMED
 from celery_singleton_lock.locking.stores.base import (
     Claimant,
     LockRequest,
@@ -216,9 +217,18 @@ def test_a_lock_that_nobody_uses_is_released_if_the_operator_says_so(
     assert (store.holder(key).task_id, store.holder(key).state) == ("b", "handed_over")
 
 
-def test_a_reserved_lock_is_released_and_a_manual_lock_only_by_force(singleton_says, take, store):
+def test_a_reserved_lock_is_released_without_force(singleton_says, app, store):
+    key = app.tasks["buy"].lock("anvil").key
+    store.reserve(key, Claimant("c", "publisher", 1), 60.0)
+
+    code, said = singleton_says("release", key, answer="y\n")
+
+    assert (code, "The task is not running at the moment" in said) == (0, True)
+    assert store.holder(key) is None
+
+
+def test_a_manual_lock_is_released_only_by_force(singleton_says, take):
     manual = take("", "rope")
-    store.reserve(take("a"), Claimant("c", "publisher", 1), 60.0)
 
     assert singleton_says("release", manual, "-y")[0] == 1
     assert singleton_says("release", manual, "-y", "--force")[0] == 0
@@ -346,3 +356,19 @@ def test_what_users_have_sent_stays_text_on_a_terminal(app, singleton_says, take
     assert all(line.isprintable() for line in lines)
     assert [len(each.splitlines()) for each in said[:4]] == [2, 5, 6, 8]
     assert json.loads(singleton_says("list", "--json")[1])[0]["holder"]["task_id"] == text
+
+
+def test_of_many_locks_why_names_those_with_the_longest_lines(singleton_says, take):
+    lengths = {}
+    for number in range(MOST_NAMED + 2):
+        lengths[take(f"holds-{number}", number)] = number
+        for place in range(number):
+            take(f"waits-{number}-{place}", number, Place())
+
+    said = singleton_says("why", "buy")[1]
+
+    named = sorted(
+        (key for key in lengths if short(key) in said), key=lambda k: said.index(short(k))
+    )
+    assert [lengths[key] for key in named] == [*range(MOST_NAMED + 1, 1, -1)]
+    assert "To see 2 more locks" in said

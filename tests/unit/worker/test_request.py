@@ -18,6 +18,7 @@ from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.errors import Holder
 from celery_singleton_lock.locking.keys import queued_key
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest
+from celery_singleton_lock.locking.stores.constants import UNSURE
 from celery_singleton_lock.messages.headers import RESERVED
 from celery_singleton_lock.worker.dead_child import release_lock
 from celery_singleton_lock.worker.request import SingletonRequest, combined_request
@@ -142,6 +143,11 @@ def test_for_a_retry_and_for_what_is_reserved_at_the_publish_the_lock_may_be_kep
     assert receive(retries=1).may_have_its_lock
     assert receive(headers={RESERVED: new.delivery.key}).may_have_its_lock
     assert not receive(headers={RESERVED: queued_key(new.delivery.key)}).may_have_its_lock
+
+
+def test_the_store_learns_whether_a_call_may_expire_before_it_starts(receive):
+    assert not receive().call_fingerprint.startswith(UNSURE)
+    assert receive(expires=3600).call_fingerprint.startswith(UNSURE)
 
 
 def test_a_childs_lease_has_the_key_that_the_child_writes_and_keeps_no_request_alive(receive):

@@ -1,0 +1,29 @@
+"""How a worker moves waiting calls through a broker that has no backlogs, such as SQS."""
+
+from __future__ import annotations
+
+from unittest.mock import Mock
+
+from celery import Celery
+
+from celery_singleton_lock.messages.headers import Waiting
+from celery_singleton_lock.worker.backlog.broker import Backlog, Call
+from celery_singleton_lock.worker.backlog.mover import Mover
+from waiting import DEADLINE
+
+
+def test_only_calls_that_the_broker_has_not_taken_are_received_again(monkeypatch):
+    app = Celery("shop", broker="memory://", set_as_current=False)
+    consumer = Mock(app=app, connection=app.connection())
+    consumer.call_soon = lambda call, *args: call(*args)
+    mover = Mover(consumer, lambda _: None, most_fetched=0)
+    mover.jobs.stop_within(DEADLINE)  # so that each move is over when ``move`` returns
+    monkeypatch.setattr(Call, "delivery", Mock())
+    send = Mock(side_effect=[None, OSError("refused")])
+    monkeypatch.setattr("celery_singleton_lock.worker.backlog.broker.send", send)
+    messages = [Mock(headers={}) for _ in range(3)]
+
+    mover.move([Call(each, Backlog("celery", "key"), Waiting()) for each in messages], "queue")
+
+    assert [each.ack.call_count for each in messages] == [1, 0, 0]
+    assert [call.args[0] for call in consumer.task_consumer.on_message.mock_calls] == messages[1:]
