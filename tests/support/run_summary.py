@@ -45,5 +45,5 @@ def _rabbitmq() -> list[str]:
         return ["the RabbitMQ of SINGLETON_RABBITMQ_URL"]
     program = rabbitmq_server.server_program()
     # It would need an Erlang, and a second, to say so itself
-    folders = Path(program).parents[1].glob("lib/rabbitmq_server-*") if program else ()
+    folders = Path(program).parent.parent.glob("lib/rabbitmq_server-*") if program else ()
     return [f"RabbitMQ {each.name.partition('-')[2]}" for each in folders]
