@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import ExitStack
-from functools import cache
+from functools import cache, partial
 from uuid import uuid4
 
 import pytest
@@ -14,6 +14,7 @@ import limit_tasks
 import plan_tasks
 import rate_tasks
 import worker_app
+from asking import command
 from celery_singleton_lock import DuplicateTaskError, SingletonTask, lock
 from waiting import DEADLINE, wait_until
 from wiretap import wiretap
@@ -63,7 +64,7 @@ def fleet(warm_fleets, pool, new_log):
 
 
 def names(tap):
-    return [command.words[0] for command in tap.commands]
+    return [each.words[0] for each in tap.commands]
 
 
 @pytest.mark.parametrize(
@@ -91,11 +92,16 @@ def test_so_does_one_with_a_limit_or_a_rate_also_beside_another(fleet, history, 
         *((task, "5/s") for task in (plan_tasks.paced, plan_tasks.paced.name)),
     ]
 
+    def is_forgotten(task_id):
+        return not command(fleet.app, fleet.workers[0].hostname(), "query_task", ids=[task_id])
+
     def run_twice(client, task, label):
         for task_id in (uuid4().hex, uuid4().hex):
             open_gate(task_id)
             fleet.publish(task, label, task_id=task_id)
             fleet.wait_for_log(f"[{task_id}] succeeded")
+            # Until the main process has heard of the end, it would put the next call in line.
+            wait_until(partial(is_forgotten, task_id), "the worker knows that it has ended")
             wait_until(lambda: len(client.keys(LOCK_KEYS)) == 1, "its lock is released")
             wait_until(lambda: len(client.keys("*:seat:*")) == 1, "its seat is free")
 

@@ -274,7 +274,8 @@ def test_the_first_run_and_each_step_cost_two_round_trips_and_a_publish_none(new
     def round_trips(steps):
         done = fleet.logs().count("] succeeded")
         with wiretap(fleet.lock_server) as tap:
-            send(fleet, tasks.quiet_first.si("label", steps))
+            # A new lock each time: the main process may not have heard of the last end yet.
+            send(fleet, tasks.quiet_first.si(f"with {steps} steps", steps))
             fleet.wait_for_log("] succeeded", done + 1 + steps)
             wait_until(lambda: not tap.client.keys(tasks.LOCK_KEYS), "it is released")
         return [each.words[0] for each in tap.commands]
