@@ -26,6 +26,7 @@ from .fleet import (
     ask_fleet,
     concerns_of_workers,
     differences,
+    ignored_by,
     pools_of,
     unread_queues,
 )
@@ -203,12 +204,8 @@ def _on_pauses(app: Any, fleet: Fleet) -> Iterator[str]:
         if not each.is_complete:
             yield said_of_task(each)
         tasks = {task.task_name for task in TaskPauses(app).tasks_of(each.lock_name)}
-        if workers := [worker for worker in older if tasks & fleet.tasks[worker].keys()]:
-            yield with_details(
-                f"{', '.join(workers)} may run new calls of {each.lock_name} during its pause",
-                "Earlier releases only respect the pause for locks that were known when it began",
-                "Upgrade or stop these workers",
-            )
+        workers = [worker for worker in older if tasks & fleet.tasks[worker].keys()]
+        yield from ignored_by(workers, f"the pause of {each.lock_name} for new locks")
 
 
 def _on_overrides(fleet: Fleet, overridden: Sequence[SeenLock]) -> Iterator[str]:
@@ -217,12 +214,8 @@ def _on_overrides(fleet: Fleet, overridden: Sequence[SeenLock]) -> Iterator[str]
     for name, tasks in sorted(by_name.items()):
         names = {each.task_name for each in tasks}
         older = fleet.unaware_of("overrides")
-        if workers := [each for each in older if not names or names & fleet.tasks[each].keys()]:
-            yield with_details(
-                f"Workers running an earlier release ignore the override for {name}: "
-                f"{', '.join(workers)}",
-                "Upgrade or stop these workers",
-            )
+        workers = [each for each in older if not names or names & fleet.tasks[each].keys()]
+        yield from ignored_by(workers, f"the override for {name}")
 
 
 class _NoWorker:

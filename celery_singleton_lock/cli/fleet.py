@@ -36,6 +36,15 @@ CONNECTS_IN = 1.0
 
 _RESTART = "Restart the workers that are running older code"
 _NOT_CONFIRMED = "Could not confirm that the workers use this lock store"
+#: Settings that all workers must share: name, format of its value, warning.
+_SHARED_SETTINGS = (
+    (
+        "visibility_timeout",
+        "{:g} s",
+        "The visibility_timeout differs between workers, and the shortest applies to all",
+    ),
+    ("result_backend", "{}", "Workers store results in different places, so callers may hang"),
+)
 
 Setup = Mapping[str, Any]
 
@@ -217,19 +226,39 @@ def why_locks_may_be_elsewhere(app: Any, seconds: float) -> list[str]:
 def differences(fleet: Fleet) -> Iterator[str]:
     """What may let two runs of one lock overlap, or keep one from running."""
     yield from _on_stores(fleet)
-    yield from _on_switched_off(fleet)
+    if off := [worker for worker, setup in fleet.setups.items() if not setup["is_enabled"]]:
+        yield f"singleton_enabled is False on {', '.join(off)}, so tasks run there without locks"
     yield from _on_releases(fleet)
     yield from _on_tasks(fleet)
-    yield from _on_limits(fleet)
-    yield from _on_ignored_options(fleet)
     yield from _on_workflows(fleet)
-    yield from _on_interrupts(fleet)
-    yield from _on_rates(fleet)
     yield from _on_clocks(fleet)
-    yield from _on_timeouts(fleet)
-    yield from _on_results(fleet)
+    for setting, shown, *warning in _SHARED_SETTINGS:
+        values = {worker: each.get(setting) for worker, each in fleet.setups.items()}
+        yield from _if_different(
+            {worker: shown.format(each) for worker, each in values.items() if each is not None},
+            *warning,
+            "Set the same value on all of them",
+        )
     if fleet.was_asked:
         yield from _on_silence(fleet)
+
+
+def _if_different(values: Mapping[str, object], headline: str, *advice: str) -> Iterator[str]:
+    """Yield a warning unless all workers have the same value."""
+    groups = defaultdict(list)
+    for worker, value in values.items():
+        groups[value].append(worker)
+    if len(groups) > 1:
+        yield with_details(headline, *by_workers(groups.items()), *advice)
+
+
+def ignored_by(workers: Sequence[str], what: str) -> Iterator[str]:
+    """Yield a warning that these workers are too old for ``what``, unless there are none."""
+    if workers:
+        yield with_details(
+            f"Workers running an earlier release ignore {what}: {', '.join(workers)}",
+            "Upgrade or stop these workers",
+        )
 
 
 def _on_stores(fleet: Fleet) -> Iterator[str]:
@@ -274,12 +303,6 @@ def _merged(stores: Mapping[tuple[bool, str, str], list[str]]) -> dict[Any, list
     return merged
 
 
-def _on_switched_off(fleet: Fleet) -> Iterator[str]:
-    off = [worker for worker, setup in fleet.setups.items() if not setup["is_enabled"]]
-    if off:
-        yield f"singleton_enabled is False on {', '.join(off)}, so tasks run there without locks"
-
-
 def _on_releases(fleet: Fleet) -> Iterator[str]:
     """Warn of workers that have singleton tasks, but did not report their settings."""
     older = [worker for worker in fleet.with_locks if worker not in fleet.setups]
@@ -292,57 +315,44 @@ def _on_releases(fleet: Fleet) -> Iterator[str]:
 
 
 def _on_tasks(fleet: Fleet) -> Iterator[str]:
-    """Tasks that take different locks on different workers, as in the middle of a deploy."""
-    names = {name for tasks in fleet.tasks.values() for name in tasks}
-    for name in sorted(names):
-        ways = defaultdict(list)  # the task's lock options, as text → the workers that have these
-        for worker, tasks in fleet.tasks.items():
-            if name in tasks:
-                ways[tasks[name]].append(worker)
-        if len(ways) > 1:
+    """Warn of tasks whose options differ between workers, as in the middle of a deploy."""
+    everywhere = fleet.here, *fleet.setups.values()
+    for name in sorted({name for tasks in fleet.tasks.values() for name in tasks}):
+        locks = {worker: tasks[name] for worker, tasks in fleet.tasks.items() if name in tasks}
+        setups = {
+            w: each for w, each in fleet.setups.items() if locks.get(w) and each["is_enabled"]
+        }
+        yield from _if_different(
+            {worker: each or "none" for worker, each in locks.items()},
+            f"Runs of {name} can overlap, because its lock options differ between workers",
+            _RESTART,
+        )
+        yield from _if_different(
+            {worker: each.get("lock_limits", {}).get(name, 1) for worker, each in setups.items()},
+            f"The lock_limit of {name} differs between workers",
+            "The smallest limit among the holders of a lock applies",
+            _RESTART,
+        )
+        later = {w: e["later_options"].get(name, {}) for w, e in setups.items() if "knows" in e}
+        yield from _if_different(
+            {worker: each.get("lock_rate", "none") for worker, each in later.items()},
+            f"The lock_rate of {name} differs between workers, and each applies its own",
+            _RESTART,
+        )
+        used = {one for each in everywhere for one in each.get("later_options", {}).get(name, ())}
+        for option in sorted(used):
+            older = [worker for worker in fleet.unaware_of(option) if worker in locks]
+            yield from ignored_by(older, f"the {option} of {name}")
+        answered = sorted(locks.keys() & {*fleet.setups, *fleet.without_setup})
+        lacking = [w for w in answered if not _interrupts(fleet.setups.get(w, {}), name)]
+        if lacking and any(_interrupts(each, name) for each in everywhere):
             yield with_details(
-                f"Runs of {name} can overlap, because its lock options differ between workers",
-                *by_workers((way or "none", workers) for way, workers in ways.items()),
-                _RESTART,
+                f"A newer call does not interrupt {name} on {', '.join(lacking)}", _RESTART
             )
 
 
-def _on_limits(fleet: Fleet) -> Iterator[str]:
-    """Warn of tasks whose ``lock_limit`` differs between workers.
-
-    Workers report only limits above 1. An earlier release reports none, and its runs have a lock
-    alone. Nothing is known of a worker that reports no settings: :func:`_on_releases` names it.
-    """
-    limits = {worker: setup.get("lock_limits", {}) for worker, setup in fleet.setups.items()}
-    for name in sorted({name for each in limits.values() for name in each}):
-        groups = defaultdict(list)
-        for worker, by_task in limits.items():
-            if fleet.tasks[worker].get(name) and fleet.setups[worker]["is_enabled"]:
-                groups[by_task.get(name, 1)].append(worker)
-        if len(groups) > 1:
-            yield with_details(
-                f"The lock_limit of {name} differs between workers",
-                *by_workers(groups.items()),
-                "The smallest limit among the holders of a lock applies",
-                _RESTART,
-            )
-
-
-def _on_ignored_options(fleet: Fleet) -> Iterator[str]:
-    """Warn of workers whose release silently ignores an option that a task has elsewhere."""
-    tasks_with = defaultdict(set)
-    for setup in (fleet.here, *fleet.setups.values()):
-        for name, options in setup.get("later_options", {}).items():
-            for option in options:
-                tasks_with[option].add(name)
-    for option, names in sorted(tasks_with.items()):
-        workers = [each for each in fleet.unaware_of(option) if names & fleet.tasks[each].keys()]
-        if affected := sorted(names & {name for each in workers for name in fleet.tasks[each]}):
-            yield with_details(
-                f"Workers running an earlier release ignore the {option} of {', '.join(affected)}: "
-                f"{', '.join(workers)}",
-                "Upgrade or stop these workers",
-            )
+def _interrupts(setup: Setup, task_name: str) -> bool:
+    return task_name in setup.get("interrupting_tasks", ())
 
 
 def _on_workflows(fleet: Fleet) -> Iterator[str]:
@@ -365,36 +375,6 @@ def _on_workflows(fleet: Fleet) -> Iterator[str]:
         )
 
 
-def _on_interrupts(fleet: Fleet) -> Iterator[str]:
-    """Warn of workers that have a task without the "interrupt" that it has elsewhere."""
-    having = {w: fleet.setups.get(w, {}).get("interrupting_tasks", ()) for w in fleet.tasks}
-    answered = sorted([*fleet.setups, *fleet.without_setup])
-    for name in sorted(set(fleet.here.get("interrupting_tasks", ())).union(*having.values())):
-        if workers := [w for w in answered if name in fleet.tasks[w] and name not in having[w]]:
-            yield with_details(
-                f"A newer call does not interrupt {name} on {', '.join(workers)}",
-                "The task does not have on_conflict='interrupt' there",
-                "Upgrade or restart the workers that are running older code",
-            )
-
-
-def _on_rates(fleet: Fleet) -> Iterator[str]:
-    """Warn of tasks whose ``lock_rate`` differs between the workers that know that option."""
-    groups: dict[str, dict[str, list[str]]] = defaultdict(lambda: defaultdict(list))
-    for worker, setup in fleet.setups.items():
-        if "lock_rate" in setup.get("knows", ()) and setup["is_enabled"]:
-            for name in filter(fleet.tasks[worker].get, fleet.tasks[worker]):
-                rate = setup["later_options"].get(name, {}).get("lock_rate", "none")
-                groups[name][rate].append(worker)
-    for name, by_rate in sorted(groups.items()):
-        if len(by_rate) > 1:
-            yield with_details(
-                f"The lock_rate of {name} differs between workers, and each applies its own",
-                *by_workers(by_rate.items()),
-                _RESTART,
-            )
-
-
 def _on_clocks(fleet: Fleet) -> Iterator[str]:
     """Warn of each machine whose clock is too far from the lock store's."""
     for name, setup in [("this machine", fleet.here), *fleet.setups.items()]:
@@ -405,38 +385,6 @@ def _on_clocks(fleet: Fleet) -> Iterator[str]:
                 "on_conflict='rerun' relies on these clocks to decide which call is the newest",
                 "Synchronise the clocks, for example with NTP",
             )
-
-
-def _on_timeouts(fleet: Fleet) -> Iterator[str]:
-    """Warn if workers differ in their ``visibility_timeout``."""
-    groups = _by(fleet, "visibility_timeout")
-    if len(groups) > 1:
-        yield with_details(
-            "The visibility_timeout in broker_transport_options differs between workers",
-            *by_workers((f"{each:g} s", workers) for each, workers in groups.items()),
-            "The shortest one applies to the messages of all workers",
-            "Set the same value on all of them",
-        )
-
-
-def _on_results(fleet: Fleet) -> Iterator[str]:
-    """Warn if workers differ in their result backend."""
-    groups = _by(fleet, "result_backend")
-    if len(groups) > 1:
-        yield with_details(
-            "Workers store results in different places, so callers may wait forever for a result",
-            *by_workers(groups.items()),
-            "Set the same result_backend on all of them",
-        )
-
-
-def _by(fleet: Fleet, what: str) -> dict[Any, list[str]]:
-    """Group the workers by their value of the setting ``what``; leave out those without one."""
-    found = defaultdict(list)
-    for worker, setup in fleet.setups.items():
-        if setup.get(what) is not None:
-            found[setup[what]].append(worker)
-    return found
 
 
 def _on_silence(fleet: Fleet) -> Iterator[str]:

@@ -24,7 +24,7 @@ from ..options.lock_options import LockOptions
 from ..options.signatures import first_name
 from .calls import call_options, key_of_call
 from .common import Verb, end_with_no, timeout
-from .fleet import no_worker_checked, setups_unless_down
+from .fleet import ignored_by, no_worker_checked, setups_unless_down
 from .layout import remedy, singleton_command, with_details
 from .lookup import MOST_NAMED, key_or_wildcard, sharing
 from .output import (
@@ -291,13 +291,9 @@ def _on_workers(app: Any, name: str, seconds: float) -> Iterator[str]:
     setups = setups_unless_down(app, name, seconds)
     if setups is None:
         yield no_worker_checked(app, "override")
-    elif older := sorted(
-        w for w, each in setups.items() if "overrides" not in each.get("knows", ())
-    ):
-        yield with_details(
-            f"Workers running an earlier release ignore this override: {', '.join(older)}",
-            "Upgrade or stop these workers",
-        )
+    else:
+        older = [w for w, each in setups.items() if "overrides" not in each.get("knows", ())]
+        yield from ignored_by(sorted(older), "this override")
 
 
 def _reset(ctx: click.Context, key: str) -> None:

@@ -157,8 +157,9 @@ def test_workers_that_ignore_an_option_or_an_override_are_named(app, says, secon
 
     assert f"ignore this override: {THERE}\n" in says("limit export 2 --for 1h")[1]
     assert re.findall(rf"ignore the (.*): {THERE}\n", says("doctor")[1]) == [
+        "lock_rate of api",
+        "lock_rate of by_plan",
         "lock_debounce of index",
-        "lock_rate of api, by_plan",
         "override for export",
     ]
 

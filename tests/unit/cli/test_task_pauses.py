@@ -195,7 +195,7 @@ def test_doctor_names_workers_that_may_not_know_the_pause(singleton_says, app):
     app.control.say["registered"][THERE] = app.control.say["registered"][HERE]
     locks(app).pause("buy", 600)
 
-    assert f"- {THERE} may run new calls of buy" in singleton_says("doctor")[1]
+    assert f"pause of buy for new locks: {THERE}" in singleton_says("doctor")[1]
 
 
 @pytest.mark.parametrize(
