@@ -5,9 +5,9 @@ from __future__ import annotations
 import os
 import time
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import replace
-from functools import cache, partial
+from functools import partial
 from typing import Any
 
 from billiard.process import current_process
@@ -19,17 +19,15 @@ from prometheus_client.multiprocess import MultiProcessCollector
 from prometheus_client.registry import Collector
 
 from .app.locks import AppLocks
-from .app.task_pauses import TaskPauses
 from .escaping import logger_of, plain
 from .inspection import Locks
 from .locking.keys import name_and_digest
-from .locking.stores.base import LockStatus, Seat
-from .locking.stores.limits import Limits, limit_in_force
-from .locking.stores.terms import PLAIN, UNLIMITED
+from .locking.stores.terms import UNLIMITED
 from .mutexes import new_mutex
-from .options.lock_options import LockOptions, is_enabled
+from .options.lock_options import is_enabled
 from .options.policies import POLICIES
 from .signals import lease_lost, lock_acquired, lock_refused, lock_released, outage_began
+from .views import SeenLock, with_limits, with_seats
 from .worker.startup_warnings import tasks_that_lock
 
 logger = logger_of(__name__)
@@ -225,69 +223,41 @@ class _Watch(Collector):
         runnable = gauge("celery_singleton_runnable", "Tasks that are running or could start now")
         for_rate = gauge("celery_singleton_waiting_for_rate", "Tasks waiting for a rate limit")
         by_name, locks = defaultdict(list), Locks(self._app)
-        found = list(locks)
-        taken = [each.key for each in found if each.holder]
-        seats_of = dict(zip(taken, locks.seats(taken), strict=True))
-        tasks_of = cache(TaskPauses(self._app).tasks_of)
-        # Rates and overrides matter only to a line, and not to that of a plain task.
-        lines = [
-            each.key
-            for each in found
-            if each.waiting
-            and {task.terms for task in tasks_of(name_and_digest(each.key)[0])} != {PLAIN}
-        ]
-        limits_of = defaultdict(Limits, zip(lines, locks.limits(lines), strict=True))
-        for lock in found:
-            seats = seats_of.get(lock.key, ())
-            starts = [seat.holder.since for seat in seats if seat.holder.state == "held"]
-            by_name[name_and_digest(lock.key)[0]].append((lock, starts))
-        for lock_name, its_locks in by_name.items():
-            name, tasks = plain(lock_name), tasks_of(lock_name)
-            counts = (
-                _runnable(lock, seats_of.get(lock.key, ()), limits_of[lock.key], tasks)
-                for lock, _ in its_locks
-            )
-            runnable.add_metric([name], sum(counts))
-            at_rate = (
-                lock.waiting
-                for lock, _ in its_locks
-                if any(each.next_in for each in limits_of[lock.key].rates)
-            )
-            for_rate.add_metric([name], sum(at_rate))
-            since = [each for _, starts in its_locks for each in starts]
-            held.add_metric([name], sum(bool(starts) for _, starts in its_locks))
+        found = with_seats(locks, locks, with_workflows=False)
+        # Rates and overrides matter only to a line.
+        waited_for = with_limits(locks, (each for each in found if each.waiting))
+        for lock in (*waited_for, *(each for each in found if not each.waiting)):
+            by_name[plain(name_and_digest(lock.key)[0])].append(lock)
+        for name, its_locks in by_name.items():
+            running = [[one for one in each.holders if one.state == "held"] for each in its_locks]
+            since = [holder.since for each in running for holder in each]
+            held.add_metric([name], sum(map(bool, running)))
             holders.add_metric([name], len(since))
-            waiting.add_metric([name], sum(lock.waiting for lock, _ in its_locks))
+            waiting.add_metric([name], sum(each.waiting for each in its_locks))
             oldest.add_metric([name], max(0.0, time.time() - min(since)) if since else 0.0)
+            runnable.add_metric([name], sum(map(_runnable, its_locks)))
+            for_rate.add_metric([name], sum(e.waiting for e in its_locks if e.is_rate_limited))
         return iter((held, waiting, oldest, holders, runnable, for_rate))
 
 
-def _runnable(
-    lock: LockStatus, seats: Sequence[Seat], limits: Limits, tasks: Sequence[LockOptions]
-) -> int:
+def _runnable(lock: SeenLock) -> int:
     """How many worker processes a lock can keep busy."""
-    states = [seat.holder.state for seat in seats if seat.holder.task_id]
-    running, heirs = states.count("held"), 0 if lock.pause else states.count("handed_over")
-    waiting = 0 if lock.pause else min(lock.waiting, _starts_left(limits, tasks, bool(seats)))
+    states = [each.state for each in lock.holders if each.task_id]
+    busy = states.count("held") + (0 if lock.pause else states.count("handed_over"))
+    waiting = 0 if lock.pause else min(lock.waiting, _starts_left(lock))
+    of_tasks = max((each.terms.limit for each in lock.tasks), default=1)
     # More may run than the limit allows, because a lower limit stops no run.
-    return max(running + heirs, min(_limit(seats, limits, tasks), running + heirs + waiting))
+    return max(busy, min(lock.in_force(lock.own_limit or of_tasks), busy + waiting))
 
 
-def _limit(seats: Sequence[Seat], limits: Limits, tasks: Sequence[LockOptions]) -> int:
-    """The limit in force. Without a holder that of the tasks, where a callable counts as 1."""
-    of_tasks = max((each.terms.limit for each in tasks), default=1)
-    own = min((seat.limit for seat in seats), default=of_tasks)
-    is_exclusive = own == 1 and not any(callable(each.lock_limit) for each in tasks)
-    return own if is_exclusive else limit_in_force(own, limits.limit_override)
-
-
-def _starts_left(limits: Limits, tasks: Sequence[LockOptions], is_held: bool) -> int:
+def _starts_left(lock: SeenLock) -> int:
     """How many starts the rates allow now. At least 1: a worker has to be there for the next."""
+    limits, tasks = lock.limits, lock.tasks
     left, override = [each.rate.starts - each.used for each in limits.rates], limits.rate_override
     if override is None or override.is_ceiling:
         # The store knows a task's rates only while it has recent starts.
         own = (min((r.starts for r in each.terms.rates or ()), default=UNLIMITED) for each in tasks)
         left.append(max(own, default=UNLIMITED))
-    if not (limits.rates or is_held) and any(callable(each.lock_rate) for each in tasks):
+    if not (limits.rates or lock.seats) and any(callable(each.lock_rate) for each in tasks):
         return 1  # the first start will show the rate
     return max(1, min(left))

@@ -7,7 +7,6 @@ from inspect import Parameter
 from typing import Any, NamedTuple
 
 import click
-from celery.bin.base import CeleryOption
 from click.core import ParameterSource
 
 from ..app.task_pauses import TaskPauses
@@ -16,12 +15,12 @@ from ..escaping import plain
 from ..inspection import Locks
 from ..locking.keys import name_and_digest
 from ..manual_lock import lock
+from ..views import SeenLock, look_at
 from ..worker.startup_warnings import tasks_that_lock
 from .layout import lines, plural, remedy, singleton_command, with_details
 from .lookup import names_meant, only_lock_name
 from .output import say_guess, short, whose
 from .parsing import arguments_of, call_in, keywords_of, other_spellings, value_of
-from .views import SeenLock, look_at
 
 
 class _Call(NamedTuple):
@@ -39,7 +38,6 @@ def call_options(command: Callable[..., None]) -> Callable[..., None]:
     args = click.option(
         "-a",
         "--args",
-        cls=CeleryOption,
         type=arguments_of,
         default="[]",
         metavar="JSON",
@@ -48,7 +46,6 @@ def call_options(command: Callable[..., None]) -> Callable[..., None]:
     kwargs = click.option(
         "-k",
         "--kwargs",
-        cls=CeleryOption,
         type=keywords_of,
         default="{}",
         metavar="JSON",

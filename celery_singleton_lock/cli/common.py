@@ -8,7 +8,7 @@ from contextvars import ContextVar
 from typing import Any
 
 import click
-from celery.bin.base import CeleryCommand, CeleryOption
+from celery.bin.base import CeleryCommand
 from celery.exceptions import CeleryCommandException
 from celery.platforms import EX_UNAVAILABLE
 from kombu.exceptions import OperationalError
@@ -27,13 +27,10 @@ UNAVAILABLE = EX_UNAVAILABLE
 #: True where the broker is known to be down or to hang, so that nobody waits for it again.
 IS_BROKER_DOWN = ContextVar("IS_BROKER_DOWN", default=False)
 
-as_json = click.option(
-    "-j", "--json", "is_json", cls=CeleryOption, is_flag=True, help="Print the result as JSON."
-)
+as_json = click.option("-j", "--json", "is_json", is_flag=True, help="Print the result as JSON.")
 timeout = click.option(
     "-t",
     "--timeout",
-    cls=CeleryOption,
     type=click.FloatRange(min=0, min_open=True),
     default=1.0,
     show_default=True,
@@ -52,7 +49,6 @@ def _add_queues(ctx: click.Context, _: Any, names: str) -> str:
 more_queues = click.option(
     "-Q",
     "--queues",
-    cls=CeleryOption,
     default="",
     callback=_add_queues,
     metavar="NAMES",

@@ -8,7 +8,6 @@ from contextlib import closing
 from typing import Any
 
 import click
-from celery.bin.base import CeleryOption
 
 from ..discarding import Discard, Found, broker_for_commands, refuse_if_shared, said_of_unreachable
 from ..errors import ConfigurationError
@@ -35,7 +34,7 @@ PROGRESS_EVERY = 2.0
 @click.argument("lock", metavar="TASK_OR_LOCK")
 @click.argument("arguments", nargs=-1)
 @call_options
-@click.option("-y", "--yes", cls=CeleryOption, is_flag=True, help="Don't ask for confirmation.")
+@click.option("-y", "--yes", is_flag=True, help="Don't ask for confirmation.")
 @more_queues
 @as_json
 @timeout

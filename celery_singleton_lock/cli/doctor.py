@@ -14,6 +14,7 @@ from ..app.task_pauses import TaskPauses
 from ..inspection import Locks
 from ..locking.keys import is_wildcard, name_and_digest
 from ..options.names import in_own_words
+from ..views import SeenLock, with_limits
 from ..worker.backlog import sqs
 from ..worker.backlog.survey import known_queues, queue_of
 from ..worker.diagnostics import PACKAGES
@@ -53,7 +54,6 @@ from .output import (
 )
 from .queues import Queues
 from .tables import Column, say_table
-from .views import SeenLock, with_limits
 
 #: Seconds that SQS has for an answer at least. It is further away than the workers.
 SQS_ANSWERS_IN = 5.0

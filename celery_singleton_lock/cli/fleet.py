@@ -17,12 +17,12 @@ from ..app.task_pauses import TaskPause
 from ..inspection import Locks
 from ..locking.keys import probe_key
 from ..locking.stores.base import Claimant, LockRequest
+from ..views import SeenLock, survey, with_seats
 from ..worker.diagnostics import setup_of
 from ..worker.pools import Pool, name_of, pool_named
 from ..worker.remote_command import COMMAND, why_no_remote_control
 from .common import ask_workers
 from .layout import by_workers, celery_command, plural, remedy, with_details
-from .views import SeenLock, survey, with_seats
 
 #: Seconds by which two clocks may differ without a warning.
 CLOCKS_DIFFER = 1.0

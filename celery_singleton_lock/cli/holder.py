@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 import click
-from celery.bin.base import CeleryOption
 
+from ..views import SeenLock
 from .calls import call_options, look_at_call, others_like
 from .common import NO, Verb, as_json, timeout
 from .fleet import why_locks_may_be_elsewhere
@@ -22,7 +22,6 @@ from .output import (
     seats_taken,
     span,
 )
-from .views import SeenLock
 from .waiters import said_of_waiters, waiters_of
 from .waits import said_of_last
 
@@ -36,9 +35,7 @@ from .waits import said_of_last
 @click.argument("task")
 @click.argument("arguments", nargs=-1)
 @call_options
-@click.option(
-    "-w", "--waiting", cls=CeleryOption, is_flag=True, help="Also list the tasks that are waiting."
-)
+@click.option("-w", "--waiting", is_flag=True, help="Also list the tasks that are waiting.")
 @as_json
 @timeout
 @click.pass_context

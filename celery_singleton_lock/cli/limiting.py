@@ -9,7 +9,6 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 import click
-from celery.bin.base import CeleryOption
 
 from ..app.overrides import keeps_within
 from ..app.task_pauses import TaskPauses
@@ -22,6 +21,7 @@ from ..locking.stores.terms import Rate
 from ..options.limits import limit_of, rates_of
 from ..options.lock_options import LockOptions
 from ..options.signatures import first_name
+from ..views import SeenLock, look_at, with_limits
 from .calls import call_options, key_of_call
 from .common import Verb, end_with_no, timeout
 from .fleet import ignored_by, no_worker_checked, setups_unless_down
@@ -37,7 +37,6 @@ from .output import (
     until,
 )
 from .parsing import duration, value_of
-from .views import SeenLock, look_at, with_limits
 
 
 @click.command(cls=Verb, short_help="Temporarily change a concurrency limit or a rate limit.")
@@ -45,7 +44,6 @@ from .views import SeenLock, look_at, with_limits
 @click.argument("words", nargs=-1, metavar="[ARGUMENTS]... [N]")
 @click.option(
     "--rate",
-    cls=CeleryOption,
     multiple=True,
     metavar="RATE",
     help="The new rate limit, such as 10/s, 50/m or 1000/h. Repeat it to set several rates.",
@@ -53,24 +51,18 @@ from .views import SeenLock, look_at, with_limits
 @click.option(
     "--for",
     "seconds",
-    cls=CeleryOption,
     type=duration,
     help="How long the override lasts, such as 20m, 2h or 7d. Required unless you pass --reset.",
 )
-@click.option(
-    "--reason", cls=CeleryOption, default="", help="A note that is shown wherever the override is."
-)
+@click.option("--reason", default="", help="A note that is shown wherever the override is.")
 @click.option(
     "--raise",
     "may_raise",
-    cls=CeleryOption,
     is_flag=True,
     help="For a whole task, also raise lower values instead of only capping higher ones. For one "
     "lock, allow a new rate that lifts one of the task's other rates.",
 )
-@click.option(
-    "--reset", cls=CeleryOption, is_flag=True, help="Remove the limit and rate overrides now."
-)
+@click.option("--reset", is_flag=True, help="Remove the limit and rate overrides now.")
 @call_options
 @timeout
 @click.pass_context

@@ -6,10 +6,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import click
-from celery.bin.base import CeleryOption
 
 from ..inspection import Locks
 from ..locking.keys import is_wildcard, name_and_digest
+from ..views import SeenLock
 from .common import Verb, arguments_of, as_json, more_queues, timeout
 from .fleet import why_locks_may_be_elsewhere
 from .layout import escaped, plural
@@ -27,7 +27,6 @@ from .output import (
 from .parsing import duration, names_like
 from .rows import all_locks, cells_of, colour_of, oldest_first, rate_cells, troubled_first
 from .tables import Column, cut_middle, cut_start, say_table
-from .views import SeenLock
 
 #: The states from the store, and "dead", derived from workers' answers and missed renewals.
 STATES = (
@@ -74,40 +73,30 @@ class _State(click.Choice):  # type: ignore[type-arg]
     f"lock store\n{BY_RENEWALS}",
 )
 @click.option(
-    "--task",
-    cls=CeleryOption,
-    metavar="NAME",
-    help="Filter by task name or lock name. Part of a name is enough.",
+    "--task", metavar="NAME", help="Filter by task name or lock name. Part of a name is enough."
 )
 @click.option(
     "--worker",
-    cls=CeleryOption,
     metavar="NAME",
     help="Filter by the worker that holds the lock. Part of a name is enough.",
 )
 @click.option(
-    "--state",
-    cls=CeleryOption,
-    type=_State(STATES),
-    metavar="STATE",
-    help=f"Filter by state: {', '.join(STATES)}.",
+    "--state", type=_State(STATES), metavar="STATE", help=f"Filter by state: {', '.join(STATES)}."
 )
 @click.option(
     "--older-than",
-    cls=CeleryOption,
     type=duration,
     help="Show only locks held for longer than this, such as 90s, 10m or 2h.",
 )
 @click.option(
     "--limit",
-    cls=CeleryOption,
     type=click.IntRange(1),
     default=1000,
     show_default=True,
     metavar="N",
     help="Show at most this many locks.",
 )
-@click.option("--args", "with_args", cls=CeleryOption, is_flag=True, help="Show task arguments.")
+@click.option("--args", "with_args", is_flag=True, help="Show task arguments.")
 @more_queues
 @as_json
 @timeout

@@ -14,12 +14,12 @@ from ..inspection import Locks
 from ..locking.keys import name_and_digest
 from ..locking.stores.workflows import WorkflowStatus
 from ..options.parsing import named_lock_options
+from ..views import SeenLock
 from ..worker.remote_command import why_no_remote_control
 from ..worker.startup_warnings import tasks_that_lock
 from .common import ask_workers
 from .layout import lines
 from .output import as_data, said_of_steps, span
-from .views import SeenLock
 from .workflows import WAITS, find_queued_steps
 
 #: What may be known of a run: it is alive; its worker is dead; its worker does not answer, and may

@@ -22,12 +22,12 @@ from ..locking.keys import (
     wildcard_keys,
 )
 from ..locking.stores.base import LockStatus
+from ..views import SeenLock, with_seats
 from ..worker.startup_warnings import tasks_that_lock
 from .common import end_with_no
 from .layout import lines, remedy, singleton_command
 from .output import SHOWN, has_been, is_in_queue, short
 from .parsing import names_like, task_ids
-from .views import SeenLock, with_seats
 
 #: How many locks an error names at most, if several may be meant.
 MOST_NAMED = 10

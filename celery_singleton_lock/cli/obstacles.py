@@ -10,6 +10,7 @@ import click
 from ..app.task_pauses import TaskPause, is_of_task
 from ..locking.keys import is_wildcard, name_and_digest
 from ..locking.stores.base import Waiter
+from ..views import SeenLock
 from ..worker.remote_command import COMMAND
 from .common import ask_workers
 from .layout import lines, plural, remedy, singleton_command, with_details
@@ -29,7 +30,6 @@ from .output import (
     short,
     task_pause_as_data,
 )
-from .views import SeenLock
 from .waits import said_of_last
 
 

@@ -18,8 +18,8 @@ from ..locking.keys import name_and_digest
 from ..locking.stores.limits import Override, kind_of
 from ..locking.stores.terms import UNLIMITED, Rate
 from ..locking.stores.workflows import Step, WorkflowStatus
+from ..views import SeenLock
 from .layout import escaped, in_one_line, plural, remedy, singleton_command, with_details
-from .views import SeenLock
 
 #: Characters of a digest that are shown: enough to distinguish ten thousand locks, as a rule.
 SHOWN = 8

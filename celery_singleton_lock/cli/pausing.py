@@ -6,19 +6,18 @@ from collections.abc import Iterator
 from typing import Any
 
 import click
-from celery.bin.base import CeleryOption
 
 from ..app.task_pauses import TaskPauses
 from ..errors import ConfigurationError, Holder
 from ..inspection import Locks
 from ..locking.keys import is_wildcard, name_and_digest
+from ..views import with_seats
 from .common import Verb, end_with_no, timeout
 from .fleet import Setup, no_worker_checked, setups_unless_down
 from .layout import remedy, singleton_command, with_details
 from .lookup import key_or_wildcard, sharing
 from .output import confirm, is_in_queue, paused_by, said_of_reservation, short, span, whose
 from .parsing import duration
-from .views import with_seats
 
 
 @click.command(cls=Verb, short_help="Pause a task or a single lock.")
@@ -26,18 +25,12 @@ from .views import with_seats
 @click.option(
     "--for",
     "seconds",
-    cls=CeleryOption,
     type=duration,
     default="1h",
     show_default=True,
     help="How long the pause lasts, such as 90s, 20m, 2h or 1d.",
 )
-@click.option(
-    "--reason",
-    cls=CeleryOption,
-    default="",
-    help="A note that is shown wherever the pause is shown.",
-)
+@click.option("--reason", default="", help="A note that is shown wherever the pause is shown.")
 @timeout
 @click.pass_context
 def pause(

@@ -5,12 +5,12 @@ from __future__ import annotations
 from typing import Any, cast
 
 import click
-from celery.bin.base import CeleryOption
 from celery.exceptions import CeleryCommandException
 
 from ..errors import Holder
 from ..escaping import plain
 from ..inspection import Locks
+from ..views import SeenLock, look_at
 from ..worker.remote_command import why_no_remote_control
 from .common import Verb, end_with_no, timeout
 from .fleet import ask_setups, pools_of
@@ -18,7 +18,6 @@ from .layout import celery_command, lines, remedy, with_details
 from .liveness import RENEWS, RUNS, SILENT, UNKNOWN, RunStates, is_alive, said_of
 from .lookup import held_by, holder_of
 from .output import confirm, has_been, say, short, whom, whose
-from .views import SeenLock, look_at
 
 
 @click.command(cls=Verb, short_help="Force-release a lock.")
@@ -26,17 +25,15 @@ from .views import SeenLock, look_at
 @click.option(
     "--holder",
     "named",
-    cls=CeleryOption,
     metavar="TASK_ID",
     help="Release the seat of this task. Required if the lock has several holders.",
 )
 @click.option(
     "--force",
-    cls=CeleryOption,
     is_flag=True,
     help="Release the lock even if its holder is still running. This does not stop the holder.",
 )
-@click.option("-y", "--yes", cls=CeleryOption, is_flag=True, help="Don't ask for confirmation.")
+@click.option("-y", "--yes", is_flag=True, help="Don't ask for confirmation.")
 @timeout
 @click.pass_context
 def release(

@@ -7,9 +7,9 @@ from collections.abc import Iterable
 from ..app.task_pauses import TaskPause, is_of_task
 from ..inspection import Locks
 from ..locking.keys import is_wildcard, wildcard_keys
+from ..views import SeenLock, survey, with_limits, with_seats
 from .liveness import DEAD, GONE, SILENT, RunStates
 from .output import age, precise_span, short, span
-from .views import SeenLock, survey, with_limits, with_seats
 from .workflows import FETCHED
 
 #: What became of the holder's run → the state in the table, and the colour of a row that needs

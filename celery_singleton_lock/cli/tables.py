@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 import textwrap
 from collections.abc import Callable, Sequence
+from itertools import zip_longest
 from shutil import get_terminal_size
 from typing import NamedTuple
 
@@ -55,8 +56,8 @@ def say_table(
 ) -> None:
     """Print a table.
 
-    On a terminal it is cut to fit, and drawn by rich if that is installed. A note below it names
-    the columns that had to be hidden. Programs get all columns, and all cells whole.
+    On a terminal it is cut to fit, and a note below it names the columns that had to be hidden.
+    Programs get all columns, and all cells whole.
 
     Args:
         ctx: Click's context.
@@ -66,28 +67,28 @@ def say_table(
     """
     rows = [tuple(map(plain, row)) for row in rows]
     if not sys.stdout.isatty():
-        _say_plain_table(ctx, columns, rows)
+        _print(ctx, columns, rows, ())
         return
     width = get_terminal_size().columns
     shown, rows = fitted(columns, rows, width)
-    try:
-        _say_rich_table(ctx, shown, rows, colours)
-    except ImportError:
-        _say_plain_table(ctx, shown, rows)
+    _print(ctx, shown, rows, colours)
     hidden = [column.title for column in columns if column not in shown]
     if hidden and not ctx.obj.quiet:
         ctx.obj.echo(textwrap.fill(f"Widen the terminal to see: {', '.join(hidden)}", width))
 
 
-def _say_plain_table(
-    ctx: click.Context, columns: Sequence[Column], rows: Sequence[Sequence[str]]
+def _print(
+    ctx: click.Context,
+    columns: Sequence[Column],
+    rows: Sequence[Sequence[str]],
+    colours: Sequence[str],
 ) -> None:
-    titles = tuple(column.title for column in columns)
-    lines = rows if ctx.obj.quiet else [titles, *rows]
-    widths = [max(map(len, cells)) for cells in zip(*lines, strict=True)]
-    for line in lines:
-        cells = (cell.ljust(width) for cell, width in zip(line, widths, strict=True))
-        ctx.obj.echo((" " * GAP).join(cells).rstrip())
+    if not ctx.obj.quiet:
+        rows, colours = [[column.title for column in columns], *rows], ["", *colours]
+    widths = [max(map(len, cells)) for cells in zip(*rows, strict=True)]
+    for cells, colour in zip_longest(rows, colours[: len(rows)]):
+        line = (" " * GAP).join(map(str.ljust, cells, widths)).rstrip()
+        ctx.obj.echo(ctx.obj.style(line, fg=colour) if colour else line)
 
 
 def fitted(
@@ -131,32 +132,3 @@ def _widths(columns: Sequence[Column], rows: Sequence[Sequence[str]]) -> list[in
         max(len(column.title), *(len(row[number]) for row in rows))
         for number, column in enumerate(columns)
     ]
-
-
-def _say_rich_table(
-    ctx: click.Context,
-    columns: Sequence[Column],
-    rows: Sequence[Sequence[str]],
-    colours: Sequence[str],
-) -> None:
-    """Print the table with rich. Raises ``ImportError`` if that is not installed."""
-    from rich.box import SIMPLE_HEAD
-    from rich.console import Console
-    from rich.table import Table
-    from rich.text import Text
-
-    table = Table(
-        box=SIMPLE_HEAD,
-        show_header=not ctx.obj.quiet,
-        show_edge=False,
-        pad_edge=False,
-        padding=(0, GAP - 1, 0, 0),  # rich adds one more
-        header_style="bold",
-    )
-    for column in columns:
-        table.add_column(column.title, no_wrap=True)
-    for number, row in enumerate(rows):
-        colour = colours[number] if colours else ""
-        table.add_row(*(Text(cell, style=colour) for cell in row))  # a name may look like markup
-    console = Console(no_color=ctx.obj.no_color, highlight=False, soft_wrap=True)
-    console.print(table)

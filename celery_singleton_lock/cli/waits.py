@@ -9,8 +9,8 @@ from typing import NamedTuple
 
 from ..locking.stores.limits import RateUse
 from ..locking.stores.terms import UNLIMITED
+from ..views import SeenLock
 from .output import age, precise_span
-from .views import SeenLock
 
 
 class Wait(NamedTuple):

@@ -12,12 +12,12 @@ from typing import Any
 from ..inspection import Locks
 from ..locking.stores.workflows import Step
 from ..messages.broker import has_quorum_queues
+from ..views import SeenLock, with_limits
 from ..worker.backlog.survey import queues_of, waiting_in_backlogs
 from ..worker.remote_command import COMMAND, why_no_remote_control
 from .common import ask_workers
 from .layout import lines
 from .queues import Queues
-from .views import SeenLock, with_limits
 
 #: A queued step was found; a worker has one and does not say so; one may be where nobody can look.
 WAITS, FETCHED, MAY_WAIT = "waits", "fetched", "may wait"

@@ -8,8 +8,8 @@ from ..app.task_pauses import is_of_task
 from ..cli.layout import Lines, remedy, singleton_command
 from ..cli.lookup import holder_name
 from ..cli.output import amount, short
-from ..cli.views import SeenLock
 from ..locking.keys import is_wildcard, name_and_digest
+from ..views import SeenLock
 
 
 def for_task(task_id: str) -> Lines:

@@ -33,7 +33,6 @@ from ..cli.output import (
 )
 from ..cli.parsing import task_ids
 from ..cli.rows import all_locks, cells_of, oldest_first, rate_cells, troubled_first
-from ..cli.views import SeenLock, look_at
 from ..cli.waiters import said_of_waiters, waiters_of
 from ..cli.waits import said_of_last
 from ..cli.why.search import Search
@@ -43,6 +42,7 @@ from ..escaping import bare, plain
 from ..inspection import Locks
 from ..locking.keys import is_wildcard, lock_told_by
 from ..options.names import in_own_words
+from ..views import SeenLock, look_at
 from ..worker.backlog.survey import has_broker, is_broker_spared, spare_broker
 from ..worker.remote_command import why_no_remote_control
 from ..worker.startup_warnings import tasks_that_lock

@@ -15,6 +15,7 @@ from ...app.task_pauses import TaskPause
 from ...escaping import bare
 from ...inspection import Locks
 from ...locking.keys import name_and_digest
+from ...views import SeenLock, survey, with_limits, with_seats
 from ..common import NO, Verb, as_json, timeout
 from ..layout import lines, with_details
 from ..liveness import BY_RENEWALS
@@ -22,7 +23,6 @@ from ..lookup import lock_name_in, named_in, names_meant, said_of_several
 from ..obstacles import print_locks
 from ..output import say, say_guess, say_json
 from ..parsing import task_ids
-from ..views import SeenLock, survey, with_limits, with_seats
 from .answers import Answer
 from .search import Search
 from .wanted import WantedRun

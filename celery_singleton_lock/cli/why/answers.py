@@ -13,12 +13,12 @@ from ...errors import Holder, LeaseLostError, LockHeldError
 from ...locking.stores.base import Waiter
 from ...locking.stores.workflows import Step
 from ...options.policies import POLICIES
+from ...views import SeenLock
 from ..layout import celery_command, lines, plural, remedy, singleton_command, with_details
 from ..liveness import GONE, SILENT, UNKNOWN
 from ..lookup import MOST_NAMED
 from ..output import age, as_data, counted, said_of_overrides, seats_taken, short, span, whom
 from ..queues import Message
-from ..views import SeenLock
 from ..waits import expected_wait
 
 #: What is said of a worker that does not confirm that it has parked a run.

@@ -14,11 +14,11 @@ from celery.exceptions import CeleryCommandException
 
 from ...inspection import Locks
 from ...locking.stores.base import Waiter
+from ...views import SeenLock, look_at, with_limits
 from ..layout import lines, with_details
 from ..liveness import GONE, SILENT, UNKNOWN, RunStates
 from ..obstacles import how_to_unblock, in_a_circle, who_has, why_no_seat
 from ..output import as_data
-from ..views import SeenLock, look_at, with_limits
 from .answers import DOUBTS, Answer, place_in_line, with_outlook
 from .wanted import WantedRun
 

@@ -14,6 +14,7 @@ from celery.exceptions import CeleryCommandException
 from ...errors import Holder, KeyDerivationError
 from ...inspection import Locks
 from ...options.policies import POLICIES
+from ...views import SeenLock, look_at, look_at_all, with_limits
 from ...worker.backlog.survey import waiting_in_backlogs
 from ...worker.startup_warnings import tasks_that_lock
 from ..common import UNAVAILABLE, end_with_no
@@ -23,7 +24,6 @@ from ..lookup import MOST_NAMED
 from ..obstacles import how_to_unblock, in_a_circle, who_has
 from ..output import age, as_data, short
 from ..queues import Message, Queues
-from ..views import SeenLock, look_at, look_at_all, with_limits
 from ..workflows import workflows_with_step
 from .answers import (
     Answer,

@@ -21,28 +21,25 @@ ID = "7f9c5b6d-1f2e-4c3d-8b4a-5e6f7a8b9c0d"
 
 @pytest.fixture
 def terminal(monkeypatch):
-    """Has the command write to a terminal of that width, with rich or without."""
+    """Has the command write to a terminal of that width."""
 
-    def terminal(width, has_rich):
+    def terminal(width):
         is_a_terminal = SimpleNamespace(stdout=SimpleNamespace(isatty=lambda: True))
         monkeypatch.setattr("celery_singleton_lock.cli.tables.sys", is_a_terminal)
         monkeypatch.setenv("COLUMNS", str(width))
-        if not has_rich:
-            monkeypatch.setitem(__import__("sys").modules, "rich.box", None)
 
     return terminal
 
 
-@pytest.mark.parametrize("has_rich", [True, False], ids=["rich", "plain"])
 @pytest.mark.parametrize("width", [80, 100, 140, 200])
 @pytest.mark.parametrize("words", [("list",), ("list", "--args")], ids=["list", "with arguments"])
 def test_a_table_fits_and_its_locks_and_ids_can_be_pasted(
-    singleton_says, app, store, take, terminal, width, has_rich, words
+    singleton_says, app, store, take, terminal, width, words
 ):
     key = lock(app, NAME).key
     store.acquire(LockRequest(key, "owner", 30.0, Claimant(ID, WORKER, 7)))
     take("short", "rope", worker=HERE)
-    terminal(width, has_rich)
+    terminal(width)
 
     lines = singleton_says(*words)[1].splitlines()
 
@@ -87,12 +84,11 @@ OWN_COLUMNS = {"plain": "TTL", "seats": "SEATS", "rate": "RATE", "workflow": "ST
 MIXES = [mix for size in (1, 2, 3, 4) for mix in itertools.combinations(KINDS, size)]
 
 
-@pytest.mark.parametrize("has_rich", [True, False], ids=["rich", "plain"])
 @pytest.mark.parametrize("is_long", [False, True], ids=["short", "long and in trouble"])
 @pytest.mark.parametrize("words", [("list",), ("list", "--args")], ids=["list", "with arguments"])
 @pytest.mark.parametrize("kinds", MIXES, ids="+".join)
 def test_list_shows_the_age_at_80_columns_and_names_what_it_hides(
-    singleton_says, app, store, terminal, monkeypatch, kinds, words, is_long, has_rich
+    singleton_says, app, store, terminal, monkeypatch, kinds, words, is_long
 ):
     for kind in kinds:
         name, task_id, worker = (f"{NAME}_{kind}", ID, WORKER) if is_long else (kind, "a", HERE)
@@ -111,7 +107,7 @@ def test_list_shows_the_age_at_80_columns_and_names_what_it_hides(
     monkeypatch.setattr("celery_singleton_lock.cli.rows.age", lambda _: seconds)
     app.control.say["active"] = {WORKER: [{"id": ID, "args": repr([NAME]), "kwargs": "{}"}]}
     whole = table_of(singleton_says(*words)[1])
-    terminal(80, has_rich)
+    terminal(80)
 
     said = singleton_says(*words)[1]
 

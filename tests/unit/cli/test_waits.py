@@ -8,11 +8,11 @@ from hypothesis import strategies as st
 
 from celery_singleton_lock import Holder
 from celery_singleton_lock.cli.output import said_of_rate
-from celery_singleton_lock.cli.views import SeenLock
 from celery_singleton_lock.cli.waits import expected_wait
 from celery_singleton_lock.locking.stores.base import Seat
 from celery_singleton_lock.locking.stores.limits import Limits, Override, RateUse
 from celery_singleton_lock.locking.stores.terms import Rate
+from celery_singleton_lock.views import SeenLock
 
 FULL = RateUse(Rate(100, 60.0), 100, 2.6)
 

@@ -1,4 +1,4 @@
-"""A lock with all its holders, as the verbs see it."""
+"""A lock with all its holders, for the commands, the admin and the metrics."""
 
 from __future__ import annotations
 
@@ -6,15 +6,15 @@ from collections.abc import Iterable, Sequence
 from functools import cache
 from typing import NamedTuple
 
-from ..app.task_pauses import TaskPause, is_lock, task_pauses_in
-from ..errors import Holder
-from ..inspection import Locks
-from ..locking.keys import is_wildcard, name_and_digest, wildcard_keys
-from ..locking.stores.base import LockStatus, Seat
-from ..locking.stores.limits import Limits, Override, RateUse, limit_in_force
-from ..locking.stores.terms import PLAIN
-from ..locking.stores.workflows import WorkflowStatus
-from ..options.lock_options import LockOptions
+from .app.task_pauses import TaskPause, is_lock, task_pauses_in
+from .errors import Holder
+from .inspection import Locks
+from .locking.keys import is_wildcard, name_and_digest, wildcard_keys
+from .locking.stores.base import LockStatus, Seat
+from .locking.stores.limits import Limits, Override, RateUse, limit_in_force
+from .locking.stores.terms import PLAIN
+from .locking.stores.workflows import WorkflowStatus
+from .options.lock_options import LockOptions
 
 
 class SeenLock(NamedTuple):
@@ -72,8 +72,12 @@ class SeenLock(NamedTuple):
     @property
     def limit(self) -> int:
         """The limit in force, with any override; 0 if there is no holder."""
-        own, override = self.own_limit, self.limits.limit_override
-        return limit_in_force(own, override) if own and not self.is_exclusive else own
+        return self.own_limit and self.in_force(self.own_limit)
+
+    def in_force(self, own: int) -> int:
+        """The limit ``own`` after any override. A fixed limit of 1 cannot be overridden."""
+        is_fixed = own == 1 and not any(callable(each.lock_limit) for each in self.tasks)
+        return own if is_fixed else limit_in_force(own, self.limits.limit_override)
 
     @property
     def is_shared(self) -> bool:
@@ -127,12 +131,14 @@ class SeenLock(NamedTuple):
         return [self._replace(holder=each) for each in self.holders] or [self]
 
 
-def with_seats(locks: Locks, statuses: Iterable[LockStatus]) -> list[SeenLock]:
+def with_seats(
+    locks: Locks, statuses: Iterable[LockStatus], with_workflows: bool = True
+) -> list[SeenLock]:
     """Ask the store for all holders of these locks."""
     found = list(statuses)
     keys = [each.key for each in found if each.holder]
     by_key = dict(zip(keys, locks.seats(keys), strict=True))
-    flows = dict(zip(keys, locks.workflows(keys), strict=True))
+    flows = dict(zip(keys, locks.workflows(keys), strict=True)) if with_workflows else {}
     return [_seen(each, by_key.get(each.key, ()), flows.get(each.key, ())) for each in found]
 
 
