@@ -52,47 +52,28 @@ class TermsHooks:
 
 @dataclass(frozen=True)
 class LockOptions:
-    """How one task locks.
-
-    Attributes:
-        task_name: The task.
-        lock_args: Which arguments count: ``None`` for all, names, or a callable.
-        on_conflict: What becomes of a run that finds a held lock.
-        lock_scope: One of :data:`SCOPES`.
-        lock_wait_timeout: Longest time in seconds without the lock; ``None`` for the policy's own.
-        lock_name: The name of the lock; tasks with the same one share locks.
-        lock_ttl: Seconds until the lock expires if nothing renews it.
-        lock_min_hold_from_start: Seconds to keep the lock at least, from the run's first start.
-        lock_on_retry: "release", or "hold": no other run gets the lock before the retry.
-        lock_reservation_ttl: Seconds that a reservation outlives the eta of a lost message.
-        on_lease_lost: "warn", or "abort": the body is stopped.
-        signature: The body's signature, without a bound ``self``.
-        unusable_policies: If ``on_conflict`` is a callable: the name of a policy that it must not
-            return → what the task or its app lacks for that.
-        lock_limit: How many runs may have the lock at once: a number, ``math.inf`` or a callable.
-        lock_rate: How many may start in a period, as the user wrote it; ``None`` for any number.
-        lock_debounce: The countdown of each call that names none, in seconds.
-        lock_debounce_max_wait: Seconds for which newer calls may put off a run at most.
-        features: What the task has on top of its lock, from ``features/``.
-    """
+    """How one task locks. ``SingletonTask`` documents the options; times are in seconds here."""
 
     task_name: str
-    lock_args: LockArgs
-    on_conflict: OnConflict
-    lock_scope: str
-    lock_wait_timeout: float | None
     lock_name: str
-    lock_ttl: float
-    lock_min_hold_from_start: float
-    lock_on_retry: str
-    lock_reservation_ttl: float
-    on_lease_lost: str
+    #: The signature of the task's function, without a bound ``self``.
     signature: inspect.Signature
-    unusable_policies: Mapping[str, str] = field(default_factory=dict, compare=False)
+    lock_args: LockArgs = None
+    on_conflict: OnConflict = "skip"
+    lock_scope: str = "one_running"
     lock_limit: float | Callable[..., float] = 1
     lock_rate: Any = None
     lock_debounce: float | None = None
     lock_debounce_max_wait: float | None = None
+    lock_wait_timeout: float | None = None
+    lock_ttl: float = 30.0
+    lock_min_hold_from_start: float = 0.0
+    lock_on_retry: str = "release"
+    lock_reservation_ttl: float = 3600.0
+    on_lease_lost: str = "warn"
+    #: Policy that an ``on_conflict`` callable must not return → what the task or its app lacks.
+    unusable_policies: Mapping[str, str] = field(default_factory=dict, compare=False)
+    #: What the task has on top of its lock, from ``features/``.
     features: tuple[object, ...] = ()
 
     @cached_property

@@ -16,7 +16,7 @@ from types import FunctionType
 from typing import Any
 
 from ..internals import is_of_package
-from .names import ATTRIBUTES, GIVEN, LATER_OPTIONS, SETTINGS, setting_name
+from .names import ATTRIBUTES, GIVEN, SETTINGS, setting_name
 
 #: Option of another package → that package, and what does the same here.
 _OF_OTHERS: Mapping[str, tuple[str, str]] = {
@@ -26,18 +26,23 @@ _OF_OTHERS: Mapping[str, tuple[str, str]] = {
     "once": ("celery-once", "lock_scope, lock_args and on_conflict"),
     "heimdall": ("celery-heimdall", "lock_scope, lock_args and on_conflict"),
 }
-#: What else people call an option, or a word of one.
-_OTHER_NAMES = {
-    "on_duplicate": "on_conflict",
-    "on_locked": "on_conflict",
-    "concurrency": "lock_limit",
+#: Other names that people try for an option, without "lock_" in front → that option.
+_ALIASES = {
+    **dict.fromkeys(("key", "keys", "by", "arg"), "lock_args"),
+    **dict.fromkeys(("expires", "expire", "duration"), "lock_ttl"),
+    **dict.fromkeys(("concurrency", "slots", "seats"), "lock_limit"),
+    **dict.fromkeys(("conflict", "policy", "conflict_policy"), "on_conflict"),
+    **dict.fromkeys(("on_duplicate", "on_locked"), "on_conflict"),
+    **dict.fromkeys(("timeout", "wait"), "lock_wait_timeout"),
+    **dict.fromkeys(("retry", "hold_on_retry"), "lock_on_retry"),
+    **dict.fromkeys(("rate", "rate_limit"), "lock_rate"),
+    **dict.fromkeys(("hold", "min_hold"), "lock_min_hold_from_start"),
+    "lease_lost": "on_lease_lost",
+    "debounce_seconds": "lock_debounce",
+    "debounce_max": "lock_debounce_max_wait",
 }
-_OTHER_WORDS = {
-    **dict.fromkeys(("key", "keys", "by", "arg"), "args"),
-    **dict.fromkeys(("expires", "expire", "duration"), "ttl"),
-    **dict.fromkeys(("limits", "concurrency", "slots", "seats"), "limit"),
-    "policy": "conflict",
-}
+#: Names that are about the lock even without "lock_" in front. ``on_retry`` is Celery's hook.
+_UNPREFIXED = re.compile("on_(?!retry).*|conflict.*|policy|lease_lost|concurrency|rate|deb.*")
 #: A name of several words is about the lock if it has one of these.
 _ABOUT_LOCKS = {"lock", "conflict", "lease"}
 
@@ -78,15 +83,11 @@ def _own_names(task_class: type) -> Iterator[str]:
 def _is_method(owner: type, name: str) -> bool:
     """Whether this attribute is a method or a property, and not a value like ``rate=by_plan``."""
     value = vars(owner)[name]
-    if type(value) is staticmethod:
-        return getattr(value.__func__, "__qualname__", "") == f"{owner.__qualname__}.{name}"
-    if type(value) is FunctionType:
-        code = value.__code__
-        is_defined_there = value.__qualname__.startswith(f"{owner.__qualname__}.")
-        return code.co_varnames[:1] == ("self",) or (
-            is_defined_there and code.co_name != "<lambda>"
-        )
-    return hasattr(type(value), "__get__") and type(value) is not partial
+    function = value.__func__ if type(value) is staticmethod else value
+    if type(function) is FunctionType:
+        takes_self = function.__code__.co_varnames[:1] == ("self",)
+        return takes_self or function.__qualname__ == f"{owner.__qualname__}.{name}"
+    return hasattr(type(function), "__get__") and type(function) is not partial
 
 
 def _meant_by(name: str) -> str:
@@ -99,38 +100,14 @@ def _meant_by(name: str) -> str:
 
 
 def option_like(name: str) -> str | None:
-    """The option that shares its words with ``name``, or ``None``.
-
-    For example, ``lock_timeout`` gives ``lock_wait_timeout``, ``conflict`` gives ``on_conflict``,
-    and ``lockTtl`` gives ``lock_ttl``.
-    """
+    """The option that ``name`` resembles, such as ``lock_ttl`` for ``lockTtl``; or ``None``."""
     snake = re.sub(r"(?<=[a-z])(?=[A-Z])", "_", name).lower().removeprefix("singleton_")
-    if snake in ATTRIBUTES:
-        return snake
-    if later := _later_option_like(snake):
-        return later
-    words = {_OTHER_WORDS.get(word, word) for word in snake.split("_")}
-    words -= {"lock"} if "conflict" in words else set()
-    if not words & _ABOUT_LOCKS or words == {"lock"}:
-        return _OTHER_NAMES.get(snake)
-    for option in (each for each in ATTRIBUTES if each not in LATER_OPTIONS):
-        option_words = set(option.split("_"))
-        if words <= option_words or (len(option_words) > 2 and option_words < words):
-            return option
-    return None
-
-
-def _later_option_like(name: str) -> str | None:
-    """The one of ``LATER_OPTIONS`` that ``name`` misspells, continues, or lacks the "lock_" of.
-
-    Shared words would say too little: ``lock_wait`` and ``lock_max`` are not about debouncing.
-    """
-    full = name if name.startswith("lock_") else f"lock_{name}"
-    if not name.startswith(("lock_", "deb")):  # date and rate_table are names of the user's own
-        return full if full in LATER_OPTIONS else None
-    near = get_close_matches(full, LATER_OPTIONS, n=1, cutoff=0.85)
-    continued = [each for each in LATER_OPTIONS if name.startswith(each)]
-    return next(iter(near), max(continued, key=len, default=None))
+    if not (snake.startswith("lock_") or _UNPREFIXED.fullmatch(snake)):
+        return None
+    known = {each.removeprefix("lock_"): each for each in ATTRIBUTES} | _ALIASES
+    near = get_close_matches(snake.removeprefix("lock_"), known, n=1, cutoff=0.85)
+    continued = [option for option in ATTRIBUTES if snake.startswith(f"{option}_")]
+    return known[near[0]] if near else max(continued, key=len, default=None)
 
 
 def _on_settings(app: Any) -> Iterator[str]:

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import lru_cache
+from inspect import Parameter
 from typing import Any
 
 from ..errors import ConfigurationError
@@ -46,12 +47,15 @@ from .registry import defaults_of, with_features
 from .signatures import body_signature, check_takes_no_self
 
 DEFAULT_KEY_PREFIX = "singleton:"
-
-
-DEFAULT_LOCK_TTL = 30.0
-
-
-DEFAULT_RESERVATION_TTL = 3600.0
+#: Option that is a duration → whether it may be zero.
+_DURATIONS = {
+    "lock_ttl": False,
+    "lock_min_hold_from_start": True,
+    "lock_reservation_ttl": False,
+    "lock_wait_timeout": False,
+    "lock_debounce": False,
+    "lock_debounce_max_wait": False,
+}
 #: Manual locks whose options are remembered, before all are forgotten.
 MOST_NAMES = 1000
 #: Where an app keeps these options, with the state of the settings that they were read from.
@@ -109,29 +113,18 @@ def _lock_options(task_class: Any, app: Any) -> LockOptions:
     lock_name = reader.lock_name() or task_class.name
     if lock_name is not None:  # else only the task's instance will have a name
         _check_can_be_sent(lock_name, f"The lock name of task {task_class.name!r}")
-    lock_ttl = reader.seconds("lock_ttl")
-    lock_rate = reader.lock_rate(lock_scope, on_conflict)
-    lock_limit = reader.lock_limit(lock_scope, on_conflict)
-    unusable = _unusable_policies(task_class, app, on_conflict or "skip")
+    values: dict[str, Any] = {
+        **{name: reader.seconds(name, may_be_zero) for name, may_be_zero in _DURATIONS.items()},
+        "lock_rate": reader.lock_rate(lock_scope, on_conflict),
+        "lock_limit": reader.lock_limit(lock_scope, on_conflict),
+        "unusable_policies": _unusable_policies(task_class, app, on_conflict or "skip"),
+        "lock_on_retry": reader.one_of("lock_on_retry", "release", "hold"),
+        "on_lease_lost": reader.one_of("on_lease_lost", "warn", "abort"),
+        "on_conflict": on_conflict,
+    }
+    values = {name: value for name, value in values.items() if value is not None}
     return LockOptions(
-        task_name=task_class.name,
-        lock_name=lock_name,
-        lock_args=lock_args,
-        lock_ttl=DEFAULT_LOCK_TTL if lock_ttl is None else lock_ttl,
-        lock_min_hold_from_start=reader.seconds("lock_min_hold_from_start", may_be_zero=True)
-        or 0.0,
-        lock_scope=lock_scope,
-        lock_reservation_ttl=reader.seconds("lock_reservation_ttl") or DEFAULT_RESERVATION_TTL,
-        lock_on_retry=reader.one_of("lock_on_retry", "release", "hold"),
-        on_lease_lost=reader.one_of("on_lease_lost", "warn", "abort"),
-        on_conflict=on_conflict or "skip",
-        lock_wait_timeout=reader.seconds("lock_wait_timeout"),
-        signature=signature,
-        unusable_policies=unusable,
-        lock_limit=lock_limit,
-        lock_rate=lock_rate,
-        lock_debounce=reader.seconds("lock_debounce"),
-        lock_debounce_max_wait=reader.seconds("lock_debounce_max_wait"),
+        task_class.name, lock_name, signature, lock_args, lock_scope=lock_scope, **values
     )
 
 
@@ -200,7 +193,7 @@ def named_lock_options(app: Any, lock_name: str, count: int, limit: int = 1) -> 
     options: LockOptions | None = cache.get(cache_key)
     if options is None:
         _check_can_be_sent(lock_name, "The name of a lock")
-        ttl = _seconds_in(app, "singleton_lock_ttl") or DEFAULT_LOCK_TTL
+        ttl = _seconds_in(app, "singleton_lock_ttl") or LockOptions.lock_ttl
         wait_timeout = _seconds_in(app, "singleton_lock_wait_timeout")
         options = _nameless_options(count, limit, ttl, wait_timeout).named(lock_name)
         cache[cache_key] = options
@@ -221,22 +214,16 @@ def _nameless_options(
 ) -> LockOptions:
     """Build the options of a lock without a task, as if for a body with ``count`` arguments."""
     names = tuple(f"argument_{number}" for number in range(1, count + 1))
+    signature = inspect.Signature([Parameter(name, Parameter.POSITIONAL_ONLY) for name in names])
     return LockOptions(
-        task_name="",
-        lock_name="",
-        lock_args=names,
+        "",
+        "",
+        signature,
+        names,
+        "wait",
         lock_limit=limit,
         lock_ttl=ttl,
-        lock_min_hold_from_start=0.0,
-        lock_scope="one_running",
-        lock_reservation_ttl=DEFAULT_RESERVATION_TTL,
-        lock_on_retry="release",
-        on_lease_lost="warn",
-        on_conflict="wait",
         lock_wait_timeout=wait_timeout,
-        signature=inspect.Signature(
-            [inspect.Parameter(name, inspect.Parameter.POSITIONAL_ONLY) for name in names]
-        ),
     )
 
 
