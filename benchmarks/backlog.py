@@ -197,7 +197,7 @@ def idle(stage: Stage) -> Rows:
             gaps[site].append([1000 * (b.began - a.ended) for a, b in pairwise(site.runs(since))])
     # The mean also shows the few hand-overs that have to wait for a fetch.
     for name, average in ("median", statistics.median), ("mean", statistics.mean):
-        now, before = ([average(each) for each in gaps[site][1:]] for site in (new, old))
+        now, before = ([average(batch) for batch in gaps[site][1:]] for site in (new, old))
         yield f"{name}, ms", spread(now)
         yield f"{name} with {EARLIER}, ms", spread(before)
         yield f"{name}, x {EARLIER}", ratios(now, before)
@@ -278,7 +278,7 @@ def _order_of(site: Site, phase: str, since: float) -> Rows:
             passed.append(run.number - bisect_left(started, run.number))
         insort(started, run.number)
     yield f"{phase}: runs", len(passed)
-    yield f"{phase}: runs out of turn", sum(each > TOLERATED for each in passed)
+    yield f"{phase}: runs out of turn", sum(count > TOLERATED for count in passed)
     yield f"{phase}: most calls overtaken by one run", max(passed, default=0)
 
 
@@ -312,7 +312,7 @@ def main() -> None:
                 log(f"{broker}, {scene}: took {time.monotonic() - began:.0f} s")
     tables = []
     for scene, rows in found.items():
-        cells = {row: [values.get(each) for each in columns] for row, values in rows.items()}
+        cells = {row: [values.get(column) for column in columns] for row, values in rows.items()}
         tables.append(Table(str(SCENES[scene].__doc__).rstrip("."), columns, cells, absent=absent))
     print(markdown([Section(tables, [])], "## Backlogs"))
 
@@ -322,7 +322,7 @@ def _brokers(
 ) -> Iterator[tuple[str, Callable[[], AbstractContextManager[Site]]]]:
     if "redis" in wanted:
         yield "Redis", on_redis
-    if not (kinds := [each for each in wanted if each != "redis"]):
+    if not (kinds := [kind for kind in wanted if kind != "redis"]):
         return
     try:
         server = RabbitmqServer()

@@ -50,8 +50,8 @@ def measure(broker: redis.Redis, effort: Effort) -> Section:
             _debounce(tasks, broker),
         ]
     return Section(
-        [table for each in parts for table in each.tables],
-        [figure for each in parts for figure in each.figures],
+        [table for part in parts for table in part.tables],
+        [figure for part in parts for figure in part.figures],
     )
 
 
@@ -108,7 +108,7 @@ def _periods(tasks: Any, broker: redis.Redis, effort: Effort) -> Section:
         starts = [_next_body(tasks, broker).began for _ in range(effort.rounds + 1)]
         late[hold] = spread((later - one - hold) * 1000 for one, later in pairwise(starts))
     what = "ms from the end of a minimum hold of {:g} s to the next start"
-    return Section([], [Figure(what.format(hold), each, 30) for hold, each in late.items()])
+    return Section([], [Figure(what.format(hold), delay, 30) for hold, delay in late.items()])
 
 
 def _debounce(tasks: Any, broker: redis.Redis) -> Section:

@@ -41,7 +41,7 @@ def table(effort: Effort) -> Table:
             for name, look in _looks(_app_with_lines(server, effort.fleet, count)).items():
                 turns = range(math.ceil(effort.rounds / 5))
                 costs = [_cost(server, client, look) for _ in turns]
-                medians = (spread(each).median for each in zip(*costs, strict=True))
+                medians = (spread(column).median for column in zip(*costs, strict=True))
                 rows.setdefault(name, []).extend(medians)
     return Table(f"Inspecting {effort.fleet:,} waiting processes", columns, rows)
 
@@ -106,5 +106,5 @@ def _cost(server: RedisServer, client: Any, look: Callable[[], object]) -> tuple
     look()
     used, read = cpu_seconds(pids) - before, reads(client) - read - 2
     logged = client.slowlog_get(100_000)
-    ours = (each for each in logged if "SLOWLOG" not in str(each) and "INFO" not in str(each))
-    return used * 1000, read, max((each["duration"] for each in ours), default=0) / 1000
+    ours = (entry for entry in logged if "SLOWLOG" not in str(entry) and "INFO" not in str(entry))
+    return used * 1000, read, max((entry["duration"] for entry in ours), default=0) / 1000

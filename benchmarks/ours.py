@@ -18,8 +18,8 @@ from celery_singleton_lock.locking.keys import call_key
 from celery_singleton_lock.locking.stores import store_from_url
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest
 from celery_singleton_lock.messages.delivery import new_message_id
-from celery_singleton_lock.worker.backlog import broker_of
-from celery_singleton_lock.worker.backlog.rabbitmq import name_of
+from celery_singleton_lock.worker.backlog import open_broker
+from celery_singleton_lock.worker.backlog.rabbitmq import backlog_queue_name
 
 #: Options of a task of which there is one from its publish to its end.
 ONE_IN_TOTAL: dict[str, Any] = {"lock_scope": "one_in_total"}
@@ -101,25 +101,25 @@ def message_id() -> str:
 
 def queued(app: Celery, connection: Any, queue: str) -> int:
     """How many messages of a queue wait for a worker."""
-    with closing(broker_of(app, connection)) as broker:
+    with closing(open_broker(app, connection)) as broker:
         return broker.length(queue)
 
 
 def in_backlogs(app: Celery, connection: Any, queue: str) -> int:
     """How many calls are in the backlogs of a queue."""
-    with closing(broker_of(app, connection)) as broker:
+    with closing(open_broker(app, connection)) as broker:
         return sum(broker.counts([queue]).values())
 
 
 def backlog_queues(app: Celery, connection: Any, queue: str) -> list[str]:
     """The names of a queue's backlogs in RabbitMQ."""
-    with closing(broker_of(app, connection)) as broker:
-        return [name_of(each) for each in broker.counts([queue])]
+    with closing(open_broker(app, connection)) as broker:
+        return [backlog_queue_name(backlog) for backlog in broker.counts([queue])]
 
 
 def requeue(app: Celery, queue: str) -> None:
     """Move all calls from the backlogs of a queue back into it, as before a rollback."""
-    with app.connection_for_write() as connection, closing(broker_of(app, connection)) as broker:
+    with app.connection_for_write() as connection, closing(open_broker(app, connection)) as broker:
         for backlog in broker.counts([queue]):
             while broker.requeue(backlog):
                 pass

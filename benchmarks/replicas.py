@@ -31,7 +31,7 @@ def measure(effort: Effort) -> Section:
             verbs = stack.enter_context(ours.store(primary.url() + options))
             actions[name] = partial(both, *verbs)
         times = _times(actions, effort)
-    rows = {name: [ratios(each, times[PINGS]), spread(each)] for name, each in times.items()}
+    rows = {name: [ratios(taken, times[PINGS]), spread(taken)] for name, taken in times.items()}
     title = "Acquiring and releasing a lock, with a replica"
     return Section([Table(title, ("x two PINGs", "µs"), rows)], [])
 

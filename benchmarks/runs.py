@@ -184,7 +184,7 @@ def _cpu_table(measured: Mapping[str, Sequence[Turn]], absent: Mapping[str, str]
     rows: dict[str, list[Spread | float | None]] = {}
     for name, turns in measured.items():
         cpu = _cpu(turns)
-        above = spread(each - least for each, least in zip(cpu, plain, strict=True))
+        above = spread(used - least for used, least in zip(cpu, plain, strict=True))
         caller = spread(turn.publish_cpu * 1e6 for turn in turns)
         is_plain = name == "plain"
         rows[contenders.NAMES[name]] = [

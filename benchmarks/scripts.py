@@ -194,10 +194,10 @@ def measure(effort: Effort) -> Section:
             calls = _prepared(server, its_store, OPERATIONS[name], CLIENTS)
             turns[name].append(_turn(server, calls, effort.pairs))
         sizes = {
-            name: [_bytes_of(server, _prepared(server, store, each, WEIGHED))]
-            for name, each in STORED.items()
+            name: [_bytes_of(server, _prepared(server, store, operation, WEIGHED))]
+            for name, operation in STORED.items()
         }
-    rows = {name: [*map(spread, zip(*each[1:], strict=True))] for name, each in turns.items()}
+    rows = {name: [*map(spread, zip(*costs[1:], strict=True))] for name, costs in turns.items()}
     memory = Table("Memory in Redis", ("bytes",), sizes)
     tables = [Table(TITLE, COLUMNS, rows, drawn=2), memory, looking.table(effort)]
     free = "acquire and release a free lock"
@@ -230,9 +230,9 @@ def _prepared(
     with server.client() as client:
         client.flushall()
     callers = [_Caller(store, number, terms) for number in range(count)]
-    for each in callers if is_held else ():
-        each.take()
-    return [partial(call, each) for each in callers]
+    for caller in callers if is_held else ():
+        caller.take()
+    return [partial(call, caller) for caller in callers]
 
 
 def _turn(server: RedisServer, calls: Sequence[Callable[[], None]], times: int) -> list[float]:
@@ -244,7 +244,7 @@ def _turn(server: RedisServer, calls: Sequence[Callable[[], None]], times: int) 
     seconds(calls[0], times)
     alone = (cpu_seconds(pids) - before) / times
     recorded, repeats = [_sent_by_two(call) for call in calls], math.ceil(times / 10)
-    used, took = _send_again(server, [each * repeats for each in recorded])
+    used, took = _send_again(server, [commands * repeats for commands in recorded])
     for call in calls:
         call()  # fails if the repeated commands have left the lock in another state
     done = 2 * repeats * len(calls)

@@ -93,7 +93,7 @@ class Site:
         self._calls = 0
         #: Task → a message that Celery has published for it.
         self._originals: dict[str, Any] = {}
-        for name in ("empty", "pass_by", *(f"limit_{each}" for each in backlogged.LIMITS)):
+        for name in ("empty", "pass_by", *(f"limit_{limit}" for limit in backlogged.LIMITS)):
             args = (0, 0, 0.0) if name.startswith("limit") else ()
             self.app.tasks[name].apply_async(args, connection=self._connection)
             self._originals[name] = self.wait(self._pop, "the broker has a message")
@@ -110,7 +110,7 @@ class Site:
 
         ``release`` is a folder with another release of the package.
         """
-        workers = [self._launch(each, release or ROOT) for each in slots]
+        workers = [self._launch(count, release or ROOT) for count in slots]
         for _ in workers:
             package = Path(self._next(backlogged.READY))
             if package.parents[1] != (release or ROOT):
@@ -170,7 +170,7 @@ class Site:
 
     def runs(self, since: float = 0.0) -> list[Run]:
         """The runs that began since then and have ended, in the order of their starts."""
-        runs = (Run(*json.loads(each)) for each in self._notes.lrange(backlogged.RAN, 0, -1))
+        runs = (Run(*json.loads(record)) for record in self._notes.lrange(backlogged.RAN, 0, -1))
         return sorted(run for run in runs if run.began >= since)
 
     def wait_for_runs(self, count: int) -> None:
@@ -280,7 +280,7 @@ class _OnRedis(Site):
     def drain(self) -> list[int]:
         numbers = []
         while some := self._client.rpop(self.queue, AT_ONCE):
-            numbers += (_body_of(json.loads(each))[0][1] for each in some)
+            numbers += (_body_of(json.loads(message))[0][1] for message in some)
         return numbers
 
 

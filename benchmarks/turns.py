@@ -37,4 +37,4 @@ def in_short_turns(
                 turns[name].append(action(name, times // count))
         for name, measured in turns.items():
             means[name].append(measured[0]._make(map(fmean, zip(*measured, strict=True))))
-    return {name: each[1:] for name, each in means.items()}
+    return {name: values[1:] for name, values in means.items()}

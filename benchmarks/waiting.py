@@ -107,7 +107,7 @@ class Handoff:
                 ]
                 self._await_all()
                 monitor = stack.enter_context(server.client().monitor())
-                names = {each["addr"]: each["name"] for each in client.client_list()}
+                names = {entry["addr"]: entry["name"] for entry in client.client_list()}
                 before = client.info("all")
                 self._start.wait(LONGEST)
                 arrivals = _arrivals(monitor, names, self._processes)
@@ -176,7 +176,7 @@ def measure(effort: Effort) -> Section:
     measured = {name: rounds[name][1:] for name in names}
     what = f"{effort.processes} processes wait, {HOLD * 1000:g} ms each"
     columns = ("x ideal", "most overtakes", "round trips per hand-over", "commands per hand-over")
-    rows = {name: _row(each) for name, each in measured.items()}
+    rows = {name: _row(kept) for name, kept in measured.items()}
     times_ideal, overtaken, round_trips, _ = rows[OURS]
     figures = [
         Figure(f"{what}: x ideal", times_ideal, 1.15),
@@ -188,10 +188,10 @@ def measure(effort: Effort) -> Section:
 
 def _row(rounds: Sequence[Round]) -> tuple[Spread, float, Spread, Spread]:
     return (
-        spread(each.times_ideal for each in rounds),
-        float(max(each.overtakes for each in rounds)),
-        spread(each.round_trips for each in rounds),
-        spread(each.commands for each in rounds),
+        spread(turn.times_ideal for turn in rounds),
+        float(max(turn.overtakes for turn in rounds)),
+        spread(turn.round_trips for turn in rounds),
+        spread(turn.commands for turn in rounds),
     )
 
 

@@ -16,7 +16,7 @@ from django.apps import AppConfig
 from django.core import checks
 
 from .errors import ConfigurationError
-from .internals import django_fixups_of
+from .internals import django_fixups
 from .options.parsing import errors_deferred
 
 
@@ -47,7 +47,7 @@ def check_options(**_: Any) -> list[checks.CheckMessage]:
     # Under errors_deferred(), binding stores a task's error here and does not raise it.
     found = (getattr(task, "_singleton_checked", None) for task in current_app.tasks.values())
     # A wrong setting is an error of each task, in the same words.
-    texts = {str(each) for each in found if isinstance(each, ConfigurationError)}
+    texts = {str(problem) for problem in found if isinstance(problem, ConfigurationError)}
     return [checks.Error(text, id="celery_singleton_lock.E001") for text in sorted(texts)]
 
 
@@ -65,11 +65,11 @@ def _without_django_setup(app: Any) -> Iterator[None]:
     That would run Django's checks, ours included. In a web process, it would also configure logging
     a second time, which drops handlers and can disable loggers.
     """
-    fixups = [each for each in django_fixups_of(app) if "validate_models" not in vars(each)]
-    for each in fixups:
-        each.validate_models = lambda: None
+    fixups = [fixup for fixup in django_fixups(app) if "validate_models" not in vars(fixup)]
+    for fixup in fixups:
+        fixup.validate_models = lambda: None
     try:
         yield
     finally:
-        for each in fixups:
-            vars(each).pop("validate_models", None)
+        for fixup in fixups:
+            vars(fixup).pop("validate_models", None)

@@ -15,19 +15,19 @@ from typing import Any, NamedTuple
 from celery.worker.request import Request
 from kombu.serialization import prepare_accept_content
 
-from .app.hooks import hooks_of
+from .app.hooks import app_hooks
 from .app.locks import AppLocks
 from .app.task_pauses import TaskPauses
 from .callers.canvas import DISCARDED, fail_after_discarded
 from .errors import ConfigurationError, StoreError
-from .escaping import plain
-from .internals import context_of
+from .escaping import escape
+from .internals import request_context
 from .locking.keys import covers, name_and_digest
 from .locking.stores.base import Place
-from .messages.headers import reserved_in
-from .worker.backlog import broker_of
+from .messages.headers import read_reserved_key
+from .worker.backlog import open_broker
 from .worker.backlog.broker import MOVED_AT_ONCE, Backlog, Broker, Call
-from .worker.backlog.survey import backlogs_in, queues_of
+from .worker.backlog.survey import count_backlogs, default_queues
 from .worker.remote_command import COMMAND, broadcast, may_use_broker, why_no_remote_control
 
 #: How often backlogs and workers are emptied at most. A call that is on its way from one to the
@@ -82,7 +82,7 @@ class Discard:
         self._workers = {worker for worker in answers if "parked" in answers[worker]}
         self._earlier = answers.keys() - self._workers
         #: Only the workers know of a queue that nothing but a call's ``queue=`` names.
-        self._queues = {name for each in answers.values() for name in each.get("queues", ())}
+        self._queues = {name for answer in answers.values() for name in answer.get("queues", ())}
 
     def close(self) -> None:
         """Close what this object has opened."""
@@ -94,33 +94,39 @@ class Discard:
         return broadcast(self._app, self._connection, COMMAND, seconds, workers, question)
 
     def _backlogs(self) -> dict[Backlog, int]:
-        found = backlogs_in(self._app, self._broker, self._queues)
-        return {each: count for each, count in found.items() if covers(self._key, each.key)}
+        found = count_backlogs(self._app, self._broker, self._queues)
+        return {
+            backlog: count for backlog, count in found.items() if covers(self._key, backlog.key)
+        }
 
     def find(self) -> Found:
         """Count what waits now."""
         backlogs, answers = self._backlogs(), self._ask(self._workers, self._seconds)
-        parked = {worker: each["parked"] for worker, each in answers.items() if each.get("parked")}
-        tasks = TaskPauses(self._app).tasks_of(name_and_digest(self._key)[0])
-        queues = {*queues_of(self._app, (each.task_name for each in tasks))}
+        parked = {
+            worker: answer["parked"] for worker, answer in answers.items() if answer.get("parked")
+        }
+        tasks = TaskPauses(self._app).tasks_with_lock_name(name_and_digest(self._key)[0])
+        queues = {*default_queues(self._app, (task.task_name for task in tasks))}
         queues.update(backlog.queue for backlog in backlogs)
         counted = sorted(queues) if may_use_broker(self._app) else []
         lengths = {queue: self._broker.length(queue) for queue in counted}
         store = self._locks.store
         statuses = store.statuses(self._locks.address.key_prefix)
-        keys = [each.key for each in statuses if each.waiting and covers(self._key, each.key)]
-        waiters = [each for line in store.lines(keys) for each in line if each.task_id]
+        keys = [
+            status.key for status in statuses if status.waiting and covers(self._key, status.key)
+        ]
+        waiters = [waiter for line in store.lines(keys) for waiter in line if waiter.task_id]
         in_store = Counter[str]()
-        for each in waiters:
-            if each.state == "parked":
-                in_store[each.worker] += 1 + each.behind
+        for waiter in waiters:
+            if waiter.state == "parked":
+                in_store[waiter.worker] += 1 + waiter.behind
         can_ask = not why_no_remote_control(self._app)
         others = in_store.keys() - answers.keys() if can_ask else set()
         return Found(
             in_backlogs=sum(backlogs.values()),
             parked=parked,
             in_queues={queue: length for queue, length in lengths.items() if length},
-            polling=sum(each.state != "parked" for each in waiters),
+            polling=sum(waiter.state != "parked" for waiter in waiters),
             silent_workers=sorted(others - self._earlier),
             earlier_workers=sorted(others & self._earlier),
             without_remote_control={} if can_ask else dict(sorted(in_store.items())),
@@ -151,14 +157,16 @@ class Discard:
         answers = self._ask(self._workers, self._seconds)
         # Only up to this place in line. A busy worker may read the command much later, and must not
         # end the calls that have come by then.
-        last = max((each.get("last", 0) for each in answers.values()), default=0)
+        last = max((answer.get("last", 0) for answer in answers.values()), default=0)
         workers = {worker for worker in answers if answers[worker].get("parked")}
         while workers:
             answers = self._ask(workers, max(self._seconds, ENDS_WITHIN), last)
-            yield sum(each.get("discarded", 0) for each in answers.values())
-            for worker, each in answers.items():
-                if "error" in each:
-                    raise StoreError(plain(f"{worker} could not discard a call: {each['error']}"))
+            yield sum(answer.get("discarded", 0) for answer in answers.values())
+            for worker, answer in answers.items():
+                if "error" in answer:
+                    raise StoreError(
+                        escape(f"{worker} could not discard a call: {answer['error']}")
+                    )
             workers = {worker for worker in answers if answers[worker]["discarded"]}
 
     def _end_all(self, calls: list[Call]) -> None:
@@ -167,7 +175,7 @@ class Discard:
         try:
             for call in calls:
                 with ExitStack() as stack:
-                    for hooks in hooks_of(self._app):
+                    for hooks in app_hooks(self._app):
                         stack.enter_context(hooks.discarding(call.message))
                     self._end(call)
                 # Each by itself: if this process is killed, one revoked call at most can still run.
@@ -184,10 +192,10 @@ class Discard:
         message.accept = self._accept
         try:
             request = Request(message, app=self._app)
-            task, context = request.task, context_of(request)
+            task, context = request.task, request_context(request)
         except Exception as error:
             raise ConfigurationError(
-                plain(
+                escape(
                     f"Could not read a waiting call of {message.headers.get('task')} "
                     f"({type(error).__name__}, content type {message.content_type}). Make sure "
                     "that this app imports the task and has the same accept_content as the workers"
@@ -197,23 +205,23 @@ class Discard:
             fail_after_discarded(task, context)
             task.backend.mark_as_revoked(request.id, DISCARDED, context, request.store_errors)
         except Exception as error:  # whatever the result backend's client raises
-            raise StoreError(plain(f"Could not store the result of a call: {error}")) from error
+            raise StoreError(escape(f"Could not store the result of a call: {error}")) from error
         options = getattr(task, "_singleton_options", None)
         at_least_for = options.lock_min_hold_from_start if options else 0.0
-        if reserved := reserved_in(message.headers):
+        if reserved := read_reserved_key(message.headers):
             self._locks.cancel(reserved, request.id, at_least_for)
         self._locks.cancel(call.backlog.key, request.id, at_least_for, Place(call.waiting.place))
 
 
 def broker_for_commands(app: Any, connection: Any) -> Broker:
     """The backlogs in this broker. One that commands leave alone has none, and is not opened."""
-    return broker_of(app, connection) if may_use_broker(app) else Broker(app, connection)
+    return open_broker(app, connection) if may_use_broker(app) else Broker(app, connection)
 
 
-def said_of_unreachable(app: Any, left: Found) -> str:
+def describe_unreachable(app: Any, left: Found) -> str:
     """Why calls on workers without remote control stay, and what to do; empty if there are none."""
     places = ", ".join(f"{n} on {worker}" for worker, n in left.without_remote_control.items())
-    return places and plain(
+    return places and escape(
         f"Cannot discard the calls waiting on workers ({places}), because "
         f"{why_no_remote_control(app)}. To delete them, stop those workers so that the calls are "
         "requeued, then run 'celery purge'. That also deletes the queued calls of all other tasks"
@@ -225,10 +233,10 @@ def refuse_if_shared(app: Any, lock_name: str) -> None:
 
     For a user who has named one of them, and may not expect to lose the calls of the others.
     """
-    tasks = [each.task_name for each in TaskPauses(app).tasks_of(lock_name)]
+    tasks = [task.task_name for task in TaskPauses(app).tasks_with_lock_name(lock_name)]
     if len(tasks) > 1:
         raise ConfigurationError(
-            plain(
+            escape(
                 f"Nothing was discarded, because {', '.join(tasks)} share their locks. To discard "
                 f"the waiting calls of all these tasks, pass their lock name: {lock_name}"
             )

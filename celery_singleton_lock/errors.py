@@ -19,7 +19,7 @@ from dataclasses import asdict, dataclass, field
 from datetime import datetime, timezone
 from typing import Any
 
-from .escaping import plain
+from .escaping import escape
 
 #: In the text of a ``StoreError`` if the server could not be reached. The check at a worker's start
 #: chooses its advice by these words.
@@ -62,7 +62,7 @@ class Holder:
             text = f"task {self.task_id}, published by {self.worker}, since {since}"
         else:
             text = f"task {self.task_id or '-'} on {self.worker} (pid {self.pid}) since {since}"
-        return text if text.isprintable() else plain(text)
+        return text if text.isprintable() else escape(text)
 
     def how_held(self) -> str:
         """Describe how the lock is held, such as ``held by task …`` or ``reserved for task …``."""

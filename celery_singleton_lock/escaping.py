@@ -10,14 +10,14 @@ import logging
 from typing import Any
 
 
-def plain(text: object) -> str:
+def escape(text: object) -> str:
     """The text with line feeds and other unprintable characters escaped, for a log or terminal."""
     string = str(text)
     if string.isprintable():
         return string
     return "".join(
-        each if each.isprintable() else each.encode("unicode_escape").decode("ascii")
-        for each in string
+        character if character.isprintable() else character.encode("unicode_escape").decode("ascii")
+        for character in string
     )
 
 
@@ -26,7 +26,7 @@ _QUOTES = " \t\r\n'\"`\u2018\u2019\u201c\u201d\u00ab\u00bb"
 _ENDS = ".,;:\u2026"
 
 
-def known_as(task_id: Any) -> str:
+def task_id_str(task_id: Any) -> str:
     """A task id as text: Celery runs ids that are no strings, and runs without one.
 
     Empty for none.
@@ -34,7 +34,7 @@ def known_as(task_id: Any) -> str:
     return "" if task_id is None else str(task_id)
 
 
-def bare(text: str, has_end: bool = False) -> str:
+def strip_quotes(text: str, has_end: bool = False) -> str:
     """The text without quotes and spaces around it.
 
     With ``has_end``, also without the punctuation that ends a sentence.
@@ -57,13 +57,13 @@ def _plain_argument(value: Any) -> Any:
     """A log argument as it is, or as escaped text if it has unprintable characters."""
     if isinstance(value, (int, float, tuple, list, dict)):  # shown by repr(), which escapes
         return value
-    return value if str(value).isprintable() else plain(value)
+    return value if str(value).isprintable() else escape(value)
 
 
 _PLAIN_ARGUMENTS = _PlainArguments()
 
 
-def logger_of(module: str) -> logging.Logger:
+def get_logger(module: str) -> logging.Logger:
     """The logger of one of our modules. It escapes unprintable characters in log arguments."""
     logger = logging.getLogger(module)
     logger.addFilter(_PLAIN_ARGUMENTS)

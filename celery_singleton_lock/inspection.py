@@ -15,21 +15,21 @@ from celery import Task
 
 from .app.locks import AppLocks
 from .app.overrides import Overrides, check_can_override, check_lifts_no_rate
-from .app.task_pauses import MARKER, TaskPauses, is_lock, task_pauses_in
-from .discarding import Discard, refuse_if_shared, said_of_unreachable
+from .app.task_pauses import MARKER, TaskPauses, find_task_pauses, is_lock
+from .discarding import Discard, describe_unreachable, refuse_if_shared
 from .errors import ConfigurationError, Holder
-from .escaping import bare, logger_of, plain
+from .escaping import escape, get_logger, strip_quotes
 from .locking.keys import is_wildcard, name_and_digest, wildcard_keys
 from .locking.stores.base import LockStatus, Seat, Waiter
 from .locking.stores.limits import Limits, Override
 from .locking.stores.terms import Rate
 from .locking.stores.workflows import KeepsWorkflows, WorkflowStatus
-from .options.limits import limit_of, rates_of
-from .options.lock_options import seconds_of
+from .options.limits import parse_limit, parse_rates
+from .options.lock_options import parse_seconds
 from .worker.backlog.survey import has_broker, impatient_connection, waiting_in_backlogs
 from .worker.remote_command import may_use_broker
 
-logger = logger_of(__name__)
+logger = get_logger(__name__)
 
 
 class Locks:
@@ -69,15 +69,15 @@ class Locks:
     def _statuses(self) -> Iterator[LockStatus]:
         """All locks, and the keys that make up the pauses of whole tasks."""
         store, in_backlogs = self._locks.store, waiting_in_backlogs(self._app)
-        for each in store.statuses(self.key_prefix):
-            yield _with_more(each, in_backlogs.pop(each.key, 0))
+        for status in store.statuses(self.key_prefix):
+            yield _with_more(status, in_backlogs.pop(status.key, 0))
         for key, count in in_backlogs.items():  # the store learns of these only from a worker
             yield _with_more(store.status(key), count)
 
     def paused_tasks(self) -> dict[str, Holder]:
         """Return each lock name that is paused as a whole, with who paused it and for how long."""
         statuses = self._locks.store.statuses(self.key_prefix)
-        return {each.lock_name: each.pause for each in task_pauses_in(statuses)}
+        return {task_pause.lock_name: task_pause.pause for task_pause in find_task_pauses(statuses)}
 
     def status(self, key: str) -> LockStatus:
         """Return who holds the lock, and how many tasks are waiting for it."""
@@ -154,7 +154,7 @@ class Locks:
         operator, why = _operator(), f": {reason}" if reason else ""
         if _is_one_lock(key):
             self._locks.store.pause(key, operator + why, os.getpid(), seconds)
-        elif name := self._task_pauses.lock_name_of(key):
+        elif name := self._task_pauses.resolve_lock_name(key):
             self._task_pauses.pause(name, f"{operator}{MARKER}{name}{why}", seconds)
         else:
             raise self._unknown(key, "paused")
@@ -162,7 +162,7 @@ class Locks:
     def _unknown(self, key: str | Task, done: str) -> ConfigurationError:
         return ConfigurationError(
             f"Nothing was {done}: {key!r} is not a lock key, the name of an imported task with a "
-            f"lock, or a lock name in use{plain(self._task_pauses.hint(str(key)))}"
+            f"lock, or a lock name in use{escape(self._task_pauses.hint(str(key)))}"
         )
 
     def resume(self, key: str | Task) -> bool:
@@ -177,7 +177,7 @@ class Locks:
             task is paused, in which case it resumes together with the task.
         """
         if not _is_one_lock(key):
-            name = self._task_pauses.lock_name_of(key)
+            name = self._task_pauses.resolve_lock_name(key)
             return name is not None and self._task_pauses.resume(name)
         if whole := self._task_pauses.over(key):
             self._task_pauses.copy_to(key, whole)  # or a worker of an earlier release would take it
@@ -215,12 +215,12 @@ class Locks:
                 ``lock_limit`` is 1, which cannot be overridden.
         """
         key = self._key_or_wildcard(key, "changed")
-        left = seconds_of(seconds, "seconds of set_limit()", may_be_zero=False)
+        left = parse_seconds(seconds, "seconds of set_limit()", may_be_zero=False)
         values: list[int | tuple[Rate, ...]] = []
         if limit is not None:
-            values.append(limit_of(limit, "The new limit", may_be_infinite=True))
+            values.append(parse_limit(limit, "The new limit", may_be_infinite=True))
         if rate is not None:
-            values.append(rates_of(rate, "The new rate"))
+            values.append(parse_rates(rate, "The new rate"))
         if not (values and left):
             raise ConfigurationError(
                 "set_limit() needs seconds, and a limit or a rate. To end an override, call "
@@ -228,12 +228,12 @@ class Locks:
             )
         set_by = _operator() + (f": {reason}" if reason else "")
         is_ceiling = is_wildcard(key) and not may_raise
-        overrides = [Override(each, is_ceiling, set_by, left) for each in values]
-        tasks = self._task_pauses.tasks_of(name_and_digest(key)[0])
-        for each in overrides:
-            check_can_override(tasks, each)
-            if isinstance(each.value, tuple) and not (is_ceiling or may_raise):
-                check_lifts_no_rate(tasks, each.value)
+        overrides = [Override(value, is_ceiling, set_by, left) for value in values]
+        tasks = self._task_pauses.tasks_with_lock_name(name_and_digest(key)[0])
+        for override in overrides:
+            check_can_override(tasks, override)
+            if isinstance(override.value, tuple) and not (is_ceiling or may_raise):
+                check_lifts_no_rate(tasks, override.value)
         self._overrides.set(key, overrides)
 
     def reset_limit(self, key: str | Task) -> bool:
@@ -256,7 +256,7 @@ class Locks:
         """The key of one lock, or a key with the digest ``*`` for a whole task."""
         if _is_one_lock(key):
             return key
-        name = self._task_pauses.lock_name_of(key)
+        name = self._task_pauses.resolve_lock_name(key)
         if name is None:
             raise self._unknown(key, done)
         return wildcard_keys(self.key_prefix, name)[0]
@@ -290,7 +290,7 @@ class Locks:
             with closing(Discard(self._app, connection, key, timeout)) as waiting:
                 count, left = sum(waiting.run()), waiting.find()
         if left.without_remote_control and not count:
-            raise ConfigurationError(said_of_unreachable(self._app, left))
+            raise ConfigurationError(describe_unreachable(self._app, left))
         staying = *left.silent_workers, *left.earlier_workers, *left.without_remote_control
         if workers := ", ".join(staying):
             logger.warning("Could not discard the calls waiting on %s", workers)
@@ -312,7 +312,11 @@ def _with_more(status: LockStatus, waiting: int) -> LockStatus:
 
 def _is_one_lock(key: str | Task) -> bool:
     """Whether this is a lock key, and does not stand for a whole task."""
-    return isinstance(key, str) and bool(re.search(r"\{\d+}:", key)) and not is_wildcard(bare(key))
+    return (
+        isinstance(key, str)
+        and bool(re.search(r"\{\d+}:", key))
+        and not is_wildcard(strip_quotes(key))
+    )
 
 
 def _operator() -> str:

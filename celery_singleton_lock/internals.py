@@ -44,17 +44,17 @@ def is_of_package(thing: Any, *names: str) -> bool:
 # --- Celery --------------------------------------------------------------------------------------
 
 
-def django_fixups_of(app: Any) -> list[Any]:
+def django_fixups(app: Any) -> list[Any]:
     """The objects with which the app sets Django up for a worker. It has no public list of them."""
-    return [each.worker_fixup for each in app._fixups if hasattr(each, "worker_fixup")]
+    return [fixup.worker_fixup for fixup in app._fixups if hasattr(fixup, "worker_fixup")]
 
 
-def context_of(request: Any) -> Any:
+def request_context(request: Any) -> Any:
     """The ``Context`` (``task.request``) of a worker's ``Request``: result backends need that."""
     return request._context
 
 
-def pool_result_of(request: Any) -> Any:
+def pool_result(request: Any) -> Any:
     """The pool's ``ApplyResult`` for a run; ``None`` if it was not sent there, or is forgotten.
 
     Celery keeps a weak reference. Nothing public says when the pool has a terminated run's outcome.
@@ -72,7 +72,7 @@ def note_timer_entry(request: Any, entry: Any) -> None:
     request._eta_timer_entry = entry
 
 
-def answers_to(inspect: Any, command: str, **arguments: Any) -> dict[str, Any]:
+def send_inspect_command(inspect: Any, command: str, **arguments: Any) -> dict[str, Any]:
     """Send a remote command, and return the answers by node name.
 
     The public methods of ``inspect`` send only Celery's commands, not ours.
@@ -102,7 +102,7 @@ def plain_arguments(task: Any, args: Any, kwargs: Any) -> Any:
     return (args, kwargs) if dump is None else dump(args, kwargs)
 
 
-def sentinel_pool_of(backend: Any) -> Any:
+def sentinel_pool(backend: Any) -> Any:
     """The connection pool of a result backend behind Sentinel: only that knows how it connects."""
     return backend._get_pool(**backend.connparams)
 
@@ -115,7 +115,7 @@ def sentinel_pool_of(backend: Any) -> Any:
 PUT = "_put"
 
 
-def open_pulls_of(transport: Any) -> list[Any]:
+def open_pulls(transport: Any) -> list[Any]:
     """The futures of a Pub/Sub transport's requests for messages, which outlive its consumer.
 
     Not in :data:`PRIVATE`, because the tests do not install Google's libraries.
@@ -123,22 +123,22 @@ def open_pulls_of(transport: Any) -> list[Any]:
     return list(getattr(transport, "_get_bulk_future_to_queue", ()))
 
 
-def redis_options_of(channel: Any) -> dict[str, Any]:
+def broker_redis_options(channel: Any) -> dict[str, Any]:
     """How a Redis broker is connected, as kombu has made it out of a URL and its options."""
     return channel._connparams()  # type: ignore[no-any-return]
 
 
-def lists_of(channel: Any, queue_name: str) -> list[str]:
+def priority_lists(channel: Any, queue_name: str) -> list[str]:
     """The Redis lists of a queue, one for each priority: nothing public names them."""
     return [channel._q_for_pri(queue_name, step) for step in channel.priority_steps]
 
 
-def list_for(channel: Any, queue_name: str, payload: dict[str, Any]) -> str:
+def priority_list(channel: Any, queue_name: str, payload: dict[str, Any]) -> str:
     """The Redis list of a queue in which this message belongs, by its priority."""
     return str(channel._q_for_pri(queue_name, channel._get_message_priority(payload)))
 
 
-def payload_of(message: Any) -> dict[str, Any]:
+def message_payload(message: Any) -> dict[str, Any]:
     """A message as it is stored in Redis. ``serializable()`` would drop its compression."""
     return message._raw  # type: ignore[no-any-return]
 
@@ -167,12 +167,12 @@ def unrestored(channel: Any) -> list[Any]:
     return list(channel.qos._delivered.values())
 
 
-def sqs_url_of(channel: Any, queue_name: str) -> str | None:
+def sqs_queue_url(channel: Any, queue_name: str) -> str | None:
     """The URL of an SQS queue; ``None`` if there is none. Each public way would create it."""
     return channel._queue_cache.get(channel.canonical_queue_name(queue_name))  # type: ignore[no-any-return]
 
 
-def consumer_tags_of(consumer: Any) -> dict[str, str]:
+def consumer_tags(consumer: Any) -> dict[str, str]:
     """Queue name → consumer tag: a message carries its tag, and not its queue."""
     return getattr(consumer, "_active_tags", {})
 
@@ -182,7 +182,7 @@ def queue_named(consumer: Any, name: str) -> Any:
     return consumer._queues[name]
 
 
-def consume_anew(consumer: Any, queue_name: str) -> None:
+def restart_consuming(consumer: Any, queue_name: str) -> None:
     """Give a queue another consumer tag, beside the one that it has, and wait for no answer.
 
     The public way cancels the old one first.
@@ -191,6 +191,6 @@ def consume_anew(consumer: Any, queue_name: str) -> None:
     consumer._basic_consume(queue_named(consumer, queue_name), no_ack=consumer.no_ack, nowait=True)
 
 
-def socket_of(connection: Any) -> Any:
+def connection_socket(connection: Any) -> Any:
     """The socket of a redis-py connection, or ``None``. Nothing public reads without its parser."""
     return getattr(connection, "_sock", None)

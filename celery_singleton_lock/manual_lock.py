@@ -12,23 +12,23 @@ from types import TracebackType
 from typing import Any
 
 from .app.context import current_execution
-from .app.events import about, emit
-from .app.hooks import key_here
+from .app.events import emit, log_fields
+from .app.hooks import local_key
 from .app.locks import AppLocks, Hold
 from .app.orphans import KeptLock, release_if_orphaned
 from .errors import ConfigurationError, Holder, LockHeldError, StoreError
-from .escaping import logger_of
+from .escaping import get_logger
 from .locking.lease import Lease, LeaseView, NestedLease, NullLease
 from .locking.store_lease import StoreLease, new_owner_token
 from .locking.stores.base import Claimant, LockRequest, Place
 from .mutexes import new_mutex
-from .options.limits import limit_of
+from .options.limits import parse_limit
 from .options.lock_options import LockOptions, is_enabled, longest_wait
 from .options.parsing import named_lock_options
 from .options.policies import CUT_SHORT, LONGEST_WAIT
 from .signals import lock_refused
 
-logger = logger_of(__name__)
+logger = get_logger(__name__)
 
 _END_OF_LINE = Place()
 
@@ -202,7 +202,9 @@ class Lock:
         try:
             lease.release()
         except StoreError as reason:
-            fields = about("", "", self.key)  # a manual lock is logged without task name and id
+            fields = log_fields(
+                "", "", self.key
+            )  # a manual lock is logged without task name and id
             logger.warning(
                 "%s. Could not release %s, so it will expire after its TTL",
                 reason,
@@ -217,7 +219,7 @@ class Lock:
         locks = AppLocks.of(self.app)
         key = locks.address.key_prefix + self._call_key
         own_key, enclosing = key, locks.enclosing_lease(key, self._options.lock_limit)
-        if enclosing is None and (key := key_here(self.app, key)) != own_key:
+        if enclosing is None and (key := local_key(self.app, key)) != own_key:
             enclosing = locks.enclosing_lease(key)
         if enclosing is not None:
             return NestedLease(enclosing), None
@@ -257,7 +259,7 @@ class Lock:
         call = task_id and options.call_fingerprint(self._call_key, *self._call, is_ignored=False)
         claimant = Claimant(task_id, socket.gethostname(), os.getpid(), call)
         per_call = options.terms_per_call
-        terms = per_call.terms_of(options, *self._call) if per_call else options.terms
+        terms = per_call.call_terms(options, *self._call) if per_call else options.terms
         terms = terms.alone() if is_alone else terms
         request = LockRequest(key, new_owner_token(terms), options.lock_ttl, claimant)
         return StoreLease(locks.store, request)
@@ -299,7 +301,7 @@ def lock(app: Any, lock_name: str, *args: Any, lock_limit: int = 1) -> Lock:
             f"The first argument of lock() must be the Celery app, not a {type(app).__name__}. "
             'For example: lock(app, "inventory", sku)'
         )
-    limit = limit_of(lock_limit, "lock_limit of lock()")
+    limit = parse_limit(lock_limit, "lock_limit of lock()")
     return Lock(app, named_lock_options(app, lock_name, len(args), limit), args, {})
 
 
@@ -309,5 +311,5 @@ def _report_loss(lease: StoreLease) -> None:
         "process may hold it now",
         lease.key,
         lease.fencing_token,
-        extra=about("", "", lease.key),  # a manual lock is logged without task name and id
+        extra=log_fields("", "", lease.key),  # a manual lock is logged without task name and id
     )

@@ -38,21 +38,21 @@ class _Mutex(_thread.RLock):  # type: ignore[misc]  # final for mypy, not for Py
         return True in map(self.acquire, (True,))
 
 
-class Bell:
+class SignalSafeEvent:
     """Wakes one thread that waits. Unlike ``threading.Event``, no signal can leave it locked.
 
-    A ring that comes before the wait ends that wait at once.
+    If it is set before the wait, that wait ends at once. Each wait clears it.
     """
 
     def __init__(self) -> None:
-        self._silence = threading.Lock()
-        self._silence.acquire()  # locked until ring() releases it
+        self._unset = threading.Lock()
+        self._unset.acquire()  # locked until set() releases it
 
-    def ring(self) -> None:
+    def set(self) -> None:
         """Wake the waiting thread. If none waits, the next wait returns at once."""
-        with suppress(RuntimeError):  # it has rung already
-            self._silence.release()
+        with suppress(RuntimeError):  # it is set already
+            self._unset.release()
 
     def wait(self, seconds: float) -> bool:
-        """Wait up to ``seconds`` for a ring, and use it up. Returns whether there was one."""
-        return self._silence.acquire(timeout=max(0.0, seconds))
+        """Wait up to ``seconds`` until it is set, and clear it. Returns whether it was set."""
+        return self._unset.acquire(timeout=max(0.0, seconds))

@@ -19,7 +19,7 @@ from prometheus_client.multiprocess import MultiProcessCollector
 from prometheus_client.registry import Collector
 
 from .app.locks import AppLocks
-from .escaping import logger_of, plain
+from .escaping import escape, get_logger
 from .inspection import Locks
 from .locking.keys import name_and_digest
 from .locking.stores.terms import UNLIMITED
@@ -27,10 +27,10 @@ from .mutexes import new_mutex
 from .options.lock_options import is_enabled
 from .options.policies import POLICIES
 from .signals import lease_lost, lock_acquired, lock_refused, lock_released, outage_began
-from .views import SeenLock, with_limits, with_seats
+from .views import LockSnapshot, with_limits, with_seats
 from .worker.startup_warnings import tasks_that_lock
 
-logger = logger_of(__name__)
+logger = get_logger(__name__)
 
 #: Where the processes of one worker leave their counts for each other.
 _DIRECTORY = "PROMETHEUS_MULTIPROC_DIR"
@@ -128,9 +128,9 @@ def _start_at_zero(sender: Any, **_: Any) -> None:
     Prometheus's rate() and increase() ignore the first value of a series. Without a 0 to start
     from, they would miss a task's first conflict, wait or lost lock after each restart.
     """
-    names = [plain(task.name) for task in tasks_that_lock(sender.app)]
+    names = [escape(task.name) for task in tasks_that_lock(sender.app)]
     # A policy that waits for the holder's result reports its own name as the outcome.
-    sharing = [name for name, policy in POLICIES.items() if policy.awaits_outcomes]
+    sharing = [name for name, policy in POLICIES.items() if policy.shares_result]
     with _counting:
         for name in names:
             for metric in (_acquired, _rate_limited, _requeues, _duplicates, _lost, _wait, _hold):
@@ -146,7 +146,7 @@ def _count(signal: Any, event: Any, **_: Any) -> None:
             _store_errors.inc()
             return
         if not event.task_name.isprintable():  # a manual lock may be named by a user
-            event = replace(event, task_name=plain(event.task_name))
+            event = replace(event, task_name=escape(event.task_name))
         if signal is lock_acquired:
             _acquired.labels(event.task_name).inc()
             _lost.labels(event.task_name)  # alerts on its increase need to have seen a 0
@@ -225,39 +225,39 @@ class _Watch(Collector):
         by_name, locks = defaultdict(list), Locks(self._app)
         found = with_seats(locks, locks, with_workflows=False)
         # Rates and overrides matter only to a line.
-        waited_for = with_limits(locks, (each for each in found if each.waiting))
-        for lock in (*waited_for, *(each for each in found if not each.waiting)):
-            by_name[plain(name_and_digest(lock.key)[0])].append(lock)
+        waited_for = with_limits(locks, (status for status in found if status.waiting))
+        for lock in (*waited_for, *(status for status in found if not status.waiting)):
+            by_name[escape(name_and_digest(lock.key)[0])].append(lock)
         for name, its_locks in by_name.items():
-            running = [[one for one in each.holders if one.state == "held"] for each in its_locks]
-            since = [holder.since for each in running for holder in each]
+            running = [[one for one in lock.holders if one.state == "held"] for lock in its_locks]
+            since = [holder.since for runner in running for holder in runner]
             held.add_metric([name], sum(map(bool, running)))
             holders.add_metric([name], len(since))
-            waiting.add_metric([name], sum(each.waiting for each in its_locks))
+            waiting.add_metric([name], sum(lock.waiting for lock in its_locks))
             oldest.add_metric([name], max(0.0, time.time() - min(since)) if since else 0.0)
             runnable.add_metric([name], sum(map(_runnable, its_locks)))
             for_rate.add_metric([name], sum(e.waiting for e in its_locks if e.is_rate_limited))
         return iter((held, waiting, oldest, holders, runnable, for_rate))
 
 
-def _runnable(lock: SeenLock) -> int:
+def _runnable(lock: LockSnapshot) -> int:
     """How many worker processes a lock can keep busy."""
-    states = [each.state for each in lock.holders if each.task_id]
+    states = [holder.state for holder in lock.holders if holder.task_id]
     busy = states.count("held") + (0 if lock.pause else states.count("handed_over"))
     waiting = 0 if lock.pause else min(lock.waiting, _starts_left(lock))
-    of_tasks = max((each.terms.limit for each in lock.tasks), default=1)
+    of_tasks = max((task.terms.limit for task in lock.tasks), default=1)
     # More may run than the limit allows, because a lower limit stops no run.
     return max(busy, min(lock.in_force(lock.own_limit or of_tasks), busy + waiting))
 
 
-def _starts_left(lock: SeenLock) -> int:
+def _starts_left(lock: LockSnapshot) -> int:
     """How many starts the rates allow now. At least 1: a worker has to be there for the next."""
     limits, tasks = lock.limits, lock.tasks
-    left, override = [each.rate.starts - each.used for each in limits.rates], limits.rate_override
+    left, override = [use.rate.starts - use.used for use in limits.rates], limits.rate_override
     if override is None or override.is_ceiling:
         # The store knows a task's rates only while it has recent starts.
-        own = (min((r.starts for r in each.terms.rates or ()), default=UNLIMITED) for each in tasks)
+        own = (min((r.starts for r in task.terms.rates or ()), default=UNLIMITED) for task in tasks)
         left.append(max(own, default=UNLIMITED))
-    if not (limits.rates or lock.seats) and any(callable(each.lock_rate) for each in tasks):
+    if not (limits.rates or lock.seats) and any(callable(task.lock_rate) for task in tasks):
         return 1  # the first start will show the rate
     return max(1, min(left))

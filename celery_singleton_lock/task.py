@@ -30,7 +30,7 @@ from .callers.results import (
     skipped_result,
 )
 from .errors import ConfigurationError, Holder, KeyDerivationError, LockHeldError
-from .escaping import logger_of
+from .escaping import get_logger
 from .internals import (
     is_asked_by_decorator,
     is_made_by_decorator,
@@ -41,10 +41,10 @@ from .locking.lease import Lease
 from .locking.store_lease import StoreLease
 from .manual_lock import Lock
 from .messages.delivery import as_received, note_consumer
-from .messages.headers import next_headers, pinned_key_in
+from .messages.headers import next_headers, read_pinned_key
 from .options.lock_options import LockOptions, is_enabled
-from .options.names import ATTRIBUTES, GIVEN, check_call_options, option_meant
-from .options.parsing import AppLacksError, are_errors_deferred, lock_options
+from .options.names import ATTRIBUTES, DECLARED, check_call_options, option_meant
+from .options.parsing import UnsupportedByAppError, are_errors_deferred, lock_options
 from .options.policies import OnConflict
 from .options.registry import Feature
 from .publishing.reservations import Call, needs_no_key, publish, signed
@@ -59,7 +59,7 @@ from .worker.revokes import install_revoke_hooks
 from .worker.waiting.step import ParkingStep, parking_strategy
 from .worker.worker_check import StoreCheck
 
-logger = logger_of(__name__)
+logger = get_logger(__name__)
 
 
 class _NotABase:
@@ -191,14 +191,14 @@ class SingletonTask(Task):
             options = lock_options(cls, app)
         except ConfigurationError as error:
             cls._singleton_checked = error
-            if are_errors_deferred() or isinstance(error, AppLacksError):
+            if are_errors_deferred() or isinstance(error, UnsupportedByAppError):
                 app.steps["worker"].add(StoreCheck)  # a worker refuses to start all the same
                 return
             raise
         if cls.name is None:  # app.register_task() will give only the instance a name: this one
             options = options.named(app.gen_task_name(cls.__name__, cls.__module__))
-        if GIVEN not in vars(cls):
-            setattr(cls, GIVEN, {name: vars(cls).get(name) for name in ATTRIBUTES})
+        if DECLARED not in vars(cls):
+            setattr(cls, DECLARED, {name: vars(cls).get(name) for name in ATTRIBUTES})
         cls._singleton_checked = options
         cls._singleton_runs = set()
         wrap_task_call(cls, Run.of)
@@ -211,7 +211,10 @@ class SingletonTask(Task):
             for warning in feature.warnings(cls, options):
                 warnings.warn(warning, stacklevel=2)
         throws = cls.throws if isinstance(cls.throws, (tuple, list)) else (cls.throws,)
-        cls.throws = (*(each for each in throws if each is not LockHeldError), LockHeldError)
+        cls.throws = (
+            *(error_class for error_class in throws if error_class is not LockHeldError),
+            LockHeldError,
+        )
         app.steps["worker"].update((StoreCheck, Monitoring, DeadChildrenStep))
         app.steps["consumer"].update(
             (EarlyReturnStep, ParkingStep, LocalRedeliveryStep, HandBackStep)
@@ -479,7 +482,7 @@ class SingletonTask(Task):
         options, args, kwargs = self._singleton_options, args or (), kwargs or {}
         if options is None:
             return None
-        pinned = pinned_key_in(headers, options.lock_name)
+        pinned = read_pinned_key(headers, options.lock_name)
         if pinned:  # a retry, whose arguments may have no key by now
             return Call(options, pinned, args, kwargs, is_key_pinned=True)
         try:

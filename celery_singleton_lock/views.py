@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from functools import cache
 from typing import NamedTuple
 
-from .app.task_pauses import TaskPause, is_lock, task_pauses_in
+from .app.task_pauses import TaskPause, find_task_pauses, is_lock
 from .errors import Holder
 from .inspection import Locks
 from .locking.keys import is_wildcard, name_and_digest, wildcard_keys
@@ -17,7 +17,7 @@ from .locking.stores.workflows import WorkflowStatus
 from .options.lock_options import LockOptions
 
 
-class SeenLock(NamedTuple):
+class LockSnapshot(NamedTuple):
     """The status of a lock, and its seats.
 
     Attributes:
@@ -44,7 +44,7 @@ class SeenLock(NamedTuple):
     def workflow(self) -> WorkflowStatus | None:
         """The workflow that ``holder`` stands for; ``None`` if that is an ordinary run."""
         token = self.holder.fencing_token if self.holder and self.holder.state == "held" else None
-        return next((each for each in self.workflows if each.fencing_token == token), None)
+        return next((flow for flow in self.workflows if flow.fencing_token == token), None)
 
     @property
     def workers(self) -> list[str]:
@@ -52,7 +52,7 @@ class SeenLock(NamedTuple):
         holder, flow = self.holder or self.pause, self.workflow
         own = [holder.worker] if holder and (flow is None or flow.is_first_run_on) else []
         steps = flow.running_steps if flow else ()
-        return list(dict.fromkeys([*(each.worker for each in steps), *own]))
+        return list(dict.fromkeys([*(step.worker for step in steps), *own]))
 
     @property
     def holders(self) -> list[Holder]:
@@ -67,7 +67,7 @@ class SeenLock(NamedTuple):
     @property
     def is_exclusive(self) -> bool:
         """Whether its holder needs the whole lock. The 1 of a callable takes only a seat."""
-        return self.own_limit == 1 and not any(callable(each.lock_limit) for each in self.tasks)
+        return self.own_limit == 1 and not any(callable(task.lock_limit) for task in self.tasks)
 
     @property
     def limit(self) -> int:
@@ -76,7 +76,7 @@ class SeenLock(NamedTuple):
 
     def in_force(self, own: int) -> int:
         """The limit ``own`` after any override. A fixed limit of 1 cannot be overridden."""
-        is_fixed = own == 1 and not any(callable(each.lock_limit) for each in self.tasks)
+        is_fixed = own == 1 and not any(callable(task.lock_limit) for task in self.tasks)
         return own if is_fixed else limit_in_force(own, self.limits.limit_override)
 
     @property
@@ -92,7 +92,11 @@ class SeenLock(NamedTuple):
     @property
     def overrides(self) -> list[Override]:
         """The overrides that apply to it: its own, or else those of its whole task."""
-        return [each for each in (self.limits.limit_override, self.limits.rate_override) if each]
+        return [
+            override
+            for override in (self.limits.limit_override, self.limits.rate_override)
+            if override
+        ]
 
     @property
     def rates(self) -> list[RateUse]:
@@ -101,11 +105,11 @@ class SeenLock(NamedTuple):
         if is_wildcard(self.key):
             return []
         count = len(override.value) if override and isinstance(override.value, tuple) else 0
-        of_tasks = {each.terms.rates or () for each in self.tasks}
+        of_tasks = {task.terms.rates or () for task in self.tasks}
         is_replaced = override and not override.is_ceiling
         if is_replaced or len(self.limits.rates) > count or len(of_tasks) != 1:
             return known
-        return list(dict.fromkeys([*known, *(RateUse(each, 0, 0.0) for each in of_tasks.pop())]))
+        return list(dict.fromkeys([*known, *(RateUse(rate, 0, 0.0) for rate in of_tasks.pop())]))
 
     @property
     def tightest_rate(self) -> RateUse | None:
@@ -115,58 +119,67 @@ class SeenLock(NamedTuple):
     @property
     def is_rate_limited(self) -> bool:
         """Whether a rate allows no start now."""
-        return any(each.next_in for each in self.limits.rates)
+        return any(use.next_in for use in self.limits.rates)
 
     @property
     def is_in_use(self) -> bool:
         """Whether runs have it, wait for it, or have started within the period of its rate."""
-        return bool(self.holder or self.waiting or any(each.used for each in self.limits.rates))
+        return bool(self.holder or self.waiting or any(use.used for use in self.limits.rates))
 
-    def about(self, holder: Holder) -> SeenLock:
+    def about(self, holder: Holder) -> LockSnapshot:
         """This lock with that holder as it is now; with ``None`` if it is no holder any more."""
-        return self._replace(holder=next((each for each in self.holders if each == holder), None))
+        return self._replace(
+            holder=next((current for current in self.holders if current == holder), None)
+        )
 
-    def per_holder(self) -> list[SeenLock]:
+    def per_holder(self) -> list[LockSnapshot]:
         """This lock once for each holder, or once if it has none."""
-        return [self._replace(holder=each) for each in self.holders] or [self]
+        return [self._replace(holder=holder) for holder in self.holders] or [self]
 
 
 def with_seats(
     locks: Locks, statuses: Iterable[LockStatus], with_workflows: bool = True
-) -> list[SeenLock]:
+) -> list[LockSnapshot]:
     """Ask the store for all holders of these locks."""
     found = list(statuses)
-    keys = [each.key for each in found if each.holder]
+    keys = [status.key for status in found if status.holder]
     by_key = dict(zip(keys, locks.seats(keys), strict=True))
     flows = dict(zip(keys, locks.workflows(keys), strict=True)) if with_workflows else {}
-    return [_seen(each, by_key.get(each.key, ()), flows.get(each.key, ())) for each in found]
+    return [
+        _snapshot(status, by_key.get(status.key, ()), flows.get(status.key, ())) for status in found
+    ]
 
 
-def _seen(status: LockStatus, seats: Sequence[Seat], flows: Sequence[WorkflowStatus]) -> SeenLock:
+def _snapshot(
+    status: LockStatus, seats: Sequence[Seat], flows: Sequence[WorkflowStatus]
+) -> LockSnapshot:
     oldest = seats[0].holder if seats else None  # the holder in `status` may have left since
-    return SeenLock(status.key, oldest, status.waiting, status.pause, seats, workflows=flows)
+    return LockSnapshot(status.key, oldest, status.waiting, status.pause, seats, workflows=flows)
 
 
-def with_limits(locks: Locks, found: Iterable[SeenLock]) -> list[SeenLock]:
+def with_limits(locks: Locks, found: Iterable[LockSnapshot]) -> list[LockSnapshot]:
     """Ask the store for the rates and overrides of those locks that can have any."""
-    tasks_of = cache(locks._task_pauses.tasks_of)
-    found = [each._replace(tasks=tasks_of(name_and_digest(each.key)[0])) for each in found]
-    keys = [each.key for each in found if not _is_plain(each)]
+    tasks_with_lock_name = cache(locks._task_pauses.tasks_with_lock_name)
+    found = [
+        status._replace(tasks=tasks_with_lock_name(name_and_digest(status.key)[0]))
+        for status in found
+    ]
+    keys = [status.key for status in found if not _is_plain(status)]
     by_key = dict(zip(keys, locks.limits(keys), strict=True))
-    return [each._replace(limits=by_key.get(each.key, Limits())) for each in found]
+    return [status._replace(limits=by_key.get(status.key, Limits())) for status in found]
 
 
-def _is_plain(status: SeenLock) -> bool:
+def _is_plain(status: LockSnapshot) -> bool:
     """Whether one run holds the lock, and its tasks have neither a limit nor a rate."""
-    return status.own_limit == 1 and {each.terms for each in status.tasks} == {PLAIN}
+    return status.own_limit == 1 and {task.terms for task in status.tasks} == {PLAIN}
 
 
-def look_at(locks: Locks, key: str) -> SeenLock:
+def lock_snapshot(locks: Locks, key: str) -> LockSnapshot:
     """One lock, as it is now."""
     return with_limits(locks, with_seats(locks, [locks.status(key)]))[0]
 
 
-def look_at_all(locks: Locks) -> list[SeenLock]:
+def all_snapshots(locks: Locks) -> list[LockSnapshot]:
     """All locks that are in use, without their rates and overrides."""
     return with_seats(locks, locks)
 
@@ -182,13 +195,13 @@ class Survey(NamedTuple):
 
     statuses: list[LockStatus]
     pauses: list[TaskPause]
-    limited_tasks: list[SeenLock]
+    limited_tasks: list[LockSnapshot]
 
 
 def survey(locks: Locks) -> Survey:
     """Look through the store once."""
     found = list(locks._statuses())
-    names = sorted({name_and_digest(each.key)[0] for each in found if is_wildcard(each.key)})
-    tasks = (SeenLock(wildcard_keys(locks.key_prefix, name)[0], None) for name in names)
-    limited = [each for each in with_limits(locks, tasks) if each.overrides]
-    return Survey(list(filter(is_lock, found)), task_pauses_in(found), limited)
+    names = sorted({name_and_digest(status.key)[0] for status in found if is_wildcard(status.key)})
+    tasks = (LockSnapshot(wildcard_keys(locks.key_prefix, name)[0], None) for name in names)
+    limited = [task for task in with_limits(locks, tasks) if task.overrides]
+    return Survey(list(filter(is_lock, found)), find_task_pauses(found), limited)

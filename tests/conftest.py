@@ -91,7 +91,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def given(pytestconfig: pytest.Config) -> SimpleNamespace:
     """How much to run of what has a long form: ``COUNTS``, and the seed."""
     is_long = pytestconfig.getoption("long")
-    counts = {name: each[is_long] for name, each in COUNTS.items()}
+    counts = {name: sizes[is_long] for name, sizes in COUNTS.items()}
     return SimpleNamespace(seed=pytestconfig.getoption("seed"), **counts)
 
 
@@ -99,7 +99,7 @@ def given(pytestconfig: pytest.Config) -> SimpleNamespace:
 def unpacked(tmp_path_factory: pytest.TempPathFactory) -> dict[released.Release, Path]:
     """Each earlier release → a folder with its package, for ``PYTHONPATH``."""
     parent = tmp_path_factory.mktemp("releases")
-    return {each: released.unpack(each, parent) for each in released.RELEASES}
+    return {release: released.unpack(release, parent) for release in released.RELEASES}
 
 
 @pytest.fixture(scope="session")

@@ -36,7 +36,7 @@ def work(number: int, seconds: float, shard: int = 0) -> None:  # noqa: ARG001  
 with_limit = locked(name="with_limit", lock_limit=AT_ONCE)(work)
 in_shards = locked(name="in_shards", lock_args="shard")(work)
 with_rate = locked(name="with_rate", lock_rate=f"{PER_SECOND}/s", lock_limit=math.inf)(work)
-spaced = {each: locked(name=f"{each}s", lock_min_hold_from_start=each)(work) for each in HOLDS}
+spaced = {hold: locked(name=f"{hold}s", lock_min_hold_from_start=hold)(work) for hold in HOLDS}
 debounced = locked(
     name="debounced", on_conflict="debounce", acks_late=True, reject_on_worker_lost=True
 )(work)
@@ -45,8 +45,8 @@ debounced = locked(
 @app.task(bind=True, shared=False, max_retries=None)
 def manual(self: Any, number: int, seconds: float, shard: int) -> None:
     """Take any of three locks, or try again in about a second."""
-    for each in range(AT_ONCE):
-        if lease := lock(app, "manual", each).acquire():
+    for seat in range(AT_ONCE):
+        if lease := lock(app, "manual", seat).acquire():
             work(number, seconds, shard)
             lease.release()
             return

@@ -8,15 +8,15 @@ from functools import partial
 from typing import Any, cast
 
 from ..errors import ConfigurationError, StoreError
-from ..escaping import logger_of
+from ..escaping import get_logger
 from ..locking.keys import probe_key
 from ..locking.stores import store_from_url, tidied
 from ..locking.stores.base import LockStore, WrongSpellingError
 from ..locking.stores.memory import MemoryStore
-from ..options.names import in_own_words, own_words
+from ..options.names import add_namespace, namespaced_errors
 from ..options.parsing import key_prefix
 
-logger = logger_of(__name__)
+logger = get_logger(__name__)
 
 
 @dataclass(frozen=True)
@@ -49,9 +49,9 @@ def find_store(app: Any) -> StoreAddress:
         StoreError: Only a connection to the broker shows the address, and the broker did not
             answer.
     """
-    with own_words(app):  # errors name settings with the app's namespace, such as CELERY_
+    with namespaced_errors(app):  # errors name settings with the app's namespace, such as CELERY_
         address = _find_store(app)
-    return replace(address, origin=in_own_words(app, address.origin))
+    return replace(address, origin=add_namespace(app, address.origin))
 
 
 def _find_store(app: Any) -> StoreAddress:
@@ -100,7 +100,7 @@ def _for_eager_runs(app: Any) -> StoreAddress:
 
 def _from_celery(app: Any) -> StoreAddress | None:
     """The store in the Redis of the result backend or broker; ``None`` if neither is a Redis."""
-    from ..locking.stores.client.urls import confirmed_by
+    from ..locking.stores.client.urls import parse_confirm
     from .celery_redis import redis_of_celery
 
     found = redis_of_celery(app)
@@ -108,12 +108,12 @@ def _from_celery(app: Any) -> StoreAddress | None:
         return None
     address = found.address
     if (value := _confirmation(app)) is not None:
-        address = address._replace(confirmed_by=confirmed_by(value))
+        address = address._replace(confirmed_by=parse_confirm(value))
     prefix = key_prefix(app, found.key_prefix, f"The global_keyprefix of {found.setting}")
-    return StoreAddress(partial(_store_at, address, found.setting), prefix, found.setting)
+    return StoreAddress(partial(_open_store, address, found.setting), prefix, found.setting)
 
 
-def _store_at(address: Any, setting: str) -> LockStore:
+def _open_store(address: Any, setting: str) -> LockStore:
     from ..locking.stores.redis import RedisStore
 
     try:

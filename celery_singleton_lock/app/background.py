@@ -10,11 +10,11 @@ import time
 from collections.abc import Callable
 
 from ..errors import StoreError
-from ..escaping import logger_of
+from ..escaping import get_logger
 from ..locking.stores.refusals import Refusals
-from ..mutexes import Bell, new_mutex
+from ..mutexes import SignalSafeEvent, new_mutex
 
-logger = logger_of(__name__)
+logger = get_logger(__name__)
 
 #: Seconds that the main process waits at most for a job that has to be done first. For example,
 #: it releases a dead run's lock before the run's message is requeued.
@@ -32,7 +32,7 @@ class BackgroundJobs:
     """
 
     def __init__(self) -> None:
-        self._jobs: queue.SimpleQueue[tuple[Job, Bell]] = queue.SimpleQueue()
+        self._jobs: queue.SimpleQueue[tuple[Job, SignalSafeEvent]] = queue.SimpleQueue()
         self._starting = new_mutex()
         self._pid: int | None = None
         self._is_prompt = True  # whether jobs end fast enough for run_first() to wait
@@ -40,9 +40,9 @@ class BackgroundJobs:
             "the lock of a revoked or crashed task may stay locked until it expires"
         )
 
-    def run(self, job: Job) -> Bell:
-        """Queue ``job`` for the background thread. The returned bell rings once it has run."""
-        done = Bell()
+    def run(self, job: Job) -> SignalSafeEvent:
+        """Queue ``job`` for the background thread. The returned event is set once it has run."""
+        done = SignalSafeEvent()
         self._jobs.put((job, done))
         with self._starting:
             if self._pid is None:
@@ -75,21 +75,21 @@ class BackgroundJobs:
             began = time.monotonic()
             try:
                 job()
-                self._refusals.note_success(name_of(job))
+                self._refusals.note_success(job_name(job))
             except StoreError as error:
                 if error.is_refused:
-                    self._refusals.log(error, name_of(job))
+                    self._refusals.log(error, job_name(job))
                 else:  # at once, because no job is tried again
                     logger.warning(
                         "%s. Could not record the task's outcome in the lock store", error
                     )
             except Exception:
                 logger.exception("Could not record the task's outcome in the lock store")
-            done.ring()
+            done.set()
             if time.monotonic() - began < LONGEST_WAIT:
                 self._is_prompt = True
 
 
-def name_of(job: Job) -> str:
+def job_name(job: Job) -> str:
     """Tells one kind of job from another, because the store may refuse only some."""
     return getattr(getattr(job, "func", job), "__qualname__", "")

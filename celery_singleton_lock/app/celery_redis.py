@@ -11,7 +11,7 @@ from kombu.exceptions import OperationalError
 from redis.exceptions import RedisError
 
 from ..errors import NO_ANSWER, ConfigurationError, StoreError
-from ..internals import redis_options_of, sentinel_pool_of
+from ..internals import broker_redis_options, sentinel_pool
 from ..locking.stores.client.refusals import hide_arguments
 from ..locking.stores.client.urls import SENTINEL, RedisAddress
 
@@ -19,7 +19,7 @@ from ..locking.stores.client.urls import SENTINEL, RedisAddress
 BROKER_TIMEOUT = 2.0
 
 #: Celery's own limits are made for results and messages (120 s, or none): too long for a lock.
-_NOT_TAKEN_OVER = ("socket_timeout", "socket_connect_timeout", "max_connections")
+_NOT_REUSED = ("socket_timeout", "socket_connect_timeout", "max_connections")
 
 
 class CeleryRedis(NamedTuple):
@@ -44,10 +44,10 @@ def redis_of_celery(app: Any) -> CeleryRedis | None:
         StoreError: Only a connection to the broker shows the address, and the broker did not
             answer.
     """
-    return _of_result_backend(app) or _of_broker(app)
+    return _result_backend_redis(app) or _broker_redis(app)
 
 
-def _of_result_backend(app: Any) -> CeleryRedis | None:
+def _result_backend_redis(app: Any) -> CeleryRedis | None:
     backend = app.backend
     if not isinstance(backend, RedisBackend):
         return None
@@ -57,13 +57,13 @@ def _of_result_backend(app: Any) -> CeleryRedis | None:
         prefix += "_"  # as Celery does with its result keys
     if isinstance(backend, SentinelBackend):
         _check_master_name(options, "result_backend")
-        address = _found_by_sentinel(sentinel_pool_of(backend))
+        address = _found_by_sentinel(sentinel_pool(backend))
     else:
-        address = RedisAddress(_taken_over(backend.connparams))
+        address = RedisAddress(_reusable_options(backend.connparams))
     return CeleryRedis(address, prefix, "result_backend")
 
 
-def _of_broker(app: Any) -> CeleryRedis | None:
+def _broker_redis(app: Any) -> CeleryRedis | None:
     """Connect to the broker to learn its Redis address; ``None`` if the broker is no Redis."""
     with app.connection_for_write() as connection:
         if connection.transport.driver_type != "redis":
@@ -84,7 +84,7 @@ def _of_broker(app: Any) -> CeleryRedis | None:
             if is_sentinel:
                 address = _found_by_sentinel(channel.pool)
             else:
-                address = RedisAddress(_taken_over(redis_options_of(channel)))
+                address = RedisAddress(_reusable_options(broker_redis_options(channel)))
         except Exception as error:
             if getattr(connection, "credential_provider", None):  # older kombu has none
                 # The provider can raise anything, and the text of its error may quote a token.
@@ -110,16 +110,20 @@ def _found_by_sentinel(pool: Any) -> RedisAddress:
     if sentinel_kwargs.pop("ssl", False):
         sentinel_kwargs["connection_class"] = redis.SSLConnection
     is_tls = issubclass(pool.connection_class, redis.SSLConnection)
-    kwargs = _taken_over(pool.connection_kwargs, "connection_pool", "host", "port")
+    kwargs = _reusable_options(pool.connection_kwargs, "connection_pool", "host", "port")
     kwargs["connection_class"] = redis.SSLConnection if is_tls else redis.Connection
-    sentinels = [each.connection_pool.connection_kwargs for each in pool.sentinel_manager.sentinels]
-    hosts = tuple((each["host"], int(each["port"])) for each in sentinels)
-    return RedisAddress(kwargs, SENTINEL, hosts, pool.service_name, _taken_over(sentinel_kwargs))
+    sentinels = [
+        sentinel.connection_pool.connection_kwargs for sentinel in pool.sentinel_manager.sentinels
+    ]
+    hosts = tuple((sentinel["host"], int(sentinel["port"])) for sentinel in sentinels)
+    return RedisAddress(
+        kwargs, SENTINEL, hosts, pool.service_name, _reusable_options(sentinel_kwargs)
+    )
 
 
-def _taken_over(kwargs: Mapping[str, Any], *others: str) -> dict[str, Any]:
+def _reusable_options(kwargs: Mapping[str, Any], *others: str) -> dict[str, Any]:
     """Celery's connection options without its timeouts, its pool size, and ``others``."""
-    left_out = (*_NOT_TAKEN_OVER, *others)
+    left_out = (*_NOT_REUSED, *others)
     return {name: value for name, value in kwargs.items() if name not in left_out}
 
 

@@ -19,10 +19,10 @@ from typing import Any
 
 from celery import Task, current_task
 
-from ..escaping import logger_of
+from ..escaping import get_logger
 from ..locking.lease import Lease, NullLease, UncertainLease
 
-logger = logger_of(__name__)
+logger = get_logger(__name__)
 
 NO_LEASE = NullLease()
 #: The attribute of Celery's request that has our run. Its ``lease`` is what ``self.lease`` is.
@@ -61,7 +61,7 @@ def leave(run: Any) -> None:
         return
     # Also drop runs whose weak reference is dead: a signal can keep a run from leaving.
     gone = None, run
-    remaining = [each for each in frames if each.lease is None or each.run() not in gone]
+    remaining = [frame for frame in frames if frame.lease is None or frame.run() not in gone]
     _frames.set(tuple(remaining))
 
 
@@ -113,23 +113,23 @@ def current_lease(task: Any) -> Lease:
         The null lease outside any run of the task in this process, and in a direct call. An
         :class:`UncertainLease` in a thread that may or may not belong to a run.
     """
-    frame = next((each for each in reversed(_frames.get()) if each.task is task), None)
+    frame = next((entered for entered in reversed(_frames.get()) if entered.task is task), None)
     if frame is not None and frame.lease is None:
         return NO_LEASE
     stack = task.request_stack.stack
     if stack:
-        return _lease_of(stack, frame) or NO_LEASE
+        return _top_run_lease(stack, frame) or NO_LEASE
     if frame is not None:
         return frame.lease or NO_LEASE
     if current_task and not current_task.request.called_directly:
         return NO_LEASE  # another task's run, which a worker has given to this thread
     # celery-aio-pool runs a body apart from its hooks. They share the default request, which Celery
     # uses for threads without one.
-    shared = _lease_of([task.request], None)
+    shared = _top_run_lease([task.request], None)
     return shared or (UncertainLease(task.name) if task._singleton_runs else NO_LEASE)
 
 
-def _lease_of(stack: list[Any], frame: _Frame | None) -> Lease | None:
+def _top_run_lease(stack: list[Any], frame: _Frame | None) -> Lease | None:
     """The lease of the run on top of Celery's request stack; ``None`` if no run is there.
 
     ``frame`` is the task's innermost entry in the current context, if it has one.

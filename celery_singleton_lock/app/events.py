@@ -10,17 +10,17 @@ from typing import Any
 from celery.utils.dispatch import Signal
 
 from ..errors import Holder
-from ..escaping import logger_of
+from ..escaping import get_logger
 from ..options.lock_options import LockOptions
 from ..signals import LockEvent
 
-logger = logger_of(__name__)
+logger = get_logger(__name__)
 
 #: Seconds after which a wait is long: its lock may never come.
 LONG_WAIT = 5.0
 
 
-def about(task_name: str, task_id: str, lock_key: str | None = None) -> dict[str, Any]:
+def log_fields(task_name: str, task_id: str, lock_key: str | None = None) -> dict[str, Any]:
     """The fields of a log record that name its run and lock, for structured logging."""
     return {"task_name": task_name, "task_id": task_id, "lock_key": lock_key}
 
@@ -41,7 +41,7 @@ def emit(
     signal.send(sender=sender, event=event)
 
 
-def warn_of_circle(task_name: str, task_id: str, key: str, holder: Holder) -> None:
+def warn_of_deadlock(task_name: str, task_id: str, key: str, holder: Holder) -> None:
     """Warn of a possible deadlock: the run waits for a lock that one of its ancestors holds."""
     name_and_id = task_name, task_id
     logger.warning(
@@ -51,5 +51,5 @@ def warn_of_circle(task_name: str, task_id: str, key: str, holder: Holder) -> No
         *name_and_id,
         key,
         holder,
-        extra=about(*name_and_id, key),
+        extra=log_fields(*name_and_id, key),
     )

@@ -12,16 +12,16 @@ _HOOKS = "_singleton_app_hooks"
 class AppHooks:
     """A feature adds these to an app when the first task that uses it is bound."""
 
-    def key_here(self, key: str) -> str:
+    def local_key(self, key: str) -> str:
         """The lock to take if the calling code asks for ``key``: that, or an inner lock of it."""
         return key
 
-    def key_for(self, message: Any, key: str) -> str:  # noqa: ARG002
-        """As :meth:`key_here`, for the run of a message that a worker has received."""
+    def message_lock_key(self, message: Any, key: str) -> str:  # noqa: ARG002
+        """As :meth:`local_key`, for the run of a message that a worker has received."""
         return key
 
     def outer_key(self, key: str) -> str:
-        """The key in whose place :meth:`key_here` returns this one; else ``key`` itself."""
+        """The key in whose place :meth:`local_key` returns this one; else ``key`` itself."""
         return key
 
     def on_move(self, message: Any, key: str) -> None:
@@ -34,31 +34,31 @@ class AppHooks:
 
 def add_hooks(app: Any, hooks: AppHooks) -> None:
     """Have ``hooks`` called for all tasks of the app, unless they are already."""
-    if hooks not in hooks_of(app):
-        vars(app)[_HOOKS] = *hooks_of(app), hooks
+    if hooks not in app_hooks(app):
+        vars(app)[_HOOKS] = *app_hooks(app), hooks
 
 
-def hooks_of(app: Any) -> Sequence[AppHooks]:
+def app_hooks(app: Any) -> Sequence[AppHooks]:
     """The hooks that features have added to the app."""
     return vars(app).get(_HOOKS, ())  # type: ignore[no-any-return]
 
 
-def key_here(app: Any, key: str) -> str:
-    """See :meth:`AppHooks.key_here`."""
-    for hooks in hooks_of(app):
-        key = hooks.key_here(key)
+def local_key(app: Any, key: str) -> str:
+    """See :meth:`AppHooks.local_key`."""
+    for hooks in app_hooks(app):
+        key = hooks.local_key(key)
     return key
 
 
-def key_for(app: Any, message: Any, key: str) -> str:
-    """See :meth:`AppHooks.key_for`."""
-    for hooks in hooks_of(app):
-        key = hooks.key_for(message, key)
+def message_lock_key(app: Any, message: Any, key: str) -> str:
+    """See :meth:`AppHooks.message_lock_key`."""
+    for hooks in app_hooks(app):
+        key = hooks.message_lock_key(message, key)
     return key
 
 
 def outer_key(app: Any, key: str) -> str:
     """See :meth:`AppHooks.outer_key`."""
-    for hooks in hooks_of(app):
+    for hooks in app_hooks(app):
         key = hooks.outer_key(key)
     return key

@@ -15,7 +15,7 @@ from celery.utils.dispatch import Signal
 from celery.worker import state as worker_state
 
 from ..errors import NO_ANSWER, ConfigurationError, StoreError
-from ..escaping import known_as, logger_of
+from ..escaping import get_logger, task_id_str
 from ..locking.child_lease import ChildLease, RunInChild
 from ..locking.polling import Poller
 from ..locking.renewal import LeaseRenewer
@@ -35,7 +35,7 @@ from .events import emit
 from .outages import Outages
 from .shared_memory import ChildKeys, StopFlag
 
-logger = logger_of(__name__)
+logger = get_logger(__name__)
 
 
 #: Where an app keeps its address, and what is its own in each process.
@@ -95,7 +95,7 @@ class AppLocks:
 
     @staticmethod
     @contextmanager
-    def found_anew(app: Any) -> Iterator[None]:
+    def uncached(app: Any) -> Iterator[None]:
         """For tests: in this block, set the app's cached store aside, so new settings apply."""
         names = _ADDRESS, f"{_LOCKS_OF}{os.getpid()}"
         before = {name: vars(app).pop(name) for name in names if name in vars(app)}
@@ -211,7 +211,7 @@ class AppLocks:
         self._renewer.add(lease, lambda _: None)  # only the child reacts to a lost lease
         return lease
 
-    def take_away(self, key: str) -> bool:
+    def invalidate(self, key: str) -> bool:
         """Free a lock although it is held here, and have its holder notice: for tests.
 
         Returns:
@@ -219,16 +219,16 @@ class AppLocks:
         """
         store, is_of_workflow = self.store, False
         if isinstance(store, KeepsWorkflows):  # by force, or the next step would take it back
-            numbers = {each.fencing_token for each in store.workflows([key])[0]}
+            numbers = {flow.fencing_token for flow in store.workflows([key])[0]}
             for holder, _ in store.seats([key])[0]:
                 if holder.fencing_token in numbers:
                     is_of_workflow |= store.force_release(key, holder)
         for part in list(self._parts.values()) if is_of_workflow else ():
             if isinstance(part, Poller):
                 part.ask_now(key)
-        return self._renewer.take_away(key) or is_of_workflow
+        return self._renewer.invalidate(key) or is_of_workflow
 
-    def renew_no_more(self, lease: ChildLease) -> None:
+    def stop_renewing(self, lease: ChildLease) -> None:
         """Stop renewing a child's lease at once, because its body has ended."""
         self._renewer.forget(lease)
 
@@ -241,7 +241,7 @@ class AppLocks:
         lock of another task id is left alone, so ``key`` may come from a message.
         """
         try:
-            self.store.cancel(key, known_as(task_id), at_least_for, place)
+            self.store.cancel(key, task_id_str(task_id), at_least_for, place)
         except (StoreError, ValueError) as error:  # ValueError: a message named an invalid key
             logger.warning(
                 "%s. Could not cancel the reservation of task %s, so it will expire after its TTL",
@@ -260,7 +260,11 @@ class AppLocks:
 def _key_kinds(options: LockOptions) -> list[str]:
     """The kinds of keys that a task needs beside its locks. Any task can be paused: "first"."""
     queued = ["queued"] if options.lock_scope == "one_queued_one_running" else []
-    return ["first", *queued, *(kind for each in options.hooks(Feature) for kind in each.key_kinds)]
+    return [
+        "first",
+        *queued,
+        *(kind for feature in options.hooks(Feature) for kind in feature.key_kinds),
+    ]
 
 
 class Hold:

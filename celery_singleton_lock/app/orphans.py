@@ -11,12 +11,12 @@ from typing import Any, NamedTuple
 
 from ..callers.result_backend import is_finished, readers_of_results, run_id_with_snapshots
 from ..errors import Holder
-from ..escaping import logger_of
+from ..escaping import get_logger
 from ..options.lock_options import LockOptions
-from .events import about
+from .events import log_fields
 from .locks import AppLocks
 
-logger = logger_of(__name__)
+logger = get_logger(__name__)
 
 
 class KeptLock(NamedTuple):
@@ -75,6 +75,6 @@ def release_if_orphaned(locks: AppLocks, task: Any, options: LockOptions, kept: 
         "restarted since",
         kept.key,
         task_id,
-        extra=about("", task_id, kept.key),
+        extra=log_fields("", task_id, kept.key),
     )
     return locks.store.cancel(kept.key, task_id, options.lock_min_hold_from_start)

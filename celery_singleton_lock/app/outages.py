@@ -5,12 +5,12 @@ from __future__ import annotations
 import time
 
 from ..errors import StoreError
-from ..escaping import logger_of
+from ..escaping import get_logger
 from ..locking.stores.base import LockStore
-from ..locking.stores.refusals import Refusals, cause_of
+from ..locking.stores.refusals import Refusals, error_cause
 from ..signals import OutageEvent, outage_began, outage_ended
 
-logger = logger_of(__name__)
+logger = get_logger(__name__)
 
 NO_LOCKS = "tasks cannot acquire their locks"
 
@@ -47,7 +47,7 @@ class Outages:
         is logged too, because it needs another remedy.
         """
         if not self.unanswered:
-            self.unanswered, self._first_cause = key, cause_of(error)
+            self.unanswered, self._first_cause = key, error_cause(error)
             self._later_refusals = Refusals(NO_LOCKS)
             logger.warning(
                 "%s. Until it recovers, %s. The first lock affected is %s",
@@ -56,7 +56,7 @@ class Outages:
                 key,
             )
             self.record("runs", error)
-        elif error.is_refused and cause_of(error) != self._first_cause:
+        elif error.is_refused and error_cause(error) != self._first_cause:
             self._later_refusals.log(error)
 
     def record_success(self, key: str) -> None:

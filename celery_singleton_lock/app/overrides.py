@@ -47,10 +47,10 @@ class Overrides:
         """Replace the overrides of the same kinds, and let waiting runs have what is free now."""
         store, began_at = self._store, time.monotonic()
         try:
-            for each in self._keys(key):
+            for bucket_key in self._keys(key):
                 for override in overrides:  # so that all buckets end together
                     left = max(_SHORTEST, override.seconds_left + began_at - time.monotonic())
-                    store.set_override(each, override._replace(seconds_left=left))
+                    store.set_override(bucket_key, override._replace(seconds_left=left))
             self._serve_lines(key)
         except StoreError as error:
             raise StoreError(f"{error}. The limit may be only partly set. Set it again") from error
@@ -59,7 +59,11 @@ class Overrides:
         """End overrides. For a whole task, those of single locks stay. False if there were none."""
         store = self._store
         try:
-            ended = [store.end_override(each, kind) for each in self._keys(key) for kind in kinds]
+            ended = [
+                store.end_override(bucket_key, kind)
+                for bucket_key in self._keys(key)
+                for kind in kinds
+            ]
             self._serve_lines(key)
         except StoreError as error:
             raise StoreError(
@@ -74,14 +78,14 @@ class Overrides:
         """After a change for a whole task, have the workers that wait for its locks ask again."""
         if is_wildcard(key):
             wildcards = set(self._keys(key))
-            for each in self._store.statuses(self._prefix):
-                if each.waiting and wildcard_of(each.key) in wildcards:
-                    self._store.rouse(each.key)
+            for status in self._store.statuses(self._prefix):
+                if status.waiting and wildcard_of(status.key) in wildcards:
+                    self._store.rouse(status.key)
 
 
 def keeps_within(rates: Sequence[Rate], top: Rate) -> bool:
     """Whether runs that keep to these rates can never exceed another one, even in a burst."""
-    return any(each.starts * math.ceil(top.period / each.period) <= top.starts for each in rates)
+    return any(rate.starts * math.ceil(top.period / rate.period) <= top.starts for rate in rates)
 
 
 def check_lifts_no_rate(tasks: Sequence[LockOptions], rates: Sequence[Rate]) -> None:
@@ -89,7 +93,7 @@ def check_lifts_no_rate(tasks: Sequence[LockOptions], rates: Sequence[Rate]) -> 
 
     An operator who slows "10/s" down to "5/s" hardly means to end the quota of "1000/h" beside it.
     """
-    periods = {each.period for each in rates}
+    periods = {rate.period for rate in rates}
     for task in tasks:
         own = task.terms.rates or ()
         lifted = [r for r in own if r.period not in periods and not keeps_within(rates, r)]
@@ -104,13 +108,13 @@ def check_lifts_no_rate(tasks: Sequence[LockOptions], rates: Sequence[Rate]) -> 
 
 def check_can_override(tasks: Sequence[LockOptions], override: Override) -> None:
     """Raise if the override would do nothing to any of the tasks that share a lock name."""
-    if kind_of(override) == "limit" and tasks and not any(each.terms.seats for each in tasks):
+    if kind_of(override) == "limit" and tasks and not any(task.terms.seats for task in tasks):
         raise ConfigurationError(
             f"Nothing was changed: the lock_limit of {tasks[0].task_name} is 1, and its code may "
             "rely on running alone. To allow raising the limit, make lock_limit a callable that "
             "returns 1"
         )
-    if tasks and all(each.terms == PLAIN for each in tasks):
+    if tasks and all(task.terms == PLAIN for task in tasks):
         raise ConfigurationError(
             f"Nothing was changed: {tasks[0].task_name} has neither a lock_rate nor a lock_limit, "
             "so its starts are not counted. To stop it from starting, run `celery singleton pause`"

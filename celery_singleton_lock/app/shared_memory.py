@@ -43,16 +43,16 @@ class ChildKeys:
         """In a child, write a run's lock key to shared memory for the main process, if it fits."""
         text = f"{owner_token} {key}\0".encode("utf-8", "surrogatepass")
         if len(text) <= self._SIZE:
-            start = self._slot_of(os.getpid())
+            start = self._slot_offset(os.getpid())
             self._shared[start : start + len(text)] = text
 
     def read(self, pid: int, owner_token: str) -> tuple[str, str] | None:
         """The lock key and the owner token that the child ``pid`` wrote for this run, if it has."""
-        start = self._slot_of(pid)
+        start = self._slot_offset(pid)
         text, _, _ = self._shared[start : start + self._SIZE].partition(b"\0")
         written_token, _, key = text.decode("utf-8", "replace").partition(" ")
         return (key, written_token) if owner_token in written_token else None
 
-    def _slot_of(self, pid: int) -> int:
+    def _slot_offset(self, pid: int) -> int:
         """The byte offset of this process's slot in the shared memory."""
         return pid % self._SLOTS * self._SIZE

@@ -15,7 +15,7 @@ from difflib import get_close_matches
 from typing import Any, NamedTuple
 
 from ..errors import ConfigurationError, Holder, StoreError
-from ..escaping import bare
+from ..escaping import strip_quotes
 from ..locking.keys import (
     BUCKETS,
     is_wildcard,
@@ -58,15 +58,17 @@ def is_lock(status: LockStatus) -> bool:
     return not (is_idle or is_wildcard(status.key))
 
 
-def task_pauses_in(statuses: Iterable[LockStatus]) -> list[TaskPause]:
+def find_task_pauses(statuses: Iterable[LockStatus]) -> list[TaskPause]:
     """The pauses of whole tasks among all that the store has found, each once."""
     pauses: dict[str, Holder] = {}
     buckets: dict[str, int] = defaultdict(int)
-    for each in statuses:
-        if each.pause and is_of_task(each.pause):
-            name = name_and_digest(each.key)[0]
-            pauses[name] = max(each.pause, pauses.get(name, each.pause), key=lambda one: one.since)
-            buckets[name] += is_wildcard(each.key)
+    for status in statuses:
+        if status.pause and is_of_task(status.pause):
+            name = name_and_digest(status.key)[0]
+            pauses[name] = max(
+                status.pause, pauses.get(name, status.pause), key=lambda one: one.since
+            )
+            buckets[name] += is_wildcard(status.key)
     return [TaskPause(name, pauses[name], buckets[name] == BUCKETS) for name in sorted(pauses)]
 
 
@@ -77,37 +79,39 @@ class TaskPauses:
         locks = AppLocks.of(app)
         self._app, self._store, self._prefix = app, locks.store, locks.address.key_prefix
 
-    def lock_name_of(self, task: Any) -> str | None:
+    def resolve_lock_name(self, task: Any) -> str | None:
         """The lock name of a task, a task name, a lock name, or ``name:*``; ``None`` if unknown."""
         if not isinstance(task, str):
             options = getattr(task, "_singleton_own_options", None)
             return options.lock_name if isinstance(options, LockOptions) else None
-        by_task = {each.task_name: each.lock_name for each in self._options()}
-        spellings = [task, bare(task), bare(bare(task).removesuffix("."))]
-        if found := next((by_task[each] for each in spellings if each in by_task), None):
+        by_task = {options.task_name: options.lock_name for options in self._options()}
+        spellings = [task, strip_quotes(task), strip_quotes(strip_quotes(task).removesuffix("."))]
+        if found := next(
+            (by_task[spelling] for spelling in spellings if spelling in by_task), None
+        ):
             return found
         if is_wildcard(text := spellings[-1]):
             is_key = text.startswith(f"{self._prefix}{{")
             spellings.append(name_and_digest(text)[0] if is_key else text.removesuffix(":*"))
         known = self.lock_names()
-        return next((each for each in spellings if each in known), None)
+        return next((spelling for spelling in spellings if spelling in known), None)
 
     def lock_names(self) -> set[str]:
         """The lock names of all tasks, and all others that the store has now."""
-        in_store = {name_and_digest(each.key)[0] for each in self._store.statuses(self._prefix)}
-        return in_store | {each.lock_name for each in self._options()}
+        in_store = {name_and_digest(status.key)[0] for status in self._store.statuses(self._prefix)}
+        return in_store | {options.lock_name for options in self._options()}
 
     def hint(self, typed: str) -> str:
         """A question that names what a misspelt name may mean; empty if nothing is like it."""
-        text = bare(typed)
-        known = sorted(self.lock_names() | {each.task_name for each in self._options()})
-        meant = [each for each in known if each.endswith(f".{text}")]
+        text = strip_quotes(typed)
+        known = sorted(self.lock_names() | {options.task_name for options in self._options()})
+        meant = [name for name in known if name.endswith(f".{text}")]
         meant = meant or get_close_matches(text, known)
         return f". Did you mean {' or '.join(meant)}?" if meant else ""
 
-    def tasks_of(self, lock_name: str) -> list[LockOptions]:
+    def tasks_with_lock_name(self, lock_name: str) -> list[LockOptions]:
         """The options of all tasks with this lock name."""
-        return [each for each in self._options() if each.lock_name == lock_name]
+        return [options for options in self._options() if options.lock_name == lock_name]
 
     def _options(self) -> list[LockOptions]:
         """The options of all tasks that lock. A task with a wrong option is left out."""
@@ -152,12 +156,14 @@ class TaskPauses:
         """The known locks of a name that was just paused, without those paused for longer."""
         found = self._locks_named(lock_name)
         # A reservation beside a lock has the lock's name and digest.
-        keys = {named_lock_key(self._prefix, *name_and_digest(each.key)) for each in found}
-        for task in self.tasks_of(lock_name):
+        keys = {named_lock_key(self._prefix, *name_and_digest(status.key)) for status in found}
+        for task in self.tasks_with_lock_name(lock_name):
             if task.lock_args == () or (task.lock_args is None and not task.signature.parameters):
                 keys.add(task.key(self._prefix, (), {}))
         # Of two pauses, a status shows the longer one.
-        return keys - {each.key for each in found if each.pause and not is_of_task(each.pause)}
+        return keys - {
+            status.key for status in found if status.pause and not is_of_task(status.pause)
+        }
 
     def resume(self, lock_name: str) -> bool:
         """End the pause and its copies, but no pause of a single lock. False if there was none."""
@@ -166,16 +172,18 @@ class TaskPauses:
         try:
             # These first. After that, each lock shows its own pause, and can be handed over.
             ended = [self._store.resume(key) for key in wildcard_keys(self._prefix, lock_name)]
-            for each in self._locks_named(lock_name):
-                if is_of_task(each.pause):
-                    ended.append(self._store.resume(each.key))
-                elif each.waiting:  # its runs came during the pause, so it has no copy
-                    self._store.rouse(each.key)
+            for status in self._locks_named(lock_name):
+                if is_of_task(status.pause):
+                    ended.append(self._store.resume(status.key))
+                elif status.waiting:  # its runs came during the pause, so it has no copy
+                    self._store.rouse(status.key)
         except StoreError as error:
             message = f"{error}. {lock_name} may still be partly paused. Resume it again"
             raise StoreError(message) from error
         return any(ended)
 
     def _locks_named(self, lock_name: str) -> list[LockStatus]:
-        locks = (each for each in self._store.statuses(self._prefix) if not is_wildcard(each.key))
-        return [each for each in locks if name_and_digest(each.key)[0] == lock_name]
+        locks = (
+            status for status in self._store.statuses(self._prefix) if not is_wildcard(status.key)
+        )
+        return [status for status in locks if name_and_digest(status.key)[0] == lock_name]

@@ -16,7 +16,7 @@ that has returned, and whose result is being stored, is left alone.
 
 The error waits while the body is in a call that would swallow it: see ``_would_swallow``. An
 interruption is routine, and the body still has its lock, so it also waits during calls that must
-not be cut short: see ``_is_delicate``.
+not be cut short: see ``_is_unsafe_to_abort``.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ _SIGNAL = getattr(signal, "SIGUSR1", None)  # Windows has none
 _TRIES, _PAUSE = 100, 0.01
 _PACKAGES = {"celery", __name__.partition(".")[0]}
 #: Functions of these packages that publish, store states or run tasks.
-_DELICATE = {"apply", "apply_async", "replace", "retry", "send_task", "update_state"}
+_UNSAFE_TO_ABORT = {"apply", "apply_async", "replace", "retry", "send_task", "update_state"}
 
 
 class Abort(ABC):
@@ -79,7 +79,9 @@ class Abort(ABC):
         if self._try(error) and not self._tries_until_over:
             self._tries_until_over = error is LeaseLostError
             name = "singleton-stopping"
-            threading.Thread(target=self._insist, args=(error,), name=name, daemon=True).start()
+            threading.Thread(
+                target=self._retry_abort, args=(error,), name=name, daemon=True
+            ).start()
 
     def _try(self, error: type[LeaseLostError]) -> bool:
         """Raise the error if the body can take it now. False if there is nothing left to do."""
@@ -90,7 +92,7 @@ class Abort(ABC):
             self._raise_in_body()
             return True
 
-    def _insist(self, error: type[LeaseLostError]) -> None:
+    def _retry_abort(self, error: type[LeaseLostError]) -> None:
         """Try often, because a body that logs or publishes in a loop is rarely between two calls.
 
         The loss of a lease may be reported only once, so that is tried until the body is over.
@@ -115,7 +117,9 @@ class Abort(ABC):
     def _is_in_body(self, frame: FrameType | None) -> bool:
         """Whether the error may be raised in ``frame``. Assumed if the body's code is unknown."""
         while self._body is not None and frame is not None and frame.f_code is not self._body:
-            if _would_swallow(frame) or (self._error is not LeaseLostError and _is_delicate(frame)):
+            if _would_swallow(frame) or (
+                self._error is not LeaseLostError and _is_unsafe_to_abort(frame)
+            ):
                 return False
             frame = frame.f_back
         return frame is not None
@@ -171,7 +175,7 @@ class _ThreadAbort(Abort):
         self._thread = threading.get_ident()
 
     def _raise_in_body(self) -> None:
-        self.is_fired = self._is_in_body(_frame_of(self._thread))
+        self.is_fired = self._is_in_body(_thread_frame(self._thread))
         if self.is_fired:
             self._set(ctypes.py_object(self._error))
 
@@ -220,7 +224,7 @@ class _GreenletAbort(Abort):
             self._greenlet.throw(self._error)
 
 
-def _frame_of(thread: int) -> FrameType | None:
+def _thread_frame(thread: int) -> FrameType | None:
     """What a thread is running now.
 
     Early releases of Python 3.11 can collect garbage while they hold the lock on their list of
@@ -237,20 +241,20 @@ def _frame_of(thread: int) -> FrameType | None:
 
 def _would_swallow(frame: FrameType) -> bool:
     """Whether this is a finalizer, or logs, or sends a Celery signal: the body would go on."""
-    name, package = frame.f_code.co_name, _package_of(frame)
+    name, package = frame.f_code.co_name, _frame_package(frame)
     return name == "__del__" or package == "logging" or (name == "send" and package in _PACKAGES)
 
 
-def _is_delicate(frame: FrameType) -> bool:
+def _is_unsafe_to_abort(frame: FrameType) -> bool:
     """Whether an error in this function would leave damage behind, or stop another task.
 
     A publish may leave half a message in a connection that later runs use. ``retry()`` turns the
     error into ``Reject``, after which no caller gets an answer. An eager run fails with it.
     """
-    return frame.f_code.co_name in _DELICATE and _package_of(frame) in _PACKAGES
+    return frame.f_code.co_name in _UNSAFE_TO_ABORT and _frame_package(frame) in _PACKAGES
 
 
-def _package_of(frame: FrameType) -> str:
+def _frame_package(frame: FrameType) -> str:
     return str(frame.f_globals.get("__name__")).partition(".")[0]
 
 

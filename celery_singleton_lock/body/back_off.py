@@ -14,12 +14,12 @@ from typing import Any
 
 from ..app.hooks import outer_key
 from ..errors import ConfigurationError, StoreError
-from ..escaping import logger_of
+from ..escaping import get_logger
 from ..locking.stores.limits import ChangesLimits
-from ..options.lock_options import seconds_of
+from ..options.lock_options import parse_seconds
 from .run import Run
 
-logger = logger_of(__name__)
+logger = get_logger(__name__)
 
 #: Seconds that a back-off takes at most, by default. A wrong header must not stop a task for days.
 LONGEST_BACK_OFF = 3600.0
@@ -31,8 +31,8 @@ RetryAfter = float | str | bytes | timedelta | datetime | None
 
 def back_off(task: Any, retry_after: RetryAfter, max_wait: float | timedelta) -> float:
     """Pause the lock of the task's current run. Returns the seconds until its retry."""
-    longest = seconds_of(max_wait, "max_wait of back_off()", may_be_zero=True) or 0.0
-    asked, log_args = _seconds_in(retry_after), (task.name, task.request.id)
+    longest = parse_seconds(max_wait, "max_wait of back_off()", may_be_zero=True) or 0.0
+    asked, log_args = _retry_after_seconds(retry_after), (task.name, task.request.id)
     if asked is None:
         asked = float(task.default_retry_delay or 0)
         logger.warning(
@@ -83,7 +83,7 @@ def _pause(run: Run, seconds: float) -> None:
         )
 
 
-def _seconds_in(retry_after: Any) -> float | None:
+def _retry_after_seconds(retry_after: Any) -> float | None:
     """Seconds from now; ``None`` for a header that is missing or makes no sense.
 
     The partner wrote that header, so it is no reason to fail the run.

@@ -36,16 +36,16 @@ from .conflict_log import log_conflict
 from .paused import first_equal_call
 from .requeue import requeue
 from .run import Run
-from .store_access import acquire, ask, is_holder_over, is_with_itself
+from .store_access import acquire, call_store, is_holder_over, is_with_itself
 
 #: Seconds that a run waits in its slot although its policy does not say so: because the body of the
 #: holder is over, or because it was the run's turn when its worker had no free slot.
-LONGEST_STAY = 1.0
+MAX_BLOCKING_WAIT = 1.0
 #: Of how many holders a refused run reads the result at most, to see whether one is about to leave.
-MOST_LOOKED_AT = 100
+MAX_HOLDERS_CHECKED = 100
 #: Where a task remembers its last run that waited in vain for a holder to end: the task id of that
 #: run's parent, and when it was published.
-_IN_VAIN = "_singleton_waited_in_vain"
+_LAST_TIMED_OUT_WAIT = "_singleton_waited_in_vain"
 #: Where it remembers the fencing token of that holder. A workflow has its lock long after the
 #: result of its first run is stored, and each duplicate would wait for it.
 _STAYS = "_singleton_staying_holder"
@@ -65,7 +65,7 @@ class ConflictHooks:
     def before_wait(self, run: Run, conflict: Conflict) -> None:
         """The run is about to wait in its slot, because it is eager or cannot be requeued."""
 
-    def carry_out(self, run: Run, conflict: Conflict, outcome: Outcome) -> bool:
+    def on_outcome(self, run: Run, conflict: Conflict, outcome: Outcome) -> bool:
         """The run is about to be skipped, failed or requeued, as ``outcome`` says.
 
         That may differ from what the policy has answered: a retry, for one, is never skipped. A
@@ -95,7 +95,7 @@ class ConflictHandler:
 
     def __init__(self, run: Run) -> None:
         self._run = run
-        self._looks = run.waiting.requeues  # tries so far, for the backoff
+        self._attempts = run.waiting.requeues  # tries so far, for the backoff
         self._policy = run.options.policy
 
     def resolve(self, answer: Acquisition) -> None:
@@ -123,12 +123,14 @@ class ConflictHandler:
         run = self._run
         if run.waiting.place:  # a free lock must not wait for this run, nor stay handed to it
             run.locks.cancel(run.key, run.id, place=Place(run.waiting.place))
-            ask(run, partial(run.locks.store.decline, run.key, run.own_lease.request.owner_token))
+            call_store(
+                run, partial(run.locks.store.decline, run.key, run.own_lease.request.owner_token)
+            )
         conflict = self._conflict(Acquisition(False, first, is_same_call=True))
         if not self._policy.drops_duplicates:  # the task has another policy by now
             self._policy = POLICIES["skip"]
         outcome = self._policy.decide(conflict)
-        self._is_carried_out(conflict, outcome)  # never True for an outcome that ends the run
+        self._call_outcome_hook(conflict, outcome)  # never True for an outcome that ends the run
         self._end(conflict, outcome)
 
     def _apply_policy(self, answer: Acquisition) -> Acquisition:
@@ -143,14 +145,14 @@ class ConflictHandler:
         outcome = self._decide(conflict)
         if isinstance(outcome, Wait):
             answer, conflict, outcome = self._wait_in_slot(answer, conflict, outcome)
-        if answer.is_acquired or self._is_carried_out(conflict, outcome):
+        if answer.is_acquired or self._call_outcome_hook(conflict, outcome):
             return answer
         if not isinstance(outcome, Requeue):
             self._end(conflict, outcome)
         if self._run.delivery.was_woken:
             # The run is first in line, and the lock changes hands, so a short wait in the slot is
             # likely to get it. No other run may wait here: a backlog would fill all slots.
-            answer = self._stay(answer, self._is_pointless)
+            answer = self._block_briefly(answer, self._should_stop_waiting)
         return answer if answer.is_acquired else self._requeue(answer, outcome)
 
     # --- how it waits in its slot ---
@@ -160,25 +162,28 @@ class ConflictHandler:
 
         A run that needs the whole lock may have to wait for several holders, one after the other.
         """
-        if answer.place and self._run.can_requeue and not self._policy.awaits_outcomes:
+        if answer.place and self._run.can_requeue and not self._policy.shares_result:
             return answer  # it waits anyway, and needs no slot for that
-        give_up_at = time.monotonic() + LONGEST_STAY
+        give_up_at = time.monotonic() + MAX_BLOCKING_WAIT
         while not answer.is_acquired and time.monotonic() < give_up_at:
             if self._run.options.terms.seats:
-                answer, is_one_leaving = self._look_at_all_holders(answer)
+                answer, is_one_leaving = self._check_all_holders(answer)
                 if not is_one_leaving:
                     break
                 answer = self._wait(give_up_at - time.monotonic())
-            elif self._is_leaving(answer):
-                answer = self._stay(answer, partial(_has_left, answer.holder))
+            elif self._is_about_to_release(answer):
+                answer = self._block_briefly(answer, partial(_has_left, answer.holder))
             else:
                 break
         if not answer.is_acquired and time.monotonic() >= give_up_at:
-            vars(self._run.task)[_IN_VAIN] = self._run.parents[0], self._run.delivery.published_at
+            vars(self._run.task)[_LAST_TIMED_OUT_WAIT] = (
+                self._run.parents[0],
+                self._run.delivery.published_at,
+            )
             vars(self._run.task)[_STAYS] = answer.holder.fencing_token
         return answer
 
-    def _look_at_all_holders(self, answer: Acquisition) -> tuple[Acquisition, bool]:
+    def _check_all_holders(self, answer: Acquisition) -> tuple[Acquisition, bool]:
         """For a run with a limit: the store's last answer, and whether a holder's body is over.
 
         A refusal names only one holder, so this costs a round trip. Under "wait", it is saved.
@@ -193,9 +198,9 @@ class ConflictHandler:
             return answer, False
         if is_holder_over(answer):
             return answer, False  # its minimum hold has outlasted a body, as it will the others
-        (seats,) = ask(run, partial(run.locks.store.seats, [run.key]))
+        (seats,) = call_store(run, partial(run.locks.store.seats, [run.key]))
         held = [seat.holder for seat in seats if seat.holder.state == "held"]
-        if any(map(self._is_body_over, held[-MOST_LOOKED_AT:])):
+        if any(map(self._is_body_over, held[-MAX_HOLDERS_CHECKED:])):
             return answer, True
         # A holder may have left since the refusal. Then its seat is free, or was handed to us.
         taken = sum(seat.holder.task_id != run.id for seat in seats)
@@ -208,24 +213,24 @@ class ConflictHandler:
         self._run.locks.prepare_to_hold()
         return acquire(self._run, seconds=seconds)
 
-    def _wait_outside_the_line(self, answer: Acquisition) -> Acquisition:
+    def _poll(self, answer: Acquisition) -> Acquisition:
         """Sleep with a growing delay, then ask for the lock again, without a place in line.
 
         A run polls like this if its own copy or retry holds the lock. So do all runs of a policy
         under which the newest run is next.
         """
-        time.sleep(self._on_time(answer, self._run.delay))
-        self._looks += 1
-        self._run.delay = requeue_delay(self._looks)
+        time.sleep(self._poll_delay(answer, self._run.delay))
+        self._attempts += 1
+        self._run.delay = requeue_delay(self._attempts)
         return acquire(self._run)
 
-    def _stay(
-        self, answer: Acquisition, is_pointless: Callable[[Acquisition], bool]
+    def _block_briefly(
+        self, answer: Acquisition, should_stop: Callable[[Acquisition], bool]
     ) -> Acquisition:
-        """Wait in line in the slot until the lock is ours, for :data:`LONGEST_STAY` at most."""
-        give_up_at = time.monotonic() + LONGEST_STAY
-        left = LONGEST_STAY
-        while not answer.is_acquired and not is_pointless(answer) and left > 0:
+        """Wait in line in the slot until the lock is ours, or :data:`MAX_BLOCKING_WAIT`."""
+        give_up_at = time.monotonic() + MAX_BLOCKING_WAIT
+        left = MAX_BLOCKING_WAIT
+        while not answer.is_acquired and not should_stop(answer) and left > 0:
             answer = self._wait(left)
             left = give_up_at - time.monotonic()
         return answer
@@ -241,8 +246,8 @@ class ConflictHandler:
         while True:
             if isinstance(self._policy, ConflictHooks):
                 self._policy.before_wait(self._run, conflict)
-            if conflict.is_with_itself or self._policy.is_for_the_newest:
-                answer = self._wait_outside_the_line(answer)
+            if conflict.is_with_itself or self._policy.latest_wins:
+                answer = self._poll(answer)
             else:
                 answer = self._wait(outcome.seconds)
             if answer.is_acquired:
@@ -303,15 +308,15 @@ class ConflictHandler:
         the tasks downstream of it.
         """
         run, options = self._run, self._run.options
-        if any(each.has_to_wait(run, conflict) for each in options.hooks(ConflictHooks)):
+        if any(feature.has_to_wait(run, conflict) for feature in options.hooks(ConflictHooks)):
             return POLICIES["wait"]
         try:
             name = policy_name(options.on_conflict, conflict)
             # What a task may lack is needed only by runs that wait in a queue.
             reason = "" if run.is_eager else options.unusable_policies.get(name)
-            if POLICIES[name].why_one_holder and options.lock_rate is not None:
+            if POLICIES[name].exclusive_reason and options.lock_rate is not None:
                 reason = "that policy cannot be combined with lock_rate"
-            elif POLICIES[name].why_one_holder and options.terms.seats:
+            elif POLICIES[name].exclusive_reason and options.terms.seats:
                 limit = "a callable" if callable(options.lock_limit) else options.lock_limit
                 reason = f"that policy needs lock_limit=1, and the task's lock_limit is {limit}"
             if reason:
@@ -330,9 +335,9 @@ class ConflictHandler:
         has_to_leave = isinstance(outcome, Wait) and not run.is_eager and run.locks.is_stopping()
         return Requeue(run.delay) if has_to_leave else outcome
 
-    def _is_leaving(self, answer: Acquisition) -> bool:
+    def _is_about_to_release(self, answer: Acquisition) -> bool:
         """Whether the holder that the store has named releases the lock in a moment."""
-        if self._run.options.policy.is_for_the_newest or answer.is_kept:
+        if self._run.options.policy.latest_wins or answer.is_kept:
             return False
         return not is_with_itself(self._run, answer) and self._is_body_over(answer.holder)
 
@@ -351,18 +356,18 @@ class ConflictHandler:
         if parent_id is not None and holder.task_id == str(parent_id):
             # A parent may publish thousands of calls, and go on. If one of them has waited for it
             # in vain, it was not about to end when it published the others of that moment either.
-            of_parent, published_at = vars(run.task).get(_IN_VAIN, (None, 0.0))
-            is_with_it = 0 < run.delivery.published_at < published_at + LONGEST_STAY / 2
+            of_parent, published_at = vars(run.task).get(_LAST_TIMED_OUT_WAIT, (None, 0.0))
+            is_with_it = 0 < run.delivery.published_at < published_at + MAX_BLOCKING_WAIT / 2
             if not (of_parent == parent_id and is_with_it):
                 return True
-        if run.options.outlives_its_run and vars(run.task).get(_STAYS) == holder.fencing_token:
+        if run.options.is_workflow and vars(run.task).get(_STAYS) == holder.fencing_token:
             return False
         return policy != "wait" and is_finished(run.task, holder.task_id)
 
-    def _is_pointless(self, answer: Acquisition) -> bool:
+    def _should_stop_waiting(self, answer: Acquisition) -> bool:
         """Whether waiting in the slot is useless: no release is near, or the worker stops."""
         run, is_long_wait = self._run, self._is_kept_for_a_queued_run(answer) or answer.is_paused
-        is_long_wait |= answer.is_rate_limited and answer.look_in > LONGEST_STAY
+        is_long_wait |= answer.is_rate_limited and answer.look_in > MAX_BLOCKING_WAIT
         is_stopping = not run.is_eager and run.locks.is_stopping()
         return is_long_wait or is_with_itself(self._run, answer) or is_stopping
 
@@ -382,13 +387,13 @@ class ConflictHandler:
             The store's answer, if the run got the lock after all, or could not be requeued.
         """
         run, conflict = self._run, self._conflict(answer)
-        stands_in_line = not run.options.policy.is_for_the_newest and not conflict.is_with_itself
+        stands_in_line = not run.options.policy.latest_wins and not conflict.is_with_itself
         # A parked run needs no countdown: the main process has it until its turn.
         # But no release would wake a retry for which the lock is kept, so that one has to poll.
         is_kept_for_it = answer.is_rate_limited and run.retries and run.options.may_be_kept
         is_parked = stands_in_line and run.delivery.can_be_parked and not is_kept_for_it
-        countdown = 0.0 if is_parked else self._on_time(answer, outcome.countdown)
-        due_in, late_by = countdown, self._late_by() if answer.is_first else 0.0
+        countdown = 0.0 if is_parked else self._poll_delay(answer, outcome.countdown)
+        due_in, late_by = countdown, self._seconds_overdue() if answer.is_first else 0.0
         if late_by > DUE_FOR and not is_parked:
             due_in += min(late_by, run.waiting.grace)  # or its place lapses before it has a slot
         if (run.delivery.was_woken or late_by > DUE_FOR) and not answer.is_paused:
@@ -405,7 +410,7 @@ class ConflictHandler:
         requeue(run, countdown, waiting.with_logged(run.waiting.logged), reason)
         return answer
 
-    def _late_by(self) -> float:
+    def _seconds_overdue(self) -> float:
         """Seconds since a requeued run was due, which it has spent waiting for a slot."""
         try:
             due = datetime.fromisoformat(self._run.delivery.headers["eta"])
@@ -413,7 +418,7 @@ class ConflictHandler:
             return 0.0
         return time.time() - due.timestamp()
 
-    def _on_time(self, answer: Acquisition, delay: float) -> float:
+    def _poll_delay(self, answer: Acquisition, delay: float) -> float:
         """Shorten the delay of a run that polls, so that it is there when it may start."""
         if answer.is_rate_limited:
             return min(delay, max(SHORTEST_DELAY, answer.look_in + 0.001))
@@ -425,9 +430,9 @@ class ConflictHandler:
             left = answer.holder.since + hold - time.time()
         return options.policy.delay_during_hold(delay, left, hold) if left > 0 else delay
 
-    def _is_carried_out(self, conflict: Conflict, outcome: Outcome) -> bool:
+    def _call_outcome_hook(self, conflict: Conflict, outcome: Outcome) -> bool:
         policy = self._policy
-        return isinstance(policy, ConflictHooks) and policy.carry_out(self._run, conflict, outcome)
+        return isinstance(policy, ConflictHooks) and policy.on_outcome(self._run, conflict, outcome)
 
     def _end(self, conflict: Conflict, outcome: Outcome) -> NoReturn:
         """End the run without its body: raise ``LockHeldError`` for ``Fail``, else ``Skipped``.

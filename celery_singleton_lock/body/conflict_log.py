@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from ..app.events import LONG_WAIT, emit, warn_of_circle
-from ..escaping import known_as, logger_of, plain
+from ..app.events import LONG_WAIT, emit, warn_of_deadlock
+from ..escaping import escape, get_logger, task_id_str
 from ..messages.headers import AFTER
 from ..options.policies import Conflict, Outcome, Policy
 from ..signals import lock_refused
 from .run import Run
 
-logger = logger_of(__name__)
+logger = get_logger(__name__)
 
 
 def log_conflict(run: Run, policy: Policy, conflict: Conflict, outcome: Outcome) -> str:
@@ -20,14 +20,14 @@ def log_conflict(run: Run, policy: Policy, conflict: Conflict, outcome: Outcome)
     warns once of a possible deadlock.
     """
     line, holder = outcome.log_line, conflict.holder
-    whom = plain(f"task {holder.task_id}") if conflict.is_superseded else holder.how_held()
+    whom = escape(f"task {holder.task_id}") if conflict.is_superseded else holder.how_held()
     log_args, last_logged = (run.task.name, run.id, run.key, whom), run.waiting.logged
     if last_logged.startswith(outcome.name):
         logger.debug(line, *log_args, extra=run.fields)
         is_first_long_wait = last_logged == outcome.name and conflict.waited > LONG_WAIT
-        harmless = {"", run.id, known_as(run.headers.get(AFTER))}
-        if is_first_long_wait and holder.task_id in {*map(known_as, run.parents)} - harmless:
-            warn_of_circle(run.task.name, run.id, run.key, holder)
+        harmless = {"", run.id, task_id_str(run.headers.get(AFTER))}
+        if is_first_long_wait and holder.task_id in {*map(task_id_str, run.parents)} - harmless:
+            warn_of_deadlock(run.task.name, run.id, run.key, holder)
             run.waiting = run.waiting.with_logged(f"{outcome.name}, in a circle")
         return line % log_args
     logger.info(line, *log_args, extra=run.fields)

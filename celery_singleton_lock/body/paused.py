@@ -13,51 +13,51 @@ from dataclasses import replace
 from functools import partial
 
 from ..errors import Holder
-from ..locking.keys import beside
-from ..messages.headers import RESERVED, reserved_in
+from ..locking.keys import sibling_key
+from ..messages.headers import RESERVED, read_reserved_key
 from ..options.lock_options import LONGEST
 from ..publishing.reservations import seconds_until
 from .run import Run
-from .store_access import ask
+from .store_access import call_store
 
 
 def first_equal_call(run: Run, pause: Holder) -> Holder | None:
     """The equal call that waits already, if this run is its duplicate. Else this run waits for all.
 
     If the earlier call expires before both this one and the pause do, it may never run. Then this
-    run replaces it, and the earlier one finds that out in :func:`successor_of`.
+    run replaces it, and the earlier one finds that out in :func:`find_successor`.
     """
     if run.is_eager or not run.options.policy.drops_duplicates:
         return None
     digest = run.options.call_digest(run.args, run.kwargs)
     key = _prefix(run) + digest
-    if not digest or reserved_in(run.headers) not in (None, key):
+    if not digest or read_reserved_key(run.headers) not in (None, key):
         return None  # its own reservation has kept equal calls from being published
     store, pause_left = run.locks.store, pause.ttl_left or 0.0
     seconds = min(pause_left + run.options.lock_reservation_ttl, LONGEST)
     if run.expires is not None:
         seconds = min(seconds, seconds_until(run.task.app, run.expires, None))
     reserve = partial(store.reserve, key, run.own_lease.request.claimant, seconds)
-    if not ask(run, reserve).is_reserved:
-        first = ask(run, partial(store.holder, key))
+    if not call_store(run, reserve).is_reserved:
+        first = call_store(run, partial(store.holder, key))
         if first and (first.ttl_left or 0.0) >= min(pause_left, seconds):
-            return None if run.was_let_in else replace(first, state="reserved")
+            return None if run.must_not_be_skipped else replace(first, state="reserved")
         if first:
-            ask(run, partial(store.cancel, key, first.task_id))
-        if not ask(run, reserve).is_reserved:
+            call_store(run, partial(store.cancel, key, first.task_id))
+        if not call_store(run, reserve).is_reserved:
             return None  # a third call was quicker, and one run too many does no harm
     run.headers[RESERVED] = key
     return None
 
 
-def successor_of(run: Run) -> Holder | None:
+def find_successor(run: Run) -> Holder | None:
     """The equal call that has replaced this one in a pause, if there is one."""
-    key = reserved_in(run.headers)
+    key = read_reserved_key(run.headers)
     if not (key and key.startswith(_prefix(run))) or run.retries or run.waiting.is_redelivered:
         return None  # a run whose body may have begun is never skipped (R5)
-    first = ask(run, partial(run.locks.store.holder, key))
+    first = call_store(run, partial(run.locks.store.holder, key))
     return first if first and first.task_id != run.id else None
 
 
 def _prefix(run: Run) -> str:
-    return f"{beside(run.key, 'first')}:"
+    return f"{sibling_key(run.key, 'first')}:"

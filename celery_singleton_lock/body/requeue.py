@@ -14,7 +14,7 @@ from celery.exceptions import Reject
 from ..callers.canvas import store_skipped
 from ..callers.results import DuplicateTaskError, RedeliverLocally, Requeued, Skipped
 from ..errors import LockHeldError, SingletonError
-from ..escaping import logger_of
+from ..escaping import get_logger
 from ..messages.headers import PINNED_KEY, Waiting
 from ..messages.requeueing import (
     UNTRIED_FOR,
@@ -26,7 +26,7 @@ from ..messages.requeueing import (
 )
 from .run import Run
 
-logger = logger_of(__name__)
+logger = get_logger(__name__)
 
 
 def requeue(run: Run, countdown: float, waiting: Waiting, reason: LockHeldError) -> None:
@@ -70,7 +70,7 @@ def try_requeue(run: Run, delay: float, waiting: Waiting, reason: SingletonError
             raise Requeued(str(reason))
     if may_redeliver_locally:
         raise RedeliverLocally(str(reason), new_headers)
-    run.stays_until = time.monotonic() + UNTRIED_FOR
+    run.blocks_until = time.monotonic() + UNTRIED_FOR
 
 
 def end_at_shutdown(run: Run, reason: SingletonError) -> NoReturn:

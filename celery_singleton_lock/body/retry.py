@@ -9,13 +9,13 @@ from typing import Any
 from celery.exceptions import Retry
 
 from ..errors import KeyDerivationError, StoreError
-from ..escaping import logger_of
+from ..escaping import get_logger
 from ..messages.headers import PINNED_KEY, RESERVED
 from ..options.lock_options import LONGEST
 from ..publishing.reservations import Call, reserved_key, seconds_until
 from .run import Run
 
-logger = logger_of(__name__)
+logger = get_logger(__name__)
 
 
 @contextmanager
@@ -46,7 +46,7 @@ def keeping_for_retry(run: Run, call: Call, eta: Any, countdown: float | None) -
         if not _is_key_derivable(call):
             stack.enter_context(run.with_header(PINNED_KEY, call.key))
         if held_for:
-            stack.enter_context(_promising(run, held_for))
+            stack.enter_context(_keeping_lock(run, held_for))
         # The message names the key kept for it, so that a worker which drops it can release that.
         if (call.is_to_be_reserved or held_for) and not run.is_eager:
             stack.enter_context(_reserving(run, call, seconds))
@@ -63,19 +63,19 @@ def _is_key_derivable(call: Call) -> bool:
 
 
 @contextmanager
-def _promising(run: Run, seconds: float) -> Iterator[None]:
+def _keeping_lock(run: Run, seconds: float) -> Iterator[None]:
     """Promise the lock to the retry for ``seconds``. Cancel that if the block fails."""
-    _promise(run, seconds)
+    _keep_lock(run, seconds)
     try:
         yield
     except Retry:
         raise  # Celery's sign that the retry goes ahead: the promise stands
     except BaseException:
-        _promise(run, 0.0)
+        _keep_lock(run, 0.0)
         raise
 
 
-def _promise(run: Run, seconds: float) -> None:
+def _keep_lock(run: Run, seconds: float) -> None:
     """Have the store keep the lock for the retry for ``seconds`` after release; 0.0 cancels."""
     try:
         run.own_lease.hold(seconds)
@@ -93,7 +93,7 @@ def _reserving(run: Run, call: Call, seconds: float) -> Iterator[None]:
     """Reserve a key for the retry, due in ``seconds``, and name it in the retry's headers.
 
     If the block fails, cancel the reservation. If the key is the lock that this run holds, as with
-    ``"one_in_total"``, only set the header: :func:`_promising` keeps that lock for the retry.
+    ``"one_in_total"``, only set the header: :func:`_keeping_lock` keeps that lock for the retry.
     """
     options = call.options
     key = reserved_key(options, run.locks.address.key_prefix + call.key)

@@ -15,11 +15,11 @@ from typing import Any
 from celery import states
 
 from ..app.context import NO_LEASE, RUN, leave
-from ..app.events import about
+from ..app.events import log_fields
 from ..app.locks import AppLocks, Hold
 from ..callers.results import Requeued
 from ..errors import StoreError
-from ..escaping import known_as, logger_of
+from ..escaping import get_logger, task_id_str
 from ..locking.lease import Lease
 from ..locking.store_lease import StoreLease
 from ..locking.stores.base import (
@@ -32,13 +32,13 @@ from ..messages.headers import (
     OWN,
     RESERVED,
     Waiting,
-    reserved_in,
+    read_reserved_key,
 )
 from ..options.lock_options import LockOptions, ignores_result
 from ..options.policies import requeue_delay
 from .abort import Abort
 
-logger = logger_of(__name__)
+logger = get_logger(__name__)
 
 
 class Run:
@@ -73,7 +73,7 @@ class Run:
         is_started: Whether the run has gone to take its lock.
         is_in_body: Whether its body runs now.
         state: STARTED until it ends, then how it has ended; ``None`` if Celery does not say.
-        stays_until: Until when the run waits in its slot, by the monotonic clock, because no queue
+        blocks_until: Until when the run waits in its slot, by the monotonic clock, because no queue
             takes it.
     """
 
@@ -86,7 +86,7 @@ class Run:
     shared: tuple[Any, ...] = ()
     is_in_body = False
     state: str | None = states.STARTED
-    stays_until = 0.0
+    blocks_until = 0.0
 
     is_started = False
     _hold: Hold | None = None
@@ -97,7 +97,7 @@ class Run:
     def __init__(self, task: Any) -> None:
         request = task.request
         self.task, self.is_eager, self.retries = task, bool(request.is_eager), request.retries
-        self.id = request.id if isinstance(request.id, str) else known_as(request.id)
+        self.id = request.id if isinstance(request.id, str) else task_id_str(request.id)
         self.args, self.kwargs = request.args or (), request.kwargs or {}
         self.parents = request.parent_id, request.root_id
         self.expires, self.may_expire = request.expires, request.expires is not None
@@ -150,7 +150,7 @@ class Run:
         return ignores_result(self.task, vars(self.task.request))
 
     @property
-    def was_let_in(self) -> bool:
+    def must_not_be_skipped(self) -> bool:
         """Whether it is a retry, or was redelivered or requeued. No policy skips such a run."""
         return bool(self.retries or self.waiting.is_redelivered or self.waiting.requeues)
 
@@ -162,7 +162,7 @@ class Run:
     @property
     def can_requeue(self) -> bool:
         """Whether the run can be requeued now."""
-        return self.delivery.can_requeue and self.stays_until <= time.monotonic()
+        return self.delivery.can_requeue and self.blocks_until <= time.monotonic()
 
     # --- from the grant to the release ---
 
@@ -183,7 +183,7 @@ class Run:
                 task_id,
                 key,
                 token,
-                extra=about(task.name, task_id, key),
+                extra=log_fields(task.name, task_id, key),
             )
 
         signal_args = task, self.options, task_id
@@ -212,14 +212,14 @@ class Run:
             leave(self)
         self._has_left = True
         if RESERVED in self.headers:  # the run has never started
-            comes_again = isinstance(retval, Requeued) or getattr(retval, "requeue", False)
+            will_return = isinstance(retval, Requeued) or getattr(retval, "requeue", False)
             # If Celery does not say how it has ended, the worker's main process knows.
-            if not (comes_again or state in (None, states.RETRY)):
+            if not (will_return or state in (None, states.RETRY)):
                 self.cancel_reservation()
 
     def cancel_reservation(self) -> None:
         """Free what was reserved for the run when it was published, because it will not start."""
-        reserved = reserved_in(self.headers)
+        reserved = read_reserved_key(self.headers)
         del self.headers[RESERVED]
         if reserved:
             # An earlier copy of the message may have run: do not cut its minimum hold short.

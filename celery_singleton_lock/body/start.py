@@ -7,25 +7,25 @@ from dataclasses import replace
 from typing import Any
 
 from ..app.context import enter
-from ..app.hooks import key_here, outer_key
+from ..app.hooks import local_key, outer_key
 from ..app.locks import AppLocks
 from ..callers.results import end_succeeded_copy
 from ..errors import StoreError
-from ..escaping import logger_of
+from ..escaping import get_logger
 from ..locking.keys import queued_key
 from ..locking.lease import NestedLease
 from ..locking.store_lease import StoreLease, new_owner_token
 from ..locking.stores.base import CONTINUED, Attempt, LockRequest, Place, Reserved
 from ..locking.stores.terms import PLAIN
-from ..messages.copies import has_a_copy_succeeded, mark_for
-from ..messages.headers import HEADER, PINNED_KEY, RESERVED, pinned_key_in, reserved_in
+from ..messages.copies import done_mark, has_a_copy_succeeded
+from ..messages.headers import HEADER, PINNED_KEY, RESERVED, read_pinned_key, read_reserved_key
 from ..options.lock_options import LockOptions
 from .conflict import ConflictHandler
-from .paused import successor_of
+from .paused import find_successor
 from .run import Run
 from .store_access import acquire, with_eager_advice
 
-logger = logger_of(__name__)
+logger = get_logger(__name__)
 
 
 class RunHooks:
@@ -59,13 +59,13 @@ def start(run: Run, options: LockOptions, args: Sequence[Any], kwargs: Mapping[s
         Exception: A feature fails the run.
     """
     run.options, run.locks, run.is_started = options, _find_locks(run), True
-    if run.waiting.joined and not options.awaits_outcomes:  # the task has another policy by now
+    if run.waiting.joined and not options.shares_result:  # the task has another policy by now
         run.waiting = replace(run.waiting, joined="")
     if run.waiting.is_redelivered:
         _end_if_a_copy_has_succeeded(run, has_lock=False)
     _find_key(run, args, kwargs)
     enclosing = run.locks.enclosing_lease(run.key, options.lock_limit)
-    if run.is_eager and not enclosing and (key := key_here(run.task.app, run.key)) != run.key:
+    if run.is_eager and not enclosing and (key := local_key(run.task.app, run.key)) != run.key:
         run.key, run.is_key_pinned, enclosing = key, True, run.locks.enclosing_lease(key)
     if enclosing:  # the code that has called this run has its lock already
         run.lease = NestedLease(enclosing)
@@ -110,7 +110,7 @@ def _find_key(run: Run, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
     process. That header is removed in any case.
     """
     delivery, options, prefix = run.delivery, run.options, run.locks.address.key_prefix
-    pinned = pinned_key_in(run.headers, options.lock_name) if PINNED_KEY in run.headers else None
+    pinned = read_pinned_key(run.headers, options.lock_name) if PINNED_KEY in run.headers else None
     run.headers.pop(PINNED_KEY, None)  # a retry may have other arguments
     run.is_key_pinned = bool(pinned)
     # Prefer the main process's key, even if a base class has changed the arguments since. That
@@ -120,7 +120,7 @@ def _find_key(run: Run, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         return
     run.key = prefix + pinned if pinned else options.key(prefix, args, kwargs)
     if delivery.owner_token:
-        run.key = key_here(run.task.app, run.key)
+        run.key = local_key(run.task.app, run.key)
         run.locks.child_keys.write(delivery.owner_token, run.key)
 
 
@@ -132,18 +132,18 @@ def _lock_request(run: Run, args: Sequence[Any], kwargs: Mapping[str, Any]) -> L
     claimant, owner_token = run.claimant(call), run.delivery.owner_token
     if not owner_token:  # an eager run. A worker has checked the store when it started
         run.locks.check_store(options)
-        terms = options.terms_in(run.headers) or PLAIN
+        terms = options.message_terms(run.headers) or PLAIN
         is_inner = run.is_key_pinned and outer_key(run.task.app, key) != key
         owner_token = new_owner_token(terms.alone() if is_inner else terms)
     if options.may_be_kept:
         message = _message_id(run) or owner_token
         claimant = Attempt.of(claimant, message, options.lock_min_hold_from_start)
     reserved, mark = None, None
-    if RESERVED in run.headers and reserved_in(run.headers) == queued_key(key):
+    if RESERVED in run.headers and read_reserved_key(run.headers) == queued_key(key):
         reserved = Reserved(queued_key(key), options.lock_reservation_ttl)
     if run.delivery.message_id:
         # After a success, this mark stops other copies of the message from running.
-        mark = mark_for(run.task, run.id, run.delivery, run.waiting, key)
+        mark = done_mark(run.task, run.id, run.delivery, run.waiting, key)
     return LockRequest(key, owner_token, options.lock_ttl, claimant, None, reserved, None, mark)
 
 
@@ -158,7 +158,7 @@ def _message_id(run: Run) -> str:
 
 def _take(run: Run) -> float:
     """Acquire the lock, or raise as the policy decides. Returns the seconds that the run waited."""
-    if RESERVED in run.headers and (successor := successor_of(run)):
+    if RESERVED in run.headers and (successor := find_successor(run)):
         ConflictHandler(run).end_as_duplicate_of(successor)
     answer = acquire(run, _place(run))
     if not answer.is_acquired:
@@ -174,7 +174,7 @@ def _take(run: Run) -> float:
         )
     run.headers.pop(HEADER, None)  # this wait is over: a later retry begins its own
     if RESERVED in run.headers:
-        reserved = reserved_in(run.headers)
+        reserved = read_reserved_key(run.headers)
         del run.headers[RESERVED]
         if reserved and reserved not in (run.key, queued_key(run.key)):
             # It was reserved in a pause, or by a version of the app that derives another key.
@@ -188,13 +188,15 @@ def _place(run: Run) -> Place | None:
     An ``on_conflict`` callable has not been asked yet at this point.
     """
     policy, waiting = run.options.policy, run.waiting
-    if policy.is_for_the_newest:
+    if policy.latest_wins:
         return None  # the lock is kept for the newest run, and no other has to come again
-    if policy.awaits_outcomes or waiting.joined:
+    if policy.shares_result or waiting.joined:
         wants_place = waiting.place > 0  # it must not lose the place that it has
     else:
         # A retried, redelivered or requeued run is not skipped (R5), so it waits in line too.
-        wants_place = run.options.on_conflict == "wait" or (run.was_let_in and not run.is_eager)
+        wants_place = run.options.on_conflict == "wait" or (
+            run.must_not_be_skipped and not run.is_eager
+        )
     if not wants_place:
         return None
     # None: it waits in its slot. 0.0: in the main process. Else: seconds in its queue.

@@ -19,11 +19,11 @@ from .run import Run
 Answer = TypeVar("Answer")
 
 #: Seconds between two checks whether the worker stops.
-LOOK_EVERY = 0.05
+POLL_INTERVAL = 0.05
 #: With ``task_always_eager``, a store that was down is not asked again for so many times as long as
 #: it took to find that out, and so many seconds at most. That makes a test suite fail fast.
-REMEMBERED_FOR = 5
-LONGEST_REMEMBERED = 10.0
+OUTAGE_CACHE_FACTOR = 5
+MAX_OUTAGE_CACHE = 10.0
 
 
 def acquire(run: Run, place: Place | None = None, seconds: float | None = None) -> Acquisition:
@@ -32,18 +32,18 @@ def acquire(run: Run, place: Place | None = None, seconds: float | None = None) 
     With ``seconds``, first wait in line for up to that long; ``place`` is not used then.
 
     Raises:
-        Ignore: A copy of the message has succeeded, or the run was requeued; see :func:`ask`.
+        Ignore: A copy of the message has succeeded, or the store is down and the run was requeued.
     """
     lease = run.own_lease
     question = partial(lease.acquire, place) if seconds is None else partial(lease.wait, seconds)
-    answer = ask(run, question)
+    answer = call_store(run, question)
     if answer.is_done:
         end_succeeded_copy(run.task)
     if answer.generation:  # its requeues and retries must not count as newer calls
         run.headers[GENERATION] = answer.generation
     if answer.kept_since:  # after a restart of Redis, it may be kept for a run that has ended
         kept = KeptLock(run.key, answer.holder, answer.kept_since, answer.is_stored)
-        if ask(run, partial(release_if_orphaned, run.locks, run.task, run.options, kept)):
+        if call_store(run, partial(release_if_orphaned, run.locks, run.task, run.options, kept)):
             return acquire(run, place, seconds)
     return _with_pause_first(run, answer) if answer.pause else answer
 
@@ -76,7 +76,7 @@ def _with_pause_first(run: Run, answer: Acquisition) -> Acquisition:
     )
 
 
-def ask(run: Run, question: Callable[[], Answer]) -> Answer:
+def call_store(run: Run, question: Callable[[], Answer]) -> Answer:
     """Return what ``question`` gets from the store. If that fails, requeue the run.
 
     An eager run has no queue, and asks once.
@@ -95,7 +95,7 @@ def ask(run: Run, question: Callable[[], Answer]) -> Answer:
     except StoreError as error:
         failure = error
     if failure:  # outside the except block, or the error that ends the run would chain it
-        answer = _ask_again(run, question, failure, asked_at)
+        answer = _requeue_or_retry(run, question, failure, asked_at)
     if outages.unanswered:
         outages.record_success(run.key)
     if run.waiting.away_since is not None:
@@ -103,7 +103,7 @@ def ask(run: Run, question: Callable[[], Answer]) -> Answer:
     return answer
 
 
-def _ask_again(
+def _requeue_or_retry(
     run: Run, question: Callable[[], Answer], error: StoreError, asked_at: float
 ) -> Answer:
     """Requeue the run after ``error``. For as long as that fails too, repeat the question."""
@@ -127,7 +127,7 @@ def _sleep(run: Run, seconds: float, reason: StoreError) -> None:
     """Sleep for ``seconds``. If the worker stops meanwhile, end the run with an exception."""
     give_up_at = time.monotonic() + seconds
     while time.monotonic() < give_up_at and not run.locks.is_stopping():
-        time.sleep(LOOK_EVERY)
+        time.sleep(POLL_INTERVAL)
     if run.locks.is_stopping():
         end_at_shutdown(run, reason)
 
@@ -140,7 +140,7 @@ def _fail_eager_run(run: Run, error: StoreError, seconds: float) -> NoReturn:
     outages, with_advice = run.locks.outages, with_eager_advice(error)
     outages.record_failure(error, run.key, "eager tasks fail")
     if run.task.app.conf.task_always_eager:
-        outages.remember(with_advice, min(REMEMBERED_FOR * seconds, LONGEST_REMEMBERED))
+        outages.remember(with_advice, min(OUTAGE_CACHE_FACTOR * seconds, MAX_OUTAGE_CACHE))
     raise with_advice from error
 
 

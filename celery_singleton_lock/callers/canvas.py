@@ -12,11 +12,11 @@ from celery.app.task import Context
 from celery.exceptions import ChordError, TaskRevokedError
 from celery.utils.functional import maybe_list
 
-from ..escaping import logger_of
+from ..escaping import get_logger
 from .result_backend import stored_state
 from .results import DuplicateTaskError, Skipped
 
-logger = logger_of(__name__)
+logger = get_logger(__name__)
 
 #: Seconds for which Redis remembers that a part was reported to its chord. Later, the stored result
 #: of the part is enough.
@@ -81,7 +81,7 @@ def fail_downstream(task: Any, error: Exception, state: str = states.FAILURE) ->
     if request.is_eager:
         return  # its caller gets the error, and does not publish the later steps
     steps = []
-    for step in _downstream_of(task, error, state):
+    for step in _find_downstream(task, error, state):
         _store(task, step)
         steps.append(step)
     request.chain = None  # else Celery would report the same steps to the chord again
@@ -116,7 +116,7 @@ class _Downstream(NamedTuple):
     state: str
 
 
-def _downstream_of(task: Any, error: Exception, state: str) -> Iterator[_Downstream]:
+def _find_downstream(task: Any, error: Exception, state: str) -> Iterator[_Downstream]:
     """All downstream tasks that have no outcome yet, each once.
 
     These are the steps of the run's chain, its links, and what comes after those. If the run or
@@ -129,9 +129,10 @@ def _downstream_of(task: Any, error: Exception, state: str) -> Iterator[_Downstr
     request, seen = task.request, set()
     to_visit: list[tuple[Mapping[str, Any], Exception, str]]
     to_visit = [
-        (each, error, state) for each in (*(request.chain or ()), *(request.callbacks or ()))
+        (signature, error, state)
+        for signature in (*(request.chain or ()), *(request.callbacks or ()))
     ]
-    to_visit += _body_of(request, error)
+    to_visit += _chord_body(request, error)
     for signature, its_error, its_state in to_visit:  # the loop appends to it
         for step in _single_tasks([signature]):
             if step.id in seen:
@@ -141,10 +142,10 @@ def _downstream_of(task: Any, error: Exception, state: str) -> Iterator[_Downstr
             if stored not in states.READY_STATES:
                 yield _Downstream(step, its_error, its_state)
             if stored != states.SUCCESS:
-                to_visit += _body_of(step, its_error)
+                to_visit += _chord_body(step, its_error)
 
 
-def _body_of(member: Any, error: Exception) -> list[tuple[Mapping[str, Any], Exception, str]]:
+def _chord_body(member: Any, error: Exception) -> list[tuple[Mapping[str, Any], Exception, str]]:
     """``[(body, error, state)]`` with which to fail the chord of ``member``; ``[]`` without one."""
     if not member.chord:
         return []

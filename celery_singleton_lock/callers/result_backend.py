@@ -34,7 +34,7 @@ class StoredOutcome(NamedTuple):
         )
 
     @property
-    def is_none_ever(self) -> bool:
+    def has_nothing_to_share(self) -> bool:
         """Whether the run has ended without an outcome to share: it was revoked, or killed."""
         return self.state in states.READY_STATES and not self.is_sharable
 
@@ -58,10 +58,12 @@ def has_succeeded(task: Any, task_id: str, published_at: float = 0.0) -> bool:
     """
     if stored_state(task, task_id) != states.SUCCESS:
         return False
-    return not published_at or _stored_at(task, task_id, default=published_at) >= published_at
+    return (
+        not published_at or _result_timestamp(task, task_id, default=published_at) >= published_at
+    )
 
 
-def _stored_at(task: Any, task_id: str, default: float) -> float:
+def _result_timestamp(task: Any, task_id: str, default: float) -> float:
     """When the run's result was stored, in seconds since the epoch; ``default`` if unknown."""
     try:
         moment = task.backend.get_task_meta(task_id).get("date_done")
@@ -83,7 +85,7 @@ def _zone_of_dates(task: Any) -> tzinfo:
     dates are UTC from the start.
     """
     backend = task.backend
-    is_database = "celery.backends.database" in (each.__module__ for each in type(backend).__mro__)
+    is_database = "celery.backends.database" in (base.__module__ for base in type(backend).__mro__)
     if celery.VERSION < (5, 5) or not is_database or str(backend.url).startswith("postgres"):
         return timezone.utc
     return cast(tzinfo, task.app.timezone)
@@ -127,11 +129,11 @@ def _backend_class(task_class: Any, app: Any) -> type:
     own = task_class.backend
     if not isinstance(own, property):  # the task has set a backend in place of Celery's property
         return type(own)
-    return _backend_class_at(app.backend_cls or app.conf.result_backend, app.loader)
+    return _backend_class_by_url(app.backend_cls or app.conf.result_backend, app.loader)
 
 
 @lru_cache(maxsize=16)
-def _backend_class_at(url: Any, loader: Any) -> type:
+def _backend_class_by_url(url: Any, loader: Any) -> type:
     # Remembered, because Celery before 5.7 reads all entry points each time, which takes 16 ms.
     found: type = backends.by_url(url, loader)[0]
     return found

@@ -10,10 +10,10 @@ from celery.exceptions import Ignore, TaskRevokedError
 from celery.result import AsyncResult, EagerResult
 
 from ..errors import Holder, LeaseLostError, LockHeldError
-from ..escaping import logger_of
+from ..escaping import get_logger
 from ..internals import is_of_package
 
-logger = logger_of(__name__)
+logger = get_logger(__name__)
 
 _PACKAGE = __name__.partition(".")[0]
 

@@ -11,16 +11,16 @@ from click.core import ParameterSource
 
 from ..app.task_pauses import TaskPauses
 from ..errors import KeyDerivationError
-from ..escaping import plain
+from ..escaping import escape
 from ..inspection import Locks
 from ..locking.keys import name_and_digest
 from ..manual_lock import lock
-from ..views import SeenLock, look_at
+from ..views import LockSnapshot, lock_snapshot
 from ..worker.startup_warnings import tasks_that_lock
 from .layout import lines, plural, remedy, singleton_command, with_details
-from .lookup import names_meant, only_lock_name
-from .output import say_guess, short, whose
-from .parsing import arguments_of, call_in, keywords_of, other_spellings, value_of
+from .lookup import matching_names, only_lock_name
+from .output import describe_ownership, echo_guess, short
+from .parsing import other_spellings, parse_args, parse_call, parse_kwargs, parse_value
 
 
 class _Call(NamedTuple):
@@ -38,7 +38,7 @@ def call_options(command: Callable[..., None]) -> Callable[..., None]:
     args = click.option(
         "-a",
         "--args",
-        type=arguments_of,
+        type=parse_args,
         default="[]",
         metavar="JSON",
         help="""Positional arguments of the task, as a JSON array such as '["May"]'.""",
@@ -46,7 +46,7 @@ def call_options(command: Callable[..., None]) -> Callable[..., None]:
     kwargs = click.option(
         "-k",
         "--kwargs",
-        type=keywords_of,
+        type=parse_kwargs,
         default="{}",
         metavar="JSON",
         help="""Keyword arguments of the task, as a JSON object such as '{"month": "May"}'.""",
@@ -54,40 +54,40 @@ def call_options(command: Callable[..., None]) -> Callable[..., None]:
     return args(kwargs(command))
 
 
-def look_at_call(
+def find_call(
     ctx: click.Context, typed: str, arguments: Sequence[str]
-) -> tuple[_Call, SeenLock]:
+) -> tuple[_Call, LockSnapshot]:
     """The call that the user means, and its lock. Any part of the task's name will do."""
-    return _look_at(_calls(ctx, typed, arguments, any_part=True))
+    return _pick_call(_calls(ctx, typed, arguments, any_part=True))
 
 
 def key_of_call(ctx: click.Context, typed: str, arguments: Sequence[str]) -> str | None:
     """For verbs that change something: the lock of a call; ``None`` if no arguments were given."""
-    sources = {ctx.get_parameter_source(each) for each in ("args", "kwargs")}
+    sources = {ctx.get_parameter_source(option) for option in ("args", "kwargs")}
     if not (arguments or ParameterSource.COMMANDLINE in sources):
-        name = call_in(typed)[0]  # a pasted log line may end in parentheses too
+        name = parse_call(typed)[0]  # a pasted log line may end in parentheses too
         app = ctx.obj.app
-        if name == typed or not names_meant(app, name, TaskPauses(app).lock_names()):
+        if name == typed or not matching_names(app, name, TaskPauses(app).lock_names()):
             return None
-    call, found = _look_at(_calls(ctx, typed, arguments, any_part=False))
-    for word in (each for each in arguments if each in call.args and call.task):
+    call, found = _pick_call(_calls(ctx, typed, arguments, any_part=False))
+    for word in (argument for argument in arguments if argument in call.args and call.task):
         name, is_named, _ = word.partition("=")
         if is_named and name.isidentifier():  # probably a misspelt name, and so the wrong lock
             names = ", ".join(call.task._singleton_own_options.signature.parameters)
             advice = f"If {word} is a value, pass it with --args"
-            raise click.UsageError(plain(f"{call.task.name} takes {names}, not {name}. {advice}"))
+            raise click.UsageError(escape(f"{call.task.name} takes {names}, not {name}. {advice}"))
     return found.key
 
 
 def _calls(ctx: click.Context, typed: str, arguments: Sequence[str], any_part: bool) -> list[_Call]:
     """What the user may mean: one task's call, or each way to take a lock of that name."""
     app, args, kwargs = ctx.obj.app, ctx.params["args"], ctx.params["kwargs"]
-    tasks = {each.name: each for each in tasks_that_lock(app)}
+    tasks = {task.name: task for task in tasks_that_lock(app)}
     if typed not in tasks:
-        typed, inner_args, inner_kwargs = call_in(typed)
+        typed, inner_args, inner_kwargs = parse_call(typed)
         args, kwargs = [*inner_args, *args], {**inner_kwargs, **kwargs}
     in_use = () if typed in tasks else TaskPauses(app).lock_names()
-    meant = names_meant(app, typed, in_use, any_part)
+    meant = matching_names(app, typed, in_use, any_part)
     lock_name = only_lock_name(typed, meant)
     if lock_name is None:
         raise click.UsageError(
@@ -96,11 +96,11 @@ def _calls(ctx: click.Context, typed: str, arguments: Sequence[str], any_part: b
                 f"Singleton tasks: {', '.join(tasks) or 'none'}",
             )
         )
-    say_guess(ctx, typed, ", ".join(meant))
+    echo_guess(ctx, typed, ", ".join(meant))
     named = [tasks[name] for name in meant if name in tasks]
-    sharing = [each for each in tasks.values() if each._singleton_options.lock_name == lock_name]
-    calls = [_Call(app, lock_name, each, args, kwargs) for each in named or [*sharing, None]]
-    return [_with_arguments(each, arguments) for each in calls]
+    sharing = [task for task in tasks.values() if task._singleton_options.lock_name == lock_name]
+    calls = [_Call(app, lock_name, task, args, kwargs) for task in named or [*sharing, None]]
+    return [_with_arguments(candidate, arguments) for candidate in calls]
 
 
 def _with_arguments(call: _Call, arguments: Sequence[str]) -> _Call:
@@ -110,28 +110,28 @@ def _with_arguments(call: _Call, arguments: Sequence[str]) -> _Call:
     """
     positional, named = [*call.args], {**call.kwargs}
     parameters = call.task._singleton_own_options.signature.parameters if call.task else {}
-    takes_any = any(each.kind is each.VAR_KEYWORD for each in parameters.values())
-    for each in arguments:
-        name, is_named, value = each.partition("=")
+    takes_any = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values())
+    for argument in arguments:
+        name, is_named, value = argument.partition("=")
         name = name.strip()
         if is_named and (name in parameters or (takes_any and name.isidentifier())):
-            named[name] = value_of(value.strip())
+            named[name] = parse_value(value.strip())
         else:
-            positional.append(value_of(each))
+            positional.append(parse_value(argument))
     return call._replace(args=positional, kwargs=named)
 
 
-def _look_at(calls: Sequence[_Call]) -> tuple[_Call, SeenLock]:
+def _pick_call(calls: Sequence[_Call]) -> tuple[_Call, LockSnapshot]:
     """The first of these calls whose lock is in use, or else the first that has a lock key."""
     found, errors = [], []
     for call in calls:
         try:
-            found.append((call, look_at(Locks(call.app), _key(call))))
+            found.append((call, lock_snapshot(Locks(call.app), _key(call))))
         except click.UsageError as error:
             errors.append(error)
     if not found:
         raise errors[0]
-    return max(found, key=lambda each: (bool(each[1].holder), each[1].is_in_use))
+    return max(found, key=lambda pair: (bool(pair[1].holder), pair[1].is_in_use))
 
 
 def _key(call: _Call) -> str:
@@ -139,7 +139,7 @@ def _key(call: _Call) -> str:
     app, lock_name, task, args, kwargs = call
     if task is None:
         if kwargs:
-            raise click.UsageError(f"The lock {plain(lock_name)} takes only positional arguments")
+            raise click.UsageError(f"The lock {escape(lock_name)} takes only positional arguments")
         try:
             return lock(app, lock_name, *args).key
         except KeyDerivationError as error:
@@ -151,9 +151,11 @@ def _key(call: _Call) -> str:
         if len(args) == len(options.lock_args) < len(parameters) and not kwargs:
             args, kwargs = (), dict(zip(options.lock_args, args, strict=True))
         # Pass None for omitted parameters that the signature requires and the key ignores.
-        required = [name for name, each in parameters.items() if each.default is each.empty]
+        required = [
+            name for name, parameter in parameters.items() if parameter.default is parameter.empty
+        ]
         left_out = {*required} - {*list(parameters)[: len(args)], *kwargs, *options.lock_args}
-        variadic = {n for n, each in parameters.items() if each.kind in _SEVERAL}
+        variadic = {n for n, parameter in parameters.items() if parameter.kind in _SEVERAL}
         kwargs = {**dict.fromkeys(left_out - variadic), **kwargs}
     try:
         return str(task.lock(*args, **kwargs).key)
@@ -165,26 +167,31 @@ def _key(call: _Call) -> str:
 _SEVERAL = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 
 
-def others_like(call: _Call) -> Iterator[str]:
+def similar_lock_hints(call: _Call) -> Iterator[str]:
     """Hints for a call whose lock is free: held locks of its task that the user may have meant."""
     name, locks = call.lock_name, Locks(call.app)
-    for other in _spelled_otherwise(call):
+    for other in _alternative_calls(call):
         try:
             status = locks.status(_key(other))
         except click.UsageError:
             continue
         if status.holder:
             shown = ", ".join(map(repr, [*other.args, *other.kwargs.values()]))
-            yield f"Did you mean {shown}? {short(status.key)} is {whose(status.holder)}"
+            ownership = describe_ownership(status.holder)
+            yield f"Did you mean {shown}? {short(status.key)} is {ownership}"
             return
-    held = [each for each in locks if each.holder and name_and_digest(each.key)[0] == name]
+    held = [
+        candidate
+        for candidate in locks
+        if candidate.holder and name_and_digest(candidate.key)[0] == name
+    ]
     if held:
         count = f"{plural(len(held), 'lock')} of {name} {'is' if len(held) == 1 else 'are'}"
         show = singleton_command("list", "--args", "--task", name)
         yield lines(f"{count} held for other arguments", remedy("To see the arguments", show))
 
 
-def _spelled_otherwise(call: _Call) -> Iterator[_Call]:
+def _alternative_calls(call: _Call) -> Iterator[_Call]:
     """Other calls that the user may have meant by the same input.
 
     A single list, dict or ``a,b`` may stand for all arguments, and ``7`` for ``"7"``.
@@ -195,7 +202,7 @@ def _spelled_otherwise(call: _Call) -> Iterator[_Call]:
     if len(args) == 1 and isinstance(args[0], dict):
         yield call._replace(args=(), kwargs=args[0])
     if len(args) == 1 and isinstance(args[0], str) and "," in args[0]:
-        yield call._replace(args=[value_of(each.strip()) for each in args[0].split(",")])
+        yield call._replace(args=[parse_value(part.strip()) for part in args[0].split(",")])
     for spelled in other_spellings([*args, *kwargs.values()]):
         yield call._replace(
             args=spelled[: len(args)], kwargs=dict(zip(kwargs, spelled[len(args) :], strict=True))

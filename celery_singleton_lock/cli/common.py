@@ -15,14 +15,14 @@ from kombu.exceptions import OperationalError
 
 from ..app.locks import AppLocks
 from ..errors import ConfigurationError, Holder, StoreError
-from ..escaping import plain
-from ..options.names import in_own_words
+from ..escaping import escape
+from ..options.names import add_namespace
 from ..worker.remote_command import broadcast, may_use_broker, why_no_remote_control
 from .layout import escaped, with_details
 from .output import NOT_CHECKED, confirm
 
 #: Exit codes beside 0, and 2 of click for a wrong usage.
-NO = 1
+EXIT_FAILURE = 1
 UNAVAILABLE = EX_UNAVAILABLE
 #: True where the broker is known to be down or to hang, so that nobody waits for it again.
 IS_BROKER_DOWN = ContextVar("IS_BROKER_DOWN", default=False)
@@ -57,7 +57,7 @@ more_queues = click.option(
 )
 
 
-class Verb(CeleryCommand):
+class Subcommand(CeleryCommand):
     """A subcommand of ``celery singleton``, which reports expected errors without a traceback.
 
     Args:
@@ -74,9 +74,9 @@ class Verb(CeleryCommand):
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """List only the options. With a recent click, Celery lists the arguments among them."""
-        options = (each for each in self.get_params(ctx) if isinstance(each, click.Option))
+        options = (param for param in self.get_params(ctx) if isinstance(param, click.Option))
         with formatter.section("Options"):
-            formatter.write_dl([*filter(None, (each.get_help_record(ctx) for each in options))])
+            formatter.write_dl([*filter(None, (option.get_help_record(ctx) for option in options))])
 
     def invoke(self, ctx: click.Context) -> Any:
         """Import the app's tasks and run the command; turn our errors into a line and exit code."""
@@ -84,20 +84,20 @@ class Verb(CeleryCommand):
         try:
             app.loader.import_default_modules()
             if not AppLocks.of(app).store.is_shared_between_processes:
-                raise end_with_no(
+                raise command_error(
                     "This app keeps its locks in memory, where other processes cannot see them",
-                    f"Set {in_own_words(app, 'singleton_store_url')} to the URL of a Redis server",
+                    f"Set {add_namespace(app, 'singleton_store_url')} to the URL of a Redis server",
                 )
             return self._invoke_and_name_gaps(ctx)
         except StoreError as error:
-            message = in_own_words(app, str(error))
+            message = add_namespace(app, str(error))
             raise CeleryCommandException(message, exit_code=UNAVAILABLE) from error
         except ConfigurationError as error:
             if not ctx.find_root().params.get("app"):
                 raise click.UsageError(
                     "Pass your app with -A: celery -A proj singleton ..."
                 ) from error
-            raise CeleryCommandException(str(error), exit_code=NO) from error
+            raise CeleryCommandException(str(error), exit_code=EXIT_FAILURE) from error
 
     def _invoke_and_name_gaps(self, ctx: click.Context) -> Any:
         app, gaps = ctx.obj.app, []
@@ -121,9 +121,9 @@ def _not_checked(cause: str, what: str) -> str:
     return with_details(f"Not checked, because {cause}:", *what.split("\n"))
 
 
-def end_with_no(*lines: str) -> CeleryCommandException:
+def command_error(*lines: str) -> CeleryCommandException:
     """The exception to raise so that the command prints ``lines`` and exits with code 1."""
-    return CeleryCommandException("\n".join(map(escaped, lines)), exit_code=NO)
+    return CeleryCommandException("\n".join(map(escaped, lines)), exit_code=EXIT_FAILURE)
 
 
 @contextmanager
@@ -143,7 +143,7 @@ def connected(app: Any) -> Iterator[Any]:
         errors = (
             OperationalError,
             OSError,
-            *(each for each in of_transport if each is not KeyError),
+            *(error_class for error_class in of_transport if error_class is not KeyError),
         )
         try:
             if may_use_broker(app):
@@ -153,7 +153,7 @@ def connected(app: Any) -> Iterator[Any]:
             is_down = isinstance(error, (OperationalError, OSError))
             message = f"The broker {'is unreachable' if is_down else 'returned an error'}: {error}"
             raise CeleryCommandException(
-                plain(message).rstrip("."), exit_code=UNAVAILABLE
+                escape(message).rstrip("."), exit_code=UNAVAILABLE
             ) from error
 
 
@@ -183,9 +183,11 @@ def ask_workers(
         return broadcast(app, connection, command, seconds, workers, arguments)
 
 
-def arguments_of(app: Any, holders: Iterable[Holder | None], seconds: float) -> dict[str, str]:
+def fetch_arguments(app: Any, holders: Iterable[Holder | None], seconds: float) -> dict[str, str]:
     """Task id → the arguments of its run, as its worker shows them, which respects ``argsrepr``."""
-    workers = [each.worker for each in holders if each and each.task_id and each.state == "held"]
+    workers = [
+        holder.worker for holder in holders if holder and holder.task_id and holder.state == "held"
+    ]
     answers = ask_workers(app, "active", seconds, workers, safe=True)
     runs = (run for runs in answers.values() if isinstance(runs, list) for run in runs)
     return {run["id"]: f"{run['args']} {run['kwargs']}" for run in runs}

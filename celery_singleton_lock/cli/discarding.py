@@ -9,24 +9,33 @@ from typing import Any
 
 import click
 
-from ..discarding import Discard, Found, broker_for_commands, refuse_if_shared, said_of_unreachable
+from ..discarding import Discard, Found, broker_for_commands, describe_unreachable, refuse_if_shared
 from ..errors import ConfigurationError
 from ..locking.keys import is_wildcard, name_and_digest
 from ..worker.backlog.broker import MOVED_AT_ONCE, Backlog, Broker
-from ..worker.backlog.survey import backlogs_in
+from ..worker.backlog.survey import count_backlogs
 from ..worker.remote_command import COMMAND, why_no_remote_control
 from .calls import call_options, key_of_call
-from .common import NO, Verb, as_json, ask_workers, connected, end_with_no, more_queues, timeout
+from .common import (
+    EXIT_FAILURE,
+    Subcommand,
+    as_json,
+    ask_workers,
+    command_error,
+    connected,
+    more_queues,
+    timeout,
+)
 from .layout import escaped, plural, with_details
-from .lookup import key_or_wildcard, names_meant, sharing
-from .output import confirm, is_in_queue, said_of_reservation, say, say_json, short
+from .lookup import describe_sharing, key_or_wildcard, matching_names
+from .output import confirm, describe_reservation, echo, echo_json, is_in_queue, short
 
 #: Seconds between two lines of progress.
 PROGRESS_EVERY = 2.0
 
 
 @click.command(
-    cls=Verb,
+    cls=Subcommand,
     short_help="Revoke the calls that are waiting for a lock.",
     needs_workers="Calls that workers have fetched but that are not in line yet",
     needs_queues="Calls that are still in their queue",
@@ -65,13 +74,13 @@ def discard(
     with connected(app) as connection, closing(Discard(app, connection, key, timeout)) as waiting:
         found, ended = waiting.find(), 0
         if found.without_remote_control and not (found.total or is_json):
-            raise end_with_no(said_of_unreachable(app, found))
+            raise command_error(describe_unreachable(app, found))
         places = [f"{count} on {worker}" for worker, count in sorted(found.parked.items())]
         places += [f"{found.in_backlogs} in backlogs"] if found.in_backlogs else []
         lines = [f"Calls waiting for {what}: {found.total}"]
         lines[0] += f" ({', '.join(places)})" if places else ""
         if not (yes and (is_json or ctx.obj.quiet)):
-            for line in (*lines, *sharing(app, name), *_out_of_reach(app, found)):
+            for line in (*lines, *describe_sharing(app, name), *_out_of_reach(app, found)):
                 click.echo(escaped(line), err=is_json)
         if found.total:
             if not yes:
@@ -79,15 +88,15 @@ def discard(
             ended = _with_progress(ctx, "Discarded", waiting.run(), found.total)
             found = waiting.find()
     if is_json:
-        say_json(ctx, {"key": key, "discarded": ended, "left": found._asdict()})
+        echo_json(ctx, {"key": key, "discarded": ended, "left": found._asdict()})
     else:
         confirm(ctx, f"Discarded {ended}")
         if found.total:
             more = plural(found.total, "more call")
-            say(ctx, f"{more} started waiting in the meantime. Run this command again")
+            echo(ctx, f"{more} started waiting in the meantime. Run this command again")
     on_workers = found.silent_workers or found.earlier_workers or found.without_remote_control
     if found.total or found.polling or on_workers:
-        ctx.exit(NO)
+        ctx.exit(EXIT_FAILURE)
 
 
 def _key(app: Any, typed: str) -> str:
@@ -95,12 +104,12 @@ def _key(app: Any, typed: str) -> str:
     key = key_or_wildcard(app, typed)
     name = name_and_digest(key)[0]
     if is_in_queue(key):
-        raise click.UsageError(said_of_reservation(key))
-    if is_wildcard(key) and ":*" not in typed and name not in names_meant(app, typed, [name]):
+        raise click.UsageError(describe_reservation(key))
+    if is_wildcard(key) and ":*" not in typed and name not in matching_names(app, typed, [name]):
         try:
             refuse_if_shared(app, name)
         except ConfigurationError as error:
-            raise end_with_no(str(error)) from error
+            raise command_error(str(error)) from error
     return key
 
 
@@ -118,7 +127,7 @@ def _out_of_reach(app: Any, found: Found) -> Iterator[str]:
             else "Revoke them by task id",
         )
     if found.without_remote_control:
-        yield said_of_unreachable(app, found)
+        yield describe_unreachable(app, found)
     for worker in found.silent_workers:
         fact = f"Cannot discard the calls on {worker}, which is not responding"
         yield with_details(fact, "Try again with a longer --timeout")
@@ -128,7 +137,7 @@ def _out_of_reach(app: Any, found: Found) -> Iterator[str]:
 
 
 @click.command(
-    cls=Verb,
+    cls=Subcommand,
     short_help="Requeue all backlogs before a rollback.",
     needs_workers="Whether workers of this release are still running",
 )
@@ -148,11 +157,11 @@ def requeue(ctx: click.Context, /, timeout: float, **_: Any) -> None:
     workers = sorted(worker for worker in answers if "queues" in answers[worker])
     queues = [name for worker in workers for name in answers[worker]["queues"]]
     with connected(app) as connection, closing(broker_for_commands(app, connection)) as broker:
-        counts = backlogs_in(app, broker, queues)
+        counts = count_backlogs(app, broker, queues)
         moved = _with_progress(ctx, "Requeued", _moves(broker, counts), sum(counts.values()))
         confirm(ctx, f"Requeued {moved}")
-        if workers or backlogs_in(app, broker):
-            raise end_with_no(
+        if workers or count_backlogs(app, broker):
+            raise command_error(
                 with_details(
                     "Workers of this release are still running: "
                     f"{', '.join(workers) or 'names unknown'}",

@@ -13,23 +13,23 @@ from ..app.locks import AppLocks
 from ..app.task_pauses import TaskPauses
 from ..inspection import Locks
 from ..locking.keys import is_wildcard, name_and_digest
-from ..options.names import in_own_words
-from ..views import SeenLock, with_limits
+from ..options.names import add_namespace
+from ..views import LockSnapshot, with_limits
 from ..worker.backlog import sqs
-from ..worker.backlog.survey import known_queues, queue_of
+from ..worker.backlog.survey import default_queue, known_queues
 from ..worker.diagnostics import PACKAGES
 from ..worker.pools import Pool
 from ..worker.startup_warnings import on_missing_time_limits, on_setup, tasks_that_lock
-from .common import NO, Verb, as_json, timeout
+from .common import EXIT_FAILURE, Subcommand, as_json, timeout
 from .fleet import (
     Fleet,
     Setup,
     ask_fleet,
     concerns_of_workers,
     differences,
-    ignored_by,
-    pools_of,
+    fetch_pools,
     unread_queues,
+    warn_if_ignored,
 )
 from .layout import (
     INDENT,
@@ -46,14 +46,14 @@ from .lookup import MOST_NAMED
 from .output import (
     NOT_CHECKED,
     as_data,
-    said_of_overrides,
-    said_of_task,
-    say,
-    say_json,
+    describe_overrides,
+    describe_task,
+    echo,
+    echo_json,
     task_pause_as_data,
 )
 from .queues import Queues
-from .tables import Column, say_table
+from .tables import Column, echo_table
 
 #: Seconds that SQS has for an answer at least. It is further away than the workers.
 SQS_ANSWERS_IN = 5.0
@@ -72,7 +72,7 @@ _COLUMNS = (
 
 
 @click.command(
-    cls=Verb,
+    cls=Subcommand,
     short_help="Check the workers and the configuration for problems.",
     needs_workers="Whether workers are running, and their settings, options, tasks and queues\n"
     "The settings of this process were checked instead",
@@ -91,25 +91,25 @@ def doctor(ctx: click.Context, /, is_json: bool, timeout: float, **_: Any) -> No
     fleet = ask_fleet(app, timeout)
     # Workers of 0.1.0 report time limits that their pool ignores, so this process checks for them.
     setups = {worker: fleet.setups.get(worker, {}) for worker in fleet.with_locks}
-    unchecked = {worker: each for worker, each in setups.items() if "base_pool" not in each}
-    pools = pools_of(app, unchecked, timeout)
+    unchecked = {worker: setup for worker, setup in setups.items() if "base_pool" not in setup}
+    pools = fetch_pools(app, unchecked, timeout)
     corrected = {
-        worker: {**each, "time_limit": _time_limit(app, each, pools[worker])}
-        for worker, each in unchecked.items()
-        if each
+        worker: {**setup, "time_limit": _time_limit(app, setup, pools[worker])}
+        for worker, setup in unchecked.items()
+        if setup
     }
     fleet = fleet._replace(setups={**fleet.setups, **corrected})
     problems = (*_concerns(app, fleet), *_on_time_limits(app, fleet, pools))
-    concerns = [reworded(each, partial(in_own_words, app)) for each in problems]
+    concerns = [reworded(problem, partial(add_namespace, app)) for problem in problems]
     # An operator may lack the permissions of a worker, which is no problem of the fleet.
     on_sqs, unread = sqs.check_queues(app, known_queues(app), max(timeout, SQS_ANSWERS_IN))
     concerns += on_sqs
     ctx.meta[NOT_CHECKED] += unread
     concerns += _on_pauses(app, fleet)
     overridden = [
-        each
-        for each in with_limits(Locks(app), fleet.locks)
-        if any(is_wildcard(each.key) or not one.is_of_task for one in each.overrides)
+        status
+        for status in with_limits(Locks(app), fleet.locks)
+        if any(is_wildcard(status.key) or not one.is_of_task for one in status.overrides)
     ]
     concerns += _on_overrides(fleet, overridden)
     if is_json:
@@ -117,20 +117,27 @@ def doctor(ctx: click.Context, /, is_json: bool, timeout: float, **_: Any) -> No
             "store": fleet.here["locks"],
             "versions": {name: fleet.here["versions"][name] for name in PACKAGES},
             "workers": list(fleet.tasks),
-            "paused_tasks": [task_pause_as_data(each) for each in fleet.paused],
-            "overridden": [as_data(each) for each in overridden],
+            "paused_tasks": [task_pause_as_data(task_pause) for task_pause in fleet.paused],
+            "overridden": [as_data(status) for status in overridden],
         }
-        sentences = [in_one_line(each) for each in concerns]
-        say_json(ctx, {**found, "setups": fleet.setups, "concerns": sentences})
+        sentences = [in_one_line(concern) for concern in concerns]
+        echo_json(ctx, {**found, "setups": fleet.setups, "concerns": sentences})
     else:
         if not ctx.obj.quiet:
-            _say_setup(ctx, fleet)
-            say(ctx, *(said_of_task(each) for each in fleet.paused if each.is_complete))
-            say(ctx, *said_of_overrides(overridden[:MOST_NAMED]))
+            _echo_setup(ctx, fleet)
+            echo(
+                ctx,
+                *(
+                    describe_task(task_pause)
+                    for task_pause in fleet.paused
+                    if task_pause.is_complete
+                ),
+            )
+            echo(ctx, *describe_overrides(overridden[:MOST_NAMED]))
             if len(overridden) > MOST_NAMED:
                 more = plural(len(overridden) - MOST_NAMED, "more override")
-                say(ctx, remedy(f"To see {more}", singleton_command("list")))
-            say(
+                echo(ctx, remedy(f"To see {more}", singleton_command("list")))
+            echo(
                 ctx,
                 f"Found {plural(len(concerns), 'problem')}:" if concerns else "No problems found",
             )
@@ -138,7 +145,7 @@ def doctor(ctx: click.Context, /, is_json: bool, timeout: float, **_: Any) -> No
             text = escaped(concern).replace("\n", f"\n{INDENT}")
             ctx.obj.echo(ctx.obj.style(f"- {text}", fg="yellow"))
     if concerns:
-        ctx.exit(NO)
+        ctx.exit(EXIT_FAILURE)
 
 
 def _concerns(app: Any, fleet: Fleet) -> Iterator[str]:
@@ -146,10 +153,10 @@ def _concerns(app: Any, fleet: Fleet) -> Iterator[str]:
     yield from differences(fleet)
     if not fleet.was_asked:
         yield from _on_missed_renewals(app, fleet)
-    routes = {task.name: queue_of(app, task.name) for task in tasks_that_lock(app)}
+    routes = {task.name: default_queue(app, task.name) for task in tasks_that_lock(app)}
     consumed = {name for names in fleet.queues.values() for name in names}
     queues = Queues(app)
-    unread = {each: queues.count(each) for each in queues.names() if each not in consumed}
+    unread = {queue: queues.count(queue) for queue in queues.names() if queue not in consumed}
     yield from unread_queues(fleet, routes, unread)
     yield from concerns_of_workers(fleet)
     if not fleet.setups:  # no worker has sent its warnings, so run its checks in this process
@@ -159,10 +166,10 @@ def _concerns(app: Any, fleet: Fleet) -> Iterator[str]:
 
 def _on_missed_renewals(app: Any, fleet: Fleet) -> Iterator[str]:
     """Warn of workers whose runs do not renew their locks. Nothing else shows that one has died."""
-    rows = [one for each in fleet.locks for one in each.per_holder()]
+    rows = [one for status in fleet.locks for one in status.per_holder()]
     states = RunStates(app, rows, 0.0)
     dead = (e for e in rows if e.holder and e.holder.task_id and states.of(e) == DEAD)
-    if workers := sorted({worker for each in dead for worker in each.workers}):
+    if workers := sorted({worker for status in dead for worker in status.workers}):
         yield with_details(
             f"Workers hold locks but have stopped renewing them: {', '.join(workers)}",
             "Either the worker has crashed, or a task is blocking its process",
@@ -189,7 +196,7 @@ def _on_time_limits(app: Any, fleet: Fleet, pools: Mapping[str, Pool]) -> Iterat
         setup = fleet.setups.get(worker, {})
         has_checked = bool(setup) and pool.name == "prefork"
         if not has_checked and not _time_limit(app, setup, pool):
-            tasks = [each for each in tasks_that_lock(app) if fleet.tasks[worker].get(each.name)]
+            tasks = [task for task in tasks_that_lock(app) if fleet.tasks[worker].get(task.name)]
             for line in on_missing_time_limits(pool, tasks, fleet.queues.get(worker, ())):
                 workers_by_line[line].append(worker)
     return (f"{', '.join(workers)}: {line}" for line, workers in workers_by_line.items())
@@ -198,24 +205,28 @@ def _on_time_limits(app: Any, fleet: Fleet, pools: Mapping[str, Pool]) -> Iterat
 def _on_pauses(app: Any, fleet: Fleet) -> Iterator[str]:
     """Warn where a paused task may run all the same. The pause itself is no problem."""
     older = [
-        each for each in fleet.with_locks if "knows_task_pauses" not in fleet.setups.get(each, {})
+        worker
+        for worker in fleet.with_locks
+        if "knows_task_pauses" not in fleet.setups.get(worker, {})
     ]
-    for each in fleet.paused:
-        if not each.is_complete:
-            yield said_of_task(each)
-        tasks = {task.task_name for task in TaskPauses(app).tasks_of(each.lock_name)}
+    for task_pause in fleet.paused:
+        if not task_pause.is_complete:
+            yield describe_task(task_pause)
+        tasks = {
+            task.task_name for task in TaskPauses(app).tasks_with_lock_name(task_pause.lock_name)
+        }
         workers = [worker for worker in older if tasks & fleet.tasks[worker].keys()]
-        yield from ignored_by(workers, f"the pause of {each.lock_name} for new locks")
+        yield from warn_if_ignored(workers, f"the pause of {task_pause.lock_name} for new locks")
 
 
-def _on_overrides(fleet: Fleet, overridden: Sequence[SeenLock]) -> Iterator[str]:
+def _on_overrides(fleet: Fleet, overridden: Sequence[LockSnapshot]) -> Iterator[str]:
     """Warn of workers that ignore an override. The override itself is no problem."""
-    by_name = {name_and_digest(each.key)[0]: each.tasks for each in overridden}
+    by_name = {name_and_digest(status.key)[0]: status.tasks for status in overridden}
     for name, tasks in sorted(by_name.items()):
-        names = {each.task_name for each in tasks}
-        older = fleet.unaware_of("overrides")
-        workers = [each for each in older if not names or names & fleet.tasks[each].keys()]
-        yield from ignored_by(workers, f"the override for {name}")
+        names = {task.task_name for task in tasks}
+        older = fleet.workers_lacking("overrides")
+        workers = [worker for worker in older if not names or names & fleet.tasks[worker].keys()]
+        yield from warn_if_ignored(workers, f"the override for {name}")
 
 
 class _NoWorker:
@@ -228,13 +239,13 @@ class _NoWorker:
         self.soft_time_limit = app.conf.task_soft_time_limit
 
 
-def _say_setup(ctx: click.Context, fleet: Fleet) -> None:
+def _echo_setup(ctx: click.Context, fleet: Fleet) -> None:
     """Print the versions, where the locks live, and a table of the workers' settings."""
     versions = ", ".join(f"{name} {fleet.here['versions'][name]}" for name in PACKAGES)
-    say(ctx, f"{versions}, Python {fleet.here['versions']['python']}")
-    say(ctx, f"Locks are stored in {fleet.here['locks']}")
+    echo(ctx, f"{versions}, Python {fleet.here['versions']['python']}")
+    echo(ctx, f"Locks are stored in {fleet.here['locks']}")
     if fleet.was_asked:
-        say(ctx, f"Workers that responded: {', '.join(fleet.tasks) or 'none'}")
+        echo(ctx, f"Workers that responded: {', '.join(fleet.tasks) or 'none'}")
     rows = [
         (
             worker,
@@ -250,4 +261,4 @@ def _say_setup(ctx: click.Context, fleet: Fleet) -> None:
         for worker, setup in fleet.setups.items()
     ]
     if rows:
-        say_table(ctx, _COLUMNS, rows)
+        echo_table(ctx, _COLUMNS, rows)

@@ -17,9 +17,9 @@ from ..app.task_pauses import TaskPause
 from ..inspection import Locks
 from ..locking.keys import probe_key
 from ..locking.stores.base import Claimant, LockRequest
-from ..views import SeenLock, survey, with_seats
-from ..worker.diagnostics import setup_of
-from ..worker.pools import Pool, name_of, pool_named
+from ..views import LockSnapshot, survey, with_seats
+from ..worker.diagnostics import describe_setup
+from ..worker.pools import Pool, pool_name, pool_named
 from ..worker.remote_command import COMMAND, why_no_remote_control
 from .common import ask_workers
 from .layout import by_workers, celery_command, plural, remedy, with_details
@@ -70,13 +70,13 @@ class Fleet(NamedTuple):
     queues: Mapping[str, Sequence[str]]
     silent: Sequence[str]
     paused: Sequence[TaskPause] = ()
-    locks: Sequence[SeenLock] = ()
+    locks: Sequence[LockSnapshot] = ()
     without_setup: Sequence[str] = ()
     was_asked: bool = True
 
-    def unaware_of(self, feature: str) -> list[str]:
+    def workers_lacking(self, feature: str) -> list[str]:
         """The workers whose release lacks this option, or "overrides"."""
-        known = {worker: each.get("knows", ()) for worker, each in self.setups.items()}
+        known = {worker: setup.get("knows", ()) for worker, setup in self.setups.items()}
         return sorted([*self.without_setup, *(w for w in known if feature not in known[w])])
 
     @property
@@ -92,23 +92,31 @@ def ask_fleet(app: Any, seconds: float) -> Fleet:
     answered it.
     """
     registered = ask_workers(app, "registered", seconds, taskinfoitems=_WHICH_LOCK)
-    tasks = {worker: dict(map(_name_and_lock, each)) for worker, each in sorted(registered.items())}
+    tasks = {
+        worker: dict(map(_name_and_lock, entries)) for worker, entries in sorted(registered.items())
+    }
     queues = ask_workers(app, "active_queues", seconds, list(tasks))
-    with_locks = [worker for worker, each in tasks.items() if any(each.values())]
+    with_locks = [worker for worker, by_task in tasks.items() if any(by_task.values())]
     # Hold a lock while we ask. A worker that sees its holder uses the same store as we do.
     with _probe(app) as (key, probe_id):
         answers = ask_workers(app, COMMAND, seconds, with_locks, probe=key)
-        here = setup_of(app, probe=key)
-    setups = {worker: each["setup"] for worker, each in answers.items() if each.get("setup")}
+        here = describe_setup(app, probe=key)
+    setups = {worker: answer["setup"] for worker, answer in answers.items() if answer.get("setup")}
     locks = Locks(app)
     statuses, paused, limited_tasks = survey(locks)
     found = with_seats(locks, statuses)
     return Fleet(
         here,
-        {worker: {**each, "sees_us": each["probe"] == probe_id} for worker, each in setups.items()},
+        {
+            worker: {**setup, "sees_us": setup["probe"] == probe_id}
+            for worker, setup in setups.items()
+        },
         tasks,
-        {worker: [each["name"] for each in consumed or ()] for worker, consumed in queues.items()},
-        sorted(_workers_of(locks, found) - set(tasks)),
+        {
+            worker: [queue["name"] for queue in consumed or ()]
+            for worker, consumed in queues.items()
+        },
+        sorted(_involved_workers(locks, found) - set(tasks)),
         paused,
         [*limited_tasks, *found],
         sorted(answers.keys() - setups.keys()),
@@ -120,13 +128,13 @@ def ask_setups(app: Any, workers: Sequence[str], seconds: float) -> dict[str, Se
     """The settings of those workers that answer. They are empty if a release reports none."""
     key = probe_key(AppLocks.of(app).address.key_prefix)
     answers = ask_workers(app, COMMAND, seconds, workers, probe=key)
-    return {worker: each.get("setup") or {} for worker, each in answers.items()}
+    return {worker: answer.get("setup") or {} for worker, answer in answers.items()}
 
 
-def workers_with(app: Any, lock_name: str, seconds: float) -> list[str]:
+def find_workers(app: Any, lock_name: str, seconds: float) -> list[str]:
     """The workers that have a task with this lock name, or any that locks if no task has it."""
     registered = ask_workers(app, "registered", seconds, taskinfoitems=["lock_name"])
-    locks = {worker: dict(map(_name_and_lock, each)) for worker, each in registered.items()}
+    locks = {worker: dict(map(_name_and_lock, entries)) for worker, entries in registered.items()}
     having = [worker for worker in locks if f"lock_name={lock_name}" in locks[worker].values()]
     return having or [worker for worker in locks if any(locks[worker].values())]
 
@@ -139,7 +147,7 @@ def setups_unless_down(app: Any, name: str, seconds: float) -> dict[str, Setup] 
 
     def ask() -> None:
         with suppress(CeleryCommandException):
-            answers.append(ask_setups(app, workers_with(app, name, seconds), seconds))
+            answers.append(ask_setups(app, find_workers(app, name, seconds), seconds))
 
     # People pause and limit tasks during incidents, and kombu waits for ever for a hung broker.
     thread = threading.Thread(target=ask, daemon=True)
@@ -157,7 +165,7 @@ def no_worker_checked(app: Any, what: str) -> str:
     )
 
 
-def pools_of(app: Any, setups: Mapping[str, Setup], seconds: float) -> dict[str, Pool]:
+def fetch_pools(app: Any, setups: Mapping[str, Setup], seconds: float) -> dict[str, Pool]:
     """The pool of each of these workers: by its settings, or else by Celery's ``stats``."""
     pools = {
         worker: pool_named(setup.get("base_pool", setup["pool"]), setup["versions"]["celery"])
@@ -167,7 +175,7 @@ def pools_of(app: Any, setups: Mapping[str, Setup], seconds: float) -> dict[str,
     others = [worker for worker in setups if worker not in pools]
     for worker, stats in ask_workers(app, "stats", seconds, others).items():
         if implementation := stats.get("pool", {}).get("implementation"):
-            pools[worker] = pool_named(name_of(implementation))
+            pools[worker] = pool_named(pool_name(implementation))
     return pools
 
 
@@ -196,14 +204,14 @@ def _probe(app: Any) -> Iterator[tuple[str, str]]:
         locks.store.release(key, probe_id)
 
 
-def _workers_of(locks: Locks, found: Sequence[SeenLock]) -> set[str]:
+def _involved_workers(locks: Locks, found: Sequence[LockSnapshot]) -> set[str]:
     """The workers with one of these locks, or with runs that wait for one."""
-    rows = (one for each in found for one in each.per_holder())
+    rows = (one for status in found for one in status.per_holder())
     runs = (e for e in rows if e.holder and e.holder.task_id and e.holder.state == "held")
-    workers = {worker for each in runs for worker in each.workers}
-    waited_for = [each.key for each in found if each.waiting][:500]
+    workers = {worker for run in runs for worker in run.workers}
+    waited_for = [status.key for status in found if status.waiting][:500]
     lines = locks.lines(waited_for) if waited_for else []
-    return workers | {each.worker for line in lines for each in line if each.task_id}
+    return workers | {waiter.worker for line in lines for waiter in line if waiter.task_id}
 
 
 def why_locks_may_be_elsewhere(app: Any, seconds: float) -> list[str]:
@@ -233,9 +241,9 @@ def differences(fleet: Fleet) -> Iterator[str]:
     yield from _on_workflows(fleet)
     yield from _on_clocks(fleet)
     for setting, shown, *warning in _SHARED_SETTINGS:
-        values = {worker: each.get(setting) for worker, each in fleet.setups.items()}
+        values = {worker: setup.get(setting) for worker, setup in fleet.setups.items()}
         yield from _if_different(
-            {worker: shown.format(each) for worker, each in values.items() if each is not None},
+            {worker: shown.format(value) for worker, value in values.items() if value is not None},
             *warning,
             "Set the same value on all of them",
         )
@@ -252,7 +260,7 @@ def _if_different(values: Mapping[str, object], headline: str, *advice: str) -> 
         yield with_details(headline, *by_workers(groups.items()), *advice)
 
 
-def ignored_by(workers: Sequence[str], what: str) -> Iterator[str]:
+def warn_if_ignored(workers: Sequence[str], what: str) -> Iterator[str]:
     """Yield a warning that these workers are too old for ``what``, unless there are none."""
     if workers:
         yield with_details(
@@ -298,7 +306,7 @@ def _merged(stores: Mapping[tuple[bool, str, str], list[str]]) -> dict[Any, list
     """
     merged: dict[Any, list[str]] = {}
     for store, workers in stores.items():
-        same = next((each for each in merged if each[0] and store[0]), store)
+        same = next((seen for seen in merged if seen[0] and store[0]), store)
         merged.setdefault(same, []).extend(workers)
     return merged
 
@@ -320,32 +328,32 @@ def _on_tasks(fleet: Fleet) -> Iterator[str]:
     for name in sorted({name for tasks in fleet.tasks.values() for name in tasks}):
         locks = {worker: tasks[name] for worker, tasks in fleet.tasks.items() if name in tasks}
         setups = {
-            w: each for w, each in fleet.setups.items() if locks.get(w) and each["is_enabled"]
+            w: setup for w, setup in fleet.setups.items() if locks.get(w) and setup["is_enabled"]
         }
         yield from _if_different(
-            {worker: each or "none" for worker, each in locks.items()},
+            {worker: lock or "none" for worker, lock in locks.items()},
             f"Runs of {name} can overlap, because its lock options differ between workers",
             _RESTART,
         )
         yield from _if_different(
-            {worker: each.get("lock_limits", {}).get(name, 1) for worker, each in setups.items()},
+            {worker: setup.get("lock_limits", {}).get(name, 1) for worker, setup in setups.items()},
             f"The lock_limit of {name} differs between workers",
             "The smallest limit among the holders of a lock applies",
             _RESTART,
         )
         later = {w: e["later_options"].get(name, {}) for w, e in setups.items() if "knows" in e}
         yield from _if_different(
-            {worker: each.get("lock_rate", "none") for worker, each in later.items()},
+            {worker: options.get("lock_rate", "none") for worker, options in later.items()},
             f"The lock_rate of {name} differs between workers, and each applies its own",
             _RESTART,
         )
-        used = {one for each in everywhere for one in each.get("later_options", {}).get(name, ())}
+        used = {one for setup in everywhere for one in setup.get("later_options", {}).get(name, ())}
         for option in sorted(used):
-            older = [worker for worker in fleet.unaware_of(option) if worker in locks]
-            yield from ignored_by(older, f"the {option} of {name}")
+            older = [worker for worker in fleet.workers_lacking(option) if worker in locks]
+            yield from warn_if_ignored(older, f"the {option} of {name}")
         answered = sorted(locks.keys() & {*fleet.setups, *fleet.without_setup})
         lacking = [w for w in answered if not _interrupts(fleet.setups.get(w, {}), name)]
-        if lacking and any(_interrupts(each, name) for each in everywhere):
+        if lacking and any(_interrupts(setup, name) for setup in everywhere):
             yield with_details(
                 f"A newer call does not interrupt {name} on {', '.join(lacking)}", _RESTART
             )
@@ -363,7 +371,7 @@ def _on_workflows(fleet: Fleet) -> Iterator[str]:
         for name, module in setup.get("workflow_tasks", {}).items()
     }
     # An earlier release refuses that scope, so it cannot have such a task.
-    unaware = [w for w, each in fleet.tasks.items() if "lock_scope=workflow" not in str(each)]
+    unaware = [w for w, by_task in fleet.tasks.items() if "lock_scope=workflow" not in str(by_task)]
     if modules and unaware:
         yield with_details(
             f"Workers may run steps of {', '.join(sorted(modules))} without knowing that it is a "

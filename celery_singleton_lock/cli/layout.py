@@ -14,7 +14,7 @@ from contextvars import ContextVar
 import click
 from celery import current_app
 
-from ..escaping import plain
+from ..escaping import escape
 
 INDENT = "  "
 #: What follows ``celery -A`` in suggested commands, for callers that have no command line.
@@ -33,7 +33,7 @@ class Lines(str):
     remedies: Sequence[str] = ()
 
 
-def _of(facts: Sequence[str], remedies: Sequence[str]) -> Lines:
+def _make_lines(facts: Sequence[str], remedies: Sequence[str]) -> Lines:
     text = Lines("\n".join([*facts, *remedies]))
     text.facts, text.remedies = facts, remedies
     return text
@@ -48,20 +48,20 @@ def lines(*parts: str) -> Lines:
             facts += part.facts
             remedies += part.remedies
         else:
-            facts.append(plain(part))
-    return _of(facts, remedies)
+            facts.append(escape(part))
+    return _make_lines(facts, remedies)
 
 
 def with_details(head: str, *details: str) -> Lines:
     """Put the details below ``head``, indented."""
     below = lines(*details)
-    return lines(head, _of([INDENT + each for each in below.facts], below.remedies))
+    return lines(head, _make_lines([INDENT + fact for fact in below.facts], below.remedies))
 
 
 def remedy(purpose: str, command: str, where: str = "") -> Lines:
     """A shell command on a line of its own, below a line such as ``To end the pause, run:``."""
     label = f"{purpose}, run this {where}:" if where else f"{purpose}, run:"
-    return _of((), [plain(label), INDENT + plain(command)])
+    return _make_lines((), [escape(label), INDENT + escape(command)])
 
 
 def celery_command(*words: str) -> str:
@@ -81,22 +81,22 @@ def singleton_command(*words: str) -> str:
 
 def escaped(text: str) -> str:
     """The text as it is safe to print."""
-    return text if isinstance(text, Lines) else plain(text)
+    return text if isinstance(text, Lines) else escape(text)
 
 
 def in_one_line(text: str) -> str:
     """The text as consecutive sentences, for a field in the JSON output."""
     if not isinstance(text, Lines):
         return text
-    parts = (each.strip() for each in text.split("\n"))
-    return "".join(each + (" " if each.endswith(":") else ". ") for each in parts)[:-2]
+    parts = (line.strip() for line in text.split("\n"))
+    return "".join(part + (" " if part.endswith(":") else ". ") for part in parts)[:-2]
 
 
 def reworded(text: str, change: Callable[[str], str]) -> str:
     """Apply ``change`` to the text, and keep its layout."""
     if not isinstance(text, Lines):
         return change(text)
-    return _of([*map(change, text.facts)], [*map(change, text.remedies)])
+    return _make_lines([*map(change, text.facts)], [*map(change, text.remedies)])
 
 
 def plural(count: int, noun: str) -> str:

@@ -13,33 +13,33 @@ import click
 from ..app.overrides import keeps_within
 from ..app.task_pauses import TaskPauses
 from ..errors import ConfigurationError
-from ..escaping import plain
+from ..escaping import escape
 from ..inspection import Locks
 from ..locking.keys import is_wildcard, name_and_digest
 from ..locking.stores.limits import Override, kind_of
 from ..locking.stores.terms import Rate
-from ..options.limits import limit_of, rates_of
+from ..options.limits import parse_limit, parse_rates
 from ..options.lock_options import LockOptions
 from ..options.signatures import first_name
-from ..views import SeenLock, look_at, with_limits
+from ..views import LockSnapshot, lock_snapshot, with_limits
 from .calls import call_options, key_of_call
-from .common import Verb, end_with_no, timeout
-from .fleet import ignored_by, no_worker_checked, setups_unless_down
+from .common import Subcommand, command_error, timeout
+from .fleet import no_worker_checked, setups_unless_down, warn_if_ignored
 from .layout import remedy, singleton_command, with_details
-from .lookup import MOST_NAMED, key_or_wildcard, sharing
+from .lookup import MOST_NAMED, describe_sharing, key_or_wildcard
 from .output import (
     amount,
     confirm,
+    describe_overrides,
+    describe_reservation,
     is_in_queue,
-    said_of_overrides,
-    said_of_reservation,
     short,
     until,
 )
-from .parsing import duration, value_of
+from .parsing import duration, parse_value
 
 
-@click.command(cls=Verb, short_help="Temporarily change a concurrency limit or a rate limit.")
+@click.command(cls=Subcommand, short_help="Temporarily change a concurrency limit or a rate limit.")
 @click.argument("lock", metavar="TASK_OR_LOCK")
 @click.argument("words", nargs=-1, metavar="[ARGUMENTS]... [N]")
 @click.option(
@@ -100,24 +100,24 @@ def limit(
     if not (reset or rate or number):
         raise click.UsageError("Pass a new limit (such as 20), a rate (--rate 50/m), or --reset")
     try:
-        rates = rates_of(rate, "--rate") if rate else ()
+        rates = parse_rates(rate, "--rate") if rate else ()
     except ConfigurationError as error:
         message = str(error).replace(", or a tuple of them", "")
-        raise click.UsageError(plain(message)) from error
+        raise click.UsageError(escape(message)) from error
     if not (reset or seconds):
         raise click.UsageError("Overrides are temporary, so pass a duration, such as --for 2h")
     key = key_of_call(ctx, lock, arguments) or key_or_wildcard(ctx.obj.app, lock)
     if number and rates and is_wildcard(key) and not is_wildcard(lock):
         _check_is_no_argument(ctx.obj.app, name_and_digest(key)[0], words[-1])
     if is_in_queue(key):
-        raise click.UsageError(said_of_reservation(key))
+        raise click.UsageError(describe_reservation(key))
     try:
         if seconds:
             _set(ctx, key, seconds, number, rates, given)
         else:
             _reset(ctx, key)
     except ConfigurationError as error:  # the task or the store allows no such override
-        raise end_with_no(str(error)) from error
+        raise command_error(str(error)) from error
 
 
 def _arguments_and_limit(words: Sequence[str]) -> tuple[Sequence[str], float | None]:
@@ -125,20 +125,20 @@ def _arguments_and_limit(words: Sequence[str]) -> tuple[Sequence[str], float | N
     word = words[-1] if words else ""
     if re.fullmatch(r"[0-9.]+/[0-9.]*(s|m|h|d|sec|min|hour|day)", word):
         raise click.UsageError(f"{word} is a rate. Pass it as --rate {word}")
-    number = math.inf if word.lower() in ("unlimited", "inf", "math.inf") else value_of(word)
+    number = math.inf if word.lower() in ("unlimited", "inf", "math.inf") else parse_value(word)
     if not isinstance(number, (int, float)):
         return words, None
     try:
-        limit_of(number, "The new limit", may_be_infinite=True)
+        parse_limit(number, "The new limit", may_be_infinite=True)
     except ConfigurationError as error:
         advice = "If it is an argument of the task, pass it as NAME=VALUE"
-        raise click.UsageError(plain(f"{error}. {advice}")) from error
+        raise click.UsageError(escape(f"{error}. {advice}")) from error
     return words[:-1], number
 
 
 def _check_is_no_argument(app: Any, lock_name: str, word: str) -> None:
     """Raise if a number beside --rate could be a customer's id just as well as the new limit."""
-    for task in TaskPauses(app).tasks_of(lock_name):
+    for task in TaskPauses(app).tasks_with_lock_name(lock_name):
         named = task.lock_args if isinstance(task.lock_args, tuple) else ()
         name = named[0] if named else first_name(task.signature)
         if name and task.lock_args != ():
@@ -162,32 +162,32 @@ def _set(
 ) -> None:
     """Set the overrides, and say what they change."""
     app, locks, name = ctx.obj.app, Locks(ctx.obj.app), name_and_digest(key)[0]
-    before = look_at(locks, key)
+    before = lock_snapshot(locks, key)
     is_ceiling = is_wildcard(key) and not given["may_raise"]
     locks.set_limit(
         key,
         seconds=seconds,
         limit=number,
-        rate=[str(each) for each in rates] or None,
+        rate=[str(rate) for rate in rates] or None,
         reason=given["reason"],
         may_raise=given["may_raise"],
     )
-    seats = limit_of(number, "The new limit", may_be_infinite=True) if number else 0
+    seats = parse_limit(number, "The new limit", may_be_infinite=True) if number else 0
     values: list[int | tuple[Rate, ...]] = [seats, rates]
-    new = [Override(each, is_ceiling, "", seconds) for each in values if each]
+    new = [Override(value, is_ceiling, "", seconds) for value in values if value]
     what = f"each lock of {name}" if is_wildcard(key) else short(key)
-    for each in new:
+    for override in new:
         confirm(
             ctx,
-            f"Set the {kind_of(each)} of {what} to {amount(each.value, is_ceiling)} instead of "
-            f"{_replaced(before, each)}, {until(seconds)}",
+            f"Set the {kind_of(override)} of {what} to {amount(override.value, is_ceiling)} "
+            f"instead of {_replaced(before, override)}, {until(seconds)}",
         )
     if ctx.obj.quiet:
         return
     if is_ceiling:
-        confirm(ctx, *(line for each in new for line in _on_ceiling(before.tasks, each)))
+        confirm(ctx, *(line for override in new for line in _on_ceiling(before.tasks, override)))
     if is_wildcard(key):
-        confirm(ctx, *sharing(app, name), *_of_single_locks(locks, name, new))
+        confirm(ctx, *describe_sharing(app, name), *_of_single_locks(locks, name, new))
     elif not before.is_in_use:
         hint = 'If you expected it to be, check the arguments: 7 and "7" are different locks'
         confirm(ctx, with_details("This lock is not in use at the moment", hint))
@@ -195,18 +195,18 @@ def _set(
     confirm(ctx, *_on_workers(app, name, given["timeout"]))
 
 
-def _replaced(before: SeenLock, new: Override) -> str:
+def _replaced(before: LockSnapshot, new: Override) -> str:
     """What applied until now: an earlier override, or what the lock's runs or tasks say."""
     kind = kind_of(new)
-    for each in before.overrides:
-        if kind_of(each) == kind:
-            return f"{amount(each.value, each.is_ceiling)} (set by {each.set_by})"
+    for override in before.overrides:
+        if kind_of(override) == kind:
+            return f"{amount(override.value, override.is_ceiling)} (set by {override.set_by})"
     if kind == "limit" and before.seats:
         return amount(before.limit)
     if kind != "limit" and before.limits.rates:
-        return amount(tuple(each.rate for each in before.limits.rates))
-    own = (_own(each, new) for each in before.tasks)
-    said = (f"each call's own {kind}" if each is None else amount(each) for each in own)
+        return amount(tuple(use.rate for use in before.limits.rates))
+    own = (_own(task, new) for task in before.tasks)
+    said = (f"each call's own {kind}" if value is None else amount(value) for value in own)
     return " or ".join(dict.fromkeys(said)) or f"its own {kind}"
 
 
@@ -219,14 +219,14 @@ def _own(task: LockOptions, override: Override) -> int | tuple[Rate, ...] | None
 
 def _on_ceiling(tasks: Sequence[LockOptions], ceiling: Override) -> Iterator[str]:
     """A line if the operator may have meant to raise something, which a ceiling never does."""
-    kind, own = kind_of(ceiling), [_own(each, ceiling) for each in tasks]
+    kind, own = kind_of(ceiling), [_own(task, ceiling) for task in tasks]
     ceiling_only = (
         "An override for a whole task is only an upper bound. To raise values, add --raise"
     )
-    if own and all(each and _keeps_within(each, ceiling.value) for each in own):
+    if own and all(value and _keeps_within(value, ceiling.value) for value in own):
         fact = f"The new {kind} has no effect, because the task's own {kind} is not higher"
         yield with_details(fact, ceiling_only)
-    elif any(each is None or (each and _pace(each) < _pace(ceiling.value)) for each in own):
+    elif any(value is None or (value and _pace(value) < _pace(ceiling.value)) for value in own):
         yield with_details(f"Calls that have a lower {kind} will keep it", ceiling_only)
 
 
@@ -239,24 +239,24 @@ def _keeps_within(own: int | tuple[Rate, ...], ceiling: int | tuple[Rate, ...]) 
 
 def _pace(value: int | tuple[Rate, ...]) -> float:
     """A limit, or the starts a second that rates allow in the long run."""
-    return value if isinstance(value, int) else min(each.starts / each.period for each in value)
+    return value if isinstance(value, int) else min(rate.starts / rate.period for rate in value)
 
 
 def _of_single_locks(locks: Locks, name: str, like: Sequence[Override] = ()) -> list[str]:
     """Lines on the overrides of single locks of this name; with ``like``, only of those kinds."""
-    keys = (each.key for each in locks._statuses() if name_and_digest(each.key)[0] == name)
-    found = with_limits(locks, [SeenLock(key, None) for key in keys if not is_wildcard(key)])
-    kinds = {kind_of(each) for each in like}
+    keys = (status.key for status in locks._statuses() if name_and_digest(status.key)[0] == name)
+    found = with_limits(locks, [LockSnapshot(key, None) for key in keys if not is_wildcard(key)])
+    kinds = {kind_of(override) for override in like}
     own = [
-        each
-        for each in found
+        status
+        for status in found
         if any(
-            not one.is_of_task and (not kinds or kind_of(one) in kinds) for one in each.overrides
+            not one.is_of_task and (not kinds or kind_of(one) in kinds) for one in status.overrides
         )
     ]
     if not own:
         return []
-    lines = said_of_overrides(own[:MOST_NAMED], of_task=False)
+    lines = describe_overrides(own[:MOST_NAMED], of_task=False)
     if len(own) > MOST_NAMED:
         lines.append(remedy("To see the others", singleton_command("list", "--task", name)))
     count = "1 lock keeps its" if len(own) == 1 else f"{len(own)} locks keep their"
@@ -284,8 +284,8 @@ def _on_workers(app: Any, name: str, seconds: float) -> Iterator[str]:
     if setups is None:
         yield no_worker_checked(app, "override")
     else:
-        older = [w for w, each in setups.items() if "overrides" not in each.get("knows", ())]
-        yield from ignored_by(sorted(older), "this override")
+        older = [w for w, setup in setups.items() if "overrides" not in setup.get("knows", ())]
+        yield from warn_if_ignored(sorted(older), "this override")
 
 
 def _reset(ctx: click.Context, key: str) -> None:
@@ -295,11 +295,11 @@ def _reset(ctx: click.Context, key: str) -> None:
     if is_wildcard(key):
         what, staying = f"all locks of {name}", _of_single_locks(locks, name)
     else:
-        what, staying = short(key), said_of_overrides([look_at(locks, key)])
+        what, staying = short(key), describe_overrides([lock_snapshot(locks, key)])
         if staying:
             staying.append(
                 remedy("To remove that override", singleton_command("limit", name, "--reset"))
             )
     if not is_reset:
-        raise end_with_no(f"There is no override for {what}", *staying)
+        raise command_error(f"There is no override for {what}", *staying)
     confirm(ctx, f"Removed the override for {what}", *staying)

@@ -9,24 +9,24 @@ import click
 
 from ..inspection import Locks
 from ..locking.keys import is_wildcard, name_and_digest
-from ..views import SeenLock
-from .common import Verb, arguments_of, as_json, more_queues, timeout
+from ..views import LockSnapshot
+from .common import Subcommand, as_json, fetch_arguments, more_queues, timeout
 from .fleet import why_locks_may_be_elsewhere
 from .layout import escaped, plural
 from .liveness import BY_RENEWALS, RunStates, is_alive
-from .lookup import names_meant
+from .lookup import matching_names
 from .output import (
     age,
     amount,
-    said_of_overrides,
-    said_of_task,
-    say,
-    say_guess,
-    say_json,
+    describe_overrides,
+    describe_task,
+    echo,
+    echo_guess,
+    echo_json,
 )
 from .parsing import duration, names_like
-from .rows import all_locks, cells_of, colour_of, oldest_first, rate_cells, troubled_first
-from .tables import Column, cut_middle, cut_start, say_table
+from .rows import all_locks, oldest_first, rate_cells, row_cells, row_colour, troubled_first
+from .tables import Column, cut_middle, cut_start, echo_table
 
 #: The states from the store, and "dead", derived from workers' answers and missed renewals.
 STATES = (
@@ -67,7 +67,7 @@ class _State(click.Choice):  # type: ignore[type-arg]
 
 @click.command(
     "list",
-    cls=Verb,
+    cls=Subcommand,
     short_help="List the locks that are in use.",
     needs_workers="What the workers are running, with which arguments, and whether they use this "
     f"lock store\n{BY_RENEWALS}",
@@ -120,43 +120,43 @@ def list_(
     del filters["queues"]  # no filter: the app knows these queues by now
     every, partly_paused = all_locks(Locks(app))
     for pause in partly_paused:
-        ctx.obj.error(escaped(said_of_task(pause)))
-    rows = list(_filtered(ctx, [one for each in every for one in each.per_holder()], **filters))
+        ctx.obj.error(escaped(describe_task(pause)))
+    rows = list(_filtered(ctx, [one for status in every for one in status.per_holder()], **filters))
     found = _by_lock(rows)
     asked = found if filters["state"] == "dead" else found[:limit]
-    states = RunStates.of_all_holders(app, [each[0] for each in asked], timeout)
+    states = RunStates.of_all_holders(app, [group[0] for group in asked], timeout)
     if filters["state"] == "dead":
-        found = _by_lock([each for each in rows if is_alive(states.of(each)) is False])
+        found = _by_lock([row for row in rows if is_alive(states.of(row)) is False])
     shown = found[:limit]
-    holders = [holder for each in shown for holder in each[0].holders]
-    arguments = arguments_of(app, holders, timeout) if with_args else None
+    holders = [holder for group in shown for holder in group[0].holders]
+    arguments = fetch_arguments(app, holders, timeout) if with_args else None
     if is_json:
-        say_json(ctx, [_data(each[0], states, arguments) for each in shown])
+        echo_json(ctx, [_data(group[0], states, arguments) for group in shown])
         return
     if shown:
-        _say_rows(ctx, shown, states, arguments)
+        _echo_rows(ctx, shown, states, arguments)
         if not ctx.obj.quiet:
-            say(ctx, *said_of_overrides(each[0] for each in shown))
+            echo(ctx, *describe_overrides(group[0] for group in shown))
     elif every and not ctx.obj.quiet:
-        say(ctx, f"No locks match these filters ({len(every)} in use)")
+        echo(ctx, f"No locks match these filters ({len(every)} in use)")
     elif not ctx.obj.quiet:
-        say(ctx, f"No locks in {Locks(app).place}", *why_locks_may_be_elsewhere(app, timeout))
+        echo(ctx, f"No locks in {Locks(app).place}", *why_locks_may_be_elsewhere(app, timeout))
     if len(found) > limit and not ctx.obj.quiet:
         more = plural(len(found) - limit, "more lock")
         ctx.obj.error(f"{more} not shown. Pass --limit {len(found)} to see all of them")
 
 
-def _by_lock(rows: Sequence[SeenLock]) -> list[list[SeenLock]]:
+def _by_lock(rows: Sequence[LockSnapshot]) -> list[list[LockSnapshot]]:
     """The rows of each lock. The oldest lock comes first, and so does its oldest holder."""
-    by_key: dict[str, list[SeenLock]] = {}
+    by_key: dict[str, list[LockSnapshot]] = {}
     for row in sorted(rows, key=oldest_first):
         by_key.setdefault(row.key, []).append(row)
     return list(by_key.values())
 
 
-def _say_rows(
+def _echo_rows(
     ctx: click.Context,
-    by_lock: Sequence[Sequence[SeenLock]],
+    by_lock: Sequence[Sequence[LockSnapshot]],
     states: RunStates,
     arguments: Mapping[str, str] | None,
 ) -> None:
@@ -182,40 +182,40 @@ def _say_rows(
                 more.append(f"{flow.running} running, {flow.queued} queued" if flow else "-")
             if arguments is not None:
                 more.append(_arguments(row, arguments) or "-")
-            cells.append((*cells_of(row, states), *more))
-            colours.append(colour_of(row, states))
-    say_table(ctx, columns, cells, colours)
+            cells.append((*row_cells(row, states), *more))
+            colours.append(row_colour(row, states))
+    echo_table(ctx, columns, cells, colours)
 
 
 def _filtered(
     ctx: click.Context,
-    found: Sequence[SeenLock],
+    found: Sequence[LockSnapshot],
     task: str | None,
     worker: str | None,
     state: str | None,
     older_than: float | None,
-) -> Iterator[SeenLock]:
+) -> Iterator[LockSnapshot]:
     """The rows that pass the filters of ``list``, each ``None`` if it was not given.
 
     The state "dead" filters nothing here: the caller has to ask the workers for that.
     """
-    names = {name_and_digest(each.key)[0] for each in found}
+    names = {name_and_digest(status.key)[0] for status in found}
     wanted_names = _meant(ctx, task, names, _lock_name(ctx.obj.app, task, names))
-    workers = {one for each in found for one in each.workers}
+    workers = {one for status in found for one in status.workers}
     wanted_workers = _meant(ctx, worker, workers, worker)
-    for each in found:
-        holder = each.holder or each.pause
-        states = {one.state for one in (each.holder, each.pause) if one}
-        states |= {"rate_limited"} if each.is_rate_limited else set()
-        states |= {"workflow"} if each.workflow else set()
-        states = states or {"limited" if is_wildcard(each.key) else "free"}
+    for status in found:
+        holder = status.holder or status.pause
+        states = {one.state for one in (status.holder, status.pause) if one}
+        states |= {"rate_limited"} if status.is_rate_limited else set()
+        states |= {"workflow"} if status.workflow else set()
+        states = states or {"limited" if is_wildcard(status.key) else "free"}
         if (
-            (wanted_names is None or name_and_digest(each.key)[0] in wanted_names)
-            and (wanted_workers is None or any(one in wanted_workers for one in each.workers))
+            (wanted_names is None or name_and_digest(status.key)[0] in wanted_names)
+            and (wanted_workers is None or any(one in wanted_workers for one in status.workers))
             and (state in (None, "dead") or state in states)
             and (older_than is None or (holder is not None and age(holder.since) > older_than))
         ):
-            yield each
+            yield status
 
 
 def _meant(
@@ -231,18 +231,18 @@ def _meant(
         return [exact]
     meant = names_like(typed, sorted(known))
     if meant:
-        say_guess(ctx, typed, ", ".join(meant))
+        echo_guess(ctx, typed, ", ".join(meant))
     return meant
 
 
 def _lock_name(app: Any, typed: str | None, in_use: set[str]) -> str | None:
     """The lock name that the user means; what was typed if that is not just one."""
-    meant = set(names_meant(app, typed, in_use, any_part=True).values()) if typed else set()
+    meant = set(matching_names(app, typed, in_use, any_part=True).values()) if typed else set()
     return meant.pop() if len(meant) == 1 else typed
 
 
 def _data(
-    status: SeenLock, states: RunStates, arguments: Mapping[str, str] | None
+    status: LockSnapshot, states: RunStates, arguments: Mapping[str, str] | None
 ) -> dict[str, Any]:
     """One lock for ``list --json``. ``arguments`` are by task id; ``None`` without ``--args``."""
     data = states.as_data(status)
@@ -253,6 +253,6 @@ def _data(
     return data
 
 
-def _arguments(status: SeenLock, arguments: Mapping[str, str]) -> str | None:
+def _arguments(status: LockSnapshot, arguments: Mapping[str, str]) -> str | None:
     """The arguments of the holder's run, as text; ``None`` if no worker has reported any."""
     return arguments.get(status.holder.task_id) if status.holder else None

@@ -14,12 +14,12 @@ from ..inspection import Locks
 from ..locking.keys import name_and_digest
 from ..locking.stores.workflows import WorkflowStatus
 from ..options.parsing import named_lock_options
-from ..views import SeenLock
+from ..views import LockSnapshot
 from ..worker.remote_command import why_no_remote_control
 from ..worker.startup_warnings import tasks_that_lock
 from .common import ask_workers
 from .layout import lines
-from .output import as_data, said_of_steps, span
+from .output import as_data, describe_steps, span
 from .workflows import WAITS, find_queued_steps
 
 #: What may be known of a run: it is alive; its worker is dead; its worker does not answer, and may
@@ -30,7 +30,7 @@ RENEWS = "renews"
 #: A lock is renewed after a third of its ttl. If less than this part is left, a renewal was missed.
 RENEWED = 0.55
 #: Seconds between two looks at a lock whose worker does not answer.
-LOOK_EVERY = 0.5
+POLL_INTERVAL = 0.5
 #: What a command adds if it cannot ask the workers whether the holders are alive.
 BY_RENEWALS = "A holder counts as alive as long as it keeps renewing its lock"
 
@@ -44,7 +44,7 @@ class RunStates:
         seconds: How long workers have to answer.
     """
 
-    def __init__(self, app: Any, found: Iterable[SeenLock], seconds: float) -> None:
+    def __init__(self, app: Any, found: Iterable[LockSnapshot], seconds: float) -> None:
         self._app = app
         #: Lock name → the ttls of the tasks that have it.
         self._ttls: dict[str, list[float]] = {}
@@ -52,10 +52,14 @@ class RunStates:
             options = task._singleton_options
             self._ttls.setdefault(options.lock_name, []).append(options.lock_ttl)
         found, began_at = list(found), time.monotonic()
-        runs = [each for each in found if not each.workflow or each.workflow.is_first_run_on]
-        holders = [each.holder for each in runs if each.holder and each.holder.state == "held"]
-        asked = [each for each in holders if each.task_id]
-        workers, ids = [each.worker for each in asked], [each.task_id for each in asked]
+        runs = [
+            status for status in found if not status.workflow or status.workflow.is_first_run_on
+        ]
+        holders = [
+            status.holder for status in runs if status.holder and status.holder.state == "held"
+        ]
+        asked = [holder for holder in holders if holder.task_id]
+        workers, ids = [holder.worker for holder in asked], [holder.task_id for holder in asked]
         self._answers: dict[str, Any] = {}
         self._revoked: dict[str, Any] = {}
         self._has_asked, self._can_ask = True, not why_no_remote_control(app)
@@ -64,49 +68,53 @@ class RunStates:
                 self._answers = ask_workers(app, "query_task", seconds, workers, ids=ids)
                 # Celery forgets a run as soon as it has sent it the signal of "terminate", although
                 # the run may survive that.
-                in_doubt = [each.worker for each in asked if self._is_denied(each)]
+                in_doubt = [holder.worker for holder in asked if self._is_denied(holder)]
                 self._revoked = ask_workers(app, "revoked", seconds, in_doubt)
             except CeleryCommandException:  # without the broker, the store still shows the holders
                 self._has_asked = False
         #: Key and holder of a workflow in which nothing ran → its state, and the reason for that.
         self._findings: dict[tuple[str, Holder | None], tuple[str, str]] = {}
-        if idle := [each for each in found if each.workflow and self.of(each) in (DEAD, GONE)]:
+        if idle := [
+            status for status in found if status.workflow and self.of(status) in (DEAD, GONE)
+        ]:
             self._look_for_steps(idle, seconds, began_at)
 
-    def _look_for_steps(self, idle: list[SeenLock], seconds: float, began_at: float) -> None:
+    def _look_for_steps(self, idle: list[LockSnapshot], seconds: float, began_at: float) -> None:
         """Look for signs of life of the workflows in which nothing runs."""
-        queued = [each for each in idle if each.workflow and each.workflow.queued]
+        queued = [status for status in idle if status.workflow and status.workflow.queued]
         try:
             findings = list(find_queued_steps(self._app, queued, seconds)) if queued else []
         except CeleryCommandException:
             text = "Could not look for its queued steps, because the broker is unreachable"
-            findings = [(each, UNKNOWN, text) for each in queued]
-        self._findings = {(each.key, each.holder): (state, text) for each, state, text in findings}
+            findings = [(flow, UNKNOWN, text) for flow in queued]
+        self._findings = {
+            (status.key, status.holder): (state, text) for status, state, text in findings
+        }
         # The store may have been read between two steps, or just before the first run ended.
-        keys, passed = list({each.key for each in idle}), time.monotonic() - began_at
+        keys, passed = list({status.key for status in idle}), time.monotonic() - began_at
         latest = dict(zip(keys, Locks(self._app).workflows(keys), strict=True))
-        for each in idle:
-            then, now = each.workflow, each._replace(workflows=latest[each.key]).workflow
+        for status in idle:
+            then, now = status.workflow, status._replace(workflows=latest[status.key]).workflow
             if then and (now is None or _has_moved(then, now, passed)):
-                self._findings[each.key, each.holder] = RUNS, ""
+                self._findings[status.key, status.holder] = RUNS, ""
 
     def _is_denied(self, holder: Holder) -> bool:
         """Whether the holder's worker has answered that it does not know this run."""
         return holder.worker in self._answers and holder.task_id not in self._answers[holder.worker]
 
     @classmethod
-    def of_all_holders(cls, app: Any, found: Iterable[SeenLock], seconds: float) -> RunStates:
+    def of_all_holders(cls, app: Any, found: Iterable[LockSnapshot], seconds: float) -> RunStates:
         """Ask about each holder of these locks."""
-        return cls(app, [one for each in found for one in each.per_holder()], seconds)
+        return cls(app, [one for status in found for one in status.per_holder()], seconds)
 
-    def as_data(self, status: SeenLock) -> dict[str, Any]:
+    def as_data(self, status: LockSnapshot) -> dict[str, Any]:
         """A lock for the JSON output, with ``is_alive`` for each holder."""
         data = as_data(status)
-        for holder, each in zip(data["holders"], status.per_holder(), strict=False):
-            holder["is_alive"] = is_alive(self.of(each))
+        for holder, row in zip(data["holders"], status.per_holder(), strict=False):
+            holder["is_alive"] = is_alive(self.of(row))
         return {**data, "is_alive": is_alive(self.of(status))}
 
-    def of(self, status: SeenLock) -> str:
+    def of(self, status: LockSnapshot) -> str:
         """Whether the lock's holder still runs; empty unless the lock's state is ``"held"``.
 
         If its worker has answered: ``RUNS`` or ``GONE``. Otherwise ``DEAD`` if a renewal was
@@ -127,7 +135,7 @@ class RunStates:
         first = self._of_run(status) if flow.is_first_run_on else GONE
         return first if first == RUNS or (first != GONE and has_heartbeat) else DEAD
 
-    def _of_run(self, status: SeenLock) -> str:
+    def _of_run(self, status: LockSnapshot) -> str:
         """As :meth:`of`, for an ordinary run, or the first run of a workflow."""
         holder = status.holder
         if holder is None or holder.state != "held":
@@ -144,19 +152,19 @@ class RunStates:
             return RENEWS
         return SILENT if self._has_asked else UNKNOWN
 
-    def said_of(self, status: SeenLock) -> str:
+    def describe(self, status: LockSnapshot) -> str:
         """Whether the holder is still running, one fact a line. For a workflow, also its steps."""
         run_state, flow = self.of(status), status.workflow
         if not (flow and status.holder):
-            return said_of(run_state, status)
-        parts, name = [said_of_steps(flow)], (status.key, status.holder)
+            return describe(run_state, status)
+        parts, name = [describe_steps(flow)], (status.key, status.holder)
         if flow.is_first_run_on:
             began = f"Its first task started on {status.holder.worker} (pid {status.holder.pid})"
             parts.insert(0, f"{began} and has not reported finishing")
         if flow.is_interrupted:
             parts.append("A newer call has interrupted it, so no more steps will start")
         if not (flow.running or flow.queued):
-            parts.append(said_of(run_state, status))
+            parts.append(describe(run_state, status))
         elif run_state == SILENT:
             parts.append("The worker running its first task is not responding")
         elif run_state not in (RUNS, RENEWS):
@@ -172,7 +180,7 @@ class RunStates:
                 )
         return lines(*parts)
 
-    def watched(self, status: SeenLock, look: Callable[[], SeenLock]) -> str:
+    def watched(self, status: LockSnapshot, look: Callable[[], LockSnapshot]) -> str:
         """The state of the holder's run. If its worker does not say, poll the lock for up to a ttl.
 
         A renewal then means ``RUNS``, and a missed one ``DEAD``. Empty if the run has the lock no
@@ -187,7 +195,7 @@ class RunStates:
         """
         give_up_at = time.monotonic() + _left(status) * (1 if self._can_ask else 1 - RENEWED)
         while (self.of(status) == SILENT or not self._can_ask) and time.monotonic() < give_up_at:
-            time.sleep(min(LOOK_EVERY, _left(status) / 20))  # or a short ttl hides its renewals
+            time.sleep(min(POLL_INTERVAL, _left(status) / 20))  # or a short ttl hides its renewals
             latest = look()
             if latest.holder != status.holder:
                 return ""
@@ -196,7 +204,7 @@ class RunStates:
             status = latest
         return self.of(status) if self._can_ask else DEAD
 
-    def _has_missed(self, status: SeenLock) -> bool:
+    def _has_missed(self, status: LockSnapshot) -> bool:
         """Whether a renewal of the lock is overdue; false if no task here gives its ttl.
 
         The store does not know the holder's ttl. Assume the shortest that it can have, or a holder
@@ -218,7 +226,7 @@ def _has_moved(then: WorkflowStatus, now: WorkflowStatus, seconds: float) -> boo
     return now.idle_for < then.idle_for + seconds - 0.002  # the store counts whole ms
 
 
-def _left(status: SeenLock) -> float:
+def _left(status: LockSnapshot) -> float:
     """Seconds until the lock expires unless it is renewed; 0.0 if it has no holder."""
     return (status.holder and status.holder.ttl_left) or 0.0
 
@@ -228,7 +236,7 @@ def is_alive(run_state: str) -> bool | None:
     return {RUNS: True, RENEWS: True, WAITS: True, DEAD: False, GONE: False}.get(run_state)
 
 
-def said_of(run_state: str, status: SeenLock) -> str:
+def describe(run_state: str, status: LockSnapshot) -> str:
     """What is wrong with the holder, one fact a line; empty if it is alive or nothing is known."""
     left, what = span(_left(status)), "its seat" if status.is_shared else "the lock"
     return {

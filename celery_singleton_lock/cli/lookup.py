@@ -11,7 +11,7 @@ import click
 
 from ..app.task_pauses import TaskPauses
 from ..errors import Holder
-from ..escaping import bare, plain
+from ..escaping import escape, strip_quotes
 from ..inspection import Locks
 from ..locking.keys import (
     is_wildcard,
@@ -22,11 +22,11 @@ from ..locking.keys import (
     wildcard_keys,
 )
 from ..locking.stores.base import LockStatus
-from ..views import SeenLock, with_seats
+from ..views import LockSnapshot, with_seats
 from ..worker.startup_warnings import tasks_that_lock
-from .common import end_with_no
+from .common import command_error
 from .layout import lines, remedy, singleton_command
-from .output import SHOWN, has_been, is_in_queue, short
+from .output import SHOWN, describe_tenure, is_in_queue, short
 from .parsing import names_like, task_ids
 
 #: How many locks an error names at most, if several may be meant.
@@ -39,7 +39,7 @@ _UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 SHORTEST_PART = 4
 
 
-def names_meant(
+def matching_names(
     app: Any, typed: str, in_use: Iterable[str], any_part: bool = False
 ) -> dict[str, str]:
     """The task names and lock names that a text may mean, each with its lock name.
@@ -52,34 +52,34 @@ def names_meant(
         in_use: The lock names that the store has now. Manual locks are known only from there.
         any_part: Whether any part of a name will do as well, which suits verbs that change nothing.
     """
-    by_task = {each.name: each._singleton_options.lock_name for each in tasks_that_lock(app)}
+    by_task = {task.name: task._singleton_options.lock_name for task in tasks_that_lock(app)}
     known = {name: name for name in sorted({*in_use, *by_task.values()})} | by_task
-    text = typed if typed in known else bare(typed).removesuffix(".")
+    text = typed if typed in known else strip_quotes(typed).removesuffix(".")
     ending = re.compile(rf"(^|\.){re.escape(text)}$", re.IGNORECASE)
     meant = names_like(text, known)
-    return {each: known[each] for each in sorted(meant) if any_part or ending.search(each)}
+    return {name: known[name] for name in sorted(meant) if any_part or ending.search(name)}
 
 
 def only_lock_name(typed: str, meant: dict[str, str]) -> str | None:
-    """The lock name in an answer of :func:`names_meant`; ``None`` if that is empty.
+    """The lock name in an answer of :func:`matching_names`; ``None`` if that is empty.
 
     Raises:
         click.UsageError: There are several.
     """
     if len(set(meant.values())) > 1:
-        raise click.UsageError(plain(said_of_several(typed, meant)))
+        raise click.UsageError(escape(describe_several(typed, meant)))
     return next(iter(meant.values()), None)
 
 
-def said_of_several(typed: str, meant: Iterable[str]) -> str:
+def describe_several(typed: str, meant: Iterable[str]) -> str:
     """The error message for a name that fits several tasks or locks."""
     return f"{typed} matches several names: {', '.join(meant)}. Pass the full name"
 
 
-def held_by(app: Any, typed: str) -> tuple[str, str | None]:
+def find_held_lock(app: Any, typed: str) -> tuple[str, str | None]:
     """The key of the only lock in use that a text matches, and a task id if it names a holder.
 
-    Beside all that :func:`key_of` takes, that is the task id of a holder, and the beginning of an
+    Beside all that :func:`find_key` takes, that is the task id of a holder, and the beginning of an
     id or a key. A task name is not enough, because which lock it means changes by the second.
 
     Raises:
@@ -87,10 +87,10 @@ def held_by(app: Any, typed: str) -> tuple[str, str | None]:
     """
     locks = Locks(app)
     try:
-        return key_of(locks, typed), None
+        return find_key(locks, typed), None
     except click.ClickException as error:
         is_usage_error = isinstance(error, click.UsageError)
-        held = with_seats(locks, (each for each in locks if each.holder))
+        held = with_seats(locks, (status for status in locks if status.holder))
         matches = _with_id(typed, held) or list(_with_part(app, typed, held))
         if not matches:
             raise
@@ -102,36 +102,40 @@ def held_by(app: Any, typed: str) -> tuple[str, str | None]:
     )
     text = lines(f"Not released: {typed} has {len(matches)} matches. Pass one of these:", *choices)
     # Scripts rely on the exit code: 2 if the text is not the name of one lock.
-    raise click.UsageError(text) if is_usage_error else end_with_no(text)
+    raise click.UsageError(text) if is_usage_error else command_error(text)
 
 
-def _with_id(typed: str, held: Sequence[SeenLock]) -> list[tuple[str, str | None]]:
+def _with_id(typed: str, held: Sequence[LockSnapshot]) -> list[tuple[str, str | None]]:
     """The lock key and task id of each holder whose whole id is in the text."""
     # A text with a lock in it is about that lock, even if it also names a run that has another.
     ids = [typed] if _WITH_NAME.search(typed) else task_ids(typed)
-    holders = [(each.key, one.task_id) for each in held for one in each.holders if one.task_id]
-    exact = [each for each in holders if each[1] == typed]
-    return [*(exact or (each for each in holders if each[1] in ids))]
+    holders = [
+        (status.key, one.task_id) for status in held for one in status.holders if one.task_id
+    ]
+    exact = [pair for pair in holders if pair[1] == typed]
+    return [*(exact or (pair for pair in holders if pair[1] in ids))]
 
 
-def _with_part(app: Any, typed: str, held: Sequence[SeenLock]) -> Iterator[tuple[str, str | None]]:
+def _with_part(
+    app: Any, typed: str, held: Sequence[LockSnapshot]
+) -> Iterator[tuple[str, str | None]]:
     """The locks whose key begins with the text, and the holders whose id does."""
-    text = bare(typed).removesuffix("\u2026").rstrip(".")
-    in_use = {name_and_digest(each.key)[0] for each in held}
+    text = strip_quotes(typed).removesuffix("\u2026").rstrip(".")
+    in_use = {name_and_digest(status.key)[0] for status in held}
     before, _, begin = text.rpartition(":")
-    names = names_meant(app, before.removeprefix("queued:"), in_use).values()
-    for each in held:
-        name, digest = name_and_digest(each.key)
+    names = matching_names(app, before.removeprefix("queued:"), in_use).values()
+    for status in held:
+        name, digest = name_and_digest(status.key)
         is_short_form = (
             (not before or name in names)
-            and is_in_queue(each.key) == before.startswith("queued:")
+            and is_in_queue(status.key) == before.startswith("queued:")
             and digest.startswith(begin)
         )
-        is_cut_key = each.key.startswith(text) and len(text) > len(each.key) - len(digest)
+        is_cut_key = status.key.startswith(text) and len(text) > len(status.key) - len(digest)
         if len(begin) >= SHORTEST_PART and (is_short_form or is_cut_key):
-            yield each.key, None
+            yield status.key, None
         else:
-            yield from ((each.key, one.task_id) for one in each.holders if _begins(one, typed))
+            yield from ((status.key, one.task_id) for one in status.holders if _begins(one, typed))
 
 
 def _begins(holder: Holder, typed: str) -> bool:
@@ -139,21 +143,21 @@ def _begins(holder: Holder, typed: str) -> bool:
 
     Without an ellipsis, only UUIDs count: ``order-1`` is another run than ``order-12``.
     """
-    start, is_cut, end = bare(typed).replace("...", "\u2026").partition("\u2026")
+    start, is_cut, end = strip_quotes(typed).replace("...", "\u2026").partition("\u2026")
     is_enough = is_cut or (len(start) >= SHORTEST_PART and _UUID.fullmatch(holder.task_id))
-    task_id = plain(holder.task_id)
+    task_id = escape(holder.task_id)
     return bool(start and is_enough) and task_id.startswith(start) and task_id.endswith(end)
 
 
-def key_of(locks: Locks, typed: str) -> str:
+def find_key(locks: Locks, typed: str) -> str:
     """The key of the only lock that a text names: as a list shows it, a log line, or redis-cli.
 
     Raises:
         CeleryCommandException, click.UsageError: It names none, or several. They are listed.
     """
     # Also the idle locks of a paused task, which an earlier list may have shown.
-    found = [each for each in locks._statuses() if not is_wildcard(each.key)]
-    named = named_in(typed, found, locks.key_prefix)
+    found = [status for status in locks._statuses() if not is_wildcard(status.key)]
+    named = match_locks(typed, found, locks.key_prefix)
     free_key = None if named else _free_lock(typed, locks.key_prefix, found)
     if free_key:
         return free_key
@@ -163,32 +167,32 @@ def key_of(locks: Locks, typed: str) -> str:
     # Exit code 1 if the text names several locks, or looks like the "name:digest" of a free one.
     # Anything else is a usage error, also what begins like a whole key: a valid one returned above.
     if named or (
-        ":" in bare(typed, has_end=True) and not typed.startswith(f"{locks.key_prefix}{{")
+        ":" in strip_quotes(typed, has_end=True) and not typed.startswith(f"{locks.key_prefix}{{")
     ):
-        raise end_with_no(message)
+        raise command_error(message)
     raise click.UsageError(message)
 
 
-def lock_name_in(app: Any, typed: str) -> str | None:
+def find_lock_name(app: Any, typed: str) -> str | None:
     """The lock name, if a text names a whole task: by a name, or as ``list`` shows its pause."""
     pauses = TaskPauses(app)
-    in_row = re.match(r"(\u2026|\.\.\.)?(.+):\*(?: .*)?$", bare(typed))
+    in_row = re.match(r"(\u2026|\.\.\.)?(.+):\*(?: .*)?$", strip_quotes(typed))
     if not in_row:
-        return pauses.lock_name_of(typed)
+        return pauses.resolve_lock_name(typed)
     is_cut, name = in_row.groups()
-    meant = [each for each in pauses.lock_names() if each.endswith(name)] if is_cut else [name]
-    return pauses.lock_name_of(f"{meant[0]}:*") if len(meant) == 1 else None
+    meant = [known for known in pauses.lock_names() if known.endswith(name)] if is_cut else [name]
+    return pauses.resolve_lock_name(f"{meant[0]}:*") if len(meant) == 1 else None
 
 
 def key_or_wildcard(app: Any, typed: str) -> str:
     """The key of the lock that a text names. For a whole task, a key with the digest ``*``."""
     locks = Locks(app)
-    if name := lock_name_in(app, typed):
+    if name := find_lock_name(app, typed):
         return wildcard_keys(locks.key_prefix, name)[0]
     try:
-        return key_of(locks, typed)
+        return find_key(locks, typed)
     except click.ClickException as error:
-        meant = names_meant(app, typed, TaskPauses(app).lock_names())
+        meant = matching_names(app, typed, TaskPauses(app).lock_names())
         if name := only_lock_name(typed, meant):
             return wildcard_keys(locks.key_prefix, name)[0]
         if not isinstance(error, click.UsageError):
@@ -198,14 +202,14 @@ def key_or_wildcard(app: Any, typed: str) -> str:
         raise click.UsageError(text) from error
 
 
-def sharing(app: Any, name: str) -> Iterator[str]:
+def describe_sharing(app: Any, name: str) -> Iterator[str]:
     """A line with the tasks that have this lock name, unless it is only the task of that name."""
-    tasks = [each.task_name for each in TaskPauses(app).tasks_of(name)]
+    tasks = [task.task_name for task in TaskPauses(app).tasks_with_lock_name(name)]
     if tasks and tasks != [name]:
         yield f"This applies to all tasks that share this lock_name: {', '.join(tasks)}"
 
 
-def holder_of(status: SeenLock, typed: str | None) -> Holder:
+def choose_holder(status: LockSnapshot, typed: str | None) -> Holder:
     """The holder that ``--holder`` names; without that option, the only one.
 
     Raises:
@@ -213,7 +217,7 @@ def holder_of(status: SeenLock, typed: str | None) -> Holder:
     """
     lock, holders = short(status.key), status.holders
     if not holders:
-        raise end_with_no(f"Nobody holds {lock}")
+        raise command_error(f"Nobody holds {lock}")
     meant = holders if typed is None else _holders_named(typed, holders)
     if len(meant) == 1:
         return meant[0]
@@ -221,30 +225,31 @@ def holder_of(status: SeenLock, typed: str | None) -> Holder:
     if typed is not None:
         fault = f"{typed!r} does not match exactly one holder of {lock}"
     choices = (
-        f"  --holder {shlex.quote(holder_name(each))}  ({has_been(each)})" for each in holders
+        f"  --holder {shlex.quote(holder_name(holder))}  ({describe_tenure(holder)})"
+        for holder in holders
     )
-    raise end_with_no(f"Not released: {fault}. Add one of these options:", *choices)
+    raise command_error(f"Not released: {fault}. Add one of these options:", *choices)
 
 
 def holder_name(holder: Holder) -> str:
     """Its task id. Holders of manual locks have none, and may share a process, but no lease."""
-    return plain(holder.task_id) or f"lease:{holder.fencing_token}"
+    return escape(holder.task_id) or f"lease:{holder.fencing_token}"
 
 
 def _holders_named(typed: str, holders: Sequence[Holder]) -> list[Holder]:
     """The holders that a text names in full, or as a narrow terminal has cut them."""
-    if exact := [each for each in holders if holder_name(each) == plain(typed)]:
+    if exact := [holder for holder in holders if holder_name(holder) == escape(typed)]:
         return exact
-    if cut := re.fullmatch(r"(.+)(?:\u2026|\.\.\.)", bare(typed)):
-        return [each for each in holders if holder_name(each).startswith(cut[1])]
+    if cut := re.fullmatch(r"(.+)(?:\u2026|\.\.\.)", strip_quotes(typed)):
+        return [holder for holder in holders if holder_name(holder).startswith(cut[1])]
     ids = task_ids(typed)
-    return [each for each in holders if holder_name(each) in ids or _begins(each, typed)]
+    return [holder for holder in holders if holder_name(holder) in ids or _begins(holder, typed)]
 
 
-def named_in(text: str, found: Sequence[LockStatus], prefix: str) -> list[LockStatus]:
+def match_locks(text: str, found: Sequence[LockStatus], prefix: str) -> list[LockStatus]:
     """The locks that a text names in full: by name and digest, or by the digest alone."""
     text = text.replace("\\{", "{").replace("\\}", "}")  # as redis-cli shows a key in a list
-    return [each for each in found if _is_named(each, text, prefix)]
+    return [status for status in found if _is_named(status, text, prefix)]
 
 
 def _is_named(status: LockStatus, text: str, prefix: str) -> bool:
@@ -261,19 +266,21 @@ def _is_named(status: LockStatus, text: str, prefix: str) -> bool:
         if not before.endswith(":"):
             return not is_in_queue(status.key)
         before = before[:-1]
-        for shown in {name, plain(name)}:
-            if before.endswith(shown) and _may_stand(before[: -len(shown)], status.key, prefix):
+        for shown in {name, escape(name)}:
+            if before.endswith(shown) and _fits_key_start(
+                before[: -len(shown)], status.key, prefix
+            ):
                 return True
         last = re.search(r"[^\s'\":]*$", before)  # perhaps the last part of a dotted name
         if last and last[0] and name.endswith(f".{last[0]}") and not is_in_queue(status.key):
             return True
         cut = re.search("(?:\u2026|\\.\\.\\.)([^\u2026\\s]+)$", before)  # cut by a narrow terminal
-        if cut and plain(name).endswith(cut[1]) and not is_in_queue(status.key):
+        if cut and escape(name).endswith(cut[1]) and not is_in_queue(status.key):
             return True
     return False
 
 
-def _may_stand(before: str, key: str, prefix: str) -> bool:
+def _fits_key_start(before: str, key: str, prefix: str) -> bool:
     """Whether ``before``, the text in front of a lock name, fits the lock with this key.
 
     If it ends like the start of a key (``singleton:{7}:1:``), that must be this key's start.
@@ -301,7 +308,7 @@ def _free_lock(typed: str, prefix: str, found: Sequence[LockStatus]) -> str | No
     ``None`` if that is no valid key of this app, or is probably a typo for one of ``found``, the
     locks that are in use.
     """
-    text = bare(typed, has_end=True)
+    text = strip_quotes(typed, has_end=True)
     if is_wildcard(text):
         return None
     # lock_told_by() returns its argument only if that has the form of a lock key of this app.
@@ -317,23 +324,23 @@ def _free_lock(typed: str, prefix: str, found: Sequence[LockStatus]) -> str | No
     rebuilt_key = named_lock_key(prefix, *name_and_digest(key))
     is_valid = key in (rebuilt_key, queued_key(rebuilt_key))
     begin = name_and_digest(key)[1][:SHOWN]  # a known lock that begins alike is probably meant
-    is_alone = not any(name_and_digest(each.key)[1].startswith(begin) for each in found)
+    is_alone = not any(name_and_digest(status.key)[1].startswith(begin) for status in found)
     return key if is_valid and is_alone else None
 
 
-def _like(typed: str, found: Sequence[SeenLock]) -> list[SeenLock]:
+def _like(typed: str, found: Sequence[LockSnapshot]) -> list[LockSnapshot]:
     """The locks to suggest if the text names none: those of that task id, or of a similar name."""
-    names = {name_and_digest(each.key)[0] for each in found}
-    text = bare(typed, has_end=True)
-    by_task_id = [each for each in found if any(one.task_id == text for one in each.holders)]
+    names = {name_and_digest(status.key)[0] for status in found}
+    text = strip_quotes(typed, has_end=True)
+    by_task_id = [status for status in found if any(one.task_id == text for one in status.holders)]
     if by_task_id:
         return by_task_id
     in_text = [name for name in names if name and name in text]
     meant = in_text or names_like(text, names) or names_like(text.rpartition(":")[0], names)
-    return [each for each in found if name_and_digest(each.key)[0] in meant]
+    return [status for status in found if name_and_digest(status.key)[0] in meant]
 
 
-def _candidates(typed: str, found: Sequence[LockStatus | SeenLock]) -> str:
+def _candidates(typed: str, found: Sequence[LockStatus | LockSnapshot]) -> str:
     """The error message for a text that does not name one lock, with ``found`` as suggestions."""
     if not found:
         return lines(
@@ -343,10 +350,12 @@ def _candidates(typed: str, found: Sequence[LockStatus | SeenLock]) -> str:
                 "To get the key of a free lock", singleton_command("holder", "TASK", "ARGUMENTS")
             ),
         )
-    named = [short(each.key) for each in found[:MOST_NAMED]]
+    named = [short(status.key) for status in found[:MOST_NAMED]]
     if len(set(named)) < len(named):  # two short forms are equal, so show whole keys
-        named = [each.key for each in found[:MOST_NAMED]]
+        named = [status.key for status in found[:MOST_NAMED]]
     if len(named) == 1:
-        return plain(f"{typed} does not identify a lock that is in use. Did you mean {named[0]}?")
+        return escape(f"{typed} does not identify a lock that is in use. Did you mean {named[0]}?")
     more = f" and {len(found) - MOST_NAMED} more" if len(found) > MOST_NAMED else ""
-    return f"{plain(typed)} does not identify one lock. Candidates: {plain(', '.join(named))}{more}"
+    return (
+        f"{escape(typed)} does not identify one lock. Candidates: {escape(', '.join(named))}{more}"
+    )

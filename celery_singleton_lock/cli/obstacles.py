@@ -10,7 +10,7 @@ import click
 from ..app.task_pauses import TaskPause, is_of_task
 from ..locking.keys import is_wildcard, name_and_digest
 from ..locking.stores.base import Waiter
-from ..views import SeenLock
+from ..views import LockSnapshot
 from ..worker.remote_command import COMMAND
 from .common import ask_workers
 from .layout import lines, plural, remedy, singleton_command, with_details
@@ -18,24 +18,24 @@ from .liveness import RunStates, is_alive
 from .lookup import MOST_NAMED
 from .output import (
     as_data,
-    counted,
-    has_been,
-    said_of_overrides,
-    said_of_rate,
-    said_of_steps,
-    said_of_task,
-    say,
-    say_json,
+    describe_overrides,
+    describe_rate,
+    describe_steps,
+    describe_task,
+    describe_tenure,
+    describe_waiting_count,
+    echo,
+    echo_json,
     seats_taken,
     short,
     task_pause_as_data,
 )
-from .waits import said_of_last
+from .waits import describe_last
 
 
 def print_locks(
     ctx: click.Context,
-    found: Sequence[SeenLock],
+    found: Sequence[LockSnapshot],
     paused: TaskPause | None,
     is_json: bool,
     seconds: float,
@@ -47,49 +47,62 @@ def print_locks(
     """
     if is_json:
         pause = paused and task_pause_as_data(paused)
-        say_json(
+        echo_json(
             ctx,
-            {"state": "locks", "locks": [as_data(each) for each in found], "paused_task": pause},
+            {
+                "state": "locks",
+                "locks": [as_data(status) for status in found],
+                "paused_task": pause,
+            },
         )
         return
     if paused:
         resume = _how_to_resume(paused.lock_name) if paused.is_complete else ""
-        say(ctx, lines(said_of_task(paused), resume))
-        found = [each._replace(pause=None) if is_of_task(each.pause) else each for each in found]
-    tasks = [each for each in found if is_wildcard(each.key)]
-    found = [each for each in found if not is_wildcard(each.key)]
-    found.sort(key=lambda each: (-each.waiting, not each.holder))
+        echo(ctx, lines(describe_task(paused), resume))
+        found = [
+            status._replace(pause=None) if is_of_task(status.pause) else status for status in found
+        ]
+    tasks = [status for status in found if is_wildcard(status.key)]
+    found = [status for status in found if not is_wildcard(status.key)]
+    found.sort(key=lambda status: (-status.waiting, not status.holder))
     run_states = RunStates.of_all_holders(ctx.obj.app, found, seconds)
-    for each in found[:MOST_NAMED]:
-        text = who_has(each, run_states) or ("Nobody holds it" if paused else "The lock is free")
-        details = text, counted(each.waiting), said_of_last(each), how_to_unblock(each, run_states)
-        say(ctx, with_details(short(each.key), *details))
-    say(ctx, *said_of_overrides([*tasks, *found[:MOST_NAMED]]))
+    for status in found[:MOST_NAMED]:
+        text = describe_holders(status, run_states) or (
+            "Nobody holds it" if paused else "The lock is free"
+        )
+        details = (
+            text,
+            describe_waiting_count(status.waiting),
+            describe_last(status),
+            how_to_unblock(status, run_states),
+        )
+        echo(ctx, with_details(short(status.key), *details))
+    echo(ctx, *describe_overrides([*tasks, *found[:MOST_NAMED]]))
     if len(found) > MOST_NAMED:
         name = name_and_digest(found[0].key)[0]
         more = plural(len(found) - MOST_NAMED, "more lock")
-        say(ctx, remedy(f"To see {more}", singleton_command("list", "--task", name)))
+        echo(ctx, remedy(f"To see {more}", singleton_command("list", "--task", name)))
 
 
-def who_has(status: SeenLock, run_states: RunStates | None = None) -> str:
+def describe_holders(status: LockSnapshot, run_states: RunStates | None = None) -> str:
     """Lines on the lock's pause, its rate and its holders; empty if it has none of these.
 
     With ``run_states``, they also say which holders are no longer running.
     """
     parts = [f"The lock is paused by {status.pause.worker}"] if status.pause else []
-    parts += [said_of_rate(status), seats_taken(status)]
+    parts += [describe_rate(status), seats_taken(status)]
     if status.is_rate_limited and not status.is_full:  # no holder is in the way
         return lines(*parts)
     subject = "A seat" if status.is_shared else "The lock"
     for holder in status.holders[:MOST_NAMED]:
         its_own = status.about(holder)
         if run_states:
-            finding = run_states.said_of(its_own)
+            finding = run_states.describe(its_own)
         else:
-            finding = said_of_steps(its_own.workflow) if its_own.workflow else ""
+            finding = describe_steps(its_own.workflow) if its_own.workflow else ""
         verb = "is" if holder.state == "reserved" else "has been"
         parts.append(
-            with_details(f"{subject} {verb} {has_been(holder, its_own.workflow)}", finding)
+            with_details(f"{subject} {verb} {describe_tenure(holder, its_own.workflow)}", finding)
         )
     if len(status.seats) > MOST_NAMED:
         more = plural(len(status.seats) - MOST_NAMED, "more holder")
@@ -98,7 +111,7 @@ def who_has(status: SeenLock, run_states: RunStates | None = None) -> str:
     return lines(*parts)
 
 
-def how_to_unblock(status: SeenLock, run_states: RunStates | None = None) -> str:
+def how_to_unblock(status: LockSnapshot, run_states: RunStates | None = None) -> str:
     """The commands to end the lock's pause and to release a dead holder, where these apply."""
     lock, parts = short(status.key), []
     if status.pause:
@@ -115,7 +128,7 @@ def _how_to_resume(name: str) -> str:
     return remedy("To end the pause early", singleton_command("resume", name))
 
 
-def why_no_seat(app: Any, status: SeenLock, first: Waiter, task_id: str, seconds: float) -> str:
+def why_no_seat(app: Any, status: LockSnapshot, first: Waiter, task_id: str, seconds: float) -> str:
     """Why a run waits although its lock seems to have room; empty if there is another reason.
 
     Args:
@@ -125,7 +138,7 @@ def why_no_seat(app: Any, status: SeenLock, first: Waiter, task_id: str, seconds
         task_id: The run that was asked about.
         seconds: How long the worker of ``first`` has to answer.
     """
-    if status.is_exclusive and any(each.terms.seats for each in status.tasks):
+    if status.is_exclusive and any(task.terms.seats for task in status.tasks):
         return "That holder needs the whole lock, so no other task can take a seat"
     if status.pause or status.is_rate_limited or len(status.seats) >= status.limit:
         return ""
@@ -138,7 +151,7 @@ def why_no_seat(app: Any, status: SeenLock, first: Waiter, task_id: str, seconds
     subject = "This task" if is_first else f"First in line is task {first.task_id}, which"
     if limit is None:  # its worker is busy, or runs an earlier release
         return f"{subject} may need the whole lock"
-    if limit == 1 and not any(callable(each.lock_limit) for each in status.tasks):
+    if limit == 1 and not any(callable(task.lock_limit) for task in status.tasks):
         return f"{subject} needs the whole lock"
     override = status.limits.limit_override
     if limit > len(status.seats) or (override and not override.is_ceiling):
@@ -146,7 +159,7 @@ def why_no_seat(app: Any, status: SeenLock, first: Waiter, task_id: str, seconds
     return f"{subject} has lock_limit={limit}, so it is waiting for more seats to be released"
 
 
-def in_a_circle(status: SeenLock) -> str:
+def describe_deadlock(status: LockSnapshot) -> str:
     """The warning for a run that a holder of its lock has published."""
     who = "one of the holders" if status.is_shared else "the holder"
     outcome = "both may wait forever" if status.is_shared else "neither will ever finish"

@@ -13,12 +13,12 @@ import click
 
 from ..app.task_pauses import TaskPause
 from ..errors import Holder
-from ..escaping import plain
+from ..escaping import escape
 from ..locking.keys import name_and_digest
 from ..locking.stores.limits import Override, kind_of
 from ..locking.stores.terms import UNLIMITED, Rate
 from ..locking.stores.workflows import Step, WorkflowStatus
-from ..views import SeenLock
+from ..views import LockSnapshot
 from .layout import escaped, in_one_line, plural, remedy, singleton_command, with_details
 
 #: Characters of a digest that are shown: enough to distinguish ten thousand locks, as a rule.
@@ -35,10 +35,12 @@ def is_in_queue(key: str) -> bool:
     return "}:queued:" in key
 
 
-def said_of_reservation(key: str) -> str:
+def describe_reservation(key: str) -> str:
     """The error message for a queued call's reservation, where a command needs a lock."""
     lock = short(key).removeprefix("queued:")
-    return plain(f"{short(key)} is the reservation of a queued call. Pass its lock instead: {lock}")
+    return escape(
+        f"{short(key)} is the reservation of a queued call. Pass its lock instead: {lock}"
+    )
 
 
 def short(key: str) -> str:
@@ -76,13 +78,13 @@ def age(since: float) -> float:
     return max(0.0, time.time() - since)
 
 
-def counted(waiting: int) -> str:
+def describe_waiting_count(waiting: int) -> str:
     """The sentence ``2 tasks are waiting``."""
     few = {0: "No tasks are waiting", 1: "1 task is waiting"}
     return few.get(waiting, f"{waiting} tasks are waiting")
 
 
-def whom(holder: Holder) -> str:
+def describe_holder(holder: Holder) -> str:
     """The holder as part of a sentence: ``task 42 on celery@host (pid 7)``."""
     subject = f"task {holder.task_id}" if holder.task_id else "a manual lock"
     if holder.state == "reserved":
@@ -90,24 +92,24 @@ def whom(holder: Holder) -> str:
     return f"{subject} on {holder.worker} (pid {holder.pid})"
 
 
-def has_been(holder: Holder, flow: WorkflowStatus | None = None) -> str:
+def describe_tenure(holder: Holder, flow: WorkflowStatus | None = None) -> str:
     """The words that follow "The lock has been": ``held by task … for 3m``."""
     if holder.state == "reserved":
         since = span(age(holder.since))
         return f"reserved for task {holder.task_id} (published by {holder.worker} {since} ago)"
-    return f"{whose(holder, flow)} for {span(age(holder.since))}"
+    return f"{describe_ownership(holder, flow)} for {span(age(holder.since))}"
 
 
-def whose(holder: Holder, flow: WorkflowStatus | None = None) -> str:
+def describe_ownership(holder: Holder, flow: WorkflowStatus | None = None) -> str:
     """The words that follow "The lock is": ``held by task …``. ``flow`` is its workflow."""
     if flow:  # its worker and its pid are those of the first run, which may be long over
         return f"held by the workflow of task {holder.task_id}"
     state = (holder.state or "held").replace("_", " ")
     preposition = {"held": "by", "handed over": "to"}.get(state, "for")
-    return f"{state} {preposition} {whom(holder)}"
+    return f"{state} {preposition} {describe_holder(holder)}"
 
 
-def said_of_steps(flow: WorkflowStatus) -> str:
+def describe_steps(flow: WorkflowStatus) -> str:
     """How many steps of a workflow run and are queued, with the first few of each."""
 
     def some(count: int, state: str, steps: Sequence[Step]) -> str:
@@ -119,19 +121,19 @@ def said_of_steps(flow: WorkflowStatus) -> str:
     return f"Steps: {running}, {some(flow.queued, 'queued', flow.queued_steps)}"
 
 
-def paused_by(pause: Holder) -> str:
+def describe_pause(pause: Holder) -> str:
     """The words that follow "The lock is": ``paused for another 5m by ann@host: deploy``."""
     return f"paused for another {span(pause.ttl_left or 0.0)} by {pause.worker}"
 
 
-def said_of_task(paused: TaskPause) -> str:
+def describe_task(paused: TaskPause) -> str:
     """The pause of a whole task, and what to do if the command that set it was interrupted."""
     name = paused.lock_name
     if paused.is_complete:
-        return f"{name} is {paused_by(paused.pause)}"
+        return f"{name} is {describe_pause(paused.pause)}"
     return with_details(
         f"{name} is only partly paused, because a pause or resume command did not finish",
-        f"Some of its locks are {paused_by(paused.pause)}",
+        f"Some of its locks are {describe_pause(paused.pause)}",
         remedy("To pause all of them", singleton_command("pause", name)),
         remedy("To end the pause", singleton_command("resume", name)),
     )
@@ -139,10 +141,10 @@ def said_of_task(paused: TaskPause) -> str:
 
 def task_pause_as_data(paused: TaskPause) -> dict[str, Any]:
     """The pause of a whole task as a dict for the JSON output."""
-    return {**paused._asdict(), "pause": _who(paused.pause)}
+    return {**paused._asdict(), "pause": _holder_data(paused.pause)}
 
 
-def seats_taken(status: SeenLock) -> str:
+def seats_taken(status: LockSnapshot) -> str:
     """The sentence ``2 of 3 seats are taken``; empty unless the holders share the lock."""
     count, limit = len(status.seats), status.limit
     if not status.is_shared:
@@ -154,7 +156,7 @@ def seats_taken(status: SeenLock) -> str:
     return f"{count} of {limit} seats {'is' if count == 1 else 'are'} taken"
 
 
-def said_of_rate(status: SeenLock) -> str:
+def describe_rate(status: LockSnapshot) -> str:
     """How much of its tightest rate a lock has used, in a sentence; empty if it has none."""
     use = status.tightest_rate
     if use is None:
@@ -172,39 +174,41 @@ def amount(value: int | tuple[Rate, ...], is_ceiling: bool = False) -> str:
     return f"at most {text}" if is_ceiling else text
 
 
-def said_of_overrides(found: Iterable[SeenLock], of_task: bool = True) -> list[str]:
+def describe_overrides(found: Iterable[LockSnapshot], of_task: bool = True) -> list[str]:
     """A sentence for each override of these locks; for that of a whole task, one or none."""
     lines = {}
     for status in found:
-        for each in status.overrides:
+        for override in status.overrides:
             what = f"all locks of {name_and_digest(status.key)[0]}"
-            what = what if each.is_of_task else short(status.key)
-            if of_task or not each.is_of_task:
-                lines[what, kind_of(each)] = (
-                    f"Override for {what}: {kind_of(each)} {amount(each.value, each.is_ceiling)} "
-                    f"{until(each.seconds_left)}, set by {each.set_by}"
+            what = what if override.is_of_task else short(status.key)
+            if of_task or not override.is_of_task:
+                lines[what, kind_of(override)] = (
+                    f"Override for {what}: {kind_of(override)} "
+                    f"{amount(override.value, override.is_ceiling)} "
+                    f"{until(override.seconds_left)}, set by {override.set_by}"
                 )
     return list(lines.values())
 
 
-def as_data(status: SeenLock) -> dict[str, Any]:
+def as_data(status: LockSnapshot) -> dict[str, Any]:
     """A lock's status as a dict for the JSON output."""
     name, _ = name_and_digest(status.key)
     return {
         "key": status.key,
         "lock_name": name,
         "waiting": status.waiting,
-        "holder": status.holder and _who(status.holder),
-        "holders": [{**_who(seat.holder), "limit": _finite(seat.limit)} for seat in status.seats],
+        "holder": status.holder and _holder_data(status.holder),
+        "holders": [
+            {**_holder_data(seat.holder), "limit": _finite(seat.limit)} for seat in status.seats
+        ],
         "limit": _finite(status.own_limit),
-        "pause": status.pause and _who(status.pause),
+        "pause": status.pause and _holder_data(status.pause),
         "limit_in_force": _finite(status.limit),
         "rates": [
-            {**each.rate._asdict(), "used": each.used, "next_in": each.next_in}
-            for each in status.rates
+            {**use.rate._asdict(), "used": use.used, "next_in": use.next_in} for use in status.rates
         ],
-        "overrides": [_override(each) for each in status.overrides],
-        "workflows": [_workflow(each) for each in status.workflows],
+        "overrides": [_override(override) for override in status.overrides],
+        "workflows": [_workflow(flow) for flow in status.workflows],
     }
 
 
@@ -212,8 +216,8 @@ def _workflow(flow: WorkflowStatus) -> dict[str, Any]:
     """A workflow as a dict for the JSON output."""
     return {
         **flow._asdict(),
-        "running_steps": [each._asdict() for each in flow.running_steps],
-        "queued_steps": [each._asdict() for each in flow.queued_steps],
+        "running_steps": [step._asdict() for step in flow.running_steps],
+        "queued_steps": [step._asdict() for step in flow.queued_steps],
     }
 
 
@@ -224,16 +228,16 @@ def _finite(limit: int) -> int | None:
 def _override(override: Override) -> dict[str, Any]:
     """An override as a dict for the JSON output."""
     value = override.value
-    data = _finite(value) if isinstance(value, int) else [each._asdict() for each in value]
+    data = _finite(value) if isinstance(value, int) else [rate._asdict() for rate in value]
     return {"kind": kind_of(override), **override._asdict(), "value": data}
 
 
-def _who(holder: Holder) -> dict[str, Any]:
+def _holder_data(holder: Holder) -> dict[str, Any]:
     """A holder or a pause as a dict for the JSON output, with its age in seconds."""
     return {**asdict(holder), "age": round(age(holder.since), 3)}
 
 
-def say(ctx: click.Context, *lines: str) -> None:
+def echo(ctx: click.Context, *lines: str) -> None:
     """Print lines, with unprintable characters escaped."""
     for line in lines:
         ctx.obj.echo(escaped(line))
@@ -242,18 +246,18 @@ def say(ctx: click.Context, *lines: str) -> None:
 def confirm(ctx: click.Context, *lines: str) -> None:
     """Print what a verb has done, unless ``celery -q`` leaves that out."""
     if not ctx.obj.quiet:
-        say(ctx, *lines)
+        echo(ctx, *lines)
 
 
-def say_guess(ctx: click.Context, typed: str, meant: str) -> None:
+def echo_guess(ctx: click.Context, typed: str, meant: str) -> None:
     """Print to stderr what was understood, if that is not what the user has typed."""
     if meant != typed and not ctx.obj.quiet:
-        ctx.obj.error(plain(f"Matched {meant}"))
+        ctx.obj.error(escape(f"Matched {meant}"))
 
 
-def say_json(ctx: click.Context, found: Any) -> None:
+def echo_json(ctx: click.Context, found: Any) -> None:
     """Print one JSON document, and nothing else. A list names what was not checked per entry."""
     if gaps := ctx.meta.get(NOT_CHECKED):
-        more = {NOT_CHECKED: [in_one_line(each) for each in gaps]}
-        found = [each | more for each in found] if isinstance(found, list) else found | more
+        more = {NOT_CHECKED: [in_one_line(gap) for gap in gaps]}
+        found = [entry | more for entry in found] if isinstance(found, list) else found | more
     ctx.obj.echo(json.dumps(found, indent=2))

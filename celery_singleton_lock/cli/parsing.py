@@ -18,7 +18,7 @@ from uuid import UUID
 
 import click
 
-from ..escaping import bare
+from ..escaping import strip_quotes
 from ..options.lock_options import LONGEST
 
 #: How many arguments of a call are tried in other spellings.
@@ -49,7 +49,7 @@ _CURLY = str.maketrans("\u2018\u2019\u201c\u201d", "''\"\"")
 
 def duration(text: str) -> float:
     """Parse a duration into seconds: ``90``, ``10m``, ``1h 30m``, ``2 weeks``."""
-    typed = bare(text).lower()
+    typed = strip_quotes(text).lower()
     parts = _SPAN.findall(typed)
     units = [unit for _, unit in parts]
     is_valid = parts and not _SPAN.sub("", typed) and all(unit in _SECONDS for unit in units)
@@ -80,9 +80,9 @@ def task_ids(text: str) -> list[str]:
             raise click.UsageError(f"Found several task ids. Pass only one: {', '.join(named)}")
         if named:
             break
-    lower = [each.lower() for each in named]
-    stripped = bare(clean).strip("<>(){}[]*#!?|")
-    others = [bare(clean), stripped, bare(stripped, has_end=True)]
+    lower = [word.lower() for word in named]
+    stripped = strip_quotes(clean).strip("<>(){}[]*#!?|")
+    others = [strip_quotes(clean), stripped, strip_quotes(stripped, has_end=True)]
     return _distinct([text, *others, *lower, *named])
 
 
@@ -92,21 +92,21 @@ def names_like(text: str, known: Iterable[str]) -> list[str]:
     The name itself; a name that a terminal has cut in the middle; the name in other case; the last
     part, as ``report`` of ``shop.report``; any part.
     """
-    known, wanted = list(known), bare(text, has_end=True)
+    known, wanted = list(known), strip_quotes(text, has_end=True)
     if text in known:
         return [text]
     start, is_cut, end = wanted.replace("...", "\u2026").partition("\u2026")
     if is_cut and start and end:  # as a narrow terminal shows it
-        return [each for each in known if each.startswith(start) and each.endswith(end)]
-    same = [each for each in known if each.casefold() == wanted.casefold()]
+        return [name for name in known if name.startswith(start) and name.endswith(end)]
+    same = [name for name in known if name.casefold() == wanted.casefold()]
     part = wanted.replace("\u2026", "...").strip(".").casefold()  # a terminal may have cut an end
     if same or not part:
         return same
-    ends = [each for each in known if re.search(rf"(^|[.@]){re.escape(part)}$", each.casefold())]
-    return ends or [each for each in known if part in each.casefold()]
+    ends = [name for name in known if re.search(rf"(^|[.@]){re.escape(part)}$", name.casefold())]
+    return ends or [name for name in known if part in name.casefold()]
 
 
-def value_of(text: str) -> Any:
+def parse_value(text: str) -> Any:
     """Parse a typed argument as JSON, or as Python like ``Decimal('1.5')``; else keep the text."""
     straight = text.translate(_CURLY)
     for spelled in dict.fromkeys((text, straight)):
@@ -136,7 +136,7 @@ _WORDS = {"null": None, "true": True, "false": False}
 def _evaluated(node: ast.expr) -> Any:
     """Evaluate literals and calls of ``_TYPES``, such as ``UUID(...)``; raise for other code."""
     if isinstance(node, (ast.List, ast.Tuple)):
-        return [_evaluated(each) for each in node.elts]  # as JSON has it
+        return [_evaluated(element) for element in node.elts]  # as JSON has it
     if isinstance(node, ast.Dict):
         return {
             _evaluated(name): _evaluated(value)
@@ -155,37 +155,37 @@ def _evaluated(node: ast.expr) -> Any:
     raise ValueError("no plain data")
 
 
-def arguments_of(text: str) -> list[Any]:
+def parse_args(text: str) -> list[Any]:
     """Parse ``--args``: ``["May"]``, ``['May', None]``, ``("May",)``, ``[May]``, or one value."""
-    value = value_of(text.rpartition(" {}")[0] or text)  # `list --args` adds empty kwargs: " {}"
+    value = parse_value(text.rpartition(" {}")[0] or text)  # `list --args` adds empty kwargs: " {}"
     if isinstance(value, list):
         return value
     if isinstance(value, str) and re.fullmatch(r"\s*[\[(].*[\])]\s*", value, re.DOTALL):
         inner = value.strip()[1:-1]  # a shell has eaten the quotes
-        return [value_of(bare(each)) for each in inner.split(",") if bare(each)]
+        return [parse_value(strip_quotes(part)) for part in inner.split(",") if strip_quotes(part)]
     return [value]
 
 
-def keywords_of(text: str) -> dict[str, Any]:
+def parse_kwargs(text: str) -> dict[str, Any]:
     """Keyword arguments: ``{"month": "May"}``, ``{'month': 'May'}``, ``month=May``.
 
     Raises:
         click.BadParameter: It is nothing of the kind.
     """
-    value = value_of(text)
+    value = parse_value(text)
     if isinstance(value, dict) and all(isinstance(name, str) for name in value):
         return value
     inner = re.sub(r"^\s*\{|\}\s*$", "", str(value)) if isinstance(value, str) else ""
-    pairs = [re.split(r"[:=]", each, maxsplit=1) for each in inner.split(",") if each.strip()]
-    if not all(len(pair) == 2 and bare(pair[0]).isidentifier() for pair in pairs):
+    pairs = [re.split(r"[:=]", part, maxsplit=1) for part in inner.split(",") if part.strip()]
+    if not all(len(pair) == 2 and strip_quotes(pair[0]).isidentifier() for pair in pairs):
         example = """'{"month": "May"}'"""
         raise click.BadParameter(f"{text!r} is not a JSON object. Use a value such as {example}")
-    return {bare(name): value_of(bare(given)) for name, given in pairs}
+    return {strip_quotes(name): parse_value(strip_quotes(given)) for name, given in pairs}
 
 
-def call_in(text: str) -> tuple[str, list[Any], dict[str, Any]]:
+def parse_call(text: str) -> tuple[str, list[Any], dict[str, Any]]:
     """The name, arguments and keywords of ``shop.report(7, year=2026)``; other text is all name."""
-    call = re.fullmatch(r"([^(]+?)(?:\.(?:delay|si?))?\s*\((.*)\)", bare(text), re.DOTALL)
+    call = re.fullmatch(r"([^(]+?)(?:\.(?:delay|si?))?\s*\((.*)\)", strip_quotes(text), re.DOTALL)
     if not call:
         return text, [], {}
     name, source = call[1], f"f({call[2].translate(_CURLY)})"
@@ -194,13 +194,17 @@ def call_in(text: str) -> tuple[str, list[Any], dict[str, Any]]:
     except (SyntaxError, ValueError):
         node = None
     if not isinstance(node, ast.Call):  # a shell has eaten the quotes
-        return name, [value_of(bare(each)) for each in call[2].split(",") if bare(each)], {}
+        return (
+            name,
+            [parse_value(strip_quotes(part)) for part in call[2].split(",") if strip_quotes(part)],
+            {},
+        )
 
     def value(argument: ast.expr) -> Any:
-        return value_of(ast.get_source_segment(source, argument) or "")
+        return parse_value(ast.get_source_segment(source, argument) or "")
 
-    keywords = {each.arg or "**": value(each.value) for each in node.keywords}
-    return name, [value(each) for each in node.args], keywords
+    keywords = {keyword.arg or "**": value(keyword.value) for keyword in node.keywords}
+    return name, [value(argument) for argument in node.args], keywords
 
 
 def other_spellings(values: Sequence[Any]) -> Iterator[list[Any]]:
@@ -234,4 +238,4 @@ def _spellings(value: Any) -> list[Any]:
 
 def _distinct(texts: Iterable[str]) -> list[str]:
     """The texts without empty ones and duplicates. Of duplicates, the last one stays."""
-    return [each for each in dict.fromkeys(reversed([*texts])) if each][::-1]
+    return [text for text in dict.fromkeys(reversed([*texts])) if text][::-1]

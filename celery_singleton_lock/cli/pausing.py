@@ -12,15 +12,23 @@ from ..errors import ConfigurationError, Holder
 from ..inspection import Locks
 from ..locking.keys import is_wildcard, name_and_digest
 from ..views import with_seats
-from .common import Verb, end_with_no, timeout
+from .common import Subcommand, command_error, timeout
 from .fleet import Setup, no_worker_checked, setups_unless_down
 from .layout import remedy, singleton_command, with_details
-from .lookup import key_or_wildcard, sharing
-from .output import confirm, is_in_queue, paused_by, said_of_reservation, short, span, whose
+from .lookup import describe_sharing, key_or_wildcard
+from .output import (
+    confirm,
+    describe_ownership,
+    describe_pause,
+    describe_reservation,
+    is_in_queue,
+    short,
+    span,
+)
 from .parsing import duration
 
 
-@click.command(cls=Verb, short_help="Pause a task or a single lock.")
+@click.command(cls=Subcommand, short_help="Pause a task or a single lock.")
 @click.argument("lock")
 @click.option(
     "--for",
@@ -47,34 +55,34 @@ def pause(
     app = ctx.obj.app
     locks, key = Locks(app), key_or_wildcard(app, lock)
     if is_in_queue(key):
-        raise click.UsageError(said_of_reservation(key))
+        raise click.UsageError(describe_reservation(key))
     try:
         locks.pause(key, seconds, reason)
     except ConfigurationError as error:  # the store cannot pause a whole task
-        raise end_with_no(str(error)) from error
+        raise command_error(str(error)) from error
     if is_wildcard(key):
         name = name_and_digest(key)[0]
         confirm(ctx, f"Paused all locks of {name} for {span(seconds)}")
-        confirm(ctx, *sharing(app, name))
+        confirm(ctx, *describe_sharing(app, name))
         if not ctx.obj.quiet:
             confirm(ctx, *_not_stopped(app, name, timeout))
         return
     confirm(ctx, f"Paused {short(key)} for {span(seconds)}")
     whole = TaskPauses(app).over(key)
     if whole and (whole.ttl_left or 0.0) > seconds:
-        confirm(ctx, f"It is also {paused_by(whole)}")
+        confirm(ctx, f"It is also {describe_pause(whole)}")
     (status,) = with_seats(locks, [locks.status(key)])
     holders = status.holders
-    is_handed_over = any(each.state == "handed_over" for each in holders)
+    is_handed_over = any(holder.state == "handed_over" for holder in holders)
     setups = setups_unless_down(app, name_and_digest(key)[0], timeout) if is_handed_over else None
     for holder in holders:
         if _may_run(holder, setups):
             flow = status.about(holder).workflow
             what = "the last step" if flow else "that task"
-            confirm(ctx, f"It is still {whose(holder, flow)} until {what} finishes")
+            confirm(ctx, f"It is still {describe_ownership(holder, flow)} until {what} finishes")
 
 
-@click.command(cls=Verb, short_help="End the pause of a task or a single lock.")
+@click.command(cls=Subcommand, short_help="End the pause of a task or a single lock.")
 @click.argument("lock")
 @click.pass_context
 def resume(ctx: click.Context, /, lock: str, **_: Any) -> None:
@@ -89,30 +97,35 @@ def resume(ctx: click.Context, /, lock: str, **_: Any) -> None:
     name, is_resumed = name_and_digest(key)[0], locks.resume(key)
     if is_wildcard(key):
         if not is_resumed:
-            raise end_with_no(f"{name} has no task-wide pause", *_still_paused(locks, name))
+            raise command_error(f"{name} has no task-wide pause", *_still_paused(locks, name))
         confirm(
-            ctx, f"Resumed all locks of {name}", *sharing(app, name), *_still_paused(locks, name)
+            ctx,
+            f"Resumed all locks of {name}",
+            *describe_sharing(app, name),
+            *_still_paused(locks, name),
         )
     elif is_resumed:
         confirm(ctx, f"Resumed {short(key)}")
     elif whole := TaskPauses(app).over(key):
-        raise end_with_no(
-            f"{short(key)} stays {paused_by(whole)}",
+        raise command_error(
+            f"{short(key)} stays {describe_pause(whole)}",
             remedy("To resume the whole task", singleton_command("resume", name)),
         )
     else:
-        raise end_with_no(f"{short(key)} is not paused")
+        raise command_error(f"{short(key)} is not paused")
 
 
 def _not_stopped(app: Any, name: str, seconds: float) -> Iterator[str]:
     """Lines on what may run although all locks of this name are paused."""
     locks, setups = Locks(app), setups_unless_down(app, name, seconds)
-    found = with_seats(locks, (each for each in locks if name_and_digest(each.key)[0] == name))
-    count = sum(_may_run(holder, setups) for each in found for holder in each.holders)
+    found = with_seats(
+        locks, (status for status in locks if name_and_digest(status.key)[0] == name)
+    )
+    count = sum(_may_run(holder, setups) for status in found for holder in status.holders)
     if count:
         subject = "1 task is" if count == 1 else f"{count} tasks are"
         yield f"{subject} still running and will not be stopped"
-    if any(each.workflows for each in found):
+    if any(status.workflows for status in found):
         yield "Workflows that have already started will still run all their remaining steps"
     if setups is None:
         yield no_worker_checked(app, "pause")
@@ -140,6 +153,6 @@ def _may_run(holder: Holder, setups: dict[str, Setup] | None) -> bool:
 
 def _still_paused(locks: Locks, name: str) -> Iterator[str]:
     """A line for each lock of this name that has a pause of its own."""
-    for each in locks:
-        if each.pause and name_and_digest(each.key)[0] == name:
-            yield f"{short(each.key)} stays {paused_by(each.pause)}"
+    for status in locks:
+        if status.pause and name_and_digest(status.key)[0] == name:
+            yield f"{short(status.key)} stays {describe_pause(status.pause)}"

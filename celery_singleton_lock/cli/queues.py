@@ -13,11 +13,11 @@ from typing import Any, NamedTuple
 
 from kombu.utils.encoding import bytes_to_str
 
-from ..internals import lists_of
+from ..internals import priority_lists
 from ..messages.broker import redis_client
 from ..worker.backlog.redis import Redis
 from ..worker.backlog.survey import known_queues
-from ..worker.brokers.redis_restore import RETURNS_AFTER, list_of
+from ..worker.brokers.redis_restore import RETURNS_AFTER, waiting_set_key
 from ..worker.remote_command import may_use_broker
 from .common import connected
 
@@ -92,10 +92,12 @@ class Queues:
             if not _is_redis(connection):
                 return []
             channel = connection.default_channel
-            queued = [each for each in _queued(channel, names, starts) if is_meant(each.task_id)]
+            queued = [
+                message for message in _queued(channel, names, starts) if is_meant(message.task_id)
+            ]
             return [*queued, *_unacked(Redis(self._app, connection), channel, is_meant, starts)]
 
-    def unacked_with(self, texts: Iterable[str]) -> dict[str, bool]:
+    def search_unacked(self, texts: Iterable[str]) -> dict[str, bool]:
         """The texts that an unacknowledged message has, each with whether that is in a backlog."""
         missing, found = set(texts), dict[str, bool]()
         with connected(self._app) as connection:
@@ -106,8 +108,8 @@ class Queues:
                 tag, entry = next(broker.search(sorted(missing)), ("", b""))
                 if not tag:
                     break
-                text = next(each for each in missing if each.encode() in entry)
-                found[text] = bool(broker.place_of(tag))
+                text = next(text for text in missing if text.encode() in entry)
+                found[text] = bool(broker.find_place(tag))
                 missing.remove(text)
         return found
 
@@ -136,15 +138,15 @@ def _bound(channel: Any) -> Iterator[str]:
 def _queued(channel: Any, names: Iterable[str], starts: Sequence[str]) -> Iterator[Message]:
     """Yield the messages in these Redis queues whose id may begin with one of ``starts``."""
     client, prefix = redis_client(channel), channel.global_keyprefix
-    texts = [json.dumps(each)[:-1].encode() for each in starts]
+    texts = [json.dumps(start)[:-1].encode() for start in starts]
     for name in names:
         ahead = 0
-        for key in lists_of(channel, name):
+        for key in priority_lists(channel, name):
             count = client.llen(prefix + key)
             for last in range(count - 1, -1, -READ_AT_ONCE):  # workers fetch from the end
                 batch = client.lrange(prefix + key, max(0, last - READ_AT_ONCE + 1), last)
                 for text in reversed(batch):
-                    if any(each in text for each in texts):  # much faster than to parse it
+                    if any(marker in text for marker in texts):  # much faster than to parse it
                         yield _read(json.loads(text))._replace(queue=name, ahead=ahead)
                     ahead += 1
 
@@ -154,17 +156,17 @@ def _unacked(
 ) -> Iterator[Message]:
     """Yield the messages that are meant among those in backlogs, and those that workers have."""
     client, index = redis_client(channel), channel.global_keyprefix + channel.unacked_index_key
-    for tag, entry in broker.search([json.dumps(each)[:-1] for each in starts]):
+    for tag, entry in broker.search([json.dumps(start)[:-1] for start in starts]):
         payload, exchange, routing_key = json.loads(entry)
         message = _read(payload)._replace(queue=routing_key or exchange)
         if not is_meant(message.task_id):
             continue
-        if place := broker.place_of(tag):
+        if place := broker.find_place(tag):
             yield message._replace(backlog_of=place[0], ahead=place[1])
             continue
         # A singleton's message that waited in a dead worker does not wait for the visibility
         # timeout: see worker/brokers/redis_restore.py.
-        parked: Any = client.zscore(list_of(channel), tag)
+        parked: Any = client.zscore(waiting_set_key(channel), tag)
         since: Any = client.zscore(index, tag) or 0.0
         due = parked + RETURNS_AFTER if parked else since + channel.visibility_timeout
         yield message._replace(due_in=max(0.0, due - time.time()))

@@ -8,19 +8,19 @@ import click
 from celery.exceptions import CeleryCommandException
 
 from ..errors import Holder
-from ..escaping import plain
+from ..escaping import escape
 from ..inspection import Locks
-from ..views import SeenLock, look_at
+from ..views import LockSnapshot, lock_snapshot
 from ..worker.remote_command import why_no_remote_control
-from .common import Verb, end_with_no, timeout
-from .fleet import ask_setups, pools_of
+from .common import Subcommand, command_error, timeout
+from .fleet import ask_setups, fetch_pools
 from .layout import celery_command, lines, remedy, with_details
-from .liveness import RENEWS, RUNS, SILENT, UNKNOWN, RunStates, is_alive, said_of
-from .lookup import held_by, holder_of
-from .output import confirm, has_been, say, short, whom, whose
+from .liveness import RENEWS, RUNS, SILENT, UNKNOWN, RunStates, describe, is_alive
+from .lookup import choose_holder, find_held_lock
+from .output import confirm, describe_holder, describe_ownership, describe_tenure, echo, short
 
 
-@click.command(cls=Verb, short_help="Force-release a lock.")
+@click.command(cls=Subcommand, short_help="Force-release a lock.")
 @click.argument("lock")
 @click.option(
     "--holder",
@@ -59,42 +59,44 @@ def release(
     Exits with 1 if nothing was released.
     """
     locks = Locks(ctx.obj.app)
-    key, task_id = held_by(ctx.obj.app, lock)
-    status = look_at(locks, key)
-    holder = holder_of(status, named or task_id)
+    key, task_id = find_held_lock(ctx.obj.app, lock)
+    status = lock_snapshot(locks, key)
+    holder = choose_holder(status, named or task_id)
     status = status.about(holder)
     flow = status.workflow
     if flow:
-        may_still_run, explanation = _may_go_on(ctx, status, timeout, may_wait=not force)
+        may_still_run, explanation = _workflow_may_be_active(
+            ctx, status, timeout, may_wait=not force
+        )
     else:
         may_still_run, explanation = _may_still_run(ctx, status, timeout, may_wait=not force)
     if may_still_run and not force:
         remedies = _how_to_end(ctx, holder, timeout) if holder.task_id and not flow else []
-        head = f"Not released: {short(key)} is {whose(holder, flow)}"
-        raise end_with_no(with_details(head, explanation, *remedies))
+        head = f"Not released: {short(key)} is {describe_ownership(holder, flow)}"
+        raise command_error(with_details(head, explanation, *remedies))
     if not yes:
         verb = "is" if holder.state == "reserved" else "has been"
-        say(ctx, with_details(f"{short(key)} {verb} {has_been(holder, flow)}", explanation))
+        echo(ctx, with_details(f"{short(key)} {verb} {describe_tenure(holder, flow)}", explanation))
         click.confirm("Release it?", abort=True)
     if not locks.force_release(key, holder):
         raise _too_late(locks, status)
-    seat = f"the seat of {whom(holder)} in " if status.is_shared else ""
+    seat = f"the seat of {describe_holder(holder)} in " if status.is_shared else ""
     confirm(ctx, f"Released {seat}{short(key)}")
     if flow:
         confirm(ctx, "The remaining steps of its workflow will fail with LeaseLostError")
 
 
-def _too_late(locks: Locks, status: SeenLock) -> CeleryCommandException:
+def _too_late(locks: Locks, status: LockSnapshot) -> CeleryCommandException:
     """The error for a lock that its holder has no longer by the time it would be released."""
     key = status.key
     if status.is_shared:
-        return end_with_no(f"Not released: that holder gave up {short(key)} in the meantime")
+        return command_error(f"Not released: that holder gave up {short(key)} in the meantime")
     what = "got a new holder" if locks.status(key).holder else "became free"
-    return end_with_no(f"Not released: {short(key)} {what} in the meantime")
+    return command_error(f"Not released: {short(key)} {what} in the meantime")
 
 
-def _may_go_on(
-    ctx: click.Context, status: SeenLock, seconds: float, may_wait: bool
+def _workflow_may_be_active(
+    ctx: click.Context, status: LockSnapshot, seconds: float, may_wait: bool
 ) -> tuple[bool, str]:
     """Whether to treat a workflow as alive, and sentences that explain it.
 
@@ -102,7 +104,7 @@ def _may_go_on(
     than its workers. So its lock is watched, unless a queued step has prolonged that.
     """
     run_states = RunStates(ctx.obj.app, [status], seconds)
-    text, cause = run_states.said_of(status), why_no_remote_control(ctx.obj.app)
+    text, cause = run_states.describe(status), why_no_remote_control(ctx.obj.app)
     if is_alive(run_states.of(status)) is False:
         if not (may_wait and cause) or (status.workflow and status.workflow.queued):
             return False, text
@@ -117,7 +119,7 @@ def _may_go_on(
 
 
 def _may_still_run(
-    ctx: click.Context, status: SeenLock, seconds: float, may_wait: bool
+    ctx: click.Context, status: LockSnapshot, seconds: float, may_wait: bool
 ) -> tuple[bool, str]:
     """Whether to treat the holder as still running, and a sentence that explains it.
 
@@ -137,7 +139,7 @@ def _may_still_run(
     if (run_state == SILENT or cause) and may_wait:
         fact = "cannot be asked" if cause else "is not responding"
         because = f", because {cause}" if cause else ""
-        run_state = _watch(ctx, run_states, status, f"{plain(holder.worker)} {fact}{because}")
+        run_state = _watch(ctx, run_states, status, f"{escape(holder.worker)} {fact}{because}")
         if run_state == RUNS:
             return (
                 True,
@@ -157,15 +159,15 @@ def _may_still_run(
             "If you pass --force instead, a second holder may run at the same time",
         )
     if run_state != RUNS:
-        return False, said_of(run_state, status)
+        return False, describe(run_state, status)
     return True, "The task is still running, so releasing the lock would let another run overlap it"
 
 
-def _watch(ctx: click.Context, run_states: RunStates, status: SeenLock, why: str) -> str:
+def _watch(ctx: click.Context, run_states: RunStates, status: LockSnapshot, why: str) -> str:
     """The state of a holder by its renewals. The command ends if it has the lock no longer."""
     locks, holder = Locks(ctx.obj.app), cast(Holder, status.holder)
     ctx.obj.error(f"{why}. Waiting to see whether the lock is renewed")
-    run_state = run_states.watched(status, lambda: look_at(locks, status.key).about(holder))
+    run_state = run_states.watched(status, lambda: lock_snapshot(locks, status.key).about(holder))
     if not run_state:
         raise _too_late(locks, status)
     return run_state
@@ -176,7 +178,7 @@ def _how_to_end(ctx: click.Context, holder: Holder, seconds: float) -> list[str]
     app, worker = ctx.obj.app, holder.worker
     try:
         setups = ask_setups(app, [worker], seconds)
-        pool = pools_of(app, setups, seconds).get(worker)
+        pool = fetch_pools(app, setups, seconds).get(worker)
     except CeleryCommandException:  # the broker is down, so terminate would not arrive either
         pool = None
     kill, where = f"kill -9 {holder.pid}", f"on the host of {worker}"

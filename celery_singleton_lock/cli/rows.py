@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from ..app.task_pauses import TaskPause, is_of_task
 from ..inspection import Locks
 from ..locking.keys import is_wildcard, wildcard_keys
-from ..views import SeenLock, survey, with_limits, with_seats
+from ..views import LockSnapshot, survey, with_limits, with_seats
 from .liveness import DEAD, GONE, SILENT, RunStates
 from .output import age, precise_span, short, span
 from .workflows import FETCHED
@@ -15,27 +15,27 @@ from .workflows import FETCHED
 #: What became of the holder's run → the state in the table, and the colour of a row that needs
 #: attention.
 _SHOWN_STATES = {DEAD: "dead", GONE: "no run", SILENT: "held, silent"}
-_OF_WORKFLOWS = {DEAD: ", dead", GONE: ", dead", SILENT: ", silent", FETCHED: ", silent"}
+_WORKFLOW_SUFFIXES = {DEAD: ", dead", GONE: ", dead", SILENT: ", silent", FETCHED: ", silent"}
 _COLOURS = {DEAD: "red", GONE: "red", SILENT: "yellow", FETCHED: "yellow"}
 
 
-def all_locks(locks: Locks) -> tuple[list[SeenLock], list[TaskPause]]:
+def all_locks(locks: Locks) -> tuple[list[LockSnapshot], list[TaskPause]]:
     """All locks, with a ``name:*`` for each paused or limited task; and the incomplete pauses."""
     statuses, paused, limited = survey(locks)
-    tasks = {each.key: each for each in limited}
-    for each in paused:
-        key = wildcard_keys(locks.key_prefix, each.lock_name)[0]
-        tasks[key] = tasks.get(key, SeenLock(key, None))._replace(pause=each.pause)
+    tasks = {status.key: status for status in limited}
+    for task_pause in paused:
+        key = wildcard_keys(locks.key_prefix, task_pause.lock_name)[0]
+        tasks[key] = tasks.get(key, LockSnapshot(key, None))._replace(pause=task_pause.pause)
     found = [*with_limits(locks, with_seats(locks, statuses)), *tasks.values()]
-    return found, [each for each in paused if not each.is_complete]
+    return found, [task_pause for task_pause in paused if not task_pause.is_complete]
 
 
-def troubled_first(rows: Iterable[SeenLock], states: RunStates) -> list[SeenLock]:
+def troubled_first(rows: Iterable[LockSnapshot], states: RunStates) -> list[LockSnapshot]:
     """The same rows, beginning with those whose holder is dead or does not respond."""
-    return sorted(rows, key=lambda each: states.of(each) not in _COLOURS)
+    return sorted(rows, key=lambda row: states.of(row) not in _COLOURS)
 
 
-def oldest_first(status: SeenLock) -> tuple[float, int]:
+def oldest_first(status: LockSnapshot) -> tuple[float, int]:
     """The sort key for oldest first: when the lock was taken, or else paused."""
     holder = status.holder or status.pause
     if holder or is_wildcard(status.key):
@@ -43,7 +43,7 @@ def oldest_first(status: SeenLock) -> tuple[float, int]:
     return float("inf"), -status.waiting  # free locks come last, the longest line first
 
 
-def cells_of(status: SeenLock, states: RunStates) -> tuple[str, ...]:
+def row_cells(status: LockSnapshot, states: RunStates) -> tuple[str, ...]:
     """The cells of one row: lock, state, task id, worker, age, TTL, and how many wait."""
     is_task = is_wildcard(status.key)  # only this row says who has paused the whole task
     holder = status.holder or (status.pause if is_task or not is_of_task(status.pause) else None)
@@ -57,10 +57,10 @@ def cells_of(status: SeenLock, states: RunStates) -> tuple[str, ...]:
             span(age(holder.since)),
             span(holder.ttl_left or 0.0),
         )
-    return (short(status.key), _state_of(status, states), *holder_cells, waiting)
+    return (short(status.key), _state_label(status, states), *holder_cells, waiting)
 
 
-def rate_cells(status: SeenLock) -> tuple[str, str]:
+def rate_cells(status: LockSnapshot) -> tuple[str, str]:
     """How much of its tightest rate a lock has used, and when that allows the next start."""
     use = status.tightest_rate
     if use is None:
@@ -69,17 +69,17 @@ def rate_cells(status: SeenLock) -> tuple[str, str]:
     return f"{use.used} of {use.rate}", "-" if status.pause else when
 
 
-def _state_of(status: SeenLock, states: RunStates) -> str:
+def _state_label(status: LockSnapshot, states: RunStates) -> str:
     """The lock's state in a word, and "paused" as a second one if it has a holder and a pause."""
     if status.holder is None:
         idle = "limited" if is_wildcard(status.key) else "free"
         return "paused" if status.pause else "rate limited" if status.is_rate_limited else idle
     state = _SHOWN_STATES.get(states.of(status)) or (status.holder.state or "").replace("_", " ")
     if status.workflow:
-        state = "workflow" + _OF_WORKFLOWS.get(states.of(status), "")
+        state = "workflow" + _WORKFLOW_SUFFIXES.get(states.of(status), "")
     return f"{state}, paused" if status.pause else state
 
 
-def colour_of(status: SeenLock, states: RunStates) -> str:
+def row_colour(status: LockSnapshot, states: RunStates) -> str:
     """The colour of the lock's row; empty if it needs no attention."""
     return _COLOURS.get(states.of(status)) or ("yellow" if status.pause else "")

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 import click
 
-from ..escaping import plain
+from ..escaping import escape
 
 #: Characters between two columns.
 GAP = 2
@@ -48,7 +48,7 @@ def cut_middle(text: str, width: int) -> str:
     return text[: width - 1 - tail] + _CUT + text[len(text) - tail :]
 
 
-def say_table(
+def echo_table(
     ctx: click.Context,
     columns: Sequence[Column],
     rows: Sequence[Sequence[str]],
@@ -65,7 +65,7 @@ def say_table(
         rows: Rows, with a cell for each column.
         colours: A colour for each row, to show which need attention; an empty one for none.
     """
-    rows = [tuple(map(plain, row)) for row in rows]
+    rows = [tuple(map(escape, row)) for row in rows]
     if not sys.stdout.isatty():
         _print(ctx, columns, rows, ())
         return
@@ -101,7 +101,7 @@ def fitted(
     a time.
     """
     widths = _widths(columns, rows)
-    least = [min(each, column.least or each) for each, column in zip(widths, columns, strict=True)]
+    least = [min(size, column.least or size) for size, column in zip(widths, columns, strict=True)]
     shown = [number for number, column in enumerate(columns) if column.priority is None]
     for number in sorted(range(len(columns)), key=lambda n: -(columns[n].priority or 0)):
         if number not in shown and sum(least[n] + GAP for n in shown) + least[number] <= width:

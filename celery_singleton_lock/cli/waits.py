@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from ..locking.stores.limits import RateUse
 from ..locking.stores.terms import UNLIMITED
-from ..views import SeenLock
+from ..views import LockSnapshot
 from .output import age, precise_span
 
 
@@ -32,14 +32,14 @@ class Wait(NamedTuple):
         return f"about {most}" if self.least >= 0.9 * self.most else f"about {least} to {most}"
 
 
-def expected_wait(status: SeenLock, ahead: int) -> Wait | None:
+def expected_wait(status: LockSnapshot, ahead: int) -> Wait | None:
     """The wait of a run with so many others ahead of it; ``None`` if nothing is known."""
-    waits = [_for_rate(each, ahead) for each in status.rates]
+    waits = [_for_rate(use, ahead) for use in status.rates]
     if waits and status.is_full:  # it also waits for bodies to end
         waits.append(Wait(0.0, None))
     waits.append(_for_minimum_hold(status, ahead))
-    least = max(each.least for each in waits)
-    known = [each.most for each in waits if each.most is not None]
+    least = max(wait.least for wait in waits)
+    known = [wait.most for wait in waits if wait.most is not None]
     most = max(known) if len(known) == len(waits) else None
     for override in status.overrides:  # other numbers apply after its end
         if override.seconds_left < (most or least):
@@ -49,7 +49,7 @@ def expected_wait(status: SeenLock, ahead: int) -> Wait | None:
     return Wait(round(least, 3), most and round(most, 3)) if least or most else None
 
 
-def said_of_last(status: SeenLock) -> str:
+def describe_last(status: LockSnapshot) -> str:
     """The wait of the last run in line, in a sentence; empty if that is unknown."""
     wait = expected_wait(status, status.waiting - 1) if status.waiting else None
     return f"Expected wait for the last task in line: {wait}" if wait else ""
@@ -67,14 +67,14 @@ def _for_rate(use: RateUse, ahead: int) -> Wait:
     return Wait(periods * period + least, periods * period + most)
 
 
-def _for_minimum_hold(status: SeenLock, ahead: int) -> Wait:
+def _for_minimum_hold(status: LockSnapshot, ahead: int) -> Wait:
     """With ``lock_min_hold_from_start``, each seat serves one run in that time at most."""
-    hold = min((each.lock_min_hold_from_start for each in status.tasks), default=0.0)
+    hold = min((task.lock_min_hold_from_start for task in status.tasks), default=0.0)
     if not hold or status.limit in (0, UNLIMITED):
         return Wait(0.0, 0.0)
-    left = sorted(max(0.0, hold - age(each.since)) for each in status.holders)
+    left = sorted(max(0.0, hold - age(holder.since)) for holder in status.holders)
     rounds, rank = divmod(ahead, status.limit)
     least = rounds * hold + ([0.0] * status.limit + left)[-status.limit :][rank]
     # Only a seat that is kept after its run shows that bodies take less than the hold.
-    is_paced = 0.0 not in left and any(each.state == "kept" for each in status.holders)
+    is_paced = 0.0 not in left and any(holder.state == "kept" for holder in status.holders)
     return Wait(least, least if is_paced else None)

@@ -12,8 +12,8 @@ from typing import Any
 from ..inspection import Locks
 from ..locking.stores.workflows import Step
 from ..messages.broker import has_quorum_queues
-from ..views import SeenLock, with_limits
-from ..worker.backlog.survey import queues_of, waiting_in_backlogs
+from ..views import LockSnapshot, with_limits
+from ..worker.backlog.survey import default_queues, waiting_in_backlogs
 from ..worker.remote_command import COMMAND, why_no_remote_control
 from .common import ask_workers
 from .layout import lines
@@ -28,8 +28,8 @@ READ_AT_ONCE = 2000
 
 
 def find_queued_steps(
-    app: Any, idle: Sequence[SeenLock], seconds: float
-) -> Iterator[tuple[SeenLock, str, str]]:
+    app: Any, idle: Sequence[LockSnapshot], seconds: float
+) -> Iterator[tuple[LockSnapshot, str, str]]:
     """Yield those of the workflows that have a queued step, or may have: a state, and a sentence.
 
     Queues come before workers, because a message that moves meanwhile goes that way.
@@ -37,60 +37,62 @@ def find_queued_steps(
     Raises:
         CeleryCommandException: The broker is down.
     """
-    queues, flows = Queues(app), [each.workflow for each in idle if each.workflow]
-    tasks = {step.task_name for each in flows for step in each.queued_steps}
-    counts = {name: queues.count(name) for name in {*queues.names(), *queues_of(app, tasks)}}
+    queues, flows = Queues(app), [status.workflow for status in idle if status.workflow]
+    tasks = {step.task_name for flow in flows for step in flow.queued_steps}
+    counts = {name: queues.count(name) for name in {*queues.names(), *default_queues(app, tasks)}}
     answers = ask_workers(app, COMMAND, seconds, workflows=True)
-    at = {token: worker for worker, each in answers.items() for token in each.get("workflows", ())}
-    consumed = {name for each in answers.values() for name in each.get("queues", ())}
+    at = {
+        token: worker for worker, answer in answers.items() for token in answer.get("workflows", ())
+    }
+    consumed = {name for answer in answers.values() for name in answer.get("queues", ())}
     counts.update((name, queues.count(name)) for name in consumed - counts.keys())
     places = [f"the queue {name}" for name in sorted(counts) if counts[name]]
-    missing = [each.fencing_token for each in flows if each.fencing_token not in at]
+    missing = [flow.fencing_token for flow in flows if flow.fencing_token not in at]
     is_readable = queues.can_be_read()
     # The header of each step has the fencing token of its workflow.
-    fetched = queues.unacked_with(map(str, missing[:MOST_SEARCHED]))
+    fetched = queues.search_unacked(map(str, missing[:MOST_SEARCHED]))
     if not is_readable and missing and waiting_in_backlogs(app, counts):
         places.append("a backlog")
     can_ask = not why_no_remote_control(app)
-    for each, flow in zip(idle, flows, strict=True):
+    for status, flow in zip(idle, flows, strict=True):
         token, more = flow.fencing_token, []
         if is_readable and token in missing[MOST_SEARCHED:]:
             more.append("a backlog")
-        if has_quorum_queues(app) and _has_delayed_step(app, each):
+        if has_quorum_queues(app) and _has_delayed_step(app, status):
             more.append("RabbitMQ (until a countdown ends)")
         if token in at:
             cause = "for its ETA, its own lock or a free worker process"
-            yield each, WAITS, f"A step is waiting on {at[token]} {cause}"
+            yield status, WAITS, f"A step is waiting on {at[token]} {cause}"
         elif fetched.get(str(token)):
-            yield each, WAITS, "A step is waiting in a backlog for its own lock"
+            yield status, WAITS, "A step is waiting in a backlog for its own lock"
         elif not can_ask:
-            yield each, MAY_WAIT, "Its steps may be waiting in the broker or on a worker"
+            yield status, MAY_WAIT, "Its steps may be waiting in the broker or on a worker"
         elif str(token) in fetched:
             text = lines(
                 "A worker has fetched one of its steps, but has not confirmed that it has it",
                 "If that worker has crashed, the step is redelivered within the visibility_timeout",
             )
-            yield each, FETCHED, text
+            yield status, FETCHED, text
         elif places or more:
             where = " or in ".join([*places, *more])
-            yield each, MAY_WAIT, f"Its steps may be waiting in {where}"
+            yield status, MAY_WAIT, f"Its steps may be waiting in {where}"
 
 
-def _has_delayed_step(app: Any, status: SeenLock) -> bool:
+def _has_delayed_step(app: Any, status: LockSnapshot) -> bool:
     """Whether the lock lasts for longer than it would if all its steps were due."""
     (status,) = with_limits(Locks(app), [status])
-    patience = min((each.lock_reservation_ttl for each in status.tasks), default=0.0)
+    patience = min((task.lock_reservation_ttl for task in status.tasks), default=0.0)
     return bool(status.holder and (status.holder.ttl_left or 0.0) > patience)
 
 
 def workflows_with_step(
-    locks: Locks, found: Sequence[SeenLock], is_meant: Callable[[str], bool]
-) -> list[tuple[SeenLock, Step]]:
+    locks: Locks, found: Sequence[LockSnapshot], is_meant: Callable[[str], bool]
+) -> list[tuple[LockSnapshot, Step]]:
     """The workflows among these locks that have a step with such a task id, the innermost first."""
     sizes = {
-        each.key: max(flow.running + flow.queued for flow in each.workflows)
-        for each in found
-        if each.workflows
+        status.key: max(flow.running + flow.queued for flow in status.workflows)
+        for status in found
+        if status.workflows
     }
     steps: dict[tuple[str, int], Step] = {}
     # From the end, because the steps that start meanwhile move all others towards the front.
@@ -101,7 +103,7 @@ def workflows_with_step(
                 for step in (*flow.queued_steps, *flow.running_steps):
                     if is_meant(step.task_id):
                         steps[key, flow.fencing_token] = step
-    rows = (one for each in found if each.key in sizes for one in each.per_holder())
-    by_name = {(each.key, each.workflow.fencing_token): each for each in rows if each.workflow}
+    rows = (one for status in found if status.key in sizes for one in status.per_holder())
+    by_name = {(row.key, row.workflow.fencing_token): row for row in rows if row.workflow}
     names = sorted(steps.keys() & by_name.keys(), key=lambda name: -name[1])
     return [(by_name[name], steps[name]) for name in names]

@@ -23,8 +23,8 @@ from ..apps import import_tasks
 from ..cli.layout import APP_NAME
 from ..cli.output import short
 from ..errors import ConfigurationError, StoreError
-from ..escaping import plain
-from ..options.names import in_own_words
+from ..escaping import escape
+from ..options.names import add_namespace
 from .models import Lock
 from .reports import Entry, Reports, Row
 
@@ -159,7 +159,7 @@ class LockAdmin(admin.ModelAdmin):
             try:
                 return view(request)
             except (StoreError, ConfigurationError) as error:
-                problem = in_own_words(self._app(), str(error))
+                problem = add_namespace(self._app(), str(error))
                 return self._page(request, "Locks cannot be shown", {}, problem)
             finally:
                 APP_NAME.reset(token)
@@ -189,7 +189,7 @@ class LockAdmin(admin.ModelAdmin):
         if sections is None:
             raise Http404("That is not a lock key of this app")
         _show_warnings(request, reports)
-        return self._page(request, f"Lock {plain(short(key))}", sections)
+        return self._page(request, f"Lock {escape(short(key))}", sections)
 
     def _task_view(self, request: Any) -> Any:
         typed, reports = request.GET.get("id", ""), self.reports(request)
@@ -197,7 +197,7 @@ class LockAdmin(admin.ModelAdmin):
             raise Http404("No task id was given")
         sections = {"Where it is": [reports.task(typed)]}
         _show_warnings(request, reports)
-        return self._page(request, f"Task {plain(typed)}", sections)
+        return self._page(request, f"Task {escape(typed)}", sections)
 
     def _page(
         self, request: Any, title: str, sections: dict[str, list[Entry]], problem: str = ""
@@ -217,7 +217,7 @@ class LockAdmin(admin.ModelAdmin):
             "opts": self.opts,
             "title": title,
             "problem": problem,
-            "sections": [(name, list(map(shown, each))) for name, each in sections.items()],
+            "sections": [(name, list(map(shown, entries))) for name, entries in sections.items()],
         }
         request.current_app = self.admin_site.name
         return TemplateResponse(request, "admin/singleton_locks/page.html", context)

@@ -9,7 +9,7 @@ from ..cli.layout import Lines, remedy, singleton_command
 from ..cli.lookup import holder_name
 from ..cli.output import amount, short
 from ..locking.keys import is_wildcard, name_and_digest
-from ..views import SeenLock
+from ..views import LockSnapshot
 
 
 def for_task(task_id: str) -> Lines:
@@ -17,7 +17,7 @@ def for_task(task_id: str) -> Lines:
     return _offer("To ask again from a shell", "why", task_id)
 
 
-def for_holder(lock: SeenLock) -> Iterator[Lines]:
+def for_holder(lock: LockSnapshot) -> Iterator[Lines]:
     """The command that releases the lock from its ``holder``.
 
     It names the holder, because the lock may have another one by the time it is pasted.
@@ -27,13 +27,13 @@ def for_holder(lock: SeenLock) -> Iterator[Lines]:
         yield _offer("To release it if it is stuck", "release", short(lock.key), option)
 
 
-def for_line(lock: SeenLock) -> Iterator[Lines]:
+def for_line(lock: LockSnapshot) -> Iterator[Lines]:
     """The command that revokes the tasks that wait for a lock."""
     if lock.waiting:
         yield _offer("To revoke all waiting tasks", "discard", _subject(lock))
 
 
-def for_limits(lock: SeenLock) -> Iterator[Lines]:
+def for_limits(lock: LockSnapshot) -> Iterator[Lines]:
     """The commands that override the limit and the rates of a lock, and that end its overrides.
 
     They have the values in force, so that nothing changes if somebody forgets to edit them.
@@ -44,15 +44,15 @@ def for_limits(lock: SeenLock) -> Iterator[Lines]:
         yield _offer(
             "To change the limit (edit the number first)", "limit", subject, limit, *duration
         )
-    if rates := [f"--rate={each.rate.starts}/{each.rate.period:.10g}s" for each in lock.rates]:
+    if rates := [f"--rate={use.rate.starts}/{use.rate.period:.10g}s" for use in lock.rates]:
         yield _offer(
             "To change the rate (edit the numbers first)", "limit", subject, *rates, *duration
         )
-    for each in dict.fromkeys(_subject(lock, each.is_of_task) for each in lock.overrides):
-        yield _offer("To end the override", "limit", each, "--reset")
+    for target in dict.fromkeys(_subject(lock, override.is_of_task) for override in lock.overrides):
+        yield _offer("To end the override", "limit", target, "--reset")
 
 
-def for_pause(lock: SeenLock) -> Lines:
+def for_pause(lock: LockSnapshot) -> Lines:
     """The command that ends the pause of a lock or a whole task, or else one that pauses it."""
     if lock.pause:
         return _offer("To end the pause", "resume", _subject(lock, is_of_task(lock.pause)))
@@ -65,7 +65,7 @@ def _offer(purpose: str, verb: str, subject: str, *options: str) -> Lines:
     return remedy(purpose, singleton_command(verb, *words))
 
 
-def _subject(lock: SeenLock, is_whole_task: bool = False) -> str:
+def _subject(lock: LockSnapshot, is_whole_task: bool = False) -> str:
     """What to type for this lock, or for all locks of its task."""
     if is_whole_task or is_wildcard(lock.key):
         return f"{name_and_digest(lock.key)[0]}:*"

@@ -17,32 +17,32 @@ from celery.exceptions import CeleryCommandException
 from django.db import connections
 
 from ..app.locks import AppLocks
-from ..cli.common import IS_BROKER_DOWN, arguments_of
+from ..cli.common import IS_BROKER_DOWN, fetch_arguments
 from ..cli.layout import Lines, lines, plural
 from ..cli.liveness import RENEWS, RUNS, RunStates, is_alive
 from ..cli.output import (
     amount,
-    counted,
-    has_been,
+    describe_overrides,
+    describe_pause,
+    describe_rate,
+    describe_task,
+    describe_tenure,
+    describe_waiting_count,
     is_in_queue,
-    paused_by,
-    said_of_overrides,
-    said_of_rate,
-    said_of_task,
     seats_taken,
 )
 from ..cli.parsing import task_ids
-from ..cli.rows import all_locks, cells_of, oldest_first, rate_cells, troubled_first
-from ..cli.waiters import said_of_waiters, waiters_of
-from ..cli.waits import said_of_last
+from ..cli.rows import all_locks, oldest_first, rate_cells, row_cells, troubled_first
+from ..cli.waiters import describe_waiters, list_waiters
+from ..cli.waits import describe_last
 from ..cli.why.search import Search
 from ..cli.why.wanted import WantedRun
 from ..errors import ConfigurationError
-from ..escaping import bare, plain
+from ..escaping import escape, strip_quotes
 from ..inspection import Locks
 from ..locking.keys import is_wildcard, lock_told_by
-from ..options.names import in_own_words
-from ..views import SeenLock, look_at
+from ..options.names import add_namespace
+from ..views import LockSnapshot, lock_snapshot
 from ..worker.backlog.survey import has_broker, is_broker_spared, spare_broker
 from ..worker.remote_command import why_no_remote_control
 from ..worker.startup_warnings import tasks_that_lock
@@ -108,7 +108,7 @@ class Reports:
         if not AppLocks.of(app).store.is_shared_between_processes:
             raise ConfigurationError(
                 "This app keeps its locks in memory, so no other process can see them. "
-                f"Set {in_own_words(app, 'singleton_store_url')} to a Redis URL"
+                f"Set {add_namespace(app, 'singleton_store_url')} to a Redis URL"
             )
         tasks_that_lock(app)  # raises here, where it cannot be mistaken for an error of the broker
         self._app, self._locks = app, Locks(app)
@@ -120,12 +120,12 @@ class Reports:
     def rows(self, search: str) -> tuple[list[Row], int]:
         """The locks that match all words of ``search``, oldest first, and how many there are."""
         found, partly_paused = all_locks(self._locks)
-        self.warnings += [lines(said_of_task(each)) for each in partly_paused]
+        self.warnings += [lines(describe_task(task_pause)) for task_pause in partly_paused]
         states, arguments = self._ask_about_holders(found)
-        words = [bare(word, has_end=True).casefold() for word in search.split()]
+        words = [strip_quotes(word, has_end=True).casefold() for word in search.split()]
         rows = []
         for lock in sorted(found, key=oldest_first):
-            row = _row_of(lock, states, arguments)
+            row = _make_row(lock, states, arguments)
             text = _searched_text(lock, row, arguments) if words else ""
             if all(word in text for word in words):
                 rows.append(row)
@@ -135,17 +135,19 @@ class Reports:
         """The sections of the page of one lock; ``None`` if that is no lock key of this app."""
         if lock_told_by(key, self._locks.key_prefix) != key:
             return None
-        lock = look_at(self._locks, key)
-        pause = f"It is {paused_by(lock.pause)}" if lock.pause else "Not paused"
-        limits = seats_taken(lock), said_of_rate(lock), *said_of_overrides([lock])
+        lock = lock_snapshot(self._locks, key)
+        pause = f"It is {describe_pause(lock.pause)}" if lock.pause else "Not paused"
+        limits = seats_taken(lock), describe_rate(lock), *describe_overrides([lock])
         sections = {
-            "Tasks that take this lock": [Entry(lines(*(each.task_name for each in lock.tasks)))],
+            "Tasks that take this lock": [Entry(lines(*(task.task_name for task in lock.tasks)))],
             "Holders": [] if is_wildcard(key) else list(self._holders(lock)),
             "Waiting": [] if is_wildcard(key) else list(self._waiters(lock)),
             "Limits": [Entry(lines(*limits, *commands.for_limits(lock)))],
             "Pause": [] if is_in_queue(key) else [Entry(lines(pause, commands.for_pause(lock)))],
         }
-        return {title: each for title, each in sections.items() if each and each[0].text}
+        return {
+            title: entries for title, entries in sections.items() if entries and entries[0].text
+        }
 
     def task(self, typed: str) -> Entry:
         """What ``why`` says about a task id."""
@@ -167,47 +169,51 @@ class Reports:
         text = self._ask(look, needs_results=True)
         return Entry(lines(text, commands.for_task(run.task_id)))
 
-    def _holders(self, lock: SeenLock) -> Iterator[Entry]:
+    def _holders(self, lock: LockSnapshot) -> Iterator[Entry]:
         """An entry for each holder, first for those that need attention."""
         states, arguments = self._ask_about_holders([lock])
         holders = troubled_first(lock.per_holder(), states)
-        for each in holders[:MOST_LISTED]:
-            if each.holder is None:
+        for row in holders[:MOST_LISTED]:
+            if row.holder is None:
                 yield Entry(lines("Nobody holds this lock"))
                 return
-            phrase, task_id = has_been(each.holder, each.workflow), each.holder.task_id
+            phrase, task_id = describe_tenure(row.holder, row.workflow), row.holder.task_id
             text = lines(
                 phrase[:1].upper() + phrase[1:],
-                states.said_of(each) or _IS_ALIVE.get(states.of(each), ""),
+                states.describe(row) or _IS_ALIVE.get(states.of(row), ""),
                 f"Arguments: {arguments[task_id]}" if task_id in arguments else "",
-                *commands.for_holder(each),
+                *commands.for_holder(row),
             )
             yield Entry(text, task_id)
         if len(holders) > MOST_LISTED:
             yield Entry(lines(f"And {plural(len(holders) - MOST_LISTED, 'more holder')}"))
 
-    def _waiters(self, lock: SeenLock) -> Iterator[Entry]:
+    def _waiters(self, lock: LockSnapshot) -> Iterator[Entry]:
         """How many tasks wait, and then the first of them."""
-        yield Entry(lines(counted(lock.waiting), said_of_last(lock), *commands.for_line(lock)))
+        yield Entry(
+            lines(
+                describe_waiting_count(lock.waiting), describe_last(lock), *commands.for_line(lock)
+            )
+        )
         if not lock.waiting:
             return
-        listed = self._ask(lambda: waiters_of(self._app, lock.key, self._seconds))[:MOST_LISTED]
-        for each in listed:
-            yield Entry(lines(*map(str.strip, said_of_waiters([each], 0))), each.task_id)
-        if (rest := lock.waiting - sum(1 + each.behind for each in listed)) > 0:
+        listed = self._ask(lambda: list_waiters(self._app, lock.key, self._seconds))[:MOST_LISTED]
+        for waiter in listed:
+            yield Entry(lines(*map(str.strip, describe_waiters([waiter], 0))), waiter.task_id)
+        if (rest := lock.waiting - sum(1 + waiter.behind for waiter in listed)) > 0:
             yield Entry(lines(f"And {rest} more behind these, on workers or in the broker"))
 
-    def _ask_about_holders(self, found: Sequence[SeenLock]) -> tuple[RunStates, dict[str, str]]:
+    def _ask_about_holders(self, found: Sequence[LockSnapshot]) -> tuple[RunStates, dict[str, str]]:
         """Whether the holders of these locks still run, and their arguments by task id."""
 
         def ask() -> tuple[RunStates, dict[str, str]]:
             states = RunStates.of_all_holders(self._app, found, self._seconds)
             # Only workers that have just answered, or a dead one would be waited for twice.
-            holders = (one for each in found for one in each.per_holder())
-            running = [each.holder for each in holders if states.of(each) == RUNS]
+            holders = (one for status in found for one in status.per_holder())
+            running = [row.holder for row in holders if states.of(row) == RUNS]
             if self._with_arguments:
                 with suppress(CeleryCommandException):
-                    return states, arguments_of(self._app, running, self._seconds)
+                    return states, fetch_arguments(self._app, running, self._seconds)
             return states, {}
 
         return self._ask(ask)
@@ -252,7 +258,7 @@ class Reports:
             self.warnings.append(text)
 
 
-def _row_of(lock: SeenLock, states: RunStates, arguments: dict[str, str]) -> Row:
+def _make_row(lock: LockSnapshot, states: RunStates, arguments: dict[str, str]) -> Row:
     """The row of a lock, about a holder that needs attention or else the oldest."""
     shown = troubled_first(lock.per_holder(), states)[0]
     details = []
@@ -268,13 +274,13 @@ def _row_of(lock: SeenLock, states: RunStates, arguments: dict[str, str]) -> Row
         details.append("overridden")
     its_arguments = arguments.get(shown.holder.task_id, "") if shown.holder else ""
     alive = {True: "yes", False: "no", None: ""}[is_alive(states.of(shown))]
-    cells = *cells_of(shown, states), alive, "; ".join(details), its_arguments
-    return Row(lock.key, *map(plain, cells))
+    cells = *row_cells(shown, states), alive, "; ".join(details), its_arguments
+    return Row(lock.key, *map(escape, cells))
 
 
-def _searched_text(lock: SeenLock, row: Row, arguments: dict[str, str]) -> str:
+def _searched_text(lock: LockSnapshot, row: Row, arguments: dict[str, str]) -> str:
     """What a search looks through: also the holders that the row has no room for."""
-    parts = [lock.key, row.lock, row.state, row.worker, *(each.task_name for each in lock.tasks)]
-    for each in filter(None, [*lock.holders, lock.pause]):
-        parts += [each.task_id, each.worker, arguments.get(each.task_id, "")]
-    return "\n".join(map(plain, parts)).casefold()
+    parts = [lock.key, row.lock, row.state, row.worker, *(task.task_name for task in lock.tasks)]
+    for holder in filter(None, [*lock.holders, lock.pause]):
+        parts += [holder.task_id, holder.worker, arguments.get(holder.task_id, "")]
+    return "\n".join(map(escape, parts)).casefold()

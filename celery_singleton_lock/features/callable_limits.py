@@ -20,10 +20,10 @@ from ..callers.canvas import fail_downstream
 from ..errors import ConfigurationError
 from ..locking.stores.base import LockRequest
 from ..locking.stores.terms import PLAIN, Terms, terms_in
-from ..messages.headers import TERMS, terms_header_in
-from ..options.limits import limit_of, rates_of
+from ..messages.headers import TERMS, read_terms
+from ..options.limits import parse_limit, parse_rates
 from ..options.lock_options import LockOptions, TermsHooks
-from ..options.names import given, setting_name
+from ..options.names import declared_option, setting_name
 from ..options.registry import Feature
 from ..options.signatures import check_takes_arguments, first_name
 from ..publishing.reservations import Call, PublishHooks
@@ -36,12 +36,16 @@ class CallableLimits(Feature, TermsHooks, PublishHooks, RunHooks):
     """For the tasks whose ``lock_limit`` or ``lock_rate`` is a callable."""
 
     def for_task(self, task_class: Any, options: LockOptions) -> Feature | None:
-        names = [each for each in ("lock_limit", "lock_rate") if callable(getattr(options, each))]
+        names = [
+            option for option in ("lock_limit", "lock_rate") if callable(getattr(options, option))
+        ]
         for name in names:
             origin = f"{name} of task {options.task_name}"
             check_takes_arguments(getattr(options, name), origin, options.signature)
         app = task_class.app
-        if names and not (given(task_class, "on_conflict") or app.conf.get(_POLICY_SETTING)):
+        if names and not (
+            declared_option(task_class, "on_conflict") or app.conf.get(_POLICY_SETTING)
+        ):
             raise ConfigurationError(
                 f"Task {options.task_name} has a callable as its {names[0]}, so it needs "
                 "on_conflict to decide what happens to calls over the limit. Set "
@@ -59,8 +63,8 @@ class CallableLimits(Feature, TermsHooks, PublishHooks, RunHooks):
             f'that the limit applies to, for example lock_args="{first_name(options.signature)}"'
         ]
 
-    def terms_in(self, options: LockOptions, headers: Mapping[str, Any]) -> Terms | None:
-        sent, (seats, rates) = terms_header_in(headers), options.terms
+    def message_terms(self, options: LockOptions, headers: Mapping[str, Any]) -> Terms | None:
+        sent, (seats, rates) = read_terms(headers), options.terms
         if sent is None:
             return None
         # During a deploy, the caller's task may have had other options than this one.
@@ -70,7 +74,7 @@ class CallableLimits(Feature, TermsHooks, PublishHooks, RunHooks):
             return None
         return Terms(seats, rates)
 
-    def terms_of(
+    def call_terms(
         self, options: LockOptions, args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> Terms:
         args, kwargs = options.parameters.for_callable(args, kwargs)
@@ -84,11 +88,11 @@ class CallableLimits(Feature, TermsHooks, PublishHooks, RunHooks):
     def on_publish(self, call: Call, headers: dict[str, Any]) -> None:
         headers.pop(TERMS, None)
         if not call.is_sent_by_worker:
-            headers[TERMS] = self.terms_of(call.options, call.args, call.kwargs).token("")
+            headers[TERMS] = self.call_terms(call.options, call.args, call.kwargs).token("")
         elif current_task:  # else this is the main process
             # An error would lose the retry, or the rest of a chain. Its run asks again instead.
             with suppress(Exception):
-                headers[TERMS] = self.terms_of(call.options, call.args, call.kwargs).token("")
+                headers[TERMS] = self.call_terms(call.options, call.args, call.kwargs).token("")
 
     def lock_request(self, run: Run, request: LockRequest) -> LockRequest:
         if terms_in(request.owner_token) != PLAIN:
@@ -101,7 +105,7 @@ class CallableLimits(Feature, TermsHooks, PublishHooks, RunHooks):
 
     def _terms_or_failure(self, run: Run) -> Terms:
         try:
-            return self.terms_of(run.options, run.args, run.kwargs)
+            return self.call_terms(run.options, run.args, run.kwargs)
         except Exception as error:
             if not run.is_eager:
                 fail_downstream(run.task, error)
@@ -118,8 +122,8 @@ def _checked(value: Any, option: str, options: LockOptions) -> Any:
         if value is None:  # a forgotten return, or a plan that is not in a dict
             raise ConfigurationError(f"{origin} is None")
         if option == "lock_limit":
-            return limit_of(value, origin, may_be_infinite=True)
-        return rates_of(value, origin, may_be_empty=True)
+            return parse_limit(value, origin, may_be_infinite=True)
+        return parse_rates(value, origin, may_be_empty=True)
     except ConfigurationError as error:
         remedy = "no limit, return math.inf" if option == "lock_limit" else "no rate, return ()"
         raise ConfigurationError(f"{error}. For {remedy}") from None

@@ -22,23 +22,23 @@ from celery.utils.time import maybe_iso8601, maybe_make_aware
 from ..app.locks import AppLocks
 from ..body.conflict import ConflictHandler
 from ..body.run import Run
-from ..body.store_access import ask
+from ..body.store_access import call_store
 from ..errors import ConfigurationError, Holder, LockHeldError
-from ..escaping import known_as, logger_of
-from ..locking.keys import beside
+from ..escaping import get_logger, task_id_str
+from ..locking.keys import sibling_key
 from ..locking.stores.base import NEWEST_LIVES, Acquisition, Claimant, DelayedCall
 from ..locking.stores.operations import Operation, Record, RunsOperations, store_method
-from ..messages.headers import GENERATION, Waiting, generation_in
-from ..options.lock_options import FROM_THE_PUBLISH, LONGEST, SCOPES, LockOptions
-from ..options.names import given
+from ..messages.headers import GENERATION, Waiting, read_generation
+from ..options.lock_options import DEDUPLICATING_SCOPES, LONGEST, SCOPES, LockOptions
+from ..options.names import declared_option
 from ..options.policies import POLICIES, Superseded
 from ..options.registry import Feature
 from ..options.signatures import first_name
-from ..publishing.reservations import Call, expires_in
+from ..publishing.reservations import Call, seconds_to_expiry
 from ..worker.request import ReceiveHooks, SingletonRequest
 from .rerun import Rerun, key_in_main_process, send_callers_key
 
-logger = logger_of(__name__)
+logger = get_logger(__name__)
 
 #: Why a call is not debounced, and the remedy.
 _NO_COUNTDOWN = (
@@ -72,7 +72,7 @@ class Debounce(Rerun, ReceiveHooks):
     remark_on_delay = "It is debounced, so a newer call may replace it"
 
     def defaults(self, task_class: Any) -> Mapping[str, Any]:
-        if given(task_class, "lock_debounce") is None:
+        if declared_option(task_class, "lock_debounce") is None:
             return {}
         _check_combination(task_class)  # before the core blames an on_conflict that nobody wrote
         return {"on_conflict": self.name}
@@ -87,7 +87,9 @@ class Debounce(Rerun, ReceiveHooks):
             return []  # its policy warns
         policy = f"on_conflict={self.name!r}"
         written = "lock_debounce" if options.lock_debounce else policy
-        return [each.replace(policy, written) for each in super().warnings(task_class, options)]
+        return [
+            warning.replace(policy, written) for warning in super().warnings(task_class, options)
+        ]
 
     def message_options(
         self, task: Any, call: Call, message: Mapping[str, Any]
@@ -99,7 +101,7 @@ class Debounce(Rerun, ReceiveHooks):
             # The caller logs this, because a worker cannot tell it from countdown=0.
             _log_once(task, _NO_COUNTDOWN)
             return message
-        lives_for = expires_in(task, message)
+        lives_for = seconds_to_expiry(task, message)
         if lives_for < math.inf:
             _log_once(task, _EXPIRES)
         # Our countdown must leave the call time to start before it expires.
@@ -118,15 +120,15 @@ class Debounce(Rerun, ReceiveHooks):
     def on_discard(self, request: SingletonRequest) -> None:
         _note_in_background(request, is_revoked=True)
 
-    def gives_way(self, request: SingletonRequest) -> bool:
-        claimant = Claimant(known_as(request.id), request.hostname, os.getpid())
+    def is_superseded(self, request: SingletonRequest) -> bool:
+        claimant = Claimant(task_id_str(request.id), request.hostname, os.getpid())
         key = key_in_main_process(request)
         call = _delayed_call(request.task, key, claimant, request.delivery.headers) if key else None
         return bool(call and AppLocks.of(request.app).store.newer_delayed(call))
 
     def before_acquire(self, run: Run) -> None:
         call = _delayed_call(run.task, run.key, run.claimant(), run.delivery.headers)
-        if call and (newer := ask(run, partial(run.locks.store.newer_delayed, call))):
+        if call and (newer := call_store(run, partial(run.locks.store.newer_delayed, call))):
             ConflictHandler(run).end(Acquisition(False, newer, is_superseded=True), Debounced())
 
     def explain_ending(self, error: LockHeldError) -> str:
@@ -147,15 +149,15 @@ def _check_combination(task_class: Any) -> None:
     policies = [name for name, policy in POLICIES.items() if policy.may_be_debounced]
     others = {
         "on_conflict": policies,
-        "lock_scope": [each for each in SCOPES if each not in FROM_THE_PUBLISH],
+        "lock_scope": [scope for scope in SCOPES if scope not in DEDUPLICATING_SCOPES],
     }
     for option, fitting, why in (
         ("on_conflict", Debounce.name, "lock_debounce already decides what happens on a conflict"),
         ("lock_scope", "one_running", "the newest call must be published, or it cannot run"),
         ("lock_rate", None, "lock_rate is meant for tasks where every call has to run"),
-        ("lock_limit", 1, Debounce.why_one_holder),
+        ("lock_limit", 1, Debounce.exclusive_reason),
     ):
-        value = given(task_class, option)
+        value = declared_option(task_class, option)
         if value not in (None, fitting, *others.get(option, ())):
             fact = f"a callable as {option}" if callable(value) else f"{option}={value!r}"
             # An option of a base class cannot be left out.
@@ -210,7 +212,7 @@ def _note_in_background(request: Any, is_revoked: bool) -> None:
     locks, delivery, key = AppLocks.of(request.app), request.delivery, key_in_main_process(request)
     if not key or request.expires is not None:
         return
-    task, claimant = request.task, Claimant(known_as(request.id), request.hostname, os.getpid())
+    task, claimant = request.task, Claimant(task_id_str(request.id), request.hostname, os.getpid())
 
     def note() -> None:
         call = _delayed_call(task, key, claimant, delivery.headers)
@@ -230,7 +232,7 @@ def _delayed_call(
     ``send_task`` does not add. A run that was requeued has no countdown left, so it gives way
     only to a call that is about due. That thins out the calls that a pause has held up.
     """
-    generation, waiting = generation_in(headers), Waiting.from_headers(headers)
+    generation, waiting = read_generation(headers), Waiting.from_headers(headers)
     if not (generation and headers.get("eta")) or headers.get("retries") or waiting.is_redelivered:
         return None
     if waiting.requeues:
@@ -338,22 +340,22 @@ BURST = Operation(_LUA, _in_memory)
 
 @store_method
 def note_delayed(store: RunsOperations, call: DelayedCall, is_revoked: bool) -> None:
-    _run_for(store, call, "revoked" if is_revoked else "received")
+    _run_operation(store, call, "revoked" if is_revoked else "received")
 
 
 @store_method
 def newer_delayed(store: RunsOperations, call: DelayedCall) -> Holder | None:
-    newer = _run_for(store, call, "due")
+    newer = _run_operation(store, call, "due")
     if not newer:
         return None
     task_id, worker, pid, generation = newer
     return Holder(task_id, worker, int(pid), int(generation) / 1_000_000, fencing_token=0)
 
 
-def _run_for(store: RunsOperations, call: DelayedCall, event: str) -> Any:
+def _run_operation(store: RunsOperations, call: DelayedCall, event: str) -> Any:
     return store.run_operation(
         BURST,
-        f"{beside(call.key, 'burst')}:{call.task_name}",
+        f"{sibling_key(call.key, 'burst')}:{call.task_name}",
         event=event,
         own_generation=call.generation,
         own_task_id=call.claimant.task_id,

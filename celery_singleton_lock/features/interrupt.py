@@ -24,17 +24,17 @@ from ..app.locks import AppLocks
 from ..body.abort import Abort
 from ..body.conflict import ConflictHandler, ConflictHooks
 from ..body.run import Run
-from ..body.store_access import ask
+from ..body.store_access import call_store
 from ..callers.canvas import end_as_skipped
 from ..callers.results import DuplicateTaskError, Interrupted
 from ..errors import ConfigurationError, Holder, LockHeldError
-from ..escaping import known_as, logger_of, plain
-from ..locking.keys import beside
+from ..escaping import escape, get_logger, task_id_str
+from ..locking.keys import sibling_key
 from ..locking.polling import Poller
 from ..locking.stores.base import NEWEST_LIVES, Acquisition, Claimant
 from ..locking.stores.operations import Operation, Record, RunsOperations
 from ..locking.stores.workflows import KeepsWorkflows
-from ..messages.headers import AFTER, GENERATION, generation_in
+from ..messages.headers import AFTER, GENERATION, read_generation
 from ..options.lock_options import LockOptions
 from ..options.policies import SHORTEST_DELAY, Conflict, Outcome, Requeue, Superseded
 from ..options.registry import Feature
@@ -43,10 +43,10 @@ from ..publishing.reservations import Call, seconds_until
 from ..worker.request import ReceiveHooks, SingletonRequest
 from .rerun import Rerun, key_in_main_process, send_callers_key
 
-logger = logger_of(__name__)
+logger = get_logger(__name__)
 
 #: Seconds between two looks of a running body's process at the note.
-LOOK_EVERY = 1.0
+POLL_INTERVAL = 1.0
 #: µs by which a call's time may be ahead before a worker takes the time of arrival instead. It
 #: knows the store's clock only roughly, so without this, it could swap two calls.
 _TOLERANCE_US = 1_000_000
@@ -104,7 +104,7 @@ class Interrupt(Rerun, ReceiveHooks, ConflictHooks):
         # the time that it gets a slot, newer calls may have come.
         locks, sent = AppLocks.of(request.app), request.request_dict
         now_us = int((time.time() + locks.clock_ahead) * 1_000_000)
-        if not 0 < generation_in(sent) < now_us + _TOLERANCE_US:
+        if not 0 < read_generation(sent) < now_us + _TOLERANCE_US:
             sent[GENERATION] = now_us
         if request.waiting.place or request.expires is not None:
             return
@@ -123,10 +123,10 @@ class Interrupt(Rerun, ReceiveHooks, ConflictHooks):
     # --- in the process of the body ---
 
     def before_acquire(self, run: Run) -> None:
-        run.headers[GENERATION] = generation_in(run.headers) or time.time_ns() // 1000
+        run.headers[GENERATION] = read_generation(run.headers) or time.time_ns() // 1000
         call = _call_of_run(run)
-        noted = ask(run, partial(call.ask, "asked" if run.may_expire else "received"))
-        if newer := call.newer_in(noted):
+        noted = call_store(run, partial(call.ask, "asked" if run.may_expire else "received"))
+        if newer := call.newer_call(noted):
             if run.waiting.requeues:  # it was the newest once, so the lock may be kept for it
                 run.locks.cancel(run.key, run.id)
             ConflictHandler(run).end(Acquisition(False, newer, is_superseded=True), Outdated())
@@ -138,16 +138,16 @@ class Interrupt(Rerun, ReceiveHooks, ConflictHooks):
         return outcome
 
     def before_wait(self, run: Run, conflict: Conflict) -> None:
-        _clear_the_way(run, conflict)
+        _stop_older_calls(run, conflict)
 
-    def carry_out(self, run: Run, conflict: Conflict, outcome: Outcome) -> bool:
-        _clear_the_way(run, conflict)
+    def on_outcome(self, run: Run, conflict: Conflict, outcome: Outcome) -> bool:
+        _stop_older_calls(run, conflict)
         return False
 
     def after_acquire(self, run: Run) -> None:
         abort = Abort.for_current_thread(getattr(run.task.run, "__code__", None))
         watch = vars(run)[_WATCH] = _Watch(_call_of_run(run), abort, weakref.ref(run))
-        run.locks.part(_watching_thread).add(watch, run.key, LOOK_EVERY)
+        run.locks.part(_watching_thread).add(watch, run.key, POLL_INTERVAL)
 
     def explain_ending(self, error: LockHeldError) -> str:
         if error.holder and " was interrupted by " in error.message:
@@ -171,7 +171,7 @@ class _Call:
 
     @property
     def note_key(self) -> str:
-        return f"{beside(self.key, 'called')}:{self.options.task_name}"
+        return f"{sibling_key(self.key, 'called')}:{self.options.task_name}"
 
     def ask(self, event: str) -> Any:
         """Note that the call was "received" or "revoked", or nothing. Returns the note before."""
@@ -188,36 +188,36 @@ class _Call:
             lives_ms=round(NEWEST_LIVES * 1000),
         )
 
-    def is_in(self, noted: Any) -> bool:
+    def matches_note(self, noted: Any) -> bool:
         """Whether the note names this call. A redelivered copy of ``send_task`` looks newer."""
         return bool(noted and noted[0] == self.claimant.task_id)
 
-    def newer_in(self, noted: Any) -> Holder | None:
+    def newer_call(self, noted: Any) -> Holder | None:
         """The call in an answer of the script, if that is newer than this one."""
-        if not noted or self.is_in(noted) or int(noted[3]) <= self.generation:
+        if not noted or self.matches_note(noted) or int(noted[3]) <= self.generation:
             return None
         return Holder(noted[0], noted[1], int(noted[2]), int(noted[3]) / 1_000_000, 0)
 
     def stop_workflow(self) -> None:
         """If an older call's workflow has the lock, no step may be there to read the note."""
-        if self.options.outlives_its_run:
+        if self.options.is_workflow:
             store, options = cast(KeepsWorkflows, self.locks.store), self.options
             store.stop_steps(self.key, options.task_name, self.generation, options.lock_ttl)
 
 
 def _call_of_run(run: Run) -> _Call:
-    generation, after = generation_in(run.headers), _after_in(run.headers)
+    generation, after = read_generation(run.headers), _read_after_header(run.headers)
     return _Call(run.locks, run.options, run.key, generation, run.claimant(), after)
 
 
 def _call_of_request(request: Any) -> _Call | None:
-    key, generation = key_in_main_process(request), generation_in(request.request_dict)
-    claimant = Claimant(known_as(request.id), request.hostname, os.getpid())
-    locks, after = AppLocks.of(request.app), _after_in(request.request_dict)
+    key, generation = key_in_main_process(request), read_generation(request.request_dict)
+    claimant = Claimant(task_id_str(request.id), request.hostname, os.getpid())
+    locks, after = AppLocks.of(request.app), _read_after_header(request.request_dict)
     return _Call(locks, request.lock_options, key, generation, claimant, after) if key else None
 
 
-def _after_in(headers: Mapping[str, Any]) -> str:
+def _read_after_header(headers: Mapping[str, Any]) -> str:
     after = headers.get(AFTER)
     return after if isinstance(after, str) and after.isprintable() else ""
 
@@ -234,14 +234,18 @@ def _note_if_due(its_request: weakref.ref[Any]) -> None:
         return
     with AppLocks.of(request.app).refusals(_NOT_AT_ONCE).logged():
         hooks = request.lock_options.hooks(ReceiveHooks)
-        call = None if any(each.gives_way(request) for each in hooks) else _call_of_request(request)
+        call = (
+            None
+            if any(feature.is_superseded(request) for feature in hooks)
+            else _call_of_request(request)
+        )
         noted = call and call.ask("received")
         # A workflow's own call must not stop it, and only its run sees who has the lock.
-        if call and not (call.newer_in(noted) or call.is_in(noted) or call.after):
+        if call and not (call.newer_call(noted) or call.matches_note(noted) or call.after):
             call.stop_workflow()
 
 
-def _clear_the_way(run: Run, conflict: Conflict) -> None:
+def _stop_older_calls(run: Run, conflict: Conflict) -> None:
     """For the newest call: end what an older one has left that would keep the lock for long."""
     holder = conflict.holder
     if not conflict.is_newest or conflict.is_paused or run.may_expire or not holder.fencing_token:
@@ -250,7 +254,7 @@ def _clear_the_way(run: Run, conflict: Conflict) -> None:
     if holder.task_id == call.after:
         return
     if not conflict.is_holder_queued:
-        ask(run, call.stop_workflow)
+        call_store(run, call.stop_workflow)
     elif conflict.is_same_call:  # else it is kept for another task: see call_fingerprint()
         run.locks.cancel(run.key, holder.task_id)
 
@@ -267,12 +271,14 @@ class _Watch:
 
 def _watching_thread(locks: AppLocks) -> Poller[_Watch]:
     def look(watches: list[_Watch]) -> None:
-        keys, store = [each.call.note_key for each in watches], cast(RunsOperations, locks.store)
+        keys, store = [watch.call.note_key for watch in watches], cast(RunsOperations, locks.store)
         answers = store.run_operations(NEWEST_CALL, keys, **_ONLY_ASKING)
         for watch, noted in zip(watches, answers, strict=True):
             if watch.run() is None:  # a signal has kept Celery from calling task_postrun
                 thread.remove(watch)
-            elif (newer := watch.call.newer_in(noted)) and noted[4] != watch.call.claimant.task_id:
+            elif (newer := watch.call.newer_call(noted)) and noted[
+                4
+            ] != watch.call.claimant.task_id:
                 watch.newer = newer
                 watch.abort.fire(Interrupted)
 
@@ -290,7 +296,7 @@ def _end_watch(task: Any, retval: Any, **_: Any) -> None:
     run.locks.part(_watching_thread).remove(watch)
     if isinstance(retval, Interrupted) and retval.error is None and watch.newer:
         line = "Task %s[%s] was interrupted by the newer task %s"
-        log_args = task.name, run.id, plain(watch.newer.task_id)
+        log_args = task.name, run.id, escape(watch.newer.task_id)
         logger.info(line, *log_args, extra=run.fields)
         error = DuplicateTaskError(line % log_args, watch.newer)
         end_as_skipped(task, retval, error, run.is_ignored)

@@ -27,17 +27,17 @@ from ..body.conflict_log import log_conflict
 from ..body.requeue import requeue
 from ..body.run import Run
 from ..body.start import RunHooks
-from ..body.store_access import ask
+from ..body.store_access import call_store
 from ..callers.canvas import fail_downstream
 from ..callers.result_backend import StoredOutcome, readers_of_results, stored_outcome
 from ..errors import LockHeldError
-from ..escaping import logger_of
-from ..locking.keys import beside
+from ..escaping import get_logger
+from ..locking.keys import sibling_key
 from ..locking.stores.base import LockRequest
 from ..options.policies import Conflict, Outcome, Policy, Requeue, requeue_delay
 from ..options.registry import Feature
 
-logger = logger_of(__name__)
+logger = get_logger(__name__)
 
 #: Seconds that a run waits for an outcome although the lock is free. Results are stored before the
 #: release, so what can still come is that of a redelivered copy, or of a retry without delay.
@@ -58,9 +58,9 @@ class Join(Feature, Policy, ConflictHooks, RunHooks):
     """One run is enough, and all share its outcome. Behind any other holder, a run just waits."""
 
     name = "join"
-    awaits_outcomes = True
+    shares_result = True
     key_kinds = ("instead",)
-    why_one_holder = "a duplicate shares the result of the one task that is running"
+    exclusive_reason = "a duplicate shares the result of the one task that is running"
 
     def why_unusable(self, task_class: Any, app: Any) -> str:
         if app.conf.task_always_eager:  # no run is requeued to wait for an outcome
@@ -90,7 +90,7 @@ class Join(Feature, Policy, ConflictHooks, RunHooks):
         if _is_joinable(conflict):
             run.waiting = replace(run.waiting, joined=_to_join(run, conflict))
 
-    def carry_out(self, run: Run, conflict: Conflict, outcome: Outcome) -> bool:
+    def on_outcome(self, run: Run, conflict: Conflict, outcome: Outcome) -> bool:
         if not isinstance(outcome, AwaitOutcome):
             return False
         reason = LockHeldError(log_conflict(run, self, conflict, outcome), conflict.holder)
@@ -101,11 +101,13 @@ class Join(Feature, Policy, ConflictHooks, RunHooks):
 
     def before_acquire(self, run: Run) -> None:
         if run.waiting.joined and (outcome := _await_outcome(run)):
-            _end_as(run, outcome)  # it needs no lock
+            _adopt_outcome(run, outcome)  # it needs no lock
 
     def after_acquire(self, run: Run) -> None:
         if run.waiting.joined and (outcome := _outcome_with_lock(run)):
-            _end_as(run, outcome)  # it holds the lock until its end: others may have joined it
+            _adopt_outcome(
+                run, outcome
+            )  # it holds the lock until its end: others may have joined it
 
 
 def _is_joinable(conflict: Conflict) -> bool:
@@ -136,27 +138,29 @@ def _await_outcome(run: Run) -> StoredOutcome | None:
     outcome = stored_outcome(run.task, run.waiting.joined)
     if outcome.is_sharable:
         return outcome
-    if ask(run, partial(run.locks.store.holder, run.key)) is not None:
+    if call_store(run, partial(run.locks.store.holder, run.key)) is not None:
         return None
 
-    def stand_in_for(task_id: str) -> str:
+    def find_stand_in(task_id: str) -> str:
         """The task id of the run that ran instead of ``task_id``; empty if none did."""
-        stand_in = ask(run, partial(run.locks.store.holder, _stand_in_key(run.key, task_id)))
+        stand_in = call_store(run, partial(run.locks.store.holder, _stand_in_key(run.key, task_id)))
         return stand_in.task_id if stand_in else ""
 
-    outcome = _outcome_of(run, stand_in_for)  # the joined run may have ended since the first read
+    outcome = _joined_outcome(
+        run, find_stand_in
+    )  # the joined run may have ended since the first read
     if outcome.is_sharable:
         return outcome
     grace_left = JOIN_GRACE - run.waiting.free_for
-    if not (outcome.is_none_ever or run.waiting.place or grace_left <= 0):
+    if not (outcome.has_nothing_to_share or run.waiting.place or grace_left <= 0):
         _wait_with_lock_free(run, grace_left)
     return None
 
 
-def _outcome_of(run: Run, stand_in_for: Callable[[str], str]) -> StoredOutcome:
+def _joined_outcome(run: Run, find_stand_in: Callable[[str], str]) -> StoredOutcome:
     """The outcome of the joined run or, if it left none, of the run that ran instead.
 
-    ``stand_in_for`` says which run ran instead of another. If it names none, this run, or one
+    ``find_stand_in`` says which run ran instead of another. If it names none, this run, or one
     that was looked at before, the last outcome is returned, although it cannot be shared.
     """
     joined, seen = run.waiting.joined, {"", run.id}
@@ -165,14 +169,14 @@ def _outcome_of(run: Run, stand_in_for: Callable[[str], str]) -> StoredOutcome:
         outcome = stored_outcome(run.task, joined)
         if outcome.is_sharable:
             return outcome
-        joined = stand_in_for(joined)
+        joined = find_stand_in(joined)
         if joined in seen:
             return outcome
 
 
 def _stand_in_key(key: str, joined: str) -> str:
     """The key of a helper lock that records which run ran instead of the run ``joined``."""
-    return f"{beside(key, 'instead')}:{joined}"
+    return f"{sibling_key(key, 'instead')}:{joined}"
 
 
 def _wait_with_lock_free(run: Run, left: float) -> None:
@@ -194,7 +198,7 @@ def _outcome_with_lock(run: Run) -> StoredOutcome | None:
     """
     own_request = run.own_lease.request
 
-    def stand_in_for(task_id: str) -> str:
+    def find_stand_in(task_id: str) -> str:
         """Try to become the stand-in for ``task_id``. If another run is, return its id, else ""."""
         key = _stand_in_key(run.key, task_id)
         request = LockRequest(key, own_request.owner_token, STAND_IN_LIVES, own_request.claimant)
@@ -203,11 +207,11 @@ def _outcome_with_lock(run: Run) -> StoredOutcome | None:
             return "" if answer.is_acquired else answer.holder.task_id
         return ""  # one body too many is better than none
 
-    outcome = _outcome_of(run, stand_in_for)
+    outcome = _joined_outcome(run, find_stand_in)
     return outcome if outcome.is_sharable else None
 
 
-def _end_as(run: Run, outcome: StoredOutcome) -> None:
+def _adopt_outcome(run: Run, outcome: StoredOutcome) -> None:
     """Give the run the joined run's outcome: raise its error, or put its value in ``run.shared``.
 
     Raises:

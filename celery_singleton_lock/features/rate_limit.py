@@ -11,7 +11,7 @@ from typing import Any
 
 from ..errors import ConfigurationError
 from ..options.lock_options import LockOptions
-from ..options.names import given
+from ..options.names import declared_option
 from ..options.registry import Feature
 from ..options.signatures import first_name
 
@@ -23,12 +23,12 @@ class RateLimit(Feature):
 
     def defaults(self, task_class: Any) -> Mapping[str, Any]:
         # Calls over a quota are work to be done later, and no duplicates.
-        return {} if given(task_class, "lock_rate") is None else {"on_conflict": "wait"}
+        return {} if declared_option(task_class, "lock_rate") is None else {"on_conflict": "wait"}
 
     def for_task(self, task_class: Any, options: LockOptions) -> Feature | None:
         if options.lock_rate is None:
             return None
-        _check_what_is_written_out(task_class, options)
+        _check_required_options(task_class, options)
         if options.lock_min_hold_from_start:
             raise ConfigurationError(
                 f"Task {options.task_name} has both lock_rate and lock_min_hold_from_start, but "
@@ -38,7 +38,7 @@ class RateLimit(Feature):
         return self
 
 
-def _check_what_is_written_out(task_class: Any, options: LockOptions) -> None:
+def _check_required_options(task_class: Any, options: LockOptions) -> None:
     """Raise unless the task says which calls share the rate, and how many may run at once."""
     missing = {}
     if options.lock_args is None:
@@ -47,14 +47,14 @@ def _check_what_is_written_out(task_class: Any, options: LockOptions) -> None:
             "By default, calls with different arguments would each get a separate rate limit. "
             "With lock_args=(), all calls share one"
         ) + (f'; with lock_args="{first}", there is one per {first}.' if first else ".")
-    if given(task_class, "lock_limit") is None:
+    if declared_option(task_class, "lock_limit") is None:
         missing["lock_limit=math.inf"] = (
             "By default, only one instance would run at a time. With lock_limit=math.inf, only "
             "the rate is limited; use a number to limit concurrency as well."
         )
     if missing:
         rate = "" if callable(options.lock_rate) else f"lock_rate={options.lock_rate!r}, "
-        names = " and ".join(each.partition("=")[0] for each in missing)
+        names = " and ".join(option.partition("=")[0] for option in missing)
         raise ConfigurationError(
             f"Task {options.task_name} has a lock_rate, so it needs {names}. For example:\n\n"
             f"    {rate}{', '.join(missing)}\n\n" + "\n".join(missing.values())

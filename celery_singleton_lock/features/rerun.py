@@ -19,7 +19,7 @@ from ..app.locks import AppLocks
 from ..body.run import Run
 from ..body.start import RunHooks
 from ..locking.stores.base import Generation, LockRequest
-from ..messages.headers import GENERATION, generation_in, lock_key_in
+from ..messages.headers import GENERATION, read_generation, read_lock_key
 from ..options.lock_options import LockOptions
 from ..options.policies import SHORTEST_DELAY, Conflict, Outcome, Policy, Requeue, Skip
 from ..options.registry import Feature
@@ -35,8 +35,8 @@ class Rerun(Feature, Policy, PublishHooks, RunHooks):
 
     name = "rerun"
     key_kinds: tuple[str, ...] = ("newest",)
-    is_for_the_newest = True
-    why_one_holder = "an older call could finish after the newest one"
+    latest_wins = True
+    exclusive_reason = "an older call could finish after the newest one"
 
     def warnings(self, task_class: Any, options: LockOptions) -> list[str]:
         if task_class.acks_late and task_class.reject_on_worker_lost:
@@ -51,7 +51,7 @@ class Rerun(Feature, Policy, PublishHooks, RunHooks):
         headers.setdefault(GENERATION, time.time_ns() // 1000)  # a retry has its first attempt's
 
     def lock_request(self, run: Run, request: LockRequest) -> LockRequest:
-        generation = Generation(run.task.name, generation_in(run.headers), run.may_expire)
+        generation = Generation(run.task.name, read_generation(run.headers), run.may_expire)
         return request._replace(generation=generation)
 
     def decide(self, conflict: Conflict) -> Outcome:
@@ -72,5 +72,5 @@ def send_callers_key(call: Call, headers: dict[str, Any]) -> None:
 def key_in_main_process(request: Any) -> str | None:
     """The lock key of a call that a worker has received; ``None`` if only its run can derive it."""
     delivery, prefix = request.delivery, AppLocks.of(request.app).address.key_prefix
-    callers_key = lock_key_in(delivery.headers, CALLERS_KEY, request.lock_options.lock_name)
+    callers_key = read_lock_key(delivery.headers, CALLERS_KEY, request.lock_options.lock_name)
     return delivery.key or (callers_key and prefix + callers_key) or None

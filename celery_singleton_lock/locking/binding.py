@@ -45,17 +45,19 @@ class Parameters:
         self.signature = signature
         parameters = signature.parameters.values()
         self._positional = [
-            each.name for each in parameters if each.kind <= _P.POSITIONAL_OR_KEYWORD
+            parameter.name for parameter in parameters if parameter.kind <= _P.POSITIONAL_OR_KEYWORD
         ]
         self._by_name = {
-            each.name
-            for each in parameters
-            if each.kind in (_P.POSITIONAL_OR_KEYWORD, _P.KEYWORD_ONLY)
+            parameter.name
+            for parameter in parameters
+            if parameter.kind in (_P.POSITIONAL_OR_KEYWORD, _P.KEYWORD_ONLY)
         }
         self._defaults = {
-            each.name: each.default for each in parameters if each.default is not _P.empty
+            parameter.name: parameter.default
+            for parameter in parameters
+            if parameter.default is not _P.empty
         }
-        variadic = {each.kind: each.name for each in parameters}
+        variadic = {parameter.kind: parameter.name for parameter in parameters}
         self._var_args = variadic.get(_P.VAR_POSITIONAL)
         self._var_kwargs = variadic.get(_P.VAR_KEYWORD)
         self.is_variadic = bool(self._var_args or self._var_kwargs)

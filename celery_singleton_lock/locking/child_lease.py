@@ -18,7 +18,7 @@ class RunInChild(Protocol):
     def key_of_child(self, pid: int) -> tuple[str, str] | None:
         """The lock key and the owner token that the child ``pid`` has derived, if it has."""
 
-    def has_ended_in(self, pid: int) -> bool:
+    def has_body_ended(self, pid: int) -> bool:
         """Whether the body has ended in the child ``pid``."""
 
 
@@ -55,7 +55,7 @@ class ChildLease:
     def is_over(self) -> bool:
         """Whether there is nothing to renew any more."""
         run = self._run()
-        return run is None or run.has_ended_in(self._pid)
+        return run is None or run.has_body_ended(self._pid)
 
     @property
     def is_held(self) -> bool:

@@ -142,7 +142,7 @@ def _counted_values(
     return _BoundArguments(task_name, parameters, bound, args, kwargs).counted_values(lock_args)
 
 
-def is_key_of(key: str, lock_name: str) -> bool:
+def matches_lock_name(key: str, lock_name: str) -> bool:
     """Whether ``key``, without the app's prefix, can be a lock key with this lock name.
 
     It has to read ``{<bucket>}:1:<lock name>:<digest>``, with the bucket of that digest.
@@ -152,7 +152,7 @@ def is_key_of(key: str, lock_name: str) -> bool:
     return is_digest and tag == f"{{{_bucket(rest)}"
 
 
-def beside(key: str, what: str) -> str:
+def sibling_key(key: str, what: str) -> str:
     """The key for other data of a lock, in the same bucket. It is never a lock key itself.
 
     With ``"first"``, ``singleton:{23}:1:shop.buy:…`` becomes ``singleton:{23}:first:1:shop.buy:…``.
@@ -197,7 +197,7 @@ def message_key(key: str, what: str, digest: str) -> str:
 
 def queued_key(key: str) -> str:
     """The key for the reservation of a run that waits in its queue, beside the lock itself."""
-    return beside(key, "queued")
+    return sibling_key(key, "queued")
 
 
 def call_digest(
@@ -213,7 +213,7 @@ def call_digest(
     """
     # The digest in the lock key of a task that sets neither lock_name nor lock_args. The key prefix
     # is no part of the digest, so it can be empty.
-    return digest_in(call_key("", task_name, task_name, parameters, None, args, kwargs))
+    return key_digest(call_key("", task_name, task_name, parameters, None, args, kwargs))
 
 
 def lock_told_by(key: str, prefix: str) -> str | None:
@@ -266,7 +266,7 @@ def is_wildcard(key: str) -> bool:
     return key.endswith(":*")
 
 
-def digest_in(key: str) -> str:
+def key_digest(key: str) -> str:
     """The digest that a lock key ends with."""
     return key.rpartition(":")[2]
 
@@ -358,7 +358,7 @@ class _BoundArguments:
             # builtin has no line.
             user_frames = traceback.extract_tb(error.__traceback__)[1:2]
             how = f"raised {type_name(error)}"
-            how += "".join(f" at {each.filename}:{each.lineno}" for each in user_frames)
+            how += "".join(f" at {frame.filename}:{frame.lineno}" for frame in user_frames)
             if isinstance(error, TypeError) and not user_frames:
                 how = "does not accept the arguments of this call"
             raise KeyDerivationError(self._task_name, "lock_args(...)", how) from None

@@ -10,12 +10,12 @@ from collections.abc import Callable
 from typing import Generic, TypeVar
 
 from ..errors import StoreError
-from ..escaping import logger_of
-from ..mutexes import Bell, new_mutex
+from ..escaping import get_logger
+from ..mutexes import SignalSafeEvent, new_mutex
 from .stores.base import LockStore
 from .stores.refusals import Refusals
 
-logger = logger_of(__name__)
+logger = get_logger(__name__)
 
 #: Seconds that the thread waits for another item when there is none.
 IDLE = 10.0
@@ -47,7 +47,7 @@ class Poller(Generic[Item]):
         #: Item → its lock key, its interval, and when it is due.
         self._items: dict[Item, tuple[str, float, float]] = {}
         self._mutex = new_mutex()
-        self._bell = Bell()
+        self._event = SignalSafeEvent()
         self._is_running, self._wakes_at = False, 0.0
 
     def add(self, item: Item, key: str, every: float) -> None:
@@ -59,7 +59,7 @@ class Poller(Generic[Item]):
                 threading.Thread(target=self._run, name="singleton-polling", daemon=True).start()
                 self._is_running = True  # only now, because start() may raise
             elif due < self._wakes_at:
-                self._bell.ring()
+                self._event.set()
 
     def remove(self, item: Item) -> None:
         """Ask about ``item`` no more. A question that is under way is not stopped."""
@@ -91,10 +91,10 @@ class Poller(Generic[Item]):
         with self._mutex:
             first = min((due for _, _, due in self._items.values()), default=None)
             self._wakes_at = time.monotonic() + IDLE if first is None else first
-        has_rung = self._bell.wait(self._wakes_at - time.monotonic())
+        was_woken = self._event.wait(self._wakes_at - time.monotonic())
         with self._mutex:
             self._wakes_at = -math.inf
-            self._is_running = has_rung or first is not None or bool(self._items)
+            self._is_running = was_woken or first is not None or bool(self._items)
             return self._is_running
 
     def _take_due(self) -> list[dict[Item, str]]:

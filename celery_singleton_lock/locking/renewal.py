@@ -18,14 +18,14 @@ from contextlib import suppress
 from typing import Any, Union, cast
 
 from ..errors import StoreError
-from ..escaping import logger_of
+from ..escaping import get_logger
 from ..mutexes import new_mutex
 from .child_lease import ChildLease
 from .store_lease import StoreLease
 from .stores.base import LockStore
 from .stores.refusals import Refusals
 
-logger = logger_of(__name__)
+logger = get_logger(__name__)
 
 #: A lease is renewed when this part of its ttl has passed. Two more tries fit into the rest.
 RENEW_AFTER = 1 / 3
@@ -40,7 +40,7 @@ RETRY_AFTER = 1 / 10
 #: Seconds that the thread waits for another lease when there is none.
 IDLE = 10.0
 #: Seconds between two checks whether a store answers again, if there is no lease to renew.
-LOOK_EVERY = 1.0
+POLL_INTERVAL = 1.0
 
 RenewableLease = Union[StoreLease, ChildLease]
 OnLost = Callable[[Any], None]
@@ -127,7 +127,7 @@ class LeaseRenewer:
             for queue in self._queues.values():
                 queue.pop(lease, None)
 
-    def take_away(self, key: str) -> bool:
+    def invalidate(self, key: str) -> bool:
         """For tests: free a lock, and have its lease notice the loss at once.
 
         Returns:
@@ -149,7 +149,7 @@ class LeaseRenewer:
         """Renew all leases that are due, in one round trip to each server."""
         by_server: dict[tuple[LockStore, str], list[_Renewal]] = {}
         if self._unanswered and not any(self._queues.values()):
-            self._look_for_the_store(self._unanswered)
+            self._probe_store(self._unanswered)
         for renewal in self._take_due():
             if renewal.is_abandoned():
                 self._release_abandoned(renewal)
@@ -181,7 +181,7 @@ class LeaseRenewer:
         The caller holds the mutex. During an outage with no lease to renew, the sleep ends in time
         for the next check whether the store is back.
         """
-        check_store_at = self._clock() + LOOK_EVERY if self._unanswered else None
+        check_store_at = self._clock() + POLL_INTERVAL if self._unanswered else None
         dues = (_first(queue).due for queue in self._queues.values() if queue)
         first = min(dues, default=check_store_at)
         self._wakes_at = self._clock() + IDLE if first is None else first
@@ -221,7 +221,7 @@ class LeaseRenewer:
         try:
             answers: Sequence[bool] = store.renew_many([renewal.lease.claim for renewal in due])
         except Exception as error:
-            self._put_off(due, error, asked_at)
+            self._postpone(due, error, asked_at)
             return
         is_all_answered = True
         for renewal, is_ours in zip(due, answers, strict=True):
@@ -229,7 +229,7 @@ class LeaseRenewer:
                 if not is_ours and self._restore(renewal):
                     continue
             except Exception as error:
-                self._put_off([renewal], error, asked_at)
+                self._postpone([renewal], error, asked_at)
                 is_all_answered = False
                 continue
             renewal.lease.confirm(asked_at, is_ours)
@@ -244,7 +244,7 @@ class LeaseRenewer:
             self._refusals.note_success(*(renewal.lease.key for renewal in due))
             self._note_answer(store, due[0].lease.key)
 
-    def _look_for_the_store(self, lease: RenewableLease) -> None:
+    def _probe_store(self, lease: RenewableLease) -> None:
         """Check whether an outage is over. Needed only if there is no lease to renew."""
         with suppress(StoreError):
             lease.store.holder(lease.key)
@@ -273,7 +273,7 @@ class LeaseRenewer:
         self._push(renewal, RENEW_AFTER)
         return True
 
-    def _put_off(self, due: list[_Renewal], error: Exception, asked_at: float) -> None:
+    def _postpone(self, due: list[_Renewal], error: Exception, asked_at: float) -> None:
         """After a failed renewal, schedule another try, or report an expired lease as lost.
 
         Only the first ``StoreError`` of an outage is passed to ``on_outage``. Each cause is logged

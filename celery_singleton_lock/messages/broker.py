@@ -25,7 +25,7 @@ DEFAULT_LIMIT = 20
 MOST_RETURNS = 3
 
 
-def visibility_timeout_in(options: Mapping[str, Any] | None) -> float:
+def read_visibility_timeout(options: Mapping[str, Any] | None) -> float:
     """Seconds until a message is delivered again, by the transport options of an app or connection.
 
     Only Redis and the like have one.

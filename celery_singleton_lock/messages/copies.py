@@ -15,7 +15,7 @@ from ..callers.result_backend import has_succeeded
 from ..locking.keys import message_key
 from ..locking.stores.base import Mark
 from ..options.lock_options import LONGEST, setting
-from .broker import LONGEST_IN_BACKLOG, visibility_timeout_in
+from .broker import LONGEST_IN_BACKLOG, read_visibility_timeout
 from .delivery import Delivery
 from .headers import Waiting
 
@@ -27,7 +27,7 @@ LONG_AGO = 1.0
 MARGIN = 180.0
 
 
-def mark_for(
+def done_mark(
     task: Any, task_id: str, delivery: Delivery, waiting: Waiting, key: str
 ) -> Mark | None:
     """The "done" mark that keeps copies of a message from running; ``None`` if it has no id.
@@ -48,7 +48,7 @@ def mark_for(
 
 def redelivered_within(app: Any, delivery: Delivery) -> float:
     """Seconds within which the broker delivers a message again that was not acknowledged."""
-    told = visibility_timeout_in(setting(app, "broker_transport_options"))
+    told = read_visibility_timeout(setting(app, "broker_transport_options"))
     # Much longer times break the arithmetic of servers.
     return min(max(told, delivery.visibility_timeout), LONGEST) + MARGIN
 

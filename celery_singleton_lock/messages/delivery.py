@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 from kombu.serialization import dumps, loads
 
 from .broker import MOST_RETURNS, RETURNS
-from .routing import queue_of, source_of
+from .routing import message_source, source_queue
 
 #: Message property in which the main process passes the :class:`Delivery` to a child. It is no
 #: header, because headers go out again with a retry. A value that came with the message is
@@ -95,7 +95,7 @@ class Delivery(NamedTuple):
     properties: Mapping[str, Any] = {}
 
     @classmethod
-    def seen_by(
+    def from_message(
         cls,
         consumer: Any,
         message: Any,
@@ -113,12 +113,12 @@ class Delivery(NamedTuple):
         info, properties = message.delivery_info or {}, message.properties or {}
         first = getattr(message, _FIRST, None)  # a local redelivery comes here again
         if first is None:
-            first = queue_of(consumer, info), time.monotonic(), None
+            first = source_queue(consumer, info), time.monotonic(), None
             setattr(message, _FIRST, first)
         queue, received_at, noted = first
         is_amqp = info.get("consumer_tag") is not None
-        name, can_requeue, is_alone, lets_park, limit = source_of(consumer, queue, is_amqp)
-        message_id = message_id_in(properties) if name else ""
+        name, can_requeue, is_alone, lets_park, limit = message_source(consumer, queue, is_amqp)
+        message_id = read_message_id(properties) if name else ""
         can_be_parked = can_be_parked and lets_park
         was_woken, counted_for, has_died, visibility_timeout = False, 0.0, False, 0.0
         # By position, because Python is slow to match so many keywords.
@@ -143,16 +143,16 @@ class Delivery(NamedTuple):
         return count if isinstance(count, int) and count > 0 else 0
 
     @property
-    def is_to_be_sent_anew(self) -> bool:
+    def is_near_delivery_limit(self) -> bool:
         """Whether the message has come back so often that its queue may soon drop it."""
-        counts = (self.headers.get(each) for each in RETURNS)
+        counts = (self.headers.get(header) for header in RETURNS)
         most = MOST_RETURNS if self.limit is None else min(MOST_RETURNS, max(1, self.limit // 2))
-        return any(isinstance(each, int) and each >= most for each in counts)
+        return any(isinstance(count, int) and count >= most for count in counts)
 
     @property
     def published_at(self) -> float:
-        """When the message was published: see :func:`published_in`."""
-        return published_in(self.message_id)
+        """When the message was published: see :func:`publish_time`."""
+        return publish_time(self.message_id)
 
     def message_digest(self, task_id: str) -> str:
         """A name that all copies of this message have in common, and no other message has.
@@ -184,7 +184,7 @@ def new_message_id() -> str:
     return f"{time.time_ns() // 1000:014x}{os.urandom(9).hex()}"
 
 
-def published_in(message_id: str) -> float:
+def publish_time(message_id: str) -> float:
     """When a message was published, in seconds since the epoch; 0.0 if its id does not say.
 
     The message ids that this package makes begin with that time, by the publisher's clock.
@@ -211,13 +211,13 @@ def note_consumer(app: Any, consumer: Any) -> None:
     vars(app)[_CONSUMER] = weakref.ref(consumer)
 
 
-def consumer_of(app: Any) -> Any:
+def running_consumer(app: Any) -> Any:
     """The consumer of the worker that runs in this process, if one does."""
     found = vars(app).get(_CONSUMER)
     return found() if found else None
 
 
-def message_id_in(properties: Mapping[str, Any]) -> str:
+def read_message_id(properties: Mapping[str, Any]) -> str:
     """The id that all copies of a message share; empty if it has none."""
     # Without AMQP, kombu gives each published message a tag, and all its copies have the same one.
     for name in ("message_id", "delivery_tag"):

@@ -14,13 +14,13 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, fields, replace
 from typing import Any
 
-from ..escaping import logger_of
-from ..locking.keys import is_key_of
+from ..escaping import get_logger
+from ..locking.keys import matches_lock_name
 from ..locking.stores.base import Place
 from ..locking.stores.terms import MOST_STARTS, UNLIMITED, Terms, terms_in
 from ..options.limits import LONGEST, MOST_RATES
 
-logger = logger_of(__name__)
+logger = get_logger(__name__)
 
 #: Message header of a run that was requeued: the fields of :class:`Waiting`, as a list.
 #: Dropped once the run has its lock, so that a later retry starts afresh.
@@ -150,7 +150,7 @@ class Waiting:
         header = headers[HEADER]
         # A newer release may have added fields.
         values = header[: len(fields(cls))] if isinstance(header, (list, tuple)) else None
-        if values and all(check(each) for check, each in zip(_CHECKS, values, strict=False)):
+        if values and all(check(value) for check, value in zip(_CHECKS, values, strict=False)):
             return cls(*values)
         _log_unreadable(HEADER)
         return cls(requeues=1)
@@ -209,7 +209,7 @@ class Waiting:
 NEVER = Waiting()
 
 
-def generation_in(headers: Mapping[str, Any]) -> int:
+def read_generation(headers: Mapping[str, Any]) -> int:
     """The generation in these headers: the publish time in µs since the epoch; 0 if unknown."""
     number = headers.get(GENERATION, 0)
     if _is_count(number):
@@ -218,7 +218,7 @@ def generation_in(headers: Mapping[str, Any]) -> int:
     return 0
 
 
-def reserved_in(headers: Mapping[str, Any] | None) -> str | None:
+def read_reserved_key(headers: Mapping[str, Any] | None) -> str | None:
     """The key that was reserved for the run of a message with these headers, if there is one."""
     key = (headers or {}).get(RESERVED)
     if key is None or (isinstance(key, str) and 0 < len(key) <= _LONGEST_KEY):
@@ -227,23 +227,23 @@ def reserved_in(headers: Mapping[str, Any] | None) -> str | None:
     return None
 
 
-def pinned_key_in(headers: Mapping[str, Any] | None, lock_name: str) -> str | None:
+def read_pinned_key(headers: Mapping[str, Any] | None, lock_name: str) -> str | None:
     """The lock key that a retry keeps from its first attempt, if these headers name one."""
     return (
-        lock_key_in(headers, PINNED_KEY, lock_name) if headers and PINNED_KEY in headers else None
+        read_lock_key(headers, PINNED_KEY, lock_name) if headers and PINNED_KEY in headers else None
     )
 
 
-def lock_key_in(headers: Mapping[str, Any], header: str, lock_name: str) -> str | None:
+def read_lock_key(headers: Mapping[str, Any], header: str, lock_name: str) -> str | None:
     """The key in this header, if it is there and is one of a lock with this name."""
     key = headers.get(header)
-    if key is None or (isinstance(key, str) and is_key_of(key, lock_name)):
+    if key is None or (isinstance(key, str) and matches_lock_name(key, lock_name)):
         return key
     _log_unreadable(header)
     return None
 
 
-def terms_header_in(headers: Mapping[str, Any]) -> Terms | None:
+def read_terms(headers: Mapping[str, Any]) -> Terms | None:
     """The limit and rates that a callable has given this call, if these headers have them."""
     text = headers.get(TERMS)
     if text is None:

@@ -26,14 +26,14 @@ from kombu.exceptions import OperationalError
 from kombu.messaging import Producer
 from kombu.serialization import registry
 
-from ..app.events import about
-from ..escaping import known_as, logger_of
+from ..app.events import log_fields
+from ..escaping import get_logger, task_id_str
 from . import other_brokers
 from .broker import RETURNS, written_together
 from .delivery import Delivery
 from .headers import HEADER, Waiting, next_headers
 
-logger = logger_of(__name__)
+logger = get_logger(__name__)
 
 #: Seconds that a broker may take to confirm a message.
 LONGEST_PUBLISH = 5.0
@@ -60,10 +60,10 @@ _NOT_REPEATED = frozenset(
 )
 #: Headers that kombu and RabbitMQ write anew: how the body is compressed, and how often the message
 #: has come back.
-_SAID_ANEW = frozenset(("compression", *RETURNS))
+_SET_PER_PUBLISH = frozenset(("compression", *RETURNS))
 #: For a message of protocol 1, also the parts of its body that are no headers in protocol 2. Celery
 #: gives the worker the whole body as headers.
-_NO_HEADERS = _SAID_ANEW | frozenset(
+_NO_HEADERS = _SET_PER_PUBLISH | frozenset(
     (
         "args",
         "callbacks",
@@ -178,7 +178,7 @@ def _headers(delivery: Delivery) -> dict[str, Any]:
     headers are the whole old body, in which "headers" has those that were sent.
     """
     is_protocol_1 = isinstance(delivery.body, tuple)
-    left_out = _NO_HEADERS if is_protocol_1 else _SAID_ANEW
+    left_out = _NO_HEADERS if is_protocol_1 else _SET_PER_PUBLISH
     headers = {n: v for n, v in delivery.headers.items() if n not in left_out}
     if is_protocol_1:
         headers.update(delivery.headers.get("headers") or {})
@@ -193,7 +193,7 @@ def _expiration(delivery: Delivery) -> float | None:
     """
     expiration, deaths = delivery.properties.get("expiration"), delivery.headers.get("x-death")
     if expiration is None and isinstance(deaths, list):
-        originals = [each.get("original-expiration") for each in deaths if _is_own_delay(each)]
+        originals = [death.get("original-expiration") for death in deaths if _is_own_delay(death)]
         expiration = next(iter(originals), None)
     return _seconds(expiration)
 
@@ -346,5 +346,5 @@ def log_lost_run(task_name: str, run: Any) -> None:
         run.id,
         run.args,
         run.kwargs,
-        extra=about(task_name, known_as(run.id)),
+        extra=log_fields(task_name, task_id_str(run.id)),
     )

@@ -10,13 +10,13 @@ from typing import Any, NamedTuple
 
 from kombu.common import Broadcast
 
-from ..internals import consumer_tags_of
+from ..internals import consumer_tags
 from .broker import delivery_limit, has_one_active_consumer
 from .other_brokers import can_address_one_queue
 
 #: Exchanges that send each message to one of their queues.
 _TO_ONE = frozenset(("x-consistent-hash", "x-modulus-hash", "x-random"))
-#: Where a consumer remembers the answers of :func:`source_of`.
+#: Where a consumer remembers the answers of :func:`message_source`.
 _SOURCES = "singleton_sources"
 
 
@@ -36,25 +36,29 @@ class _Binding(NamedTuple):
     key: str
 
 
-def queue_of(consumer: Any, info: Mapping[str, Any]) -> Any:
+def source_queue(consumer: Any, info: Mapping[str, Any]) -> Any:
     """The queue that a message was consumed from; ``None`` if it may have been one of several."""
     task_consumer = getattr(consumer, "task_consumer", None)
     if task_consumer is None:
         return None
     tag = info.get("consumer_tag")
     if tag is not None:
-        tags, old = consumer_tags_of(task_consumer), old_tags_of(task_consumer)
+        tags, old = consumer_tags(task_consumer), old_consumer_tags(task_consumer)
         queues = task_consumer.queues
-        found = [each for each in queues if tag in (tags.get(each.name), old.get(each.name))]
+        found = [
+            candidate
+            for candidate in queues
+            if tag in (tags.get(candidate.name), old.get(candidate.name))
+        ]
     elif info.get("exchange"):
-        found = [each for each in task_consumer.queues if _may_bring(each, info)]
+        found = [queue for queue in task_consumer.queues if _may_bring(queue, info)]
     else:  # the message was sent straight to a queue
         name = str(info.get("routing_key"))
-        found = [each for each in task_consumer.queues if each.name == name]
+        found = [queue for queue in task_consumer.queues if queue.name == name]
     return found[0] if len(found) == 1 else None
 
 
-def old_tags_of(task_consumer: Any) -> dict[str, str]:
+def old_consumer_tags(task_consumer: Any) -> dict[str, str]:
     """Queue name → the consumer tag that it had before. Messages may be on their way to that."""
     tags: dict[str, str] = vars(task_consumer).setdefault("singleton_old_tags", {})
     return tags
@@ -66,7 +70,7 @@ def _may_bring(queue: Any, info: Mapping[str, Any]) -> bool:
     For brokers without AMQP, where no consumer tag names the queue.
     """
     message = _Binding(info["exchange"], "direct", str(info.get("routing_key")))
-    return any(_may_overlap(each, message, is_amqp=False) for each in _bindings(queue))
+    return any(_may_overlap(binding, message, is_amqp=False) for binding in _bindings(queue))
 
 
 def is_broadcast(queue: Any, is_amqp: bool) -> bool:
@@ -74,12 +78,12 @@ def is_broadcast(queue: Any, is_amqp: bool) -> bool:
 
     This app does not know the queues of other workers.
     """
-    if not any(each.kind == "fanout" for each in _bindings(queue)):
+    if not any(binding.kind == "fanout" for binding in _bindings(queue)):
         return False
     return not is_amqp or isinstance(queue, Broadcast) or queue.auto_delete or queue.exclusive
 
 
-def source_of(consumer: Any, queue: Any, is_amqp: bool) -> Source:
+def message_source(consumer: Any, queue: Any, is_amqp: bool) -> Source:
     """What holds for the messages from ``queue``, which is ``None`` if it is not known.
 
     The answer is cached until the app has another number of queues, or the consumer has another
@@ -116,14 +120,14 @@ def source_of(consumer: Any, queue: Any, is_amqp: bool) -> Source:
 
 def _is_shared(queue: Any, queues: Mapping[str, Any], is_amqp: bool) -> bool:
     """Whether another one of ``queues`` may get the same messages."""
-    others = [each for each in queues.values() if each.name != queue.name]
-    theirs = {each for other in others for each in _bindings(other)}
-    return any(_may_overlap(*each, is_amqp) for each in product(_bindings(queue), theirs))
+    others = [other for other in queues.values() if other.name != queue.name]
+    theirs = {binding for other in others for binding in _bindings(other)}
+    return any(_may_overlap(*pair, is_amqp) for pair in product(_bindings(queue), theirs))
 
 
 def _bindings(queue: Any) -> Iterator[_Binding]:
     sources = [(queue.exchange, queue.routing_key)] if queue.exchange is not None else []
-    sources += [(each.exchange, each.routing_key) for each in queue.bindings or ()]
+    sources += [(binding.exchange, binding.routing_key) for binding in queue.bindings or ()]
     for exchange, key in sources:
         yield _Binding(exchange.name, exchange.type, key or "")
 

@@ -29,7 +29,7 @@ _RATE = re.compile(rf"\s*({_NUMBER})\s*(?:(?:/|\sper\s)\s*({_NUMBER})?\s*([A-Za-
 _SPELLINGS = 'such as "100/m", "10/6s" or "5000/d", or a tuple of them'
 
 
-def limit_of(value: Any, origin: str, may_be_infinite: bool = False) -> int:
+def parse_limit(value: Any, origin: str, may_be_infinite: bool = False) -> int:
     """A user's ``lock_limit``, checked; 1 if it is not set. ``origin`` names it in an error."""
     if value is None:
         return 1
@@ -50,20 +50,20 @@ def limit_of(value: Any, origin: str, may_be_infinite: bool = False) -> int:
     )
 
 
-def rates_of(value: Any, origin: str, may_be_empty: bool = False) -> tuple[Rate, ...]:
+def parse_rates(value: Any, origin: str, may_be_empty: bool = False) -> tuple[Rate, ...]:
     """A user's ``lock_rate``, checked, the shortest period first. ``origin`` names it in errors."""
     is_several = isinstance(value, (tuple, list)) and not isinstance(value, Rate)
     several = value if is_several else (value,)
     if not (several or may_be_empty) or len(several) > MOST_RATES:
         raise ConfigurationError(f"{origin} must have 1 to {MOST_RATES} rates, not {len(several)}")
-    if len(several) > 1 and not all(isinstance(each, (str, Rate)) for each in several):
+    if len(several) > 1 and not all(isinstance(item, (str, Rate)) for item in several):
         # (100, 60) surely does not mean 100 a second and 60 a second.
         raise ConfigurationError(f"{origin} must be a string {_SPELLINGS}, not {value!r}")
-    rates = {_rate_of(each, origin) for each in several}
-    return tuple(sorted(rates, key=lambda each: (each.period, each.starts)))
+    rates = {_parse_rate(item, origin) for item in several}
+    return tuple(sorted(rates, key=lambda rate: (rate.period, rate.starts)))
 
 
-def _rate_of(value: Any, origin: str) -> Rate:
+def _parse_rate(value: Any, origin: str) -> Rate:
     """One rate. As in Celery's ``rate_limit``, a number without a period is for one second."""
     text = f"{value.starts}/{value.period:f}s" if isinstance(value, Rate) else value
     text = str(text) if isinstance(text, (int, float)) else text

@@ -16,11 +16,11 @@ from typing import Any, TypeVar
 
 from ..errors import ConfigurationError, KeyDerivationError
 from ..locking.binding import Parameters
-from ..locking.keys import LockArgs, call_digest, call_key, digest_in
+from ..locking.keys import LockArgs, call_digest, call_key, key_digest
 from ..locking.stores.base import UNSTORED, UNSURE
 from ..locking.stores.terms import PLAIN, UNLIMITED, Terms
 from .limits import LONGEST as LONGEST
-from .limits import rates_of
+from .limits import parse_rates
 from .names import SETTINGS, setting_name
 from .policies import POLICIES, OnConflict, Policy, names_for_callables
 
@@ -29,7 +29,7 @@ from .policies import POLICIES, OnConflict, Policy, names_for_callables
 #: ``registry.register`` adds those of the features.
 SCOPES = ["one_running", "one_queued_one_running", "one_in_total"]
 #: The scopes that begin when a call is published.
-FROM_THE_PUBLISH = ("one_queued_one_running", "one_in_total")
+DEDUPLICATING_SCOPES = ("one_queued_one_running", "one_in_total")
 #: Where an app remembers the settings that :func:`setting` has read.
 _KNOWN = "_singleton_settings"
 
@@ -39,11 +39,11 @@ Hooks = TypeVar("Hooks")
 class TermsHooks:
     """How a feature gives each call a limit and rates of its own."""
 
-    def terms_in(self, options: LockOptions, headers: Mapping[str, Any]) -> Terms | None:
+    def message_terms(self, options: LockOptions, headers: Mapping[str, Any]) -> Terms | None:
         """The terms of a message; ``None`` if only its run can find them. Must not block."""
         raise NotImplementedError
 
-    def terms_of(
+    def call_terms(
         self, options: LockOptions, args: Sequence[Any], kwargs: Mapping[str, Any]
     ) -> Terms:
         """The terms of a call. May block, and raise anything."""
@@ -83,20 +83,22 @@ class LockOptions:
         seats = 1 if callable(limit) else 0 if limit == 1 else int(min(limit, UNLIMITED))
         if rate is None or callable(rate):
             return Terms(seats, None if rate is None else ())
-        return Terms(seats, rates_of(rate, f"lock_rate of task {self.task_name}"))
+        return Terms(seats, parse_rates(rate, f"lock_rate of task {self.task_name}"))
 
     @cached_property
     def terms_per_call(self) -> TermsHooks | None:
         """The feature that decides the terms of each call, if they differ from call to call."""
         return next(iter(self.hooks(TermsHooks)), None)
 
-    def terms_in(self, headers: Mapping[str, Any]) -> Terms | None:
+    def message_terms(self, headers: Mapping[str, Any]) -> Terms | None:
         """The terms of the run of a message; ``None`` if only the run can find them."""
-        return self.terms_per_call.terms_in(self, headers) if self.terms_per_call else self.terms
+        return (
+            self.terms_per_call.message_terms(self, headers) if self.terms_per_call else self.terms
+        )
 
     def hooks(self, kind: type[Hooks]) -> Sequence[Hooks]:
         """The task's features that have this kind of hooks, in their order."""
-        return [each for each in self.features if isinstance(each, kind)]
+        return [feature for feature in self.features if isinstance(feature, kind)]
 
     @cached_property
     def policy(self) -> Policy:
@@ -105,7 +107,9 @@ class LockOptions:
 
     def policy_named(self, name: str) -> Policy:
         """The policy of that name; the task's own instance, if a feature has made one."""
-        return next((each for each in self.hooks(Policy) if each.name == name), POLICIES[name])
+        return next(
+            (policy for policy in self.hooks(Policy) if policy.name == name), POLICIES[name]
+        )
 
     @cached_property
     def policy_names(self) -> Sequence[str]:
@@ -113,23 +117,23 @@ class LockOptions:
         if not callable(self.on_conflict):
             return [self.on_conflict]
         is_alone = self.terms == PLAIN
-        return [n for n in names_for_callables() if is_alone or not POLICIES[n].why_one_holder]
+        return [n for n in names_for_callables() if is_alone or not POLICIES[n].exclusive_reason]
 
     @cached_property
-    def awaits_outcomes(self) -> bool:
+    def shares_result(self) -> bool:
         """Whether a run may end with the outcome of another one."""
-        return any(POLICIES[name].awaits_outcomes for name in self.policy_names)
+        return any(POLICIES[name].shares_result for name in self.policy_names)
 
     @cached_property
     def compares_calls(self) -> bool:
         """Whether a run sends the store a digest of its call, for other runs to compare."""
-        is_reserved = self.lock_scope in FROM_THE_PUBLISH
-        return self.awaits_outcomes or callable(self.on_conflict) or is_reserved
+        is_reserved = self.lock_scope in DEDUPLICATING_SCOPES
+        return self.shares_result or callable(self.on_conflict) or is_reserved
 
     @property
-    def outlives_its_run(self) -> bool:
+    def is_workflow(self) -> bool:
         """Whether the scope is a feature's, under which the lock is still held after its run."""
-        return self.lock_scope not in ("one_running", *FROM_THE_PUBLISH)
+        return self.lock_scope not in ("one_running", *DEDUPLICATING_SCOPES)
 
     @cached_property
     def may_be_kept(self) -> bool:
@@ -167,7 +171,7 @@ class LockOptions:
         if not self.compares_calls:
             return flags
         if key and self.lock_args is None and self.lock_name == self.task_name:
-            return flags + digest_in(key)
+            return flags + key_digest(key)
         return flags + self.call_digest(args, kwargs)
 
     def key(self, prefix: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
@@ -264,10 +268,10 @@ def longest_wait(app: Any) -> float:
     value = app.conf.get(name)
     if value is None:
         return math.inf
-    return seconds_of(value, f"The setting {name}", may_be_zero=True) or 0.0
+    return parse_seconds(value, f"The setting {name}", may_be_zero=True) or 0.0
 
 
-def seconds_of(value: Any, origin: str, may_be_zero: bool) -> float | None:
+def parse_seconds(value: Any, origin: str, may_be_zero: bool) -> float | None:
     """A user's number or timedelta as seconds, checked; ``None`` if it is not set.
 
     ``origin`` names the option or setting in the error message.

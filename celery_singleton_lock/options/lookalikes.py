@@ -16,10 +16,10 @@ from types import FunctionType
 from typing import Any
 
 from ..internals import is_of_package
-from .names import ATTRIBUTES, GIVEN, SETTINGS, setting_name
+from .names import ATTRIBUTES, DECLARED, SETTINGS, setting_name
 
 #: Option of another package → that package, and what does the same here.
-_OF_OTHERS: Mapping[str, tuple[str, str]] = {
+_FOREIGN_OPTIONS: Mapping[str, tuple[str, str]] = {
     "unique_on": ("celery-singleton", "lock_args, with on_conflict"),
     "raise_on_duplicate": ("celery-singleton", 'on_conflict="fail"'),
     "lock_expiry": ("celery-singleton", "lock_min_hold_from_start, or nothing"),
@@ -62,7 +62,7 @@ def warnings_of_idle_options(
         for name in _own_names(type(task)):
             tasks_by_attribute[name].append(task)
     for name, its_tasks in tasks_by_attribute.items():
-        if advice := _meant_by(name):
+        if advice := _suggestion(name):
             yield f"{name} of {join_names(its_tasks)} has no effect on the lock. {advice}"
     yield from _on_settings(app)
 
@@ -76,7 +76,7 @@ def _own_names(task_class: type) -> Iterator[str]:
         for name, value in vars(owner).items():
             if name not in seen and not name.startswith("_") and not _is_method(owner, name):
                 seen.add(name)
-                if value is not None and name not in (GIVEN, *ATTRIBUTES):
+                if value is not None and name not in (DECLARED, *ATTRIBUTES):
                     yield name
 
 
@@ -90,10 +90,10 @@ def _is_method(owner: type, name: str) -> bool:
     return hasattr(type(function), "__get__") and type(function) is not partial
 
 
-def _meant_by(name: str) -> str:
+def _suggestion(name: str) -> str:
     """A sentence that suggests the option to use for ``name``; empty if it resembles none."""
-    if name in _OF_OTHERS:
-        package, option = _OF_OTHERS[name]
+    if name in _FOREIGN_OPTIONS:
+        package, option = _FOREIGN_OPTIONS[name]
         return f"It is an option of {package}. With this package, use {option}"
     like = option_like(name)
     return f"Did you mean {like}?" if like else ""
@@ -104,7 +104,7 @@ def option_like(name: str) -> str | None:
     snake = re.sub(r"(?<=[a-z])(?=[A-Z])", "_", name).lower().removeprefix("singleton_")
     if not (snake.startswith("lock_") or _UNPREFIXED.fullmatch(snake)):
         return None
-    known = {each.removeprefix("lock_"): each for each in ATTRIBUTES} | _ALIASES
+    known = {option.removeprefix("lock_"): option for option in ATTRIBUTES} | _ALIASES
     near = get_close_matches(snake.removeprefix("lock_"), known, n=1, cutoff=0.85)
     continued = [option for option in ATTRIBUTES if snake.startswith(f"{option}_")]
     return known[near[0]] if near else max(continued, key=len, default=None)
@@ -122,7 +122,8 @@ def _on_settings(app: Any) -> Iterator[str]:
         name = key.lower()
         short = name.removeprefix(namespace or "celery_")
         meant = next(
-            (each for each in (name, short) if each in SETTINGS), about_locks.get(short, "")
+            (spelling for spelling in (name, short) if spelling in SETTINGS),
+            about_locks.get(short, ""),
         )
         if not meant:
             continue

@@ -14,7 +14,7 @@ from ..internals import is_of_package
 
 #: Where a bound task class keeps the options that its user has set. Its attributes show effective
 #: values.
-GIVEN = "_singleton_given"
+DECLARED = "_singleton_given"
 
 
 #: Task attribute → the setting that gives its default for the whole app.
@@ -78,7 +78,7 @@ SETTINGS = (
 
 
 #: The settings of Celery that our messages name.
-_OF_CELERY = (
+_CELERY_SETTINGS = (
     "broker_transport_options",
     "broker_url",
     "result_backend",
@@ -88,15 +88,17 @@ _OF_CELERY = (
     "task_time_limit",
     "worker_eta_task_limit",
 )
-_IN_MESSAGES = re.compile(rf"\b(?:{'|'.join(sorted((*SETTINGS, *_OF_CELERY), reverse=True))})\b")
+_IN_MESSAGES = re.compile(
+    rf"\b(?:{'|'.join(sorted((*SETTINGS, *_CELERY_SETTINGS), reverse=True))})\b"
+)
 
 
-def given(task_class: Any, option: str) -> Any:
+def declared_option(task_class: Any, option: str) -> Any:
     """What the user has set for an option, on the task or on a base; ``None`` if nothing."""
     for owner in task_class.__mro__:
         # Binding overwrites a class's attributes with effective values, defaults included.
-        # Subclasses inherit only what the user has set, which is saved under GIVEN.
-        value = vars(owner).get(GIVEN, vars(owner)).get(option)
+        # Subclasses inherit only what the user has set, which is saved under DECLARED.
+        value = vars(owner).get(DECLARED, vars(owner)).get(option)
         if value is not None:
             # A callable may be wrapped in staticmethod(), because an instance would pass itself to
             # a plain function.
@@ -115,8 +117,8 @@ def _misspelt_option(name: str) -> str | None:
     if name.startswith("lock_limit"):
         return None  # lock_limits and lock_limiter are names of their own
     # People rarely mistype the first letter, so clock_name and _lock_name are names of their own.
-    known = (each for each in (*ATTRIBUTES, *_EXPECTED) if each not in LATER_OPTIONS)
-    candidates = [each for each in known if each[0] == name[:1]]
+    known = (option for option in (*ATTRIBUTES, *_EXPECTED) if option not in LATER_OPTIONS)
+    candidates = [option for option in known if option[0] == name[:1]]
     near = get_close_matches(name, candidates, n=1, cutoff=_MISSPELT)
     return _EXPECTED.get(near[0], near[0]) if near else None
 
@@ -159,13 +161,13 @@ def setting_name(app: Any, name: str) -> str:
     return name.upper() if app.namespace.isupper() else name
 
 
-def in_own_words(app: Any, text: str) -> str:
+def add_namespace(app: Any, text: str) -> str:
     """The text with the app's namespace before each setting, as in ``CELERY_BROKER_URL``."""
     return _IN_MESSAGES.sub(lambda found: setting_name(app, found[0]), text)
 
 
 @contextmanager
-def own_words(app: Any) -> Iterator[None]:
+def namespaced_errors(app: Any) -> Iterator[None]:
     """Add the app's namespace to the settings named in any of our errors that this block raises.
 
     With ``namespace="CELERY"``, ``singleton_lock_ttl`` becomes ``CELERY_SINGLETON_LOCK_TTL``.
@@ -174,7 +176,7 @@ def own_words(app: Any) -> Iterator[None]:
         yield
     except SingletonError as error:
         if app.namespace and error.args:
-            error.args = (in_own_words(app, str(error)), *error.args[1:])
+            error.args = (add_namespace(app, str(error)), *error.args[1:])
         raise
 
 

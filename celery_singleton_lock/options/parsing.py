@@ -17,24 +17,24 @@ from typing import Any
 from ..errors import ConfigurationError
 from ..locking.keys import LockArgs, check_key_prefix
 from ..locking.stores.terms import UNLIMITED
-from .limits import limit_of, rates_of
+from .limits import parse_limit, parse_rates
 from .lock_options import (
-    FROM_THE_PUBLISH,
+    DEDUPLICATING_SCOPES,
     SCOPES,
     LockOptions,
     changed_settings,
     is_enabled,
     longest_wait,
     own_setting,
-    seconds_of,
+    parse_seconds,
 )
 from .names import (
     ATTRIBUTES,
     SETTINGS,
     check_attribute_names,
-    given,
+    declared_option,
     hint,
-    own_words,
+    namespaced_errors,
     setting_name,
 )
 from .policies import (
@@ -43,7 +43,7 @@ from .policies import (
     listed_policies,
     names_for_callables,
 )
-from .registry import defaults_of, with_features
+from .registry import feature_defaults, with_features
 from .signatures import body_signature, check_takes_no_self
 
 DEFAULT_KEY_PREFIX = "singleton:"
@@ -64,7 +64,7 @@ _NAMED = "_singleton_named_options"
 _are_errors_deferred: ContextVar[bool] = ContextVar("are_errors_deferred", default=False)
 
 
-class AppLacksError(ConfigurationError):
+class UnsupportedByAppError(ConfigurationError):
     """The task needs something that this app does not have.
 
     Celery binds a shared task to every app of the process, even to one that nobody uses, such as
@@ -97,7 +97,7 @@ def lock_options(task_class: Any, app: Any) -> LockOptions:
     Raises:
         ConfigurationError: Something makes no sense, or a name is misspelt.
     """
-    with own_words(app):  # errors name settings with the app's namespace, such as CELERY_
+    with namespaced_errors(app):  # errors name settings with the app's namespace, such as CELERY_
         return with_features(task_class, _lock_options(task_class, app))
 
 
@@ -132,13 +132,13 @@ def _unusable_policies(task_class: Any, app: Any, on_conflict: OnConflict) -> di
     """The policies that an ``on_conflict`` callable must not return, each with the reason.
 
     Raises:
-        AppLacksError: ``on_conflict`` names a policy that the task cannot use.
+        UnsupportedByAppError: ``on_conflict`` names a policy that the task cannot use.
     """
     if callable(on_conflict):
         reasons = ((n, POLICIES[n].why_unusable(task_class, app)) for n in names_for_callables())
         return {name: reason for name, reason in reasons if reason}
     if reason := POLICIES[on_conflict].why_unusable(task_class, app):
-        raise AppLacksError(
+        raise UnsupportedByAppError(
             f"on_conflict of task {task_class.name} is {on_conflict!r}, but {reason}"
         )
     return {}
@@ -180,7 +180,7 @@ def named_lock_options(app: Any, lock_name: str, count: int, limit: int = 1) -> 
     settings = changed_settings(app, "singleton_lock_ttl", "singleton_lock_wait_timeout")
     checked_settings, cache = vars(app).get(_NAMED, (None, {}))
     if settings != checked_settings or len(cache) >= MOST_NAMES:
-        with own_words(app):
+        with namespaced_errors(app):
             _check_settings(app)  # it looks at all settings, which is too slow for each new name
         cache = {}
         vars(app)[_NAMED] = settings, cache
@@ -193,19 +193,19 @@ def named_lock_options(app: Any, lock_name: str, count: int, limit: int = 1) -> 
     options: LockOptions | None = cache.get(cache_key)
     if options is None:
         _check_can_be_sent(lock_name, "The name of a lock")
-        ttl = _seconds_in(app, "singleton_lock_ttl") or LockOptions.lock_ttl
-        wait_timeout = _seconds_in(app, "singleton_lock_wait_timeout")
+        ttl = _duration_setting(app, "singleton_lock_ttl") or LockOptions.lock_ttl
+        wait_timeout = _duration_setting(app, "singleton_lock_wait_timeout")
         options = _nameless_options(count, limit, ttl, wait_timeout).named(lock_name)
         cache[cache_key] = options
     return options
 
 
-def _seconds_in(app: Any, name: str) -> float | None:
+def _duration_setting(app: Any, name: str) -> float | None:
     """The setting of that name as seconds, checked; ``None`` if it is not set."""
     value = own_setting(app, name)
     if value is None:
         return None
-    return seconds_of(value, f"The setting {setting_name(app, name)}", may_be_zero=False)
+    return parse_seconds(value, f"The setting {setting_name(app, name)}", may_be_zero=False)
 
 
 @lru_cache(maxsize=64)
@@ -251,7 +251,7 @@ class _Reader:
     def __init__(self, task_class: Any, app: Any) -> None:
         self._task_class = task_class
         self._app = app
-        self._defaults = defaults_of(task_class)
+        self._defaults = feature_defaults(task_class)
 
     def read(self, attribute: str) -> tuple[Any, str]:
         """The option's value, and a phrase that names its origin for error messages.
@@ -259,7 +259,7 @@ class _Reader:
         The task and its bases come first, then what its other options imply, then the app's
         setting. ``None`` is the value if unset.
         """
-        value = given(self._task_class, attribute)
+        value = declared_option(self._task_class, attribute)
         value = self._defaults.get(attribute) if value is None else value
         if value is not None:
             return value, f"{attribute} of task {self._task_class.name}"
@@ -313,7 +313,7 @@ class _Reader:
         if lock_scope == "one_queued_one_running":
             return value or "wait"
         policy = POLICIES.get(value) if isinstance(value, str) else None
-        if lock_scope == "one_in_total" and policy and policy.is_for_the_newest:
+        if lock_scope == "one_in_total" and policy and policy.latest_wins:
             raise ConfigurationError(
                 f"{origin} is {value!r}, which needs every call to be published, but "
                 "lock_scope='one_in_total' does not publish duplicates. Remove one of the two "
@@ -334,7 +334,7 @@ class _Reader:
     ) -> float | Callable[..., float]:
         """The task's limit, checked against the options that promise one run."""
         value, origin = self.read("lock_limit")
-        limit = value if callable(value) else limit_of(value, origin, may_be_infinite=True)
+        limit = value if callable(value) else parse_limit(value, origin, may_be_infinite=True)
         if limit == 1:
             return 1
         if limit == UNLIMITED and self.read("lock_rate")[0] is None:
@@ -343,7 +343,7 @@ class _Reader:
                 'no lock_rate. Add one, such as lock_rate="100/m", or set lock_limit to a number'
             )
         fact = f"{origin} is {'a callable' if callable(value) else value}"
-        if lock_scope in FROM_THE_PUBLISH:
+        if lock_scope in DEDUPLICATING_SCOPES:
             raise ConfigurationError(
                 f"{fact}, but lock_scope={lock_scope!r} allows only one instance at a time. "
                 "Remove one of the two options"
@@ -361,8 +361,8 @@ class _Reader:
         if value is None:
             return None
         if not callable(value):
-            rates_of(value, origin)
-        is_scope = lock_scope in FROM_THE_PUBLISH
+            parse_rates(value, origin)
+        is_scope = lock_scope in DEDUPLICATING_SCOPES
         if is_scope or _why_one_holder(on_conflict):
             other = f"lock_scope={lock_scope!r}" if is_scope else f"on_conflict={on_conflict!r}"
             raise ConfigurationError(
@@ -384,11 +384,11 @@ class _Reader:
         )
 
     def seconds(self, attribute: str, may_be_zero: bool = False) -> float | None:
-        return seconds_of(*self.read(attribute), may_be_zero)
+        return parse_seconds(*self.read(attribute), may_be_zero)
 
 
 def _why_one_holder(on_conflict: OnConflict | None) -> str:
-    return POLICIES[on_conflict].why_one_holder if isinstance(on_conflict, str) else ""
+    return POLICIES[on_conflict].exclusive_reason if isinstance(on_conflict, str) else ""
 
 
 def _several_names(text: str, signature: inspect.Signature) -> str:

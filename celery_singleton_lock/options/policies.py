@@ -177,12 +177,12 @@ class Policy:
     #: Whether only the newest call counts. Such runs poll and do not wait in line, because the
     #: store keeps the lock for the newest. A callable cannot return such a policy: the store has to
     #: know of it before the first conflict, and a callable is asked only then.
-    is_for_the_newest = False
+    latest_wins = False
     #: Whether a run may wait for the outcome of the holder, and not for the lock. The store then
     #: compares calls, and ``Waiting.joined`` names that holder.
-    awaits_outcomes = False
+    shares_result = False
     #: Why it takes no ``lock_limit`` above 1, for the error message; empty if it does.
-    why_one_holder = ""
+    exclusive_reason = ""
     #: Whether it works only if a worker receives each delayed call before that is due.
     needs_delayed_calls = False
     #: Whether a newer call stops the running one, and its workflow.
@@ -248,7 +248,7 @@ class _WaitPolicy(Policy):
 
 #: All policies by name. ``registry.register`` adds those of the features.
 POLICIES: dict[str, Policy] = {
-    each.name: each for each in (_SkipPolicy(), _FailPolicy(), _WaitPolicy())
+    policy.name: policy for policy in (_SkipPolicy(), _FailPolicy(), _WaitPolicy())
 }
 
 
@@ -322,7 +322,7 @@ def requeue_delay(requeues: int) -> float:
 
 def names_for_callables() -> list[str]:
     """The names of the policies that a callable may return."""
-    return [name for name, policy in POLICIES.items() if not policy.is_for_the_newest]
+    return [name for name, policy in POLICIES.items() if not policy.latest_wins]
 
 
 def listed_policies() -> str:

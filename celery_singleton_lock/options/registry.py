@@ -62,12 +62,14 @@ def register(*features: Feature) -> None:
             SCOPES.append(feature.scope)
 
 
-def defaults_of(task_class: Any) -> dict[str, Any]:
+def feature_defaults(task_class: Any) -> dict[str, Any]:
     """The defaults that follow from the features which a task uses."""
-    return {name: value for each in _FEATURES for name, value in each.defaults(task_class).items()}
+    return {
+        name: value for feature in _FEATURES for name, value in feature.defaults(task_class).items()
+    }
 
 
 def with_features(task_class: Any, options: LockOptions) -> LockOptions:
     """The options of a task, with the features that it uses."""
-    used = (each.for_task(task_class, options) for each in _FEATURES)
-    return replace(options, features=tuple(each for each in used if each))
+    used = (feature.for_task(task_class, options) for feature in _FEATURES)
+    return replace(options, features=tuple(feature for feature in used if feature))

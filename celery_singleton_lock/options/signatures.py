@@ -37,7 +37,7 @@ def _declared_signature(task_class: Any) -> inspect.Signature:
     parameters = list(signature.parameters.values())
     if not isinstance(run, staticmethod) and _takes_self(function, parameters):
         del parameters[0]
-    return signature.replace(parameters=[_with_own_default(each) for each in parameters])
+    return signature.replace(parameters=[_with_own_default(parameter) for parameter in parameters])
 
 
 def _takes_self(function: Any, parameters: Sequence[inspect.Parameter]) -> bool:
@@ -101,8 +101,16 @@ def check_takes_arguments(
     except ValueError:  # some built-in functions have no signature
         return
     parameters = body.parameters.values()
-    args = [each.name for each in parameters if each.kind <= each.POSITIONAL_OR_KEYWORD]
-    kwargs = {each.name: each.name for each in parameters if each.kind is each.KEYWORD_ONLY}
+    args = [
+        parameter.name
+        for parameter in parameters
+        if parameter.kind <= parameter.POSITIONAL_OR_KEYWORD
+    ]
+    kwargs = {
+        parameter.name: parameter.name
+        for parameter in parameters
+        if parameter.kind is parameter.KEYWORD_ONLY
+    }
     # With *args or **kwargs, calls may bring what else the callable needs.
     bind = signature.bind_partial if Parameters(body).is_variadic else signature.bind
     try:
@@ -112,7 +120,10 @@ def check_takes_arguments(
             if isinstance(value, str) and name != value and name in (*args, *kwargs):
                 raise TypeError(f"its parameter {name} would receive the task's argument {value}")
     except TypeError as error:
-        bare = [each.replace(annotation=each.empty, default=each.empty) for each in parameters]
+        bare = [
+            parameter.replace(annotation=parameter.empty, default=parameter.empty)
+            for parameter in parameters
+        ]
         raise ConfigurationError(
             f"{origin} is called with all of the task's arguments, but cannot accept them: "
             f"{error}. Give it the parameters {inspect.Signature(bare)}"

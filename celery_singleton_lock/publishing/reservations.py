@@ -19,8 +19,8 @@ from typing import Any, NamedTuple, cast
 from celery.utils.time import maybe_iso8601, maybe_make_aware
 
 from ..app.context import is_outside_workflow
-from ..app.events import about, emit
-from ..app.hooks import key_here
+from ..app.events import emit, log_fields
+from ..app.hooks import local_key
 from ..app.locks import AppLocks
 from ..app.orphans import KeptLock, release_if_orphaned
 from ..callers.result_backend import (
@@ -29,20 +29,26 @@ from ..callers.result_backend import (
 )
 from ..callers.results import SingletonResult
 from ..errors import Holder, LockHeldError, StoreError
-from ..escaping import known_as, logger_of
+from ..escaping import get_logger, task_id_str
 from ..locking.canonical import are_plain
 from ..locking.keys import queued_key
 from ..locking.stores.base import Claimant, Reservation
 from ..messages.delivery import new_message_id
 from ..messages.headers import RESERVED
-from ..options.lock_options import FROM_THE_PUBLISH, LONGEST, LockOptions, ignores_result, setting
+from ..options.lock_options import (
+    DEDUPLICATING_SCOPES,
+    LONGEST,
+    LockOptions,
+    ignores_result,
+    setting,
+)
 from ..signals import lock_refused
 
-logger = logger_of(__name__)
+logger = get_logger(__name__)
 
 #: Seconds that a publish waits for the release of a lock if the holder's result is stored already.
 LEAVING_FOR = 0.2
-LOOK_EVERY = 0.01
+POLL_INTERVAL = 0.01
 
 #: Options that only a member of a canvas has. If it were not published, the canvas would hang.
 _AWAITED = ("chain", "chord", "group_id", "group_index")
@@ -81,7 +87,7 @@ class Call(NamedTuple):
     @property
     def is_to_be_reserved(self) -> bool:
         """Whether the task's ``lock_scope`` excludes duplicates from the publish on."""
-        return self.options.lock_scope in FROM_THE_PUBLISH
+        return self.options.lock_scope in DEDUPLICATING_SCOPES
 
     def claimant(self, task_id: str, is_ignored: bool, may_expire: bool) -> Claimant:
         """How this call identifies itself to the store when it is reserved.
@@ -92,7 +98,7 @@ class Call(NamedTuple):
         # pinned key: the first attempt may have had other arguments.
         key = "" if self.is_key_pinned else self.key
         summary = self.options.call_fingerprint(key, self.args, self.kwargs, is_ignored, may_expire)
-        return Claimant(known_as(task_id), socket.gethostname(), os.getpid(), summary)
+        return Claimant(task_id_str(task_id), socket.gethostname(), os.getpid(), summary)
 
 
 class PublishHooks:
@@ -113,7 +119,9 @@ class PublishHooks:
 
 def needs_no_key(options: LockOptions, args: Any, kwargs: Any) -> bool:
     """Whether the caller would derive the lock key only to check a call that surely has one."""
-    is_for_the_worker = not (options.lock_scope in FROM_THE_PUBLISH or options.hooks(PublishHooks))
+    is_for_the_worker = not (
+        options.lock_scope in DEDUPLICATING_SCOPES or options.hooks(PublishHooks)
+    )
     is_well_formed = type(args) in (tuple, list) and type(kwargs) is dict
     if not (is_for_the_worker and is_well_formed and options.lock_args is None):
         return False
@@ -192,7 +200,7 @@ def _reserve_and_send(
     if not locks.store.is_shared_between_processes:
         return send()  # a worker in another process could never free the reservation
     key = locks.address.key_prefix + call.key
-    key = reserved_key(options, key if is_outside_workflow() else key_here(task.app, key))
+    key = reserved_key(options, key if is_outside_workflow() else local_key(task.app, key))
     claimant = _publisher(task, call, message)
     headers = {**(message.get("headers") or {}), RESERVED: key}
     try:
@@ -230,10 +238,10 @@ def seconds_until(app: Any, eta: Any, countdown: Any) -> float:
     """Seconds until a message with these options is due, as Celery reads them."""
     if countdown:  # with a countdown of 0, Celery keeps the eta
         return max(0.0, float(countdown))
-    return _seconds_to(app, eta) if eta is not None else 0.0
+    return _seconds_until_moment(app, eta) if eta is not None else 0.0
 
 
-def _seconds_to(app: Any, moment: Any) -> float:
+def _seconds_until_moment(app: Any, moment: Any) -> float:
     """Seconds from now to a datetime or an ISO 8601 string; 0.0 if that is in the past."""
     if not isinstance(moment, datetime):
         moment = maybe_iso8601(moment)
@@ -246,15 +254,19 @@ def _life(task: Any, options: LockOptions, message: Mapping[str, Any]) -> float:
     seconds = seconds_until(task.app, message.get("eta"), message.get("countdown"))
     seconds += options.lock_reservation_ttl
     # Once the message has expired, its run does not start any more.
-    return min(seconds, expires_in(task, message), LONGEST)
+    return min(seconds, seconds_to_expiry(task, message), LONGEST)
 
 
-def expires_in(task: Any, message: Mapping[str, Any]) -> float:
+def seconds_to_expiry(task: Any, message: Mapping[str, Any]) -> float:
     """Seconds until a message with these options expires; infinite if it does not."""
     expires = message.get("expires", task.expires)
     if expires is None:
         return math.inf
-    return float(expires) if isinstance(expires, (int, float)) else _seconds_to(task.app, expires)
+    return (
+        float(expires)
+        if isinstance(expires, (int, float))
+        else _seconds_until_moment(task.app, expires)
+    )
 
 
 def _publisher(task: Any, call: Call, message: Mapping[str, Any]) -> Claimant:
@@ -311,12 +323,12 @@ def _reserve(
         # result already, it expects a new run (R5), so wait a moment for the release.
         if time.monotonic() >= give_up_at:
             return None
-        time.sleep(LOOK_EVERY)
+        time.sleep(POLL_INTERVAL)
 
 
 def _is_current_run(app: Any, task_id: str) -> bool:
     current = app.current_task
-    return current is not None and known_as(current.request.id) == task_id
+    return current is not None and task_id_str(current.request.id) == task_id
 
 
 def _has_an_answer(task: Any, message: Mapping[str, Any], reservation: Reservation) -> bool:
@@ -349,7 +361,7 @@ def _first_result(task: Any, options: LockOptions, key: str, holder: Holder) -> 
         "Task %s was not published, because it is a duplicate of %s",
         task.name,
         holder,
-        extra=about(task.name, "", key),
+        extra=log_fields(task.name, "", key),
     )
     result = cast(SingletonResult, task.AsyncResult(holder.task_id))
     result.is_duplicate, result.holder = True, holder

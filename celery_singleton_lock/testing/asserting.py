@@ -16,7 +16,7 @@ from ..options.lock_options import is_enabled
 from ..signals import LockEvent, lock_acquired
 
 #: Seconds between two looks at a lock, or at a result.
-LOOK_EVERY = 0.01
+POLL_INTERVAL = 0.01
 
 
 def assert_duplicate(result: Any, of: Any = None, timeout: float = 10.0) -> None:
@@ -48,7 +48,7 @@ def _holder(result: Any, timeout: float) -> Holder | None:
     if result.is_duplicate:
         holder: Holder | None = result.holder
         return holder
-    error = result.get(timeout=timeout, propagate=False, interval=LOOK_EVERY)
+    error = result.get(timeout=timeout, propagate=False, interval=POLL_INTERVAL)
     is_skipped = result.state == states.REVOKED and isinstance(error, DuplicateTaskError)
     return error.holder if is_skipped else None
 
@@ -106,6 +106,6 @@ def assert_free(lock: Lock, timeout: float = 10.0) -> None:
     give_up_at = time.monotonic() + (0.0 if lock.app.conf.task_always_eager else timeout)
     while holder := lock.holder():
         if time.monotonic() >= give_up_at:
-            how = ", and ".join(each.how_held() for each in lock.holders() or [holder])
+            how = ", and ".join(other.how_held() for other in lock.holders() or [holder])
             raise AssertionError(f"{lock.key} is {how}")
-        time.sleep(LOOK_EVERY)
+        time.sleep(POLL_INTERVAL)

@@ -84,7 +84,7 @@ def settings(app: Any, **values: Any) -> Iterator[None]:
         for name in values.keys() - before.keys():
             stack.callback(changes.pop, name, None)
         if is_other_store:
-            stack.enter_context(AppLocks.found_anew(app))
+            stack.enter_context(AppLocks.uncached(app))
         yield
 
 
@@ -139,7 +139,7 @@ def held(lock: Lock, *, seats: int | None = None) -> Iterator[Holder]:
             elsewhere = Context()
             lease = elsewhere.run(acquire_as_run, lock, task_id)
             stack.callback(elsewhere.run, lease.release)
-        yield next(each for each in lock.holders() if each.task_id == task_ids[0])
+        yield next(holder for holder in lock.holders() if holder.task_id == task_ids[0])
 
 
 def lose(lock: Lock) -> None:
@@ -160,7 +160,7 @@ def lose(lock: Lock) -> None:
     key: SimpleQueue[str] = SimpleQueue()
     done: SimpleQueue[Future[bool]] = SimpleQueue()
     with ThreadPoolExecutor(1) as elsewhere:
-        elsewhere.submit(lambda: locks.take_away(key.get())).add_done_callback(done.put)
+        elsewhere.submit(lambda: locks.invalidate(key.get())).add_done_callback(done.put)
         key.put(lock.key)
         is_lost = done.get()
     if not is_lost.result():

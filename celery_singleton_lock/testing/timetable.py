@@ -22,7 +22,7 @@ from ..app.events import emit
 from ..app.locks import AppLocks
 from ..callers.results import DuplicateTaskError, SingletonEagerResult
 from ..errors import StoreError
-from ..escaping import plain
+from ..escaping import escape
 from ..locking.stores.base import Claimant, DelayedCall
 from ..locking.stores.memory import MemoryStore
 from ..publishing.reservations import seconds_until
@@ -144,7 +144,9 @@ class Timetable:
         """Whether this run has paused a lock. ``back_off()`` names it in the pause."""
         with suppress(StoreError):
             statuses = self.store.statuses(AppLocks.of(task.app).address.key_prefix)
-            return any(f"task {task_id} " in each.pause.worker for each in statuses if each.pause)
+            return any(
+                f"task {task_id} " in status.pause.worker for status in statuses if status.pause
+            )
         return False
 
     def _run_unless_replaced(self, task: Any, call: DelayedCall, run: Callable[[], Any]) -> Any:
@@ -154,6 +156,6 @@ class Timetable:
         options = task._singleton_options
         what = {"policy": options.on_conflict, "holder": newer, "outcome": "skip"}
         emit(lock_refused, task, options, task_id, call.key, **what)
-        why = f"it was debounced, and {call.key} is left to the newer task {plain(newer.task_id)}"
+        why = f"it was debounced, and {call.key} is left to the newer task {escape(newer.task_id)}"
         text = f"Task {task.name}[{task_id}] skipped: {why}"
         return SingletonEagerResult(task_id, DuplicateTaskError(text, newer), states.REVOKED)

@@ -16,22 +16,22 @@ from typing import Any
 from billiard.exceptions import TimeLimitExceeded, WorkerLostError
 from celery import bootsteps
 
-from ..app.events import about, emit
+from ..app.events import emit, log_fields
 from ..app.locks import AppLocks
 from ..errors import Holder, StoreError
-from ..escaping import known_as, logger_of
-from ..internals import context_of
-from ..messages.copies import has_a_copy_succeeded, mark_for
+from ..escaping import get_logger, task_id_str
+from ..internals import request_context
+from ..messages.copies import done_mark, has_a_copy_succeeded
 from ..options.lock_options import is_enabled
 from ..signals import lock_released
 from .forks import without_forks
 
-logger = logger_of(__name__)
+logger = get_logger(__name__)
 
 #: Seconds between two looks at the pool's processes.
-LOOK_EVERY = 0.5
+POLL_INTERVAL = 0.5
 #: Seconds between two looks at a process that the pool is killing.
-LOOK_AT_DYING_EVERY = 0.02
+DYING_POLL_INTERVAL = 0.02
 
 
 class DeadChildrenStep(bootsteps.StartStopStep):
@@ -52,13 +52,13 @@ class DeadChildrenStep(bootsteps.StartStopStep):
         """Celery's hook, called for each new connection to the broker: start the timer anew."""
         if self._looks:
             self._looks.cancel()
-        self._looks = hub.call_repeatedly(LOOK_EVERY, worker.pool.maintain_pool)
+        self._looks = hub.call_repeatedly(POLL_INTERVAL, worker.pool.maintain_pool)
 
 
-def release_lock(request: Any, comes_again: bool) -> None:
+def release_lock(request: Any, will_return: bool) -> None:
     """Release the lock of a run whose child is dead. This blocks, so call it in a thread.
 
-    ``comes_again`` says that the run will be redelivered or retried. With ``"one_in_total"``, the
+    ``will_return`` says that the run will be redelivered or retried. With ``"one_in_total"``, the
     lock is then kept for it.
     """
     task, delivery, locks = request.task, request.delivery, AppLocks.of(request.app)
@@ -71,16 +71,16 @@ def release_lock(request: Any, comes_again: bool) -> None:
     with without_forks():
         is_done = has_a_copy_succeeded(task, request.id, delivery)
         if is_done:
-            mark = mark_for(task, known_as(request.id), delivery, request.waiting, key)
+            mark = done_mark(task, task_id_str(request.id), delivery, request.waiting, key)
     mark = mark and mark._replace(is_needed=True)
     try:
-        if comes_again and not is_done and request.lock_options.lock_scope == "one_in_total":
+        if will_return and not is_done and request.lock_options.lock_scope == "one_in_total":
             request.keep_lock_for_copy()
         # Ask before the release: the signal has the fencing token, which only the child knew.
-        holder = _holder_of(request, locks, key) if lock_released.receivers else None
+        holder = _request_holder(request, locks, key) if lock_released.receivers else None
         if request.release_in_store(claim, mark):
             _announce_release(request, locks, key, holder)
-        elif not comes_again:
+        elif not will_return:
             request.free_kept_locks()  # it died before it had its lock
     except StoreError as error:
         logger.warning(
@@ -88,22 +88,22 @@ def release_lock(request: Any, comes_again: bool) -> None:
             "will expire after its TTL",
             error,
             request.id,
-            extra=about(request.name, request.id, key),
+            extra=log_fields(request.name, request.id, key),
         )
 
 
-def _holder_of(request: Any, locks: AppLocks, key: str) -> Holder | None:
+def _request_holder(request: Any, locks: AppLocks, key: str) -> Holder | None:
     """The run as a holder of its lock, which other runs may have too."""
     if not request.lock_options.terms.seats:
         return locks.store.holder(key)
     holders = (seat.holder for seat in locks.store.seats([key])[0])
-    return next((each for each in holders if each.task_id == known_as(request.id)), None)
+    return next((holder for holder in holders if holder.task_id == task_id_str(request.id)), None)
 
 
-def release_lock_when_gone(request: Any, comes_again: bool, may_survive: bool = False) -> None:
+def release_lock_when_gone(request: Any, will_return: bool, may_survive: bool = False) -> None:
     """Release the run's lock once its child, which is being killed, is dead: see ``when_gone``."""
     if request.lock_options:
-        when_gone(request, partial(release_lock, request, comes_again), may_survive)
+        when_gone(request, partial(release_lock, request, will_return), may_survive)
 
 
 def when_gone(request: Any, then: Callable[[], object], may_survive: bool) -> None:
@@ -117,7 +117,7 @@ def when_gone(request: Any, then: Callable[[], object], may_survive: bool) -> No
         while not is_process_gone(request.worker_pid):
             if may_survive and request.has_reported:
                 return  # the child lives on, and has ended the run itself
-            time.sleep(LOOK_AT_DYING_EVERY)
+            time.sleep(DYING_POLL_INTERVAL)
         then()
 
     if AppLocks.of(request.app).runs_in_children and request.worker_pid:
@@ -126,13 +126,13 @@ def when_gone(request: Any, then: Callable[[], object], may_survive: bool) -> No
 
 def _announce_release(request: Any, locks: AppLocks, key: str, holder: Holder | None) -> None:
     """Log the release, and send ``lock_released``, because the dead child cannot do so."""
-    task, options, task_id = request.task, request.lock_options, known_as(request.id)
+    task, options, task_id = request.task, request.lock_options, task_id_str(request.id)
     logger.info(
         "Released %s, because the pool process running %s[%s] exited unexpectedly",
         key,
         request.name,
         task_id,
-        extra=about(request.name, task_id, key),
+        extra=log_fields(request.name, task_id, key),
     )
     if holder:
         # A retry may have a lock that was kept since the first attempt. Only the time of this
@@ -144,12 +144,12 @@ def _announce_release(request: Any, locks: AppLocks, key: str, holder: Holder | 
             emit(lock_released, task, options, task_id, key, fencing_token=token, held=held)
 
 
-def comes_again_after(request: Any, error: BaseException) -> bool:
+def will_return_after(request: Any, error: BaseException) -> bool:
     """Whether Celery has the run redelivered or retried after its child died with this error."""
     task = request.task
     if isinstance(error, WorkerLostError):
         if getattr(task, "retry_on_worker_lost", False):  # new in Celery 5.7
-            return task.max_retries is None or context_of(request).retries < task.max_retries
+            return task.max_retries is None or request_context(request).retries < task.max_retries
         return bool(task.acks_late and task.reject_on_worker_lost)
     if isinstance(error, TimeLimitExceeded):
         return bool(task.acks_late and not _acks_on_timeout(task))

@@ -12,10 +12,10 @@ from ..app.locks import AppLocks
 from ..errors import SingletonError
 from ..locking.keys import probe_key
 from ..locking.stores.terms import UNLIMITED
-from ..messages.broker import visibility_timeout_in
+from ..messages.broker import read_visibility_timeout
 from ..options.lock_options import LockOptions, is_enabled
 from ..options.names import LATER_OPTIONS
-from .pools import name_of, pool_named
+from .pools import pool_name, pool_named
 from .startup_warnings import on_setup, tasks_that_lock
 
 PACKAGES = ("celery-singleton-lock", "celery", "kombu", "redis")
@@ -23,7 +23,7 @@ PACKAGES = ("celery-singleton-lock", "celery", "kombu", "redis")
 STORE_ANSWERS_IN = 0.5
 
 
-def setup_of(app: Any, worker: Any = None, probe: str = "") -> dict[str, Any]:
+def describe_setup(app: Any, worker: Any = None, probe: str = "") -> dict[str, Any]:
     """Versions, settings and warnings of this process, as data for JSON and without secrets.
 
     Args:
@@ -34,11 +34,11 @@ def setup_of(app: Any, worker: Any = None, probe: str = "") -> dict[str, Any]:
     """
     with app.connection_for_read() as connection:  # does not connect
         broker, transport = connection.as_uri(), connection.transport.driver_type
-    visibility = visibility_timeout_in(app.conf.broker_transport_options)
+    visibility = read_visibility_timeout(app.conf.broker_transport_options)
     # Not from the metadata on disk, which pip may have replaced since this process started.
     versions = {name: import_module(name.replace("-", "_")).__version__ for name in PACKAGES}
     options = {task: task._singleton_options for task in tasks_that_lock(app)}
-    later = {task.name: _later_options(each) for task, each in options.items()}
+    later = {task.name: _later_options(task_options) for task, task_options in options.items()}
     return {
         "versions": {"python": platform.python_version(), **versions},
         "is_enabled": is_enabled(app),
@@ -47,8 +47,10 @@ def setup_of(app: Any, worker: Any = None, probe: str = "") -> dict[str, Any]:
         "result_backend": app.backend.as_uri(),
         # What earlier releases silently ignore: that this one knows it, and which tasks use it.
         "knows": [*LATER_OPTIONS, "overrides"],
-        "later_options": {name: each for name, each in later.items() if each},
-        "workflow_tasks": {t.name: t.__module__ for t in options if options[t].outlives_its_run},
+        "later_options": {
+            name: task_options for name, task_options in later.items() if task_options
+        },
+        "workflow_tasks": {t.name: t.__module__ for t in options if options[t].is_workflow},
         "interrupting_tasks": [task.name for task in options if options[task].policy.interrupts],
         **_on_worker(app, worker),
         **_on_locks(app, probe),
@@ -74,7 +76,7 @@ def _on_worker(app: Any, worker: Any) -> dict[str, Any]:
     """The worker's pool settings and warnings, for ``doctor``; empty outside a worker."""
     if worker is None:
         return {}
-    base_pool = name_of(worker.pool_cls)
+    base_pool = pool_name(worker.pool_cls)
     limits = {task.name: _limit(task._singleton_options) for task in tasks_that_lock(app)}
     return {
         "pool": worker.pool_cls.__module__.rpartition(".")[2],

@@ -15,7 +15,7 @@ from contextlib import AbstractContextManager
 from functools import cache
 from threading import get_ident
 
-from ..mutexes import Bell, new_mutex
+from ..mutexes import SignalSafeEvent, new_mutex
 
 #: Seconds that a fork waits for our threads at most, because a result backend may hang.
 LONGEST_WAIT = 5.0
@@ -34,19 +34,19 @@ class _Gate:
     def _renew(self) -> None:
         """Start with a free mutex and no thread in the block. Also runs in each forked child."""
         self._mutex = new_mutex()
-        #: Id of each thread that is in the block → a bell that rings when it leaves.
-        self._inside: dict[int, Bell] = {}
+        #: Id of each thread that is in the block → an event that is set when it leaves.
+        self._inside: dict[int, SignalSafeEvent] = {}
 
     def __enter__(self) -> None:
         """Register this thread, so that a fork waits for it. Blocks while a fork is under way."""
         with self._mutex:
-            self._inside[get_ident()] = Bell()
+            self._inside[get_ident()] = SignalSafeEvent()
 
     def __exit__(self, *_: object) -> None:
         """Unregister this thread, and wake a fork that waits for it."""
         has_left = self._inside.pop(get_ident(), None)
         if has_left:  # else this is a child that was forked in the block
-            has_left.ring()
+            has_left.set()
 
     def _close(self) -> None:
         """Before a fork: let no thread enter ``without_forks()``, and wait for those inside.

@@ -19,13 +19,13 @@ from billiard.exceptions import WorkerLostError
 from celery import bootsteps
 
 from ..app.locks import AppLocks
-from ..escaping import logger_of
+from ..escaping import get_logger
 from ..messages.requeueing import RequeueError, log_lost_run, send
 from ..options.lock_options import is_enabled
 from .waiting.parking import MOST_PARKED
 from .waiting.step import ParkingStep
 
-logger = logger_of(__name__)
+logger = get_logger(__name__)
 
 
 class LocalRedelivery:
@@ -52,7 +52,7 @@ class LocalRedelivery:
         message = request.message
         if not request.acknowledged and not is_connected(message, self._consumer):
             return  # it came over a lost connection, so the broker delivers it again
-        headers = _headers_of(message)
+        headers = _message_headers(message)
         headers.update(new_headers)
         # The broker does not redeliver it this time. A header says whether it has done so before.
         message.delivery_info["redelivered"] = False
@@ -100,7 +100,7 @@ class LocalRedelivery:
 
         When a connection is lost, Celery forgets the runs whose body has not begun.
         """
-        self._messages = [each.message for each in list(self._without_broker_copy.values())]
+        self._messages = [request.message for request in list(self._without_broker_copy.values())]
         if self._messages:
             self._consumer.call_soon(self._receive)
 
@@ -110,7 +110,7 @@ class LocalRedelivery:
         left, self._without_broker_copy = self._without_broker_copy, {}
         tried: set[str] = set()
         for request in left.values():
-            delivery = request.delivery._replace(headers=_headers_of(request.message))
+            delivery = request.delivery._replace(headers=_message_headers(request.message))
             try:
                 # Change no headers. Try each queue once, even if it has just refused a message.
                 send(self._consumer.app, delivery, {}, is_last=delivery.queue not in tried)
@@ -125,7 +125,7 @@ class LocalRedelivery:
             tried.add(delivery.queue)
 
 
-def _headers_of(message: Any) -> dict[str, Any]:
+def _message_headers(message: Any) -> dict[str, Any]:
     """The dict with a message's headers, to change in place. In protocol 1, that is its body."""
     headers: dict[str, Any] = message.headers if "task" in message.headers else message.payload
     return headers
@@ -156,14 +156,14 @@ class LocalRedeliveryStep(bootsteps.StartStopStep):
 
     def start(self, consumer: Any) -> None:
         """At each connection, redeliver the runs that could not be requeued."""
-        redelivery = redelivery_of(consumer)
+        redelivery = get_redelivery(consumer)
         if redelivery is None:
             redelivery = consumer.singleton_redelivery = LocalRedelivery(consumer)
         redelivery.connect()
 
     def shutdown(self, consumer: Any) -> None:
         """Requeue the accepted runs. By now no more messages come, and all bodies have ended."""
-        redelivery = redelivery_of(consumer)
+        redelivery = get_redelivery(consumer)
         if redelivery:
             redelivery.close()
 
@@ -177,6 +177,6 @@ def is_connected(message: Any, consumer: Any) -> bool:
     return message.channel.connection is consumer.task_consumer.channel.connection
 
 
-def redelivery_of(consumer: Any) -> LocalRedelivery | None:
+def get_redelivery(consumer: Any) -> LocalRedelivery | None:
     """The :class:`LocalRedelivery` of this consumer; ``None`` if it has none."""
     return getattr(consumer, "singleton_redelivery", None)

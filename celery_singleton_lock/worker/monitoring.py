@@ -9,12 +9,12 @@ from typing import Any
 from celery import bootsteps
 
 from ..app.background import BackgroundJobs
-from ..escaping import logger_of
+from ..escaping import get_logger
 from ..options.lock_options import is_enabled
 from ..signals import LockEvent, lease_lost, lock_refused
 from .forks import without_forks
 
-logger = logger_of(__name__)
+logger = get_logger(__name__)
 
 
 class Monitoring(bootsteps.StartStopStep):

@@ -18,18 +18,18 @@ from celery import bootsteps
 from celery.worker.strategy import hybrid_to_proto2
 from kombu.transport import virtual
 
-from ..app.events import about
-from ..escaping import known_as, logger_of
-from ..internals import open_pulls_of
+from ..app.events import log_fields
+from ..escaping import get_logger, task_id_str
+from ..internals import open_pulls
 from ..messages.delivery import Delivery, new_message_id, note_queue
 from ..messages.headers import HEADER, Waiting
 from ..messages.other_brokers import is_untested
 from ..messages.requeueing import RequeueError, send
-from ..messages.routing import queue_of
+from ..messages.routing import source_queue
 from ..options.lock_options import is_enabled
 from .waiting.step import ParkingStep
 
-logger = logger_of(__name__)
+logger = get_logger(__name__)
 
 #: Seconds for which a stopping worker waits for Pub/Sub to answer its last request for messages.
 #: kombu gives that 10 s.
@@ -57,7 +57,7 @@ class HandBack:
         # Azure Service Bus redelivers a message after so many seconds, and dead-letters it in the
         # end. So a run that waits for longer has to be published again in time.
         if seconds := getattr(self._channel, "peek_lock_seconds", 0):
-            queue = queue_of(self._consumer, message.delivery_info)
+            queue = source_queue(self._consumer, message.delivery_info)
             note_queue(message, queue, visibility_timeout=seconds)
         self._kombu_append(message, delivery_tag)
 
@@ -90,7 +90,7 @@ class HandBack:
             parts, headers, *_ = hybrid_to_proto2(message, parts)
             body = parts
         sent = body, message.content_type, message.content_encoding, headers
-        delivery = Delivery.seen_by(self._consumer, message, new_message_id(), None, sent=sent)
+        delivery = Delivery.from_message(self._consumer, message, new_message_id(), None, sent=sent)
         # As on the supported brokers, no policy skips a run that was handed back.
         waiting = replace(Waiting.from_headers(headers), is_redelivered=True)
         tries_anyway = delivery.queue not in self._refusing
@@ -105,7 +105,7 @@ class HandBack:
                 headers["id"],
                 error,
                 *parts[:2],
-                extra=about(headers["task"], known_as(headers["id"])),
+                extra=log_fields(headers["task"], task_id_str(headers["id"])),
             )
             return False
         self._refusing.discard(delivery.queue)
@@ -132,7 +132,7 @@ class HandBackStep(bootsteps.StartStopStep):
     def stop(self, consumer: Any) -> None:
         """Wait for Pub/Sub's last answer, which would take the runs that are requeued now."""
         if self._hand_back and consumer.blueprint.state != bootsteps.RUN and consumer.connection:
-            wait(open_pulls_of(consumer.connection.transport), LONGEST_PULL)
+            wait(open_pulls(consumer.connection.transport), LONGEST_PULL)
 
     def shutdown(self, consumer: Any) -> None:
         """Hand back what is left. By now no more messages come, and all bodies have ended."""

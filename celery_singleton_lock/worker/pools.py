@@ -46,7 +46,7 @@ POOLS = {
 _ALIASES = {"threads": "thread", "processes": "prefork"}
 
 
-def name_of(pool: type | str) -> str:
+def pool_name(pool: type | str) -> str:
     """The name for :func:`pool_named` of a pool's class, or of a value of ``worker_pool``.
 
     A subclass of one of Celery's pools counts as that pool.
@@ -54,7 +54,7 @@ def name_of(pool: type | str) -> str:
     if isinstance(pool, str):
         paths, own_name = [pool], _ALIASES.get(pool, pool)
     else:
-        paths = [each.__module__ for each in pool.__mro__]
+        paths = [base.__module__ for base in pool.__mro__]
         own_name = f"{pool.__module__}:{pool.__qualname__}"
     for path in paths:
         for name in POOLS:

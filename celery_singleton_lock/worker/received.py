@@ -28,7 +28,7 @@ def received(task_id: Any) -> Any:
     return found and found()
 
 
-def request_of(task_id: Any) -> Any:
+def find_request(task_id: Any) -> Any:
     """The last request with this task id, of any task; ``None`` if its run is not here any more."""
     return received(task_id) or state.requests.get(task_id)
 
@@ -38,7 +38,7 @@ def all_received() -> list[Any]:
     return list(filter(None, map(received, list(_received))))
 
 
-def parents_of(request: Any) -> list[str]:
+def ancestor_ids(request: Any) -> list[str]:
     """The task ids of the run's parent, of the parent's parent, and so on.
 
     The last one is of a run that has no parent, or that this worker has not received.
@@ -46,14 +46,14 @@ def parents_of(request: Any) -> list[str]:
     parents: list[str] = []
     while request is not None and request.parent_id and request.parent_id not in parents:
         parents.append(request.parent_id)
-        request = request_of(request.parent_id)
+        request = find_request(request.parent_id)
     return parents
 
 
-def bodies_of(task_ids: Iterable[str]) -> set[int]:
+def running_pids(task_ids: Iterable[str]) -> set[int]:
     """The process ids of the runs with these task ids that are on this worker.
 
     A manual lock in a body records no task id, so only its process id leads to the run.
     """
-    requests = filter(None, map(request_of, task_ids))
-    return {each.worker_pid or os.getpid() for each in requests}
+    requests = filter(None, map(find_request, task_ids))
+    return {request.worker_pid or os.getpid() for request in requests}

@@ -12,12 +12,12 @@ from collections.abc import Iterable
 from typing import Any
 
 from ..callers.canvas import DISCARDED, fail_after_discarded
-from ..escaping import known_as
-from ..internals import answers_to, context_of
+from ..escaping import task_id_str
+from ..internals import request_context, send_inspect_command
 from ..locking.keys import covers
-from .diagnostics import setup_of
-from .received import all_received, bodies_of, parents_of, request_of
-from .waiting.parking import parking_of
+from .diagnostics import describe_setup
+from .received import all_received, ancestor_ids, find_request, running_pids
+from .waiting.parking import get_parking
 
 #: The remote command for all questions. All earlier releases have it too. If they do not know a
 #: question, they answer without an error.
@@ -70,7 +70,7 @@ def broadcast(
     inspect = app.control.inspect(
         asked, timeout=seconds, connection=connection, limit=asked and len(asked)
     )
-    return answers_to(inspect, command, **arguments)
+    return send_inspect_command(inspect, command, **arguments)
 
 
 def add_remote_command() -> None:
@@ -106,39 +106,43 @@ def _answer(
     if waiting_for:
         return _discard(state.consumer, waiting_for, discard_up_to)
     if workflows:
-        steps = (each for each in all_received() if getattr(each, "is_waiting_step", False))
-        tokens = {flow.fencing_token for each in steps for flow in each.sent.workflows}
+        steps = (
+            request for request in all_received() if getattr(request, "is_waiting_step", False)
+        )
+        tokens = {flow.fencing_token for step in steps for flow in step.sent.workflows}
         queues = [queue.name for queue in state.consumer.task_consumer.queues]
         return {"workflows": list(tokens), "queues": queues}
     if probe:
-        return {"setup": setup_of(state.app, state.consumer.controller, probe)}
-    parking, request = parking_of(state.consumer), request_of(task_id)
+        return {"setup": describe_setup(state.app, state.consumer.controller, probe)}
+    parking, request = get_parking(state.consumer), find_request(task_id)
     if line_of:
-        waiters = (each for each in parking.waiters() if each.key == line_of) if parking else ()
-        return {"line": [(known_as(each.request.id), each.number) for each in waiters]}
+        waiters = (
+            (waiter for waiter in parking.waiters() if waiter.key == line_of) if parking else ()
+        )
+        return {"line": [(task_id_str(waiter.request.id), waiter.number) for waiter in waiters]}
     if not task_id:
-        return {"ahead": parking.ahead_of(key, number)} if parking else {}
-    answer = parking.place_of(task_id) if parking else {}
+        return {"ahead": parking.count_ahead(key, number)} if parking else {}
+    answer = parking.find_place(task_id) if parking else {}
     if request:
-        parents = parents_of(request)
-        answer.update(parents=parents, root=request.root_id, bodies=list(bodies_of(parents)))
+        parents = ancestor_ids(request)
+        answer.update(parents=parents, root=request.root_id, bodies=list(running_pids(parents)))
         answer["lock_limit"] = getattr(request, "lock_limit", None)  # a plain task has none
     return {**answer, "host": socket.gethostname()}
 
 
 def _discard(consumer: Any, key: str, up_to: int) -> dict[str, Any]:
     """End parked runs as revoked. Not by Celery's set of revoked ids, which forgets old ones."""
-    parking, give_up_at = parking_of(consumer), time.monotonic() + DISCARDS_FOR
+    parking, give_up_at = get_parking(consumer), time.monotonic() + DISCARDS_FOR
     if parking is None:
         return {"parked": 0, "discarded": 0}
-    waiters, ended = [each for each in parking.waiters() if covers(key, each.key)], 0
+    waiters, ended = [waiter for waiter in parking.waiters() if covers(key, waiter.key)], 0
     for waiter in waiters:
         if ended and time.monotonic() > give_up_at:
             break
         if waiter.number <= up_to and parking.take_out(waiter.owner_token):
             request = waiter.request
             try:
-                fail_after_discarded(request.task, context_of(request))
+                fail_after_discarded(request.task, request_context(request))
                 request._announce_revoked(DISCARDED, False, None, False)
             except Exception:  # the result backend is down, so the run waits on
                 if not parking.try_park(request):
@@ -148,6 +152,6 @@ def _discard(consumer: Any, key: str, up_to: int) -> dict[str, Any]:
     return {
         "parked": len(waiters) - ended,
         "discarded": ended,
-        "last": max((each.number for each in waiters), default=0),
+        "last": max((waiter.number for waiter in waiters), default=0),
         "queues": [queue.name for queue in consumer.task_consumer.queues],
     }

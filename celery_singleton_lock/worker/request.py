@@ -18,24 +18,31 @@ from kombu.utils.imports import symbol_by_name
 from ..app.locks import AppLocks
 from ..callers.results import RedeliverLocally, Requeued, Skipped
 from ..errors import DeliveryLimitError, SingletonError
-from ..escaping import known_as
-from ..internals import context_of, pool_result_of
+from ..escaping import task_id_str
+from ..internals import pool_result, request_context
 from ..locking.child_lease import ChildLease
 from ..locking.store_lease import new_owner_token
 from ..locking.stores.base import Claim, Mark, Place
 from ..locking.stores.terms import PLAIN
 from ..messages.broker import RETURNS
-from ..messages.delivery import DELIVERY, Delivery, consumer_of
-from ..messages.headers import HEADER, PINNED_KEY, TERMS, Waiting, pinned_key_in, reserved_in
+from ..messages.delivery import DELIVERY, Delivery, running_consumer
+from ..messages.headers import (
+    HEADER,
+    PINNED_KEY,
+    TERMS,
+    Waiting,
+    read_pinned_key,
+    read_reserved_key,
+)
 from ..options.lock_options import LockOptions, ignores_result
 from .backlog.broker import fetched_from
-from .brokers.ack_timeout import ack_timeout_of
-from .brokers.redis_restore import early_return_of
-from .dead_child import comes_again_after, is_process_gone, release_lock, release_lock_when_gone
+from .brokers.ack_timeout import known_ack_timeout
+from .brokers.redis_restore import get_early_return
+from .dead_child import is_process_gone, release_lock, release_lock_when_gone, will_return_after
 from .forks import without_forks
-from .local_redelivery import is_connected, redelivery_of
+from .local_redelivery import get_redelivery, is_connected
 from .received import note_received
-from .waiting.parking import parking_of
+from .waiting.parking import get_parking
 
 #: Seconds for which a redelivered run may wait here for the lock that its dead process had. Its
 #: message stays the same meanwhile, so that its queue counts the returns. Then the run is
@@ -59,7 +66,7 @@ class ReceiveHooks:
     def on_discard(self, request: SingletonRequest) -> None:
         """Its run will not start, because it was revoked or has expired."""
 
-    def gives_way(self, request: SingletonRequest) -> bool:  # noqa: ARG002
+    def is_superseded(self, request: SingletonRequest) -> bool:  # noqa: ARG002
         """Whether a call that is due will be skipped. Unlike the other hooks, this may block."""
         return False
 
@@ -113,15 +120,15 @@ class SingletonRequest(Request):
         headers = kwargs.get("headers")
         headers = message.headers if headers is None else headers
         key = self._key_of_message()
-        consumer = self._its_consumer = consumer_of(self.app)
+        consumer = self._its_consumer = running_consumer(self.app)
         self._owner_token = self._new_owner_token()
-        redelivery = self._redelivery = redelivery_of(consumer)
-        parking = parking_of(consumer)
+        redelivery = self._redelivery = get_redelivery(consumer)
+        parking = get_parking(consumer)
         self.acknowledged = redelivery is not None and redelivery.has_no_broker_copy(self)
         if HEADER in headers:
             self.waiting = Waiting.from_headers(headers)
         number, can_be_parked = parking.on_arrival(self, key) if parking else (0, False)
-        self._delivery = Delivery.seen_by(
+        self._delivery = Delivery.from_message(
             consumer,
             message,
             self._owner_token,
@@ -134,11 +141,11 @@ class SingletonRequest(Request):
         )
         if RETURNS[0] in headers:  # its queue counts how often it was redelivered
             self._delivery = self._delivery._replace(
-                counted_for=min(COUNTED_FOR, ack_timeout_of(consumer) / 3),
-                has_died=known_as(self.id) in _have_died,
+                counted_for=min(COUNTED_FOR, known_ack_timeout(consumer) / 3),
+                has_died=task_id_str(self.id) in _have_died,
             )
         self._pass_to_child()
-        self._early_return = None if self.acknowledged else early_return_of(consumer)
+        self._early_return = None if self.acknowledged else get_early_return(consumer)
         if self._early_return:
             self._early_return.note_received(self, is_listed=bool(fetched_from(message)))
         for feature in self._hooks:
@@ -168,7 +175,7 @@ class SingletonRequest(Request):
     @property
     def may_have_its_lock(self) -> bool:
         """Whether the lock may be kept for this run: since its publish, or for it as a retry."""
-        is_reserved = reserved_in(self._delivery.headers) == self._delivery.key
+        is_reserved = read_reserved_key(self._delivery.headers) == self._delivery.key
         return bool(self.request_dict.get("retries") or is_reserved)
 
     @cached_property
@@ -182,7 +189,7 @@ class SingletonRequest(Request):
             return ""
         try:
             with without_forks():
-                is_ignored = ignores_result(self.task, vars(context_of(self)))
+                is_ignored = ignores_result(self.task, vars(request_context(self)))
             may_expire = self.expires is not None
             return options.call_fingerprint("", self.args, self.kwargs, is_ignored, may_expire)
         except Exception:  # arguments from the wire can be anything, and must not end the worker
@@ -210,7 +217,7 @@ class SingletonRequest(Request):
         """
         super().on_accepted(pid, time_accepted)
         self.stop_waiting()
-        if self.may_overlap and (parking := parking_of(self._its_consumer)):
+        if self.may_overlap and (parking := get_parking(self._its_consumer)):
             parking.note_start(self, self._delivery.key or "")
         locks = self._locks
         if locks is None or not locks.runs_in_children:
@@ -223,7 +230,7 @@ class SingletonRequest(Request):
         """The lock key and the owner token that the child ``pid`` has derived, if it has."""
         return self._locks.child_keys.read(pid, self._owner_token) if self._locks else None
 
-    def has_ended_in(self, pid: int) -> bool:
+    def has_body_ended(self, pid: int) -> bool:
         """Whether the body has ended: the child ``pid`` has reported, or is gone."""
         return self.has_reported or is_process_gone(pid)
 
@@ -234,8 +241,8 @@ class SingletonRequest(Request):
         the lock is kept for that delivery.
         """
         options, locks = self.lock_options, self._locks
-        comes_again = self.task.acks_late and not self.acknowledged
-        if options and locks and comes_again and options.lock_scope == "one_in_total":
+        will_return = self.task.acks_late and not self.acknowledged
+        if options and locks and will_return and options.lock_scope == "one_in_total":
             self._is_for_copy = True
             locks.background.run_first(self.keep_lock_for_copy)
         return super().cancel(*args, **kwargs)
@@ -244,17 +251,17 @@ class SingletonRequest(Request):
         """Celery's hook for time limits. At the hard limit, the pool kills the child after this."""
         super().on_timeout(soft, timeout)
         if not soft:
-            comes_again = self._is_for_copy or comes_again_after(self, TimeLimitExceeded())
-            release_lock_when_gone(self, comes_again)
+            will_return = self._is_for_copy or will_return_after(self, TimeLimitExceeded())
+            release_lock_when_gone(self, will_return)
             self._leave_pool()  # gevent's pool reports no other ending
 
     def on_failure(self, exc_info: Any, *args: Any, **kwargs: Any) -> Any:
         """Celery's hook for every ending that is not a return, ``Ignore`` included."""
-        self._renew_no_more()
+        self._stop_renewing()
         error = exc_info.exception
         if isinstance(error, ExceptionWithTraceback):
             error = error.exc
-        redelivery = redelivery_of(self._its_consumer)
+        redelivery = get_redelivery(self._its_consumer)
         if isinstance(error, RedeliverLocally) and redelivery:
             worker_state.task_ready(self)
             self._note_end()
@@ -262,14 +269,14 @@ class SingletonRequest(Request):
         if isinstance(error, DeliveryLimitError):
             self.reject()  # not acknowledged: its queue may have a dead-letter exchange
         if isinstance(error, (WorkerLostError, Terminated)):
-            locks, comes_again = self._locks, self._is_for_copy or comes_again_after(self, error)
-            if comes_again and not self._is_for_copy:
-                _have_died.add(known_as(self.id))
+            locks, will_return = self._locks, self._is_for_copy or will_return_after(self, error)
+            if will_return and not self._is_for_copy:
+                _have_died.add(task_id_str(self.id))
             if locks is not None:
                 # Release before Celery requeues the message, because its next delivery may start at
                 # once. If the store takes too long, that delivery finds the lock held under its own
                 # task id, and waits.
-                locks.background.run_first(partial(release_lock, self, comes_again))
+                locks.background.run_first(partial(release_lock, self, will_return))
         if isinstance(error, Retry) and self.id in worker_state.revoked:
             locks = self._locks
             if locks is not None:  # the lock is kept for a retry that will not run
@@ -294,7 +301,7 @@ class SingletonRequest(Request):
         super()._announce_revoked(reason, terminated, signum, expired)
         self.stop_waiting()
         if terminated:  # the child may survive, and the pool may notice its death seconds later
-            release_lock_when_gone(self, comes_again=False, may_survive=True)
+            release_lock_when_gone(self, will_return=False, may_survive=True)
         else:
             self.give_up()
             self._note_end()
@@ -310,7 +317,7 @@ class SingletonRequest(Request):
     @property
     def has_reported(self) -> bool:
         """Whether the pool has the outcome of this run, or has forgotten the run since."""
-        result = pool_result_of(self)
+        result = pool_result(self)
         return result is None or result.ready()
 
     def stop_waiting(self) -> None:
@@ -320,9 +327,9 @@ class SingletonRequest(Request):
         if self._early_return:
             self._early_return.forget(self)
 
-    def _note_end(self, comes_again: bool = False, is_refused: bool = False) -> None:
+    def _note_end(self, will_return: bool = False, is_refused: bool = False) -> None:
         """Clean up after any ending of the run, and report it to the parking."""
-        if self._is_for_copy and self.acknowledged and not comes_again:
+        if self._is_for_copy and self.acknowledged and not will_return:
             # The worker has cancelled the run, but the body went on to its end. So its message is
             # not delivered again, and the lock must not be kept for that.
             AppLocks.of(self.app).background.run(self.free_kept_locks)
@@ -331,17 +338,17 @@ class SingletonRequest(Request):
     def _leave_pool(self, is_refused: bool = False) -> None:
         """Notify the parking that the run has left its slot. A second call does no harm."""
         self.has_left_pool = True
-        parking = parking_of(self._its_consumer)
+        parking = get_parking(self._its_consumer)
         if parking and (is_refused or parking.is_in_use) and self._delivery.key:
             if is_refused:
                 self.was_refused = True
                 parking.note_refusal(self, self._delivery.key)
             parking.note_end(self, self._delivery.key)
 
-    def _renew_no_more(self) -> None:
+    def _stop_renewing(self) -> None:
         lease, self._child_lease = self._child_lease, None
         if lease and self._locks:
-            self._locks.renew_no_more(lease)
+            self._locks.stop_renewing(lease)
 
     def _key_of_message(self) -> str | None:
         """The lock key, which the run uses, too; ``None`` if only the run can derive it.
@@ -359,11 +366,11 @@ class SingletonRequest(Request):
             self._hooks = options.hooks(ReceiveHooks)
         except SingletonError:  # worker_check reports what is wrong
             return None
-        terms = options.terms_in(self._headers_with(TERMS))
+        terms = options.message_terms(self._headers_with(TERMS))
         if terms is None:
             return None
         self.terms, prefix = terms, self._locks.address.key_prefix
-        pinned = pinned_key_in(self._headers_with(PINNED_KEY), options.lock_name)
+        pinned = read_pinned_key(self._headers_with(PINNED_KEY), options.lock_name)
         if pinned:
             return prefix + pinned
         return None if callable(options.lock_args) else self._derived_key(options, prefix)
@@ -403,7 +410,7 @@ class SingletonRequest(Request):
         if options is None or locks is None:
             return
         headers = self._delivery.headers
-        reserved, waiting = reserved_in(headers), Waiting.from_headers(headers)
+        reserved, waiting = read_reserved_key(headers), Waiting.from_headers(headers)
         if reserved:
             locks.cancel(reserved, self.id, options.lock_min_hold_from_start)
         has_tried = is_retried or self.request_dict.get("retries")
@@ -411,7 +418,7 @@ class SingletonRequest(Request):
         is_for_copy = options.lock_scope == "one_in_total"
         # The lock may also be kept for this run because it is the newest. A run with a place
         # has to leave the line.
-        if not (is_held or is_for_copy or waiting.place or options.policy.is_for_the_newest):
+        if not (is_held or is_for_copy or waiting.place or options.policy.latest_wins):
             return
         claim = self.lock_claim(locks)
         if claim is not None:
@@ -433,15 +440,15 @@ def _noting_the_end(on_success: Callable[..., Any]) -> Callable[..., Any]:
     def on_success_and_note(
         self: SingletonRequest, outcome: tuple[Any, ...], *args: Any, **kwargs: Any
     ) -> Any:
-        self._renew_no_more()
+        self._stop_renewing()
         _, _, seconds = outcome
-        comes_again = False
+        will_return = False
         if seconds is None:  # a greenlet that was killed, which gevent's pool takes for a success
-            comes_again = not is_connected(self.message, self._its_consumer)
+            will_return = not is_connected(self.message, self._its_consumer)
         try:
             return on_success(self, outcome, *args, **kwargs)
         finally:
-            self._note_end(comes_again)
+            self._note_end(will_return)
 
     return on_success_and_note
 
@@ -475,21 +482,23 @@ def combined_request(task_class: type) -> type[Request]:
             if not any(issubclass(other, request_class) for other in found):
                 # Leave out the classes that this one extends. It includes them, and Python refuses
                 # a base class that is listed before its subclass.
-                found = [each for each in found if not issubclass(request_class, each)]
+                found = [
+                    candidate for candidate in found if not issubclass(request_class, candidate)
+                ]
                 found.append(request_class)
     if len(found) == 1:
         return found[0]
-    bases = sorted(found, key=lambda each: not issubclass(each, SingletonRequest))
-    return type("+".join(each.__name__ for each in bases), tuple(bases), {})
+    bases = sorted(found, key=lambda base: not issubclass(base, SingletonRequest))
+    return type("+".join(base.__name__ for base in bases), tuple(bases), {})
 
 
 @task_unknown.connect
-def _cancel_what_nobody_knows(sender: Any, message: Any, **sent: Any) -> None:
+def _on_task_unknown(sender: Any, message: Any, **sent: Any) -> None:
     """Free the reservation of a message that Celery drops: this worker does not know its task.
 
     This happens while workers run two releases of the app.
     """
-    reserved = reserved_in(message.headers)
+    reserved = read_reserved_key(message.headers)
     if reserved and isinstance(sent["id"], str):
         locks = AppLocks.of(sender.app)
         locks.background.run(lambda: locks.cancel(reserved, sent["id"]))

@@ -12,9 +12,9 @@ from typing import Any
 from celery.utils.functional import maybe_list
 from celery.worker import state as worker_state
 
-from ..messages.delivery import consumer_of
+from ..messages.delivery import running_consumer
 from .received import all_received, received
-from .waiting.parking import parking_of
+from .waiting.parking import get_parking
 
 
 def install_revoke_hooks() -> None:
@@ -37,7 +37,7 @@ def _revoked_by_id(task_id: Any = None, **_: Any) -> list[Any]:
 
 def _revoked_by_stamp(**_: Any) -> list[Any]:
     """The requests with a revoked stamp, by the rule that Celery applies when they are due."""
-    revoked = {name: maybe_list(each) for name, each in worker_state.revoked_stamps.items()}
+    revoked = {name: maybe_list(stamps) for name, stamps in worker_state.revoked_stamps.items()}
 
     def is_revoked(request: Any) -> bool:
         stamps = request.stamps or {}
@@ -63,7 +63,7 @@ def _with_cleanup(
         answer = command(state, *args, **kwargs)
         for request in revoked(**kwargs):
             request.give_up()
-            if parking := parking_of(consumer_of(request.app)):
+            if parking := get_parking(running_consumer(request.app)):
                 # On the way to the pool, Celery sees that the run is revoked, and acknowledges it.
                 parking.send_without_lock(request)
         return answer

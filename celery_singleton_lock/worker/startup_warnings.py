@@ -10,13 +10,13 @@ from celery import Task
 from celery.app import routes
 
 from ..internals import is_of_package
-from ..messages.broker import has_one_active_consumer, has_quorum_queues, visibility_timeout_in
+from ..messages.broker import has_one_active_consumer, has_quorum_queues, read_visibility_timeout
 from ..messages.other_brokers import is_untested
 from ..options.lock_options import LockOptions
 from ..options.lookalikes import warnings_of_idle_options
-from ..options.names import in_own_words
+from ..options.names import add_namespace
 from ..options.policies import POLICIES
-from .pools import Pool, name_of, pool_named
+from .pools import Pool, pool_name, pool_named
 
 #: How many tasks a warning in the worker's log names at most.
 NAMED = 3
@@ -33,7 +33,7 @@ def on_tasks(worker: Any) -> Iterator[str]:
     # Not for ``doctor``, which would then always fail, although there may be nothing to correct.
     with worker.app.connection_for_read() as connection:  # does not connect
         lines += _on_untested_broker(connection)
-    return (in_own_words(worker.app, line) for line in lines)
+    return (add_namespace(worker.app, line) for line in lines)
 
 
 def on_setup(worker: Any) -> Iterator[str]:
@@ -42,7 +42,7 @@ def on_setup(worker: Any) -> Iterator[str]:
     They include some that would be too much for the log at each start.
     """
     lines = (*_on_tasks(worker, _names), *_on_losses(worker.app, _names))
-    return (in_own_words(worker.app, line) for line in lines)
+    return (add_namespace(worker.app, line) for line in lines)
 
 
 def _on_tasks(worker: Any, names: Names) -> Iterator[str]:
@@ -50,7 +50,7 @@ def _on_tasks(worker: Any, names: Names) -> Iterator[str]:
     app = worker.app
     tasks = tasks_that_lock(app)
     yield from _on_bodies_without_lock(worker, tasks, names)
-    pool = pool_named(name_of(worker.pool_cls))
+    pool = pool_named(pool_name(worker.pool_cls))
     if not pool.enforced(worker.time_limit, worker.soft_time_limit):
         yield from on_missing_time_limits(pool, tasks, app.amqp.queues.consume_from, names)
     with app.connection_for_read() as connection:  # does not connect
@@ -59,7 +59,7 @@ def _on_tasks(worker: Any, names: Names) -> Iterator[str]:
     if transport == "amqp":
         yield from _on_delayed_delivery(app, tasks, names)
     if transport == "redis":
-        visibility = visibility_timeout_in(app.conf.broker_transport_options)
+        visibility = read_visibility_timeout(app.conf.broker_transport_options)
         yield from _on_visibility(worker, tasks, visibility, names)
     yield from _on_shared_rates(tasks, names)
     yield from _on_interrupts(worker, pool, tasks, names)
@@ -83,7 +83,7 @@ def _on_interrupts(worker: Any, pool: Pool, tasks: Sequence[Any], names: Names) 
     """Warn if a busy worker does not receive the call that should interrupt one of its runs."""
     conf, queues = worker.app.conf, worker.app.amqp.queues.consume_from
     tasks = [task for task in tasks if task._singleton_options.policy.interrupts]
-    tasks = [task for task in tasks if _routed_to(task) in (None, *queues)]
+    tasks = [task for task in tasks if _configured_queue(task) in (None, *queues)]
     if pool.name == "solo":
         cause = "it uses the solo pool. Start the worker with --pool prefork"
     elif conf.get("worker_disable_prefetch"):
@@ -112,7 +112,7 @@ def _on_shared_rates(tasks: Sequence[Any], names: Names) -> Iterator[str]:
         by_name.setdefault(options.lock_name, {}).setdefault(repr(rate), []).append(task)
     for lock_name, by_rate in by_name.items():
         if len(by_rate) > 1:
-            each_has = (f"{names(each)}: {_rate_of(each[0])}" for each in by_rate.values())
+            each_has = (f"{names(group)}: {_task_rate(group[0])}" for group in by_rate.values())
             yield (
                 f"The tasks that share the lock_name {lock_name} have different values for "
                 f"lock_rate ({'; '.join(each_has)}). Each task is checked against its own rate, "
@@ -120,7 +120,7 @@ def _on_shared_rates(tasks: Sequence[Any], names: Names) -> Iterator[str]:
             )
 
 
-def _rate_of(task: Any) -> str:
+def _task_rate(task: Any) -> str:
     rate = task._singleton_options.lock_rate
     return getattr(rate, "__name__", "a callable") if callable(rate) else repr(rate)
 
@@ -155,7 +155,7 @@ def on_missing_time_limits(
         task
         for task in tasks
         if not pool.enforced(task.time_limit, task.soft_time_limit)
-        and _routed_to(task) in (None, *queues)
+        and _configured_queue(task) in (None, *queues)
     ]
     if not endless:
         return
@@ -177,13 +177,13 @@ def on_missing_time_limits(
     )
 
 
-def _routed_to(task: Any) -> str | None:
+def _configured_queue(task: Any) -> str | None:
     """The queue that the task's ``queue`` or a mapping in ``task_routes`` names, if any.
 
     Routers that are functions are not asked, because they expect the arguments of a call.
     """
     routers = routes.prepare(task.app.conf.task_routes)
-    found = (each(task.name) for each in routers if isinstance(each, routes.MapRoute))
+    found = (router(task.name) for router in routers if isinstance(router, routes.MapRoute))
     route: dict[str, Any] = next(filter(None, found), {})
     queue = getattr(task, "queue", None) or route.get("queue")
     return str(getattr(queue, "name", queue)) if queue else None
@@ -227,10 +227,12 @@ def _on_delayed_delivery(app: Any, tasks: Sequence[Any], names: Names) -> Iterat
         return
     queues = app.amqp.queues
     by_broker = {
-        name for name, each in queues.items() if each.exchange and each.exchange.type != "direct"
+        name for name, queue in queues.items() if queue.exchange and queue.exchange.type != "direct"
     }
     debounced = (task for task in tasks if task._singleton_options.policy.needs_delayed_calls)
-    late = [t for t in debounced if (_routed_to(t) or app.conf.task_default_queue) in by_broker]
+    late = [
+        t for t in debounced if (_configured_queue(t) or app.conf.task_default_queue) in by_broker
+    ]
     if late:
         yield (
             f"Calls of {names(late)} are not debounced, because with quorum queues, Celery leaves "
@@ -242,7 +244,7 @@ def _on_delayed_delivery(app: Any, tasks: Sequence[Any], names: Names) -> Iterat
 def _may_wait(task: Any) -> bool:
     """Whether any number of the task's runs may wait, as under "wait" or a callable."""
     policy = task._singleton_options.policy
-    return not (policy.drops_duplicates or policy.is_for_the_newest)
+    return not (policy.drops_duplicates or policy.latest_wins)
 
 
 def _on_visibility(

@@ -9,11 +9,11 @@ from celery.exceptions import CeleryCommandException
 
 from ..app.locks import AppLocks
 from ..errors import ConfigurationError, SingletonError
-from ..escaping import logger_of
+from ..escaping import get_logger
 from ..options.lock_options import is_enabled
 from . import startup_warnings
 
-logger = logger_of(__name__)
+logger = get_logger(__name__)
 
 
 class StoreCheck(bootsteps.StartStopStep):

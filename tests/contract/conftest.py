@@ -72,8 +72,8 @@ class Servers(NamedTuple):
 
     def empty(self) -> None:
         """Do what a restart without a disk does."""
-        for each in self.primaries:
-            each.flushall()
+        for primary in self.primaries:
+            primary.flushall()
 
 
 @pytest.fixture(scope="session")
@@ -112,7 +112,7 @@ def sentinel_servers(redis_server) -> Iterator[Servers]:
 @pytest.fixture(scope="session")
 def cluster_servers(redis_server) -> Iterator[Servers]:
     with ClusterFleet(replicas=1) as fleet:
-        yield Servers(f"{fleet.url()}?", [each.client() for each in fleet.servers[:3]])
+        yield Servers(f"{fleet.url()}?", [server.client() for server in fleet.servers[:3]])
 
 
 @pytest.fixture(scope="session")

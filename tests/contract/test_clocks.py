@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from celery_singleton_lock.locking.keys import beside
+from celery_singleton_lock.locking.keys import sibling_key
 from celery_singleton_lock.locking.stores import store_from_url
 from celery_singleton_lock.locking.stores.base import Claimant, Generation, LockRequest
 from celery_singleton_lock.locking.stores.memory import MemoryStore
@@ -43,7 +43,7 @@ def step_back(store, redis_server):
         return str(int(packed) + int(seconds * 1_000_000))
 
     def in_redis(seconds):
-        client, lock, newest = redis_server.client(), KEY, beside(KEY, "newest")
+        client, lock, newest = redis_server.client(), KEY, sibling_key(KEY, "newest")
         for name, packed in client.hgetall(newest).items():
             run = json.loads(packed)
             client.hset(

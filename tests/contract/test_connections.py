@@ -160,7 +160,7 @@ def test_a_connection_that_idled_is_looked_at_before_it_is_used(
     ((idle, _),) = store._connections._free
     server.client().client_kill_filter(_type="normal", skipme=True)
     wait_until(lambda: not connections._is_quiet(idle), "the connection is closed")
-    monkeypatch.setattr(connections, "LOOKED_AT_AFTER", looked_at_after)
+    monkeypatch.setattr(connections, "CHECK_IDLE_AFTER", looked_at_after)
 
     answers, is_asked_twice = store._connections._ask([wire.packed(("PING",))])
 

@@ -20,7 +20,7 @@ def test_calls_give_way_to_the_newest_in_whatever_order_they_arrive(store, arriv
     for number in arrivals:
         store.note_delayed(call(number, due_in=30.0))
 
-    assert [store.newer_delayed(call(each)).task_id for each in (1, 2)] == ["call 3"] * 2
+    assert [store.newer_delayed(call(nth)).task_id for nth in (1, 2)] == ["call 3"] * 2
     assert store.newer_delayed(call(3)) is None
 
 
@@ -28,8 +28,8 @@ def test_calls_give_way_to_the_newest_in_whatever_order_they_arrive(store, arriv
     "noted", [[], [call(1)], [call(3, due_in=300.0)], [call(3, task_name="another")]]
 )
 def test_a_call_runs_unless_a_newer_one_of_its_task_is_due_soon(store, noted):
-    for each in noted:
-        store.note_delayed(each)
+    for delayed in noted:
+        store.note_delayed(delayed)
 
     assert store.newer_delayed(call(2)) is None
 

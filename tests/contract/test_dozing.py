@@ -93,7 +93,7 @@ def test_a_process_reports_once_in_a_doze_and_never_loses_its_place(line, store,
         line.wait_for(BEAT)
         assert store.status(KEY).waiting == 10
 
-    assert {(each.reports, each.repeats) for each in line.living} == {(1, 3)}
+    assert {(process.reports, process.repeats) for process in line.living} == {(1, 3)}
 
 
 def test_only_the_first_processes_watch_a_lock_with_a_short_ttl(line, store):
@@ -104,7 +104,7 @@ def test_only_the_first_processes_watch_a_lock_with_a_short_ttl(line, store):
         store.renew(KEY, line.token("a"), 1.0)
         line.wait_for(BEAT)
 
-    assert [each.reports for each in line.living] == [11] * WATCHERS + [1] * (10 - WATCHERS)
+    assert [process.reports for process in line.living] == [11] * WATCHERS + [1] * (10 - WATCHERS)
 
 
 def test_processes_far_back_in_a_moving_line_only_repeat_their_doze(line):
@@ -113,7 +113,7 @@ def test_processes_far_back_in_a_moving_line_only_repeat_their_doze(line):
     line.leave(line.token("a"), at_least_for=FIRST_DOZE + SOON)
     line.wait_for(FIRST_DOZE)
 
-    assert [each.repeats for each in line.living] == [0] * SWEPT + [1] * 5
+    assert [process.repeats for process in line.living] == [0] * SWEPT + [1] * 5
 
 
 CHANGES = {
@@ -148,7 +148,7 @@ def test_a_hand_over_rouses_only_the_next_few(line):
     line.leave(line.token("a"))
     line.wait_for(SOON)
 
-    assert [each.reports for each in line.living[1:]] == [2] * WATCHERS + [1] * (9 - WATCHERS)
+    assert [process.reports for process in line.living[1:]] == [2] * WATCHERS + [1] * (9 - WATCHERS)
 
 
 def test_a_sign_of_life_takes_the_same_few_commands_in_a_line_of_any_length(
@@ -162,7 +162,7 @@ def test_a_sign_of_life_takes_the_same_few_commands_in_a_line_of_any_length(
         line.living[-1].report()  # loads the script
         client.config_resetstat()
         line.living[-1].report()
-        calls = [each["calls"] for each in client.info("commandstats").values()]
+        calls = [stats["calls"] for stats in client.info("commandstats").values()]
         assert sum(calls) - 2 == 8  # without CONFIG and EVALSHA
 
 
@@ -363,16 +363,18 @@ def test_a_pause_and_its_end_reach_processes_far_back_in_line(line, store):
 
     store.pause(KEY, "ann", 7, FOR_EVER)
     line.wait_for(BEAT)
-    assert {each.dozes.of(KEY).is_paused for each in line.living} == {True}
+    assert {process.dozes.of(KEY).is_paused for process in line.living} == {True}
 
     store.resume(KEY)
     line.wait_for(BEAT)
-    assert {each.dozes.of(KEY).is_paused for each in line.living} == {False}
+    assert {process.dozes.of(KEY).is_paused for process in line.living} == {False}
 
 
 def happen(line, event, which, seconds):
     """One step of a random history."""
-    waiting = sorted((each for each in line.living if each.runs), key=lambda each: each.runs[0])
+    waiting = sorted(
+        (process for process in line.living if process.runs), key=lambda process: process.runs[0]
+    )
     process, holder = waiting[which % len(waiting)], line.served[-1]
     match event:
         case "release":
@@ -392,7 +394,7 @@ def happen(line, event, which, seconds):
         case "wait":
             line.wait_for(min(seconds, FIRST_DOZE))
     line.listen()
-    line.join(6 - sum(bool(each.runs) for each in line.living))
+    line.join(6 - sum(bool(process.runs) for process in line.living))
 
 
 EVENTS = ["release", "keep", "pause", "resume", "go to the end", "give up", "wait"]
@@ -416,9 +418,12 @@ def test_whatever_happens_no_watcher_dozes_past_the_time_when_the_lock_is_free(
         status, (seats,) = store.status(KEY), store.seats([KEY])
         free_in = min(seat.holder.ttl_left for seat in seats) if len(seats) == limit else 0.0
         free_in = max(free_in, status.pause.ttl_left if status.pause else 0.0)
-        waiting = sorted((each for each in line.living if each.runs), key=lambda each: each.runs[0])
+        waiting = sorted(
+            (process for process in line.living if process.runs),
+            key=lambda process: process.runs[0],
+        )
         assert status.waiting == len(waiting)
-        assert max(each.dozes.left([KEY]) or 0.0 for each in waiting[:WATCHERS]) <= free_in
+        assert max(process.dozes.left([KEY]) or 0.0 for process in waiting[:WATCHERS]) <= free_in
 
 
 # --- beside an earlier release, and when memory is short ---
@@ -478,8 +483,8 @@ def test_a_process_that_moves_up_behind_a_holder_of_the_earlier_release_stops_do
     old.enter("a", ttl=FOR_EVER)
     line.join(WATCHERS + 1)
 
-    for each in line.living[:WATCHERS]:
-        each.give_up()
+    for process in line.living[:WATCHERS]:
+        process.give_up()
     line.wait_for(FIRST_DOZE)
 
     assert not line.living[-1].dozes.of(KEY)

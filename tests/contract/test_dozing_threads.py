@@ -254,4 +254,4 @@ def test_a_manual_lock_dozes_no_longer_than_it_may_wait(app, private_server):
         assert pool.submit(lock(app, "stock").acquire, 2.5).result(DEADLINE) is None
         assert tap.client.keys("*:line:*") == []
 
-    assert [each.words[0] for each in tap.commands].count("BLPOP") <= 2
+    assert [command.words[0] for command in tap.commands].count("BLPOP") <= 2

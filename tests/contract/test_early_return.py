@@ -28,7 +28,7 @@ def request_of(message, info):
 @pytest.fixture
 def new_worker(private_server, monkeypatch):
     """What Celery's consumer has of one connection, and the messages that it has fetched."""
-    monkeypatch.setattr(early_return, "LOOK_EVERY", 0.01)
+    monkeypatch.setattr(early_return, "POLL_INTERVAL", 0.01)
     workers = []
 
     def new_worker(prefix=""):
@@ -64,9 +64,9 @@ def new_worker(private_server, monkeypatch):
         return worker
 
     yield new_worker
-    for each in workers:
-        each.early.close()
-        each.connection.close()
+    for opened in workers:
+        opened.early.close()
+        opened.connection.close()
 
 
 @pytest.fixture
@@ -137,7 +137,7 @@ def test_a_worker_that_stops_gives_its_messages_back_before_its_runs_have_ended(
         assert (client.llen(QUEUE), client.hlen("unacked"), noted(client)) == (3, 0, {})
         other = new_worker()
         fetch(other, 3)
-        assert [each.message.payload["number"] for each in other.fetched] == [0, 1, 2]
+        assert [request.message.payload["number"] for request in other.fetched] == [0, 1, 2]
         worker.connection.close()
         assert (client.llen(QUEUE), client.hlen("unacked")) == (0, 3)
 
@@ -162,7 +162,9 @@ def test_a_run_in_the_pool_of_a_stopping_worker_stays_listed_until_it_starts_or_
 
 def test_the_thread_ends_with_its_worker(new_worker):
     worker = new_worker()
-    (thread,) = [each for each in threading.enumerate() if each.name == "singleton-early-return"]
+    (thread,) = [
+        thread for thread in threading.enumerate() if thread.name == "singleton-early-return"
+    ]
 
     worker.early.close()
 
@@ -193,15 +195,17 @@ def test_a_worker_renews_its_entries_and_looks_for_dead_workers_in_one_round_tri
     worker = new_worker()
     deliver(worker, count)
     worker.early._look(renews_all=True)
-    for each in worker.fetched[::2]:
-        worker.early.forget(each)
+    for request in worker.fetched[::2]:
+        worker.early.forget(request)
     with private_server.client() as client:
         before = client.info("stats")["total_reads_processed"]
 
         worker.early._look(renews_all=True)
 
         assert client.info("stats")["total_reads_processed"] - before == 1 + 1  # INFO itself
-        assert noted(client).keys() == {each.message.delivery_tag for each in worker.fetched[1::2]}
+        assert noted(client).keys() == {
+            request.message.delivery_tag for request in worker.fetched[1::2]
+        }
 
 
 @pytest.mark.usefixtures("without_thread")
@@ -211,13 +215,13 @@ def test_thousands_of_entries_come_and_go_in_the_form_that_earlier_releases_read
     worker = new_worker()
     with private_server.client() as client:
         for numbers in (range(10_000), range(9000, 11_500)):
-            for each in worker.fetched:
-                worker.early.forget(each)
+            for request in worker.fetched:
+                worker.early.forget(request)
             worker.fetched[:] = [
                 request_of(SimpleNamespace(delivery_tag=str(n)), {}) for n in numbers
             ]
-            for each in worker.fetched:
-                worker.early.note_received(each)
+            for request in worker.fetched:
+                worker.early.note_received(request)
             client.script_flush()  # as a restart does
             began, _ = client.time()
 
@@ -363,7 +367,7 @@ def test_a_worker_that_is_back_restores_what_kombu_could_not_in_its_order(
         assert (client.llen(prefix + QUEUE), client.hlen(prefix + "unacked")) == (249, 0)
     other = new_worker(prefix)
     fetch(other, 249)
-    assert [each.message.payload["number"] for each in other.fetched] == list(range(1, 250))
+    assert [request.message.payload["number"] for request in other.fetched] == list(range(1, 250))
 
 
 @pytest.mark.usefixtures("without_thread")
@@ -415,7 +419,7 @@ def test_a_worker_that_is_back_tries_until_the_broker_lets_it_and_leaves_plain_t
 def test_after_an_outage_of_the_broker_living_workers_get_time_to_renew_their_entries(
     private_server, new_worker, deliver, monkeypatch
 ):
-    monkeypatch.setattr(early_return, "LOOK_EVERY", DEADLINE)
+    monkeypatch.setattr(early_return, "POLL_INTERVAL", DEADLINE)
     late, first = new_worker(), new_worker()
     deliver(late, 1)
     late.early._look(renews_all=True)

@@ -77,7 +77,7 @@ class Users:
         for process, log in zip(self._processes, self._logs, strict=True):
             process.wait(DEADLINE)
             *lines, counts = [json.loads(line) for line in log.read_text().splitlines()]
-            uses += [Use(*each) for each in lines]
+            uses += [Use(*fields) for fields in lines]
             errors += counts["errors"]
         return uses, errors
 
@@ -85,20 +85,20 @@ class Users:
 def overlaps(uses):
     """Pairs of leases on one key that were both held at one moment."""
     found = []
-    for key in {each.key for each in uses}:
-        of_key = sorted((each for each in uses if each.key == key), key=lambda each: each.start)
+    for key in {use.key for use in uses}:
+        of_key = sorted((use for use in uses if use.key == key), key=lambda use: use.start)
         latest = None
-        for each in of_key:
-            if latest and each.start < latest.end:
-                found.append((latest, each))
-            if latest is None or each.end > latest.end:
-                latest = each
+        for use in of_key:
+            if latest and use.start < latest.end:
+                found.append((latest, use))
+            if latest is None or use.end > latest.end:
+                latest = use
     return found
 
 
 def out_of_order(uses):
     """Pairs of leases on one key of which the later one has the lower fencing token."""
-    by_start = sorted(uses, key=lambda each: (each.key, each.start))
+    by_start = sorted(uses, key=lambda use: (use.key, use.start))
     return [
         (one, next_one)
         for one, next_one in pairwise(by_start)
@@ -112,14 +112,14 @@ def pause(uses, harm, keys=lock_users.KEYS):
     Infinite if none was, as it may be on a busy machine.
     """
     starts = sorted(
-        each.start for each in uses if each.key in keys and harm - 1 < each.start < harm + LONGEST
+        use.start for use in uses if use.key in keys and harm - 1 < use.start < harm + LONGEST
     )
     return max((later - earlier for earlier, later in pairwise(starts)), default=float("inf"))
 
 
 def report(name, uses, errors, pauses):
     """For the long forms: what docs/operations/choose-a-redis.md says."""
-    handed_over = sum(each.was_handed_over for each in uses)
+    handed_over = sum(use.was_handed_over for use in uses)
     print(
         f"{name}: {len(pauses)} failovers, {len(uses)} leases, {handed_over} of them waited for, "
         f"{errors} errors; {len(overlaps(uses))} overlaps, {len(out_of_order(uses))} out of order; "
@@ -164,7 +164,7 @@ def fail_over(harm, folder, count, seed, options):
             wait_until(fleet.is_settled, "the Sentinels agree again")
         time.sleep(2.0)
         uses, errors = u.stop()
-    report(f"{harm.__name__}{options}", uses, errors, [pause(uses, each) for each in harms])
+    report(f"{harm.__name__}{options}", uses, errors, [pause(uses, moment) for moment in harms])
     return uses, errors
 
 
@@ -219,7 +219,7 @@ def test_no_lock_has_two_holders_while_nodes_die_and_slots_move(tmp_path, given)
                 fleet.move_slot(chance.choice(lock_users.KEYS), lambda: None, "REPLACE")
             key = chance.choice(lock_users.KEYS)
             primary = fleet.primary_of(key)
-            harmed = {each for each in lock_users.KEYS if fleet.primary_of(each) is primary}
+            harmed = {name for name in lock_users.KEYS if fleet.primary_of(name) is primary}
             harms.append((time.monotonic(), harmed))
             kill_primary_of(fleet, key)
             settled = "all primaries have their replicas again"
@@ -227,7 +227,7 @@ def test_no_lock_has_two_holders_while_nodes_die_and_slots_move(tmp_path, given)
         time.sleep(1.0)
         uses, errors = users.stop()
 
-    report("cluster", uses, errors, [pause(uses, *each) for each in harms])
+    report("cluster", uses, errors, [pause(uses, *harm) for harm in harms])
     assert len(uses) > 10 * given.failovers
     assert overlaps(uses) == []
     assert out_of_order(uses) == []

@@ -23,8 +23,8 @@ def cells(said):
 
 
 def gauges(app, task):
-    samples = (each for family in prometheus._Watch(app).collect() for each in family.samples)
-    found = {each.name: each.value for each in samples if each.labels["task"] == task}
+    samples = (sample for family in prometheus._Watch(app).collect() for sample in family.samples)
+    found = {sample.name: sample.value for sample in samples if sample.labels["task"] == task}
     return {name.removeprefix("celery_singleton_"): value for name, value in found.items()}
 
 
@@ -35,7 +35,7 @@ def test_a_higher_limit_lets_waiting_runs_in_and_a_reset_stops_none(app, runs, s
 
     assert code == 0
     assert re.fullmatch(rf"Set the limit of {short(key)} to 5 instead of 3, until .*7d.*\n", said)
-    assert [each.task_id for each in locks(app).holders(key)] == [*"abcde"]
+    assert [holder.task_id for holder in locks(app).holders(key)] == [*"abcde"]
     assert {row[-1] for row in cells(singleton_says("list")[1])} == {"SEATS", "5 of 5"}
     assert singleton_says("limit", short(key), "--reset")[0] == 0
     assert "5 seats are taken, but the limit is now 3" in singleton_says("why", "f")[1]
@@ -112,8 +112,10 @@ def test_why_names_the_rate_and_how_long_each_call_waits(runs, singleton_says):
     assert re.search(
         r"(?s)Rate limit reached \(3 per 3600 s\); next start in .*\n  Expected wait: about", said
     )
-    waits = [json.loads(singleton_says("why", each, "-j")[1])["expected_wait"] for each in "dfg"]
-    hours = [[round(seconds / 3600) for seconds in each.values()] for each in waits]
+    waits = [
+        json.loads(singleton_says("why", task_id, "-j")[1])["expected_wait"] for task_id in "dfg"
+    ]
+    hours = [[round(seconds / 3600) for seconds in wait.values()] for wait in waits]
     assert hours == [[1, 1], [1, 1], [2, 2]]
 
 

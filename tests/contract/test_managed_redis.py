@@ -93,7 +93,7 @@ def long_waits(monkeypatch):
 
 
 def without(*commands):
-    return [word for each in commands for word in ("--rename-command", each, "")]
+    return [word for command in commands for word in ("--rename-command", command, "")]
 
 
 def error_of(use, *args):
@@ -112,12 +112,12 @@ def test_each_new_connection_logs_in_with_a_new_token(request, kind, new_store, 
     store = new_store(servers.url.replace("//", "//old:password@") + OPTION)
     for token in ("first", "second"):
         fetch.return_value = "app", token
-        for each in servers.primaries:
-            accept_only(token, each)
+        for primary in servers.primaries:
+            accept_only(token, primary)
         store.check(PROBE)
 
-    for each in servers.primaries:
-        accept_only("third", each)
+    for primary in servers.primaries:
+        accept_only("third", primary)
     assert "a fresh token" in str(error_of(store.check, PROBE))
 
 
@@ -131,7 +131,7 @@ def test_a_provider_can_be_named_in_each_way_that_celery_accepts(
 ):
     new_store(f"{server.url()}?credential_provider={path}").check(PROBE)
 
-    assert "app" in {each["user"] for each in client.client_list()}
+    assert "app" in {entry["user"] for entry in client.client_list()}
 
 
 class NeedsRegion(token_provider.Tokens):
@@ -186,9 +186,9 @@ def test_a_provider_that_fails_is_an_outage_until_it_works_again(
 def test_the_check_finds_that_a_user_could_not_follow_a_moving_slot(
     cluster_servers, new_store, fetch
 ):
-    for each in cluster_servers.primaries:
-        accept_only(TOKEN, each)
-        each.execute_command("ACL", "SETUSER", "app", "-asking")
+    for primary in cluster_servers.primaries:
+        accept_only(TOKEN, primary)
+        primary.execute_command("ACL", "SETUSER", "app", "-asking")
 
     assert "+asking" in str(error_of(new_store(cluster_servers.url + OPTION).check, PROBE))
 
@@ -285,7 +285,7 @@ def test_a_refused_success_mark_is_one_warning_and_the_lock_is_released(
         assert store.release(KEY, owner, may_wait=may_wait, mark=mark)
 
     assert not client.exists(KEY, mark.key)
-    (warning,) = (each.getMessage() for each in caplog.records if each.levelname == "WARNING")
+    (warning,) = (record.getMessage() for record in caplog.records if record.levelname == "WARNING")
     assert re.search("refused to SET .*:done: .*may run again", warning)
 
 
@@ -432,5 +432,5 @@ def test_locks_work_with_the_address_that_the_manual_gives(
     store.check(PROBE)
 
     assert store.acquire(REQUEST).is_acquired
-    assert [each.key for each in store.statuses("singleton:")] == [KEY]
+    assert [status.key for status in store.statuses("singleton:")] == [KEY]
     assert store.concerns() == []

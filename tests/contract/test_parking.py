@@ -479,10 +479,10 @@ def test_no_seat_is_idle_while_a_run_waits_beside_a_free_slot(new_fleet, seeds):
                 fleet.settles(SLOT_COMES_WITHIN)
                 park_all(fleet, chance.choice(fleet.workers))
             fleet.settles(ON_ITS_WAY_TO_A_SEAT)
-            keeping_turn = sum(len(each.parking._in_pool.with_turn(KEY)) for each in fleet.workers)
+            keeping_turn = sum(len(peer.parking._in_pool.with_turn(KEY)) for peer in fleet.workers)
             if fleet.done and len(fleet.bodies()) + keeping_turn < limit:
-                waiting = (each for each in fleet.workers if each.parked)
-                assert all(len(each.in_pool) >= each.pool.limit for each in waiting), seed
+                waiting = (peer for peer in fleet.workers if peer.parked)
+                assert all(len(peer.in_pool) >= peer.pool.limit for peer in waiting), seed
             fleet.lets_time_pass(0.001)
 
 

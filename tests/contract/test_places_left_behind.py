@@ -37,7 +37,7 @@ def why(singleton_says):
         code, said = singleton_says("why", "run")
         found = json.loads(singleton_says("why", "run", "--json")[1])
         assert (code, found["state"]) == (0, "waiting")
-        return [each for each in (SILENT, GONE, UNKNOWN) if each in said], found
+        return [remark for remark in (SILENT, GONE, UNKNOWN) if remark in said], found
 
     return why
 
@@ -130,7 +130,7 @@ def test_a_silent_worker_is_waited_for_once(app, key, singleton_says):
 
     singleton_says("why", "run")
 
-    assert sum(THERE in each.args[0] for each in app.control.inspect.call_args_list) == 1
+    assert sum(THERE in call.args[0] for call in app.control.inspect.call_args_list) == 1
 
 
 def test_workers_further_back_are_not_asked_if_its_own_has_it(app, store, key, singleton_says):
@@ -140,5 +140,5 @@ def test_workers_further_back_are_not_asked_if_its_own_has_it(app, store, key, s
 
     singleton_says("why", "run")
 
-    asked = {worker for each in app.control.inspect.call_args_list for worker in each.args[0]}
+    asked = {worker for call in app.control.inspect.call_args_list for worker in call.args[0]}
     assert asked == {HERE, THERE}

@@ -161,7 +161,9 @@ def test_the_first_in_line_is_told_once_when_the_next_run_may_start(runs, seats)
     assert runs.park(terms, "a") == []
 
     runs.clock.advance(4.5)
-    assert [announced_in(each) for each in runs.park(terms, "a")] == [pytest.approx(0.5, abs=0.002)]
+    assert [announced_in(wakeup) for wakeup in runs.park(terms, "a")] == [
+        pytest.approx(0.5, abs=0.002)
+    ]
     assert runs.park(terms, "a") == []
 
     runs.clock.advance(0.501)
@@ -296,9 +298,9 @@ def test_rates_and_overrides_work_in_each_kind_of_store(store):
     assert runs.run(terms, 3) == 1
 
     (limits,) = store.limits([key])
-    assert [(each.rate, each.used) for each in limits.rates] == [(Rate(3, DAY), 3)]
+    assert [(use.rate, use.used) for use in limits.rates] == [(Rate(3, DAY), 3)]
     assert (limits.rate_override.set_by, limits.rate_override.is_of_task) == ("ann", True)
-    assert {each.key for each in store.statuses("singleton:")} == {key, wildcard_of(key)}
+    assert {status.key for status in store.statuses("singleton:")} == {key, wildcard_of(key)}
     assert store.end_override(wildcard_of(key), "rate")
     store.back_off(key, "a body", 7, DAY)
     assert runs.ask(terms).is_paused

@@ -11,7 +11,7 @@ from celery import Celery
 from kombu import Connection, Producer, Queue
 
 from celery_singleton_lock.messages.headers import Waiting
-from celery_singleton_lock.worker.backlog import broker_of
+from celery_singleton_lock.worker.backlog import open_broker
 from celery_singleton_lock.worker.backlog.broker import Backlog, Call
 
 ANN, BOB = Backlog("celery", "singleton:{1}:1:ann"), Backlog("celery", "singleton:{2}:1:bob")
@@ -36,7 +36,7 @@ def redis(request, private_server):
             broker.settle(calls)
 
         def let_time_pass(seconds):
-            index, backlogs = (f"{request.param}unacked_index{each}" for each in ("", ":backlogs"))
+            index, backlogs = (f"{request.param}unacked_index{tail}" for tail in ("", ":backlogs"))
             for tag, since in client.zrange(index, 0, -1, withscores=True):
                 client.zadd(index, {tag: since - seconds})
             for name, since in client.hscan_iter(backlogs, "*since"):
@@ -45,10 +45,10 @@ def redis(request, private_server):
         def restored():
             """The places of the calls that a worker without this package would get, in order."""
             channel.qos.restore_visible(num=None, interval=1)
-            return [each.decode()[0] for each in iter(lambda: queue.get(no_ack=True), None)]
+            return [message.decode()[0] for message in iter(lambda: queue.get(no_ack=True), None)]
 
         broker, client = (
-            broker_of(Celery(set_as_current=False), connection),
+            open_broker(Celery(set_as_current=False), connection),
             private_server.client(),
         )
         with client:
@@ -95,7 +95,7 @@ def test_calls_that_kombu_has_put_back_into_their_queue_are_not_counted(redis, r
     redis.add(BOB, [1])
     order = next(redis.client.scan_iter("*:backlog-order"))
 
-    for tag in [each for each in redis.client.zrange(order, 0, -1) if ANN.digest in each][
+    for tag in [member for member in redis.client.zrange(order, 0, -1) if ANN.digest in member][
         :restored
     ]:
         redis.channel.qos.restore_by_tag(tag)

@@ -79,7 +79,7 @@ def test_seats_that_were_restored_and_have_ended_are_in_no_later_runs_way(
 ):
     earlier = {owner: room.ask(owner) for owner in ("2.a", "2.b")}
     client.flushall()
-    assert all(restore(room, *each) for each in earlier.items())
+    assert all(restore(room, *pair) for pair in earlier.items())
     client.save()
     room.leave("2.a 2.b")
     taken = room.ask("2.c")
@@ -221,7 +221,7 @@ def commands_by_step(room, client):
         for name, step in STEPS.items():
             client.config_resetstat()
             step(room)
-            counts[name] = sum(each["calls"] for each in client.info("commandstats").values()) - 1
+            counts[name] = sum(stats["calls"] for stats in client.info("commandstats").values()) - 1
     return counts
 
 
@@ -255,7 +255,7 @@ def test_a_hundred_seats_serve_a_crowd_in_order(room, client, given, monkeypatch
     assert all(room.enter(owner) for owner in crowd[:100])
     for first, owner in enumerate(crowd):
         if first % 50 == 0:
-            seated = [f"100.{each.holder.task_id}" for each in room.store.seats([KEY])[0]]
+            seated = [f"100.{seat.holder.task_id}" for seat in room.store.seats([KEY])[0]]
             assert seated == crowd[first : first + 100]
         room.leave(owner)
         for turn, asker in reversed([*enumerate(crowd[first + 100 : first + 102])]):

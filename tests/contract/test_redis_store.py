@@ -15,7 +15,7 @@ import redis
 
 from celery_singleton_lock.errors import ConfigurationError, Holder, StoreError
 from celery_singleton_lock.locking import stores
-from celery_singleton_lock.locking.keys import beside
+from celery_singleton_lock.locking.keys import sibling_key
 from celery_singleton_lock.locking.stores import redis as redis_store
 from celery_singleton_lock.locking.stores import redis_listing, store_from_url
 from celery_singleton_lock.locking.stores.base import (
@@ -35,7 +35,7 @@ from celery_singleton_lock.locking.stores.client import resp as wire
 from celery_singleton_lock.locking.stores.client.cluster import ClusterRoute
 from celery_singleton_lock.locking.stores.client.connections import NotConnectedError
 from celery_singleton_lock.locking.stores.limits import Override
-from celery_singleton_lock.locking.stores.scripts import script_of
+from celery_singleton_lock.locking.stores.scripts import build_script
 from celery_singleton_lock.locking.stores.scripts.constants import LINE_LIVES, LONGEST_DOZE
 from celery_singleton_lock.locking.stores.workflows import Report, Workflow
 from servers import LEAST_PRIVILEGES, redis_or_skip
@@ -346,14 +346,14 @@ def test_a_plain_run_sends_no_more_than_it_has_to(call_for):
 @pytest.mark.parametrize("names", [["own_tokn"], ["own_token", "may_wat"], ["mark_ms"]])
 def test_a_name_that_is_misspelt_or_missing_is_an_error(names):
     with pytest.raises(TypeError, match=names[-1]):
-        redis_store.RELEASE.order_of(*names)
+        redis_store.RELEASE.argument_order(*names)
 
 
 @pytest.mark.parametrize(
     "named", [{}, {"last": "3"}, {"other": f"{KEY}:other"}, {"last": "3", "first": "1"}]
 )
 def test_an_optional_value_that_is_left_out_is_nil_in_the_script(store, named):
-    script = script_of(
+    script = build_script(
         "-- KEYS  lock\n-- KEYS  [gap]\n-- KEYS  [other]\n-- ARGV  [first]\n-- ARGV  [last]\n"
         "return cjson.encode({gap = gap, other = other, first = first, last = last})"
     )
@@ -377,7 +377,7 @@ def test_every_script_says_what_it_answers():
     commands = [*(files(stores.scripts) / "commands").iterdir()]
 
     assert len(commands) == len(ASKED)
-    assert all("-- Returns " in each.read_text("utf-8") for each in commands)
+    assert all("-- Returns " in path.read_text("utf-8") for path in commands)
 
 
 @pytest.mark.parametrize("interrupted", ["send_packed_command", "short_answer"])
@@ -457,8 +457,10 @@ def test_who_may_do_nothing_but_lock_may_have_locks_confirmed(redis_server, clie
         assert not store.renew(KEY, "b", 60.0)
         assert store.renew(KEY, "a", 60.0)
         assert store.release(KEY, "a")
-        answers = store.report_steps([Report(FLOW, each, "b") for each in ("start", "end", "end")])
-        assert [each.state for each in answers] == ["held", "ended", "lost"]
+        answers = store.report_steps(
+            [Report(FLOW, event, "b") for event in ("start", "end", "end")]
+        )
+        assert [answer.state for answer in answers] == ["held", "ended", "lost"]
 
         store.close()
     client.execute_command("ACL", "DELUSER", "limited")
@@ -641,7 +643,7 @@ def test_what_a_publish_leaves_behind_expires(store, client):
 
 def test_a_field_that_a_later_release_adds_to_a_pause_is_ignored(store, client):
     pause = {"worker": "an operator", "pid": "7", "since_us": "1000000", "reason": "a deploy"}
-    client.set(f"{beside(KEY, 'line')}:paused", json.dumps(pause), ex=60)
+    client.set(f"{sibling_key(KEY, 'line')}:paused", json.dumps(pause), ex=60)
 
     assert store.acquire(LockRequest(KEY, "a", 60.0, ME)).is_paused
     assert store.status(KEY).pause.worker == "an operator"

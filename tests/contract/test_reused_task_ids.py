@@ -25,8 +25,8 @@ def test_each_period_has_as_many_starts_as_the_limit_allows(store, clock, limit,
         assert len(worker.ran) == periods * limit
         clock.advance(5.1)
         worker.task.backend.forget("sync")
-        for each in worker.requeued:
-            each.update(delivery_info={}, headers={})
+        for request in worker.requeued:
+            request.update(delivery_info={}, headers={})
         worker.drains()
 
 

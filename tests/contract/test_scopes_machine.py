@@ -106,7 +106,7 @@ class ScopeMachine(RuleBasedStateMachine):
             assert not published
         else:
             assert not result.is_duplicate
-            assert [each.task_id for each in published] == [result.id]
+            assert [delivery.task_id for delivery in published] == [result.id]
             assert published[0].is_reserved is not is_leaving
             self.queue += published
             if not is_leaving:
@@ -204,7 +204,7 @@ class ScopeMachine(RuleBasedStateMachine):
 
         assert run.does(order) is not is_thrown
         published = self.fleet.published()
-        assert [each.task_id for each in published] == [run.task_id]
+        assert [delivery.task_id for delivery in published] == [run.task_id]
         assert published[0].is_reserved
         self.queue += published
         self._reserve_retry(run, countdown + RESERVATION_TTL)
@@ -247,7 +247,7 @@ class ScopeMachine(RuleBasedStateMachine):
     @precondition(lambda self: self.runs or self.unacknowledged)
     @rule(which=any_of_them)
     def redeliver(self, which):
-        deliveries = [each.delivery for each in self.runs] + self.unacknowledged
+        deliveries = [run.delivery for run in self.runs] + self.unacknowledged
         delivery = deliveries[which % len(deliveries)]
         if delivery in self.unacknowledged:
             self.unacknowledged.remove(delivery)
@@ -355,7 +355,7 @@ class ScopeMachine(RuleBasedStateMachine):
             assert published == []
             assert self.fleet.is_finished(task_id)
             return
-        assert [each.task_id for each in published] == [task_id]
+        assert [delivery.task_id for delivery in published] == [task_id]
         assert published[0].is_reserved is delivery.is_reserved
         self.queue += published
         if delivery.is_reserved and self._is_kept_for(self.waiting, task_id):
@@ -393,7 +393,7 @@ class ScopeMachine(RuleBasedStateMachine):
     # means ---------------------------------------------------------------------------------------
 
     def _due(self):
-        return [each for each in self.queue if each.due_at <= self.fleet.now]
+        return [delivery for delivery in self.queue if delivery.due_at <= self.fleet.now]
 
     def _take(self, deliveries, which):
         delivery = deliveries[which % len(deliveries)]

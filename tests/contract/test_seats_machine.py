@@ -92,7 +92,7 @@ def test_rates_in_redis_keep_their_promises_beside_both_earlier_releases(
 
     earlier = []
     with ExitStack() as stack:
-        for folder in (unpacked[each] for each in released.RELEASES[:2]):
+        for folder in (unpacked[release] for release in released.RELEASES[:2]):
             clock.govern(released.module(folder, "locking.stores.redis"), monkeypatch)
             old = ReleasedStore(folder, patient(private_server.url()))
             earlier.append(stack.enter_context(closing(old)))
@@ -119,4 +119,4 @@ def test_a_seat_that_stays_set_aside_for_a_run_calls_it_again(store, clock):
 
     state.beat()  # asserts that each run with a seat was called
 
-    assert "handed_over" not in {each.state for each, _ in state.seats()}
+    assert "handed_over" not in {holder.state for holder, _ in state.seats()}

@@ -51,7 +51,7 @@ def one_is_dead(ask, monkeypatch):
 
 
 def ids(app, key):
-    return [each.task_id for each in locks(app).holders(key)]
+    return [holder.task_id for holder in locks(app).holders(key)]
 
 
 def test_list_has_a_row_for_each_holder(singleton_says, one_is_dead):
@@ -71,7 +71,7 @@ def test_filters_find_a_holder_that_is_not_the_oldest(singleton_says, app, one_i
     (lock,) = json.loads(singleton_says("list", "--json", "--args", *words)[1])
 
     assert (lock["holder"]["task_id"], lock["is_alive"], lock["limit"]) == ("second", False, 3)
-    holders = [(each["is_alive"], each["arguments"]) for each in lock["holders"]]
+    holders = [(holder["is_alive"], holder["arguments"]) for holder in lock["holders"]]
     assert holders == [(True, "[7] {}"), (False, None)]
     assert "first" not in singleton_says("list", *words)[1]
 
@@ -199,7 +199,7 @@ def test_doctor_compares_limits_also_with_an_earlier_release(
         del setup["lock_limits"]
         return {"setup": {**setup, **told}}
 
-    app.control.say["registered"] = {each: ["sync [lock_name=sync]"] for each in (HERE, THERE)}
+    app.control.say["registered"] = {worker: ["sync [lock_name=sync]"] for worker in (HERE, THERE)}
     app.control.say["singleton_parked"][THERE] = there
 
     said = singleton_says("doctor")[1]

@@ -26,8 +26,8 @@ def new_store(private_server):
         return stores[-1]
 
     yield new_store
-    for each in stores:
-        each.close()
+    for store in stores:
+        store.close()
 
 
 @pytest.fixture
@@ -62,7 +62,7 @@ def handed_over(store):
 
 
 #: What the snapshot may have under the key of a lock that was taken later.
-EARLIER = {each.__name__: each for each in (held, reserved, kept_for_a_retry, handed_over)}
+EARLIER = {setup.__name__: setup for setup in (held, reserved, kept_for_a_retry, handed_over)}
 
 
 @pytest.mark.parametrize("is_busy", [False, True], ids=["", "others have taken locks since"])

@@ -87,8 +87,8 @@ def new_store():
         return stores[-1]
 
     yield new_store
-    for each in stores:
-        each.close()
+    for store in stores:
+        store.close()
 
 
 @pytest.fixture
@@ -99,7 +99,7 @@ def store(proxy, new_store):
 @pytest.mark.parametrize("is_connected", [True, False], ids=["connected", "new"])
 @pytest.mark.parametrize("verb", VERBS)
 @pytest.mark.parametrize(
-    "fault", [pytest.param(each, marks=[BY_THE_CLOCK] * (each == "silent")) for each in FAULTS]
+    "fault", [pytest.param(fault, marks=[BY_THE_CLOCK] * (fault == "silent")) for fault in FAULTS]
 )
 def test_a_failure_is_a_store_error_soon_and_the_store_works_after_it(
     new_store, proxy, fault, verb, is_connected
@@ -137,9 +137,9 @@ def test_a_connection_that_is_never_made_is_a_store_error_soon(new_store):
         listener.bind(("127.0.0.1", 0))
         listener.listen(0)
         waiting = [socket.socket() for _ in range(3)]
-        for each in waiting:
-            each.setblocking(False)
-            each.connect_ex(listener.getsockname())
+        for filler in waiting:
+            filler.setblocking(False)
+            filler.connect_ex(listener.getsockname())
         store = new_store(f"redis://127.0.0.1:{listener.getsockname()[1]}/0", SHORT_LIMIT)
         began = time.monotonic()
 
@@ -147,8 +147,8 @@ def test_a_connection_that_is_never_made_is_a_store_error_soon(new_store):
             store.acquire(LockRequest(KEY, "a", 60.0, ME))
 
         assert time.monotonic() - began < SOON
-        for each in waiting:
-            each.close()
+        for filler in waiting:
+            filler.close()
 
 
 def lose_reply(store, proxy, verb):

@@ -38,8 +38,8 @@ def new_store():
         return stores[-1]
 
     yield new_store
-    for each in stores:
-        each.close()
+    for store in stores:
+        store.close()
 
 
 @pytest.fixture
@@ -148,9 +148,9 @@ def test_a_lease_that_no_replica_confirms_ends_by_its_own_clock(sentinel, new_st
     lease.acquire()
     expires_at = lease.expires_at
     primary = sentinel.primary()
-    replicas = [each for each in sentinel.servers if each is not primary]
-    for each in replicas:
-        each.signal("SIGSTOP")
+    replicas = [server for server in sentinel.servers if server is not primary]
+    for replica in replicas:
+        replica.signal("SIGSTOP")
 
     with pytest.raises(StoreError, match="0 of 1 confirmed the lock"):
         store.renew_many([lease.claim])
@@ -159,8 +159,8 @@ def test_a_lease_that_no_replica_confirms_ends_by_its_own_clock(sentinel, new_st
         take(store, token="b", claimant=YOU)
 
     assert lease.expires_at == expires_at
-    for each in replicas:
-        each.signal("SIGCONT")
+    for replica in replicas:
+        replica.signal("SIGCONT")
     assert answered(lambda: store.renew_many([lease.claim])) == [True]
 
 
@@ -197,8 +197,8 @@ def test_without_confirmation_two_may_have_one_lock(harm, new_store):
 @pytest.mark.promised("all replicas are down", "with `confirm=0`")
 def test_without_confirmation_nobody_needs_a_replica(sentinel, new_store):
     store = new_store(f"{sentinel.url()}?confirm=0")
-    for each in sentinel.servers[1:]:
-        each.kill()
+    for server in sentinel.servers[1:]:
+        server.kill()
 
     assert take(store).is_acquired
     assert store.renew(KEY, "a", 60.0)
@@ -210,7 +210,7 @@ def test_with_all_every_connected_replica_has_to_confirm(sentinel, new_store, mo
     monkeypatch.setattr(connections, "CONFIRMED_WITHIN", 3.0)
     store = new_store(f"{sentinel.url()}?confirm=all")
     assert take(store).is_acquired
-    one, other = (each for each in sentinel.servers if each is not sentinel.primary())
+    one, other = (server for server in sentinel.servers if server is not sentinel.primary())
     one.signal("SIGSTOP")
     with pytest.raises(StoreError, match="1 of 2 confirmed the lock"):
         take(store, KEYS[1])
@@ -259,7 +259,7 @@ def test_a_lock_that_no_replica_had_heard_of_is_restored_after_the_failover(sent
     sentinel.primary().kill()
     assert answered(lambda: store.renew(KEY, "a", 60.0))
     port = int(store.server_of(KEY).rpartition(":")[2])
-    lost = next(each for each in sentinel.servers if each.port == port).client()
+    lost = next(server for server in sentinel.servers if server.port == port).client()
     lost.delete(KEY, f"{KEY}:released")
     take(store, f"{KEY}:other")
     released.release()
@@ -317,7 +317,7 @@ def test_a_node_that_has_become_a_replica_still_leads_to_the_cluster(cluster, ne
 def test_locks_of_other_nodes_are_renewed_while_one_hangs(cluster, new_store):
     store = new_store(f"{cluster.url()}?socket_timeout=1")
     gone = cluster.primary_of(KEY)
-    other = next(each for each in KEYS if cluster.primary_of(each) is not gone)
+    other = next(name for name in KEYS if cluster.primary_of(name) is not gone)
     renewer, leases = LeaseRenewer(), []
     for key in (KEY, other):
         leases.append(StoreLease(store, LockRequest(key, "a", SHORT_TTL, ME)))
@@ -371,7 +371,7 @@ def test_who_waits_in_line_is_woken_on_whatever_node_that_is(cluster, new_store)
 
 
 def test_who_may_not_ask_what_a_server_is_hears_that_it_is_a_node_of_a_cluster(cluster, new_store):
-    node = next(each for each in cluster.servers if each is not cluster.primary_of(KEY))
+    node = next(server for server in cluster.servers if server is not cluster.primary_of(KEY))
     rules = "reset", "on", ">pw", *LEAST_PRIVILEGES.split(" "), "-hello"
     with node.client() as client:
         client.execute_command("ACL", "SETUSER", "locks", *rules)

@@ -109,7 +109,7 @@ def test_both_stores_hand_an_expired_seat_over_when_they_refuse_a_step(store, cl
 
     assert machine.send(refused.report(event)) == "lost"
 
-    assert sorted(each.state for each, _ in machine.seats()) == ["handed_over", "held"]
+    assert sorted(holder.state for holder, _ in machine.seats()) == ["handed_over", "held"]
 
 
 @pytest.mark.nightly(part="model")

@@ -46,7 +46,7 @@ def step(name):
 def send(store, flow, event, name="", publishes=(), **more):
     """Report an event of the step with this name, or of the first run. Returns the state."""
     names = (execution_name("secret", "celery@there", step(name)), step(name)) if name else ()
-    published = [(step(each), float(due_in)) for due_in, each in enumerate(publishes)]
+    published = [(step(child), float(due_in)) for due_in, child in enumerate(publishes)]
     return store.report_steps([Report(flow, event, *names, published=published, **more)])[0].state
 
 
@@ -79,7 +79,7 @@ def test_only_the_holders_that_are_workflows_are_shown(store):
 
     seated, plain = store.workflows([KEY, OTHER_KEY])
 
-    assert [each.fencing_token for each in seated] == [first.fencing_token, second.fencing_token]
+    assert [flow.fencing_token for flow in seated] == [first.fencing_token, second.fencing_token]
     assert plain == []
 
 
@@ -87,7 +87,7 @@ def test_reports_about_several_locks_are_answered_in_their_order(store):
     flows = [begin(store, key=key) for key in (KEY, OTHER_KEY)]
     reports = [Report(flows[0], "renew"), Report(flows[1], "leave"), Report(flows[0], "renew", "x")]
 
-    assert [each.state for each in store.report_steps(reports)] == ["held", "ended", "lost"]
+    assert [answer.state for answer in store.report_steps(reports)] == ["held", "ended", "lost"]
 
 
 def test_a_workflow_can_be_interrupted_after_its_grant_is_forgotten(store):
@@ -130,7 +130,7 @@ def test_a_step_that_a_killed_first_run_has_not_reported_takes_the_lock_back(
 
     assert send(store, flow, "start", "a") == "held"
 
-    assert [each.holder.state for each in store.seats([KEY])[0]] == ["held"]
+    assert [seat.holder.state for seat in store.seats([KEY])[0]] == ["held"]
     assert send(store, flow, "end", "a") == "ended"
     assert bool(store.holder(KEY)) == (kept_for == "its minimum hold")
 
@@ -163,7 +163,7 @@ def test_a_workflow_goes_on_and_ends_in_a_server_without_memory(own_store, priva
     private_server.client().config_set("maxmemory", 1)
 
     events = [("renew", "", "ab"), ("leave",), ("renew", "a"), ("end", "a"), ("wait",)]
-    assert {send(store, flow, *each) for each in [*events, ("start", "b")]} == {"held"}
+    assert {send(store, flow, *pair) for pair in [*events, ("start", "b")]} == {"held"}
     assert store.workflows([KEY])[0][0].running == 1
     assert send(store, flow, "end", "b") == "ended"
     assert store.holder(KEY).task_id == "next"
@@ -199,7 +199,7 @@ def test_a_step_among_100_000_costs_redis_the_same_commands_as_among_ten(own_sto
         client = private_server.client()
         client.config_resetstat()
         run()
-        return {name: each["calls"] for name, each in client.info("commandstats").items()}
+        return {name: stats["calls"] for name, stats in client.info("commandstats").items()}
 
     few, many = (cost_of_a_step(own_store, steps, commands) for steps in (10, 100_000))
 

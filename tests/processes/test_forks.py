@@ -9,7 +9,7 @@ import warnings
 
 import pytest
 
-from celery_singleton_lock.mutexes import Bell
+from celery_singleton_lock.mutexes import SignalSafeEvent
 from celery_singleton_lock.worker import forks
 from waiting import DEADLINE
 
@@ -30,7 +30,7 @@ def forked(check):
 def test_a_fork_waits_for_a_thread(monkeypatch):
     is_inside, is_awaited, is_over = threading.Event(), threading.Event(), threading.Event()
 
-    class WatchedBell(Bell):
+    class WatchedEvent(SignalSafeEvent):
         def wait(self, seconds):
             is_awaited.set()
             return super().wait(seconds)
@@ -41,7 +41,7 @@ def test_a_fork_waits_for_a_thread(monkeypatch):
             is_awaited.wait(DEADLINE)
             is_over.set()
 
-    monkeypatch.setattr(forks, "Bell", WatchedBell)
+    monkeypatch.setattr(forks, "SignalSafeEvent", WatchedEvent)
     monkeypatch.setattr(forks, "LONGEST_WAIT", DEADLINE)
     thread = threading.Thread(target=work)
     thread.start()

@@ -190,8 +190,8 @@ def test_a_parked_run_goes_by_the_lock_duration_of_azure_service_bus(new_scene):
     [
         ("sqla+sqlite://", "sqlalchemy"),
         ("filesystem://me:secret@", "filesystem"),
-        *((f"{each}://localhost:1", None) for each in ("amqp", "amqps", "pyamqp", "memory")),
-        *((f"{each}://localhost:1", None) for each in ("redis", "rediss", "sentinel")),
+        *((f"{scheme}://localhost:1", None) for scheme in ("amqp", "amqps", "pyamqp", "memory")),
+        *((f"{scheme}://localhost:1", None) for scheme in ("redis", "rediss", "sentinel")),
     ],
 )
 def test_a_worker_says_once_that_its_broker_is_untested(url, name):
@@ -200,7 +200,7 @@ def test_a_worker_says_once_that_its_broker_is_untested(url, name):
 
     lines = list(on_tasks(worker))
 
-    assert [each.partition(" is untested")[0] for each in lines] == [f"The broker {name}"] * bool(
+    assert [line.partition(" is untested")[0] for line in lines] == [f"The broker {name}"] * bool(
         name
     )
     assert "secret" not in str(lines)

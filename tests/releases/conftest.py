@@ -5,7 +5,7 @@ import pytest
 from released import RELEASES
 
 
-@pytest.fixture(scope="module", params=RELEASES, ids=lambda each: each.commit)
+@pytest.fixture(scope="module", params=RELEASES, ids=lambda release: release.commit)
 def earlier(request):
     """Each earlier release in turn."""
     return request.param

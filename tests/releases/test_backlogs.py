@@ -20,7 +20,9 @@ IN_ORDER = sorted(PLACES, key=PLACES.get)
 
 
 @pytest.fixture(
-    scope="module", params=released.releases_with("has_backlogs"), ids=lambda each: each.commit
+    scope="module",
+    params=released.releases_with("has_backlogs"),
+    ids=lambda release: release.commit,
 )
 def earlier(request):
     return request.param
@@ -52,7 +54,7 @@ def test_a_backlog_is_found_and_its_calls_are_counted(broker):
 
     assert broker.counts([BACKLOG.queue]) == {BACKLOG: 3}
     assert broker.look_after([BACKLOG.queue], 60.0) == {BACKLOG: True}
-    assert broker.place_of(last) == (BACKLOG.key, 2)
+    assert released.attribute(broker, "find_place")(last) == (BACKLOG.key, 2)
 
 
 def test_its_calls_come_in_order_and_leave_nothing_behind(broker, client):
@@ -61,8 +63,8 @@ def test_its_calls_come_in_order_and_leave_nothing_behind(broker, client):
     calls = broker.take(backlog)
     broker.drop(calls)
 
-    assert [each.message.headers["id"] for each in calls] == IN_ORDER
-    assert [each.waiting.place for each in calls] == sorted(PLACES.values())
+    assert [call.message.headers["id"] for call in calls] == IN_ORDER
+    assert [call.waiting.place for call in calls] == sorted(PLACES.values())
     assert client.keys() == []
 
 
@@ -81,7 +83,7 @@ def test_on_rabbitmq_a_backlog_is_found_and_its_calls_keep_their_priority(left, 
     call = found["call"]
     message = SimpleNamespace(headers=call["headers"], properties={"priority": call["priority"]})
 
-    backlog = reader.broker.Backlog(BACKLOG.queue, json.loads(found["listed as"]))
+    backlog = reader.rabbitmq.Backlog(BACKLOG.queue, json.loads(found["listed as"]))
 
-    assert reader.rabbitmq.name_of(backlog) == call["queue"]
+    assert released.attribute(reader.rabbitmq, "backlog_queue_name")(backlog) == call["queue"]
     assert reader.rabbitmq._with_priority(message).properties == {"priority": 3}

@@ -34,7 +34,7 @@ def shop_locks(shop) -> ModuleType:
     with pytest.MonkeyPatch.context() as patch:
         patch.syspath_prepend(shop)
         module = import_module("shop_locks")
-    for name in [each for each in sys.modules if each.partition(".")[0] == "shop_locks"]:
+    for name in [name for name in sys.modules if name.partition(".")[0] == "shop_locks"]:
         del sys.modules[name]  # the next release has a package of the same name
     return module
 

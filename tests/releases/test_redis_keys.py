@@ -82,7 +82,9 @@ def left(request, redis_server, client, current, earlier, release, monkeypatch):
 def only_if(feature):
     """Leaves out the releases that came before a feature."""
     releases = released.releases_with(feature)
-    return pytest.mark.parametrize("earlier", releases, indirect=True, ids=lambda each: each.commit)
+    return pytest.mark.parametrize(
+        "earlier", releases, indirect=True, ids=lambda release: release.commit
+    )
 
 
 def ask(store, claimant, token="another's", **more):
@@ -307,7 +309,7 @@ def test_a_place_in_the_queue_that_is_reserved(left):
     store = left("held, with a place in the queue reserved")
 
     assert store.holder(QUEUED).task_id == PUBLISHED.task_id
-    assert {each.key for each in store.statuses("singleton:")} == {LOCK, QUEUED}
+    assert {status.key for status in store.statuses("singleton:")} == {LOCK, QUEUED}
     store.release(LOCK, "holder's")
     assert ask(store, PUBLISHED, reserved=Reserved(QUEUED, LONG)).is_acquired
     assert store.holder(QUEUED) is None
@@ -397,7 +399,7 @@ def test_the_pause_of_a_whole_task(left):
 
 def seats(store):
     """Task id → the state of its seat."""
-    return {each.holder.task_id: each.holder.state for each in store.seats([LOCK])[0]}
+    return {seat.holder.task_id: seat.holder.state for seat in store.seats([LOCK])[0]}
 
 
 @only_if("has_limits")

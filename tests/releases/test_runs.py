@@ -36,18 +36,18 @@ PACKAGE = Path(celery_singleton_lock.__file__).parents[1]
 def check_meaning(left, earlier, headers, delivery, steps):
     """Read all that the messages say, with the modules of a release that do so."""
     now = time.time()
-    waiting_in = released.attribute(headers.Waiting, "from_headers")
-    pinned_key_in = released.attribute(headers, "pinned_key_in")
+    read_waiting = released.attribute(headers.Waiting, "from_headers")
+    read_pinned_key = released.attribute(headers, "read_pinned_key")
 
     def message(scene, name=None):
         told = left[scene][name] if name else left[scene]
         return at(now, told["messages"][-1])
 
-    waiting = waiting_in(message("publishes", "a run that waits")["headers"])
+    waiting = read_waiting(message("publishes", "a run that waits")["headers"])
     assert astuple(waiting)[: len(WAITING)] == (*{**WAITING, "requeues": 3}.values(),)
-    waiting = waiting_in(message("waits")["headers"])
+    waiting = read_waiting(message("waits")["headers"])
     assert (waiting.since, waiting.place) == (now, int(now * 1_000_000))
-    assert waiting_in(message("joins")["headers"]).joined == "<the first>"
+    assert read_waiting(message("joins")["headers"]).joined == "<the first>"
 
     update = message("publishes", "update")
     assert update["headers"][headers.GENERATION] == int(now * 1_000_000)
@@ -56,22 +56,29 @@ def check_meaning(left, earlier, headers, delivery, steps):
 
     for name in ("once", "refill"):
         (key,) = left["publishes"][name]["reserved"]
-        assert headers.reserved_in(message("publishes", name)["headers"]) == key
-    kept = pinned_key_in(message("retries")["headers"], "shop.reprice")
+        assert (
+            released.attribute(headers, "read_reserved_key")(message("publishes", name)["headers"])
+            == key
+        )
+    kept = read_pinned_key(message("retries")["headers"], "shop.reprice")
     assert kept == "{61}:1:shop.reprice:f77d8bf6052d429e9ae0d824b40143ad084d2175"
 
     if earlier.has_debouncing:
         debounced = message("bursts")["headers"]
-        assert headers.generation_in(debounced) == int(now * 1_000_000)
-        key = headers.lock_key_in(debounced, "singleton_callers_key", "shop.index")
+        assert released.attribute(headers, "read_generation")(debounced) == int(now * 1_000_000)
+        key = released.attribute(headers, "read_lock_key")(
+            debounced, "singleton_callers_key", "shop.index"
+        )
         (noted,) = left["bursts"]["keys"]
         assert noted == f"singleton:{key.replace(':', ':burst:', 1)}:shop.index"
 
     if earlier.has_rates:
-        assert headers.terms_header_in(message("rates")["headers"]) == (3, RATES)
+        assert released.attribute(headers, "read_terms")(message("rates")["headers"]) == (3, RATES)
 
     if earlier.has_workflows:
-        sent = steps.sent_in(message("workflows", "a step")["headers"], "singleton:")
+        sent = released.attribute(steps, "read_step_header")(
+            message("workflows", "a step")["headers"], "singleton:"
+        )
         (flow,) = sent.workflows
         assert sent.step == "<message id>\tshop.buy\tthe step"
         assert flow.key in left["workflows"]["keys"]
@@ -81,7 +88,9 @@ def check_meaning(left, earlier, headers, delivery, steps):
         assert message("workflows", "the next workflow")["headers"][headers.AFTER] == flow.task_id
 
     if earlier.has_interrupts:
-        assert headers.generation_in(message("interrupts")["headers"]) == int(now * 1_000_000)
+        assert released.attribute(headers, "read_generation")(
+            message("interrupts")["headers"]
+        ) == int(now * 1_000_000)
 
 
 def test_what_is_played_with_the_release_is_the_release(release):
@@ -133,8 +142,8 @@ def test_the_current_command_line_asks_workers_of_the_release_and_reads_their_an
     # When an operator asks for the last one
     context = CLIContext(app, no_color=True, workdir=None, quiet=False)
     said = CliRunner().invoke(singleton, ["why", "last", "--json"], obj=context).output
-    for each in (store, AppLocks.of(app).store):
-        each.close()
+    for opened in (store, AppLocks.of(app).store):
+        opened.close()
 
     # Then the worker is asked as it expects, and understood
     parked = "singleton_parked"

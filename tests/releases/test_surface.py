@@ -45,9 +45,9 @@ def test_the_record_is_what_the_release_says(recorded, release):
 @pytest.mark.parametrize(
     ("kind", "pickled"),
     [
-        pytest.param(*line.split(), id=f"{each.commit}-{line.split()[0]}")
-        for each in RELEASES
-        for line in (each.recorded / "pickles.txt").read_text("utf-8").splitlines()
+        pytest.param(*line.split(), id=f"{release.commit}-{line.split()[0]}")
+        for release in RELEASES
+        for line in (release.recorded / "pickles.txt").read_text("utf-8").splitlines()
     ],
 )
 def test_what_the_release_has_pickled_can_be_read(kind, pickled):

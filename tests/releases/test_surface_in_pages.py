@@ -17,7 +17,7 @@ SLOW = "test_worker.py"
 
 def test_tasks_are_defined_as_the_pages_say(earlier, monkeypatch):
     monkeypatch.setenv("PYTHONPATH", str(SUPPORT), prepend=os.pathsep)
-    pages = sorted(each for each in earlier.recorded.glob("pages/*.md") if each.name != ABOUT_TESTS)
+    pages = sorted(page for page in earlier.recorded.glob("pages/*.md") if page.name != ABOUT_TESTS)
 
     process = subprocess.run(
         [sys.executable, programs.__file__, *map(str, pages)],

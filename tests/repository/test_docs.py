@@ -80,4 +80,4 @@ def test_every_test_that_the_page_of_the_recipes_names_exists():
     assert len(named) == 6
     for file, test in named:
         module = ast.parse((ROOT / file).read_text("utf-8"))
-        assert test in {each.name for each in module.body if isinstance(each, ast.FunctionDef)}
+        assert test in {node.name for node in module.body if isinstance(node, ast.FunctionDef)}

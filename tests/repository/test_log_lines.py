@@ -26,7 +26,7 @@ def logged_in(function):
     values = {}
     for node in ast.walk(function):
         if isinstance(node, ast.Assign):
-            names, given = (getattr(each, "elts", [each]) for each in (node.targets[0], node.value))
+            names, given = (getattr(side, "elts", [side]) for side in (node.targets[0], node.value))
             values.update(zip(map(ast.unparse, names), given, strict=False))
     for node in ast.walk(function):
         if isinstance(node, ast.Call) and ast.unparse(node.func).startswith("logger."):
@@ -37,9 +37,9 @@ def logged_in(function):
 
 
 def subclasses(base):
-    for each in base.__subclasses__():
-        yield each
-        yield from subclasses(each)
+    for subclass in base.__subclasses__():
+        yield subclass
+        yield from subclasses(subclass)
 
 
 def format_of(example, formats):
@@ -59,7 +59,7 @@ def format_of(example, formats):
 def test_each_message_that_is_logged_has_one_example_and_no_other_has():
     modules = (ROOT / "celery_singleton_lock").rglob("*.py")
     messages = {message for module in modules for message in logged(module)}
-    messages |= {(each.log_line, "INFO") for each in subclasses(Outcome)}
+    messages |= {(outcome.log_line, "INFO") for outcome in subclasses(Outcome)}
     formats = {text for text, _ in messages}
 
     page = (ROOT / "docs" / "operations" / "log-lines.md").read_text("utf-8")

@@ -78,7 +78,7 @@ def faults_in(text, everywhere=()):
     is_declaring = is_loop_head = False
     for before, token, after in zip(["", *tokens], tokens, [*tokens[1:], ""], strict=False):
         if token.startswith("--"):
-            scopes[-1] |= {n: each for each in declared(token, "USES") for n in offered_by(each)}
+            scopes[-1] |= {n: entry for entry in declared(token, "USES") for n in offered_by(entry)}
             scopes[-1] |= {n: n for n in declared(token, "KEYS", "ARGV", "CONST", "NEEDS")}
             continue
         if token in ("end", "until", "else", "elseif"):
@@ -101,7 +101,7 @@ def faults_in(text, everywhere=()):
             scopes[-1][token] = None
             is_declaring = after in (",", "(")
         elif is_name and not is_field:
-            scope = next((each for each in reversed(scopes) if token in each), None)
+            scope = next((scope for scope in reversed(scopes) if token in scope), None)
             if scope is None:
                 faults.append(f"uses {token} without naming it")
             else:
@@ -147,7 +147,7 @@ def test_a_command_takes_all_that_it_and_its_includes_need_and_no_more(name):
     command = COMMANDS[name]
     without_parameters = re.sub("-- (KEYS|ARGV|NEEDS) .*", "", "\n".join(with_includes(command)))
     read = set(TOKEN.findall(without_parameters))
-    needed = {each for text in with_includes(command) for each in declared(text, "NEEDS")}
+    needed = {need for text in with_includes(command) for need in declared(text, "NEEDS")}
 
     assert needed | (read & {"lock", "line"}) <= {*declared(command, "KEYS", "ARGV")} <= read
 
@@ -155,18 +155,18 @@ def test_a_command_takes_all_that_it_and_its_includes_need_and_no_more(name):
 @pytest.mark.parametrize("name", COMMANDS)
 def test_no_name_in_a_script_hides_another(name):
     command = COMMANDS[name]
-    includes = [each for each, text in INCLUDES.items() if text in with_includes(command)]
+    includes = [include for include, text in INCLUDES.items() if text in with_includes(command)]
     names = Counter([*declared(command, "KEYS", "ARGV"), *top_level_names(command)])
-    names.update(offered for each in includes for offered in offered_by(each))
+    names.update(offered for include in includes for offered in offered_by(include))
 
-    assert [each for each, count in names.items() if count > 1] == []
+    assert [word for word, count in names.items() if count > 1] == []
 
 
 def test_what_is_called_of_a_lazy_include_is_there():
     called = re.findall(r"(\w+)\(\)\.(\w+)", re.sub("--.*", "", "".join(FILES.values())))
 
     assert called
-    assert [each for each in called if f"function {each[1]}(" not in INCLUDES[each[0]]] == []
+    assert [call for call in called if f"function {call[1]}(" not in INCLUDES[call[0]]] == []
 
 
 def test_each_include_and_each_constant_is_used():

@@ -46,9 +46,9 @@ def spelling(name, thing):
         return f"`{name}`"
     signature = inspect.signature(thing)
     parameters = [
-        each.replace(annotation=Source(each.annotation))
-        for each in signature.parameters.values()
-        if each.name != "self"
+        parameter.replace(annotation=Source(parameter.annotation))
+        for parameter in signature.parameters.values()
+        if parameter.name != "self"
     ]
     # A context manager is annotated as the generator that it is made of, which callers never see.
     is_context_manager = inspect.isgeneratorfunction(inspect.unwrap(thing))

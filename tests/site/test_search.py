@@ -49,7 +49,7 @@ def search():
         def search(words):
             browser.get(f"http://127.0.0.1:{server.server_port}/search.html?q={quote(words)}")
             hits = wait_until(lambda: browser.execute_script(HITS), "the search has found pages")
-            return [urlsplit(each).path[1:].removesuffix(".html") for each in hits]
+            return [urlsplit(hit).path[1:].removesuffix(".html") for hit in hits]
 
         yield search
         server.shutdown()

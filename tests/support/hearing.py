@@ -10,7 +10,7 @@ from celery.utils.dispatch import Signal
 
 from celery_singleton_lock import signals
 
-SIGNALS = [each for each in vars(signals).values() if isinstance(each, Signal)]
+SIGNALS = [signal for signal in vars(signals).values() if isinstance(signal, Signal)]
 
 
 class Emitted(NamedTuple):
@@ -33,10 +33,10 @@ def hearing(app: Any, *asked: Any) -> Iterator[list[Emitted]]:
         if getattr(sender, "app", sender) in (app, None):
             emitted.append(Emitted(signal.name, sender, event))
 
-    for each in asked or SIGNALS:
-        each.connect(note)
+    for wanted in asked or SIGNALS:
+        wanted.connect(note)
     try:
         yield emitted
     finally:
-        for each in asked or SIGNALS:
-            each.disconnect(note)
+        for wanted in asked or SIGNALS:
+            wanted.disconnect(note)

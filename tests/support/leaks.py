@@ -119,7 +119,7 @@ def _dismiss_poller(poller: Any, _: threading.Thread, patch: pytest.MonkeyPatch)
     patch.setattr(sys.modules[type(poller).__module__], "IDLE", 0.0)
     with poller._mutex:
         poller._items.clear()
-    poller._bell.ring()
+    poller._event.set()
 
 
 #: The name of a thread of the package → what makes it end.

@@ -46,4 +46,4 @@ def _rabbitmq() -> list[str]:
     program = rabbitmq_server.server_program()
     # It would need an Erlang, and a second, to say so itself
     folders = Path(program).parent.parent.glob("lib/rabbitmq_server-*") if program else ()
-    return [f"RabbitMQ {each.name.partition('-')[2]}" for each in folders]
+    return [f"RabbitMQ {folder.name.partition('-')[2]}" for folder in folders]

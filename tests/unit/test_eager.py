@@ -252,7 +252,7 @@ def test_with_always_eager_a_store_that_is_down_is_not_asked_each_time(
     task = a_task(app, sell)
     locks.store = store
     store.is_down = True
-    monkeypatch.setattr(store_access, "REMEMBERED_FOR", 1e9)
+    monkeypatch.setattr(store_access, "OUTAGE_CACHE_FACTOR", 1e9)
     for _ in range(3):
         with pytest.raises(StoreError, match="away"):
             task.delay("anvil").get()
@@ -264,7 +264,7 @@ def test_with_always_eager_a_store_that_is_back_is_found(app, locks, store, monk
     task = a_task(app, sell)
     locks.store = store
     store.is_down = True
-    monkeypatch.setattr(store_access, "REMEMBERED_FOR", 0)
+    monkeypatch.setattr(store_access, "OUTAGE_CACHE_FACTOR", 0)
     with pytest.raises(StoreError):
         task.delay("anvil").get()
 
@@ -278,7 +278,7 @@ def test_an_eager_run_of_an_app_with_workers_asks_each_time(app, locks, store, m
     app.conf.task_always_eager = False
     locks.store = store
     store.is_down = True
-    monkeypatch.setattr(store_access, "REMEMBERED_FOR", 1e9)
+    monkeypatch.setattr(store_access, "OUTAGE_CACHE_FACTOR", 1e9)
     assert isinstance(task.apply(("anvil",)).result, StoreError)
 
     store.is_down = False

@@ -49,7 +49,7 @@ def test_errors_survive_pickle_as_prefork_pools_need_it():
     assert error.holder == HOLDER
 
 
-@pytest.mark.parametrize("name", [each for each in package.__all__ if each[0].isupper()])
+@pytest.mark.parametrize("name", [name for name in package.__all__ if name[0].isupper()])
 def test_what_may_be_stored_or_pickled_names_the_package_and_no_module_of_it(name):
     public = getattr(package, name)
 

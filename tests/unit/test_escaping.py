@@ -7,7 +7,7 @@ import logging
 import pytest
 
 from celery_singleton_lock.errors import Holder
-from celery_singleton_lock.escaping import logger_of, plain
+from celery_singleton_lock.escaping import escape, get_logger
 
 #: What somebody may have put into a task id, and how it is shown.
 TEXTS = {
@@ -23,7 +23,7 @@ TEXTS = {
 
 @pytest.mark.parametrize(("text", "shown"), TEXTS.items())
 def test_text_has_one_line_and_all_of_it_is_seen(text, shown):
-    assert plain(text) == shown
+    assert escape(text) == shown
     assert shown in str(Holder(text, "celery@here", 7, 0.0, 1))
     assert shown in str(Holder("", text, 7, 0.0, 0, state="paused"))
 
@@ -31,6 +31,6 @@ def test_text_has_one_line_and_all_of_it_is_seen(text, shown):
 @pytest.mark.parametrize(("text", "shown"), TEXTS.items())
 def test_a_log_line_is_one_line(caplog, text, shown):
     with caplog.at_level(logging.INFO):
-        logger_of("celery_singleton_lock.here").info("Task %s: %s, %.1f s", text, OSError(text), 7)
+        get_logger("celery_singleton_lock.here").info("Task %s: %s, %.1f s", text, OSError(text), 7)
 
     assert caplog.messages == [f"Task {shown}: {shown}, 7.0 s"]

@@ -51,7 +51,7 @@ def another_takes():
 @pytest.mark.parametrize(
     ("value", "advice"),
     [
-        *((each, "from 1 to 10000") for each in (-1, 2.5, True, 10**30, [3], "three")),
+        *((limit, "from 1 to 10000") for limit in (-1, 2.5, True, 10**30, [3], "three")),
         (0, "singleton pause"),
         (" 3", "Use lock_limit=3"),
         ("10/m", "lock_rate='10/m'"),
@@ -76,7 +76,7 @@ def test_so_many_have_a_manual_lock_and_no_more(app, another_takes):
     first, second, third = (another_takes(export) for _ in range(3))
 
     assert third is None
-    tokens = [each.fencing_token for each in export.holders()]
+    tokens = [holder.fencing_token for holder in export.holders()]
     assert tokens == [first.fencing_token, second.fencing_token]
     assert locks(app).holders(export.key) == export.holders()
 

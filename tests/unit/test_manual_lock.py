@@ -262,7 +262,7 @@ def test_leases_that_were_lost_are_forgotten_although_nobody_releases_them(app):
     locks = AppLocks.of(app)
     for sku in range(10):
         lock(app, "inventory", sku).acquire()
-        elsewhere(locks.take_away, lock(app, "inventory", sku).key)
+        elsewhere(locks.invalidate, lock(app, "inventory", sku).key)
 
     assert locks._holds == {}
 
@@ -270,7 +270,7 @@ def test_leases_that_were_lost_are_forgotten_although_nobody_releases_them(app):
 def test_a_block_that_ends_in_another_context_releases_no_other_threads_lock(app, anvils):
     # Given a block of a web framework's dependency, whose lease is lost
     contextvars.Context().run(anvils.__enter__)
-    elsewhere(AppLocks.of(app).take_away, anvils.key)
+    elsewhere(AppLocks.of(app).invalidate, anvils.key)
     # And another thread that has the same object's lock by now
     with ThreadPoolExecutor(1) as thread:
         theirs = thread.submit(anvils.__enter__).result()
@@ -296,8 +296,8 @@ def test_one_more_lock_costs_what_the_first_one_did(app):
     _, last, after = calls_for_one_more("last")
 
     assert after < 1.5 * before
-    for each in (warm, first, *many, last):
-        each.release()
+    for lease in (warm, first, *many, last):
+        lease.release()
 
 
 def test_a_thread_that_replaces_another_has_none_of_its_locks(app, monkeypatch):

@@ -144,7 +144,7 @@ def test_locks_that_are_held_now_are_seen_until_they_are_released(watched):
 
     def seen():
         labels = {"task": "inventory"}
-        return [REGISTRY.get_sample_value(f"celery_singleton_{each}", labels) for each in names]
+        return [REGISTRY.get_sample_value(f"celery_singleton_{name}", labels) for name in names]
 
     with lock(watched, "inventory", "anvil"), lock(watched, "inventory", "rope"):
         held, waiting, oldest = seen()
@@ -155,10 +155,10 @@ def test_locks_that_are_held_now_are_seen_until_they_are_released(watched):
 
 
 def test_the_page_names_each_metric_and_no_other(watched):
-    ours = [each for each in REGISTRY.collect() if each.name.startswith("celery_singleton_")]
-    names = {each.name + ("_total" if each.type == "counter" else "") for each in ours}
+    ours = [family for family in REGISTRY.collect() if family.name.startswith("celery_singleton_")]
+    names = {family.name + ("_total" if family.type == "counter" else "") for family in ours}
 
-    found = {each.removesuffix("_bucket") for each in re.findall(r"celery_singleton_\w+", PAGE)}
+    found = {name.removesuffix("_bucket") for name in re.findall(r"celery_singleton_\w+", PAGE)}
     assert found - {"celery_singleton_lock"} == names
 
 
@@ -170,7 +170,7 @@ def test_a_name_with_control_characters_is_a_label_that_can_be_read(counted):
 
     shown = "customer \\x1b]0;title\\x07\\n"
     assert counted("acquired_total", task=shown) == 1
-    assert [each.labels["task"] for each in held] == [shown]
+    assert [sample.labels["task"] for sample in held] == [shown]
 
 
 def test_each_holder_counts_also_if_the_oldest_seat_is_only_kept(watched):

@@ -183,7 +183,7 @@ def test_many_tasks_of_one_class_are_warned_of_with_one_text():
         app.finalize()
 
     assert len(tasks) <= len(warned)
-    assert len({str(each.message) for each in warned}) == 1
+    assert len({str(warning.message) for warning in warned}) == 1
 
 
 def test_a_base_that_adds_ours_to_the_apps_own_task_class_does_both():
@@ -555,8 +555,8 @@ def test_a_body_has_the_same_key_and_a_lease_whether_it_is_bound_or_not(app):
     second = new_task(app, buy, bind=False, base=SingletonTask, lock_name="shop.buy")
 
     keys = {
-        each._singleton_options.key("", args, kwargs)
-        for each in (first, second)
+        task._singleton_options.key("", args, kwargs)
+        for task in (first, second)
         for args, kwargs in [((1,), {}), ((1, None), {}), ((), {"order_id": 1})]
     }
     assert len(keys) == 1
@@ -572,7 +572,7 @@ def test_a_shared_task_locks_in_each_app_as_that_app_says(shared_tasks_of_this_t
     one, other = new_app(), new_app()
     other.conf.singleton_lock_ttl = 9
 
-    one_task, other_task = (each.tasks["shop.shared"] for each in (one, other))
+    one_task, other_task = (app.tasks["shop.shared"] for app in (one, other))
     assert (one_task.lock_ttl, other_task.lock_ttl) == (30.0, 9.0)
     assert one_task.delay().get() > 0
     another_runs(other_task)

@@ -35,7 +35,7 @@ from celery_singleton_lock.locking.stores.memory import MemoryStore
 from celery_singleton_lock.locking.stores.refusals import Refusals
 from celery_singleton_lock.locking.stores.workflows import Workflow
 from celery_singleton_lock.messages.headers import Waiting
-from celery_singleton_lock.mutexes import Bell
+from celery_singleton_lock.mutexes import SignalSafeEvent
 from celery_singleton_lock.worker import forks
 from celery_singleton_lock.worker.backlog.sqs import SQS, Attributes
 from celery_singleton_lock.worker.waiting.dozes import Dozes
@@ -125,7 +125,9 @@ def leasing():
 
 
 def storing():
-    ours, theirs = (LockRequest(KEY, each.task_id, 10.0, each, Place()) for each in (US, THEM))
+    ours, theirs = (
+        LockRequest(KEY, claimant.task_id, 10.0, claimant, Place()) for claimant in (US, THEM)
+    )
     parked = Parked(KEY, "here", "celery@here", 7, [ParkedRun(1, "parked", "task")])
 
     def prepare():
@@ -216,7 +218,7 @@ def parking():
         def operation():
             for run in runs:
                 worker.receives(run)
-            worker.parking.ahead_of(KEY, 2)
+            worker.parking.count_ahead(KEY, 2)
             worker.parking.send_without_lock(second)
             worker.parking.note_end(first, KEY)
             worker.parking.close()
@@ -337,7 +339,7 @@ def test_all_that_threads_share_is_known_here(modules):
                 case ast.Attribute(ast.Name("threading" | "queue"), found) if found in SHARED:
                     others.add((name, found))
                 case ast.ImportFrom("threading" | "queue", names):
-                    others |= {(name, each.name) for each in names if each.name in SHARED}
+                    others |= {(name, alias.name) for alias in names if alias.name in SHARED}
 
     assert mutexes == set(OPERATIONS)
     assert others == set(OTHERS)
@@ -351,7 +353,7 @@ def test_no_loop_with_a_condition_is_in_the_block_of_a_mutex(modules):
         for path, nodes in modules.items()
         for block in nodes
         if isinstance(block, ast.With)
-        and mutexes & {ast.unparse(each).removeprefix("self.") for each in block.items}
+        and mutexes & {ast.unparse(item).removeprefix("self.") for item in block.items}
         for loop in with_conditions(block)
     ]
 
@@ -360,23 +362,23 @@ def test_no_loop_with_a_condition_is_in_the_block_of_a_mutex(modules):
 
 def with_conditions(node, is_in_loop=False):
     """The conditions that may end a round of a loop within ``node``, but in no other function."""
-    for each in ast.iter_child_nodes(node):
-        if isinstance(each, ast.GeneratorExp | ast.FunctionDef | ast.Lambda):
+    for child in ast.iter_child_nodes(node):
+        if isinstance(child, ast.GeneratorExp | ast.FunctionDef | ast.Lambda):
             continue
-        is_loop = isinstance(each, ast.For | ast.While | ast.ListComp | ast.SetComp | ast.DictComp)
-        if isinstance(each, ast.While) or (is_in_loop and isinstance(each, ast.If)):
-            yield each
-        elif isinstance(each, ast.comprehension) and each.ifs:
-            yield each.target
-        yield from with_conditions(each, is_in_loop or is_loop)
+        is_loop = isinstance(child, ast.For | ast.While | ast.ListComp | ast.SetComp | ast.DictComp)
+        if isinstance(child, ast.While) or (is_in_loop and isinstance(child, ast.If)):
+            yield child
+        elif isinstance(child, ast.comprehension) and child.ifs:
+            yield child.target
+        yield from with_conditions(child, is_in_loop or is_loop)
 
 
-def test_a_bell_remembers_one_ring_for_the_next_wait():
-    bell = Bell()
-    assert not bell.wait(-1.0)
+def test_an_event_that_is_set_twice_ends_only_the_next_wait():
+    event = SignalSafeEvent()
+    assert not event.wait(-1.0)
 
-    bell.ring()
-    bell.ring()
+    event.set()
+    event.set()
 
-    assert bell.wait(DEADLINE)
-    assert not bell.wait(0.0)
+    assert event.wait(DEADLINE)
+    assert not event.wait(0.0)

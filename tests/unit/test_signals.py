@@ -56,9 +56,9 @@ def own_lines(caplog):
     """The records of the package, INFO and above."""
     caplog.set_level(logging.DEBUG, "celery_singleton_lock")
     return lambda: [
-        each
-        for each in caplog.records
-        if each.name.startswith("celery_singleton_lock") and each.levelno >= logging.INFO
+        record
+        for record in caplog.records
+        if record.name.startswith("celery_singleton_lock") and record.levelno >= logging.INFO
     ]
 
 
@@ -257,8 +257,8 @@ def test_no_line_of_an_eager_run_speaks_of_a_worker_or_a_queue(
     store.is_down = True
     waiting.delay()
     unanswered = Mock(**{"lease.ttl": 9.0, "lease.expires_at": 9.0})
-    AppLocks.of(app)._renewer._put_off([unanswered], StoreError("no answer"), 0.0)
+    AppLocks.of(app)._renewer._postpone([unanswered], StoreError("no answer"), 0.0)
 
-    lines = [each.getMessage() for each in own_lines()]
+    lines = [record.getMessage() for record in own_lines()]
     assert len(lines) == 5, lines
     assert not [line for line in lines if "worker" in line or "queue" in line]

@@ -153,7 +153,7 @@ def test_a_run_that_loses_its_lock_hears_of_it_at_once(app):
     pay = new_task(app, body, bind=True)
     with hearing(app, lease_lost) as told, pytest.raises(LeaseLostError):
         pay.delay(7).get()
-    assert [each.event.task_name for each in told] == ["shop.pay"]
+    assert [heard.event.task_name for heard in told] == ["shop.pay"]
 
 
 def test_a_body_that_is_to_be_stopped_then_is_stopped(app):
@@ -507,7 +507,7 @@ def test_a_burst_has_one_run_for_each_lock_with_the_newest_arguments(app, lock_a
         let_time_pass(app, 0.1)
 
     assert ran == ["another document", "d"]
-    assert [each.state for each in results] == ["REVOKED"] * 3 + ["SUCCESS"]
+    assert [result.state for result in results] == ["REVOKED"] * 3 + ["SUCCESS"]
     assert len(refusals) == 3
     assert_duplicate(results[0], of=results[-1])
 

@@ -132,8 +132,8 @@ def new_app(app: Celery, settings: dict[str, Any]) -> Iterator[Callable[..., Cel
         return apps[-1]
 
     yield new_app
-    for each in apps:
-        close_app(each)
+    for opened in apps:
+        close_app(opened)
 
 
 @pytest.fixture(scope="session", name="close_app")

@@ -169,8 +169,8 @@ SCENARIOS = [
         workload=w.WORKFLOWS.but(**ACKED_EARLY, singleton_lock_reservation_ttl=2 * SHORT_TTL),
         excused=[invariants.no_call_is_lost, invariants.calls_end_as_their_policy_says],
     ),
-    *(row("accidents", "crowd", CROWD, broker=each) for each in ("redis", "direct")),
-    *(row("accidents", "rates", RATES, stops_workers, broker=each) for each in BROKERS),
+    *(row("accidents", "crowd", CROWD, broker=broker) for broker in ("redis", "direct")),
+    *(row("accidents", "rates", RATES, stops_workers, broker=broker) for broker in BROKERS),
     row(
         "accidents",
         "rates_on_threads",
@@ -179,8 +179,8 @@ SCENARIOS = [
         accidents=[a.a_worker_stops] * 2,
         visibility_timeout=None,  # so that no call may start twice
     ),
-    *(row("accidents", "backlog", BACKLOG, stops_workers, broker=each) for each in BROKERS),
-    *(row("slow", "each_step_of_a_move", EACH_STEP_OF_A_MOVE, broker=each) for each in BROKERS),
+    *(row("accidents", "backlog", BACKLOG, stops_workers, broker=broker) for broker in BROKERS),
+    *(row("slow", "each_step_of_a_move", EACH_STEP_OF_A_MOVE, broker=broker) for broker in BROKERS),
     row(
         "slow",
         "move_of_calls_sent_by_name",
@@ -192,7 +192,7 @@ SCENARIOS = [
         ),
         broker="direct",
     ),
-    *(row("failovers", each, FAILOVER, store=each) for each in ("sentinel", "cluster")),
+    *(row("failovers", store, FAILOVER, store=store) for store in ("sentinel", "cluster")),
     row(
         "failovers",
         "crowd_on_sentinel",
@@ -201,8 +201,8 @@ SCENARIOS = [
         store="sentinel with confirm=all",
     ),
     *(
-        row("failovers", "rates_on_cluster", RATES, stops_workers, broker=each, store="cluster")
-        for each in ("redis", "direct")
+        row("failovers", "rates_on_cluster", RATES, stops_workers, broker=broker, store="cluster")
+        for broker in ("redis", "direct")
     ),
     *(
         row(

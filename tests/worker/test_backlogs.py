@@ -20,8 +20,8 @@ from celery_singleton_lock.locking.stores.base import Place
 from celery_singleton_lock.messages.headers import HEADER, Waiting
 from celery_singleton_lock.worker.backlog.broker import Backlog
 from celery_singleton_lock.worker.backlog.fetcher import FETCHED_PER_SLOT
-from celery_singleton_lock.worker.backlog.mover import LOOK_EVERY
-from celery_singleton_lock.worker.backlog.rabbitmq import name_of
+from celery_singleton_lock.worker.backlog.mover import POLL_INTERVAL
+from celery_singleton_lock.worker.backlog.rabbitmq import backlog_queue_name
 from celery_singleton_lock.worker.waiting.overflow import LONGEST_LINE
 from line_tasks import one, six
 from long_lines import most_passed, parked_on, runs_other_tasks, starts, wait_until_all_wait
@@ -62,7 +62,9 @@ def held(label, tenant=0):
 def wait_until_first(task_id, label):
     """A worker reports a parked run to the store a moment later. Until then, others are ahead."""
     in_store = partial(locks(one.app).line, one.lock(label).key)
-    wait_until(lambda: [each.task_id for each in in_store()[:1]] == [task_id], "it is the first")
+    wait_until(
+        lambda: [waiter.task_id for waiter in in_store()[:1]] == [task_id], "it is the first"
+    )
 
 
 def assert_in_order(fleet, sent, started):
@@ -152,7 +154,7 @@ def test_a_line_that_grows_slowly_does_not_pile_up_in_the_worker(fleet, label):
         for _ in range(3):
             sent += fleet.publish(one, label, count=window - 2)
             wait_until_all_wait(fleet, len(sent))
-            time.sleep(1.25 * LOOK_EVERY)
+            time.sleep(1.25 * POLL_INTERVAL)
 
         assert parked_on(fleet, worker) <= LONGEST_LINE + window
 
@@ -208,12 +210,12 @@ def test_celerys_own_tools_work_on_a_call_in_a_backlog(shared_fleet, new_log, la
         time.sleep(3)
 
     succeeding = retried, replaced, packed, by_callable, last
-    assert [fleet.final_state(each) for each in succeeding] == ["SUCCESS"] * 5
-    assert [fleet.final_state(each) for each in (revoked, expired)] == ["REVOKED"] * 2
+    assert [fleet.final_state(task_id) for task_id in succeeding] == ["SUCCESS"] * 5
+    assert [fleet.final_state(task_id) for task_id in (revoked, expired)] == ["REVOKED"] * 2
     runs_other_tasks(fleet)
     wait_until_all_wait(fleet, 0)
     started = starts(label, MOST_HELD + 17)
-    counts = [started.count(each) for each in (revoked, expired, retried, rejected)]
+    counts = [started.count(task_id) for task_id in (revoked, expired, retried, rejected)]
     assert counts == [0, 0, 2, 1]
 
 
@@ -240,7 +242,7 @@ def test_calls_in_a_backlog_give_up_after_their_lock_wait_timeout(shared_fleet, 
     with held(label):
         sent = fleet.publish(line_tasks.impatient, label, count=MOST_HELD + 20)
 
-        assert {fleet.final_state(each) for each in sent} == {"FAILURE"}
+        assert {fleet.final_state(task_id) for task_id in sent} == {"FAILURE"}
 
 
 @SLOW
@@ -258,7 +260,7 @@ def test_a_pause_does_not_count_against_the_timeout_of_calls_in_a_backlog(fleet,
 
     locks(app).resume(key)
 
-    assert {fleet.final_state(each) for each in sent} == {"SUCCESS"}
+    assert {fleet.final_state(task_id) for task_id in sent} == {"SUCCESS"}
 
 
 @on(redis=IN_CI, direct=SLOW, quorum=SLOW)
@@ -411,7 +413,7 @@ def test_calls_that_a_backlog_refuses_stay_in_the_worker(fleet, label, troubled)
         worker.wait_for_log("Could not create a backlog")
         runs_other_tasks(fleet)
 
-    assert {fleet.final_state(each) for each in sent} == {"SUCCESS"}
+    assert {fleet.final_state(task_id) for task_id in sent} == {"SUCCESS"}
     wait_until_all_wait(fleet, 0)  # the backlog has taken some that it seemed to refuse
     assert sorted(starts(label, 100)) == sorted(sent)
     assert worker.logs().count("Could not create a backlog") == 1
@@ -425,7 +427,7 @@ def test_a_backlog_is_as_durable_as_its_queue(fleet, label, rabbitmq, troubled):
         wait_until_all_wait(fleet, MOST_HELD + 10)
         listed = rabbitmq.control("list_queues", "name", "type", "durable").splitlines()
 
-    kinds = dict(each.split("\t", 1) for each in listed if each.startswith(fleet.queue))
+    kinds = dict(line.split("\t", 1) for line in listed if line.startswith(fleet.queue))
     (backlog,) = (name for name in kinds if ".singleton-backlog." in name)
     assert kinds[backlog] == kinds[fleet.queue]
     starts(label, MOST_HELD + 10)
@@ -433,7 +435,7 @@ def test_a_backlog_is_as_durable_as_its_queue(fleet, label, rabbitmq, troubled):
 
 @on(quorum=SLOW)
 def test_a_backlog_from_before_its_queue_became_a_quorum_queue_is_named(fleet, label):
-    name = name_of(Backlog(fleet.queue, one.lock(label).key))
+    name = backlog_queue_name(Backlog(fleet.queue, one.lock(label).key))
     with fleet.app.connection() as connection:
         Queue(name)(connection).declare()
     (worker,) = fleet.start(most_parked=20)
@@ -455,7 +457,7 @@ def test_a_worker_survives_the_deletion_of_a_backlog(fleet, label):
         sent = fleet.publish(one, label, count=20)
         runs_other_tasks(fleet)
 
-    assert {fleet.final_state(each) for each in sent} == {"SUCCESS"}
+    assert {fleet.final_state(task_id) for task_id in sent} == {"SUCCESS"}
 
 
 # --- an added worker gets its share ---
@@ -506,7 +508,7 @@ def test_an_added_worker_gets_the_runs_that_only_wait_for_a_slot(
     def has_read_all():
         """If its slots are often full, it moves the last calls to a backlog without logging."""
         logs = first.logs()
-        return sum(each in logs for each in sent) + fleet.in_backlogs() >= len(sent)
+        return sum(task_id in logs for task_id in sent) + fleet.in_backlogs() >= len(sent)
 
     if after != "nothing":
         wait_until(has_read_all, "it has read all")
@@ -607,7 +609,7 @@ def test_a_redelivered_call_returns_to_the_nearer_end_of_its_line(fleet, label):
         take = partial(Queue(fleet.queue)(connection).get, no_ack=False)
         taken = [wait_until(take, "the test has a call") for _ in range(2)]
         fleet.start()
-        sent = [fleet.publish(one, label, message_id=each)[0] for each in ids]
+        sent = [fleet.publish(one, label, message_id=task_id)[0] for task_id in ids]
         wait_until_all_wait(fleet, 298)
 
         for message in taken:
@@ -689,7 +691,7 @@ def test_priorities_do_not_count_in_a_backlog_and_a_run_still_has_its_own(
         wait_until_all_wait(fleet, 120)
 
     assert_in_order(fleet, sent, starts(label, 120))
-    assert [fleet.app.AsyncResult(each).get(DEADLINE) for each in sent[99:101]] == [1, 9]
+    assert [fleet.app.AsyncResult(task_id).get(DEADLINE) for task_id in sent[99:101]] == [1, 9]
 
 
 @on_shared(redis=IN_CI)

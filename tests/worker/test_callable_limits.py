@@ -207,7 +207,7 @@ def test_the_main_process_renews_the_seat_of_a_child_that_cannot(fleet, history,
 @pytest.mark.parametrize("before", [0, 1], ids=["first step", "later step"])
 def test_the_caller_of_a_chain_gets_the_error_of_the_callable(fleet, stranger, label, before):
     names = [*[(add.name, (1, 2))] * before, (export.name, (label,)), (add.name, (1, 2))]
-    steps = [stranger.signature(*each, immutable=True, queue=fleet.queue) for each in names]
+    steps = [stranger.signature(*call, immutable=True, queue=fleet.queue) for call in names]
 
     last = chain(*steps, app=stranger).delay()
 

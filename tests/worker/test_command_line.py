@@ -53,9 +53,7 @@ def test_an_operator_sees_who_waits_and_lets_the_next_one_in(operator, worker, h
 
     def listed():
         found = json.loads(operator("list", "--json", "--task", "worker_app.label")[1])
-        return [
-            (each["holder"]["task_id"], each["waiting"]) for each in found if each["key"] == key
-        ]
+        return [(row["holder"]["task_id"], row["waiting"]) for row in found if row["key"] == key]
 
     # Then each verb tells so
     wait_until(lambda: listed() == [(holder.id, MANY)], "all of them are listed")
@@ -72,7 +70,7 @@ def test_an_operator_sees_who_waits_and_lets_the_next_one_in(operator, worker, h
     assert operator("release", key, "-y", "--force")[0] == 0
 
     # Then the others run, while the first one still does
-    assert [each.get(timeout=DEADLINE) for each in waiting] == [label] * MANY
+    assert [result.get(timeout=DEADLINE) for result in waiting] == [label] * MANY
     assert not holder.ready()
 
 
@@ -88,9 +86,10 @@ def test_runs_that_find_a_pause_wait_in_silence(
     log = new_log(worker)
     count = 1 if task is hold else 2
     results = [task.apply_async((label,), queue=worker.worker_queue) for _ in range(count)]
-    for each in results:
+    for result in results:
         wait_until(
-            lambda i=each.id: "not using a worker process" in operator("why", i)[1], "it is parked"
+            lambda i=result.id: "not using a worker process" in operator("why", i)[1],
+            "it is parked",
         )
     wait_until(lambda: "deploy" in operator("why", results[0].id)[1], "why names the reason")
 
@@ -102,8 +101,8 @@ def test_runs_that_find_a_pause_wait_in_silence(
     assert [line for line in log()[len(before) :].splitlines() if "received" in line] == []
     open_gate(label)
     assert operator("resume", key)[0] == 0
-    for each in results:
-        wait_until(each.ready, "it ends")
+    for result in results:
+        wait_until(result.ready, "it ends")
 
 
 def test_the_lock_of_a_dead_worker_is_released_without_force(
@@ -173,4 +172,4 @@ def test_an_operator_sees_several_holders_and_releases_one(operator, start_worke
     assert operator("release", lock.key, "--holder", younger.task_id, "-y", "--force")[0] == 0
     assert lock.holders() == [older]
     open_gate(label)
-    assert all(each.get(timeout=DEADLINE) for each in (*results, alone))
+    assert all(result.get(timeout=DEADLINE) for result in (*results, alone))

@@ -135,7 +135,7 @@ def test_each_alert_fires_when_its_fault_is_caused(monitored, send, caller, stor
     def fires(rule, **labels):
         def matching():
             alerts = monitored.alerts(SHORTENED).get(rule, ())
-            return [each for each in alerts if labels.items() <= each["labels"].items()]
+            return [alert for alert in alerts if labels.items() <= alert["labels"].items()]
 
         (fired[rule],) = wait_until(
             matching, f"{rule} fires for {labels}"
@@ -326,7 +326,7 @@ def test_the_shipped_rules_fire_and_resolve_on_time(name, tmp_path):
     count = f'count(ALERTS{{alertname="{rule}",alertstate="firing"}}) or vector(0)'
     test = {
         "interval": "1m",
-        "input_series": [{"series": each, "values": values} for each, values in series.items()],
+        "input_series": [{"series": key, "values": values} for key, values in series.items()],
         "promql_expr_test": [
             {"expr": count, "eval_time": f"{minute}m", "exp_samples": [{"value": int(fires)}]}
             for minute, fires in expected.items()
@@ -339,9 +339,9 @@ def test_the_shipped_rules_fire_and_resolve_on_time(name, tmp_path):
 
 
 def test_each_panel_has_a_description_a_unit_and_the_selected_data_source():
-    for each in (*PANELS.values(), VARIABLES["task"]):
-        assert each["description"]
-        assert each["datasource"]["uid"] == "${datasource}"
+    for part in (*PANELS.values(), VARIABLES["task"]):
+        assert part["description"]
+        assert part["datasource"]["uid"] == "${datasource}"
     assert all(panel["fieldConfig"]["defaults"]["unit"] for panel in PANELS.values())
     assert set(VARIABLES) == {"datasource", "task"}
     assert VARIABLES["task"]["multi"]  # or Grafana would not escape the selected name

@@ -224,7 +224,7 @@ def test_a_c_call_that_holds_the_gil_for_longer_than_the_ttl_keeps_the_lock(
     assert overlaps(runs) == 0
     assert runs[0].end - runs[0].start > 1.2 * stop_the_gil.lock_ttl
     # Only one that came after the first had ended may have run.
-    assert [each.state for each in others[:-1]] == ["FAILURE"] * (len(others) - 1)
+    assert [result.state for result in others[:-1]] == ["FAILURE"] * (len(others) - 1)
     lock_is_gone()
     assert "lost its lease" not in log()
 

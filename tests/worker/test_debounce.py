@@ -33,8 +33,8 @@ def test_of_a_burst_only_the_newest_call_runs(worker, history, label, lock_serve
     pass_on(label, worker, count=len(older))
 
     assert newest.get(timeout=DEADLINE) == 5
-    wait_until(lambda: all(each.ready() for each in older), "each caller has an answer")
-    assert {each.state for each in older} == {states.REVOKED}
+    wait_until(lambda: all(result.ready() for result in older), "each caller has an answer")
+    assert {result.state for result in older} == {states.REVOKED}
     assert [run.task_id for run in history.runs(label)] == [newest.id]
 
 
@@ -55,9 +55,9 @@ def test_of_a_burst_on_two_workers_the_newest_runs(shared_worker, history, label
     is_one_burst = time.monotonic() - began < countdown  # on a busy machine it may be two
 
     assert calls[-1].get(timeout=DEADLINE) == 42
-    wait_until(lambda: all(each.ready() for each in calls), "each caller has an answer")
+    wait_until(lambda: all(result.ready() for result in calls), "each caller has an answer")
     assert effect_of(label) == 42
-    skipped = sum(each.state == states.REVOKED for each in calls)
+    skipped = sum(result.state == states.REVOKED for result in calls)
     assert skipped + len(history.runs(label)) == 42
     assert skipped >= (41 if is_one_burst else 1)
 
@@ -75,7 +75,7 @@ def test_a_call_runs_while_a_steady_stream_goes_on(worker, history, label):
 
     wait_until(call_and_look, "a call has run")
 
-    wait_until(lambda: all(each.ready() for each in calls), "each caller has an answer")
+    wait_until(lambda: all(result.ready() for result in calls), "each caller has an answer")
     assert effect_of(label) == len(calls)
 
 

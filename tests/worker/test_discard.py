@@ -96,18 +96,18 @@ def only_backlog(fleet, label, count=SOME):
         get = connection.default_channel.basic_get
         in_queue = {get(fleet.queue).headers["id"] for _ in range(fleet.queued())}
     wait_until(lambda: fleet.queued() == len(in_queue), "they are back in the queue")
-    return [each for each in results if each.id not in in_queue]
+    return [result for result in results if result.id not in in_queue]
 
 
 def states(results):
-    return Counter(each.backend.get_state(each.id) for each in results)
+    return Counter(result.backend.get_state(result.id) for result in results)
 
 
 def gauges(fleet):
     """How many calls wait, and how many could run, as Prometheus is told."""
-    samples = [s for each in prometheus._Watch(fleet.app).collect() for s in each.samples]
+    samples = [s for family in prometheus._Watch(fleet.app).collect() for s in family.samples]
     return tuple(
-        sum(each.value for each in samples if each.name == f"celery_singleton_{name}")
+        sum(sample.value for sample in samples if sample.name == f"celery_singleton_{name}")
         for name in ("waiting", "runnable")
     )
 
@@ -131,7 +131,7 @@ def test_discard_ends_what_waits_for_a_lock_and_nothing_else(
     (worker,) = fleet.start(pool=pool, concurrency=5)
     label, other = new_label(), new_label()
     key = tasks.export.lock(label).key
-    kept = [tasks.export.delay(each) for each in (label, label, other, other)]
+    kept = [tasks.export.delay(tenant) for tenant in (label, label, other, other)]
     history.wait_for_starts(label, other, count=4)
     kept.append(tasks.export.delay(other))
     waiting = [tasks.export.delay(label, n) for n in range(count)]
@@ -153,7 +153,7 @@ def test_discard_ends_what_waits_for_a_lock_and_nothing_else(
     # Then the others end well, the lock works, and no discarded call comes back
     open_gate(label, other)
     kept.append(tasks.export.delay(label))
-    assert [each.get(DEADLINE) for each in kept] == [each.id for each in kept]
+    assert [result.get(DEADLINE) for result in kept] == [result.id for result in kept]
     fleet.stop(worker)
     assert (fleet.queued(), fleet.in_backlogs(), len(history.runs(label))) == (0, 0, 3)
 
@@ -246,12 +246,12 @@ def test_a_backlog_is_seen_and_discarded_without_a_worker(fleet, tasks, run, new
     results = only_backlog(fleet, label, sent)
     key, count = tasks.export.lock(label).key, len(results)
 
-    assert [(each.key, each.waiting) for each in fleet.locks] == [(key, count)]
+    assert [(status.key, status.waiting) for status in fleet.locks] == [(key, count)]
     assert gauges(fleet) == (count, 2)
-    assert [each["waiting"] for each in json.loads(run("list", "--json")[1])] == [count]
+    assert [status["waiting"] for status in json.loads(run("list", "--json")[1])] == [count]
     without_queue = new_app(**{**fleet.settings, "task_default_queue": "other"})
     said = run_command(without_queue, "list", "--json", "--queues", fleet.queue)[1]
-    assert [each["waiting"] for each in json.loads(said)] == [count]
+    assert [status["waiting"] for status in json.loads(said)] == [count]
     assert f"{count} tasks are waiting" in run("holder", "export", f'"{label}"', *BRIEF)[1]
     assert f"{count} tasks are waiting" in run("why", "export", *BRIEF)[1]
     said = run("why", results[20].id, *BRIEF)[1]
@@ -311,7 +311,7 @@ def take_all(fleet):
 
 @QUICK
 def test_requeue_keeps_the_order_and_says_how_far_it_has_got(fleet, run, label, monkeypatch):
-    waiting = [each.id for each in only_backlog(fleet, label)]
+    waiting = [result.id for result in only_backlog(fleet, label)]
     monkeypatch.setattr(discarding, "PROGRESS_EVERY", 0)
     monkeypatch.setattr(discarding, "MOVED_AT_ONCE", step := len(waiting) // 3 + 1)
 
@@ -334,7 +334,7 @@ def test_requeue_keeps_the_order_and_says_how_far_it_has_got(fleet, run, label, 
     indirect=["fleet"],
 )
 def test_requeue_moves_a_backlog_to_its_queue(fleet, run, label, sent, may_pass):
-    waiting = [each.id for each in only_backlog(fleet, label, sent)]
+    waiting = [result.id for result in only_backlog(fleet, label, sent)]
 
     assert run("requeue", *BRIEF) == (0, f"Requeued {len(waiting)}\n")
 
@@ -378,7 +378,7 @@ def test_a_worker_keeps_a_call_whose_result_it_cannot_store(fleet, tasks, run, l
         proxy.heal()
         open_gate(label)
         fleet.locks.resume(key)
-        assert [each.get(DEADLINE) for each in results] == [each.id for each in results]
+        assert [result.get(DEADLINE) for result in results] == [result.id for result in results]
 
 
 @pytest.mark.nightly(part="releases")
@@ -410,7 +410,7 @@ def test_locks_are_listed_while_the_broker_is_down(
         getattr(proxy, fault)()
         cut_off = locks(new_app(**{**fleet.settings, "broker_url": url}))
 
-        assert [each.key for each in cut_off] == [key]
+        assert [status.key for status in cut_off] == [key]
         assert cut_off.status(key).pause
 
     assert caplog.text.count("calls waiting in backlogs are not counted") == 1

@@ -87,7 +87,7 @@ def test_the_pages_show_each_kind_of_lock_to_those_who_have_the_permission(site)
     assert rows["shop.call_partner"]["state"] == "rate limited"
     assert rows["shop.nightly"]["state"] == "workflow"
     listed = json.loads(site.run("celery", "-A", "admin_site", "singleton", "list", "--json"))
-    assert list(rows) == [each["lock_name"] for each in listed]
+    assert list(rows) == [row["lock_name"] for row in listed]
 
     page = details(on_call, "shop.render", "cart")
     assert all(f"task render-{number} on w1@shop" in page.text for number in (1, 2, 3))
@@ -144,8 +144,8 @@ def test_the_model_has_no_table_and_no_command_of_django_misses_one(site):
 
     dumped = json.loads(site.run("django", "dumpdata", "--all"))
 
-    permissions = [each["fields"]["codename"] for each in dumped if "codename" in each["fields"]]
-    assert [each for each in permissions if "lock" in each] == ["view_lock", "view_lock_arguments"]
+    permissions = [row["fields"]["codename"] for row in dumped if "codename" in row["fields"]]
+    assert [code for code in permissions if "lock" in code] == ["view_lock", "view_lock_arguments"]
 
 
 @pytest.fixture
@@ -155,7 +155,7 @@ def paste(site):
 
     def paste(lock, word, *options):
         link = visitor.get(LOCKS).link(lock)
-        command = next(each for each in visitor.get(link).commands if word in each)
+        command = next(command for command in visitor.get(link).commands if word in command)
         done = site.paste(command, *options)
         assert done.returncode == 0, done.stdout
         return visitor.get(link).text
@@ -253,8 +253,8 @@ def test_in_a_browser_staff_see_nothing_without_permission_and_scripts_are_only_
     site.send("shop.export", ODD_ID, SCRIPT)
     site.send("-odd <b>name", "odd-1")
     site.await_tasks(holders=2)
-    for each in site.locks:
-        site.locks.pause(each.key, 600, reason="<script>alert(2)</script>")
+    for status in site.locks:
+        site.locks.pause(status.key, 600, reason="<script>alert(2)</script>")
 
     log_in(browser, site, "staff")
     assert "locks" not in shown(browser).lower()

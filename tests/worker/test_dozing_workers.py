@@ -44,9 +44,9 @@ def line_up(held, start_worker, private_server, label):
             keys = client.scan_iter("*:line:*", _type="string")
             places = (json.loads(client.get(key) or "{}") for key in keys)
             return any(
-                (each["worker"], each["waiting"]) == (worker.hostname(), count)
-                for each in places
-                if isinstance(each, dict) and "dozes" in each
+                (place["worker"], place["waiting"]) == (worker.hostname(), count)
+                for place in places
+                if isinstance(place, dict) and "dozes" in place
             )
 
         with private_server.client() as client:
@@ -69,11 +69,11 @@ def test_a_worker_stays_in_line_with_few_round_trips(
         time.sleep(LONGEST_DOZE + 1)
     seconds = time.monotonic() - began
 
-    scripts = [each for each in tap.commands if each.words[0] == "EVALSHA"]
+    scripts = [command for command in tap.commands if command.words[0] == "EVALSHA"]
     assert 1 <= len(scripts) <= seconds / 2  # an alert process sends three times as many
-    wait_until(lambda: [each.waiting for each in locks(our_app)] == [15], "all are in line")
+    wait_until(lambda: [status.waiting for status in locks(our_app)] == [15], "all are in line")
     held.release()
-    assert [each.get(timeout=DEADLINE) for each in results] == [label] * 15
+    assert [result.get(timeout=DEADLINE) for result in results] == [label] * 15
 
 
 @SLOW
@@ -90,7 +90,7 @@ def test_a_killed_worker_is_handed_the_lock_once_however_many_runs_it_had(
         client.echo("over")
         commands = list(iter(lambda: monitor.next_command()["command"], "ECHO over"))
 
-    assert sum(" heir " in each and dead.hostname() in each for each in commands) <= 1
+    assert sum(" heir " in command and dead.hostname() in command for command in commands) <= 1
 
 
 @SLOW

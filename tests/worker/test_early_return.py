@@ -40,7 +40,7 @@ def client(broker_server):
 def listed(client):
     """The task ids of the messages that have an entry; ``None`` for one that is acknowledged."""
     messages = (client.hget("unacked", tag) for tag in client.zrange(LIST, 0, -1))
-    return {each and json.loads(each)[0]["headers"]["id"] for each in messages}
+    return {message and json.loads(message)[0]["headers"]["id"] for message in messages}
 
 
 @for_each("pool", prefork=IN_CI, threads=SLOW)
@@ -68,9 +68,9 @@ def test_whatever_a_message_waits_for_it_is_redelivered_soon_after_its_worker_is
                 "with a rate_limit": send(run_later, held),
                 "joined": send(share, shared),
             }
-            for each in waiting.values():
-                how = " to wait for the result" if each is waiting["joined"] else ":"
-                dead.wait_for_log(f"[{each.id}] was requeued{how}")
+            for result in waiting.values():
+                how = " to wait for the result" if result is waiting["joined"] else ":"
+                dead.wait_for_log(f"[{result.id}] was requeued{how}")
             # and a body that fills the slot
             running = send(share_late, busy)
             history.wait_for_starts(busy)
@@ -78,7 +78,7 @@ def test_whatever_a_message_waits_for_it_is_redelivered_soon_after_its_worker_is
         waiting["due, without a slot"] = send(debounced, due, 1, countdown=0.1)
         waiting["without a slot"] = send(run_in_line, free)
         delayed = send(debounced, later, 1, countdown=1800)
-        ids = {delayed.id, *(each.id for each in waiting.values())}
+        ids = {delayed.id, *(result.id for result in waiting.values())}
         wait_until(lambda: listed(client) == ids, "the waiting messages are listed, and no others")
 
         # When it is killed, and its entries lapse
@@ -88,10 +88,10 @@ def test_whatever_a_message_waits_for_it_is_redelivered_soon_after_its_worker_is
     heir = start_worker(name="heir", pool="threads", **kill_settings)
 
     # Then another worker has them all, and runs those that are due, once each
-    for each in waiting.values():
-        each.get(timeout=DEADLINE)
+    for result in waiting.values():
+        result.get(timeout=DEADLINE)
     heir.wait_for_log(f"[{delayed.id}] received")
-    started = [each.task_id for each in history.runs(held, freed, due, later, free)]
+    started = [run.task_id for run in history.runs(held, freed, due, later, free)]
     assert sorted(started) == sorted(ids - {delayed.id, waiting["joined"].id})
     assert running.id not in heir.logs()
     lock = share_late.lock(busy)
@@ -121,14 +121,14 @@ def test_a_stopping_worker_requeues_what_waits_and_keeps_what_runs(
     wait_until(lambda: not listed(client), "no entry is left")
     # Celery 5.4 drops acknowledgements during a shutdown, also of the run's earlier delivery.
     may_drop_ack = pool == "gevent" and celery.VERSION < (5, 5)
-    unacked = [json.loads(each)[0]["headers"]["id"] for each in client.hvals("unacked")]
+    unacked = [json.loads(entry)[0]["headers"]["id"] for entry in client.hvals("unacked")]
     assert unacked == [running.id] or (may_drop_ack and set(unacked) == {running.id})
     open_gate(label)
     assert running.get(timeout=DEADLINE) == 1
     worker.container.wait_for_exit()
-    queued = [json.loads(each)["headers"]["id"] for each in client.lrange(queue, 0, -1)]
+    queued = [json.loads(message)["headers"]["id"] for message in client.lrange(queue, 0, -1)]
     if may_drop_ack:
-        queued = [each for each in queued if each != running.id]
+        queued = [task_id for task_id in queued if task_id != running.id]
     assert queued == [delayed.id]
 
 

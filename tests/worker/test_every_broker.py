@@ -89,7 +89,7 @@ def label(fleet):
 
 
 def broker_of(fleet):
-    return next(each for each in BROKERS if each.name == fleet.settings["row_of_table"])
+    return next(broker for broker in BROKERS if broker.name == fleet.settings["row_of_table"])
 
 
 def copies(fleet):
@@ -98,11 +98,11 @@ def copies(fleet):
 
 
 def queue_names(fleet):
-    return [each.alias or each.name for each in queues_of(broker_of(fleet).kind, fleet.queue)]
+    return [queue.alias or queue.name for queue in queues_of(broker_of(fleet).kind, fleet.queue)]
 
 
 def alive(fleet):
-    return [each for each in fleet.workers if each.container.status == "running"]
+    return [worker for worker in fleet.workers if worker.container.status == "running"]
 
 
 def fill_up(fleet, staying):
@@ -140,14 +140,14 @@ def logged(workers, what, *results):
 
 def wait_for_waiting(fleet, *results):
     """All copies of these calls that a worker has."""
-    groups = [[each] for each in alive(fleet)] if copies(fleet) > 1 else [alive(fleet)]
-    for each, group in product(results, groups):
-        wait_until(partial(logged, group, WAITS, each), f"{each.id} waits")
+    groups = [[worker] for worker in alive(fleet)] if copies(fleet) > 1 else [alive(fleet)]
+    for result, group in product(results, groups):
+        wait_until(partial(logged, group, WAITS, result), f"{result.id} waits")
 
 
 def wait_for_arrival(fleet, *results):
     def have_come():
-        return all(logged(fleet.workers, "received", each) >= copies(fleet) for each in results)
+        return all(logged(fleet.workers, "received", result) >= copies(fleet) for result in results)
 
     wait_until(have_come, "all copies have come")
 
@@ -246,7 +246,7 @@ def play_killed(fleet, history, label, server):
         lambda: (
             broker_of(fleet) is FIFO  # it is behind the dead run's message
             or logged(fleet.workers, WAITS, second)
-            or second.id in {each.task_id for each in history.runs(label)}
+            or second.id in {other.task_id for other in history.runs(label)}
         ),
         "it waits, or the lock of the dead run was over",
     )
@@ -279,14 +279,14 @@ def play_refused(trouble, fleet, history, label, server):
     with troubled(server, trouble):
         wait_for_waiting(fleet, *others)
         open_gate(label)
-        wait_until(lambda: all(each.ready() for each in others), "they need no broker to run")
+        wait_until(lambda: all(result.ready() for result in others), "they need no broker to run")
     return [first, *others]
 
 
 def play_denied(fleet, history, label, server):
     with server.denying("SendMessage", fleet.queue):
         results = play_wait(fleet, history, label, server)
-        wait_until(lambda: all(each.ready() for each in results), "they run all the same")
+        wait_until(lambda: all(result.ready() for result in results), "they run all the same")
         wait_until(lambda: not server.count(fleet.queue), "their messages are deleted")
     fleet.teardown()  # for 30 s these workers would not try to requeue a run
     return results
@@ -390,7 +390,7 @@ def test_what_becomes_of_runs_that_cannot_start_at_once(
     results = PLAYS[mishap.name](fleet, history, label, server)
 
     # Each call comes to its end, in as many bodies as the table says, one at a time
-    ids = [each.id for each in results]
+    ids = [result.id for result in results]
     expected = Counter(dict(zip(ids, outcome.bodies, strict=True)))
     most = Counter(dict(zip(ids, outcome.most_bodies or outcome.bodies, strict=True)))
     published = copies(fleet) * len(results)
@@ -418,9 +418,9 @@ def test_what_becomes_of_runs_that_cannot_start_at_once(
     if is_counted:
         wait_until(lambda: received() >= sent(), "all that was sent is delivered")
     wait_until(is_at_rest, "all that was delivered is done with")
-    for each, state in zip(results, outcome.states, strict=True):
+    for result, state in zip(results, outcome.states, strict=True):
         allowed = state.split(" or ")
-        wait_until(lambda each=each, ok=allowed: each.state in ok, f"{each.id} is {state}")
+        wait_until(lambda result=result, ok=allowed: result.state in ok, f"{result.id} is {state}")
     assert expected <= bodies() <= most
     assert overlaps([run for run in history.runs(label) if run.is_over]) == 0
 

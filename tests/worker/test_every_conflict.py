@@ -170,7 +170,7 @@ def steady_places():
 
 def places_and_policies_that_end_a_duplicate():
     for param in places():
-        for policy in (each for each in POLICIES if each.end):
+        for policy in (policy for policy in POLICIES if policy.end):
             name = f"{param.id}-{policy.name}"
             marks = [*param.marks, *[QUICK] * (name in IN_FIRST_TIER)]
             yield pytest.param(*param.values, policy, id=name, marks=marks)
@@ -194,11 +194,11 @@ def test_all_callers_learn_at_once_of_a_duplicate_that_does_not_run(scene, place
 @pytest.mark.parametrize(
     ("said", "holders_end"),
     [
-        *(pytest.param("by its name", each, id=f"holder {each.name}") for each in HOLDERS_ENDS),
+        *(pytest.param("by its name", end, id=f"holder {end.name}") for end in HOLDERS_ENDS),
         pytest.param("by a callable", HOLDERS_ENDS[0], id="by a callable", marks=SLOW),
     ],
 )
-@pytest.mark.parametrize("policy", named(each for each in POLICIES if not each.end))
+@pytest.mark.parametrize("policy", named(policy for policy in POLICIES if not policy.end))
 @pytest.mark.parametrize("place", list(steady_places()))
 def test_a_duplicate_that_waits_runs_once_however_the_holder_ends(
     scene, place, policy, said, holders_end

@@ -137,7 +137,7 @@ class Scene:
         """How many of its messages the broker has, delivered ones that nobody acknowledged too."""
         with self._broker.client() as client:
             waiting = client.lrange(self.worker.worker_queue, 0, -1)
-        return sum(self._task_id in each for each in waiting) + len(self._unacknowledged())
+        return sum(self._task_id in message for message in waiting) + len(self._unacknowledged())
 
     def settle(self, outcome):
         """Wait until all has come to what it should; the runs."""
@@ -165,7 +165,7 @@ class Scene:
 
     def _unacknowledged(self):
         with self._broker.client() as client:
-            return [tag for tag, each in client.hgetall("unacked").items() if self._task_id in each]
+            return [tag for tag, raw in client.hgetall("unacked").items() if self._task_id in raw]
 
     def _wait_until_idle(self):
         host = self.worker.hostname()
@@ -181,7 +181,7 @@ def tier_of(ending, pool):
 
 
 def cases():
-    assert {each.name for each in ENDINGS} >= IN_FIRST_TIER | WITH_OWN_WORKER | ON_EACH_POOL
+    assert {ending.name for ending in ENDINGS} >= IN_FIRST_TIER | WITH_OWN_WORKER | ON_EACH_POOL
     for ending in ENDINGS:
         known = pytest.mark.skipif(
             not ending.is_known_to_this_celery, reason=f"Celery has this since {ending.since}"

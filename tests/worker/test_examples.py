@@ -56,7 +56,7 @@ def sale(tmp_path_factory: pytest.TempPathFactory) -> Sale:
             return runs, [key for key in set(client.keys("*")) - before if "flash-sale" in key]
 
     folder, (runs, left) = run_once(tmp_path_factory, "sale", run_example)
-    return Sale(folder, {(each["name"], each["has_accidents"]): each for each in runs}, left)
+    return Sale(folder, {(run["name"], run["has_accidents"]): run for run in runs}, left)
 
 
 def run_once(
@@ -99,7 +99,7 @@ def beat(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, dict[str, dict
         return figures(run("beat_overlap", "--seconds=8", "--away=3", f"--output={folder}"))
 
     folder, runs = run_once(tmp_path_factory, "beat", run_example)
-    return folder, {each["name"]: each for each in runs}
+    return folder, {run["name"]: run for run in runs}
 
 
 def test_in_the_demo_singleton_task_sells_ten_tickets_whatever_happens(tmp_path):
@@ -107,8 +107,8 @@ def test_in_the_demo_singleton_task_sells_ten_tickets_whatever_happens(tmp_path)
 
     runs = figures(run("flash_sale", *options, f"--output={tmp_path}"))
 
-    assert sorted(each["killed"] for each in runs) == [0, 1]
-    assert [(each["served"], each["sold"], each["overlaps"]) for each in runs] == [(20, 10, 0)] * 2
+    assert sorted(run["killed"] for run in runs) == [0, 1]
+    assert [(run["served"], run["sold"], run["overlaps"]) for run in runs] == [(20, 10, 0)] * 2
     assert (tmp_path / "flash-sale.png").read_bytes().startswith(PNG)
 
 
@@ -191,8 +191,8 @@ def test_every_firing_of_beat_is_accounted_for(beat):
     _, runs = beat
 
     assert len(runs) == 5
-    for each in runs.values():
-        assert each["fired"] == each["ran"] + each["skipped"] + each["expired"], each
+    for run in runs.values():
+        assert run["fired"] == run["ran"] + run["skipped"] + run["expired"], run
 
 
 @pytest.mark.parametrize("picture", ["beat-overlap.png", "beat-away.png"])
@@ -252,12 +252,12 @@ def test_each_recipe_is_broken_by_its_failure(recipes):
     as_published, *others = recipes
 
     assert as_published["is_good"]["recipe"]
-    assert [each["recipe"] for each in others if each["is_good"]["recipe"]] == []
+    assert [row["recipe"] for row in others if row["is_good"]["recipe"]] == []
 
 
 @by_the_clock
 def test_our_lock_survives_them_all(recipes):
-    assert [each["accident"] for each in recipes if not each["is_good"]["ours"]] == []
+    assert [row["accident"] for row in recipes if not row["is_good"]["ours"]] == []
 
 
 @by_the_clock
@@ -265,7 +265,7 @@ def test_the_page_of_the_recipes_shows_what_happened(recipes):
     page = (ROOT / "examples" / "lock_recipes" / "README.md").read_text("utf-8")
     columns = ("recipe", "accident", "happened", "ours", "commands")
 
-    rows = ["| " + " | ".join(each[column] for column in columns) + " |" for each in recipes]
+    rows = ["| " + " | ".join(row[column] for column in columns) + " |" for row in recipes]
     # How many tickets are sold too many is a matter of time.
     assert re.sub(r"\d+", "N", "\n".join(rows)) in re.sub(r"\d+", "N", page), "\n".join(rows)
 

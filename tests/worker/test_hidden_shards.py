@@ -31,7 +31,7 @@ def test_runs_that_wait_for_several_locks_start_when_these_are_free(
 
         open_gate(*labels)
 
-        assert [each.get(timeout=DEADLINE) for each in results] == labels * 2
+        assert [result.get(timeout=DEADLINE) for result in results] == labels * 2
         assert "refused" not in worker.logs()
 
 

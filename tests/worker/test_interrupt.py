@@ -41,8 +41,8 @@ def workers(launch):
         return launched[-1]
 
     yield workers
-    for each in launched:
-        each.teardown()
+    for worker in launched:
+        worker.teardown()
 
 
 @pytest.fixture
@@ -101,9 +101,9 @@ def run_bursts(send, history, label, bursts):
         calls = [newest, *(send() for _ in range(3))]
         newest = running(calls[-1])
         interrupted, _, _ = map(revoked_for, calls[:-1])
-        assert interrupted.holder.task_id in [each.id for each in calls[1:]]
+        assert interrupted.holder.task_id in [call.id for call in calls[1:]]
         assert noted(calls[0].id, "cleaned up")
-        received = min(filter(None, (noted(each.id, "received") for each in calls[1:])))
+        received = min(filter(None, (noted(call.id, "received") for call in calls[1:])))
         seconds.append(noted(calls[0].id, "stopped") - received)
     finish(newest)
     assert_no_overlap(history.runs(label))
@@ -323,7 +323,7 @@ def test_a_worker_of_an_earlier_release_finishes_its_run_under_rerun(
     first = sender(tasks.render, label, old)()
     history.wait_for_starts(label)
 
-    older, newest = [sender(tasks.render, label, each)() for each in (old, worker)]
+    older, newest = [sender(tasks.render, label, target)() for target in (old, worker)]
     wait_until(partial(noted, newest.id, "received"), "the newest call has arrived")
     revoked_for(older)
 
@@ -366,7 +366,7 @@ def test_a_run_costs_four_round_trips_at_most_and_one_for_each_second(
         for _ in range(5):
             run(tap.client)
 
-    scripts = [each.words for each in tap.commands if each.words[0] == "EVALSHA"]
+    scripts = [command.words for command in tap.commands if command.words[0] == "EVALSHA"]
     looks = sum("asked" in words for words in scripts)
     assert 3 * 5 <= len(scripts) - looks <= 4 * 5  # the main process skips a call that has started
     assert looks <= time.monotonic() - began
@@ -399,8 +399,8 @@ def test_running_steps_stop_and_queued_ones_are_dropped(app, worker, slots, shap
     assert [run.task_id for run in steps] == [run.task_id for run in started]
     assert all(noted(run.task_id, "cleaned up") and run.end <= last.start for run in steps)
     finish(newest)
-    for each in ids:
-        revoked_for(app.AsyncResult(each))
+    for task_id in ids:
+        revoked_for(app.AsyncResult(task_id))
     with pytest.raises((ChordError, DuplicateTaskError)):
         first.get(timeout=DEADLINE)
 
@@ -429,17 +429,17 @@ def test_a_waiting_retry_of_an_interrupted_workflow_never_runs(app, worker, hist
 def test_a_workflow_that_schedules_itself_does_not_interrupt_itself(app, worker, history, label):
     """If it does so several times, only the newest of these calls runs, as of any others."""
     step, *older, successor = (app.AsyncResult(uuid()) for _ in range(4))
-    ids = [each.id for each in (step, *older, successor)]
+    ids = [result.id for result in (step, *older, successor)]
     first = sender(tasks.pipeline, label, worker)("itself", ids)
     running(step)
 
     received = f"[{successor.id}] received"
     wait_until(lambda: worker.logs().count(received) > 12, "the successor has waited for a while")
 
-    assert [noted(each.id, "stopped") for each in (first, step)] == [0.0, 0.0]
+    assert [noted(result.id, "stopped") for result in (first, step)] == [0.0, 0.0]
     finish(first)
     finish(step)
     finish(successor)
-    assert [each.state for each in older] == ["REVOKED"] * 2
+    assert [result.state for result in older] == ["REVOKED"] * 2
     ended_at = max(run.end for run in history.runs(label) if run.task_id != successor.id)
     assert noted(successor.id, "started") >= ended_at

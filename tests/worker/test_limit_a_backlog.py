@@ -65,4 +65,4 @@ def test_limit_changes_what_a_backlog_waits_for(new_fleet, history, label):
     # When the overrides end, all calls run
     limit("--reset")
     open_gate(label)
-    assert all(each.get(timeout=DEADLINE) for each in results)
+    assert all(result.get(timeout=DEADLINE) for result in results)

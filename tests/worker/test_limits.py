@@ -37,7 +37,7 @@ SLOW = pytest.mark.nightly(part="slow")
 @pytest.fixture(scope="module")
 def shared_pair(launch):
     # A holder that is on its way out may take its time: nobody is skipped for that.
-    settings = {"patched": {"body.conflict.LONGEST_STAY": 10.0}, **WITH_LIMITS}
+    settings = {"patched": {"body.conflict.MAX_BLOCKING_WAIT": 10.0}, **WITH_LIMITS}
     pair = [launch(name, concurrency=SLOTS, **settings) for name in ("left", "right")]
     yield pair
     for worker in pair:
@@ -80,11 +80,11 @@ def line_up(task, label, *workers, count=1):
 
 def logged(what, workers):
     """The task ids of which the workers have said this."""
-    return set(re.findall(rf"\[([-\w]+)\] {what}", "".join(each.logs() for each in workers)))
+    return set(re.findall(rf"\[([-\w]+)\] {what}", "".join(worker.logs() for worker in workers)))
 
 
 def ids(results):
-    return {each.id for each in results}
+    return {result.id for result in results}
 
 
 def running(history, label):
@@ -229,7 +229,7 @@ def test_a_worker_without_a_slot_leaves_seats_to_others(pair, seat, history, lab
 )
 def test_calls_and_steps_one_after_the_other_all_get_the_last_seat(pair, seat, label, task):
     holders = seat(tasks.skip, *pair, count=LIMIT - 1)
-    steps = [task.si(label).set(queue=each.worker_queue) for each in pair * 2]
+    steps = [task.si(label).set(queue=worker.worker_queue) for worker in pair * 2]
 
     assert [step.delay().get(timeout=DEADLINE) for step in steps] == [label] * 4
     assert chain(steps).delay().get(timeout=DEADLINE) == label
@@ -310,7 +310,7 @@ def test_a_killed_child_frees_only_its_seat(app, pair, seat, history, label):
     os.kill(history.runs(label)[0].pid, signal.SIGKILL)
 
     heir = history.wait_for_starts(label, count=LIMIT + 1)[-1]
-    holders = {each.task_id for each in tasks.wait.lock(label).holders()}
+    holders = {holder.task_id for holder in tasks.wait.lock(label).holders()}
     assert holders == {*ids(others), heir.task_id}
     with pytest.raises(WorkerLostError):
         killed.get(timeout=DEADLINE)

@@ -63,7 +63,7 @@ def test_a_duplicate_is_skipped_in_whatever_way_its_task_is_made(
     assert run.fencing_token > 0
     open_gate(label)
     assert holder.get(timeout=DEADLINE) == label
-    assert [each.task_id for each in history.runs(label)] == [holder.id]
+    assert [run.task_id for run in history.runs(label)] == [holder.id]
 
 
 def test_calls_that_no_worker_sees_take_no_lock(app, worker, call, send, history, label):
@@ -113,4 +113,4 @@ def test_a_chord_of_tasks_that_all_lock_completes_and_celerys_own_take_no_lock(
 
     names = [words[3].split(":")[-2] for _, words in tap.commands if words[0] == "EVALSHA"]
     assert "worker_app.bound" in names
-    assert [each for each in names if each.startswith("celery.")] == []
+    assert [task_name for task_name in names if task_name.startswith("celery.")] == []

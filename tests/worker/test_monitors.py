@@ -32,7 +32,7 @@ class Monitor:
             self.events.append(event)
 
     def events_of(self, task_id):
-        return [each for each in self.events if each["uuid"] == task_id]
+        return [event for event in self.events if event["uuid"] == task_id]
 
     def wait_until(self, condition, what):
         def has_come():
@@ -95,7 +95,7 @@ def test_a_run_that_waits_is_reported_once_and_ends_as_succeeded(monitor, worker
     monitor.wait_until(
         lambda: monitor.state.tasks[waiting.id].state == states.SUCCESS, "it is seen as succeeded"
     )
-    assert [each["outcome"] for each in monitor.events_of(waiting.id)] == ["wait"]
+    assert [event["outcome"] for event in monitor.events_of(waiting.id)] == ["wait"]
 
 
 def test_a_run_that_has_lost_its_lease_is_reported(monitor, worker, history, label, lock_server):
@@ -106,4 +106,4 @@ def test_a_run_that_has_lost_its_lease_is_reported(monitor, worker, history, lab
         client.delete(stop_when_lost.lock(label).key)
 
     monitor.wait_until(lambda: monitor.events_of(result.id), "monitors learn that it was lost")
-    assert [each["type"] for each in monitor.events_of(result.id)] == ["singleton-lost"]
+    assert [event["type"] for event in monitor.events_of(result.id)] == ["singleton-lost"]

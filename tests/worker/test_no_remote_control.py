@@ -87,7 +87,7 @@ def on_sqs(request, name, suffix="", predefined=False):
 def on_sqlalchemy(request, _):
     folder = request.getfixturevalue("tmp_path")
     # The commands get a database that would come into being if they connected.
-    yield tuple({"broker_url": f"sqla+sqlite:///{folder}/{each}"} for each in ("used", "unused"))
+    yield tuple({"broker_url": f"sqla+sqlite:///{folder}/{name}"} for name in ("used", "unused"))
     assert not (folder / "unused").exists()
 
 
@@ -197,7 +197,7 @@ def fill_line(fleet, app, history, count):
 
 @pytest.mark.parametrize(
     "fleet",
-    [row(ON_SQS if "sqs" in each else SLOW, each) for each in BROKERS],
+    [row(ON_SQS if "sqs" in broker else SLOW, broker) for broker in BROKERS],
     indirect=True,
 )
 def test_each_command_tells_the_living_from_the_dead_by_their_renewals(fleet, operator, history):
@@ -290,8 +290,8 @@ def test_discard_ends_the_calls_in_a_backlog_and_names_those_that_stay(fleet, op
     code, text = run(app, "discard flow.locked --yes")
     open_gate(fleet.queue)
 
-    wait_until(lambda: all(each.ready() for each in results), "each has run, or was discarded")
-    count = sum(each.state == "REVOKED" for each in results)
+    wait_until(lambda: all(result.ready() for result in results), "each has run, or was discarded")
+    count = sum(result.state == "REVOKED" for result in results)
     assert (code, f"Discarded {count}\n" in text, "Cannot discard" in text) == (1, True, True), text
     assert 0 < count < len(results)
 
@@ -306,7 +306,7 @@ def test_doctor_reads_the_redrive_policy_or_says_why_it_could_not(sqs, operator,
 
     with sqs.denying("GetQueueAttributes" if trouble == "denied" else "", name):
         code, text = run(app, "doctor --json")
-        others = [run(app, each)[0] for each in ("discard flow.locked --yes", "requeue", "list")]
+        others = [run(app, line)[0] for line in ("discard flow.locked --yes", "requeue", "list")]
 
     where, said = {
         "none": ("concerns", "maxReceiveCount of 1"),

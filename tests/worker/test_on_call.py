@@ -76,8 +76,8 @@ def test_why_a_run_does_not_run_is_known_in_each_case(shop):
     # Given two locks that are held, and one that is paused
     shop.start(name="alive", concurrency=4)
     first, report = send(shop, "bill", "acme"), send(shop, "report", "May")
-    for each in (first, report):
-        says(shop, f"why {each}", "has held")
+    for holder_id in (first, report):
+        says(shop, f"why {holder_id}", "has held")
     _, listed = in_a_shell(shop, "holder", "report", "June")
     shop.locks.pause(listed.splitlines()[0], 600, "stock count")
 
@@ -128,7 +128,7 @@ def test_a_dead_worker_is_said_to_be_dead_and_its_messages_to_come_again(shop, p
     says(shop, f"why {waiter}", "alive", timeout=DEADLINE + RETURNS_AFTER)
     assert f"Held by task {living}" in in_a_shell(shop, "holder", "bill", "acme")[1]
     listed = json.loads(in_a_shell(shop, "list", "--json", "--state=held", "--timeout=5")[1])
-    assert {each["holder"]["task_id"]: each["is_alive"] for each in listed}[living] is True
+    assert {status["holder"]["task_id"]: status["is_alive"] for status in listed}[living] is True
 
 
 @pytest.fixture

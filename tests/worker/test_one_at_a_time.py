@@ -48,7 +48,7 @@ def test_a_lock_is_renewed_and_all_duplicates_are_skipped_meanwhile(
         duplicates.append(hold_beyond_ttl.apply_async((label,), queue=second_worker.worker_queue))
         time.sleep(0.3 * ttls)
     wait_until(
-        lambda: all(each.ready() for each in duplicates) or len(history.runs(label)) > 1,
+        lambda: all(result.ready() for result in duplicates) or len(history.runs(label)) > 1,
         "every duplicate is skipped, or one runs",
     )
     open_gate(label)
@@ -59,11 +59,11 @@ def test_a_lock_is_renewed_and_all_duplicates_are_skipped_meanwhile(
     assert body.task_id == first.id
     assert body.end - body.start > ttls * hold_beyond_ttl.lock_ttl
     assert first.get(timeout=DEADLINE) == label
-    assert {each.state for each in duplicates} == {states.REVOKED}
-    assert {type(each.result) for each in duplicates} == {DuplicateTaskError}
-    assert {each.result.holder.task_id for each in duplicates} == {first.id}
-    assert {each.result.holder.pid for each in duplicates} == {body.pid}
-    assert {each.result.holder.worker for each in duplicates} == {worker.hostname()}
+    assert {result.state for result in duplicates} == {states.REVOKED}
+    assert {type(result.result) for result in duplicates} == {DuplicateTaskError}
+    assert {result.result.holder.task_id for result in duplicates} == {first.id}
+    assert {result.result.holder.pid for result in duplicates} == {body.pid}
+    assert {result.result.holder.worker for result in duplicates} == {worker.hostname()}
 
 
 @on_pools(*OTHER_POOLS, prefork=QUICK)
@@ -75,7 +75,7 @@ def test_runs_that_come_one_after_the_other_all_run_and_their_fencing_tokens_gro
         wait_until(lambda: not held_locks(), "the lock is released")
 
     runs = history.runs(label)
-    tokens = [each.fencing_token for each in runs]
+    tokens = [run.fencing_token for run in runs]
     assert len(runs) == 5
     assert overlaps(runs) == 0
     assert tokens == sorted(set(tokens))
@@ -95,5 +95,5 @@ def test_runs_with_different_keys_run_side_by_side(worker, second_worker, histor
     history.wait_for_starts(*labels, count=len(slots))
     open_gate(*labels)
 
-    assert [each.get(timeout=DEADLINE) for each in results] == labels
+    assert [result.get(timeout=DEADLINE) for result in results] == labels
     assert most_at_once(history.runs(*labels)) == len(slots)

@@ -19,8 +19,10 @@ def line_up(shared_worker, new_log, history, label):
         history.wait_for_starts(label)
         log, queue = new_log(worker), worker.worker_queue
         results = [run_in_line.apply_async((label,), queue=queue) for _ in range(count)]
-        for each in results:
-            wait_until(lambda each=each: f"[{each.id}] is waiting in line" in log(), "it waits")
+        for result in results:
+            wait_until(
+                lambda result=result: f"[{result.id}] is waiting in line" in log(), "it waits"
+            )
         return results
 
     return line_up
@@ -33,9 +35,9 @@ def test_who_waits_fills_no_slot(worker, line_up, label, new_label):
     other = run.apply_async((new_label(),), queue=worker.worker_queue)
 
     assert other.get(timeout=DEADLINE)
-    assert not any(each.ready() for each in results)
+    assert not any(result.ready() for result in results)
     open_gate(label)
-    assert [each.get(timeout=DEADLINE) for each in results] == [label] * 9
+    assert [result.get(timeout=DEADLINE) for result in results] == [label] * 9
 
 
 @QUICK
@@ -44,7 +46,7 @@ def test_who_waits_is_shown_with_what_waits_for_its_time(worker, line_up, app, l
 
     scheduled = ask(app, worker.hostname(), "scheduled")
 
-    assert [each["request"]["id"] for each in scheduled].count(result.id) == 1
+    assert [entry["request"]["id"] for entry in scheduled].count(result.id) == 1
     open_gate(label)
     result.get(timeout=DEADLINE)
 
@@ -58,7 +60,7 @@ def test_a_task_with_a_rate_limit_waits_in_its_queue(start_worker, line_up, app,
     wait_until(lambda: f"[{second.id}] was requeued:" in worker.logs(), "it is requeued")
     open_gate(label)
 
-    assert [each.get(timeout=DEADLINE) for each in (first, second)] == [label] * 2
+    assert [result.get(timeout=DEADLINE) for result in (first, second)] == [label] * 2
 
 
 @SLOW
@@ -71,4 +73,4 @@ def test_who_waits_does_not_mind_what_becomes_of_the_pool(start_worker, line_up,
         getattr(app.control, change)(destination=[worker.hostname()], reply=True)
     open_gate(label)
 
-    assert [each.get(timeout=DEADLINE) for each in results] == [label] * 2
+    assert [result.get(timeout=DEADLINE) for result in results] == [label] * 2

@@ -61,11 +61,11 @@ def test_runs_that_kill_their_worker_end_as_their_queue_says(
 
     # Then it has started four times at most, whether we counted that or RabbitMQ
     runs = history.runs(label)
-    for each in sent:
-        assert sum(run.task_id == each.id for run in runs) <= 4
-        if each.ready():
+    for result in sent:
+        assert sum(run.task_id == result.id for run in runs) <= 4
+        if result.ready():
             with pytest.raises(DeliveryLimitError, match="its queue's delivery limit of 3"):
-                each.get()
+                result.get()
 
 
 @needs_quorum_queues
@@ -79,8 +79,8 @@ def test_a_run_that_kills_its_process_ends_although_others_use_its_lock(
     (deadly,) = fleet.send(tasks.kill_process, label, True)
     others = fleet.send(tasks.kill_process, label, count=200)
 
-    for each in others:
-        each.get(timeout=DEADLINE)
+    for result in others:
+        result.get(timeout=DEADLINE)
 
     wait_until(lambda: dead_letters(f"{fleet.queue}-dead") == 1, "it has ended")
     assert sum(run.task_id == deadly.id for run in history.runs(label)) == 4
@@ -123,8 +123,8 @@ def test_runs_wait_for_longer_than_rabbitmq_does(
 
         assert plain.get(timeout=DEADLINE) == "done"
         open_gate(label)
-        for each in holder + waiting:
-            assert each.get(timeout=DEADLINE) == each.id
+        for result in holder + waiting:
+            assert result.get(timeout=DEADLINE) == result.id
     runs = history.wait_for_ends(label, count=1 + len(waiting))
     assert len(runs) == 1 + len(waiting)
     assert overlaps(runs) == 0

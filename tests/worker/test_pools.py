@@ -11,7 +11,7 @@ from celery.bin.base import CLIContext
 from click.testing import CliRunner
 
 from celery_singleton_lock.cli import singleton
-from celery_singleton_lock.worker.pools import name_of, pool_named
+from celery_singleton_lock.worker.pools import pool_name, pool_named
 from tiers import SLOW
 from waiting import DEADLINE, wait_until
 from worker_app import hold, hold_beyond_ttl, open_gate
@@ -29,7 +29,7 @@ pytestmark = pytest.mark.by_version
 def test_a_pool_enforces_the_time_limits_that_the_table_says(
     shared_worker, history, new_label, pool
 ):
-    worker, table = shared_worker(pool), pool_named(name_of(pool))
+    worker, table = shared_worker(pool), pool_named(pool_name(pool))
     limits = {"time_limit": table.has_time_limit, "soft_time_limit": table.has_soft_time_limit}
 
     for limit, is_enforced in limits.items():
@@ -47,7 +47,7 @@ def test_a_pool_enforces_the_time_limits_that_the_table_says(
 
 @pytest.mark.parametrize("pool", POOLS)
 def test_release_names_what_ends_a_run_on_its_pool(app, shared_worker, history, label, pool):
-    worker, table = shared_worker(pool), pool_named(name_of(pool), celery.__version__)
+    worker, table = shared_worker(pool), pool_named(pool_name(pool), celery.__version__)
     result = hold_beyond_ttl.apply_async((label,), queue=worker.worker_queue)
     history.wait_for_starts(label)
 

@@ -61,7 +61,7 @@ EXAMPLES = {
 @pytest.mark.parametrize(("one", "other", "outcome"), EXAMPLES.values(), ids=EXAMPLES)
 def test_a_second_call_ends_as_the_readme_says(delay, history, new_label, one, other, outcome):
     a, b = new_label(), new_label()
-    names = {name: partial(delay, each) for name, each in vars(ported_tasks).items()}
+    names = {name: partial(delay, task) for name, task in vars(ported_tasks).items()}
     names.update(a=a, b=b)
     first = eval(one, {}, names)
     history.wait_for_starts(a)
@@ -78,8 +78,8 @@ def test_a_second_call_ends_as_the_readme_says(delay, history, new_label, one, o
     bodies = 2 if outcome == "runs" else 1
     history.wait_for_starts(a, b, count=bodies)
     open_gate(a, b)
-    for each in results:
-        each.get(timeout=DEADLINE)
+    for result in results:
+        result.get(timeout=DEADLINE)
     assert len(history.runs(a, b)) == bodies
 
 
@@ -123,9 +123,9 @@ def test_once_unlock_before_run_with_keys_loses_no_call(delay, history, label):
 
     others = [delay(unlock_before_run_by_a, label, b) for b in (2, 3, 3)]
 
-    assert [each.is_duplicate for each in others] == [False, False, False]
+    assert [result.is_duplicate for result in others] == [False, False, False]
     open_gate(label)
-    assert [each.get(timeout=DEADLINE) for each in (first, *others)] == [1, 2, 3, 3]
+    assert [result.get(timeout=DEADLINE) for result in (first, *others)] == [1, 2, 3, 3]
 
 
 @SLOW

@@ -42,10 +42,10 @@ def test_a_task_without_a_lock_ends_while_others_wait(new_fleet, history, label,
     assert plain.get(timeout=DEADLINE)
     assert not holder[0].ready()
     open_gate(label)
-    for each in others:
-        assert each.get(timeout=DEADLINE) == each.id
+    for result in others:
+        assert result.get(timeout=DEADLINE) == result.id
     runs = history.wait_for_ends(label, count=1 + waiting)
-    assert sorted(run.task_id for run in runs) == sorted(each.id for each in holder + others)
+    assert sorted(run.task_id for run in runs) == sorted(result.id for result in holder + others)
     assert overlaps(runs) == 0
     assert "Traceback" not in worker.logs()
 
@@ -63,7 +63,7 @@ def test_waiting_runs_block_no_other_message_whatever_the_pool(new_fleet, histor
 
     assert plain.get(timeout=DEADLINE)
     open_gate(label)
-    assert [each.get(timeout=DEADLINE) for each in others] == [each.id for each in others]
+    assert [result.get(timeout=DEADLINE) for result in others] == [result.id for result in others]
 
 
 @for_each("kind", direct=SLOW, quorum=SLOW)
@@ -78,8 +78,8 @@ def test_who_waits_in_a_worker_that_is_killed_runs_elsewhere(new_fleet, history,
     workers[0].container.process.kill()
     open_gate(label)
 
-    for each in holder + others:
-        assert each.get(timeout=DEADLINE) == each.id
+    for result in holder + others:
+        assert result.get(timeout=DEADLINE) == result.id
     runs = history.wait_for_ends(label, count=51)
     assert overlaps([run for run in runs if run.is_over]) == 0
 
@@ -110,8 +110,8 @@ def test_workers_that_die_again_and_again_cost_no_run_that_waits(new_fleet, hist
     open_gate(label)
 
     # Then each runs
-    for each in holder + waiting:
-        assert each.get(timeout=DEADLINE) == each.id
+    for result in holder + waiting:
+        assert result.get(timeout=DEADLINE) == result.id
 
 
 @for_each("kind", direct=SLOW, quorum=SLOW)
@@ -124,7 +124,7 @@ def test_a_retry_that_keeps_its_lock_comes_before_all_who_wait(new_fleet, histor
 
     open_gate(label)
 
-    for each in [retried, *others]:
-        assert each.get(timeout=DEADLINE) == each.id
+    for result in [retried, *others]:
+        assert result.get(timeout=DEADLINE) == result.id
     runs = history.wait_for_ends(label, count=12)
     assert [run.task_id for run in runs[:2]] == [retried.id, retried.id]

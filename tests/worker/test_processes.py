@@ -96,7 +96,7 @@ def test_a_forked_child_shares_neither_connections_nor_renewal_with_its_parent(p
     # one to take it, one to release it, the rest renewals
     assert len(by_parent) >= 4
     assert len(by_child) >= 3
-    assert {each.port for each in by_parent}.isdisjoint(each.port for each in by_child)
+    assert {command.port for command in by_parent}.isdisjoint(command.port for command in by_child)
 
 
 @pytest.mark.parametrize("whose", ["task", "manual"])
@@ -126,9 +126,9 @@ def test_each_process_of_a_prefork_worker_has_connections_of_its_own(
     for command in lock_commands(tap, "worker_app.label"):
         if ":fencing" in "".join(command.words[4:5]):  # acquire; its pid is the fifth argument
             pids_by_port[command.port].add(int(command.words[3 + int(command.words[2]) + 4]))
-    ports_of_main = {each.port for each in lock_commands(tap, ":check:")}
+    ports_of_main = {command.port for command in lock_commands(tap, ":check:")}
     assert len(ports_of_main) == 1
-    assert set.union(*pids_by_port.values()) == {each.pid for each in runs}
+    assert set.union(*pids_by_port.values()) == {run.pid for run in runs}
     assert [len(pids) for pids in pids_by_port.values()] == [1, 1, 1]
     assert ports_of_main.isdisjoint(pids_by_port)
 

@@ -125,7 +125,7 @@ def test_a_run_that_waits_while_the_connection_is_lost_blocks_no_others_later(
     waiting = [own_fleet.send(run_later, label, number)[0] for number in range(10)]
 
     def times(what):
-        return [worker.logs().count(f"[{each.id}] {what}") for each in waiting]
+        return [worker.logs().count(f"[{result.id}] {what}") for result in waiting]
 
     wait_until(lambda: all(times("is waiting in line")), "all wait")
     received = times("received")
@@ -133,7 +133,7 @@ def test_a_run_that_waits_while_the_connection_is_lost_blocks_no_others_later(
     # One of them goes to the pool: before Celery 5.7 perhaps behind the holder, until that ends.
     wait_until(lambda: all(map(operator.gt, times("received"), received)), "all are there again")
     open_gate(label)
-    assert [each.get(timeout=DEADLINE) for each in waiting] == list(range(10))
+    assert [result.get(timeout=DEADLINE) for result in waiting] == list(range(10))
 
     # Then as many as before may. Apps with equal settings share connections, which another test may
     # have closed: this one has settings of its own.
@@ -160,7 +160,7 @@ def test_a_run_that_stands_behind_another_one_keeps_nobody_waiting(
 
     # When the first of two runs that wait in line may stand behind the busy one
     pairs = [
-        [own_fleet.send(run_later, f"{label}{n}", each)[0] for each in (1, 2)] for n in range(3)
+        [own_fleet.send(run_later, f"{label}{n}", number)[0] for number in (1, 2)] for n in range(3)
     ]
 
     # Then the second one runs nevertheless
@@ -188,6 +188,6 @@ def test_a_run_that_is_cancelled_with_its_connection_runs_again(
 
     assert result.get(timeout=DEADLINE) == label
     runs = history.wait_for_ends(label, count=2)
-    assert {each.task_id for each in runs} == {result.id}
+    assert {run.task_id for run in runs} == {result.id}
     assert overlaps(runs) == 0
     wait_for_empty_queue(worker)

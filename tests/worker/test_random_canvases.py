@@ -98,21 +98,21 @@ def test_every_part_of_any_canvas_with_a_duplicate_comes_to_an_end(
         duplicate = DUPLICATES[policy.name, False].si(label, DUPLICATE, policy.name)
     canvases = map(RandomCanvas.of, range(POLICIES.index(policy), given.canvases, len(POLICIES)))
 
-    sent = [Sent(each, policy, duplicate, label, worker.worker_queue) for each in canvases]
+    sent = [Sent(canvas, policy, duplicate, label, worker.worker_queue) for canvas in canvases]
     if policy is JOIN:
-        joined = [f"[{each.ids[DUPLICATE]}] {JOIN.did}" for each in sent]
+        joined = [f"[{case.ids[DUPLICATE]}] {JOIN.did}" for case in sent]
         wait_until(lambda: all(text in log() for text in joined), "all have joined it", LONGEST)
         app.backend.store_result(held.task_id, KeyError(label), states.FAILURE)
     wait_until(lambda: has_done_all(app, worker, redis_server), "the worker has done all", LONGEST)
 
-    ids = [task_id for each in sent for task_id in each.ids.values()]
+    ids = [task_id for case in sent for task_id in case.ids.values()]
     state_of = {task_id: app.backend.get_state(task_id) for task_id in ids}
     runs = history.runs(label)
     errbacks = Counter(run.task_id for run in runs if run.task_name == note_error.name)
     bodies = Counter(run.task_id for run in runs if run.task_name != note_error.name)
     faults = {
-        each.canvas.text: found
-        for each in sent
-        if (found := [*each.faults(state_of, bodies, errbacks)])
+        case.canvas.text: found
+        for case in sent
+        if (found := [*case.faults(state_of, bodies, errbacks)])
     }
     assert not faults, "\n".join(f"{text}: {found}" for text, found in faults.items())

@@ -39,12 +39,12 @@ def test_retries_replacements_killed_children_and_time_limits_all_count(
     once = fleet.send(task, label, count=3)
 
     finish(label, twice + once)
-    for each in hanging:
+    for result in hanging:
         with pytest.raises(TimeLimitExceeded):
-            each.get(timeout=DEADLINE)
+            result.get(timeout=DEADLINE)
     runs = started(label)
     starts = Counter(run.task_id for run in runs)
-    assert [starts[each] for each in ids(twice + once)] == [2] * 9 + [1] * 3
+    assert [starts[task_id] for task_id in ids(twice + once)] == [2] * 9 + [1] * 3
     assert_rate(runs, 5, 1.0)
     assert most_at_once(run for run in runs if run.is_over) <= task.lock_limit
 
@@ -57,7 +57,7 @@ def test_a_run_that_fails_hangs_or_is_killed_has_used_its_start(new_fleet, new_l
     failing = fleet.send(tasks.hourly, raising, "raise", count=2)
     failing += fleet.send(tasks.hourly, hanging, "hang", count=2, time_limit=2)
     finish(killed, fleet.send(tasks.hourly, killed, "kill"))  # it is redelivered once
-    wait_until(lambda: all(each.failed() for each in failing), "the others have failed")
+    wait_until(lambda: all(result.failed() for result in failing), "the others have failed")
 
     for label in labels:
         fleet.send(tasks.hourly, label)

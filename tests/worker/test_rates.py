@@ -162,7 +162,7 @@ def test_a_retry_that_keeps_its_lock_needs_a_start_too(fleet, label, limit):
     assert len(runs) == 8
     assert_rate(runs, 1, 0.2)
     if limit == 1:
-        assert [len(list(each)) for _, each in groupby(run.task_id for run in runs)] == [2] * 4
+        assert [len(list(streak)) for _, streak in groupby(run.task_id for run in runs)] == [2] * 4
 
 
 def test_a_retry_keeps_its_lock_under_a_full_rate_beside_a_long_line(fleet, history, label):

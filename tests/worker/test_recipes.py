@@ -30,8 +30,8 @@ class Caller(Reader):
     _scripts = 0  # each script gets a file of its own
 
     def saves(self, page, *only, folder=HOW_TO):
-        files = (each for each in blocks(folder / page) if each.name)
-        self.reads(each for each in files if not only or each.name in only)
+        files = (block for block in blocks(folder / page) if block.name)
+        self.reads(file for file in files if not only or file.name in only)
 
     def adds_a_workflow_task(self):
         self.does(Block("python", A_WORKFLOW_TASK, 0, "shop.py", True))

@@ -15,14 +15,14 @@ from waiting import DEADLINE, wait_until
 from worker_app import hold_in_line, open_gate, run_in_line
 
 #: Rules of an ACL that take something away.
-DENIALS = [*(f"-{each}" for each in COMMANDS), "resetkeys ~singleton:{*", "resetkeys"]
+DENIALS = [*(f"-{command}" for command in COMMANDS), "resetkeys ~singleton:{*", "resetkeys"]
 FLOWS = {"app_module": "workflow_app", "include": None}
 
 
 def once(worker, consequence):
     """Wait until work with this consequence was refused three times, with one warning."""
     wait_until(lambda: worker.logs().count(consequence) >= 3, "it was refused three times")
-    return sum(consequence in each for each in warnings_of(worker)) == 1
+    return sum(consequence in warning for warning in warnings_of(worker)) == 1
 
 
 def set_rules(server, rules):
@@ -58,7 +58,7 @@ def test_a_worker_does_not_start_without_what_it_needs_later(
 
 
 @pytest.mark.parametrize(
-    "rules", [pytest.param(each, marks=[SLOW] * (each != "-BLPOP")) for each in DENIALS]
+    "rules", [pytest.param(denial, marks=[SLOW] * (denial != "-BLPOP")) for denial in DENIALS]
 )
 def test_what_is_denied_while_runs_wait_is_one_warning_and_they_start_afterwards(
     start_worker, private_server, history, label, rules
@@ -93,7 +93,7 @@ def test_what_is_denied_while_runs_wait_is_one_warning_and_they_start_afterwards
     set_rules(private_server, "")
     open_gate(label)
 
-    assert [each.get(timeout=DEADLINE) for each in results] == [label] * 4
+    assert [result.get(timeout=DEADLINE) for result in results] == [label] * 4
     assert set(Counter(warnings_of(worker)).values()) <= {1}
 
 

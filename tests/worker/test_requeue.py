@@ -128,7 +128,7 @@ def test_a_worker_that_consumes_from_both_queues_runs_each_copy_once(new_fleet, 
     open_gate(label)
 
     runs = history.wait_for_ends(label, count=4)
-    assert sorted(run.task_id for run in runs) == sorted(2 * [each.id for each in results])
+    assert sorted(run.task_id for run in runs) == sorted(2 * [result.id for result in results])
     assert overlaps(runs) == 0
     back = worker.logs().count("] was requeued:")
     assert worker.logs().count("] received") == 4 + back

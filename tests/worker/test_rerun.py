@@ -52,10 +52,10 @@ def test_one_run_follows_with_the_newest_arguments(worker, publish, first, histo
     runs = history.runs(label)
     assert [runs[0].task_id, runs[-1].task_id] == [first.id, newest.id]
     assert len(runs) == 2
-    for each in older:
+    for result in older:
         with pytest.raises(DuplicateTaskError):
-            each.get(timeout=DEADLINE)
-    assert {each.state for each in older} == {states.REVOKED}
+            result.get(timeout=DEADLINE)
+    assert {result.state for result in older} == {states.REVOKED}
 
 
 def test_what_comes_late_although_it_is_older_does_not_undo_the_newer(publish, history, label):
@@ -89,8 +89,8 @@ def test_no_update_is_left_out_for_a_newer_one_that_expires(worker, publish, fir
 
 def test_a_newer_update_that_may_expire_and_does_not_is_the_last(worker, publish, first, label):
     older, newer = publish(2), publish(3, expires=600)
-    for each in (older, newer):
-        wait_for_requeue(worker, each)
+    for result in (older, newer):
+        wait_for_requeue(worker, result)
 
     open_gate(label)
 
@@ -152,7 +152,7 @@ def test_tasks_that_share_a_lock_follow_each_for_itself(
     assert ours.get(timeout=DEADLINE) == 4
     with pytest.raises(DuplicateTaskError):
         theirs[0].get(timeout=DEADLINE)
-    assert arrange(each.task_id for each in history.runs(label)) == arrange(
+    assert arrange(run.task_id for run in history.runs(label)) == arrange(
         [first.id, theirs[1].id, ours.id]
     )
 

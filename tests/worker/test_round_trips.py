@@ -25,7 +25,7 @@ GREETING = {*fault_proxy.GREETING, "INFO"}
 SLOW = pytest.mark.nightly(part="slow")
 #: What a library sends may differ between its versions.
 pytestmark = pytest.mark.by_version
-POOLS = ["threads", *(pytest.param(each, marks=SLOW) for each in ("gevent", "eventlet"))]
+POOLS = ["threads", *(pytest.param(pool, marks=SLOW) for pool in ("gevent", "eventlet"))]
 
 
 @pytest.fixture(scope="module")
@@ -40,8 +40,8 @@ def warm_fleets(open_fleet):
             fleet = stack.enter_context(open_fleet(own_lock_server=True, **settings))
             fleet.start(pool=pool, concurrency=slots)
             labels = [uuid4().hex for _ in range(slots)]
-            for each in labels:
-                fleet.publish(hold, each)
+            for label in labels:
+                fleet.publish(hold, label)
             worker_app.history().wait_for_starts(*labels, count=slots)
             open_gate(*labels)
             return fleet
@@ -64,7 +64,7 @@ def fleet(warm_fleets, pool, new_log):
 
 
 def names(tap):
-    return [each.words[0] for each in tap.commands]
+    return [command.words[0] for command in tap.commands]
 
 
 @pytest.mark.parametrize(
@@ -78,7 +78,7 @@ def test_a_run_costs_two_round_trips(fleet, new_label):
             wait_until(lambda: not tap.client.keys(LOCK_KEYS), "the lock is released")
 
     # A second slot may begin before the first has read that its lock is free: then it connects.
-    assert len({each.port for each in tap.commands if each.words[0] in GREETING}) <= 1
+    assert len({command.port for command in tap.commands if command.words[0] in GREETING}) <= 1
     assert [name for name in names(tap) if name not in GREETING] == ["EVALSHA"] * 2 * 20
 
 
@@ -155,9 +155,9 @@ def test_hundreds_of_duplicates_at_once_cost_one_round_trip_each(fleet, label):
 
     with holder, wiretap(fleet.lock_server) as tap:
         duplicates = fleet.send(hold, label, count=300)
-        for each in duplicates:
+        for result in duplicates:
             with pytest.raises(DuplicateTaskError):
-                each.get(timeout=DEADLINE)
+                result.get(timeout=DEADLINE)
 
     assert names(tap) == ["EVALSHA"] * 300
 
@@ -166,7 +166,7 @@ def test_a_worker_listens_as_long_as_anybody_waits_there(fleet, history, label):
     with fleet.lock_server.client() as client:
 
         def listens():
-            return any("b" in each["flags"] for each in client.client_list())
+            return any("b" in entry["flags"] for entry in client.client_list())
 
         fleet.publish(hold_in_line, label)
         history.wait_for_starts(label)

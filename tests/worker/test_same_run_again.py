@@ -58,7 +58,7 @@ def kept_for(client, key):
 @pytest.fixture(scope="module")
 def patient_worker(launch):
     """Its runs wait for a holder that is leaving however busy the machine is, not for a second."""
-    worker = launch(concurrency=3, patched={"body.conflict.LONGEST_STAY": DEADLINE})
+    worker = launch(concurrency=3, patched={"body.conflict.MAX_BLOCKING_WAIT": DEADLINE})
     yield worker
     worker.teardown()
 
@@ -126,7 +126,7 @@ def test_a_retry_runs_although_others_take_the_lock_in_between(
     assert result.get(timeout=DEADLINE) == label
     assert [other.get(timeout=DEADLINE) for other in others] == list(range(len(others)))
     runs = history.runs(label)
-    assert [each.retries for each in runs if each.task_id == result.id] == [0, 1]
+    assert [run.retries for run in runs if run.task_id == result.id] == [0, 1]
     assert overlaps(runs) == 0
 
 
@@ -144,7 +144,7 @@ def test_of_two_copies_of_a_message_that_wait_for_a_lock_one_runs(worker, histor
     open_gate(label)
 
     wait_until(lambda: f"[{task_id}] has already succeeded" in worker.logs(), "the copy has ended")
-    assert [each.task_id for each in history.runs(label)] == [holder.id, task_id]
+    assert [run.task_id for run in history.runs(label)] == [holder.id, task_id]
 
 
 def test_a_task_id_that_is_used_again_runs_again(worker, history, label):
@@ -228,7 +228,7 @@ def test_a_lock_is_kept_for_that_long_however_its_run_ends(
 
     assert caught.value.holder.task_id == result.id
     assert kept == pytest.approx(end_rarely.lock_min_hold_from_start, abs=0.1)
-    tokens = [each.fencing_token for each in history.runs(label)]
+    tokens = [run.fencing_token for run in history.runs(label)]
     assert tokens == sorted(set(tokens))
 
 
@@ -257,7 +257,7 @@ def test_a_retry_that_comes_too_late_for_its_promise_is_like_anyones(
 
     assert result.get(timeout=DEADLINE) == label
     runs = history.runs(label)
-    assert [each.task_id for each in runs] == [result.id, other.id, result.id]
+    assert [run.task_id for run in runs] == [result.id, other.id, result.id]
     assert overlaps(runs) == 0
 
 
@@ -277,7 +277,7 @@ def test_a_run_that_changes_its_arguments_keeps_its_lock_for_its_retry(worker, h
 
 def test_a_step_without_a_lock_key_fails_and_the_one_before_it_does_not(worker, label):
     steps = [
-        each.set(queue=worker.worker_queue) for each in (run.si(label), ship.s(), add.si(1, 2))
+        step.set(queue=worker.worker_queue) for step in (run.si(label), ship.s(), add.si(1, 2))
     ]
 
     last = chain(*steps).apply_async()
@@ -301,4 +301,4 @@ def test_nobody_gets_in_before_a_retry_that_holds_the_lock(worker, history, labe
     with pytest.raises(MaxRetriesExceededError):
         result.get(timeout=DEADLINE)
     wait_until(lambda: not held_locks(), "the lock is gone")
-    assert [each.retries for each in history.runs(label)] == [0, 1]
+    assert [run.retries for run in history.runs(label)] == [0, 1]

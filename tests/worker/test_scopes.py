@@ -99,23 +99,23 @@ def test_a_duplicate_has_the_firsts_outcome(publish, history, label):
     [
         "prefork",
         *(
-            pytest.param(each, marks=[SLOW, pytest.mark.by_version])
-            for each in ("threads", "gevent")
+            pytest.param(pool, marks=[SLOW, pytest.mark.by_version])
+            for pool in ("threads", "gevent")
         ),
     ],
 )
 def test_called_again_and_again_it_runs_every_time(start_worker, label, pool):
     # On a busy machine, the run before may take more than a second to release its lock.
     worker = start_worker(
-        pool=pool, concurrency=2, patched={"body.conflict.LONGEST_STAY": DEADLINE}
+        pool=pool, concurrency=2, patched={"body.conflict.MAX_BLOCKING_WAIT": DEADLINE}
     )
     results = []
     for _ in range(10):
         results.append(return_at_once.apply_async((label,), queue=worker.worker_queue))
         results[-1].get(timeout=DEADLINE)
 
-    assert not any(each.is_duplicate for each in results)
-    assert len({each.get() for each in results}) == 10
+    assert not any(result.is_duplicate for result in results)
+    assert len({result.get() for result in results}) == 10
 
 
 @QUICK
@@ -129,12 +129,12 @@ def test_one_runs_and_one_waits_and_the_others_are_duplicates_of_that(
     others = [publish(hold_one_ahead) for _ in range(3)]
 
     assert not second.is_duplicate
-    assert {each.holder.task_id for each in others} == {second.id}
+    assert {result.holder.task_id for result in others} == {second.id}
     worker.wait_for_log(f"[{second.id}] is waiting in line")
     assert publish(hold_one_ahead).holder.task_id == second.id, "it stays reserved while it waits"
     open_gate(label)
     assert [first.get(timeout=DEADLINE), second.get(timeout=DEADLINE)] == [label] * 2
-    assert {each.task_id for each in history.runs(label)} == {first.id, second.id}
+    assert {run.task_id for run in history.runs(label)} == {first.id, second.id}
 
 
 # retries and dead children -----------------------------------------------------------------------
@@ -151,7 +151,7 @@ def test_between_its_attempts_it_is_no_less_one(worker, publish, history, label,
     assert second.holder.task_id == first.id
     pass_on(label, worker)
     assert second.get(timeout=DEADLINE) == label
-    assert [each.retries for each in history.runs(label)] == [0, 1]
+    assert [run.retries for run in history.runs(label)] == [0, 1]
     wait_until(is_free(task), "nothing is left")
 
 
@@ -189,12 +189,12 @@ def test_a_killed_child_whose_message_comes_again_keeps_it(publish, history, lab
     duplicates.append(publish(hold_once_late))
     open_gate(label)
 
-    assert {each.holder.task_id for each in duplicates} == {first.id}
+    assert {result.holder.task_id for result in duplicates} == {first.id}
     assert first.get(timeout=DEADLINE) == label
 
 
 @pytest.mark.parametrize(
-    "task", [pytest.param(each, id=name) for name, each in REFUSE_ONCE.items()]
+    "task", [pytest.param(options, id=name) for name, options in REFUSE_ONCE.items()]
 )
 def test_a_run_that_another_hook_refuses_releases_it(publish, is_free, task):
     publish(task)
@@ -215,7 +215,7 @@ def test_a_retry_with_another_lock_keeps_that_and_not_its_own(
 
     history.wait_for_starts(other)
     wait_until(
-        lambda: not any(store.holder(key_of(retry_elsewhere, each)) for each in (label, other)),
+        lambda: not any(store.holder(key_of(retry_elsewhere, name)) for name in (label, other)),
         "both are free",
     )
     assert first.get(timeout=DEADLINE) in (label, other)  # both of its attempts succeed
@@ -378,12 +378,12 @@ def test_members_of_a_group_run_where_nothing_is_reserved(worker, history, label
 
     result = members.apply_async()
     history.wait_for_starts(label)
-    wait_until(lambda: sum(each.ready() for each in result) == 2, "the others have an outcome")
+    wait_until(lambda: sum(member.ready() for member in result) == 2, "the others have an outcome")
     open_gate(label)
 
-    outcomes = [each.get(timeout=DEADLINE, propagate=False) for each in result]
+    outcomes = [member.get(timeout=DEADLINE, propagate=False) for member in result]
     assert outcomes.count(label) == 1
-    assert sum(isinstance(each, DuplicateTaskError) for each in outcomes) == 2
+    assert sum(isinstance(outcome, DuplicateTaskError) for outcome in outcomes) == 2
 
 
 def test_who_does_not_call_the_task_finds_what_is_reserved(app, worker, label):
@@ -462,7 +462,7 @@ def test_a_duplicate_costs_one_round_trip_and_leaves_no_message(tapped, new_app,
     renewals = {command.port for command in tap.commands if RENEW.sha in command.words}
     sent = [command.words[0] for command in tap.commands if command.port not in renewals]
     assert sent == ["EVALSHA"] * 30
-    assert {each.id for each in duplicates} == {first.id}
+    assert {result.id for result in duplicates} == {first.id}
     with app.connection_for_write() as connection:
         assert connection.default_channel.queue_declare(worker.worker_queue).message_count == 0
     open_gate(label)

@@ -74,18 +74,18 @@ def test_every_requeued_run_runs_once_with_its_own_id_and_all_its_retries(
     contenders = [
         run_later.apply_async((label, number), queue=worker.worker_queue) for number in range(10)
     ]
-    for each in contenders:
-        wait_for_requeue(worker, each)
+    for result in contenders:
+        wait_for_requeue(worker, result)
 
     # When the lock becomes free
     open_gate(label)
 
     # Then each runs once
-    assert [each.get(timeout=DEADLINE) for each in contenders] == list(range(10))
+    assert [result.get(timeout=DEADLINE) for result in contenders] == list(range(10))
     runs = history.wait_for_ends(label, count=11)
-    assert sorted(each.task_id for each in runs[1:]) == sorted(each.id for each in contenders)
+    assert sorted(run.task_id for run in runs[1:]) == sorted(result.id for result in contenders)
     assert overlaps(runs) == 0
-    assert {each.retries for each in runs} == {0}
+    assert {run.retries for run in runs} == {0}
 
 
 def test_a_run_that_expires_while_it_waits_ends_as_revoked(worker, history, holder, label):
@@ -96,7 +96,7 @@ def test_a_run_that_expires_while_it_waits_ends_as_revoked(worker, history, hold
 
     assert waiting.state == states.REVOKED
     assert not isinstance(caught.value, LockHeldError)
-    assert [each.task_id for each in history.runs(label)] == [holder.id]
+    assert [run.task_id for run in history.runs(label)] == [holder.id]
 
 
 def test_a_callable_decides_for_each_call(worker, history, holder, label):
@@ -108,4 +108,4 @@ def test_a_callable_decides_for_each_call(worker, history, holder, label):
     with pytest.raises(DuplicateTaskError):
         patient.get(timeout=DEADLINE)
     assert (urgent.state, patient.state) == (states.FAILURE, states.REVOKED)
-    assert [each.task_id for each in history.runs(label)] == [holder.id]
+    assert [run.task_id for run in history.runs(label)] == [holder.id]

@@ -50,7 +50,7 @@ def start(sqs, start_worker, new_app):
 def wait_until_parked(task, label, count):
     def parked():
         line = Locks(task.app).line(task.lock(label).key)
-        return sum(each.state == "parked" for each in line) >= count
+        return sum(waiter.state == "parked" for waiter in line) >= count
 
     wait_until(parked, f"{count} runs are parked")
 
@@ -96,13 +96,13 @@ def test_a_worker_that_stops_reading_has_received_nothing_that_it_does_not_exten
 ):
     settings = sqs.settings(sqs.create(label, TIMEOUT, max_receives=1))
     labels = [label, *(new_label() for _ in range(3))]
-    for each in labels:
-        new_app(**settings).send_task(fail_at_gate.name, [each])
+    for name in labels:
+        new_app(**settings).send_task(fail_at_gate.name, [name])
     start_worker(include=["sqs_tasks"], pool=pool, concurrency=1, **settings)
 
     wait_until(lambda: sqs.requests(label)[EXTEND] >= 5, "the timeout would have ended")
-    for each in labels:
-        open_gate(each)
+    for name in labels:
+        open_gate(name)
 
     wait_until(lambda: not sqs.count(label), "all have run")
     assert (len(history.runs(*labels)), sqs.dead_letters(label)) == (4, 0)
@@ -142,7 +142,7 @@ def test_the_last_poll_of_a_stopping_worker_does_not_get_what_it_hands_back(
     wait_until(lambda: other.logs().count("] received") >= 12, "they come before their timeout")
     open_gate(label)
     worker.container.wait_for_exit()
-    assert [each.get(timeout=DEADLINE) for each in results] == 13 * [label]
+    assert [result.get(timeout=DEADLINE) for result in results] == 13 * [label]
     # kombu has not returned them once more, which would take them from the other worker.
     assert (len(history.runs(label)), sqs.requests(label)["ChangeMessageVisibility"]) == (13, 0)
 
@@ -202,7 +202,7 @@ def test_waiting_runs_outlast_more_workers_than_their_redrive_policy_allows(
             worker.ready()
         assert sqs.dead_letters(queue) == 0
 
-    assert [each.get(timeout=DEADLINE) for each in results] == 3 * [label]
+    assert [result.get(timeout=DEADLINE) for result in results] == 3 * [label]
     assert len(history.runs(label)) == 3
 
 
@@ -320,7 +320,7 @@ def test_a_busy_worker_keeps_most_of_a_long_line(sqs, start, history, label):
 
     wait_until(lambda: not sqs.count(label), "all have started")
     runs = history.wait_for_ends(label, count=count)
-    assert sorted(run.task_id for run in runs) == sorted(each.id for each in results)
+    assert sorted(run.task_id for run in runs) == sorted(result.id for result in results)
 
 
 # --- what a requeued message keeps ---

@@ -128,7 +128,7 @@ def test_a_workflow_has_its_lock_until_its_last_step_has_ended(
     history.wait_for_ends(label, count=2)
     history.wait_for_starts(label, count=3)
 
-    assert [each.task_id for each in fleet.locks.holders(key_of(workflow, label))] == [first.id]
+    assert [holder.task_id for holder in fleet.locks.holders(key_of(workflow, label))] == [first.id]
     finish(label, [first, second])
     *steps_of_first, step_of_second = history.wait_for_ends(label, count=4)
     _, second_run = history.runs(f"{label}-first")
@@ -173,12 +173,12 @@ def test_calls_that_join_share_the_outcome_of_one_run(fleet, history, label):
     calls = fleet.send(worker_app.share, label)
     history.wait_for_starts(label)
     calls += fleet.send(worker_app.share, label, count=4)
-    for each in calls[1:]:
-        fleet.wait_for_log(f"[{each.id}] was requeued to wait for")
+    for call in calls[1:]:
+        fleet.wait_for_log(f"[{call.id}] was requeued to wait for")
 
     open_gate(label)
 
-    assert [outcome(each) for each in calls] == ["shared"] * 5
+    assert [outcome(call) for call in calls] == ["shared"] * 5
     assert len(history.runs(label)) == 1
 
 
@@ -186,11 +186,11 @@ def test_under_rerun_only_the_newest_call_follows(fleet, history, label):
     calls = [call(fleet, rerun_tasks.update, label, 1)]
     history.wait_for_starts(label)
     calls += [call(fleet, rerun_tasks.update, label, number) for number in range(2, 7)]
-    wait_until(lambda: all(each.ready() for each in calls[1:-1]), "the older ones are skipped")
+    wait_until(lambda: all(call.ready() for call in calls[1:-1]), "the older ones are skipped")
 
     open_gate(label)
 
-    assert [outcome(each) for each in calls] == [1, *["DuplicateTaskError"] * 4, 6]
+    assert [outcome(call) for call in calls] == [1, *["DuplicateTaskError"] * 4, 6]
     assert len(history.runs(label)) == 2
 
 
@@ -202,7 +202,7 @@ def test_of_a_debounced_burst_only_the_newest_call_runs(fleet, history, label):
         fleet.wait_for_log(f"[{calls[-1].id}] received")
     is_one_burst = time.monotonic() - began < 2  # on a busy machine it may be several
 
-    outcomes = [outcome(each) for each in calls]
+    outcomes = [outcome(call) for call in calls]
 
     assert rerun_tasks.effect_of(label) == outcomes[-1] == 4
     assert len(history.runs(label)) == 4 - outcomes.count("DuplicateTaskError")
@@ -218,7 +218,7 @@ def test_a_newer_call_interrupts_the_running_one(fleet, history, label):
         wait_until(lambda: noted(calls[-1].id, "started"), "the newest has started")
     open_gate(label)
 
-    assert [outcome(each) for each in calls] == [*["DuplicateTaskError"] * 2, calls[-1].id]
+    assert [outcome(call) for call in calls] == [*["DuplicateTaskError"] * 2, calls[-1].id]
     assert overlaps(history.runs(label)) == 0
 
 
@@ -257,7 +257,7 @@ def test_each_call_of_a_long_line_runs_once(
     runs, requests = history.wait_for_ends(label, count=count), sqs.requests(queue)
     seconds, idle = time.monotonic() - began, longest_standstill(runs)
     print(f"{count} calls, {seconds:.0f} s, idle for {idle:.1f} s, requests of workers: {requests}")
-    assert Counter(run.task_id for run in runs) == Counter(each.id for each in calls)
+    assert Counter(run.task_id for run in runs) == Counter(call.id for call in calls)
     assert most_at_once(runs) <= line_tasks.six.lock_limit
     # Each message that the caller or a worker has sent was deleted once, so none had a copy.
     assert requests["DeleteMessage"] == count + 1 + requests["SendMessage"]

@@ -46,7 +46,7 @@ def stream(worker_with_many_slots, history, held_locks, label):
 
     # Between two runs nobody holds the lock: that alone does not say that the stream is over.
     def all_have_run():
-        begun = {each.task_id for each in history.runs(label)}
+        begun = {run.task_id for run in history.runs(label)}
         return all(sent.keys() <= begun for sent in all_will_run.values()) and not held_locks()
 
     wait_until(all_have_run, "all newcomers have run, and their line is over")
@@ -80,7 +80,7 @@ def test_whoever_waits_is_next_however_many_come(
     # Then it has its turn before those that come later
     waiting.get(timeout=DEADLINE)
     runs = history.runs(label)
-    (own,) = (each for each in runs if each.task_id == waiting.id)
-    before = [each.task_id for each in runs if each.start < own.start]
-    passed = [each for each in before if sent.get(each, 0) > came_at]
+    (own,) = (run for run in runs if run.task_id == waiting.id)
+    before = [run.task_id for run in runs if run.start < own.start]
+    passed = [task_id for task_id in before if sent.get(task_id, 0) > came_at]
     assert len(passed) <= 1  # the lock may have been free when it came

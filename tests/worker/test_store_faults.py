@@ -138,8 +138,8 @@ def proxies():
     """Those of the shared workers."""
     proxies = []
     yield proxies
-    for each in proxies:
-        each.stop()
+    for proxy in proxies:
+        proxy.stop()
 
 
 @pytest.fixture
@@ -158,8 +158,8 @@ def new_proxy(own_server):
 def healed(proxies):
     """A test that fails takes no other with it."""
     yield
-    for each in proxies:
-        each.heal()
+    for proxy in proxies:
+        proxy.heal()
 
 
 @pytest.fixture(scope="module")
@@ -207,7 +207,7 @@ def has_nothing_left(worker, site, log):
 
 
 @pytest.mark.parametrize(
-    "fault", [pytest.param(each, marks=[SLOW] * (each == "silent")) for each in FAULTS]
+    "fault", [pytest.param(fault, marks=[SLOW] * (fault == "silent")) for fault in FAULTS]
 )
 def test_runs_that_hit_a_failure_of_the_store_are_requeued_until_it_is_over(
     request, new_log, history, new_label, fault
@@ -235,8 +235,8 @@ def test_runs_that_hit_a_failure_of_the_store_are_requeued_until_it_is_over(
     assert [result.get(timeout=DEADLINE) for result in results] == labels
     wait_until(lambda: not site.locks(), "no lock is left")
     runs = history.runs(*labels)
-    assert sorted(each.label for each in runs) == sorted(labels), "each ran once"
-    assert {each.retries for each in runs} == {0}
+    assert sorted(run.label for run in runs) == sorted(labels), "each ran once"
+    assert {run.retries for run in runs} == {0}
     assert 1 <= log().count(OUTAGE_WARNING) <= PROCESSES, "one warning per outage and process"
     assert 1 <= log().count("is available again") <= PROCESSES
     assert not re.findall("WARNING.* will expire after its TTL", log()), "no run had one"
@@ -292,7 +292,7 @@ def test_with_the_broker_in_the_same_redis_they_wait_in_their_slots(
     wait_until(lambda: has_nothing_left(worker, site, log()), "no copy is left")
     wait_until(lambda: not site.locks(), "no lock is left")
     runs = history.runs(label)
-    assert [each.retries for each in runs] == [0]
+    assert [run.retries for run in runs] == [0]
     assert log().count(OUTAGE_WARNING) == 1, "one warning per outage"
 
 

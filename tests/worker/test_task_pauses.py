@@ -44,7 +44,7 @@ def test_a_paused_task_waits_through_a_restart_and_then_all_runs_start(
         its_id = results[label].id
         wait_until(
             lambda: any(
-                its_id in each and "for all of" in each for each in worker.logs().split("\n")
+                its_id in line and "for all of" in line for line in worker.logs().split("\n")
             ),
             f"{task.name} meets the pause",
         )
@@ -61,6 +61,6 @@ def test_a_paused_task_waits_through_a_restart_and_then_all_runs_start(
         call(task)
 
     # Then all run, but only after the pause
-    assert not any(each.ready() for each in results.values())
+    assert not any(result.ready() for result in results.values())
     assert all_locks.resume(reserved)
-    assert [each.get(timeout=DEADLINE) for each in results.values()] == list(results)
+    assert [result.get(timeout=DEADLINE) for result in results.values()] == list(results)

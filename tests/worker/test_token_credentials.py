@@ -32,7 +32,7 @@ def test_runs_wait_until_the_token_service_is_back(
     assert results[2].get(timeout=DEADLINE) == other
     open_gate(held)
 
-    assert [each.get(timeout=DEADLINE) for each in results[:2]] == [held, held]
+    assert [result.get(timeout=DEADLINE) for result in results[:2]] == [held, held]
     assert "token_provider.Tokens raised FileNotFoundError" in worker.logs()
     assert "t0ken" not in worker.logs()
     assert "Traceback" not in worker.logs()

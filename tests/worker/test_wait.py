@@ -45,9 +45,9 @@ def test_waiting_runs_have_their_turn_in_the_order_in_which_they_came(
 
     open_gate(label)
 
-    assert [each.get(timeout=DEADLINE) for each in waiting] == [label] * 3
+    assert [result.get(timeout=DEADLINE) for result in waiting] == [label] * 3
     runs = history.wait_for_ends(label, count=4)
-    assert [each.task_id for each in runs] == [each.id for each in (first, *waiting)]
+    assert [run.task_id for run in runs] == [result.id for result in (first, *waiting)]
     assert overlaps(runs) == 0
 
 
@@ -80,7 +80,7 @@ def test_a_run_that_has_waited_for_its_wait_timeout_fails(worker, history, label
 
     assert waiting.state == states.FAILURE
     assert caught.value.holder.task_id == holder.id
-    assert [each.task_id for each in history.runs(label)] == [holder.id]
+    assert [run.task_id for run in history.runs(label)] == [holder.id]
 
 
 @ORDER
@@ -112,7 +112,7 @@ def test_a_waiting_run_that_is_revoked_leaves_the_line(worker, new_log, history,
 
     assert next_one.get(timeout=DEADLINE) == label
     runs = history.wait_for_ends(label, count=2)
-    assert revoked.id not in {each.task_id for each in runs}
+    assert revoked.id not in {run.task_id for run in runs}
 
 
 @pytest.mark.by_version
@@ -141,12 +141,12 @@ def test_a_warm_shutdown_requeues_waiting_runs(
     worker.container.wait_for_exit()
 
     # Then the next worker runs it
-    assert [each.task_id for each in history.runs(label)] == [holder.id]
+    assert [run.task_id for run in history.runs(label)] == [holder.id]
     open_gate(label)
     worker.container.start()
     assert waiting.get(timeout=DEADLINE) == label
     runs = history.wait_for_ends(label, count=2)
-    assert [each.task_id for each in runs] == [holder.id, waiting.id]
+    assert [run.task_id for run in runs] == [holder.id, waiting.id]
 
 
 @ORDER

@@ -26,13 +26,13 @@ SHAPES = list(shapes("", "success"))
 BASIC = ("chain", "chord")
 #: Not a shape: the first run itself is the victim.
 FIRST_RUN = "first-run"
-KNOWN = [each for each in ENDINGS if each != "killed-retried" or celery.VERSION >= (5, 7)]
+KNOWN = [ending for ending in ENDINGS if ending != "killed-retried" or celery.VERSION >= (5, 7)]
 NEVER_STARTS = ("revoked", "expired")
 #: On a busy machine, a time limit can also come before the body's first line.
 MAY_NOT_START = (*NEVER_STARTS, "soft", "hard")
 NEEDS_CHILD = ("soft", "hard", "exit", "killed", "killed-late", "killed-retried", "terminated")
-WITHOUT_CHILDREN = [each for each in KNOWN if each not in NEEDS_CHILD]
-OF_FIRST_RUN = [(FIRST_RUN, each) for each in KNOWN if each not in NEVER_STARTS]
+WITHOUT_CHILDREN = [ending for ending in KNOWN if ending not in NEEDS_CHILD]
+OF_FIRST_RUN = [(FIRST_RUN, ending) for ending in KNOWN if ending not in NEVER_STARTS]
 #: Polls for a chord with an ignored part; and a thread's run whose error has left Celery's tracer.
 ENDLESS = {"celery.chord_unlock", "errback-raises-False"}
 
@@ -54,9 +54,9 @@ def fleet(shared, new_log):
 def calls_of(fleet):
     """The names of the tasks that the workers have."""
     return {
-        each.get("request", each)["name"]
+        entry.get("request", entry)["name"]
         for worker, question in product(fleet.workers, ("scheduled", "reserved", "active"))
-        for each in ask(fleet.app, worker.hostname(), question)
+        for entry in ask(fleet.app, worker.hostname(), question)
     }
 
 
@@ -66,9 +66,9 @@ def begin(fleet, label, shape, ending):
         call = with_errbacks(victim(label, ending, is_first_run=True), label)
         call.link(step.si(label))
     elif shape == "first-in-chain":
-        steps = [with_errbacks(each, label) for each in shapes(label, ending)[shape]().tasks]
-        for each in steps:  # as Celery does for a chain
-            each.options.setdefault("task_id", uuid4().hex)
+        steps = [with_errbacks(task, label) for task in shapes(label, ending)[shape]().tasks]
+        for part in steps:  # as Celery does for a chain
+            part.options.setdefault("task_id", uuid4().hex)
         # Protocol 1 has no field for the rest of a chain.
         call.set(**{"link": steps} if fleet.app.conf.task_protocol == 1 else {"chain": steps[::-1]})
     send(fleet, call, task_id=f"{label}.1")
@@ -78,19 +78,19 @@ def fault_of(label, shape, ending, log):
     notes = notes_of(label)
     # If an errback raises, Celery reports the failure again after the step's end.
     if ending == "errback-raises":
-        notes = [each for each in notes if each.name not in ("errback", "alarm")]
-    names = [each.name for each in notes]
+        notes = [note for note in notes if note.name not in ("errback", "alarm")]
+    names = [note.name for note in notes]
     if "second" not in names:
         return "the lock has stayed"
     if f"[{label}.1] has lost the lock" in log:
         return "a step was refused"
-    if without := [each for each in notes if each.holders != [f"{label}.{1 + is_second(each)}"]]:
+    if without := [note for note in notes if note.holders != [f"{label}.{1 + is_second(note)}"]]:
         return f"without its lock: {without}"
     # A first run that is delivered again has no step that could keep the lock for it.
     may_follow = shape == FIRST_RUN and ending in ("killed-late", "requeue")
     if names[-2:] != ["second"] * 2 and not may_follow:
         return f"the second workflow came too early: {names}"
-    if any(a == b for a, b in pairwise(each.is_start for each in notes if each.name == "same")):
+    if any(a == b for a, b in pairwise(note.is_start for note in notes if note.name == "same")):
         return "two steps had the inner lock at once"
     if "victim" not in names and ending not in MAY_NOT_START:
         return "the victim has not run"
@@ -139,7 +139,7 @@ def check(fleet, cells):
 
 @pytest.mark.parametrize(
     "shape",
-    [pytest.param(each, marks=[pytest.mark.by_version] * (each in BASIC)) for each in SHAPES],
+    [pytest.param(shape, marks=[pytest.mark.by_version] * (shape in BASIC)) for shape in SHAPES],
 )
 def test_the_lock_lasts_until_the_last_step_has_ended(fleet, shape):
     check(fleet, product([shape], KNOWN))
@@ -170,7 +170,9 @@ def test_it_does_so_on_pools_without_children(new_fleet, pool):
     fleet = new_fleet(**SHAPED)
     fleet.start(2, pool=pool, concurrency=1 if pool == "solo" else 4)
     # Celery's solo worker does not survive an errback that raises.
-    endings = [each for each in WITHOUT_CHILDREN if (pool, each) != ("solo", "errback-raises")]
+    endings = [
+        ending for ending in WITHOUT_CHILDREN if (pool, ending) != ("solo", "errback-raises")
+    ]
     cells = list(product(SHAPES, endings))
     if pool == "gevent":  # it has time limits, and a newer Celery can terminate a greenlet
         kills = ("hard", "terminated") if celery.VERSION >= (5, 7) else ("hard",)

@@ -128,7 +128,7 @@ def test_a_step_that_loses_the_lock_goes_on_but_the_next_one_fails(shop):
 
         lose(shop.nightly.lock())
 
-        assert "lease_lost" in [each.name for each in emitted]
+        assert "lease_lost" in [signal.name for signal in emitted]
     assert_free(shop.nightly.lock(), timeout=0)
     may_end.set()
     with pytest.raises(LeaseLostError, match="did not start"):

@@ -53,22 +53,24 @@ def test_steps_wait_while_redis_is_down_and_then_have_the_lock_again(
     # Given workflows whose first steps end in the outage, so that their second ones start in it
     fleet, flows = fleet_on(patient(store.url()))
     (worker,), workflows, labels = fleet.start(concurrency=4), [], [new_label() for _ in STEPS]
-    for name, each in zip(STEPS, labels, strict=True):
-        steps = flows.plain.si(each, label) | getattr(flows, name).si(each, each)
-        workflows.append(flows.skip.delay(each, steps))
+    for name, own_label in zip(STEPS, labels, strict=True):
+        steps = flows.plain.si(own_label, label) | getattr(flows, name).si(own_label, own_label)
+        workflows.append(flows.skip.delay(own_label, steps))
     history.wait_for_starts(*labels, count=4)
-    for each in labels:
-        wait_for_steps(fleet, each, running=1, queued=0)
+    for own_label in labels:
+        wait_for_steps(fleet, own_label, running=1, queued=0)
     store.kill()
     open_gate(label)
-    requeued = [f"[{each.id}] ignored" for each in workflows]  # also said of the first run
-    wait_until(lambda: all(worker.logs().count(each) > 1 for each in requeued), "all are requeued")
+    requeued = [f"[{workflow.id}] ignored" for workflow in workflows]  # also said of the first run
+    wait_until(lambda: all(worker.logs().count(line) > 1 for line in requeued), "all are requeued")
     assert len(history.runs(*labels)) == 4
 
     store.restart()
 
     history.wait_for_starts(*labels, count=8)
-    assert [holders(fleet, each) for each in labels] == [[each.id] for each in workflows]
+    assert [holders(fleet, own_label) for own_label in labels] == [
+        [workflow.id] for workflow in workflows
+    ]
     open_gate(*labels)
     assert list(map(outcome, workflows)) == labels
     wait_until_free(fleet, *labels)
@@ -134,7 +136,7 @@ def test_workflows_run_one_by_one_through_a_failover(fleet_on, kind, history, la
 
 
 @pytest.mark.nightly(part="releases")
-@pytest.mark.parametrize("release", RELEASES, ids=lambda each: each.commit)
+@pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.commit)
 def test_an_earlier_release_skips_or_waits_behind_a_workflow(
     fleet_on, private_server, unpacked, release, history, label
 ):

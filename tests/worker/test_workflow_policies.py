@@ -130,7 +130,7 @@ def test_a_rate_and_a_minimum_hold_count_from_the_first_run(flows, history, labe
 
     assert list(map(outcome, workflows)) == [label] * 2
 
-    first, second = (wait_for_signal(each, "lock_acquired")[0] for each in workflows)
+    first, second = (wait_for_signal(workflow, "lock_acquired")[0] for workflow in workflows)
     assert abs(second.fencing_token - first.fencing_token) >= 0.99 * SECONDS * 1e6  # Redis' clock
 
 
@@ -172,18 +172,18 @@ def test_a_limit_for_each_tenant_and_one_in_total_both_hold(fleet, flows, histor
     count = given.workflows_of_tenants
     tenants = [f"{label}-{n}" for n in range(count // 20 + 1)][:50]
     calls = [tenants[n * len(tenants) // count] for n in range(count)]
-    workflows = [flows.two.delay(each, flows.three.si(each, label, 0.01)) for each in calls]
+    workflows = [flows.two.delay(tenant, flows.three.si(tenant, label, 0.01)) for tenant in calls]
 
     # Three bodies have three of the four slots, and all other calls wait without one.
     history.wait_for_starts(*tenants, count=3)
     wait_until_all_wait(fleet, count - 3)
     assert outcome(flows.plain.delay(label)) == label
-    assert [len(holders(fleet, each)) for each in tenants] == [2] * len(tenants)
+    assert [len(holders(fleet, tenant)) for tenant in tenants] == [2] * len(tenants)
     open_gate(label)
 
     assert list(map(outcome, workflows)) == calls
     assert most_at_once(history.runs(*tenants)) == 3
-    assert max(most_at_once(history.runs(each, f"{each}-first")) for each in tenants) == 2
+    assert max(most_at_once(history.runs(tenant, f"{tenant}-first")) for tenant in tenants) == 2
 
 
 def test_the_last_step_sends_lock_released_once(flows, history, label):

@@ -59,8 +59,8 @@ def ends_with(fleet, label, task_id, name="gated"):
 
     *notes, _, last = notes_of(label)
     assert last.name == "second"
-    assert [each for each in notes if each.holders != [task_id]] == []
-    return [each.name for each in notes if each.is_start]
+    assert [note for note in notes if note.holders != [task_id]] == []
+    return [note.name for note in notes if note.is_start]
 
 
 @pytest.mark.quick
@@ -130,7 +130,7 @@ def test_the_lock_expires_if_the_worker_of_a_step_is_killed(new_fleet, label, ho
     send(fleet, first.si(label, "second"))
 
     wait_for_note(label, "second")
-    assert "never" not in [each.name for each in notes_of(label)]
+    assert "never" not in [note.name for note in notes_of(label)]
 
 
 @pytest.mark.parametrize("how", ["published", "eagerly", "with lock()"])
@@ -151,9 +151,9 @@ def test_steps_that_need_the_lock_of_their_workflow_get_it_one_at_a_time(fleet, 
     task_id = send(fleet, its_first.si(label, "first", group(call.clone() for _ in range(3))))
 
     assert fleet.final_state(task_id) == "SUCCESS"
-    notes = [each for each in notes_of(label) if each.name == "same"]
-    assert [each.is_start for each in notes] == [True, False] * 3
-    assert all(task_id in each.holders for each in notes)
+    notes = [note for note in notes_of(label) if note.name == "same"]
+    assert [note.is_start for note in notes] == [True, False] * 3
+    assert all(task_id in note.holders for note in notes)
     open_gate(f"{label}:gated")
     wait_until_free(fleet, label)
 
@@ -165,8 +165,8 @@ def test_they_get_it_even_if_their_publisher_does_not_know_their_task(fleet, lab
     task_id = send(fleet, first.si(label, "first", group(calls)))
 
     wait_for_note(label, "same", is_start=False, count=3)
-    notes = [each for each in notes_of(label) if each.name == "same"]
-    assert [(each.is_start, each.holders) for each in notes] == [
+    notes = [note for note in notes_of(label) if note.name == "same"]
+    assert [(note.is_start, note.holders) for note in notes] == [
         (is_start, [task_id]) for is_start in [True, False] * 3
     ]
     wait_until_free(fleet, label)
@@ -201,18 +201,18 @@ def test_a_call_that_is_left_out_does_not_keep_the_lock(fleet, label, how, publi
 
 def test_a_long_countdown_gets_one_warning_and_keeps_the_lock_until_it_is_revoked(fleet, label):
     ids = [f"{label}.{number}" for number in range(2)]
-    steps = group(step.si(label).set(countdown=A_WEEK, task_id=each) for each in ids)
+    steps = group(step.si(label).set(countdown=A_WEEK, task_id=step_id) for step_id in ids)
     host = fleet.workers[0].hostname()
 
     task_id = send(fleet, first.si(label, "first", steps, "delay"))
-    for text in (f"[{task_id}] succeeded", *(f"[{each}] received" for each in ids)):
+    for text in (f"[{task_id}] succeeded", *(f"[{step_id}] received" for step_id in ids)):
         fleet.wait_for_log(text)
 
     assert fleet.logs().count(f"[{task_id}] will hold its lock for another 60") == 1
-    for each in ids:
+    for step_id in ids:
         assert holders(fleet, label) == [task_id]
-        command(fleet.app, host, "revoke", task_id=each)
-        assert fleet.final_state(each) == "REVOKED"
+        command(fleet.app, host, "revoke", task_id=step_id)
+        assert fleet.final_state(step_id) == "REVOKED"
     wait_until_free(fleet, label)
 
 
@@ -278,7 +278,7 @@ def test_the_first_run_and_each_step_cost_two_round_trips_and_a_publish_none(new
             send(fleet, tasks.quiet_first.si(f"with {steps} steps", steps))
             fleet.wait_for_log("] succeeded", done + 1 + steps)
             wait_until(lambda: not tap.client.keys(tasks.LOCK_KEYS), "it is released")
-        return [each.words[0] for each in tap.commands]
+        return [command.words[0] for command in tap.commands]
 
     round_trips(1)  # it connects, and loads its scripts
 

@@ -9,7 +9,7 @@ import pytest
 from celery import group
 
 from asking import command
-from celery_singleton_lock.locking.keys import beside
+from celery_singleton_lock.locking.keys import sibling_key
 from celery_singleton_lock.worker.waiting.overflow import LONGEST_LINE
 from flows import (
     FLOWS,
@@ -62,14 +62,14 @@ def test_a_step_in_a_line_a_pause_or_a_backlog_keeps_its_workflow(fleet, flows, 
     fill_backlog(fleet, flows, crowded)
     fleet.locks.pause(flows.locked.lock(paused).key, 10 * DEADLINE)
     with flows.locked.lock(busy):
-        workflows = {each: start_waiting(flows, each, each) for each in (busy, paused, crowded)}
+        workflows = {name: start_waiting(flows, name, name) for name in (busy, paused, crowded)}
         wait_until_all_wait(fleet, AHEAD + 3)
         assert parked_on(fleet, worker) < 2 * LONGEST_LINE
 
         assert_held_for(fleet, given.reservation_ttls * PATIENCE, workflows)
 
-    for each in (paused, crowded):
-        fleet.locks.resume(flows.locked.lock(each).key)
+    for name in (paused, crowded):
+        fleet.locks.resume(flows.locked.lock(name).key)
     assert list(map(outcome, workflows.values())) == list(workflows)
     wait_until_free(fleet, *workflows)
 
@@ -99,7 +99,7 @@ def test_a_step_in_a_backlog_keeps_its_workflow_when_the_worker_that_moved_it_is
 
     if how == "killed":
         with lock_server.client() as client:
-            listed = beside(flows.locked.lock(label).key, "waiting")
+            listed = sibling_key(flows.locked.lock(label).key, "waiting")
             wait_until(lambda: client.exists(listed), "the store knows where the step is")
         old.kill()
     else:
@@ -133,10 +133,10 @@ def test_discarding_a_step_ends_its_workflow(fleet, flows, label, new_label, his
     parked, in_backlog = new_label(), new_label()
     fleet.locks.pause(key := flows.locked.lock(label).key, 10 * DEADLINE)
     workflows = []
-    for count, each in (1, parked), (AHEAD + 2, in_backlog):
-        workflows.append(flows.wait.delay(each, flows.locked.si(label) | flows.plain.si(label)))
+    for count, name in (1, parked), (AHEAD + 2, in_backlog):
+        workflows.append(flows.wait.delay(name, flows.locked.si(label) | flows.plain.si(label)))
         wait_until_all_wait(fleet, count)
-        fleet.publish(flows.locked, label, count=AHEAD * (each == parked), ignore_result=True)
+        fleet.publish(flows.locked, label, count=AHEAD * (name == parked), ignore_result=True)
 
     assert fleet.locks.discard(key, timeout=5) == AHEAD + 2
 
@@ -159,7 +159,7 @@ def test_a_purged_step_frees_the_lock_at_its_deadline_but_a_slow_queue_does_not(
     with fleet.app.connection() as connection:
         assert connection.default_channel.queue_purge(lost) == 1
 
-    next_ones = [flows.wait.delay(each) for each in (lost, long)]
+    next_ones = [flows.wait.delay(name) for name in (lost, long)]
 
     assert list(map(outcome, [workflow, *next_ones])) == [long, "no steps", "no steps"]
     assert history.runs(f"{lost}-first")[1].start > began + PATIENCE

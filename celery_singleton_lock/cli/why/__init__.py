@@ -12,16 +12,16 @@ from typing import Any
 import click
 
 from ...app.task_pauses import TaskPause
-from ...escaping import bare
+from ...escaping import strip_quotes
 from ...inspection import Locks
 from ...locking.keys import name_and_digest
-from ...views import SeenLock, survey, with_limits, with_seats
-from ..common import NO, Verb, as_json, timeout
+from ...views import LockSnapshot, survey, with_limits, with_seats
+from ..common import EXIT_FAILURE, Subcommand, as_json, timeout
 from ..layout import lines, with_details
 from ..liveness import BY_RENEWALS
-from ..lookup import lock_name_in, named_in, names_meant, said_of_several
+from ..lookup import describe_several, find_lock_name, match_locks, matching_names
 from ..obstacles import print_locks
-from ..output import say, say_guess, say_json
+from ..output import echo, echo_guess, echo_json
 from ..parsing import task_ids
 from .answers import Answer
 from .search import Search
@@ -29,7 +29,7 @@ from .wanted import WantedRun
 
 
 @click.command(
-    cls=Verb,
+    cls=Subcommand,
     short_help="Explain why a task is not running.",
     needs_workers="Which tasks are running or waiting on the workers, and which queues the workers "
     f"consume\n{BY_RENEWALS}",
@@ -51,7 +51,7 @@ def why(ctx: click.Context, /, task_id: str, is_json: bool, timeout: float, **_:
 
     Exits with 1 if the task is not found.
     """
-    app, typed = ctx.obj.app, bare(task_id, has_end=True)
+    app, typed = ctx.obj.app, strip_quotes(task_id, has_end=True)
     if not typed:
         raise click.UsageError("Pass a task id or a task name")
     locks, paused, meant = _locks_named(app, task_id)
@@ -62,11 +62,11 @@ def why(ctx: click.Context, /, task_id: str, is_json: bool, timeout: float, **_:
     search = Search(app, run)
     answer = search.answer() or search.answer_to_prefix()
     is_known = answer is not None
-    if not (is_known or meant) and names_meant(app, typed, (), any_part=True):
+    if not (is_known or meant) and matching_names(app, typed, (), any_part=True):
         # Only now, because the beginning of a task id may be part of a name too.
         locks, paused, meant = _locks_named(app, task_id, any_part=True)
         if locks or paused:
-            say_guess(ctx, typed, ", ".join(meant))
+            echo_guess(ctx, typed, ", ".join(meant))
             print_locks(ctx, locks, paused, is_json, timeout)
             return
     if not is_known and meant:
@@ -75,44 +75,48 @@ def why(ctx: click.Context, /, task_id: str, is_json: bool, timeout: float, **_:
             "To find out what happened to a particular call, pass its task id",
         )
         is_ambiguous = len(set(meant.values())) > 1
-        answer = Answer("unknown", said_of_several(typed, meant) if is_ambiguous else text, {})
+        answer = Answer("unknown", describe_several(typed, meant) if is_ambiguous else text, {})
     if answer is None:
         answer = search.nowhere()
         if not re.search(r"\d", typed):  # probably meant as a name
             remark = f"No singleton task or lock is named {typed}, so it was treated as a task id"
             answer = answer._replace(text=lines(remark, answer.text))
     if is_json:
-        say_json(ctx, {"task_id": run.task_id, "state": answer.state, **answer.more})
+        echo_json(ctx, {"task_id": run.task_id, "state": answer.state, **answer.more})
     else:
         if is_known:
-            say_guess(ctx, task_id, run.task_id)
-        say(ctx, answer.text)
+            echo_guess(ctx, task_id, run.task_id)
+        echo(ctx, answer.text)
     if not is_known:
-        ctx.exit(NO)
+        ctx.exit(EXIT_FAILURE)
 
 
 def _locks_named(
     app: Any, text: str, any_part: bool = False
-) -> tuple[list[SeenLock], TaskPause | None, dict[str, str]]:
+) -> tuple[list[LockSnapshot], TaskPause | None, dict[str, str]]:
     """The locks to report on, if the user asks about a task or a lock and not about a run.
 
     Also returns the pause of their whole task, and the names that the text may mean.
     """
-    typed = bare(text, has_end=True)
+    typed = strip_quotes(text, has_end=True)
     is_run = re.search(r"\[|\btask |[0-9a-f]{8}-", text)  # "name[id]", "task id", or a UUID
-    if is_run and not names_meant(app, typed, ()):
+    if is_run and not matching_names(app, typed, ()):
         return [], None, {}
     locks = Locks(app)
     found, pauses, limited = survey(locks)
-    tasks = {name_and_digest(each.key)[0]: each for each in limited}
-    in_use = {name_and_digest(each.key)[0] for each in found} | {each.lock_name for each in pauses}
-    meant = names_meant(app, typed, {*in_use, *tasks}, any_part)
+    tasks = {name_and_digest(status.key)[0]: status for status in limited}
+    in_use = {name_and_digest(status.key)[0] for status in found} | {
+        task_pause.lock_name for task_pause in pauses
+    }
+    meant = matching_names(app, typed, {*in_use, *tasks}, any_part)
     names = set(meant.values())
-    name = names.pop() if len(names) == 1 else lock_name_in(app, text) if pauses or tasks else None
-    paused = next((each for each in pauses if each.lock_name == name), None)
+    name = (
+        names.pop() if len(names) == 1 else find_lock_name(app, text) if pauses or tasks else None
+    )
+    paused = next((task_pause for task_pause in pauses if task_pause.lock_name == name), None)
     if name:
-        named = [each for each in found if name_and_digest(each.key)[0] == name]
+        named = [status for status in found if name_and_digest(status.key)[0] == name]
     else:
-        named = named_in(text, found, locks.key_prefix)
+        named = match_locks(text, found, locks.key_prefix)
     whole = [tasks[name]] if name in tasks else []
     return [*whole, *with_limits(locks, with_seats(locks, named))], paused, meant

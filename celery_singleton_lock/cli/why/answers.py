@@ -13,11 +13,20 @@ from ...errors import Holder, LeaseLostError, LockHeldError
 from ...locking.stores.base import Waiter
 from ...locking.stores.workflows import Step
 from ...options.policies import POLICIES
-from ...views import SeenLock
+from ...views import LockSnapshot
 from ..layout import celery_command, lines, plural, remedy, singleton_command, with_details
 from ..liveness import GONE, SILENT, UNKNOWN
 from ..lookup import MOST_NAMED
-from ..output import age, as_data, counted, said_of_overrides, seats_taken, short, span, whom
+from ..output import (
+    age,
+    as_data,
+    describe_holder,
+    describe_overrides,
+    describe_waiting_count,
+    seats_taken,
+    short,
+    span,
+)
 from ..queues import Message
 from ..waits import expected_wait
 
@@ -74,7 +83,7 @@ class Fetched(NamedTuple):
         return {"worker": self.worker, "how": self.state, "task": self.about.get("name")}
 
 
-def has_lock(status: SeenLock, who: Holder, seconds: float, finding: str) -> str:
+def has_lock(status: LockSnapshot, who: Holder, seconds: float, finding: str) -> str:
     """About a run whose lock has been held, handed over, reserved or kept for ``seconds``.
 
     ``finding`` says what became of a run that holds it.
@@ -85,7 +94,11 @@ def has_lock(status: SeenLock, who: Holder, seconds: float, finding: str) -> str
         head = f"The task has held {lock} for {since} on {who.worker} (pid {who.pid})"
         if status.workflow:
             head = f"The task's workflow has held {lock} for {since}"
-        details = finding, seats_taken(status), f"{counted(status.waiting)} for this lock"
+        details = (
+            finding,
+            seats_taken(status),
+            f"{describe_waiting_count(status.waiting)} for this lock",
+        )
     elif who.state == "handed_over":
         head = f"The task is about to start on {who.worker}"
         details = (f"It has just been handed the lock {lock}",)
@@ -100,7 +113,7 @@ def has_lock(status: SeenLock, who: Holder, seconds: float, finding: str) -> str
     return with_details(head, *details, paused)
 
 
-def as_step(answer: Answer, workflows: Sequence[tuple[SeenLock, str]]) -> Answer:
+def as_step(answer: Answer, workflows: Sequence[tuple[LockSnapshot, str]]) -> Answer:
     """Add the workflows that the run is a step of, each with what became of it."""
     text = answer.text
     for status, finding in workflows:
@@ -130,7 +143,7 @@ def step_not_found(step: Step, can_read_queues: bool, can_ask: bool) -> Answer:
     return Answer("step", text, {"task": step.task_name, "worker": step.worker or None})
 
 
-def message_is_lost(status: SeenLock) -> str:
+def message_is_lost(status: LockSnapshot) -> str:
     """About a run for which a lock is reserved, and whose message is nowhere."""
     return lines(
         "Its message is lost: it is not in any queue or on any worker",
@@ -141,7 +154,7 @@ def message_is_lost(status: SeenLock) -> str:
     )
 
 
-def place_in_line(status: SeenLock, waiter: Waiter, number: int) -> str:
+def place_in_line(status: LockSnapshot, waiter: Waiter, number: int) -> str:
     """About a run that waits: for which lock, at which position, and where."""
     how = {
         "parked": f"Waiting on {waiter.worker} (not using a worker process)",
@@ -156,10 +169,10 @@ def place_in_line(status: SeenLock, waiter: Waiter, number: int) -> str:
     )
 
 
-def with_outlook(answer: Answer, status: SeenLock, ahead: int | None = None) -> Answer:
+def with_outlook(answer: Answer, status: LockSnapshot, ahead: int | None = None) -> Answer:
     """Add the lock's overrides and, given how many runs are ahead, how long the wait will be."""
     wait = None if ahead is None else expected_wait(status, ahead)
-    parts = f"Expected wait: {wait}" if wait else "", *said_of_overrides([status])
+    parts = f"Expected wait: {wait}" if wait else "", *describe_overrides([status])
     more = {**answer.more, "expected_wait": wait and wait._asdict()}
     return Answer(answer.state, with_details(answer.text, *parts), more)
 
@@ -174,7 +187,9 @@ def ended(state: str, value: Any) -> Answer:
         return Answer("ended", lines(f"The task failed because {step[1]}"), {"result": state})
     if isinstance(value, LockHeldError):
         outcome = "The task was skipped" if state == states.REVOKED else "The task failed"
-        why = f" because its lock was held by {whom(value.holder)}" if value.holder else ""
+        why = (
+            f" because its lock was held by {describe_holder(value.holder)}" if value.holder else ""
+        )
         if value.holder and value.holder.state == "rate_limited":
             why = f" because its rate limit was reached ({value.holder.worker})"
         for policy in POLICIES.values():
@@ -224,17 +239,17 @@ def _no_consumer(queue: str) -> str:
 
 
 def in_backlog(
-    message: Message, status: SeenLock, who_has: str, read_by: list[str] | None
+    message: Message, status: LockSnapshot, holders: str, read_by: list[str] | None
 ) -> Answer:
-    """The answer for a run in a backlog. ``who_has`` says who holds its lock, or has paused it."""
+    """The answer for a run in a backlog. ``holders`` says who holds its lock, or has paused it."""
     queue, ahead = message.queue, message.ahead or 0
     text = with_details(
         f"The task is waiting for the lock {short(status.key)}",
         f"Waiting in the broker, in a backlog of the queue {queue}",
         _ahead_of_it(ahead, "call"),
         _no_consumer(queue) if read_by == [] else "",
-        f"{counted(status.waiting)} for this lock in total",
-        who_has,
+        f"{describe_waiting_count(status.waiting)} for this lock in total",
+        holders,
     )
     more = {"queue": queue, "ahead": ahead, "read_by": read_by or [], "lock": as_data(status)}
     return Answer("backlog", text, more)

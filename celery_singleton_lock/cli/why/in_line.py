@@ -14,10 +14,10 @@ from celery.exceptions import CeleryCommandException
 
 from ...inspection import Locks
 from ...locking.stores.base import Waiter
-from ...views import SeenLock, look_at, with_limits
+from ...views import LockSnapshot, lock_snapshot, with_limits
 from ..layout import lines, with_details
 from ..liveness import GONE, SILENT, UNKNOWN, RunStates
-from ..obstacles import how_to_unblock, in_a_circle, who_has, why_no_seat
+from ..obstacles import describe_deadlock, describe_holders, how_to_unblock, why_no_seat
 from ..output import as_data
 from .answers import DOUBTS, Answer, place_in_line, with_outlook
 from .wanted import WantedRun
@@ -38,9 +38,9 @@ class LineSearch:
     def __init__(self, app: Any, run: WantedRun, in_results: Callable[[], Answer | None]) -> None:
         self._app, self._locks, self._run, self._in_results = app, Locks(app), run, in_results
 
-    def answer(self, found: Sequence[SeenLock]) -> Answer | None:
+    def answer(self, found: Sequence[LockSnapshot]) -> Answer | None:
         """Look for the run among those that wait for these locks; ``None`` if it is not there."""
-        waited_for = {each.key: each for each in found if each.waiting}
+        waited_for = {status.key: status for status in found if status.waiting}
         if not waited_for:
             return None
         parking_workers: set[str] = set()
@@ -58,30 +58,34 @@ class LineSearch:
             replies = self._run.ask(workers, task_id=task_id)
             for key, waiter in _parked(task_id, replies).items():
                 self._run.task_id = task_id
-                return self._as_waiter(look_at(self._locks, key), self._locks.line(key), waiter)
+                return self._as_waiter(
+                    lock_snapshot(self._locks, key), self._locks.line(key), waiter
+                )
         return None
 
-    def _as_listed(self, status: SeenLock, line: list[Waiter], places: list[Waiter]) -> Answer:
+    def _as_listed(self, status: LockSnapshot, line: list[Waiter], places: list[Waiter]) -> Answer:
         """The answer for a run that has these places in line, checked with the workers.
 
         The place of a dozing worker outlives it by many seconds. Meanwhile, the broker may deliver
         the run again, which then has a second place. So the workers' answers count first.
         """
-        parked = [each for each in places if each.state == "parked"]
+        parked = [waiter for waiter in places if waiter.state == "parked"]
         if not parked:
             return self._as_waiter(status, line, places[0])
         if not self._run.can_ask:  # an earlier place may be that of a dead worker
             return self._as_waiter(status, line, places[-1])
         task_id = self._run.task_id
         ask = partial(self._run.ask, task_id=task_id)
-        listed = [each.worker for each in parked]
-        with_more = [each.worker for each in line if each.behind and each.worker not in listed]
+        listed = [waiter.worker for waiter in parked]
+        with_more = [
+            waiter.worker for waiter in line if waiter.behind and waiter.worker not in listed
+        ]
         try:
             replies = ask(listed)
             found = _parked(task_id, replies) or _parked(task_id, ask(with_more))
         except CeleryCommandException:  # without the broker, the store still shows the line
             return self._as_waiter(status, line, places[-1], DOUBTS[UNKNOWN])
-        elsewhere = next((each for each in places if each not in parked), None)
+        elsewhere = next((waiter for waiter in places if waiter not in parked), None)
         if waiter := found.get(status.key, elsewhere):
             return self._as_waiter(status, line, waiter)
         doubt = DOUBTS[GONE if parked[-1].worker in replies else SILENT]
@@ -97,7 +101,7 @@ class LineSearch:
             yield from zip(batch, self._locks.lines(batch), strict=True)
 
     def _as_waiter(
-        self, status: SeenLock, line: Sequence[Waiter], waiter: Waiter, doubt: str = ""
+        self, status: LockSnapshot, line: Sequence[Waiter], waiter: Waiter, doubt: str = ""
     ) -> Answer:
         """The answer for a run that waits in line: its position, and who has the lock.
 
@@ -106,11 +110,14 @@ class LineSearch:
         number = 1 + self._ahead(status.key, line, waiter)
         place = place_in_line(status, waiter, number)
         run_states = RunStates.of_all_holders(self._app, [status], self._run.seconds)
-        holders = who_has(status, run_states) or "The lock is free and will go to the next in line"
+        holders = (
+            describe_holders(status, run_states)
+            or "The lock is free and will go to the next in line"
+        )
         first = line[0] if line else waiter
         reason = why_no_seat(self._app, status, first, self._run.task_id, self._run.seconds)
-        is_led_by_holder = not doubt and self._run.is_led_by(status.holders, waiter.worker)
-        circle = in_a_circle(status) if is_led_by_holder else ""
+        is_led_by_holder = not doubt and self._run.has_ancestor_in(status.holders, waiter.worker)
+        circle = describe_deadlock(status) if is_led_by_holder else ""
         text = with_details(
             place, doubt, holders, reason, circle, how_to_unblock(status, run_states)
         )
@@ -121,18 +128,20 @@ class LineSearch:
 
     def _ahead(self, key: str, line: Sequence[Waiter], waiter: Waiter) -> int:
         """How many runs stand before this one in line. The workers count their parked runs."""
-        before = [each for each in line if each.since < waiter.since]
-        asked = {each.worker for each in before if each.behind}
+        before = [other for other in line if other.since < waiter.since]
+        asked = {waiter.worker for waiter in before if waiter.behind}
         number = round(waiter.since * 1_000_000)  # a number in line is the arrival in µs
         replies = self._run.ask(list(asked), key=key, number=number)
         ahead_by_worker: dict[str, int] = {
-            worker: each["ahead"] for worker, each in replies.items() if "ahead" in each
+            worker: reply["ahead"] for worker, reply in replies.items() if "ahead" in reply
         }
         others = [
-            each for each in before if each.state != "parked" or each.worker not in ahead_by_worker
+            waiter
+            for waiter in before
+            if waiter.state != "parked" or waiter.worker not in ahead_by_worker
         ]
         # A run that was delivered again may still have its old place.
-        others = [each for each in others if each.task_id != waiter.task_id]
+        others = [other for other in others if other.task_id != waiter.task_id]
         return len(others) + sum(ahead_by_worker.values())
 
 

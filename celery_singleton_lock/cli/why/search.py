@@ -14,14 +14,14 @@ from celery.exceptions import CeleryCommandException
 from ...errors import Holder, KeyDerivationError
 from ...inspection import Locks
 from ...options.policies import POLICIES
-from ...views import SeenLock, look_at, look_at_all, with_limits
+from ...views import LockSnapshot, all_snapshots, lock_snapshot, with_limits
 from ...worker.backlog.survey import waiting_in_backlogs
 from ...worker.startup_warnings import tasks_that_lock
-from ..common import UNAVAILABLE, end_with_no
+from ..common import UNAVAILABLE, command_error
 from ..layout import lines, remedy, singleton_command, with_details
 from ..liveness import DEAD, SILENT, RunStates, is_alive
 from ..lookup import MOST_NAMED
-from ..obstacles import how_to_unblock, in_a_circle, who_has
+from ..obstacles import describe_deadlock, describe_holders, how_to_unblock
 from ..output import age, as_data, short
 from ..queues import Message, Queues
 from ..workflows import workflows_with_step
@@ -45,7 +45,7 @@ from .wanted import WantedRun
 
 #: Seconds until a second look. During the first, the run may have been on its way from one place to
 #: another, and so in neither.
-LOOK_AGAIN_AFTER = 0.2
+RECHECK_AFTER = 0.2
 #: Characters of an id that are enough to look for it.
 SHORTEST, LENGTH_OF_UUID = 3, 36
 
@@ -59,7 +59,7 @@ class Search:
         #: The run's messages in the broker; ``None`` until that has been read.
         self._messages: list[Message] | None = None
         #: The locks that the last look at the store has found.
-        self._found: list[SeenLock] = []
+        self._found: list[LockSnapshot] = []
 
     def answer(self) -> Answer | None:
         """What became of the run; ``None`` if it is nowhere to be found."""
@@ -68,7 +68,7 @@ class Search:
         if self._has_left_its_queue():
             # It may have done so only after the workers and the store were asked. The broker is not
             # read again, so that all other answers are newer than its answer.
-            time.sleep(LOOK_AGAIN_AFTER)
+            time.sleep(RECHECK_AFTER)
             answer = self._look()
         return self._with_workflows(answer)
 
@@ -81,7 +81,7 @@ class Search:
             return answer
         answer = answer or step_not_found(steps[0][1], self._can_read_queues(), self._run.can_ask)
         run_states = RunStates(self._app, [status for status, _ in steps], self._run.seconds)
-        return as_step(answer, [(status, run_states.said_of(status)) for status, _ in steps])
+        return as_step(answer, [(status, run_states.describe(status)) for status, _ in steps])
 
     def _look(self) -> Answer | None:
         return self.in_store() or self.in_results() or self.at_workers() or self.in_queue()
@@ -104,7 +104,7 @@ class Search:
         matches = self._ids_like(prefix) if is_prefix else []
         if len(matches) > 1:
             listed = ", ".join(matches[:MOST_NAMED])
-            raise end_with_no(f"{prefix} matches {len(matches)} task ids: {listed}")
+            raise command_error(f"{prefix} matches {len(matches)} task ids: {listed}")
         if not matches:
             return None
         self._run.ids = matches
@@ -118,7 +118,7 @@ class Search:
         seen_ids = [*self._run.ids_in_store]
         for command in ("active", "reserved", "scheduled"):
             for requests in self._run.ask_all(command).values():
-                seen_ids += [each.get("request", each)["id"] for each in requests]
+                seen_ids += [request.get("request", request)["id"] for request in requests]
         first, _, last = begin.replace("...", "\u2026").partition("\u2026")  # cut in the middle
 
         def is_like(task_id: Any) -> bool:
@@ -128,7 +128,7 @@ class Search:
         if not matches:
             _, names = self._queues()
             messages = Queues(self._app).find(is_like, [first], names)
-            matches = list(dict.fromkeys(each.task_id for each in messages))
+            matches = list(dict.fromkeys(message.task_id for message in messages))
         return sorted(matches)
 
     def nowhere(self) -> Answer:
@@ -140,20 +140,20 @@ class Search:
         if self._can_read_queues():
             return not_found(is_whole_id)
         queues = Queues(self._app)
-        unread = {each: queues.count(each) for each in names if each not in readers}
+        unread = {name: queues.count(name) for name in names if name not in readers}
         return maybe_queued(unread, waiting_in_backlogs(self._app, names))
 
     # --- in the lock store ---
 
     def in_store(self) -> Answer | None:
         """Look for the run in the lock store: it may hold a lock, or wait in line."""
-        found = self._found = look_at_all(self._locks)
-        self._run.ids_in_store = [holder.task_id for each in found for holder in each.holders]
+        found = self._found = all_snapshots(self._locks)
+        self._run.ids_in_store = [holder.task_id for status in found for holder in status.holders]
         by_state = {
-            holder.state: (each.about(holder), holder)
+            holder.state: (status.about(holder), holder)
             # A first run's retry has an inner lock too, but its workflow says more.
-            for each in sorted(found, key=lambda each: bool(each.workflows))
-            for holder in each.holders
+            for status in sorted(found, key=lambda status: bool(status.workflows))
+            for holder in status.holders
             if self._run.is_meant(holder.task_id)
         }
         # A run that holds a lock or waits for one may also have a reservation, for its retry. The
@@ -161,15 +161,15 @@ class Search:
         if "held" in by_state:
             return self._as_holder(*by_state["held"])
         waiting = self._in_line.answer(found)
-        return waiting or next((self._as_holder(*each) for each in by_state.values()), None)
+        return waiting or next((self._as_holder(*entry) for entry in by_state.values()), None)
 
-    def _as_holder(self, status: SeenLock, who: Holder) -> Answer:
+    def _as_holder(self, status: LockSnapshot, who: Holder) -> Answer:
         """The answer for a run that has a lock: held, handed over, reserved or kept for it."""
         seconds = age(who.since)  # before the workers take their time to answer
         (status,) = with_limits(self._locks, [status])
         run_states = RunStates(self._app, [status], self._run.seconds)
         run_state, flow = run_states.of(status), status.workflow
-        text = has_lock(status, who, seconds, run_states.said_of(status))
+        text = has_lock(status, who, seconds, run_states.describe(status))
         fetched = self._fetched() if who.state in ("reserved", "kept") else None
         if fetched:
             if parked := self._if_parked(fetched):
@@ -178,7 +178,7 @@ class Search:
         elif who.state in ("reserved", "kept") or (run_state in (DEAD, SILENT) and not flow):
             text = with_details(text, self._on_message(status))
         # Only this holder's worker was asked, so nothing is known about the other seats.
-        own_seat = status._replace(seats=[each for each in status.seats if each.holder == who])
+        own_seat = status._replace(seats=[seat for seat in status.seats if seat.holder == who])
         text = with_details(text, how_to_unblock(own_seat, run_states))
         more = {
             "lock": as_data(status),
@@ -187,7 +187,7 @@ class Search:
         }
         return with_outlook(Answer(who.state or "", text, more), status)
 
-    def _on_message(self, status: SeenLock) -> str:
+    def _on_message(self, status: LockSnapshot) -> str:
         """What to add about the run's message: where it is, or that it is lost; else empty."""
         message = self.in_queue()
         is_held = status.holder is not None and status.holder.state == "held"
@@ -232,7 +232,7 @@ class Search:
             return None
         if parked := self._if_parked(message):
             return parked
-        status = None if message.state == "active" else self._lock_needed_by(message.about)
+        status = None if message.state == "active" else self._needed_lock(message.about)
         text, task = lines(message.text), self._app.tasks.get(message.about.get("name"))
         policy = POLICIES.get(str(getattr(task, "on_conflict", None)))
         if message.state == "scheduled" and policy and policy.remark_on_delay:
@@ -242,12 +242,12 @@ class Search:
             check = remedy("To see where its worker stores locks", singleton_command("doctor"))
             text = with_details(text, "It holds no lock in this lock store", check)
         if status and (status.holder or status.pause or status.is_rate_limited):
-            is_led = self._run.is_led_by(status.holders, message.worker)
+            is_led = self._run.has_ancestor_in(status.holders, message.worker)
             text = with_details(
                 text,
                 f"It needs the lock {short(status.key)}",
-                who_has(status),
-                in_a_circle(status) if is_led else "",
+                describe_holders(status),
+                describe_deadlock(status) if is_led else "",
                 how_to_unblock(status),
             )
         return Answer("at worker", text, {**message.more, "lock": status and as_data(status)})
@@ -274,12 +274,14 @@ class Search:
         # the id when the earlier delivery ends.
         answers = self._run.ask_all("scheduled")
         for worker, messages in answers.items():
-            for each in messages:
-                if self._run.is_meant(each["request"]["id"]):
-                    return Fetched(worker, "scheduled", each["request"], each.get("eta") or "")
+            for message in messages:
+                if self._run.is_meant(message["request"]["id"]):
+                    return Fetched(
+                        worker, "scheduled", message["request"], message.get("eta") or ""
+                    )
         return found[0] if found else None
 
-    def _lock_needed_by(self, about: dict[str, Any]) -> SeenLock | None:
+    def _needed_lock(self, about: dict[str, Any]) -> LockSnapshot | None:
         """The status of the lock that a message needs.
 
         ``None`` if the task takes no lock, or if the arguments make no lock key: Celery does not
@@ -292,7 +294,7 @@ class Search:
             key = task.lock(*about["args"], **about["kwargs"]).key
         except (TypeError, KeyDerivationError):
             return None
-        return look_at(self._locks, key)
+        return lock_snapshot(self._locks, key)
 
     # --- in the queues ---
 
@@ -306,9 +308,9 @@ class Search:
             return None
         read_by = readers.get(message.queue, []) if self._run.can_ask else None
         if message.backlog_of:
-            status = look_at(self._locks, message.backlog_of)
+            status = lock_snapshot(self._locks, message.backlog_of)
             answer = in_backlog(
-                message, status, lines(who_has(status), how_to_unblock(status)), read_by
+                message, status, lines(describe_holders(status), how_to_unblock(status)), read_by
             )
             ahead = (message.ahead or 0) + sum(1 + w.behind for w in self._locks.line(status.key))
             return with_outlook(answer, status, None if read_by == [] else ahead)
@@ -318,8 +320,8 @@ class Search:
         """Queue → the workers that consume it; and all queues that are known."""
         readers = defaultdict(list)
         for worker, queues in self._run.ask_all("active_queues").items():
-            for each in queues or ():
-                readers[each["name"]].append(worker)
+            for queue in queues or ():
+                readers[queue["name"]].append(worker)
         return readers, list(dict.fromkeys([*Queues(self._app).names(), *readers]))
 
     def _can_read_queues(self) -> bool:
@@ -328,4 +330,4 @@ class Search:
 
 
 def _task_names(app: Any) -> list[str]:
-    return [each.name for each in tasks_that_lock(app)]
+    return [task.name for task in tasks_that_lock(app)]

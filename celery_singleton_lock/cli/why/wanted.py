@@ -52,21 +52,21 @@ class WantedRun:
         """Send our own remote command to these workers, or to all, and return their answers."""
         return ask_workers(self._app, COMMAND, self.seconds, workers, **question)
 
-    def is_led_by(self, holders: Sequence[Holder], worker: str) -> bool:
+    def has_ancestor_in(self, holders: Sequence[Holder], worker: str) -> bool:
         """Whether a holder has published the waiting run, directly or through other runs.
 
         Follows the chain of parent ids, and asks ``worker``, where the run waits, first.
         """
         workers: list[str] | None = [worker]
         task_id = self.task_id
-        holders = [each for each in holders if each.task_id != task_id]
-        manual = {(each.worker, each.pid) for each in holders if not each.task_id}
+        holders = [holder for holder in holders if holder.task_id != task_id]
+        manual = {(holder.worker, holder.pid) for holder in holders if not holder.task_id}
         while holders and task_id:
             answers = self.ask(workers, task_id=task_id)
-            reply = next((each for each in answers.values() if each.get("parents")), None)
+            reply = next((answer for answer in answers.values() if answer.get("parents")), None)
             if reply is None:
                 return False
-            if any(each.task_id in (*reply["parents"], reply["root"]) for each in holders):
+            if any(holder.task_id in (*reply["parents"], reply["root"]) for holder in holders):
                 return True
             # "bodies" are the pids of the parents that run on the answering worker.
             if any((reply["host"], pid) in manual for pid in reply["bodies"]):

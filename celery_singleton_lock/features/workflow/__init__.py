@@ -29,7 +29,7 @@ from ...app.locks import AppLocks
 from ...body.conflict import ConflictHooks
 from ...body.run import Run
 from ...body.start import RunHooks
-from ...body.store_access import ask
+from ...body.store_access import call_store
 from ...errors import ConfigurationError
 from ...internals import is_of_package
 from ...locking.store_lease import StoreLease
@@ -37,11 +37,11 @@ from ...locking.stores.base import LockRequest, Mark
 from ...locking.stores.workflows import OF_WORKFLOW
 from ...messages.headers import AFTER, GENERATION
 from ...options.lock_options import LockOptions, is_enabled
-from ...options.names import given
+from ...options.names import declared_option
 from ...options.policies import Conflict
 from ...options.registry import Feature
 from ...options.signatures import first_name
-from .header import HEADER, inner_key, sent_in
+from .header import HEADER, inner_key, read_step_header
 from .members import ENDS_EARLY, ENDS_LATE, Member, acting_as, all_members, set_current
 from .publishing import watch_publishes
 from .request import as_first_run, may_publish_later, new_workflow, placeholder
@@ -59,21 +59,25 @@ class WorkflowScope(Feature, RunHooks, ConflictHooks):
 
     def defaults(self, task_class: Any) -> Mapping[str, Any]:
         # The retry of a first run is a step. That of an eager one is not, and needs this.
-        return {"lock_on_retry": "hold"} if given(task_class, "lock_scope") == self.scope else {}
+        return (
+            {"lock_on_retry": "hold"}
+            if declared_option(task_class, "lock_scope") == self.scope
+            else {}
+        )
 
     def for_task(self, task_class: Any, options: LockOptions) -> Feature | None:
         if options.lock_scope != self.scope:
             return None
         if options.lock_args is None and options.signature.parameters:
             first = first_name(options.signature)
-            each = f' With lock_args="{first}", there is one lock per {first}.' * bool(first)
+            advice = f' With lock_args="{first}", there is one lock per {first}.' * bool(first)
             raise ConfigurationError(
                 f"Task {options.task_name} has lock_scope='workflow', so it needs lock_args. For "
                 "example:\n\n"
                 '    lock_scope="workflow", lock_args=(), on_conflict="wait"\n\n'
                 "With lock_args=(), only one workflow runs at a time, whatever its arguments. By "
                 "default, workflows with different arguments, such as two dates, would run at the "
-                f"same time.{each}"
+                f"same time.{advice}"
             )
         return self
 
@@ -103,11 +107,11 @@ class WorkflowScope(Feature, RunHooks, ConflictHooks):
     def has_to_wait(self, run: Run, conflict: Conflict) -> bool:
         """A workflow may schedule its successor, which must not count as its duplicate."""
         after = run.headers.get(AFTER)
-        if not after or run.options.policy.is_for_the_newest:
+        if not after or run.options.policy.latest_wins:
             return False
         if conflict.holder.task_id == after or not run.options.terms.seats:
             return bool(conflict.holder.task_id == after)
-        (seats,) = ask(run, partial(run.locks.store.seats, [run.key]))
+        (seats,) = call_store(run, partial(run.locks.store.seats, [run.key]))
         return any(seat.holder.task_id == after for seat in seats)
 
     def after_acquire(self, run: Run) -> None:
@@ -170,7 +174,7 @@ def _leave(
 
 
 def _is_inner(key: str) -> bool:
-    return any(inner_key(each.workflow) == key for each in all_members())
+    return any(inner_key(member.workflow) == key for member in all_members())
 
 
 class _StepHooks(AppHooks):
@@ -179,26 +183,26 @@ class _StepHooks(AppHooks):
     def __init__(self, app: Any) -> None:
         self._app = app
 
-    def key_here(self, key: str) -> str:
-        flows = (each.workflow for each in all_members())
-        return next((inner_key(each) for each in flows if each.key == key), key)
+    def local_key(self, key: str) -> str:
+        flows = (member.workflow for member in all_members())
+        return next((inner_key(flow) for flow in flows if flow.key == key), key)
 
-    def key_for(self, message: Any, key: str) -> str:
-        sent = sent_in(message.headers, AppLocks.of(self._app).address.key_prefix)
-        return sent.key_for(key) if sent else key
+    def message_lock_key(self, message: Any, key: str) -> str:
+        sent = read_step_header(message.headers, AppLocks.of(self._app).address.key_prefix)
+        return sent.message_lock_key(key) if sent else key
 
     def outer_key(self, key: str) -> str:
-        flows = (each.workflow for each in all_members())
-        return next((each.key for each in flows if inner_key(each) == key), key)
+        flows = (member.workflow for member in all_members())
+        return next((flow.key for flow in flows if inner_key(flow) == key), key)
 
     def on_move(self, message: Any, key: str) -> None:
         locks = AppLocks.of(self._app)
-        if sent := sent_in(message.headers, locks.address.key_prefix):
+        if sent := read_step_header(message.headers, locks.address.key_prefix):
             locks.part(Waits).note(sent, key)
 
     @contextmanager
     def discarding(self, message: Any) -> Iterator[None]:
-        members = _members_of(self._app, message)
+        members = _message_members(self._app, message)
         with acting_as(members):
             yield
         for member in members:
@@ -206,14 +210,14 @@ class _StepHooks(AppHooks):
                 member.end("end")
 
 
-def _members_of(app: Any, message: Any) -> list[Member]:
+def _message_members(app: Any, message: Any) -> list[Member]:
     """The part that a message has in each of its workflows."""
-    sent = sent_in(message.headers, AppLocks.of(app).address.key_prefix)
-    return [Member(app, each, sent.step) for each in sent.workflows] if sent else []
+    sent = read_step_header(message.headers, AppLocks.of(app).address.key_prefix)
+    return [Member(app, flow, sent.step) for flow in sent.workflows] if sent else []
 
 
 def _end_unknown_step(sender: Any, message: Any, **_: Any) -> None:
     """Celery's ``task_unknown``: it drops a message, because this worker does not know its task."""
     if message.headers and HEADER in message.headers and is_enabled(sender.app):
-        for member in _members_of(sender.app, message):
+        for member in _message_members(sender.app, message):
             member.locks.background.run(partial(member.end_or_log, "end"))

@@ -9,12 +9,12 @@ from collections.abc import Callable, Mapping
 from hashlib import blake2b
 from typing import Any, NamedTuple
 
-from ...escaping import logger_of
-from ...locking.keys import is_key_of, name_and_digest, named_lock_key
+from ...escaping import get_logger
+from ...locking.keys import matches_lock_name, name_and_digest, named_lock_key
 from ...locking.stores.workflows import OF_WORKFLOW, Workflow
 from ...options.limits import LONGEST
 
-logger = logger_of(__name__)
+logger = get_logger(__name__)
 
 #: A list: the name of the step, then the fields of each of its workflows, the outermost first.
 #: A caller sets it to ``None`` to leave a call out.
@@ -36,23 +36,23 @@ class Sent(NamedTuple):
     step: str
     workflows: tuple[Workflow, ...]
 
-    def key_for(self, key: str) -> str:
+    def message_lock_key(self, key: str) -> str:
         """The lock that the step takes if it wants ``key``. Its publisher may not know its task."""
-        return next((inner_key(each) for each in self.workflows if each.key == key), key)
+        return next((inner_key(flow) for flow in self.workflows if flow.key == key), key)
 
     def as_header(self) -> list[Any]:
         """The value of the header."""
         return [self.step, *map(list, self.workflows)]
 
 
-def sent_in(headers: Mapping[str, Any] | None, prefix: str) -> Sent | None:
+def read_step_header(headers: Mapping[str, Any] | None, prefix: str) -> Sent | None:
     """The checked header of a step; ``None`` for any other message. ``prefix`` is the app's."""
     header = headers.get(HEADER) if headers else None
     if header is None:
         return None
     if isinstance(header, (list, tuple)) and 1 < len(header) <= 1 + MOST_NESTED:
         step, *lists = header
-        workflows = [found for each in lists if (found := workflow_in(each, prefix))]
+        workflows = [found for values in lists if (found := parse_workflow(values, prefix))]
         if step and _is_text(step) and len(workflows) == len(lists):
             return Sent(step, tuple(workflows))
     logger.warning(
@@ -63,15 +63,15 @@ def sent_in(headers: Mapping[str, Any] | None, prefix: str) -> Sent | None:
     return None
 
 
-def workflow_in(values: Any, prefix: str) -> Workflow | None:
+def parse_workflow(values: Any, prefix: str) -> Workflow | None:
     """The workflow with these fields; ``None`` unless they are all valid. More may follow."""
     if not (isinstance(values, (list, tuple)) and len(values) >= len(_CHECKS)):
         return None
-    if not all(check(each) for check, each in zip(_CHECKS, values, strict=False)):
+    if not all(check(value) for check, value in zip(_CHECKS, values, strict=False)):
         return None
     flow = Workflow._make(values[: len(_CHECKS)])
     lock_name, _ = name_and_digest(flow.key)
-    is_ours = flow.key.startswith(prefix) and is_key_of(flow.key[len(prefix) :], lock_name)
+    is_ours = flow.key.startswith(prefix) and matches_lock_name(flow.key[len(prefix) :], lock_name)
     return flow if is_ours and OF_WORKFLOW in flow.owner_token and flow.ttl > 0 else None
 
 

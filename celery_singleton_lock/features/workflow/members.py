@@ -10,12 +10,12 @@ from functools import partial
 from typing import Any, cast
 
 from ...app.context import is_outside_workflow
-from ...app.events import about, emit
+from ...app.events import emit, log_fields
 from ...app.locks import AppLocks
 from ...body.abort import Abort
 from ...callers.results import Interrupted
 from ...errors import StoreError
-from ...escaping import logger_of
+from ...escaping import get_logger
 from ...locking.polling import Poller
 from ...locking.renewal import LONGEST_INTERVAL, RENEW_AFTER
 from ...locking.stores.base import Mark
@@ -32,7 +32,7 @@ from ...options.lock_options import LockOptions
 from ...signals import lease_lost, lock_released
 from ...worker.forks import without_forks
 
-logger = logger_of(__name__)
+logger = get_logger(__name__)
 
 #: What follows if the store does not learn of a step's start, or of its end.
 ENDS_EARLY = "a workflow's lock may be released before its first task's errbacks or retry have run"
@@ -46,12 +46,12 @@ _current: ContextVar[Sequence[Member]] = ContextVar("members", default=())
 
 def all_members() -> list[Member]:
     """The parts that the calling code has in workflows, the outermost first."""
-    return [each for each in _current.get() if not each.is_over]
+    return [member for member in _current.get() if not member.is_over]
 
 
 def current_members() -> list[Member]:
     """Those of them whose workflows get what it publishes: see ``outside_workflow()``."""
-    return [each for each in all_members() if each.began_outside or not is_outside_workflow()]
+    return [member for member in all_members() if member.began_outside or not is_outside_workflow()]
 
 
 def set_current(members: Sequence[Member]) -> None:
@@ -127,7 +127,7 @@ class Member:
             every = min(every, INTERRUPTED_WITHIN)
         self.locks.part(renewal_thread).add(self, self.workflow.key, every)
 
-    def renew_no_more(self) -> None:
+    def stop_renewing(self) -> None:
         """Stop the renewal, and report nothing."""
         self.locks.part(renewal_thread).remove(self)
 
@@ -140,7 +140,7 @@ class Member:
         """
         with self._mutex:
             self.is_over = True
-        self.renew_no_more()
+        self.stop_renewing()
         report = self._report._replace(event=event, again_for=again_for, mark=mark)
         try:
             return self._send_end(report)
@@ -186,9 +186,9 @@ class Member:
         if self._unsent:
             if time.monotonic() < self._unsent[1]:
                 self._send_end(self._unsent[0])
-            self.renew_no_more()
+            self.stop_renewing()
         elif self._is_gone():  # a signal has kept Celery from calling the hooks that end a run
-            self.renew_no_more()
+            self.stop_renewing()
             if self._is_in_body_process and self._report.step:
                 self.end_or_log("end")
         elif not self.is_over:
@@ -202,7 +202,7 @@ class Member:
                 answer = answer if self.is_over else self.start(self._report.again_for)
         elif answer.state != "lost":
             self._confirmed_at = asked_at
-            self.published[: sum(len(each.published) for each in reports)] = []
+            self.published[: sum(len(report.published) for report in reports)] = []
         if answer.state == "ended":
             self._emit(lock_released)
         elif answer.state == "interrupted" and self.abort:
@@ -233,7 +233,7 @@ class Member:
 
     @property
     def _fields(self) -> dict[str, Any]:
-        return about(self.workflow.task_name, self.workflow.task_id, self.workflow.key)
+        return log_fields(self.workflow.task_name, self.workflow.task_id, self.workflow.key)
 
     def _emit(self, signal: Any) -> None:
         """Send a signal in the name of the workflow's task."""
@@ -259,11 +259,11 @@ def _renew(store: KeepsWorkflows, members: list[Member]) -> None:
     """Renew members whose locks are on one server, in one round trip."""
     asked_at = time.monotonic()
     try:
-        due = [(each, reports) for each in members if (reports := each.renewals())]
+        due = [(member, reports) for member in members if (reports := member.renewals())]
         answers = iter(store.report_steps([report for _, reports in due for report in reports]))
     except StoreError:
-        for each in members:
-            each.note_silence()
+        for other in members:
+            other.note_silence()
         raise
     for member, reports in due:
         first, *_ = (next(answers) for _ in reports)

@@ -11,7 +11,7 @@ from celery import current_task
 from celery.signals import after_task_publish, before_task_publish
 
 from ...errors import SingletonError
-from ...escaping import known_as, logger_of
+from ...escaping import get_logger, task_id_str
 from ...locking.keys import name_and_digest
 from ...locking.stores.workflows import Workflow, step_name
 from ...messages.delivery import new_message_id
@@ -22,7 +22,7 @@ from ...publishing.reservations import seconds_until
 from .header import CHORD_UNLOCK, HEADER, MOST_NESTED, Sent, inner_key
 from .members import Member, current_members
 
-logger = logger_of(__name__)
+logger = get_logger(__name__)
 
 #: Where a member remembers the tasks whose long countdown it has warned of.
 _WARNED = "warned"
@@ -45,11 +45,11 @@ def _mark_as_step(
     members = [] if is_left_out else current_members()
     if not members:
         return
-    app, workflows = members[0].app, [each.workflow for each in members]
+    app, workflows = members[0].app, [member.workflow for member in members]
     task = app.tasks.get(sender)
     for flow in _with_same_lock(task, workflows, body, headers):
-        is_own_retry = call.get("retries") and known_as(call["id"]) == flow.task_id
-        if is_own_retry or not task._singleton_checked.outlives_its_run:
+        is_own_retry = call.get("retries") and task_id_str(call["id"]) == flow.task_id
+        if is_own_retry or not task._singleton_checked.is_workflow:
             headers[PINNED_KEY] = inner_key(flow).removeprefix(members[0].locks.address.key_prefix)
             continue
         workflows.remove(flow)  # this is the next workflow, and no step
@@ -66,7 +66,7 @@ def _mark_as_step(
             MOST_NESTED,
         )
     if workflows:
-        step = step_name(new_message_id(), sender, known_as(call["id"]))
+        step = step_name(new_message_id(), sender, task_id_str(call["id"]))
         headers[HEADER] = Sent(step, tuple(workflows)).as_header()
         # For ``expires``. RabbitMQ would drop the message unseen, so the workflow would wait for it
         # until lock_reservation_ttl. A worker drops it too, and ends the step.
@@ -89,11 +89,11 @@ def _with_same_lock(
     options = getattr(task, "_singleton_checked", None)
     if not isinstance(options, LockOptions):
         return []
-    named = [each for each in workflows if name_and_digest(each.key)[0] == options.lock_name]
+    named = [flow for flow in workflows if name_and_digest(flow.key)[0] == options.lock_name]
     args, kwargs = (body["args"], body["kwargs"]) if isinstance(body, Mapping) else body[:2]
     with suppress(SingletonError):  # its run gets the same error
         if named and (call := task._singleton_call(args, kwargs, headers=headers)):
-            return [each for each in named if each.key.endswith(call.key)]
+            return [flow for flow in named if flow.key.endswith(call.key)]
     return []
 
 
@@ -103,7 +103,7 @@ def _count(sender: str, body: Any, headers: Mapping[str, Any], **_: Any) -> None
     if not (headers and headers.get(HEADER)) or _is_next_poll(sender, call):
         return
     step, *workflows = headers[HEADER]
-    tokens = [Workflow._make(each).owner_token for each in workflows]
+    tokens = [Workflow._make(flow).owner_token for flow in workflows]
     for member in current_members():
         if member.workflow.owner_token in tokens:
             due_in = min(seconds_until(member.app, call.get("eta"), None), LONGEST)

@@ -14,15 +14,15 @@ from billiard.einfo import ExceptionWithTraceback
 from celery.exceptions import Ignore, Reject, Retry
 
 from ...app.locks import AppLocks
-from ...escaping import known_as
+from ...escaping import task_id_str
 from ...locking.stores.base import Claim, Mark
 from ...locking.stores.workflows import OF_WORKFLOW, Workflow, execution_name, step_name
 from ...messages.copies import redelivered_within
-from ...messages.headers import generation_in
+from ...messages.headers import read_generation
 from ...options.lock_options import LockOptions, is_enabled
 from ...worker.dead_child import is_process_gone, when_gone
 from ...worker.request import SingletonRequest
-from .header import CHORD_UNLOCK, HEADER, Sent, inner_key, sent_in
+from .header import CHORD_UNLOCK, HEADER, Sent, inner_key, read_step_header
 from .members import ENDS_EARLY, Member, acting_as
 from .waiting import Waits
 
@@ -41,7 +41,7 @@ def new_workflow(
         ttl=options.lock_ttl,
         patience=options.lock_reservation_ttl,
         min_hold=options.lock_min_hold_from_start,
-        generation=generation_in(headers) if options.policy.interrupts else 0,
+        generation=read_generation(headers) if options.policy.interrupts else 0,
         aborts=options.on_lease_lost == "abort",
     )
 
@@ -82,20 +82,20 @@ class StepRequest(SingletonRequest):
         headers = self.message.headers
         if not (headers and HEADER in headers and is_enabled(self.app)):
             return None
-        return sent_in(headers, AppLocks.of(self.app).address.key_prefix)
+        return read_step_header(headers, AppLocks.of(self.app).address.key_prefix)
 
     def _key_of_message(self) -> str | None:
         key = super()._key_of_message()
         if not (key and self.sent):
             return key
-        key = self.sent.key_for(key)
+        key = self.sent.message_lock_key(key)
         if key in map(inner_key, self.sent.workflows):
             self._is_inner, self.terms = True, self.terms.alone()
         return key
 
     def _new_owner_token(self) -> str:
         options, owner_token = self.lock_options, super()._new_owner_token()
-        is_first_run = options and options.outlives_its_run and not self._is_inner
+        is_first_run = options and options.is_workflow and not self._is_inner
         return as_first_run(owner_token) if is_first_run else owner_token
 
     def _members(self, has_execution: bool) -> list[Member]:
@@ -104,7 +104,7 @@ class StepRequest(SingletonRequest):
             return []
         step, worker = self.sent.step, self.hostname
         execution = execution_name(self._owner_token, worker, step) if has_execution else ""
-        return [Member(self.app, each, step, execution, worker) for each in self.sent.workflows]
+        return [Member(self.app, flow, step, execution, worker) for flow in self.sent.workflows]
 
     # --- it waits, and runs ---
 
@@ -122,13 +122,13 @@ class StepRequest(SingletonRequest):
         if self.sent and self.name != CHORD_UNLOCK and AppLocks.of(self.app).runs_in_children:
             self._renewed = tuple(self._members(has_execution=True))
             for member in self._renewed:
-                member.renew_until(partial(self.has_ended_in, pid), is_in_body_process=False)
+                member.renew_until(partial(self.has_body_ended, pid), is_in_body_process=False)
 
-    def _renew_no_more(self) -> None:
-        super()._renew_no_more()
+    def _stop_renewing(self) -> None:
+        super()._stop_renewing()
         members, self._renewed = self._renewed, ()
         for member in members:
-            member.renew_no_more()
+            member.stop_renewing()
 
     # --- it ends ---
 
@@ -156,10 +156,10 @@ class StepRequest(SingletonRequest):
         with self._ending(is_killed=terminated, may_survive=True):
             super()._announce_revoked(reason, terminated, signum, expired)
 
-    def _note_end(self, comes_again: bool = False, is_refused: bool = False) -> None:
-        super()._note_end(comes_again, is_refused)
+    def _note_end(self, will_return: bool = False, is_refused: bool = False) -> None:
+        super()._note_end(will_return, is_refused)
         # With worker_deduplicate_successful_tasks, Celery ends a copy without calling any hook.
-        if self.sent and self.delivery_info.get("redelivered") and not comes_again:
+        if self.sent and self.delivery_info.get("redelivered") and not will_return:
             is_deduplicated = self.app.conf.worker_deduplicate_successful_tasks
             if is_deduplicated and self.acknowledged and not self._was_ended:
                 with self._ending(is_killed=False):
@@ -178,20 +178,22 @@ class StepRequest(SingletonRequest):
         own = self._join_own_workflow(locks, is_killed) if self.time_start else []
         self._is_ending = self._was_ended = True
         try:
-            with acting_as([*members, *(each for each in own if each.workflow.fencing_token)]):
+            with acting_as(
+                [*members, *(member for member in own if member.workflow.fencing_token)]
+            ):
                 yield
         finally:
             self._is_ending = False
-            comes_again = self._was_requeued or not self.acknowledged
-            locks.background.run(partial(self._end, [*members, *own], comes_again))
+            will_return = self._was_requeued or not self.acknowledged
+            locks.background.run(partial(self._end, [*members, *own], will_return))
             if self.sent and is_dying and not is_dead:
                 end = partial(locks.background.run, self._end_execution)
                 when_gone(self, end, may_survive)
 
-    def _end(self, members: list[Member], comes_again: bool) -> None:
+    def _end(self, members: list[Member], will_return: bool) -> None:
         for member in members:
             again_for = max(member.workflow.patience, redelivered_within(self.app, self.delivery))
-            member.end_or_log("put_off" if comes_again else "end", again_for)
+            member.end_or_log("put_off" if will_return else "end", again_for)
 
     def _end_execution(self) -> None:
         """The child is dead now, so its body cannot overlap with the next workflow."""
@@ -205,7 +207,7 @@ class StepRequest(SingletonRequest):
     def _own_workflow(self, claim: Claim | None, is_killed: bool) -> Workflow | None:
         if not (claim and self.lock_options and OF_WORKFLOW in claim.owner_token):
             return None
-        flow = new_workflow(self.lock_options, claim, known_as(self.id), self.request_dict)
+        flow = new_workflow(self.lock_options, claim, task_id_str(self.id), self.request_dict)
         return flow._replace(min_hold=0.0) if is_killed else flow
 
     def _join_own_workflow(self, locks: AppLocks, is_killed: bool) -> list[Member]:

@@ -11,11 +11,11 @@ from typing import Any, NoReturn
 from billiard.process import current_process
 from celery import states
 
-from ...app.events import about
+from ...app.events import log_fields
 from ...app.locks import AppLocks
 from ...body.abort import Abort
 from ...body.run import Run
-from ...body.store_access import ask
+from ...body.store_access import call_store
 from ...callers.canvas import end_as_skipped, fail_downstream
 from ...callers.result_backend import has_succeeded
 from ...callers.results import (
@@ -26,17 +26,17 @@ from ...callers.results import (
     end_succeeded_copy,
 )
 from ...errors import LeaseLostError, StoreError
-from ...escaping import logger_of
+from ...escaping import get_logger
 from ...locking.stores.base import Place
 from ...locking.stores.workflows import Answer, Workflow, execution_name
 from ...messages import headers as our_headers
 from ...messages.copies import redelivered_within
-from ...messages.delivery import published_in
+from ...messages.delivery import publish_time
 from ...options.lock_options import is_enabled
-from .header import CHORD_UNLOCK, HEADER, Sent, sent_in
+from .header import CHORD_UNLOCK, HEADER, Sent, read_step_header
 from .members import Member, set_current
 
-logger = logger_of(__name__)
+logger = get_logger(__name__)
 
 #: The attribute of Celery's request that has the :class:`_Step`.
 _STEP = "singleton_step"
@@ -75,7 +75,7 @@ class _Step:
         secret = self._run.delivery.owner_token
         execution = "" if self._is_poll else execution_name(secret, worker, sent.step)
         self._members = [
-            Member(task.app, each, sent.step, execution, worker) for each in sent.workflows
+            Member(task.app, flow, sent.step, execution, worker) for flow in sent.workflows
         ]
         #: The members whose start the store may have noted.
         self._asked: list[Member] = []
@@ -88,7 +88,7 @@ class _Step:
         headers = vars(request) if HEADER in vars(request) else request.headers  # protocol 1
         if not (isinstance(headers, Mapping) and HEADER in headers and is_enabled(task.app)):
             return None
-        sent = sent_in(headers, AppLocks.of(task.app).address.key_prefix)
+        sent = read_step_header(headers, AppLocks.of(task.app).address.key_prefix)
         step = cls(task, sent) if sent else None
         setattr(request, _STEP, step)
         return step
@@ -102,14 +102,14 @@ class _Step:
         refusals = {}
         for member in members:
             run.key = member.workflow.key
-            answer = ask(run, partial(self._ask_to_start, member))
+            answer = call_store(run, partial(self._ask_to_start, member))
             if answer.state != "held":
                 refusals[member] = answer.state
         if not getattr(run.task, "_singleton_options", None):
             run.headers.pop(our_headers.HEADER, None)  # a retry has not waited for the store
         if refusals:
             self._refuse(refusals)
-        if any(each.generation or each.aborts for each in self._sent.workflows):
+        if any(flow.generation or flow.aborts for flow in self._sent.workflows):
             self._abort = Abort.for_current_thread(getattr(run.task.run, "__code__", None))
         request = weakref.ref(run.task.request)
         for member in members:
@@ -120,13 +120,15 @@ class _Step:
         is_new = member not in self._asked
         self._asked += [member] * is_new
         try:
-            return member.start(self._again_for(member) if self._run.task.acks_late else 0.0)
+            return member.start(
+                self._redelivery_timeout(member) if self._run.task.acks_late else 0.0
+            )
         except StoreError as error:
             if error.is_unsent and is_new:
                 self._asked.remove(member)
             raise
 
-    def _again_for(self, member: Member) -> float:
+    def _redelivery_timeout(self, member: Member) -> float:
         """Seconds for which the workflow waits if the broker has to deliver this message again."""
         run = self._run
         return max(member.workflow.patience, redelivered_within(run.task.app, run.delivery))
@@ -134,13 +136,13 @@ class _Step:
     def _refuse(self, refusals: Mapping[Member, str]) -> NoReturn:
         """End the run without its body. Its errbacks are no steps of these workflows."""
         run, task = self._run, self._run.task
-        self._members = [each for each in self._members if each not in refusals]
+        self._members = [member for member in self._members if member not in refusals]
         set_current(self._members)
         if key := run.delivery.key:  # its own lock may have been handed to it, or be kept for it
             run.locks.decline(key, run.delivery.owner_token)
             place = Place(run.waiting.place) if run.waiting.place else None
             run.locks.cancel(key, run.id, task.lock_min_hold_from_start, place)
-        if has_succeeded(task, run.id, published_in(self._sent.step.partition("\t")[0])):
+        if has_succeeded(task, run.id, publish_time(self._sent.step.partition("\t")[0])):
             end_succeeded_copy(task)
         member, state = next(iter(refusals.items()))
         flow = member.workflow
@@ -158,7 +160,7 @@ class _Step:
         run = self._run
         line = "Task %s[%s] was revoked: a newer call has interrupted its workflow %s[%s]"
         log_args = run.task.name, run.id, flow.task_name, flow.task_id
-        logger.info(line, *log_args, extra=about(run.task.name, run.id, flow.key))
+        logger.info(line, *log_args, extra=log_fields(run.task.name, run.id, flow.key))
         error = DuplicateTaskError(line % log_args)
         return end_as_skipped(run.task, ending, error, run.is_ignored)
 
@@ -171,7 +173,7 @@ class _Step:
             self._abort.disarm()
         try:
             if isinstance(retval, Interrupted) and retval.error is None and self._abort:
-                flow = next(each for each in self._sent.workflows if each.generation)
+                flow = next(flow for flow in self._sent.workflows if flow.generation)
                 self._interrupted(flow, retval)
         finally:
             set_current(())
@@ -182,12 +184,12 @@ class _Step:
         if isinstance(retval, Requeued):
             if member in self._asked:
                 member.end_or_log("put_off", member.workflow.patience)
-        elif state == states.REJECTED or (state is None and not self._is_last_word()):
-            member.end_or_log("put_off", self._again_for(member))
+        elif state == states.REJECTED or (state is None and not self._is_unreported_failure()):
+            member.end_or_log("put_off", self._redelivery_timeout(member))
         elif not (self._is_poll and state == states.RETRY):
             member.end_or_log("end")
 
-    def _is_last_word(self) -> bool:
+    def _is_unreported_failure(self) -> bool:
         """Whether the error that leaves Celery's tracer now ends the step, and nobody learns of it.
 
         That is so in a thread if Celery cannot store a failure, or if an errback raises.

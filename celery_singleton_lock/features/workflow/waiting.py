@@ -18,19 +18,19 @@ from typing import Any, TypeVar, cast
 
 from ...app.locks import AppLocks
 from ...errors import StoreError
-from ...locking.keys import beside
+from ...locking.keys import sibling_key
 from ...locking.polling import Poller
 from ...locking.stores.operations import Operation, Record, RunsOperations
 from ...locking.stores.workflows import KeepsWorkflows, Report, Workflow
-from ...messages.delivery import published_in
+from ...messages.delivery import publish_time
 from ...worker.backlog.broker import fetched_from
 from ...worker.received import all_received
-from .header import Sent, workflow_in
+from .header import Sent, parse_workflow
 
 #: A waiting workflow is reported after this part of its ``lock_reservation_ttl``.
 REPORTED_AFTER = 1 / 4
 #: Seconds between two looks at the waiting steps, at most.
-LOOK_EVERY = 5.0
+POLL_INTERVAL = 5.0
 #: How many workflows are listed, read or reported in one round trip.
 AT_ONCE = 200
 
@@ -61,13 +61,13 @@ class Waits:
         self._lives = max(self._lives, patience)
         if patience * REPORTED_AFTER < self._every:
             self._every = patience * REPORTED_AFTER
-            self._thread.add(None, "", min(self._every / 2, LOOK_EVERY))
+            self._thread.add(None, "", min(self._every / 2, POLL_INTERVAL))
 
     def note(self, sent: Sent, backlog_key: str = "") -> None:
         """A step has come to this worker, or leaves it to wait for the lock ``backlog_key``."""
         self._passing.update(_overdue(sent))
         if backlog_key:
-            self._moved.update((backlog_key, each) for each in sent.workflows)
+            self._moved.update((backlog_key, flow) for flow in sent.workflows)
             if not self._will_list:
                 self._will_list = True
                 self._locks.background.run(self._list_at_once)
@@ -81,7 +81,7 @@ class Waits:
     def look(self) -> None:
         """Report the workflows that are due."""
         now, fronts = time.monotonic(), dict[str, int]()
-        self._not_before = {each: at for each, at in self._not_before.items() if at > now}
+        self._not_before = {item: at for item, at in self._not_before.items() if at > now}
         due = _drained(self._passing)
         held: dict[str, set[Workflow]] = defaultdict(set)
         for request in all_received():
@@ -111,26 +111,26 @@ class Waits:
             raise
 
     def _report(self, workflows: Iterable[Workflow]) -> None:
-        due = [each for each in set(workflows) if each not in self._not_before]
+        due = [flow for flow in set(workflows) if flow not in self._not_before]
         store, now = cast(KeepsWorkflows, self._locks.store), time.monotonic()
         for first in range(0, len(due), AT_ONCE):
             some = due[first : first + AT_ONCE]
-            store.report_steps([Report(each, "wait") for each in some])
-            self._not_before.update({each: now + each.patience * REPORTED_AFTER for each in some})
+            store.report_steps([Report(item, "wait") for item in some])
+            self._not_before.update({item: now + item.patience * REPORTED_AFTER for item in some})
 
     def _list(self, key: str, workflows: list[Workflow]) -> None:
         """Enter workflows in the list of a lock."""
         for first in range(0, len(workflows), AT_ONCE):
             some = workflows[first : first + AT_ONCE]
-            listed = json.dumps([json.dumps(each) for each in some])
-            self._run(key, max(each.patience for each in some), listed)
+            listed = json.dumps([json.dumps(item) for item in some])
+            self._run(key, max(item.patience for item in some), listed)
 
     def _report_listed(self, key: str, front: int) -> None:
         """Report the workflows in the list of a lock, unless another worker has just done so."""
         prefix, first = self._locks.address.key_prefix, -1
         while True:
             removed, *page = self._run(key, self._lives, front=front, first=first)
-            self._report(filter(None, (workflow_in(json.loads(each), prefix) for each in page)))
+            self._report(filter(None, (parse_workflow(json.loads(item), prefix) for item in page)))
             if removed + len(page) < AT_ONCE:
                 return
             first = max(0, first) + len(page)
@@ -140,7 +140,7 @@ class Waits:
     ) -> Any:
         return cast(RunsOperations, self._locks.store).run_operation(
             WAITING,
-            beside(key, "waiting"),
+            sibling_key(key, "waiting"),
             listed=listed,
             front_us=str(front),
             first=first,
@@ -152,8 +152,8 @@ class Waits:
 
 def _overdue(sent: Sent) -> list[Workflow]:
     """The workflows of a step that was published so long ago that they have to be reported."""
-    age = time.time() - published_in(sent.step.partition("\t")[0])
-    return [each for each in sent.workflows if age > each.patience * REPORTED_AFTER]
+    age = time.time() - publish_time(sent.step.partition("\t")[0])
+    return [flow for flow in sent.workflows if age > flow.patience * REPORTED_AFTER]
 
 
 def _drained(items: set[Item]) -> list[Item]:
@@ -212,8 +212,8 @@ def _in_memory(record: Record, now_ms: int, listed: str, first: int, **args: Any
         workflows.update(dict.fromkeys(json.loads(listed), now_ms * 1000))
         return [0]
     page = sorted(workflows, key=workflows.__getitem__)[max(0, first) :][: args["count"]]
-    passed = [workflows.pop(each) for each in page if workflows[each] < int(args["front_us"])]
-    return [len(passed), *(each for each in page if each in workflows)]
+    passed = [workflows.pop(item) for item in page if workflows[item] < int(args["front_us"])]
+    return [len(passed), *(item for item in page if item in workflows)]
 
 
 WAITING = Operation(_LUA, _in_memory)

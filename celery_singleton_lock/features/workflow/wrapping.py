@@ -19,7 +19,7 @@ from ...app.locks import AppLocks
 from ...errors import LeaseLostError
 from ...options.lock_options import is_enabled
 from ...worker.request import combined_request
-from ...worker.waiting.parking import parking_of
+from ...worker.waiting.parking import get_parking
 from .header import HEADER
 from .request import StepRequest
 from .steps import start_step
@@ -101,7 +101,7 @@ def _receiving_steps(task_class: Any, start_strategy: Callable[..., Any]) -> Cal
         if not hasattr(task_class, "_singleton_options"):
             return _by_header(task, consumer, make)
         task_class.Request = _with_steps(combined_request(task_class))
-        if (options := task._singleton_options) and options.outlives_its_run:
+        if (options := task._singleton_options) and options.is_workflow:
             AppLocks.of(app).part(Waits).start(options.lock_reservation_ttl)
             if _wrap_all(app):  # tests add tasks to a worker that runs already
                 consumer.update_strategies()
@@ -123,7 +123,7 @@ def _by_header(task: Any, consumer: Any, make: Callable[[], Any]) -> Callable[..
     def receive(message: Any, *args: Any, **kwargs: Any) -> Any:
         if not message.headers or message.headers.get(HEADER) is None:
             return for_others(message, *args, **kwargs)
-        if parking := parking_of(consumer):
+        if parking := get_parking(consumer):
             parking.broker.on_message(message)
         return for_steps(message, *args, **kwargs)
 

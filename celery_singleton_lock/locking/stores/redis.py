@@ -12,7 +12,7 @@ from typing import Any
 from redis.exceptions import NoPermissionError, RedisError
 
 from ...errors import ConfigurationError, Holder, StoreError
-from ..keys import beside, wake_key, wakeups_key
+from ..keys import sibling_key, wake_key, wakeups_key
 from . import redis_listing
 from .base import (
     DUE_FOR,
@@ -41,8 +41,8 @@ from .limits import ChangesLimits, Kind, Limits, Override, kind_of
 from .operations import Operation, RunsOperations
 from .redis_warnings import eviction_warnings, failover_warnings
 from .refusals import Refusals
-from .replies import acquisition_in, doze_in, reservation_in
-from .scripts import load_script, script_of
+from .replies import parse_acquisition, parse_doze, parse_reservation
+from .scripts import build_script, load_script
 from .scripts.constants import FIRST_DOZE
 from .terms import rates_text, seats_in
 from .workflows import Answer, KeepsWorkflows, Report, WorkflowStatus
@@ -108,9 +108,9 @@ class RedisStore(RunsOperations, ChangesLimits, KeepsWorkflows):
             raise ValueError(str(error)) from None
 
     def acquire(self, request: LockRequest) -> Acquisition:
-        call = self._client.script_call(ACQUIRE, request.key, _values_of(request))
+        call = self._client.script_call(ACQUIRE, request.key, _acquire_values(request))
         answer, _ = self._client.ask(self._connections.run, call)
-        return acquisition_in(answer, request)
+        return parse_acquisition(answer, request)
 
     def await_turn(self, key: str, owner_token: str, seconds: float) -> None:
         """Block in BLPOP until the lock is handed to this owner, for ``seconds`` at most."""
@@ -126,7 +126,7 @@ class RedisStore(RunsOperations, ChangesLimits, KeepsWorkflows):
             elif answer := self._client.run(
                 DOZE, key, own_token=owner_token, place_ms=_ms(PLACE_LIVES)
             ):
-                doze = doze_in(answer)
+                doze = parse_doze(answer)
             else:
                 break
             try:
@@ -160,19 +160,21 @@ class RedisStore(RunsOperations, ChangesLimits, KeepsWorkflows):
         One pipelined round trip to each server. park.lua answers with the lock key if the lock is
         paused and the process has reported runs for it, else with 1.
         """
-        answers = self._client.run_many([self._report(each) for each in parked])
+        answers = self._client.run_many([self._report(report) for report in parked])
         return {answer for answer in answers if isinstance(answer, str)}
 
     def park_and_doze(self, parked: Sequence[Parked]) -> Mapping[str, Doze]:
         """One pipelined round trip to each server. Without a doze, it answers as for ``park``."""
-        answers = self._client.run_many([self._report(each, may_doze="1") for each in parked])
-        paused = {each: Doze(is_paused=True) for each in answers if isinstance(each, str)}
-        return paused | {each[0]: doze_in(each) for each in answers if isinstance(each, list)}
+        answers = self._client.run_many([self._report(report, may_doze="1") for report in parked])
+        paused = {answer: Doze(is_paused=True) for answer in answers if isinstance(answer, str)}
+        return paused | {
+            answer[0]: parse_doze(answer) for answer in answers if isinstance(answer, list)
+        }
 
     def _report(self, parked: Parked, **more: Value) -> ScriptCall:
         """The call of park.lua that puts one process's waiting runs in a lock's line."""
         # Numbers as strings: cjson would round them.
-        runs = [{**each._asdict(), "number": str(each.number)} for each in parked.runs]
+        runs = [{**run._asdict(), "number": str(run.number)} for run in parked.runs]
         named: dict[str, Value] = {
             "wakeups": self.box_of(parked.mailbox, parked.key),
             "process": parked.mailbox,
@@ -263,17 +265,20 @@ class RedisStore(RunsOperations, ChangesLimits, KeepsWorkflows):
         return bool(is_ours or is_asked_twice)
 
     def run_operation(self, operation: Operation, key: str, **args: Value) -> Any:
-        script = script_of(operation.lua)
+        script = build_script(operation.lua)
         return self._client.run(script, key, **{script.keys[0]: key}, **args)
 
     def run_operations(self, operation: Operation, keys: Sequence[str], **args: Value) -> list[Any]:
-        script, client = script_of(operation.lua), self._client
+        script, client = build_script(operation.lua), self._client
         calls = [client.script_call(script, key, {script.keys[0]: key, **args}) for key in keys]
         return client.run_many(calls)
 
     def report_steps(self, reports: Sequence[Report]) -> list[Answer]:
         client = self._client
-        calls = [client.script_call(STEP, each.workflow.key, _of_report(each)) for each in reports]
+        calls = [
+            client.script_call(STEP, report.workflow.key, _report_values(report))
+            for report in reports
+        ]
         if len(calls) == 1 and reports[0].event == "leave":
             (state, *numbers), is_asked_twice = client.ask(self._connections.run, calls[0])
             is_released = is_asked_twice and state == "lost"  # as in release()
@@ -283,7 +288,7 @@ class RedisStore(RunsOperations, ChangesLimits, KeepsWorkflows):
 
     def stop_steps(self, key: str, task_name: str, generation: int, ttl: float) -> bool:
         named = {"task_name": task_name, "generation": str(generation), "ttl_ms": _ms(ttl)}
-        return bool(self._client.run(STOP_STEPS, key, newest=beside(key, "newest"), **named))
+        return bool(self._client.run(STOP_STEPS, key, newest=sibling_key(key, "newest"), **named))
 
     def workflows(
         self, keys: Sequence[str], first: int = 0, count: int = 5
@@ -315,7 +320,7 @@ class RedisStore(RunsOperations, ChangesLimits, KeepsWorkflows):
             own_call=call,
             keep_ms=_ms(seconds),
         )
-        return reservation_in(answer)
+        return parse_reservation(answer)
 
     def cancel(
         self, key: str, task_id: str, at_least_for: float = 0.0, place: Place | None = None
@@ -473,7 +478,7 @@ class RedisStore(RunsOperations, ChangesLimits, KeepsWorkflows):
         return str(self._endpoint)
 
 
-def _values_of(request: LockRequest) -> dict[str, Value]:
+def _acquire_values(request: LockRequest) -> dict[str, Value]:
     """The values of acquire.lua for a request, by name."""
     key, owner_token, ttl, claimant, place, reserved, generation, mark = request
     task_id, worker, pid, call = claimant
@@ -499,13 +504,13 @@ def _values_of(request: LockRequest) -> dict[str, Value]:
         named["reserved"], named["keep_ms"] = reserved.key, _ms(reserved.seconds)
     if generation:
         named["update_of"], named["asked_generation"] = generation.task_name, str(generation.number)
-        named["newest"], named["newest_ms"] = beside(key, "newest"), _ms(NEWEST_LIVES)
+        named["newest"], named["newest_ms"] = sibling_key(key, "newest"), _ms(NEWEST_LIVES)
         if generation.may_expire:
             named["may_expire"] = "1"
     return named
 
 
-def _of_report(report: Report) -> dict[str, Value]:
+def _report_values(report: Report) -> dict[str, Value]:
     """The values of step.lua for a report, by name."""
     flow = report.workflow
     named: dict[str, Value] = {

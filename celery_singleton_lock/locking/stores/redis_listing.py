@@ -10,7 +10,7 @@ from ..keys import lock_told_by
 from .base import LockStatus, Seat, Waiter
 from .client.script_client import ScriptClient
 from .limits import Limits
-from .replies import limits_in, shown_holder_in, status_in, waiters_in, workflow_in
+from .replies import parse_limits, parse_shown_holder, parse_status, parse_waiters, parse_workflow
 from .scripts import load_script
 from .scripts.constants import SWEPT
 from .workflows import WorkflowStatus
@@ -28,14 +28,14 @@ SHOW_STEPS = load_script("show_steps")
 
 def status(client: ScriptClient, key: str) -> LockStatus:
     """One lock, in one round trip."""
-    return status_in(key, client.run(STATUS, key, most=SWEPT))
+    return parse_status(key, client.run(STATUS, key, most=SWEPT))
 
 
 def seats(client: ScriptClient, keys: Sequence[str]) -> list[list[Seat]]:
     """All holders of each of these locks. One round trip for ``ASKED_AT_ONCE`` locks."""
     answers = dict(client.run_each(HOLDERS, keys))
     return [
-        [Seat(shown_holder_in(shown), int(limit)) for *shown, limit in answers.get(key, ())]
+        [Seat(parse_shown_holder(shown), int(limit)) for *shown, limit in answers.get(key, ())]
         for key in keys
     ]
 
@@ -43,7 +43,7 @@ def seats(client: ScriptClient, keys: Sequence[str]) -> list[list[Seat]]:
 def limits(client: ScriptClient, keys: Sequence[str]) -> list[Limits]:
     """The rates and overrides of these locks. One round trip for ``ASKED_AT_ONCE`` locks."""
     answers = dict(client.run_each(LIMITS, keys))
-    return [limits_in(answers.get(key, "{}")) for key in keys]
+    return [parse_limits(answers.get(key, "{}")) for key in keys]
 
 
 def workflows(
@@ -52,7 +52,7 @@ def workflows(
     """The workflows that have these locks. One round trip for ``ASKED_AT_ONCE`` locks."""
     last = first + max(1, count) - 1  # to Redis, -1 is the end
     answers = dict(client.run_each(SHOW_STEPS, keys, first=first, last=last))
-    return [[workflow_in(each, count) for each in answers.get(key, ())] for key in keys]
+    return [[parse_workflow(reply, count) for reply in answers.get(key, ())] for key in keys]
 
 
 def statuses(client: ScriptClient, prefix: str) -> Iterator[LockStatus]:
@@ -67,7 +67,7 @@ def statuses(client: ScriptClient, prefix: str) -> Iterator[LockStatus]:
         new = [key for key in lock_keys if key and key not in seen]
         seen.update(new)
         for key, answer in client.run_each(STATUS, new, most=SWEPT):
-            found = status_in(key, answer)
+            found = parse_status(key, answer)
             if found.holder or found.waiting or found.pause or answer[-1]:
                 yield found
 
@@ -98,10 +98,10 @@ def lines(client: ScriptClient, keys: Sequence[str]) -> list[list[Waiter]]:
             left, first = [], first + SWEPT
             for key, (count, *places) in answers:
                 for number, packed in zip(places[::2], places[1::2], strict=True):
-                    found[key] += waiters_in(float(number), json.loads(packed), bool(which))
+                    found[key] += parse_waiters(float(number), json.loads(packed), bool(which))
                 if count == SWEPT:  # a full page, so there may be more
                     left.append(key)
-    return [sorted(found[key], key=lambda each: each.since) for key in keys]
+    return [sorted(found[key], key=lambda waiter: waiter.since) for key in keys]
 
 
 def as_pattern(text: str) -> str:

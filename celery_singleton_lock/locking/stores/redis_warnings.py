@@ -40,8 +40,10 @@ def failover_warnings(endpoint: Endpoint) -> list[str]:
         priorities = endpoint.sentinels.priorities()
     except (RedisError, OSError):
         return []  # no Sentinel answers, so nothing can be said
-    first = min((each for each in priorities if each), default=0)  # 0: never becomes primary
-    less_preferred = sum(each != first for each in priorities)
+    first = min(
+        (priority for priority in priorities if priority), default=0
+    )  # 0: never becomes primary
+    less_preferred = sum(priority != first for priority in priorities)
     if less_preferred < endpoint.confirmed_by:
         return []  # each lock was confirmed by at least one of the replicas that go first
     return [

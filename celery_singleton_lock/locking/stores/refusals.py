@@ -14,10 +14,10 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 from ...errors import StoreError
-from ...escaping import logger_of
+from ...escaping import get_logger
 from ...mutexes import new_mutex
 
-logger = logger_of(__name__)
+logger = get_logger(__name__)
 
 #: Seconds that tell a lasting state from a passing one. That is three reports of parked runs.
 LASTING = 5.0
@@ -84,7 +84,7 @@ class Refusals:
 
     def log(self, error: Exception, *subjects: Hashable) -> None:
         """Log a ``StoreError``, or an error of the broker's client. A repeated one is at DEBUG."""
-        text = _text_of(error)
+        text = _error_text(error)
         if not self._is_new(error, *subjects):
             logger.debug("%s; %s", text, self._meanwhile)
         elif is_refusal(error):
@@ -96,7 +96,7 @@ class Refusals:
     def _is_new(self, error: Exception, *subjects: Hashable) -> bool:
         """Note a failure, and return whether it is time to warn of it."""
         now, is_refused = self._clock(), is_refusal(error)
-        cause = cause_of(error)
+        cause = error_cause(error)
         with self._mutex:
             trouble = self._troubles.setdefault(cause, _Trouble(now))
             pause = now - trouble.last_at
@@ -122,9 +122,9 @@ class Refusals:
                 trouble.failing.difference_update(subjects)
 
 
-def cause_of(error: Exception) -> str:
+def error_cause(error: Exception) -> str:
     """A text that is the same for errors with the same remedy. It is empty for any outage."""
-    return _DETAILS.sub("", _text_of(error)) if is_refusal(error) else ""
+    return _DETAILS.sub("", _error_text(error)) if is_refusal(error) else ""
 
 
 def is_refusal(error: Exception) -> bool:
@@ -142,7 +142,7 @@ def is_denied_by_amqp(error: Exception) -> bool:
     return getattr(error, "reply_code", None) == ACCESS_REFUSED
 
 
-def _text_of(error: Exception) -> str:
+def _error_text(error: Exception) -> str:
     if isinstance(error, StoreError):
         return str(error)
     reason = _ARGUMENTS.sub("", str(error)).rstrip(".") or type(error).__name__

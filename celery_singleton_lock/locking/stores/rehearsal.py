@@ -13,7 +13,7 @@ from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 
 from ...errors import StoreError
-from ..keys import beside, bucket_and_line, bucket_keys, lock_key, message_key, probe_key
+from ..keys import bucket_and_line, bucket_keys, lock_key, message_key, probe_key, sibling_key
 from .base import Claimant, LockRequest, LockStore, Parked, ParkedRun
 from .operations import Operation, RunsOperations
 
@@ -69,31 +69,33 @@ def rehearse(store: LockStore, prefix: str, locks: Iterable[tuple[str, Collectio
     """
     buckets, key = bucket_keys(prefix), probe_key(prefix)
     ours = store if isinstance(store, RunsOperations) else None
-    wanted = sorted({each for name, kinds in locks for each in _keys_of(prefix, name, kinds)})
+    wanted = sorted(
+        {sample for name, kinds in locks for sample in _sample_keys(prefix, name, kinds)}
+    )
     line = bucket_and_line(key)[1]
     try:
         store.agree(buckets)
         if ours:
             # On each server of a cluster, because each has permissions of its own.
-            for bucket in {ours.server_of(each): each for each in buckets}.values():
+            for bucket in {ours.server_of(bucket): bucket for bucket in buckets}.values():
                 ours.run_operation(EACH_COMMAND, bucket + key.partition("}:")[2])
             ours.run_operations(ONE_KEY, wanted)
         ahead = store.check(key)
         _park_one_run(store, key)
     except StoreError as error:
         if ours and error.is_refused and re.search(r"\bkeys?\b", str(error)):
-            counters = (bucket_and_line(each)[0] for each in buckets)
+            counters = (bucket_and_line(bucket)[0] for bucket in buckets)
             _name_refused_key(ours, (*counters, key, line, ours.box_of("check", key), *wanted))
         raise
     return ahead
 
 
-def _keys_of(prefix: str, lock_name: str, kinds: Collection[str]) -> Iterator[str]:
+def _sample_keys(prefix: str, lock_name: str, kinds: Collection[str]) -> Iterator[str]:
     """One key of each kind that a lock of this name can have."""
     key = lock_key(prefix, lock_name, ())
     line = bucket_and_line(key)[1]
     yield from (key, line, f"{line}:queue", message_key(key, "done", "0"))
-    yield from (beside(key, kind) for kind in kinds)
+    yield from (sibling_key(key, kind) for kind in kinds)
 
 
 def _name_refused_key(store: RunsOperations, keys: Iterable[str]) -> None:

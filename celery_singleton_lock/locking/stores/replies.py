@@ -25,10 +25,10 @@ from .terms import Rate, rates_in
 from .workflows import WorkflowStatus, step_in
 
 
-def acquisition_in(answer: str, request: LockRequest) -> Acquisition:
+def parse_acquisition(answer: str, request: LockRequest) -> Acquisition:
     """Parse the answer of acquire.lua, whose header lists its fields."""
     if answer[0] == "{":
-        return _refusal_in(json.loads(answer), request.place)
+        return _parse_refusal(json.loads(answer), request.place)
     since_us, fencing_token, epoch, generation = answer.split(" ")
     task_id, worker, pid, _ = request.claimant
     holder = Holder(task_id, worker, pid, int(since_us) / 1_000_000, int(fencing_token))
@@ -36,7 +36,7 @@ def acquisition_in(answer: str, request: LockRequest) -> Acquisition:
     return acquired if generation == "0" else acquired._replace(generation=int(generation))
 
 
-def _refusal_in(refusal: Mapping[str, Any], place: Place | None) -> Acquisition:
+def _parse_refusal(refusal: Mapping[str, Any], place: Place | None) -> Acquisition:
     if "is_done" in refusal:
         return Acquisition(False, NO_HOLDER, is_done=True)
     if place and "number" in refusal:
@@ -72,7 +72,7 @@ def _refusal_in(refusal: Mapping[str, Any], place: Place | None) -> Acquisition:
     )
 
 
-def reservation_in(answer: str) -> Reservation:
+def parse_reservation(answer: str) -> Reservation:
     """Parse the answer of reserve.lua."""
     *numbers, id_length, worker_length, texts = answer.encode().split(b" ", 10)
     is_reserved, pid, since_us, fencing_token, is_running, is_same_call, is_over, kept_us = numbers
@@ -92,31 +92,31 @@ def reservation_in(answer: str) -> Reservation:
     )
 
 
-def shown_holder_in(shown: Sequence[Any]) -> Holder:
+def parse_shown_holder(shown: Sequence[Any]) -> Holder:
     """Parse what shown.lua returns: a holder with its state and ttl."""
     state, *fields, ttl_ms = shown
     return replace(_holder(*fields), state=state, ttl_left=ttl_ms / 1000)
 
 
-def doze_in(answer: Sequence[Any]) -> Doze:
+def parse_doze(answer: Sequence[Any]) -> Doze:
     """Parse what doze() in dozing.lua returns."""
     _, doze_ms, is_paused, *shown = answer
-    holder = shown_holder_in(shown) if shown[0] != "free" else None
+    holder = parse_shown_holder(shown) if shown[0] != "free" else None
     return Doze(doze_ms / 1000, bool(is_paused), holder)
 
 
-def status_in(key: str, answer: Sequence[Any]) -> LockStatus:
+def parse_status(key: str, answer: Sequence[Any]) -> LockStatus:
     """Parse the answer of status.lua."""
     *shown, waiting, pause, _ = answer
-    holder = shown_holder_in(shown) if shown[0] != "free" else None
+    holder = parse_shown_holder(shown) if shown[0] != "free" else None
     return LockStatus(key, holder, waiting, _pause(**json.loads(pause)) if pause else None)
 
 
-def limits_in(answer: str) -> Limits:
+def parse_limits(answer: str) -> Limits:
     """Parse the answer of limits.lua."""
     found = json.loads(answer)
     rates = found.get("rates") or ()  # cjson writes an empty list as {}
-    uses = (RateUse(_rate(each["text"]), each["used"], each["wait_ms"] / 1000) for each in rates)
+    uses = (RateUse(_rate(rate["text"]), rate["used"], rate["wait_ms"] / 1000) for rate in rates)
     limit, rate = found.get("limit"), found.get("rate")
     return Limits(
         tuple(uses),
@@ -125,7 +125,7 @@ def limits_in(answer: str) -> Limits:
     )
 
 
-def workflow_in(answer: Sequence[Any], count: int) -> WorkflowStatus:
+def parse_workflow(answer: Sequence[Any], count: int) -> WorkflowStatus:
     """Parse one workflow in the answer of show_steps.lua, with ``count`` steps of each kind."""
     fencing_token, is_first_run_on, stopped, idle_ms, running, queued, *names = answer
     return WorkflowStatus(
@@ -135,7 +135,7 @@ def workflow_in(answer: Sequence[Any], count: int) -> WorkflowStatus:
         None if idle_ms < 0 else idle_ms / 1000,
         running,
         queued,
-        *(tuple(map(step_in, each[:count])) for each in names),
+        *(tuple(map(step_in, name[:count])) for name in names),
     )
 
 
@@ -164,7 +164,7 @@ def _pause(worker: str, pid: str, since_us: str, left_ms: int, **_: Any) -> Hold
     return replace(_holder("", worker, pid, since_us, 0), state="paused", ttl_left=left_ms / 1000)
 
 
-def waiters_in(number: float, place: Mapping[str, Any], is_queued: bool) -> list[Waiter]:
+def parse_waiters(number: float, place: Mapping[str, Any], is_queued: bool) -> list[Waiter]:
     """The runs that wait at one place in line. ``number`` is when the first one came, in µs.
 
     A place with ``runs`` belongs to a worker that has parked runs, and lists only the first of

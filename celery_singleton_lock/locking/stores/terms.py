@@ -80,7 +80,7 @@ def seats_in(owner_token: str) -> int:
 
 def rates_text(rates: tuple[Rate, ...]) -> str:
     """Rates as the scripts read them: starts and ms, as in ``10/1000/1000/3600000``."""
-    return "/".join(f"{each.starts}/{round(each.period * 1000)}" for each in rates)
+    return "/".join(f"{rate.starts}/{round(rate.period * 1000)}" for rate in rates)
 
 
 @lru_cache(maxsize=256)

@@ -38,7 +38,7 @@ class Room:
     def enter(self, owners, **more):
         """Have each of these runs ask, and return the letters of those that got the lock."""
         answers = [self.ask(owner, **more) for owner in owners.split()]
-        return "".join(each.holder.task_id for each in answers if each.is_acquired)
+        return "".join(answer.holder.task_id for answer in answers if answer.is_acquired)
 
     def wait(self, owners):
         """Have these runs wait in line, awake."""
@@ -50,7 +50,7 @@ class Room:
 
     def park(self, owners):
         """Report that a process has parked these runs."""
-        runs = [ParkedRun(ord(each[-1]), each, each[-1]) for each in owners.split()]
+        runs = [ParkedRun(ord(owner[-1]), owner, owner[-1]) for owner in owners.split()]
         self.store.park([Parked(KEY, "one", "celery@here", 7, runs)])
 
     def called(self):
@@ -61,7 +61,7 @@ class Room:
     def who(self, state="held"):
         """The letters of the runs whose seats have this state."""
         holders = [seat.holder for seat in self.store.seats([KEY])[0]]
-        return "".join(sorted(each.task_id for each in holders if each.state == state))
+        return "".join(sorted(holder.task_id for holder in holders if holder.state == state))
 
 
 @pytest.fixture
@@ -91,7 +91,7 @@ def test_each_seat_has_its_limit_and_a_higher_fencing_token(room, store):
     (seats,) = store.seats([KEY])
 
     assert [f"{limit}.{holder.task_id}" for holder, limit in seats] == ["3.c", "4.a", "5.b"]
-    first, second, third = (each.holder.fencing_token for each in seats)
+    first, second, third = (seat.holder.fencing_token for seat in seats)
     assert first < second < third
     assert store.holder(KEY) == seats[0].holder
 

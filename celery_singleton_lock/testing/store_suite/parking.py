@@ -31,7 +31,9 @@ class Process:
 
     def parks(self, letters):
         """Park these runs, in this order, behind all earlier runs of any process."""
-        self._runs += [ParkedRun(next(self._numbers), each, f"task-{each}") for each in letters]
+        self._runs += [
+            ParkedRun(next(self._numbers), letter, f"task-{letter}") for letter in letters
+        ]
         self.shows()
 
     def shows(self, is_one_on_its_way=False):
@@ -49,7 +51,7 @@ class Process:
         Returns the run's letter; ``None`` if the lock was handed to no run of this process.
         """
         _, called = self._store.await_call(self._store.box_of(self._name, KEY), 0.05) or (KEY, None)
-        self._runs = [each for each in self._runs if each.owner_token != called]
+        self._runs = [run for run in self._runs if run.owner_token != called]
         return called
 
 

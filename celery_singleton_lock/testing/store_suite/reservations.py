@@ -51,8 +51,8 @@ def test_a_call_whose_outcome_is_not_stored_says_so_and_stays_the_same_call(stor
     answers = [store.reserve(KEY, SECOND._replace(call=call), LONG) for call in ("c1", "-c1", "-")]
     met = store.acquire(LockRequest(KEY, "b", LONG, SECOND._replace(call="c1")))
 
-    assert [each.is_same_call for each in answers] == [True, True, False]
-    assert [each.is_stored for each in answers] == [False] * 3
+    assert [answer.is_same_call for answer in answers] == [True, True, False]
+    assert [answer.is_stored for answer in answers] == [False] * 3
     assert met.is_same_call
 
 
@@ -72,7 +72,7 @@ def test_it_tells_whether_the_last_run_is_over(store):
     store.hold(KEY, "a", LONG)
     store.release(KEY, "a", at_least_for=LONG)
     over.append(store.reserve(KEY, SECOND, LONG))
-    assert not any(each.is_over for each in over)
+    assert not any(answer.is_over for answer in over)
 
     store.acquire(LockRequest(KEY, "retry", LONG, FIRST))
     store.release(KEY, "retry", at_least_for=LONG)

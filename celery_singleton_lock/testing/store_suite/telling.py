@@ -31,12 +31,12 @@ def take(store, task_id, key=KEY, place=None):
 
 def told(store, prefix=PREFIX):
     """The statuses that the store lists under this prefix, by lock key."""
-    return {each.key: each for each in store.statuses(prefix)}
+    return {status.key: status for status in store.statuses(prefix)}
 
 
 def park(store, task_ids, in_all=0):
     """Report that a worker has parked these runs. ``in_all`` also counts runs not listed."""
-    runs = [ParkedRun(n, f"by-{each}", each) for n, each in enumerate(task_ids, 1)]
+    runs = [ParkedRun(n, f"by-{task_id}", task_id) for n, task_id in enumerate(task_ids, 1)]
     store.park([Parked(KEY, "there", "celery@there", 9, runs, in_all=in_all)])
 
 
@@ -72,7 +72,9 @@ def test_each_state_is_told(store):
     assert told(store)[THIRD].holder.state == "held"
     store.release(THIRD, "by-retried")
 
-    states = {key: (each.holder.task_id, each.holder.state) for key, each in told(store).items()}
+    states = {
+        key: (status.holder.task_id, status.holder.state) for key, status in told(store).items()
+    }
 
     assert states == {
         KEY: ("next", "handed_over"),
@@ -98,7 +100,7 @@ def test_many_locks_are_told_of_once_each(store):
         take(store, "a", key)
         take(store, "b", key, Place(due_in=LONG))
 
-    found = [(each.key, each.waiting) for each in store.statuses(PREFIX)]
+    found = [(status.key, status.waiting) for status in store.statuses(PREFIX)]
 
     assert len(found) == 100
     assert set(found) == {(key, 1) for key in keys}
@@ -122,7 +124,7 @@ def test_the_line_tells_who_waits_first_come_first(store):
     line, nobody = store.lines([KEY, OTHER])
 
     assert nobody == []
-    assert [(each.task_id, each.worker, each.state, each.behind) for each in line] == [
+    assert [(waiter.task_id, waiter.worker, waiter.state, waiter.behind) for waiter in line] == [
         ("p", "celery@there", "parked", 0),
         ("q", "celery@there", "parked", 38),
         ("awake", "celery@here", "awake", 0),
@@ -138,7 +140,7 @@ def test_who_is_called_waits_no_more(store):
 
     assert store.status(KEY).waiting == 39
     (line,) = store.lines([KEY])
-    assert [(each.task_id, each.behind) for each in line] == [("q", 38)]
+    assert [(waiter.task_id, waiter.behind) for waiter in line] == [("q", 38)]
 
 
 def test_a_long_line_is_told_whole(store):
@@ -148,7 +150,7 @@ def test_a_long_line_is_told_whole(store):
 
     (line,) = store.lines([KEY])
 
-    assert [each.task_id for each in line] == [str(n) for n in range(350)]
+    assert [waiter.task_id for waiter in line] == [str(n) for n in range(350)]
 
 
 # --- what people may do ---

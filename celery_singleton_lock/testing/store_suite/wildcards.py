@@ -75,7 +75,7 @@ def test_of_a_wildcard_and_a_single_pause_the_longer_is_shown(store, pause_all, 
 def test_a_wildcard_is_found_while_there_is_no_lock(store, pause_all):
     pause_all()
 
-    assert [(each.key, each.pause.worker) for each in store.statuses("singleton:")] == [
+    assert [(status.key, status.pause.worker) for status in store.statuses("singleton:")] == [
         (_ALL, "ann")
     ]
 

@@ -24,7 +24,10 @@ from .redis import Redis
 from .sqs import SQS
 
 
-def broker_of(app: Any, connection: Any) -> Broker:
+def open_broker(app: Any, connection: Any) -> Broker:
     """The backlogs in the broker of this kombu connection, which has to be open."""
-    kind = next((each for each in (Redis, RabbitMQ, SQS) if each.fits(connection)), Broker)
+    kind = next(
+        (broker_class for broker_class in (Redis, RabbitMQ, SQS) if broker_class.fits(connection)),
+        Broker,
+    )
     return kind(app, connection)

@@ -8,7 +8,7 @@ from dataclasses import replace
 from hashlib import blake2b
 from typing import Any, NamedTuple
 
-from ...messages.delivery import Delivery, message_id_in, new_message_id, noted_fields
+from ...messages.delivery import Delivery, new_message_id, noted_fields, read_message_id
 from ...messages.headers import HEADER, NEVER, Waiting
 from ...messages.requeueing import send
 
@@ -65,7 +65,7 @@ class Call(NamedTuple):
             queue=queue,
             is_amqp="consumer_tag" in message.delivery_info,
             can_requeue=True,
-            message_id=message_id_in(message.properties) or new_message_id(),
+            message_id=read_message_id(message.properties) or new_message_id(),
             body=message.body,
             content_type=message.content_type,
             content_encoding=message.content_encoding,
@@ -118,7 +118,7 @@ class Broker:
         """Like :meth:`counts`, but for all queues if the broker can list their backlogs."""
         return self.counts(known_queues)
 
-    def counts_for(self, key: str, known_queues: Collection[str]) -> dict[Backlog, int]:
+    def lock_counts(self, key: str, known_queues: Collection[str]) -> dict[Backlog, int]:
         """Like :meth:`all_counts`, for one lock."""
         return {b: count for b, count in self.all_counts(known_queues).items() if b.key == key}
 

@@ -9,7 +9,7 @@ from typing import Any
 
 from ...locking.keys import name_and_digest
 from ...locking.stores.terms import UNLIMITED
-from ..brokers.prefetch import slots_of
+from ..brokers.prefetch import pool_size
 from ..startup_warnings import tasks_that_lock
 from .broker import Backlog
 from .jobs import BLOCKS_FOR, BrokerJobs
@@ -68,11 +68,11 @@ class Fetcher:
             return
         backlogs = self._backlogs()
         # With --autoscale, the pool grows only when runs come.
-        slots = max(1, self._consumer.controller.max_concurrency or slots_of(self._consumer))
+        slots = max(1, self._consumer.controller.max_concurrency or pool_size(self._consumer))
         # A quarter, because it still has what it has fetched while there were fewer backlogs.
         share = max(1, self._most // 4 // max(1, len(backlogs)))
         window = min(FETCHED_PER_SLOT * slots, share)
-        due, self._due = [each for each in self._due if each in backlogs], set()
+        due, self._due = [backlog for backlog in self._due if backlog in backlogs], set()
         is_consumed, fetch = self._consumer.task_consumer.consuming_from, self._jobs.broker.fetch
         give_up_at = time.monotonic() + BLOCKS_FOR
         for backlog in due:

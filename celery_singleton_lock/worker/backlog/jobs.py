@@ -9,11 +9,11 @@ from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any
 
-from ...app.background import BackgroundJobs, name_of
+from ...app.background import BackgroundJobs, job_name
 from ...locking.stores.refusals import Refusals, is_denied_by_amqp
 from ...mutexes import new_mutex
 from ..forks import without_forks
-from . import broker_of
+from . import open_broker
 
 #: Seconds for which the main loop may work on backlogs in one go.
 BLOCKS_FOR = 0.2
@@ -39,7 +39,7 @@ class BrokerJobs:
 
     def __init__(self, consumer: Any, in_loop: Callable[[Callable[[], None]], None]) -> None:
         self._consumer, self._in_loop = consumer, in_loop
-        self.broker = broker_of(consumer.app, consumer.connection)
+        self.broker = open_broker(consumer.app, consumer.connection)
         self.refusals = Refusals(
             "calls in a long line for a lock may be delayed or start out of order"
         )
@@ -76,12 +76,12 @@ class BrokerJobs:
         def run() -> None:
             try:
                 self._results.append(partial(then, job()))
-                self.refusals.note_success(name_of(job))
+                self.refusals.note_success(job_name(job))
             except Exception as error:  # whatever the broker's client raises
                 # Many workers may want to read the list of backlogs. And a user need not be allowed
                 # to have any: the mover warns of that when a line gets long.
                 if not (isinstance(error, TimeoutError) or is_denied_by_amqp(error)):
-                    self.refusals.log(error, name_of(job))
+                    self.refusals.log(error, job_name(job))
                 self._results.append(partial(else_, error))
                 self.broker.close()
 

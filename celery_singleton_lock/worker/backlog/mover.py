@@ -12,19 +12,19 @@ from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from typing import Any, Literal
 
-from ...escaping import logger_of
+from ...escaping import get_logger
 from ...messages.requeueing import UNTRIED_FOR
 from .broker import MOVED_AT_ONCE, Backlog, Call
 from .fetcher import Fetcher
 from .jobs import BLOCKS_FOR, BrokerJobs
 
-logger = logger_of(__name__)
+logger = get_logger(__name__)
 
 #: Where a call goes: to its backlog, to the end of its queue, or there slowly.
 Way = Literal["backlog", "queue", "round"]
 
 #: Seconds between two looks at the broker's backlogs, and how many backlogs add one more second.
-LOOK_EVERY, LOOKED_AT_PER_SECOND = 2.0, 200
+POLL_INTERVAL, LOOKED_AT_PER_SECOND = 2.0, 200
 #: Seconds between two looks at most, if the broker refuses them.
 LONGEST_BACKOFF = 300.0
 #: How many calls go round their queue per second, and in one step. More would keep a core busy.
@@ -65,7 +65,7 @@ class Mover:
         #: The queues that the worker has warned of. That outlasts the connection.
         self._warned: set[str] = vars(consumer).setdefault("singleton_without_backlog", set())
         self._is_moving = self._is_sweeping = False
-        self._look_every = LOOK_EVERY
+        self._look_every = POLL_INTERVAL
         self.fetcher = Fetcher(consumer, self.jobs, most_fetched, self._fetchable)
         self.has_backlogs = most_fetched > 0 and self.broker.most_backlogs > 0
         self.broker.start(consumer, self.has_backlogs)
@@ -76,7 +76,7 @@ class Mover:
                 self._begin_with(self.broker.look_after(self.queues(), float("inf")))
             except Exception as error:
                 self._note_refusal("backlog", error)
-            self.jobs.later(LOOK_EVERY, self._look)
+            self.jobs.later(POLL_INTERVAL, self._look)
 
     def queues(self) -> list[str]:
         """The queues that this worker consumes, and that can have backlogs."""
@@ -247,10 +247,10 @@ class Mover:
         """Celery's timer: learn which backlogs there are, and keep their calls there."""
 
         def then(found: dict[Backlog, bool]) -> None:
-            if self._look_every > LOOK_EVERY:  # the last look has failed
-                self._look_every, self._not_before["backlog"] = LOOK_EVERY, 0.0
+            if self._look_every > POLL_INTERVAL:  # the last look has failed
+                self._look_every, self._not_before["backlog"] = POLL_INTERVAL, 0.0
             self._fetch_from(found)
-            self.jobs.later(LOOK_EVERY + len(found) / LOOKED_AT_PER_SECOND, self._look)
+            self.jobs.later(POLL_INTERVAL + len(found) / LOOKED_AT_PER_SECOND, self._look)
 
         def else_(error: Exception) -> None:
             if not isinstance(error, TimeoutError):  # many workers may want to read the list
@@ -274,7 +274,7 @@ class Mover:
             self.fetcher.fetch_soon(backlog)
 
     def _note_backlogs(self, found: dict[Backlog, bool]) -> None:
-        before, self.backlogs = self.backlogs, {each for each in found if found[each]}
+        before, self.backlogs = self.backlogs, {backlog for backlog in found if found[backlog]}
         leaving = {call.backlog for call in self._leaving["backlog"]}
         self._unmade = leaving - self.backlogs
         self.backlogs |= leaving
@@ -292,10 +292,12 @@ class Mover:
             self.broker.finish_receiving()  # only the next request to Redis names that queue
             look = partial(self.broker.look_after, self.queues(), BLOCKS_FOR)
             self.jobs.run(look, self._begin_with, partial(self._note_refusal, "backlog"))
-            self.jobs.wait(LOOK_EVERY)
+            self.jobs.wait(POLL_INTERVAL)
 
     def leave_queue(self, queue: str) -> None:
         """Forget the backlogs of a queue that the worker does not consume any more."""
-        for backlog in [each for each in self.backlogs | self._emptied if each.queue == queue]:
+        for backlog in [
+            backlog for backlog in self.backlogs | self._emptied if backlog.queue == queue
+        ]:
             self.backlogs.discard(backlog)
             self.broker.stop_fetching(backlog)

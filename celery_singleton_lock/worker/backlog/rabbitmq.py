@@ -49,14 +49,14 @@ PRIORITY = "singleton_priority"
 _INHERITED = ("x-queue-type", "x-quorum-initial-group-size", "x-delivery-limit")
 
 
-def name_of(backlog: Backlog) -> str:
+def backlog_queue_name(backlog: Backlog) -> str:
     """The name of a backlog's queue in RabbitMQ."""
     return f"{backlog.queue}{BACKLOG}.{backlog.digest}"
 
 
 def _in_backlog(call: Call) -> tuple[Delivery, dict[str, Any]]:
     """The message that stands for a call in its backlog, and its new headers."""
-    delivery, headers = call.delivery(name_of(call.backlog)), call.new_headers
+    delivery, headers = call.delivery(backlog_queue_name(call.backlog)), call.new_headers
     if priority := delivery.properties.get("priority"):
         delivery = delivery._replace(properties={**delivery.properties, "priority": 0})
         headers[PRIORITY] = priority
@@ -85,7 +85,9 @@ def _was_rejected_in_backlog(message: Any) -> bool:
 def _task_handler(consumer: Any) -> Callable[[Any], Any]:
     """Celery's ``create_task_handler``, whose handler does not run a rejected message again."""
     handle = type(consumer).create_task_handler(consumer)
-    return lambda each: each.reject() if _was_rejected_in_backlog(each) else handle(each)
+    return lambda returned: (
+        returned.reject() if _was_rejected_in_backlog(returned) else handle(returned)
+    )
 
 
 class RabbitMQ(Broker):
@@ -138,9 +140,9 @@ class RabbitMQ(Broker):
     def close(self) -> None:
         acks, self._acks = self._acks, Counter()
         with suppress(Exception):
-            for backlog in (each for each in acks if acks[each] > MANY_ACKS):
+            for backlog in (ack for ack in acks if acks[ack] > MANY_ACKS):
                 # The answer waits until the queue has caught up.
-                self._channels["take"].basic_get(name_of(backlog))
+                self._channels["take"].basic_get(backlog_queue_name(backlog))
         own, self._own, self._channels, self._listed_at = self._own, None, {}, {}
         if own is not None:
             with suppress(Exception):  # it may be lost, or blocked by an alarm
@@ -165,7 +167,7 @@ class RabbitMQ(Broker):
         self._channel("look").queue_declare(name, False, True, False, False, arguments=arguments)
         return name
 
-    def _keys_in(self, name: str) -> list[str]:
+    def _read_listed_keys(self, name: str) -> list[str]:
         """Read a list of backlogs, and delete all but the newest entry of each."""
         if not any(self._status(name)):
             return []
@@ -189,14 +191,17 @@ class RabbitMQ(Broker):
         return [json.loads(body) for body in newest]
 
     def counts(self, queues: Collection[str]) -> dict[Backlog, int]:
-        keys = {queue: self._keys_in(f"{queue}{BACKLOG}s") for queue in queues}
+        keys = {queue: self._read_listed_keys(f"{queue}{BACKLOG}s") for queue in queues}
         backlogs = (Backlog(queue, key) for queue in keys for key in keys[queue])
-        return {each: self._status(name_of(each))[0] for each in backlogs}
+        return {backlog: self._status(backlog_queue_name(backlog))[0] for backlog in backlogs}
 
-    def counts_for(self, key: str, known_queues: Collection[str]) -> dict[Backlog, int]:
+    def lock_counts(self, key: str, known_queues: Collection[str]) -> dict[Backlog, int]:
         # Without reading the lists, for which workers would have to wait.
         queues = (queue for queue in known_queues if any(self._status(f"{queue}{BACKLOG}s")))
-        return {each: self._status(name_of(each))[0] for each in (Backlog(q, key) for q in queues)}
+        return {
+            candidate: self._status(backlog_queue_name(candidate))[0]
+            for candidate in (Backlog(q, key) for q in queues)
+        }
 
     def look_after(self, queues: Collection[str], seconds: float) -> dict[Backlog, bool]:
         for queue in queues:
@@ -209,7 +214,7 @@ class RabbitMQ(Broker):
         return self._status(queue)[0]
 
     def is_attended(self, backlog: Backlog) -> bool:
-        return self._status(name_of(backlog))[1] > 0
+        return self._status(backlog_queue_name(backlog))[1] > 0
 
     def add(self, calls: Sequence[Call]) -> None:
         now = time.monotonic()
@@ -231,9 +236,11 @@ class RabbitMQ(Broker):
             arguments |= {"x-dead-letter-strategy": "at-least-once", "x-overflow": "reject-publish"}
         declare = self._channel("look").queue_declare
         try:
-            declare(name_of(backlog), False, True, False, False, arguments=arguments)  # durable
+            declare(
+                backlog_queue_name(backlog), False, True, False, False, arguments=arguments
+            )  # durable
         except PreconditionFailed as error:
-            remedy = f"Delete the queue {name_of(backlog)} once it is empty"
+            remedy = f"Delete the queue {backlog_queue_name(backlog)} once it is empty"
             raise RequeueError(
                 f"the backlog queue already exists with different arguments. {remedy}. {error}"
             ) from error
@@ -252,7 +259,7 @@ class RabbitMQ(Broker):
         self._publish([(call.delivery(call.backlog.queue), call.new_headers) for call in calls])
 
     def take(self, backlog: Backlog, count: int = MOVED_AT_ONCE) -> list[Call]:
-        name, received = name_of(backlog), list[Any]()
+        name, received = backlog_queue_name(backlog), list[Any]()
         if not (count := min(count, self._status(name)[0])):
             return []
         channel = self._channel("take")
@@ -265,8 +272,10 @@ class RabbitMQ(Broker):
                 if not self._status(name)[0]:  # workers were quicker
                     break
         channel.basic_cancel(tag)
-        messages = (_with_priority(channel.message_to_python(each)) for each in received)
-        return [Call(each, backlog, Waiting.from_headers(each.headers)) for each in messages]
+        messages = (_with_priority(channel.message_to_python(message)) for message in received)
+        return [
+            Call(message, backlog, Waiting.from_headers(message.headers)) for message in messages
+        ]
 
     def drop(self, calls: Sequence[Call]) -> None:
         if calls:
@@ -313,7 +322,7 @@ class RabbitMQ(Broker):
             # Neither waits for an answer, because the main loop must not stand still.
             set_quota(self._fetching, window)
             self._fetching.basic_consume(
-                name_of(backlog),
+                backlog_queue_name(backlog),
                 backlog.digest,
                 nowait=True,
                 callback=partial(self._receive, backlog),
@@ -332,11 +341,11 @@ class RabbitMQ(Broker):
         note_queue(message, queue_named(task_consumer, backlog.queue))
         setattr(message, FETCHED_FROM, backlog)
         if (earlier := self._consumed.get(backlog)) is not None:
-            earlier[:] = [*(each for each in earlier if not each.acknowledged), message]
+            earlier[:] = [*(fetched for fetched in earlier if not fetched.acknowledged), message]
         task_consumer.on_message(message)
 
     def has_fetched(self, backlog: Backlog) -> bool:
-        return not all(each.acknowledged for each in self._consumed.get(backlog, ()))
+        return not all(message.acknowledged for message in self._consumed.get(backlog, ()))
 
     def stop_fetching(self, backlog: Backlog) -> None:
         if backlog in self._consumed:

@@ -30,14 +30,21 @@ from typing import Any
 from kombu.transport import virtual
 from kombu.utils import json as kombu_json
 
-from ...internals import deliver, finish_fetch, list_for, lists_of, payload_of, queue_named
+from ...internals import (
+    deliver,
+    finish_fetch,
+    message_payload,
+    priority_list,
+    priority_lists,
+    queue_named,
+)
 from ...locking.stores.refusals import Refusals, is_refusal
 from ...messages.broker import redis_client
 from ...messages.delivery import note_queue
 from ...messages.headers import NEVER, Waiting
-from ...messages.routing import queue_of
+from ...messages.routing import source_queue
 from ..brokers.prefetch import raise_prefetch_count
-from ..brokers.redis_restore import early_return_of, list_of
+from ..brokers.redis_restore import get_early_return, waiting_set_key
 from .broker import FETCHED_FROM, MOVED_AT_ONCE, Backlog, Broker, Call, fetched_from
 
 dumps: Callable[[Any], str] = kombu_json.dumps
@@ -215,7 +222,13 @@ class Redis(Broker):
             prefix + channel.unacked_index_key,
         )
         self._order, self._backlogs = f"{self._index}:backlog-order", f"{self._index}:backlogs"
-        self._keys = [self._unacked, self._index, list_of(channel), self._order, self._backlogs]
+        self._keys = [
+            self._unacked,
+            self._index,
+            waiting_set_key(channel),
+            self._order,
+            self._backlogs,
+        ]
         #: The messages that count against the window of each backlog.
         self._fetched: dict[Backlog, list[Any]] = {}
         self._refused_sweeps = Refusals("waiting calls are moved to their backlog more slowly")
@@ -230,8 +243,8 @@ class Redis(Broker):
         keys = self._keys[:3] if script is _SEND_BACK else self._keys
         return self._client.register_script(_KEYS + script)([*keys, *lists], args)
 
-    def _list_for(self, call: Call) -> str:
-        name = list_for(self._channel, call.backlog.queue, payload_of(call.message))
+    def _target_list(self, call: Call) -> str:
+        name = priority_list(self._channel, call.backlog.queue, message_payload(call.message))
         return f"{self._channel.global_keyprefix}{name}"
 
     def _as_call(self, entry: bytes, backlog: Backlog) -> Call:
@@ -241,7 +254,9 @@ class Redis(Broker):
     # --- in any process ---
 
     def counts(self, queues: Collection[str]) -> dict[Backlog, int]:
-        return self._count([each for each in _listed(self._fields()) if each.queue in queues])
+        return self._count(
+            [backlog for backlog in _listed(self._fields()) if backlog.queue in queues]
+        )
 
     def all_counts(self, known_queues: Collection[str]) -> dict[Backlog, int]:
         return self._count(_listed(self._fields()))
@@ -254,7 +269,7 @@ class Redis(Broker):
         count = self._client.register_script(_KEYS + _COUNT)
         with self._client.pipeline(transaction=False) as pipe:
             for backlog in backlogs:
-                count(self._keys, [prefix_of(backlog)], pipe)
+                count(self._keys, [tag_prefix(backlog)], pipe)
             return dict(zip(backlogs, pipe.execute(), strict=True))
 
     def search(self, texts: Sequence[str]) -> Iterator[tuple[str, bytes]]:
@@ -264,7 +279,7 @@ class Redis(Broker):
             cursor, found = self._run(_SEARCH, (cursor or 0, *texts))
             yield from ((tag.decode(), entry) for tag, entry in found)
 
-    def place_of(self, tag: str) -> tuple[str, int] | None:
+    def find_place(self, tag: str) -> tuple[str, int] | None:
         """The lock key of the backlog that has this tag, and how many calls are ahead there."""
         prefix = tag[: tag.find(":", len(TAG)) + 1]
         name: Any = tag.startswith(TAG) and self._client.hget(self._backlogs, prefix)
@@ -275,7 +290,7 @@ class Redis(Broker):
 
     def length(self, queue: str) -> int:
         with self._client.pipeline(transaction=False) as pipe:
-            for name in lists_of(self._channel, queue):
+            for name in priority_lists(self._channel, queue):
                 pipe.llen(self._channel.global_keyprefix + name)
             return sum(pipe.execute())
 
@@ -287,7 +302,7 @@ class Redis(Broker):
         names: dict[Backlog, tuple[str, str]] = {}
         for call, source in calls:
             if call.backlog not in names:
-                names[call.backlog] = prefix_of(call.backlog), json.dumps(call.backlog)
+                names[call.backlog] = tag_prefix(call.backlog), json.dumps(call.backlog)
             prefix, name = names[call.backlog]
             tag = f"{prefix}{call.waiting.place:016d}:{call.message.delivery_tag}"
             # Without an exchange, kombu restores the message to this queue alone.
@@ -298,7 +313,7 @@ class Redis(Broker):
     def take(self, backlog: Backlog, count: int = MOVED_AT_ONCE) -> list[Call]:
         entries, has_more = list[bytes](), True
         while has_more and not entries:
-            entries, has_more = self._run(_TAKE, (prefix_of(backlog), count, time.time(), 0))
+            entries, has_more = self._run(_TAKE, (tag_prefix(backlog), count, time.time(), 0))
         return [self._as_call(entry, backlog) for entry in entries]
 
     def drop(self, calls: Sequence[Call]) -> None:
@@ -318,7 +333,7 @@ class Redis(Broker):
         args = [command]
         for call in calls:
             args += call.message.delivery_tag, dumps(_next_payload(call))
-        self._run(_SEND_BACK, args, *map(self._list_for, calls))
+        self._run(_SEND_BACK, args, *map(self._target_list, calls))
 
     def requeue(self, backlog: Backlog, count: int = MOVED_AT_ONCE) -> int:
         # No drop(): by then, the same tags may be those of the worker that has received the calls.
@@ -329,9 +344,9 @@ class Redis(Broker):
     def look_after(self, queues: Collection[str], seconds: float) -> dict[Backlog, bool]:
         # A backlog is listed until a fetch finds it empty, so there is no need to count.
         fields, give_up_at = self._fields(), time.monotonic() + seconds
-        backlogs = [each for each in _listed(fields) if each.queue in queues]
+        backlogs = [backlog for backlog in _listed(fields) if backlog.queue in queues]
         due_before = time.time() - self._channel.visibility_timeout / 3
-        for prefix in map(prefix_of, backlogs):
+        for prefix in map(tag_prefix, backlogs):
             is_due = f"{prefix}next" in fields or float(fields[f"{prefix}since"]) < due_before
             args = prefix, due_before, time.time(), RENEWED_PER_SECOND
             while is_due and time.monotonic() < give_up_at:
@@ -345,7 +360,7 @@ class Redis(Broker):
 
     def sweep(self, last: Call, as_call: Callable[[Any], Call | None]) -> None:
         # Several times as fast as to receive each message, which takes three round trips.
-        name, channel = self._list_for(last), self._channel
+        name, channel = self._target_list(last), self._channel
         accept, found = last.message.accept, []
         try:
             texts: Any = self._client.lrange(name, -MOVED_AT_ONCE, -1)
@@ -375,9 +390,9 @@ class Redis(Broker):
         if len(fetched) > 0.75 * window:  # save round trips
             return False
         # If this worker dies, the calls come again as soon as those that it has received itself.
-        is_held_back = early_return_of(self._consumer) is not None
+        is_held_back = get_early_return(self._consumer) is not None
         count = min(window - len(fetched), MOVED_AT_ONCE)
-        args = prefix_of(backlog), count, time.time(), int(is_held_back)
+        args = tag_prefix(backlog), count, time.time(), int(is_held_back)
         entries, has_more = self._run(_TAKE, args)
         task_consumer, qos = self._consumer.task_consumer, self._consumer.qos
 
@@ -427,13 +442,13 @@ class Redis(Broker):
         finally:
             task_consumer.on_message = receive
         for message in late:
-            queue = queue_of(self._consumer, message.delivery_info)
+            queue = source_queue(self._consumer, message.delivery_info)
             if queue:
                 self.hand_back([Call(message, Backlog(queue.name, ""), NEVER)])
         super().stop_consuming()
 
 
-def prefix_of(backlog: Backlog) -> str:
+def tag_prefix(backlog: Backlog) -> str:
     """How the tags of a backlog's calls begin. The place in line and the call's own tag follow."""
     return f"{TAG}{backlog.digest}:"
 
@@ -443,5 +458,5 @@ def _listed(fields: dict[str, bytes]) -> list[Backlog]:
 
 
 def _next_payload(call: Call) -> dict[str, Any]:
-    payload = payload_of(call.message)
+    payload = message_payload(call.message)
     return {**payload, "headers": {**call.message.headers, **call.new_headers}}

@@ -27,18 +27,18 @@ from celery.concurrency import solo
 from celery.worker import state
 
 from ...errors import StoreError
-from ...escaping import logger_of
-from ...internals import sqs_url_of
+from ...escaping import get_logger
+from ...internals import sqs_queue_url
 from ...locking.stores.refusals import Refusals
 from ...messages.delivery import note_queue, noted_fields
 from ...messages.headers import HEADER, NEVER
 from ...messages.requeueing import RequeueError
 from ...mutexes import new_mutex
-from ..brokers.prefetch import slots_of
+from ..brokers.prefetch import pool_size
 from ..forks import without_forks
 from .broker import Backlog, Broker, Call
 
-logger = logger_of(__name__)
+logger = get_logger(__name__)
 
 #: Seconds; the visibility timeout of a queue that was created without one.
 DEFAULT_TIMEOUT = 30
@@ -115,22 +115,22 @@ class SQS(Broker):
 
     def concerns(self, queues: Collection[str]) -> Iterator[str]:
         for queue in queues:
-            if 0 < (most := self._attributes_of(queue).max_receives) < FEWEST_RECEIVES:
+            if 0 < (most := self._queue_attributes(queue).max_receives) < FEWEST_RECEIVES:
                 yield (
                     f"The redrive policy of queue {queue} has a maxReceiveCount of {most}. If "
                     "workers stop or are killed, tasks that are waiting for a lock can end up in "
                     f"the dead-letter queue. Set maxReceiveCount to {FEWEST_RECEIVES} or more"
                 )
 
-    def _attributes_of(self, queue: str) -> Attributes:
+    def _queue_attributes(self, queue: str) -> Attributes:
         """Ask SQS, once. The option ``visibility_timeout`` is for queues that kombu creates."""
         if queue not in self._attributes:
             told = self._channel.transport_options.get("visibility_timeout")
             found = {"VisibilityTimeout": told or DEFAULT_TIMEOUT}
-            if url := sqs_url_of(self._channel, queue):
+            if url := sqs_queue_url(self._channel, queue):
                 names = ["VisibilityTimeout", "RedrivePolicy"]
                 try:
-                    ask = self._client_for(queue).get_queue_attributes
+                    ask = self._boto_client(queue).get_queue_attributes
                     found.update(ask(QueueUrl=url, AttributeNames=names)["Attributes"])
                 except Exception as error:  # whatever boto3 raises
                     line = (
@@ -146,7 +146,7 @@ class SQS(Broker):
             self._attributes[queue] = Attributes(timeout, int(policy.get("maxReceiveCount", 0)))
         return self._attributes[queue]
 
-    def _client_for(self, queue: str) -> Any:
+    def _boto_client(self, queue: str) -> Any:
         """boto3's client. Each of the ``predefined_queues`` may have its own credentials."""
         return self._channel.sqs(queue=self._channel.canonical_queue_name(queue))
 
@@ -171,7 +171,7 @@ class SQS(Broker):
         allowed = qos.can_consume_max_estimate
 
         def estimate() -> int:
-            free, most = slots_of(self._consumer) - len(state.reserved_requests), allowed()
+            free, most = pool_size(self._consumer) - len(state.reserved_requests), allowed()
             return free if most is None else min(free, most)  # kombu asks for one at least
 
         qos.can_consume_max_estimate = estimate
@@ -183,7 +183,7 @@ class SQS(Broker):
             logger.warning(line)
 
     def on_message(self, message: Any) -> Call | None:
-        info, queue = message.delivery_info, self._queue_of(message)
+        info, queue = message.delivery_info, self._source_queue(message)
         if queue is None or noted_fields(message):  # the worker has redelivered it itself
             return None
         count = (info["sqs_message"].get("Attributes") or {}).get("ApproximateReceiveCount")
@@ -195,7 +195,7 @@ class SQS(Broker):
         is_redelivered = info.setdefault("redelivered", int(count or 1) > 1)
         # The delivery tag would not do as an id, because each delivery has another one.
         message.properties.setdefault("message_id", info["sqs_message"]["MessageId"])
-        timeout, max_receives = attributes = self._attributes_of(queue.name)
+        timeout, max_receives = attributes = self._queue_attributes(queue.name)
         note_queue(
             message,
             queue,
@@ -214,10 +214,12 @@ class SQS(Broker):
         call = Call(message, Backlog(queue.name, ""), NEVER, is_due=False)
         return call.as_redelivered() if is_redelivered else call
 
-    def _queue_of(self, message: Any) -> Any:
+    def _source_queue(self, message: Any) -> Any:
         """The queue that a message came from. Its routing key may name another one, or none."""
         url, queues = message.delivery_info.get("sqs_queue"), self._consumer.task_consumer.queues
-        return next((q for q in queues if url and sqs_url_of(self._channel, q.name) == url), None)
+        return next(
+            (q for q in queues if url and sqs_queue_url(self._channel, q.name) == url), None
+        )
 
     def _has_to_see_newer_calls(self, message: Any) -> bool:
         """Whether a newer call is to replace this one, and could not come while it is here."""
@@ -258,7 +260,9 @@ class SQS(Broker):
     def _run(self) -> None:
         """The thread's loop. When kombu closes the channel, it returns all messages to SQS."""
         while not self._channel.closed:
-            timeouts = [each.visibility_timeout for each in list(self._attributes.values())]
+            timeouts = [
+                attributes.visibility_timeout for attributes in list(self._attributes.values())
+            ]
             time.sleep(min([12, *timeouts]) / 12)
             for queue, entries in self._to_extend().items():
                 entries.sort(key=lambda entry: entry.extend_at)
@@ -312,15 +316,15 @@ class SQS(Broker):
         ]
         try:
             with without_forks():
-                change = self._client_for(queue).change_message_visibility_batch
-                answer = change(QueueUrl=sqs_url_of(self._channel, queue), Entries=batch)
+                change = self._boto_client(queue).change_message_visibility_batch
+                answer = change(QueueUrl=sqs_queue_url(self._channel, queue), Entries=batch)
         except Exception as error:  # whatever boto3 raises; it has a response if SQS has answered
             text = f"Could not change the visibility timeout of messages from {queue}: {error}"
             is_refused = bool(getattr(error, "response", None))
             self._refusals.log(StoreError(text, is_refused=is_refused), queue)
             return []
         self._refusals.note_success(queue)
-        return [handles[int(each["Id"])] for each in answer.get("Successful", ())]
+        return [handles[int(entry["Id"])] for entry in answer.get("Successful", ())]
 
     # --- the worker stops ---
 
@@ -337,16 +341,16 @@ class SQS(Broker):
         seconds = int(self._channel.wait_time_seconds) + POLL_MARGIN
         handles, at_limit = defaultdict(list), []
         for call in calls:
-            if self._attributes_of(call.backlog.queue).max_receives == 1:
+            if self._queue_attributes(call.backlog.queue).max_receives == 1:
                 at_limit.append(call)
                 continue
             handles[call.backlog.queue].append(call.message.delivery_tag)
             self._channel.qos.ack(call.message.delivery_tag)  # or kombu would return it once more
             with self._mutex:
                 self._in_flight.pop(id(call.message), None)
-        for queue, each in handles.items():
-            for first in range(0, len(each), BATCH):
-                self._hide(queue, dict.fromkeys(each[first : first + BATCH], seconds))
+        for queue, receipts in handles.items():
+            for first in range(0, len(receipts), BATCH):
+                self._hide(queue, dict.fromkeys(receipts[first : first + BATCH], seconds))
         if at_limit:  # SQS would dead-letter these, so they are sent anew
             time.sleep(seconds)  # a FIFO queue cannot delay a single message
             with suppress(RequeueError):  # it was logged
@@ -387,7 +391,9 @@ def _next_properties(message: Any, queue: str) -> dict[str, Any]:
         properties["MessageGroupId"] = OWN_GROUP + received["MessageId"]
     # kombu takes these out of the message, and has those that fetch_message_attributes names.
     if attributes := received.get("MessageAttributes"):
-        properties["message_attributes"] = {n: _as_sent(each) for n, each in attributes.items()}
+        properties["message_attributes"] = {
+            n: _as_sent(attribute) for n, attribute in attributes.items()
+        }
     return properties
 
 

@@ -64,7 +64,7 @@ def _hand_back(mover: Mover, calls: Sequence[Call], empty: Collection[str]) -> N
 
 def _fill(broker: Broker, queues: Collection[str], not_empty: set[str], most: int) -> None:
     """Put backlogs back into their empty queues, or one call if they have more than ``most``."""
-    counts = {each: count for each, count in broker.counts(queues).items() if count}
+    counts = {backlog: count for backlog, count in broker.counts(queues).items() if count}
     is_small = sum(counts.values()) <= most
     for backlog in counts:
         if is_small and not broker.is_attended(backlog):

@@ -9,12 +9,12 @@ from contextlib import closing, contextmanager, suppress
 from typing import Any
 
 from ...app.locks import AppLocks
-from ...escaping import logger_of
+from ...escaping import get_logger
 from ..startup_warnings import tasks_that_lock
-from . import broker_of
+from . import open_broker
 from .broker import Backlog, Broker
 
-logger = logger_of(__name__)
+logger = get_logger(__name__)
 
 #: Seconds that the broker has for each answer.
 ANSWERS_IN = 2.0
@@ -26,7 +26,7 @@ _TIMEOUTS = {
 }
 
 
-def queue_of(app: Any, task_name: str) -> str:
+def default_queue(app: Any, task_name: str) -> str:
     """The queue to which calls of a task go by default; empty if that is no single queue."""
     own = getattr(app.tasks.get(task_name), "queue", None)
     route = app.amqp.router.route({"queue": own} if own else {}, task_name)
@@ -36,16 +36,16 @@ def queue_of(app: Any, task_name: str) -> str:
     return "" if route.get("exchange") else str(app.conf.task_default_queue)
 
 
-def queues_of(app: Any, task_names: Iterable[str]) -> Iterator[str]:
+def default_queues(app: Any, task_names: Iterable[str]) -> Iterator[str]:
     """The default queues of those tasks that have one."""
     for name in task_names:
         with suppress(Exception):  # the app's router may need the arguments of a call
-            yield from filter(None, [queue_of(app, name)])
+            yield from filter(None, [default_queue(app, name)])
 
 
 def known_queues(app: Any) -> list[str]:
     """The queues in the app's settings, and those of its singleton tasks."""
-    routed = list(queues_of(app, (task.name for task in tasks_that_lock(app))))
+    routed = list(default_queues(app, (task.name for task in tasks_that_lock(app))))
     return list(dict.fromkeys((*app.amqp.queues, *routed)))
 
 
@@ -63,7 +63,7 @@ def impatient_connection(app: Any) -> Iterator[Any]:
         yield connection
 
 
-def backlogs_in(
+def count_backlogs(
     app: Any, broker: Broker, queues: Iterable[str] = (), key: str = ""
 ) -> dict[Backlog, int]:
     """The app's backlogs that have calls, and how many. With ``key``, only those of that lock.
@@ -72,8 +72,12 @@ def backlogs_in(
     """
     prefix = f"{AppLocks.of(app).address.key_prefix}{{"  # other apps may share the broker
     known = {*known_queues(app), *queues}
-    counts = broker.counts_for(key, known) if key else broker.all_counts(known)
-    return {each: count for each, count in counts.items() if count and each.key.startswith(prefix)}
+    counts = broker.lock_counts(key, known) if key else broker.all_counts(known)
+    return {
+        backlog: count
+        for backlog, count in counts.items()
+        if count and backlog.key.startswith(prefix)
+    }
 
 
 def spare_broker(app: Any) -> None:
@@ -96,8 +100,8 @@ def waiting_in_backlogs(app: Any, queues: Iterable[str] = (), key: str = "") -> 
         with impatient_connection(app) as connection:
             if connection.transport.driver_name in _TIMEOUTS:  # other brokers have no backlogs
                 connection.ensure_connection(max_retries=0)
-                with closing(broker_of(app, connection)) as broker:
-                    for backlog, count in backlogs_in(app, broker, queues, key).items():
+                with closing(open_broker(app, connection)) as broker:
+                    for backlog, count in count_backlogs(app, broker, queues, key).items():
                         found[backlog.key] += count
     except Exception as error:  # whatever the broker's client raises
         spare_broker(app)

@@ -29,7 +29,7 @@ def reconnect_after_timeouts(consumer: Any) -> None:
         consumer.loop = _connecting_again(consumer, consumer.loop)
 
 
-def ack_timeout_of(consumer: Any) -> float:
+def known_ack_timeout(consumer: Any) -> float:
     """Seconds for which a message may stay unacknowledged, as far as is known."""
     return float(getattr(consumer, "singleton_ack_timeout", DEFAULT))
 
@@ -47,7 +47,7 @@ def _connecting_again(consumer: Any, loop: Callable[..., Any]) -> Callable[..., 
             return loop(*args)
         except consumer.channel_errors as error:
             if _ABOUT_IT.search(str(error)):
-                match, assumed = _MILLISECONDS.search(str(error)), ack_timeout_of(consumer)
+                match, assumed = _MILLISECONDS.search(str(error)), known_ack_timeout(consumer)
                 consumer.singleton_ack_timeout = int(match[1]) / 1000 if match else assumed / 2
             elif BACKLOG not in str(error):
                 raise

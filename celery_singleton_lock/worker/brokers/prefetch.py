@@ -16,21 +16,21 @@ from amqp import spec
 from celery import signals
 from celery.worker import state
 
-from ...escaping import logger_of
-from ...internals import consume_anew, consumer_tags_of, queue_named
+from ...escaping import get_logger
+from ...internals import consumer_tags, queue_named, restart_consuming
 from ...messages.broker import has_one_active_consumer, has_quorum_queues, server_major
-from ...messages.routing import old_tags_of
+from ...messages.routing import old_consumer_tags
 
-logger = logger_of(__name__)
+logger = get_logger(__name__)
 
 #: Seconds between two looks for a free slot, where Celery has no event loop.
-LOOK_EVERY = 1.0
+POLL_INTERVAL = 1.0
 #: The quota while a flood passes through to a backlog. A larger one would be faster, but each
 #: worker can put so many calls there later than the others.
 FLOOD_QUOTA = 48
 
 
-def slots_of(consumer: Any) -> int:
+def pool_size(consumer: Any) -> int:
     """How many runs the worker's pool takes at a time."""
     pool = consumer.pool
     return int(pool.num_processes if pool.uses_semaphore else pool.limit)
@@ -76,7 +76,7 @@ class PrefetchRotation:
         #: Consumer tags that were made for a flood, and how many messages in a row have passed.
         self._wide: set[str] = set()
         self._passed = 0
-        self._old_tags = old_tags_of(consumer.task_consumer)
+        self._old_tags = old_consumer_tags(consumer.task_consumer)
         #: Whether the next look is scheduled. Only used without an event loop.
         self._is_looking = False
         #: The quota of the next consumer tag.
@@ -106,7 +106,7 @@ class PrefetchRotation:
         Existing tags keep the old quota, so that is recorded for them first.
         """
         if self._quota != self._consumer.initial_prefetch_count:  # the pool has grown or shrunk
-            for tag in consumer_tags_of(self._consumer.task_consumer).values():
+            for tag in consumer_tags(self._consumer.task_consumer).values():
                 self._quotas.setdefault(tag, self._quota)  # no message has come to it yet
             self._quota = self._consumer.initial_prefetch_count
             self._consumer.task_consumer.channel.basic_qos(0, self._quota, False)  # not global
@@ -119,7 +119,7 @@ class PrefetchRotation:
         tag = request.message.delivery_info["consumer_tag"]
         if tag not in self._messages:
             tasks = self._consumer.task_consumer
-            if tag in tasks.channel.no_ack_consumers or tag not in consumer_tags_of(tasks).values():
+            if tag in tasks.channel.no_ack_consumers or tag not in consumer_tags(tasks).values():
                 return  # it has no quota, or is cancelled
             self._messages[tag] = {}
         self._passed = 0
@@ -149,7 +149,7 @@ class PrefetchRotation:
 
     def _count(self, tag: str) -> int:
         """Forget the acknowledged messages of a consumer tag, and return how many are left."""
-        messages = {n: each for n, each in self._messages[tag].items() if not each.acknowledged}
+        messages = {n: held for n, held in self._messages[tag].items() if not held.acknowledged}
         self._messages[tag] = messages
         return len(messages)
 
@@ -162,7 +162,7 @@ class PrefetchRotation:
         if self._full and not self._wants_more():
             if not self._consumer.hub:
                 look = self._consumer.call_soon, (self._look,)
-                self._consumer.timer.call_after(LOOK_EVERY, *look)
+                self._consumer.timer.call_after(POLL_INTERVAL, *look)
             return
         self._is_looking = False
         for tag in tuple(self._full):
@@ -180,12 +180,12 @@ class PrefetchRotation:
         if self._is_at_eta_limit():
             return False
         # With --autoscale, the pool grows only when more messages come.
-        slots = consumer.controller.max_concurrency or slots_of(consumer)
+        slots = consumer.controller.max_concurrency or pool_size(consumer)
         free = slots - len(state.reserved_requests)
         if free <= 0 or self._is_busy():
             return False
         buckets = filter(None, consumer.task_buckets.values())  # runs with a rate limit wait there
-        return free > sum(len(each.contents) for each in buckets)
+        return free > sum(len(bucket.contents) for bucket in buckets)
 
     def _renew(self, tag: str, flood_quota: int = 0) -> None:
         """Replace a consumer tag whose prefetch quota is used up, so that its queue delivers again.
@@ -197,8 +197,8 @@ class PrefetchRotation:
         self._full.discard(tag)
         self._wide.discard(tag)
         task_consumer = self._consumer.task_consumer
-        tags = consumer_tags_of(task_consumer)
-        name = next((name for name, each in tags.items() if each == tag), None)
+        tags = consumer_tags(task_consumer)
+        name = next((name for name, consumer_tag in tags.items() if consumer_tag == tag), None)
         if name is None:  # a remote command has cancelled it
             return
         channel = task_consumer.channel
@@ -209,7 +209,7 @@ class PrefetchRotation:
         # still, and during an alarm RabbitMQ does not answer.
         if flood_quota:
             set_quota(channel, flood_quota)
-        consume_anew(task_consumer, name)
+        restart_consuming(task_consumer, name)
         if flood_quota:
             set_quota(channel, self._quota)
             self._wide.add(tags[name])

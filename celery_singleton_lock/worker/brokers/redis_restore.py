@@ -36,7 +36,7 @@ from kombu.transport import virtual
 from ...internals import finish_fetch, unrestored
 from ...locking.stores.refusals import Refusals
 from ...messages.broker import redis_client
-from ...mutexes import Bell, new_mutex
+from ...mutexes import SignalSafeEvent, new_mutex
 from ...options.lock_options import is_enabled
 from ..forks import without_forks
 
@@ -45,7 +45,7 @@ from ..forks import without_forks
 RETURNS_AFTER = 30.0
 #: Seconds between two looks at which messages have come and gone here, and the number of looks
 #: after which this worker renews all its entries.
-LOOK_EVERY, RENEW_ALL_EVERY = 1.0, 10
+POLL_INTERVAL, RENEW_ALL_EVERY = 1.0, 10
 #: How many messages one command names at most, and how many are restored in one go, which blocks
 #: the main loop.
 NAMED_AT_ONCE, RESTORED_AT_ONCE = 1000, 100
@@ -74,7 +74,7 @@ return redis.call("ZCOUNT", list, "-inf", latest) > 0 and latest
 """
 
 
-def list_of(channel: Any) -> str:
+def waiting_set_key(channel: Any) -> str:
     """The Redis key of the sorted set in which all workers list their waiting messages.
 
     It maps a delivery tag to when its worker last renewed the entry, by the clock of Redis.
@@ -109,7 +109,7 @@ class EarlyReturn:
         #: The messages of lost connections that are yet to be restored, each with when it was lost.
         self._dropped: list[tuple[Any, float]] = []
         self._renewed_at = time.monotonic()
-        self._is_over, self._end = False, Bell()
+        self._is_over, self._end = False, SignalSafeEvent()
         self._refusals = Refusals(
             "calls waiting in a worker may be delivered twice, and if the worker crashes, they "
             "may not be redelivered until the visibility_timeout has passed"
@@ -133,7 +133,7 @@ class EarlyReturn:
     def connect(self) -> None:
         """Use the connection that the consumer has now."""
         self._channel = self._consumer.task_consumer.channel
-        self._client, self._list = redis_client(self._channel), list_of(self._channel)
+        self._client, self._list = redis_client(self._channel), waiting_set_key(self._channel)
         if self._dropped:
             self._consumer.call_soon(self._restore_dropped)
 
@@ -145,8 +145,10 @@ class EarlyReturn:
         """
         if self._channel is not None:
             # A plain task that still runs has no lock that would keep a second copy from running.
-            ours = [each for each in unrestored(self._channel) if hasattr(each, "is_singleton")]
-            self._dropped += [(each, time.time()) for each in ours]
+            ours = [
+                message for message in unrestored(self._channel) if hasattr(message, "is_singleton")
+            ]
+            self._dropped += [(message, time.time()) for message in ours]
         with self._mutex:
             self._channel, self._waiting, self._new = None, {}, set()
 
@@ -182,7 +184,7 @@ class EarlyReturn:
             except Exception as error:  # whatever the broker's client raises
                 self._refusals.log(error, "list")
             if not is_last:
-                self._end.wait(LOOK_EVERY)
+                self._end.wait(POLL_INTERVAL)
 
     def _look(self, renews_all: bool) -> None:
         """Update the broker's list with the messages that have come and gone here.
@@ -200,7 +202,7 @@ class EarlyReturn:
         last, self._renewed_at = self._renewed_at, time.monotonic()
         # After an outage of the broker, the entries of living workers have lapsed too. They get one
         # round to renew them.
-        if lapsed_until and self._renewed_at - last < 2 * LOOK_EVERY * RENEW_ALL_EVERY:
+        if lapsed_until and self._renewed_at - last < 2 * POLL_INTERVAL * RENEW_ALL_EVERY:
             self._consumer.call_soon(self._restore_messages, float(lapsed_until))
 
     def _requests(self) -> list[Any]:
@@ -258,7 +260,7 @@ class EarlyReturn:
             return
         self._refusals.note_success("restore")
         if len(lapsed) == RESTORED_AT_ONCE:
-            self._consumer.timer.call_after(LOOK_EVERY / 10, self._restore_messages, (latest,))
+            self._consumer.timer.call_after(POLL_INTERVAL / 10, self._restore_messages, (latest,))
 
     def _restore_dropped(self) -> None:
         """Restore what kombu could not when a connection was lost. Runs in the main loop."""
@@ -278,11 +280,11 @@ class EarlyReturn:
                 self._dropped.pop()
         except Exception as error:
             self._refusals.log(error, "restore")
-            self._consumer.timer.call_after(LOOK_EVERY, self._restore_dropped, ())
+            self._consumer.timer.call_after(POLL_INTERVAL, self._restore_dropped, ())
             return
         self._refusals.note_success("restore")
         if self._dropped:
-            self._consumer.timer.call_after(LOOK_EVERY / 10, self._restore_dropped, ())
+            self._consumer.timer.call_after(POLL_INTERVAL / 10, self._restore_dropped, ())
 
     def requeue(self, has_pool_stopped: bool) -> None:
         """Requeue the messages that wait here, because the worker stops.
@@ -291,7 +293,9 @@ class EarlyReturn:
         gone to the pool may still start, so their messages stay listed until the pool has stopped.
         """
         self.is_stopping, channel = True, self._channel
-        left = [each for each in self._requests() if has_pool_stopped or not each.is_in_pool]
+        left = [
+            request for request in self._requests() if has_pool_stopped or not request.is_in_pool
+        ]
         if channel is None or not left:
             return
         try:
@@ -312,8 +316,8 @@ class EarlyReturn:
     def close(self) -> None:
         """End the thread after a last look. A broker that does not answer delays that briefly."""
         self._is_over = True
-        self._end.ring()
-        self._thread.join(2 * LOOK_EVERY)
+        self._end.set()
+        self._thread.join(2 * POLL_INTERVAL)
 
 
 class EarlyReturnStep(bootsteps.StartStopStep):
@@ -327,14 +331,14 @@ class EarlyReturnStep(bootsteps.StartStopStep):
 
     def start(self, consumer: Any) -> None:
         """The consumer has a new connection."""
-        if early_return := early_return_of(consumer):
+        if early_return := get_early_return(consumer):
             early_return.connect()
         elif EarlyReturn.is_needed(consumer):
             consumer.singleton_early_return = EarlyReturn(consumer)
 
     def stop(self, consumer: Any) -> None:
         """The connection is lost, or the worker stops and waits for its bodies next."""
-        early_return = early_return_of(consumer)
+        early_return = get_early_return(consumer)
         if early_return and consumer.blueprint.state != bootsteps.RUN:
             early_return.requeue(has_pool_stopped=False)
         elif early_return:
@@ -342,12 +346,12 @@ class EarlyReturnStep(bootsteps.StartStopStep):
 
     def shutdown(self, consumer: Any) -> None:
         """All bodies have ended, and the connection is closed next."""
-        if early_return := early_return_of(consumer):
+        if early_return := get_early_return(consumer):
             early_return.requeue(has_pool_stopped=True)
             early_return.close()
 
 
-def early_return_of(consumer: Any) -> EarlyReturn | None:
+def get_early_return(consumer: Any) -> EarlyReturn | None:
     """The :class:`EarlyReturn` of this consumer; ``None`` if it has none."""
     return getattr(consumer, "singleton_early_return", None)
 

@@ -61,8 +61,8 @@ class ContendedLocks:
         """Forget what has expired, if that is due. Returns the time."""
         now = time.monotonic()
         if now > self._tidy_at:
-            self._until = {each: until for each, until in self._until.items() if until > now}
-            self._starts = {each: found for each, found in self._starts.items() if found[0] > now}
+            self._until = {key: until for key, until in self._until.items() if until > now}
+            self._starts = {rate: found for rate, found in self._starts.items() if found[0] > now}
             self._tidy_at = now + CONTENDED_FOR
         return now
 

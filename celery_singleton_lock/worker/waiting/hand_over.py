@@ -100,11 +100,11 @@ class HandOver:
             if key is None:
                 return
             own = self._parked.by_token.get(owner_token)
-            ahead = takewhile(lambda each: each is not own, self._parked.waiting_for(key))
-            tokens = (each.owner_token for each in ahead) if own else ()
-            earlier = tuple(each for each in tokens if self._seated.pop(each, None))
-        for each in (*earlier, owner_token):
-            self._send_heir(key, each)
+            ahead = takewhile(lambda other: other is not own, self._parked.waiting_for(key))
+            tokens = (waiter.owner_token for waiter in ahead) if own else ()
+            earlier = tuple(token for token in tokens if self._seated.pop(token, None))
+        for token in (*earlier, owner_token):
+            self._send_heir(key, token)
 
     def _send_heir(self, key: str, owner_token: str) -> None:
         """Send a run to the pool, because the store has handed the lock or a seat to it."""

@@ -57,7 +57,7 @@ class Heartbeat:
             left_free = (key for key, line in parked.lines.items() if line.is_left_free)
             for key in (*left_free, *(key for key, _ in in_pool.turns.values())):
                 self._reporter.dozes.end(key)
-            paused_holders = tuple(parked.by_token[each] for each in parked.paused_holders)
+            paused_holders = tuple(parked.by_token[holder] for holder in parked.paused_holders)
         for waiter in paused_holders:
             # No release would wake a run whose lock is kept for it. After the pause, it has to ask.
             if not self._reporter.is_out_of_reach(waiter.key):
@@ -76,7 +76,7 @@ class Heartbeat:
         """Lock key → first runs in line here, if the first has waited for over ``LONG_WAIT``."""
         with self._mutex:
             first = {
-                key: [each.request for each in line.waiters[:REPORTED]]
+                key: [waiter.request for waiter in line.waiters[:REPORTED]]
                 for key, line in self._parked.lines.items()
             }
         return {key: runs for key, runs in first.items() if runs[0].waiting.seconds() > LONG_WAIT}

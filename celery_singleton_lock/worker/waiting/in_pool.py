@@ -15,7 +15,7 @@ from celery.concurrency import solo
 from celery.worker import state
 
 from ...internals import has_gone_to_pool
-from ..brokers.prefetch import slots_of
+from ..brokers.prefetch import pool_size
 
 #: Seconds that a run takes at most from its start to its lock, if that is free.
 ON_ITS_WAY = 1.0
@@ -67,12 +67,12 @@ class InPool:
         reserved = state.reserved_requests
         polling = self.polling or ()  # even an empty WeakSet is slow to iterate
         brief = sum(run in reserved and self._is_early(run, ON_ITS_WAY) for run in polling)
-        return slots_of(self._consumer) - len(reserved) + brief
+        return pool_size(self._consumer) - len(reserved) + brief
 
     @property
     def room_without_slot(self) -> int:
         """How many more runs may go to the pool without a slot. No other worker can take those."""
-        return 2 * max(1, slots_of(self._consumer)) - len(self.without_slot)
+        return 2 * max(1, pool_size(self._consumer)) - len(self.without_slot)
 
     def lacks_slot(self, key: str) -> bool:
         """Whether this worker leaves a lock to others, because it has no slot for its next run."""

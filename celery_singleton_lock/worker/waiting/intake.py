@@ -27,7 +27,7 @@ from .parked_runs import Waiter
 #: bridges the time until the store wakes the next one.
 BUSY_FOR = 0.25
 #: Seconds between two looks at whether the worker is still busy.
-LOOK_EVERY = 0.05
+POLL_INTERVAL = 0.05
 #: A lock has a flood if more than so many of its runs are among the last ones that were parked
 #: while the worker did not read on.
 FLOOD_AFTER, FLOOD_AMONG = 16, 1000
@@ -71,14 +71,14 @@ class Intake:
         self.counted.add(token)
         if not self._is_looking:
             self._is_looking = True
-            self._consumer.timer.call_after(LOOK_EVERY, self._look)
+            self._consumer.timer.call_after(POLL_INTERVAL, self._look)
 
     def takes_for_flood(self, key: str) -> bool:
         """Whether the lock of the run that was just parked has a flood. Then the count restarts."""
         blocking = self._blocking
         if not blocking or blocking[-1] != key or blocking.count(key) <= FLOOD_AFTER:
             return False
-        self._blocking = deque((each for each in blocking if each != key), FLOOD_AMONG)
+        self._blocking = deque((lock_key for lock_key in blocking if lock_key != key), FLOOD_AMONG)
         return True
 
     def remove(self, waiter: Waiter, goes_to_pool: bool) -> None:
@@ -117,7 +117,7 @@ class Intake:
             self.review()
             self._is_looking = bool(self.counted)
         if self._is_looking:
-            self._consumer.timer.call_after(LOOK_EVERY, self._look)
+            self._consumer.timer.call_after(POLL_INTERVAL, self._look)
 
     @property
     def is_full(self) -> bool:

@@ -5,11 +5,11 @@ from __future__ import annotations
 import logging
 from typing import Any
 
-from ...app.events import about, emit
-from ...escaping import known_as, logger_of
+from ...app.events import emit, log_fields
+from ...escaping import get_logger, task_id_str
 from ...signals import lock_refused
 
-logger = logger_of(__name__)
+logger = get_logger(__name__)
 
 #: The tasks for which :func:`warn_of_priority` has warned.
 _with_priority: set[str] = set()
@@ -29,11 +29,13 @@ def warn_of_priority(task_name: str, message: Any) -> None:
 
 def log_wait(request: Any, key: str) -> None:
     """Log that a run waits in line. Only the first time, also send ``lock_refused``."""
-    task, task_id, waiting = request.task, known_as(request.id), request.waiting
+    task, task_id, waiting = request.task, task_id_str(request.id), request.waiting
     is_first_time = not waiting.logged.startswith("wait")
     level = logging.INFO if is_first_time else logging.DEBUG
     log_args = task.name, task_id, key
-    logger.log(level, "Task %s[%s] is waiting in line for %s", *log_args, extra=about(*log_args))
+    logger.log(
+        level, "Task %s[%s] is waiting in line for %s", *log_args, extra=log_fields(*log_args)
+    )
     if is_first_time:
         warn_of_priority(request.task.name, request.message)
         how_long = {"waited": waiting.seconds(), "requeues": waiting.requeues}

@@ -19,19 +19,19 @@ from typing import Any
 
 from celery.worker import state
 
-from ...app.hooks import hooks_of, key_for
+from ...app.hooks import app_hooks, message_lock_key
 from ...app.locks import AppLocks
 from ...errors import SingletonError
-from ...escaping import logger_of
+from ...escaping import get_logger
 from ...locking.stores.base import Place
-from ...messages.delivery import Delivery, message_id_in, published_in
-from ...messages.headers import RESERVED, Waiting, pinned_key_in
+from ...messages.delivery import Delivery, publish_time, read_message_id
+from ...messages.headers import RESERVED, Waiting, read_pinned_key
 from ..backlog.broker import Backlog, Call, fetched_from
 from ..backlog.mover import Mover, Way
 from .intake import Intake
 from .parked_runs import ParkedRuns, Waiter
 
-logger = logger_of(__name__)
+logger = get_logger(__name__)
 
 #: How many runs of one lock a worker takes from a queue before the others go to a backlog. No other
 #: worker can start these, so they are few.
@@ -80,7 +80,7 @@ class Overflow:
 
     def _as_overflow(self, message: Any) -> tuple[Call | None, Way]:
         """The call of a message and its way, if it is behind all that this worker keeps."""
-        backlog = self._backlog_of(message)
+        backlog = self._message_backlog(message)
         if backlog is None:
             return None, "queue"
         waiting = Waiting.from_headers(message.headers)
@@ -119,7 +119,7 @@ class Overflow:
         end = _published(last)
         return 0 < front < end and _published(message) > (front + end) / 2
 
-    def _backlog_of(self, message: Any) -> Backlog | None:
+    def _message_backlog(self, message: Any) -> Backlog | None:
         """The queue and lock of a message, if its run would wait in line as soon as it came."""
         headers, consumer = message.headers, self._consumer
         try:
@@ -130,18 +130,18 @@ class Overflow:
             options = consumer.app.tasks[name]._singleton_options
             if options.on_conflict != "wait" or consumer.task_buckets.get(name) is not None:
                 return None
-            if options.terms_in(headers) is None:
+            if options.message_terms(headers) is None:
                 return None
             prefix, (args, kwargs, _) = self._locks.address.key_prefix, message.decode()
-            if pinned := pinned_key_in(headers, options.lock_name):
+            if pinned := read_pinned_key(headers, options.lock_name):
                 key = prefix + pinned
             elif callable(options.lock_args):
                 return None
             else:
-                key = key_for(consumer.app, message, options.key(prefix, args, kwargs))
+                key = message_lock_key(consumer.app, message, options.key(prefix, args, kwargs))
         except Exception:  # another task, or an error that Celery or the run is about to report
             return None
-        delivery = Delivery.seen_by(consumer, message, "", key, can_be_parked=True)
+        delivery = Delivery.from_message(consumer, message, "", key, can_be_parked=True)
         return Backlog(delivery.queue, key) if delivery.can_be_parked else None
 
     def _way_out(self, backlog: Backlog, is_new: bool, added: int = 0) -> Way | None:
@@ -206,7 +206,7 @@ class Overflow:
 
     def _call(self, message: Any, backlog: Backlog, waiting: Waiting) -> Call:
         """The call of a message that leaves this worker."""
-        for hooks in hooks_of(self._consumer.app):
+        for hooks in app_hooks(self._consumer.app):
             hooks.on_move(message, backlog.key)
         call = Call(message, backlog, waiting)
         # The broker forgets that it has redelivered a message when that is published again.
@@ -265,7 +265,7 @@ class Overflow:
 
     # --- the broker's timeout is near ---
 
-    def send_anew(self, waiter: Waiter) -> bool:
+    def republish(self, waiter: Waiter) -> bool:
         """Have a run come again with its place, before the broker delivers it again by itself."""
         is_fetched = _source(waiter) is not None
         if not (can_move(waiter.request) and (is_fetched or self._mover.can_send_back)):
@@ -310,7 +310,7 @@ def can_move(request: Any) -> bool:
 
 
 def _published(message: Any) -> float:
-    return published_in(message_id_in(message.properties))
+    return publish_time(read_message_id(message.properties))
 
 
 def _source(waiter: Waiter) -> Backlog | None:

@@ -6,7 +6,7 @@ from bisect import bisect_left, insort
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from ...escaping import known_as
+from ...escaping import task_id_str
 from ..backlog.broker import fetched_from
 
 
@@ -99,4 +99,6 @@ class ParkedRuns:
     def find(self, task_id: str) -> Waiter | None:
         """The parked run with this task id; ``None`` if there is none."""
         waiters = self.by_token.values()
-        return next((each for each in waiters if known_as(each.request.id) == task_id), None)
+        return next(
+            (waiter for waiter in waiters if task_id_str(waiter.request.id) == task_id), None
+        )

@@ -26,13 +26,13 @@ from typing import Any
 
 from celery.worker import state
 
-from ...app.events import about
+from ...app.events import log_fields
 from ...app.locks import AppLocks
-from ...escaping import known_as, logger_of
+from ...escaping import get_logger, task_id_str
 from ...locking.store_lease import HEARTBEAT_INTERVAL
 from ...locking.stores.base import ParkedRun, Place
 from ...locking.stores.terms import Terms
-from ...messages.delivery import message_id_in, published_in
+from ...messages.delivery import publish_time, read_message_id
 from ...mutexes import new_mutex
 from ..backlog.broker import fetched_from
 from ..backlog.fetcher import MOST_FETCHED
@@ -55,7 +55,7 @@ from .stalls import StallCheck
 from .timers import WaitTimers
 from .wakeups import WakeupPipe
 
-logger = logger_of(__name__)
+logger = get_logger(__name__)
 
 #: How many runs one process parks at most. They take about 100 MB.
 MOST_PARKED = 10_000
@@ -202,7 +202,7 @@ class Parking:
 
     def _first_arrival(self, request: Any, key: str | None, now: float) -> float:
         """About when a redelivered run has joined its line. By this arrival, it would be last."""
-        if published_at := published_in(message_id_in(request.message.properties)):
+        if published_at := publish_time(read_message_id(request.message.properties)):
             return min(now, published_at)
         has_backlog = any(backlog.key == key for backlog in self._mover.backlogs)
         return now - AHEAD_OF_A_BACKLOG if has_backlog else now
@@ -215,7 +215,11 @@ class Parking:
             return False
         # The message was redelivered so often that its queue may soon drop it. A backlog does not.
         is_fetched = fetched_from(request.message) is not None
-        if delivery.is_to_be_sent_anew and request.delivery_info["redelivered"] and not is_fetched:
+        if (
+            delivery.is_near_delivery_limit
+            and request.delivery_info["redelivered"]
+            and not is_fetched
+        ):
             return False  # if its lock is held, the run itself sends its message anew
         if not self.broker.may_park(request.message):
             return False
@@ -231,7 +235,7 @@ class Parking:
             self._park(request, key)
             waiter = self._parked.by_token[delivery.owner_token]
         # Not from a slot: a busy worker may have none until it stops, and each stop would count.
-        if self.broker.is_near_limit(request.message) and self.overflow.send_anew(waiter):
+        if self.broker.is_near_limit(request.message) and self.overflow.republish(waiter):
             return True
         # Keep the earliest runs. If one of them had to poll, the lock would wait for it.
         is_new = is_new and not request.delivery_info["redelivered"]
@@ -288,13 +292,13 @@ class Parking:
         with self._mutex:
             return make_report(key, self._parked, self._in_pool)
 
-    def place_of(self, task_id: str) -> dict[str, Any]:
+    def find_place(self, task_id: str) -> dict[str, Any]:
         """The lock key and the number with which this run waits here; empty if it does not."""
         with self._mutex:
             waiter = self._parked.find(task_id)
         return {"key": waiter.key, "number": waiter.number} if waiter else {}
 
-    def ahead_of(self, key: str, number: int) -> int:
+    def count_ahead(self, key: str, number: int) -> int:
         """How many runs wait here for this lock with a lower number."""
         with self._mutex:
             return sum(waiter.number < number for waiter in self._parked.waiting_for(key))
@@ -319,7 +323,7 @@ class Parking:
         if is_patient and waiter.until <= time.monotonic():
             if self._mover.renew(request.message):
                 waiter = self._timers.renewed(waiter)
-            elif self.overflow.send_anew(waiter):
+            elif self.overflow.republish(waiter):
                 return
         with self._mutex:
             if waiter.owner_token not in self._parked.by_token:
@@ -407,9 +411,9 @@ class Parking:
         try:
             self._consumer.apply_eta_task(request)
         except Exception:
-            log_args = request.name, known_as(request.id)
+            log_args = request.name, task_id_str(request.id)
             logger.exception(
-                "Could not send task %s[%s] to the pool", *log_args, extra=about(*log_args)
+                "Could not send task %s[%s] to the pool", *log_args, extra=log_fields(*log_args)
             )
 
     # --- runs in the pool ---
@@ -443,6 +447,6 @@ class Parking:
             self._wakeups.put(*wakeup)
 
 
-def parking_of(consumer: Any) -> Parking | None:
+def get_parking(consumer: Any) -> Parking | None:
     """The :class:`Parking` of this consumer; ``None`` if it has none."""
     return getattr(consumer, "singleton_parking", None)

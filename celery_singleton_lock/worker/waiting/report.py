@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from ...escaping import known_as
+from ...escaping import task_id_str
 from ...locking.stores.base import ParkedRun
 from .in_pool import InPool
 from .parked_runs import ParkedRuns, Waiter
@@ -24,11 +24,11 @@ def make_report(key: str, parked: ParkedRuns, in_pool: InPool) -> tuple[list[Par
     """
     # While a run that was handed this lock waits for a slot, leave it to other workers.
     waiters = [] if in_pool.lacks_slot(key) else parked.waiting_for(key)
-    runs = [_as_parked(each.request) for each in to_report(waiters, in_pool)]
+    runs = [_as_parked(waiter.request) for waiter in to_report(waiters, in_pool)]
     # Earlier runs that are about to ask for a seat come first. Otherwise, the store would give
     # their seats to the runs that wait here.
     asking = map(_as_parked, in_pool.on_their_way_to_seats(key))
-    ahead = sorted(each for each in asking if runs and each < runs[0])
+    ahead = sorted(waiter for waiter in asking if runs and waiter < runs[0])
     ahead += map(_as_parked, in_pool.with_turn(key))
     is_one_on_its_way = in_pool.is_one_on_its_way(key)
     if line := parked.lines.get(key):
@@ -39,15 +39,15 @@ def make_report(key: str, parked: ParkedRuns, in_pool: InPool) -> tuple[list[Par
 def to_report(waiters: list[Waiter], in_pool: InPool) -> list[Waiter]:
     """The runs of a line that the store gets to know: more than it can wake at once."""
     if in_pool.is_solo:  # while one run has the slot, a seat for the next one would be idle
-        ends = (n for n, each in enumerate(waiters[:REPORTED], 1) if each.request.may_overlap)
+        ends = (n for n, waiter in enumerate(waiters[:REPORTED], 1) if waiter.request.may_overlap)
         return waiters[: next(ends, REPORTED)]
-    seats = max((each.request.terms.seats for each in waiters[:2]), default=0)
+    seats = max((waiter.request.terms.seats for waiter in waiters[:2]), default=0)
     at_once = min(seats, max(0, in_pool.free_slots))
     return waiters[: min(REPORTED + at_once, MOST_REPORTED)]
 
 
 def _as_parked(request: Any) -> ParkedRun:
     """A run as the store knows it while it waits."""
-    delivery, task_id = request.delivery, known_as(request.id)
+    delivery, task_id = request.delivery, task_id_str(request.id)
     number = request.waiting.place or delivery.number
     return ParkedRun(number, delivery.owner_token, task_id, request.call_fingerprint)

@@ -20,14 +20,14 @@ from functools import partial
 
 from ...app.locks import AppLocks
 from ...errors import StoreError
-from ...escaping import logger_of
+from ...escaping import get_logger
 from ...locking.store_lease import HEARTBEAT_INTERVAL
 from ...locking.stores.base import PLACE_LIVES, ROUSED, Doze, Parked, ParkedRun
 from ...locking.stores.refusals import REMEDY, Refusals
 from ...mutexes import new_mutex
 from .dozes import EARLY, Dozes
 
-logger = logger_of(__name__)
+logger = get_logger(__name__)
 
 #: Seconds that a thread sleeps to leave the interpreter to the main loop, which may have a run to
 #: send to the pool.
@@ -186,8 +186,8 @@ class WaitReporter:
                     self._boxes[key] = self._store.box_of(self._process_name, key)
         for (_, may_doze), together in reports.items():
             self._send_report(together, may_doze)
-            for each in together:  # only now, so that the listener gets the report's connection
-                self._listen_for(each.key)
+            for report in together:  # only now, so that the listener gets the report's connection
+                self._listen_for(report.key)
 
     def _send_report(self, parked: Sequence[Parked], may_doze: bool) -> None:
         """Report waiting runs to one server of the store, and time how long locks are out of reach.
@@ -196,7 +196,7 @@ class WaitReporter:
         the process has dozed, a silent server may have been down since the last report.
         """
         asked_at = time.monotonic()
-        dozed_at = {each.key: self._dozed_at.pop(each.key, asked_at) for each in parked}
+        dozed_at = {report.key: self._dozed_at.pop(report.key, asked_at) for report in parked}
         dozes: Mapping[str, Doze] = {}
         try:
             if may_doze:

@@ -18,15 +18,15 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
-from ...app.events import LONG_WAIT, warn_of_circle
+from ...app.events import LONG_WAIT, warn_of_deadlock
 from ...app.locks import AppLocks
 from ...app.orphans import KeptLock, is_orphaned
 from ...errors import Holder, StoreError
-from ...escaping import known_as
+from ...escaping import task_id_str
 from ...locking.stores.refusals import Refusals
 from ...messages.headers import AFTER
 from ..forks import without_forks
-from ..received import bodies_of, parents_of
+from ..received import ancestor_ids, running_pids
 from .dozes import Dozes
 
 #: How many locks are looked at in one go. Each may cost a round trip.
@@ -72,16 +72,18 @@ class StallCheck:
         now = time.monotonic()
         self._due = now + LONG_WAIT
         self._seen = {key: self._seen.get(key, 0.0) for key in waiting}
-        self._doubted = {key: each for key, each in self._doubted.items() if key in waiting}
+        self._doubted = {key: doubt for key, doubt in self._doubted.items() if key in waiting}
         if self._is_looking:
             return  # the last look still waits for a server, and another would delay more jobs
         keys = sorted(waiting, key=self._seen.__getitem__)[:MOST]
         self._seen.update(dict.fromkeys(keys, now))
         if keys:
             self._is_looking = True
-            self._locks.background.run(partial(self._look_at, {key: waiting[key] for key in keys}))
+            self._locks.background.run(
+                partial(self._check_holders, {key: waiting[key] for key in keys})
+            )
 
-    def _look_at(self, waiting: Mapping[str, Sequence[Any]]) -> None:
+    def _check_holders(self, waiting: Mapping[str, Sequence[Any]]) -> None:
         """In a thread: check for each lock's holder whether runs wait in vain.
 
         The answer to a report names a holder, which may have left since. The store is asked only
@@ -90,7 +92,7 @@ class StallCheck:
         try:
             for key, requests in waiting.items():
                 doze = self._dozes.of(key)
-                if doze and not (doze.holder and self._waiting_in_vain(key, doze.holder, requests)):
+                if doze and not (doze.holder and self._stalled_waiters(key, doze.holder, requests)):
                     continue
                 holder = self._locks.store.status(key).holder
                 self._refusals.note_success(key)
@@ -108,18 +110,20 @@ class StallCheck:
         the lock seems kept for a run that has ended, send the first waiting run to the pool, once
         per holder. There, it asks for the lock again, and can free it.
         """
-        for request in self._waiting_in_vain(key, holder, requests):
+        for request in self._stalled_waiters(key, holder, requests):
             if holder.state == "held":
                 self._warned.add(request)
-                warn_of_circle(request.name, known_as(request.id), key, holder)
+                warn_of_deadlock(request.name, task_id_str(request.id), key, holder)
             else:
                 self._doubted[key] = holder.task_id
                 self._look_again(request)
 
-    def _waiting_in_vain(self, key: str, holder: Holder, requests: Sequence[Any]) -> Sequence[Any]:
+    def _stalled_waiters(self, key: str, holder: Holder, requests: Sequence[Any]) -> Sequence[Any]:
         """The runs for which :meth:`_judge` has to act."""
         if holder.state == "held":
-            return [run for run in requests if run not in self._warned and _has_led_to(holder, run)]
+            return [
+                run for run in requests if run not in self._warned and _is_ancestor(holder, run)
+            ]
         is_new_holder = self._doubted.get(key) != holder.task_id
         return requests[:1] if is_new_holder and self._seems_over(key, holder, requests[0]) else ()
 
@@ -141,12 +145,14 @@ class StallCheck:
             )
 
 
-def _has_led_to(holder: Holder, request: Any) -> bool:
+def _is_ancestor(holder: Holder, request: Any) -> bool:
     """Whether the holder has published the waiting run, directly or through other runs."""
-    ancestors = [each for each in (*parents_of(request), request.root_id) if each != request.id]
+    ancestors = [
+        ancestor for ancestor in (*ancestor_ids(request), request.root_id) if ancestor != request.id
+    ]
     if holder.task_id == request.request_dict.get(AFTER):
         return False  # a workflow has scheduled its successor, and does not wait for it
     if holder.task_id:
-        return holder.task_id in map(known_as, ancestors)
+        return holder.task_id in map(task_id_str, ancestors)
     # The lock is a manual lock, so only the process shows whether an ancestor's body did it.
-    return holder.worker == socket.gethostname() and holder.pid in bodies_of(ancestors)
+    return holder.worker == socket.gethostname() and holder.pid in running_pids(ancestors)

@@ -13,7 +13,7 @@ from ...options.lock_options import is_enabled
 from ..backlog.broker import fetched_from
 from ..brokers.ack_timeout import reconnect_after_timeouts
 from ..brokers.redis_restore import EarlyReturnStep
-from .parking import Parking, parking_of
+from .parking import Parking, get_parking
 
 
 class ParkingStep(bootsteps.StartStopStep):
@@ -38,10 +38,10 @@ class ParkingStep(bootsteps.StartStopStep):
 
     def stop(self, consumer: Any) -> None:
         """Give up the parked runs, because the connection is gone or the worker stops."""
-        if (parking := parking_of(consumer)) and consumer.blueprint.state != bootsteps.RUN:
+        if (parking := get_parking(consumer)) and consumer.blueprint.state != bootsteps.RUN:
             consumer.perform_pending_operations()  # with gevent, Celery 5.4 would drop its acks
             parking.stop()
-        parking, consumer.singleton_parking = parking_of(consumer), None
+        parking, consumer.singleton_parking = get_parking(consumer), None
         if parking:
             parking.close()
 
@@ -53,14 +53,14 @@ class ParkingStep(bootsteps.StartStopStep):
 def _add_task_queue(consumer: Any, *args: Any, **kwargs: Any) -> None:
     """Celery's ``add_consumer``, which also looks for backlogs before the first message comes."""
     type(consumer).add_task_queue(consumer, *args, **kwargs)
-    if parking := parking_of(consumer):
+    if parking := get_parking(consumer):
         parking.join_queue()
 
 
 def _cancel_task_queue(consumer: Any, queue: str) -> None:
     """Celery's ``cancel_consumer``, which also hands back the runs that are parked."""
     cancel = partial(type(consumer).cancel_task_queue, consumer, queue)
-    if parking := parking_of(consumer):
+    if parking := get_parking(consumer):
         alias_of = consumer.app.amqp.queues.aliases.get(queue, queue)
         parking.leave_queue(getattr(alias_of, "name", alias_of), cancel)
     else:
@@ -76,12 +76,12 @@ def parking_strategy(consumer: Any, make_strategy: Callable[[], Any]) -> Callabl
     to_pool, to_pool_when_due = consumer.on_task_request, consumer.apply_eta_task
 
     def handle(request: Any) -> None:
-        parking = parking_of(consumer)
+        parking = get_parking(consumer)
         if not (parking and parking.try_park(request)):
             consumer.on_task_request(request)
 
     def apply_eta_task(request: Any) -> None:
-        parking = parking_of(consumer)
+        parking = get_parking(consumer)
         if not (parking and parking.overflow.sends_back_due_run(request)):
             consumer.apply_eta_task(request)
 
@@ -92,7 +92,7 @@ def parking_strategy(consumer: Any, make_strategy: Callable[[], Any]) -> Callabl
         consumer.on_task_request, consumer.apply_eta_task = to_pool, to_pool_when_due
 
     def receive(message: Any, body: Any, ack: Any, reject: Any, *args: Any, **kwargs: Any) -> Any:
-        parking = parking_of(consumer)
+        parking = get_parking(consumer)
         if parking and parking.diverts(message):
             return None
         if fetched_from(message) and getattr(consumer.pool, "is_green", False):

@@ -11,10 +11,10 @@ from typing import Any
 
 from ...internals import note_timer_entry
 from ...locking.store_lease import HEARTBEAT_INTERVAL
-from ...messages.broker import visibility_timeout_in
+from ...messages.broker import read_visibility_timeout
 from ...options.lock_options import longest_wait
 from ...options.policies import LONGEST_DELAY
-from ..brokers.ack_timeout import ack_timeout_of
+from ..brokers.ack_timeout import known_ack_timeout
 from .parked_runs import Waiter
 from .reporter import WaitReporter
 
@@ -80,7 +80,7 @@ class WaitTimers:
         left = self._patience(waiter.request, self.uncounted(waiter))
         if self._reporter.is_out_of_reach(waiter.key):
             left = max(left, LONGEST_DELAY)
-        return min(left, _expires_in(waiter.request))
+        return min(left, _seconds_to_expiry(waiter.request))
 
     def renewed(self, waiter: Waiter) -> Waiter:
         """The run, now that the broker's timeout for its message has begun anew."""
@@ -93,11 +93,11 @@ class WaitTimers:
     def _longest_stay(self, request: Any) -> float:
         """Seconds for which the run may be parked at most, even if its lock is still held."""
         options = self._consumer.connection.transport_options
-        limit = request.delivery.visibility_timeout or visibility_timeout_in(options)
+        limit = request.delivery.visibility_timeout or read_visibility_timeout(options)
         if self._is_amqp:
-            limit = ack_timeout_of(self._consumer)
+            limit = known_ack_timeout(self._consumer)
         # At the limit, the broker would deliver the message again.
-        return max(0.0, min(limit / 3, _expires_in(request)))
+        return max(0.0, min(limit / 3, _seconds_to_expiry(request)))
 
     @cached_property
     def _longest_wait(self) -> float:
@@ -113,5 +113,5 @@ class WaitTimers:
         return max(0.0, longest - request.waiting.seconds() + uncounted)
 
 
-def _expires_in(request: Any) -> float:
+def _seconds_to_expiry(request: Any) -> float:
     return request.expires.timestamp() - time.time() if request.expires else math.inf

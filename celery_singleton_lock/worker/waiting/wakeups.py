@@ -36,8 +36,8 @@ class WakeupPipe:
         """Handle wake-ups in this event loop from now on."""
         if self._pipe is None:
             self._pipe = os.pipe()
-            for each in self._pipe:
-                os.set_blocking(each, False)
+            for end in self._pipe:
+                os.set_blocking(end, False)
         hub.add_reader(self._pipe[0], self._drain)
 
     def put(self, key: str, word: str) -> None:
@@ -80,5 +80,5 @@ class WakeupPipe:
         if pipe:
             if hub:
                 hub.remove_reader(pipe[0])
-            for each in pipe:
-                os.close(each)
+            for end in pipe:
+                os.close(end)

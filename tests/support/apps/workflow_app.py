@@ -86,8 +86,8 @@ def _note_signal(signal: Any, event: Any, **_: Any) -> None:
 
 
 if ENVIRONMENT_VARIABLE in os.environ:  # other tests expect these signals to have no receiver
-    for each in (lock_acquired, lock_refused, lock_released, lease_lost):
-        each.connect(_note_signal)
+    for hook in (lock_acquired, lock_refused, lock_released, lease_lost):
+        hook.connect(_note_signal)
 
 
 def add_tasks(app: Celery) -> Celery:
@@ -126,9 +126,11 @@ def report_wrapping() -> dict[str, bool]:
         for name in ("before_start", "start_strategy")
     )
     receivers = [
-        each() if isinstance(each, weakref.ref) else each
+        receiver() if isinstance(receiver, weakref.ref) else receiver
         for name in signals.__all__
-        for _, each in getattr(signals, name).receivers
+        for _, receiver in getattr(signals, name).receivers
     ]
-    has_receivers = any(".workflow" in getattr(each, "__module__", "") for each in receivers)
+    has_receivers = any(
+        ".workflow" in getattr(receiver, "__module__", "") for receiver in receivers
+    )
     return {"is_wrapped": is_wrapped, "has_receivers": has_receivers}

@@ -94,24 +94,24 @@ class DozingLine(Room):
     def listen(self):
         """Let all words arrive."""
         while boxes := {key.split(":")[-1] for key in self.clock.client.keys("*:calls:*")}:
-            if not (called := [each for each in self.living if each.name in boxes]):
+            if not (called := [process for process in self.living if process.name in boxes]):
                 break
-            for each in called:
-                each.listen()
+            for process in called:
+                process.listen()
 
     def wait_for(self, seconds):
         """Let time pass, in which the processes report when that is due."""
         for _ in range(round(seconds / BEAT)):
             self.listen()
             self.clock.advance(BEAT)
-            for each in self.living:
-                if each.runs and each.dozes.due([KEY]):
-                    each.report()
+            for process in self.living:
+                if process.runs and process.dozes.due([KEY]):
+                    process.report()
                     self.listen()
 
     def seconds_until_served(self):
         """Let time pass until the first living run has the lock. No other may get it."""
-        began, first = self.clock(), min(run for each in self.living for run in each.runs)
+        began, first = self.clock(), min(run for process in self.living for run in process.runs)
         self.served.clear()
         self.listen()
         while not self.served and self.clock() < began + 60:

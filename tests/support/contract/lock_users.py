@@ -102,12 +102,12 @@ def main(url: str, seed: int, threads: int) -> None:
                     print(json.dumps(used), flush=True)
 
     all_threads = [threading.Thread(target=run, args=(number,)) for number in range(threads)]
-    for each in all_threads:
-        each.start()
+    for thread in all_threads:
+        thread.start()
     sys.stdin.read()
     is_over.set()
-    for each in all_threads:
-        each.join()
+    for thread in all_threads:
+        thread.join()
     print(json.dumps(counts), flush=True)
 
 

@@ -156,7 +156,7 @@ class RatesMachine(RuleBasedStateMachine):
     @rule(beats=st.sampled_from([1, 2, 3, 8]))
     def stall(self, beats):
         self.clock.advance(beats * BEAT)
-        self.running = [each for each in self.running if each.until > self.clock()]
+        self.running = [run for run in self.running if run.until > self.clock()]
 
     @rule()
     def beat(self):
@@ -164,7 +164,7 @@ class RatesMachine(RuleBasedStateMachine):
         for run in self.running:
             assert run.store.renew(KEY, run.token, LONG)
             run.until = self.clock() + LONG
-        for run in {each.process or each: each for each in reversed(self.waiting)}.values():
+        for run in {run.process or run: run for run in reversed(self.waiting)}.values():
             self.look(run)
 
     @rule(seconds=st.sampled_from([SHORT, LONG]))
@@ -198,32 +198,36 @@ class RatesMachine(RuleBasedStateMachine):
 
     def check_the_start(self, run, is_new):
         """``is_new``: no seat was kept for the run, nor did it have one before."""
-        assert len({each.task_id for each in self.running}) == len(self.running)
-        if any(not each.terms.seats for each in self.running):
+        assert len({other.task_id for other in self.running}) == len(self.running)
+        if any(not other.terms.seats for other in self.running):
             assert self.running == [run]
         if run.store is not self.store:
             return
         assert self.paused_until < self.clock()
         if is_new:
-            assert len(self.running) <= self.limit_for([each.terms for each in self.running])
+            assert len(self.running) <= self.limit_for([other.terms for other in self.running])
         override = self.override("rate")
         for rate in self.rates_for(run.terms):
             # The store remembers a start for the periods that it knows of at that time.
             known = [
-                each
-                for each in self.starts_within(rate)
-                if each.period >= rate.period
-                or (override is not None and each.override is override)
+                start
+                for start in self.starts_within(rate)
+                if start.period >= rate.period
+                or (override is not None and start.override is override)
             ]
             assert len(known) < rate.starts, f"one start too many for {rate}"
         if self.rates_for(run.terms):
-            period = max((each.period for each in run.terms.rates or ()), default=0.0)
+            period = max((rate.period for rate in run.terms.rates or ()), default=0.0)
             self.starts.append(Start(self.clock(), period, override))
 
     def check_the_first_in_line(self):
         """It does not wait beside a start that it may take. One may be left for a queued run."""
         line, seats = self.store.lines([KEY])[0], self.store.seats([KEY])[0]
-        if not line or self.store.status(KEY).pause or any(each.state == "queued" for each in line):
+        if (
+            not line
+            or self.store.status(KEY).pause
+            or any(waiter.state == "queued" for waiter in line)
+        ):
             return
         first = self.numbered[round(line[0].since * 1_000_000)]
         # Copies of a task id may differ in their terms, so assume the strictest.
@@ -231,9 +235,9 @@ class RatesMachine(RuleBasedStateMachine):
             run.terms for run in self.runs if run.task_id in {s.holder.task_id for s in seats}
         ]
         has_room = not seats or len(seats) < self.limit_for([first.terms, *seated])
-        heirs = sum(each.holder.state == "handed_over" for each in seats)
+        heirs = sum(seat.holder.state == "handed_over" for seat in seats)
         rates = self.rates_for(first.terms)
-        has_start = all(len(self.starts_within(each)) + heirs < each.starts for each in rates)
+        has_start = all(len(self.starts_within(rate)) + heirs < rate.starts for rate in rates)
         assert not (has_room and has_start), "the first in line could start"
 
     @invariant()
@@ -241,7 +245,9 @@ class RatesMachine(RuleBasedStateMachine):
         self.clock.now += TICK
         (limits,) = self.store.limits([KEY])
         expected = [self.override(kind) for kind in KINDS]
-        assert [each and each.value for each in limits[1:]] == [e and e.value for e in expected]
+        assert [override and override.value for override in limits[1:]] == [
+            e and e.value for e in expected
+        ]
 
     def teardown(self):
         """Each run that waits is served in the end. Then nothing is left."""
@@ -260,10 +266,10 @@ class RatesMachine(RuleBasedStateMachine):
 
     def override(self, kind):
         found = (self.overrides.get((key, kind), (None, 0.0)) for key in (KEY, wildcard_of(KEY)))
-        return next((each for each, until in found if until > self.clock()), None)
+        return next((override for override, until in found if until > self.clock()), None)
 
     def limit_for(self, all_terms):
-        own, override = min(each.seats for each in all_terms), self.override("limit")
+        own, override = min(terms.seats for terms in all_terms), self.override("limit")
         if not (own and override):
             return own or 1
         return min(override.value, own if override.is_ceiling else math.inf)
@@ -275,7 +281,7 @@ class RatesMachine(RuleBasedStateMachine):
         return override.value + ((own.rates or ()) if override.is_ceiling else ())
 
     def starts_within(self, rate):
-        return [each for each in self.starts if each.at > self.clock() - rate.period]
+        return [start for start in self.starts if start.at > self.clock() - rate.period]
 
     # How runs talk to the store
 
@@ -296,17 +302,19 @@ class RatesMachine(RuleBasedStateMachine):
         elif answer.place:
             run.place, self.numbered[answer.place.number] = answer.place, run
         if not answer.is_acquired and answer.is_rate_limited:
-            assert 0 < answer.look_in <= max(each.period for each in self.rates_for(run.terms))
+            assert 0 < answer.look_in <= max(rate.period for rate in self.rates_for(run.terms))
 
     def report(self, run):
         """Have the process of a parked run report all its runs. Returns them by owner token."""
         parked = [
-            each for each in self.waiting if each.process == run.process and each.place.number
+            other for other in self.waiting if other.process == run.process and other.place.number
         ]
         if run.process:
-            runs = sorted(ParkedRun(each.place.number, each.token, each.task_id) for each in parked)
+            runs = sorted(
+                ParkedRun(other.place.number, other.token, other.task_id) for other in parked
+            )
             run.store.park([Parked(KEY, run.process, "w", 7, runs)])
-        return {each.token: each for each in parked}
+        return {other.token: other for other in parked}
 
     def look(self, run, is_answer_lost=False):
         """A parked run asks only when its process is called. The process reports before that."""

@@ -25,7 +25,7 @@ from celery_singleton_lock import SingletonTask
 from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.body import conflict as contender
 from celery_singleton_lock.body import run as run_module
-from celery_singleton_lock.locking.keys import beside
+from celery_singleton_lock.locking.keys import sibling_key
 from celery_singleton_lock.locking.stores import redis as redis_store
 from celery_singleton_lock.messages.delivery import note_consumer
 from celery_singleton_lock.messages.headers import HEADER as WAITING
@@ -83,7 +83,7 @@ def in_ticks(monkeypatch: Any) -> None:
         monkeypatch.setattr(module, "requeue_delay", lambda requeues: REQUEUE_DELAY * TICK)
     monkeypatch.setattr(redis_store, "DUE_FOR", TICK)
     monkeypatch.setattr(reservations, "LEAVING_FOR", 0.0)
-    monkeypatch.setattr(contender, "LONGEST_STAY", 0.0)
+    monkeypatch.setattr(contender, "MAX_BLOCKING_WAIT", 0.0)
 
 
 @dataclass
@@ -305,7 +305,7 @@ class Fleet:
 
     def is_anybody_in_line(self) -> bool:
         """Whether the lock's line has places."""
-        line = beside(self.lock_key, "line")
+        line = sibling_key(self.lock_key, "line")
         names = (key.rpartition(":")[2] for key in self.client.keys(f"{line}:*"))
         return any(name not in ("queue", "served", "wake") for name in names)
 

@@ -131,7 +131,7 @@ class SeatsMachine(RuleBasedStateMachine):
         self.waiting.remove(run)
         self.report(run)
         run.store.release(KEY, run.token, may_wait=True)
-        if run.store is self.store and any(each.limit > 1 for each in self.confirmed()):
+        if run.store is self.store and any(other.limit > 1 for other in self.confirmed()):
             self.check_the_first_in_line()
 
     @with_runs
@@ -176,7 +176,7 @@ class SeatsMachine(RuleBasedStateMachine):
     def stall(self, beats):
         self.clock.advance(beats * BEAT)
         self.kept = {task_id: at for task_id, at in self.kept.items() if at > self.clock()}
-        for run in [each for each in self.running if each.until < self.clock()]:
+        for run in [run for run in self.running if run.until < self.clock()]:
             self.check_that_it_is_lost(run)
 
     @rule()
@@ -221,23 +221,23 @@ class SeatsMachine(RuleBasedStateMachine):
     def no_more_runs_go_on_than_the_smallest_limit_allows(self):
         """An old worker's run has the limit 1."""
         runs = self.confirmed()
-        assert all(len(runs) <= each.limit for each in runs)
-        assert len({each.task_id for each in runs}) == len(runs), "a run goes on beside its copy"
+        assert all(len(runs) <= run.limit for run in runs)
+        assert len({run.task_id for run in runs}) == len(runs), "a run goes on beside its copy"
 
     @invariant()
     def no_seat_is_lost(self):
         self.clock.now += TICK
         seats = self.seats()
-        held = {(each.fencing_token, limit) for each, limit in seats if each.state == "held"}
+        held = {(holder.fencing_token, limit) for holder, limit in seats if holder.state == "held"}
         assert {(run.taken.holder.fencing_token, run.limit) for run in self.confirmed()} <= held
-        assert set(self.kept) <= {each.task_id for each, _ in seats if each.state == "kept"}
+        assert set(self.kept) <= {holder.task_id for holder, _ in seats if holder.state == "kept"}
 
     def check_the_first_in_line(self):
         """It does not wait beside a seat that it may take. One may be left for a queued run."""
         queued, awake = self.line("queued")[:1], self.line("awake", "parked")[:1]
         if awake and not self.store.status(KEY).pause:
             concerned = [*self.seats(), *queued, *awake]
-            assert len(concerned) > min(each.limit for each in concerned), "a seat is idle"
+            assert len(concerned) > min(party.limit for party in concerned), "a seat is idle"
 
     def check_that_it_is_lost(self, run):
         self.running.remove(run)
@@ -250,11 +250,11 @@ class SeatsMachine(RuleBasedStateMachine):
         assert run.taken.holder.fencing_token > self.fencing_token
         self.fencing_token = run.taken.holder.fencing_token
         seats = self.seats()
-        assert all(len(seats) <= each.limit for each in seats)
-        if run.task_id not in {each.holder.task_id for each in before}:
+        assert all(len(seats) <= seat.limit for seat in seats)
+        if run.task_id not in {seat.holder.task_id for seat in before}:
             assert self.paused_until < self.clock()
             number = run.place.number or math.inf
-            assert all(each.place.number >= number for each in self.line("awake", "parked"))
+            assert all(waiter.place.number >= number for waiter in self.line("awake", "parked"))
 
     def teardown(self):
         """Each run that waits is served in the end. Then the lock is free."""
@@ -299,12 +299,14 @@ class SeatsMachine(RuleBasedStateMachine):
     def report(self, run):
         """Have the process of a parked run report all its runs. Returns them by owner token."""
         parked = [
-            each for each in self.waiting if each.process == run.process and each.place.number
+            other for other in self.waiting if other.process == run.process and other.place.number
         ]
         if run.process:
-            runs = sorted(ParkedRun(each.place.number, each.token, each.task_id) for each in parked)
+            runs = sorted(
+                ParkedRun(other.place.number, other.token, other.task_id) for other in parked
+            )
             run.store.park([Parked(KEY, run.process, "w", 7, runs)])
-        return {each.token: each for each in parked}
+        return {other.token: other for other in parked}
 
     def look(self, run, is_answer_lost=False):
         """A parked run asks only when its process is called. The process reports before that."""
@@ -315,8 +317,8 @@ class SeatsMachine(RuleBasedStateMachine):
         if run.store is self.store:
             self.check_the_first_in_line()
         words = {call[1] for call in iter(lambda: run.store.await_call(box, 0), None)}
-        for heir in (each.task_id for each, _ in self.seats() if each.state == "handed_over"):
-            copies = {each.token for each in self.runs if each.task_id == heir}
+        for heir in (holder.task_id for holder, _ in self.seats() if holder.state == "handed_over"):
+            copies = {other.token for other in self.runs if other.task_id == heir}
             assert copies & words or copies - set(parked), "a run was not called"
         for word in sorted(words):
             if word in parked:
@@ -326,7 +328,7 @@ class SeatsMachine(RuleBasedStateMachine):
         self.report(run)
 
     def all_look(self):
-        for run in {each.process or each: each for each in reversed(self.waiting)}.values():
+        for run in {run.process or run: run for run in reversed(self.waiting)}.values():
             self.look(run)
 
     def renew(self, run):
@@ -359,14 +361,14 @@ class SeatsMachine(RuleBasedStateMachine):
             assert self.running == runs or intruders or not is_sure, "a seat was not restored"
 
     def confirmed(self):
-        return [each for each in self.running if each.is_confirmed]
+        return [run for run in self.running if run.is_confirmed]
 
     def seats(self):
         return self.store.seats([KEY])[0]
 
     def line(self, *states):
-        waiters = [each for each in self.store.lines([KEY])[0] if each.state in states]
-        return [self.numbered[round(each.since * 1_000_000)] for each in waiters]
+        waiters = [waiter for waiter in self.store.lines([KEY])[0] if waiter.state in states]
+        return [self.numbered[round(waiter.since * 1_000_000)] for waiter in waiters]
 
 
 class RedisSeatsMachine(SeatsMachine):
@@ -392,8 +394,8 @@ class RedisSeatsMachine(SeatsMachine):
         self.clock.come_back_with(self.snapshot)
         # An old worker restores only a free lock, and no seat is restored over a whole lock. A run
         # in line may be handed a seat as soon as one holder renews.
-        is_old = any(each.store is self.old for each in self.running)
-        is_whole = any(each.limit == 1 for each in self.seats())
+        is_old = any(run.store is self.old for run in self.running)
+        is_whole = any(seat.limit == 1 for seat in self.seats())
         self.after_a_loss(
             first, intruders, not (is_old or is_whole or self.line("awake", "parked"))
         )

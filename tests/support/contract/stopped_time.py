@@ -97,8 +97,8 @@ class StoppedTime(FakeClock):
     def come_back_with(self, snapshot):
         """Do what a restart does."""
         self.client.flushdb()
-        for each in snapshot:
-            self.client.restore(*each)
+        for entry in snapshot:
+            self.client.restore(*entry)
         self.advance(0)
 
 

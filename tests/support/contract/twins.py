@@ -15,7 +15,7 @@ class OrderedAsRedis(MemoryStore):
 
         def with_seats_in_order(key):
             if lock := lock_of(key):
-                lock.seats = sorted(lock.seats, key=lambda each: (each.holder.since, each.made_for))
+                lock.seats = sorted(lock.seats, key=lambda seat: (seat.holder.since, seat.made_for))
             return lock
 
         self._entries.lock = with_seats_in_order
@@ -47,10 +47,14 @@ class Twins:
             if name == "restore":
                 args = (*args[:4], self._epochs[args[4]])
             if name == "force_release":
-                holders = [each.holder for each in self._memory.seats([KEY])[0]]
+                holders = [holder.holder for holder in self._memory.seats([KEY])[0]]
                 args = (
                     KEY,
-                    *(each for each in holders if each.fencing_token == args[1].fencing_token),
+                    *(
+                        holder
+                        for holder in holders
+                        if holder.fencing_token == args[1].fencing_token
+                    ),
                 )
             self._compare(name, ours, getattr(self._memory, name)(*args, **kwargs))
             return ours
@@ -65,7 +69,8 @@ class Twins:
         if name == "acquire":
             self._epochs[ours.epoch] = theirs.epoch
             ours, theirs = (
-                (each.is_acquired, each.place and each.place.number) for each in (ours, theirs)
+                (answer.is_acquired, answer.place and answer.place.number)
+                for answer in (ours, theirs)
             )
         elif name == "restore":
             self._epochs[ours] = theirs
@@ -76,8 +81,11 @@ class Twins:
 
 
 def shown_by(store):
-    seats = sorted((each.task_id, each.state, limit) for each, limit in store.seats([KEY])[0])
+    seats = sorted((holder.task_id, holder.state, limit) for holder, limit in store.seats([KEY])[0])
     (limits,) = store.limits([KEY])
-    rates = [(each.rate, each.used, each.next_in > 0) for each in limits.rates]
-    overrides = [each and (each.value, each.is_ceiling, each.is_of_task) for each in limits[1:]]
+    rates = [(use.rate, use.used, use.next_in > 0) for use in limits.rates]
+    overrides = [
+        override and (override.value, override.is_ceiling, override.is_of_task)
+        for override in limits[1:]
+    ]
     return seats, store.lines([KEY]), rates, overrides

@@ -134,13 +134,13 @@ class WorkflowMachine(RuleBasedStateMachine):
             self.runs.append(run)
 
     @with_runs
-    @rule(which=anybody, due=countdowns, is_late=flags, comes_again=flags)
-    def end(self, which, due=(), is_late=False, comes_again=False):
+    @rule(which=anybody, due=countdowns, is_late=flags, will_return=flags)
+    def end(self, which, due=(), is_late=False, will_return=False):
         self.publish(which, due)
         run = self.runs.pop(which % len(self.runs))
-        if run.step and comes_again:
+        if run.step and will_return:
             self.broker.append((run.flow, run.step))
-        event = "leave" if not run.step else "put_off" if comes_again else "end"
+        event = "leave" if not run.step else "put_off" if will_return else "end"
         (self.on_the_way.append if is_late else self.send)(run.report(event))
         if run.step and not is_late:  # its end has overtaken a renewal
             renewal = run.report("renew")._replace(published=())
@@ -215,7 +215,7 @@ class WorkflowMachine(RuleBasedStateMachine):
         run.flow.excuse(TTL)
         if run.again_for:
             self.broker.append((run.flow, run.step))
-        elif any(each.event == "put_off" for each in self.sent + self.on_the_way):
+        elif any(report.event == "put_off" for report in self.sent + self.on_the_way):
             run.flow.excuse()  # a late report of an earlier execution may promise another one
 
     @with_messages
@@ -243,7 +243,7 @@ class WorkflowMachine(RuleBasedStateMachine):
     @rule(which=anybody)
     def force_release(self, which):
         flow = one_of(self.holders, which)
-        (holder,) = (each for each, _ in self.seats() if each.task_id == flow.header.task_id)
+        (holder,) = (holder for holder, _ in self.seats() if holder.task_id == flow.header.task_id)
         assert self.store.force_release(KEY, holder)
         flow.is_stopped, flow.owed = True, set()
         self.holders.remove(flow)
@@ -290,7 +290,7 @@ class WorkflowMachine(RuleBasedStateMachine):
     def the_lock_does_not_outlast_its_workflow(self):
         busy = {flow for flow, _ in self.broker if not flow.is_stopped}
         busy |= {run.flow for run in self.runs}
-        busy |= {self.flows[each.workflow.fencing_token] for each in self.on_the_way}
+        busy |= {self.flows[report.workflow.fencing_token] for report in self.on_the_way}
         for flow in set(self.holders) - busy:
             assert self.clock() < flow.active_at + flow.grace, "the lock stays"
 
@@ -304,7 +304,7 @@ class WorkflowMachine(RuleBasedStateMachine):
         """Update ``holders``. A lock may have expired only if its steps have been silent."""
         self.clock.now += TICK
         holders = [
-            self.flows[each.fencing_token] for each, _ in self.seats() if each.state == "held"
+            self.flows[holder.fencing_token] for holder, _ in self.seats() if holder.state == "held"
         ]
         for flow in set(self.holders) - set(holders):
             is_recent = self.clock() < flow.active_at + PATIENCE
@@ -447,6 +447,6 @@ def _steps_in(store):
     def in_beats(seconds):
         return seconds if seconds is None else math.floor(seconds / BEAT + 0.07)
 
-    flows = [(*each[:3], in_beats(each.idle_for), *each[4:6]) for each in store.workflows([KEY])[0]]
-    lives = [(each.task_id, in_beats(each.ttl_left)) for each, _ in store.seats([KEY])[0]]
+    flows = [(*flow[:3], in_beats(flow.idle_for), *flow[4:6]) for flow in store.workflows([KEY])[0]]
+    lives = [(holder.task_id, in_beats(holder.ttl_left)) for holder, _ in store.seats([KEY])[0]]
     return sorted(flows), sorted(lives)

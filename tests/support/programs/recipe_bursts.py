@@ -35,9 +35,9 @@ def at_once(call, arguments, callers=4):
 
 
 def outcomes(ids):
-    results = [app.AsyncResult(each) for each in ids]
-    wait_until(lambda: all(each.ready() for each in results), "all calls have ended")
-    return [each.result for each in results]
+    results = [app.AsyncResult(task_id) for task_id in ids]
+    wait_until(lambda: all(result.ready() for result in results), "all calls have ended")
+    return [result.result for result in results]
 
 
 def await_workers(*names):
@@ -62,7 +62,9 @@ def encode(video, quality):
 def _only_the_newest_ends(video, ids):
     newest = shop.newest.get(f"render:{video}")
     notes.set(f"may end:{video}", newest)
-    ended = [each for each, end in zip(ids, outcomes(ids), strict=True) if isinstance(end, str)]
+    ended = [
+        task_id for task_id, end in zip(ids, outcomes(ids), strict=True) if isinstance(end, str)
+    ]
     assert ended == [newest]
 
 
@@ -129,7 +131,7 @@ def work(account, name):
         # The others share the second seat, so none of them is ever the oldest holder.
         wait_until(lambda: notes.llen("chains") == len(FATES), "the others have started")
     shop.unlock(account, "an earlier chain")
-    holders = [each.task_id for each in locks(app).holders(shop.sync.lock(account).key)]
+    holders = [holder.task_id for holder in locks(app).holders(shop.sync.lock(account).key)]
     notes.rpush(f"steps:{chain}", name if chain in holders else "without its lock")
     if FATES[number] == ("fails", name):
         raise ValueError(name)

@@ -88,27 +88,27 @@ def _parameters(call: str) -> list[Parameter]:
 
 def _refused(before: list[Parameter], now: list[Parameter]) -> Iterator[str]:
     """Why calls that the first parameters take are refused by the others, or mean another thing."""
-    kinds = {each.kind for each in before} & {each.kind for each in now}
-    named = {each.name: each for each in now}
-    for each in before:
-        found = named.get(each.name)
-        is_any = each.kind in (each.VAR_POSITIONAL, each.VAR_KEYWORD)
-        if is_any and each.kind not in kinds:
-            yield f"takes no {'*' if each.kind == each.VAR_POSITIONAL else '**'}{each.name}"
-        elif is_any or (found is None and each.VAR_KEYWORD in kinds):
+    kinds = {param.kind for param in before} & {param.kind for param in now}
+    named = {param.name: param for param in now}
+    for param in before:
+        found = named.get(param.name)
+        is_any = param.kind in (param.VAR_POSITIONAL, param.VAR_KEYWORD)
+        if is_any and param.kind not in kinds:
+            yield f"takes no {'*' if param.kind == param.VAR_POSITIONAL else '**'}{param.name}"
+        elif is_any or (found is None and param.VAR_KEYWORD in kinds):
             continue  # it passes on what it does not name
-        elif found is None or found.kind in (each.VAR_POSITIONAL, each.VAR_KEYWORD):
-            yield f"takes no {each.name}"
-        elif found.default is each.empty and each.default is not each.empty:
-            yield f"needs {each.name}"
-        elif each.default not in (each.empty, found.default):
-            yield f"{each.name} is {found.default!r} by default"
-    known = {each.name for each in before}
-    for each in now:
-        is_needed = each.default is each.empty and each.kind < each.VAR_KEYWORD
-        if each.name not in known and is_needed and each.kind != each.VAR_POSITIONAL:
-            yield f"needs {each.name}"
-    order = [each.name for each in before if each.kind <= each.POSITIONAL_OR_KEYWORD]
-    places = [each.name for each in now if each.kind <= each.POSITIONAL_OR_KEYWORD]
+        elif found is None or found.kind in (param.VAR_POSITIONAL, param.VAR_KEYWORD):
+            yield f"takes no {param.name}"
+        elif found.default is param.empty and param.default is not param.empty:
+            yield f"needs {param.name}"
+        elif param.default not in (param.empty, found.default):
+            yield f"{param.name} is {found.default!r} by default"
+    known = {param.name for param in before}
+    for param in now:
+        is_needed = param.default is param.empty and param.kind < param.VAR_KEYWORD
+        if param.name not in known and is_needed and param.kind != param.VAR_POSITIONAL:
+            yield f"needs {param.name}"
+    order = [param.name for param in before if param.kind <= param.POSITIONAL_OR_KEYWORD]
+    places = [param.name for param in now if param.kind <= param.POSITIONAL_OR_KEYWORD]
     if set(order) <= set(named) and places[: len(order)] != order:
         yield f"by position, takes {', '.join(places) or 'nothing'}"

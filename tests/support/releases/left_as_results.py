@@ -53,8 +53,10 @@ def _new_app(serializer: str) -> Celery:
 def leave() -> dict[str, Any]:
     """All results, by serializer and by what became of a run."""
     return {
-        "json": {name: json.loads(_stored("json", *each)) for name, each in OUTCOMES.items()},
-        "pickle": {name: _as_text(_stored("pickle", *each)) for name, each in OUTCOMES.items()},
+        "json": {name: json.loads(_stored("json", *outcome)) for name, outcome in OUTCOMES.items()},
+        "pickle": {
+            name: _as_text(_stored("pickle", *outcome)) for name, outcome in OUTCOMES.items()
+        },
         "of a duplicate": _as_text(pickle.dumps(_duplicate(), protocol=4)),
     }
 
@@ -86,8 +88,8 @@ def read(left: dict[str, Any]) -> dict[str, Any]:
     found = {}
     for serializer in ("json", "pickle"):
         app = _new_app(serializer)
-        for name, each in left[serializer].items():
-            data = json.dumps(each) if serializer == "json" else base64.b64decode(each)
+        for name, stored in left[serializer].items():
+            data = json.dumps(stored) if serializer == "json" else base64.b64decode(stored)
             app.backend.set(app.backend.get_key_for_task(name), data)
             result = app.AsyncResult(name)
             found[f"{name}, {serializer}"] = [result.state, *_about(result.result)]
@@ -97,7 +99,7 @@ def read(left: dict[str, Any]) -> dict[str, Any]:
 
 
 def _about(error: Any) -> list[Any]:
-    attributes = {name: each for name, each in vars(error).items() if not name.startswith("_")}
+    attributes = {name: value for name, value in vars(error).items() if not name.startswith("_")}
     if attributes.get("holder"):
         attributes["holder"] = vars(error.holder)
     return [type(error).__name__, str(error), attributes]

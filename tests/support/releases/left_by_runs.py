@@ -149,24 +149,26 @@ class Shop:
 
     def messages_of(self, result: Any) -> list[dict[str, Any]]:
         """What was sent of that run, each time: our headers, and what names the message."""
-        found = [each for each in self.sent if each["headers"].get("id") == result.id]
+        found = [message for message in self.sent if message["headers"].get("id") == result.id]
         return [
             {
-                "headers": {n: v for n, v in each["headers"].items() if n.startswith("singleton")},
-                "message_id": each["properties"]["message_id"],
+                "headers": {
+                    n: v for n, v in message["headers"].items() if n.startswith("singleton")
+                },
+                "message_id": message["properties"]["message_id"],
             }
-            for each in found
+            for message in found
         ]
 
     def event_of(self, result: Any) -> dict[str, Any]:
         """What monitors hear of a run from us, once they do."""
 
         def told() -> list[dict[str, Any]]:
-            events = [each for each in self.events if each.get("uuid") == result.id]
-            return [each for each in events if each["type"].startswith("singleton")]
+            events = [event for event in self.events if event.get("uuid") == result.id]
+            return [event for event in events if event["type"].startswith("singleton")]
 
         event = wait_until(told, "monitors hear of it")[0]
-        return {name: each for name, each in event.items() if name not in _OF_CELERY}
+        return {name: value for name, value in event.items() if name not in _OF_CELERY}
 
     def outcome_of(self, result: Any) -> dict[str, Any]:
         """What the result backend has of a run, without what Celery adds."""
@@ -183,7 +185,7 @@ class Shop:
 
     def found(self) -> list[str]:
         """What is in Redis, but for the buckets of locks."""
-        return sorted(each for each in self.locks.scan_iter() if not each.endswith(":fencing"))
+        return sorted(key for key in self.locks.scan_iter() if not key.endswith(":fencing"))
 
     def play(self) -> dict[str, Any]:
         """All scenes, each with an empty Redis."""
@@ -236,7 +238,7 @@ class Shop:
 def _kinds(value: Any) -> Any:
     if isinstance(value, dict):
         # is_alive is None or a bool, depending on how soon the worker answers.
-        return {name: name == "is_alive" or _kinds(each) for name, each in value.items()}
+        return {name: name == "is_alive" or _kinds(field) for name, field in value.items()}
     if value and isinstance(value, list) and isinstance(value[0], dict):
         return [_kinds(value[0])]
     return type(value).__name__
@@ -357,7 +359,7 @@ def _of_a_lost_lease(shop: Shop) -> dict[str, Any]:
         shop.locks.delete(key)
         # A run of the scene before may have lost its lock too, when Redis was emptied.
         return any(
-            each["type"] == "singleton-lost" and each["uuid"] == lost.id for each in shop.events
+            event["type"] == "singleton-lost" and event["uuid"] == lost.id for event in shop.events
         )
 
     wait_until(is_lost, "it has lost its lease")
@@ -395,7 +397,7 @@ def _of_seats(shop: Shop) -> dict[str, Any]:
         "holder": shop.operator("holder", task.name, "--args", '["anvil"]', "--json"),
     }
     GATE.set()
-    assert [each.get(timeout=DEADLINE) for each in (*seated, third)] == ["anvil"] * 3
+    assert [result.get(timeout=DEADLINE) for result in (*seated, third)] == ["anvil"] * 3
     shop.await_lock("export", is_held=False)
     GATE.clear()
     return found
@@ -413,14 +415,14 @@ def _of_task_pauses(shop: Shop) -> dict[str, Any]:
     task = shop.tasks["buy"]
     with task.lock("rope"):
         locks(shop.app).pause(task, 3 * DEADLINE, "a migration")
-    keys = [each for each in shop.found() if each.endswith(":paused")]
+    keys = [key for key in shop.found() if key.endswith(":paused")]
     said = {key.split("}")[1]: json.loads(shop.locks.get(key))["worker"] for key in keys}
     waiting = shop.call("its id", "buy", "anvil")
     about = {"key": task.lock("anvil").key, "number": 2**52}
     wait_until(lambda: shop.ask(**about)["ahead"], "it is held back")
     found = {
         "number of keys": len(keys),
-        "paused by": {key: each.partition("@")[2] for key, each in said.items()},
+        "paused by": {key: worker.partition("@")[2] for key, worker in said.items()},
         "messages": shop.messages_of(waiting)[:2],
         "why": shop.operator("why", waiting.id, "--json"),
         "resume": shop.operator("resume", task.name),
@@ -459,8 +461,8 @@ def _of_overrides(shop: Shop) -> dict[str, Any]:
     locks(shop.app).set_limit(task, rate="1/h", **how)
     keys = shop.found()
     values = {key.split("}")[1]: json.loads(shop.locks.get(key)) for key in keys}
-    for each in values.values():
-        each["worker"] = each["worker"].partition("@")[2]
+    for override in values.values():
+        override["worker"] = override["worker"].partition("@")[2]
     return {
         "number of keys": len(keys),
         "values": values,
@@ -500,7 +502,7 @@ def _of_interrupts(shop: Shop) -> dict[str, Any]:
         "says so": " was interrupted by " in older.result.message,
         "why": shop.operator("why", older.id, "--json"),
         "messages": shop.messages_of(newer)[:1],
-        "keys": [each for each in shop.found() if ":called:" in each],
+        "keys": [key for key in shop.found() if ":called:" in key],
     }
     GATE.set()
     assert newer.get(timeout=DEADLINE) == "anvil"

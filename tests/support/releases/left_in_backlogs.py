@@ -18,6 +18,7 @@ from unittest.mock import MagicMock
 import redis
 from celery import Celery
 
+import released
 from celery_singleton_lock.messages.headers import Waiting
 from celery_singleton_lock.worker import backlog as backlogs
 from celery_singleton_lock.worker.backlog import rabbitmq
@@ -36,7 +37,7 @@ def broker_at(url: str, package: ModuleType = backlogs) -> Iterator[Any]:
     with (
         Celery("shop", broker=url, set_as_current=False) as app,
         app.connection() as connection,
-        closing(package.broker_of(app, connection)) as broker,
+        closing(released.attribute(package, "open_broker")(app, connection)) as broker,
     ):
         yield broker
 
@@ -60,14 +61,14 @@ def leave_in_redis(url: str, client: redis.Redis) -> dict[str, Any]:
     """Move three calls to a backlog, and read what is in Redis then: key → type, ttl and value."""
     client.flushdb()
     with broker_at(url) as broker:
-        broker.add([_call(each) for each in PLACES])
+        broker.add([_call(task_id) for task_id in PLACES])
     found = dict(sorted(read_keys(client)))
     listed = found["unacked_index:backlogs"]["value"]
     for name in listed:
         if name.endswith("since") and abs(float(listed[name]) - time.time()) < 600:
             listed[name] = S
     entries = found["unacked"]["value"]
-    entries.update({tag: steady(json.loads(each)) for tag, each in entries.items()})
+    entries.update({tag: steady(json.loads(entry)) for tag, entry in entries.items()})
     return found
 
 
@@ -81,8 +82,8 @@ def leave_in_rabbitmq(kind: str) -> dict[str, Any]:
     return {
         # As one text, because RabbitMQ refuses a declaration with an additional argument, too.
         "queues": {
-            each.args[0]: repr((each.args[1:], sorted(each.kwargs["arguments"].items())))
-            for each in channel.queue_declare.call_args_list
+            call.args[0]: repr((call.args[1:], sorted(call.kwargs["arguments"].items())))
+            for call in channel.queue_declare.call_args_list
         },
         "listed in": channel.basic_publish.call_args.kwargs["routing_key"],
         "listed as": channel.prepare_message.call_args.args[0].decode(),

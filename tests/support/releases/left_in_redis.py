@@ -135,9 +135,11 @@ def _kept_after_all(store: LockStore) -> None:
 
 def _updates(store: LockStore) -> None:
     """The first one has the lock, and the last one is to follow."""
-    for number, each in enumerate(UPDATES):
+    for number, claimant in enumerate(UPDATES):
         generation = Generation("shop.buy", 100 + number)
-        store.acquire(LockRequest(LOCK, f"update-{number}'s", 60.0, each, generation=generation))
+        store.acquire(
+            LockRequest(LOCK, f"update-{number}'s", 60.0, claimant, generation=generation)
+        )
 
 
 def _without_a_follower(store: LockStore) -> None:
@@ -187,8 +189,8 @@ def _put_back(store: LockStore) -> None:
 
 
 def _seated(store: LockStore, count: int = 2) -> None:
-    for number, (token, each) in enumerate(list(SEATED.items())[:count]):
-        store.acquire(LockRequest(LOCK, token, 60.0, each, Place(10 + number)))
+    for number, (token, claimant) in enumerate(list(SEATED.items())[:count]):
+        store.acquire(LockRequest(LOCK, token, 60.0, claimant, Place(10 + number)))
 
 
 def _full(store: LockStore) -> None:
@@ -258,9 +260,9 @@ def rated(name: str, seats: str = "") -> str:
 
 
 def _starts_used(store: Any) -> None:
-    for each in ("first", "second"):
-        assert store.acquire(LockRequest(LOCK, rated(each), 60.0, HOLDER)).is_acquired
-        store.release(LOCK, rated(each))
+    for name in ("first", "second"):
+        assert store.acquire(LockRequest(LOCK, rated(name), 60.0, HOLDER)).is_acquired
+        store.release(LOCK, rated(name))
 
 
 def _waiting_for_a_start(store: Any) -> None:
@@ -300,7 +302,7 @@ def report(store: Any, event: str, step: str = "", *published: str) -> str:
         event,
         execution=step and workflows.execution_name("secret", "celery@here", named(step)),
         step=step and named(step),
-        published=[(named(each), 0.0) for each in published],
+        published=[(named(child), 0.0) for child in published],
     )
     return store.report_steps([told])[0].state
 
@@ -425,8 +427,8 @@ def read_keys(client: redis.Redis) -> Iterator[tuple[str, Any]]:
         ask = {
             "hash": client.hgetall,
             "string": client.get,
-            "list": lambda each: client.lrange(each, 0, -1),
-            "zset": lambda each: dict(client.zrange(each, 0, -1, withscores=True)),
+            "list": lambda name: client.lrange(name, 0, -1),
+            "zset": lambda name: dict(client.zrange(name, 0, -1, withscores=True)),
         }[kind]
         # All are a whole number of seconds, of which some milliseconds are gone. The keys that
         # follow the expiry of a seat may also have a few more.
@@ -439,10 +441,10 @@ def read_keys(client: redis.Redis) -> Iterator[tuple[str, Any]]:
 def put(record: dict[str, Any], client: redis.Redis) -> None:
     """Write what was left into an empty Redis, as if it had been left now."""
     client.flushdb()
-    for key, (kind, ttl, value) in ((key, each.values()) for key, each in record.items()):
+    for key, (kind, ttl, value) in ((key, entry.values()) for key, entry in record.items()):
         left = at(time.time(), value)
         if kind == "hash":
-            client.hset(key, mapping={name: _packed(each) for name, each in left.items()})
+            client.hset(key, mapping={name: _packed(field) for name, field in left.items()})
         elif kind == "zset":
             client.zadd(key, left)
         elif kind == "list":

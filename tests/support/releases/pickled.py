@@ -41,7 +41,7 @@ if __name__ == "__main__":
     if imported().has_workflows:
         step = package.Step("buy", "1", "one@shop")
         later += [step, package.WorkflowStatus(7, False, False, 1.0, 1, 0, (step,))]
-    for each in (
+    for value in (
         holder,
         DuplicateTaskError("It was skipped", holder),
         LockHeldError("It failed", holder),
@@ -57,4 +57,4 @@ if __name__ == "__main__":
         task.AsyncResult("1"),
         *later,
     ):
-        print(type(each).__name__, pickle.dumps(each, protocol=4).hex())
+        print(type(value).__name__, pickle.dumps(value, protocol=4).hex())

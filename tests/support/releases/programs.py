@@ -29,26 +29,26 @@ IN_MEMORY = {
 
 def _programs(page: list[Block]) -> list[Block]:
     """The blocks of Python that import no other file of their page."""
-    files = {"shop", *(Path(each.name).stem for each in page if each.name)}
+    files = {"shop", *(Path(value.name).stem for value in page if value.name)}
     return [
-        each
-        for each in page
-        if each.language == "python" and not any(f"from {name}" in each.text for name in files)
+        block
+        for block in page
+        if block.language == "python" and not any(f"from {name}" in block.text for name in files)
     ]
 
 
 def defines_tasks(page: Path) -> bool:
     """Whether a page has a program with a task, and needs no project around it."""
-    programs = (each for each in _programs(list(blocks(page))) if each.name in (None, "shop.py"))
-    return any("SingletonTask" in each.text for each in programs)
+    programs = (block for block in _programs(list(blocks(page))) if block.name in (None, "shop.py"))
+    return any("SingletonTask" in block.text for block in programs)
 
 
 def _blocks_with_app(page: Path) -> list[Block]:
     """Since 0.2.0, pages add their tasks to the app of the tutorial."""
     found = list(blocks(page))
-    first = next((each for each in found if each.name), None)
+    first = next((block for block in found if block.name), None)
     if first and first.is_addition and page.with_name(TUTORIAL).exists():
-        found.insert(0, next(each for each in blocks(page.with_name(TUTORIAL)) if each.name))
+        found.insert(0, next(block for block in blocks(page.with_name(TUTORIAL)) if block.name))
     return found
 
 

@@ -40,11 +40,11 @@ def record(revision: str) -> Release:
         source = _export(commit, scratch)
         wheel = _build(source, scratch / commit)
         release = released.release_in(wheel)
-        for each in RELEASES:
-            if each.version == release.version:
+        for earlier in RELEASES:
+            if earlier.version == release.version:
                 sys.exit(
                     f"{commit} calls itself {release.version}, which is already recorded as "
-                    f"{each.commit}. Raise __version__, and record the commit that does so."
+                    f"{earlier.commit}. Raise __version__, and record the commit that does so."
                 )
         try:
             shutil.copytree(wheel.parent, folder)

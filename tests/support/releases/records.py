@@ -70,12 +70,12 @@ def check(release: Release, name: str, current: Any) -> None:
 def _differences(where: str, old: Any, new: Any) -> Iterator[tuple[str, Any, Any]]:
     """What is missing or different; not what is new."""
     if isinstance(old, dict) and isinstance(new, dict):
-        for name, each in old.items():
-            yield from _differences(f"{where} / {name}", each, new.get(name, "nothing"))
+        for name, value in old.items():
+            yield from _differences(f"{where} / {name}", value, new.get(name, "nothing"))
     elif isinstance(old, list) and isinstance(new, list):
-        for place, each in enumerate(old):
+        for place, value in enumerate(old):
             its = new[place] if place < len(new) else "nothing"
-            yield from _differences(f"{where} [{place}]", each, its)
+            yield from _differences(f"{where} [{place}]", value, its)
     elif type(old) is not type(new) or old != new:
         yield where, old, new
 
@@ -86,8 +86,8 @@ def text(record: Any, depth: int, indent: str = "") -> str:
         return json.dumps(record, ensure_ascii=False)
     inner = indent + " "
     lines = [
-        f"{inner}{json.dumps(name, ensure_ascii=False)}: {text(each, depth - 1, inner)}"
-        for name, each in record.items()
+        f"{inner}{json.dumps(name, ensure_ascii=False)}: {text(value, depth - 1, inner)}"
+        for name, value in record.items()
     ]
     return "{\n" + ",\n".join(lines) + f"\n{indent}}}"
 

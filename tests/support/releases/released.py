@@ -83,7 +83,7 @@ def release_in(wheel: Path) -> Release:
 RELEASES = tuple(
     sorted(
         map(release_in, FOLDERS.glob("*/*.whl")),
-        key=lambda each: (Version(each.version), each.commit != _FIRST_BUILD),
+        key=lambda release: (Version(release.version), release.commit != _FIRST_BUILD),
     )
 )
 #: The last release without rates, overrides, backlogs, workflows and interrupts.
@@ -92,7 +92,7 @@ LAST_OF_0_1 = Release("fd2ca13", "0.1.0")
 
 def releases_with(feature: str) -> list[Release]:
     """The releases for which this property is true: ``releases_with("has_rates")``."""
-    return [each for each in RELEASES if getattr(each, feature)]
+    return [release for release in RELEASES if getattr(release, feature)]
 
 
 def unpack(release: Release, parent: Path) -> Path:
@@ -106,7 +106,7 @@ def unpack(release: Release, parent: Path) -> Path:
 def imported() -> Release:
     """The release that this process imports, so that a program leaves out what that one lacks."""
     folder = Path(find_spec("celery_singleton_lock").origin).parents[1]
-    return next((each for each in RELEASES if each.commit == folder.name), Release())
+    return next((release for release in RELEASES if release.commit == folder.name), Release())
 
 
 def module(release: Path, name: str) -> ModuleType:
@@ -184,6 +184,7 @@ def write_own_store(release: Path, package: Path) -> None:
                 text,
                 flags=re.M,
             )
+        text = re.sub(r"\bBell\b", "SignalSafeEvent", text).replace(".ring()", ".set()")  # private
         if path.name in ("memory.py", "__init__.py"):
             (package / "__init__.py").write_text(text + _slow_store(stores), "utf-8")
         else:
@@ -197,22 +198,34 @@ def _memory_modules(stores: Path) -> list[Path]:
 def _slow_store(stores: Path) -> str:
     base = (stores / "base.py").read_text("utf-8")
     (interface,) = (
-        each for each in ast.parse(base).body if getattr(each, "name", "") == "LockStore"
+        node for node in ast.parse(base).body if getattr(node, "name", "") == "LockStore"
     )
     written = "".join(path.read_text("utf-8") for path in _memory_modules(stores))
     methods = [
-        ast.get_source_segment(base, each, padded=True) or ""
-        for each in interface.body
-        if isinstance(each, ast.FunctionDef) and not each.decorator_list
-        if f"    def {each.name}(" not in written
+        ast.get_source_segment(base, method, padded=True) or ""
+        for method in interface.body
+        if isinstance(method, ast.FunctionDef) and not method.decorator_list
+        if f"    def {method.name}(" not in written
     ]
     return _OWN_STORE.replace("...", "\n\n".join(methods))
 
 
-#: Private name in the current tree → its name in earlier releases.
-OLD_NAMES = {"from_headers": "told_by", "next_header": "put_back", "pinned_key_in": "kept_key_in"}
+#: Private name in the current tree → its names in earlier releases.
+OLD_NAMES = {
+    "backlog_queue_name": ("name_of",),
+    "find_place": ("place_of",),
+    "from_headers": ("told_by",),
+    "next_header": ("put_back",),
+    "open_broker": ("broker_of",),
+    "read_generation": ("generation_in",),
+    "read_lock_key": ("lock_key_in",),
+    "read_pinned_key": ("pinned_key_in", "kept_key_in"),
+    "read_reserved_key": ("reserved_in",),
+    "read_step_header": ("sent_in",),
+    "read_terms": ("terms_header_in",),
+}
 
 
 def attribute(owner: Any, name: str) -> Any:
     """An attribute of the current tree, or what an earlier release has in its place."""
-    return getattr(owner, name if hasattr(owner, name) else OLD_NAMES[name])
+    return next(getattr(owner, n) for n in (name, *OLD_NAMES[name]) if hasattr(owner, n))

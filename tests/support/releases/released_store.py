@@ -14,7 +14,7 @@ from celery_singleton_lock.locking.stores import base, limits, terms, workflows
 
 #: Have the classes of what stores are asked, and of what they answer.
 _MODULES = (terms, limits, workflows, base)
-_CLASSES = {name: each for module in _MODULES for name, each in vars(module).items()}
+_CLASSES = {name: value for module in _MODULES for name, value in vars(module).items()}
 
 
 class ReleasedStore:
@@ -27,7 +27,7 @@ class ReleasedStore:
 
     def __init__(self, release: Path, url: str) -> None:
         self._release, self._classes = release, {}
-        for name in (each.__name__.partition(".")[2] for each in _MODULES):
+        for name in (module.__name__.partition(".")[2] for module in _MODULES):
             with suppress(ModuleNotFoundError):  # it came with a later release
                 self._classes |= vars(released.module(release, name))
         with suppress(ModuleNotFoundError):
@@ -38,7 +38,7 @@ class ReleasedStore:
         """Run the script that the release has in the place of this one."""
         module = operation.in_memory.__module__.partition(".")[2]
         found = vars(released.module(self._release, module)).values()
-        (theirs,) = (each for each in found if type(each).__name__ == "Operation")
+        (theirs,) = (value for value in found if type(value).__name__ == "Operation")
         return self._store.run_operation(theirs, key, **args)
 
     def __getattr__(self, name: str) -> Any:
@@ -64,22 +64,22 @@ class StoresInTurn:
 
     def close(self) -> None:
         """Close both."""
-        for each in self._stores:
-            each.close()
+        for store in self._stores:
+            store.close()
 
 
 def _as_of(classes: dict[str, Any], value: Any) -> Any:
     """The same data in the classes of another release, without the fields that it does not know."""
     if isinstance(value, (list, Iterator)):
-        return [_as_of(classes, each) for each in value]
+        return [_as_of(classes, item) for item in value]
     if isinstance(value, dict):
-        return {name: _as_of(classes, each) for name, each in value.items()}
+        return {name: _as_of(classes, item) for name, item in value.items()}
     if dataclasses.is_dataclass(value):
-        names = [each.name for each in dataclasses.fields(value)]
+        names = [field.name for field in dataclasses.fields(value)]
     elif isinstance(value, tuple):
         names = getattr(value, "_fields", None)
         if names is None:
-            return tuple(_as_of(classes, each) for each in value)
+            return tuple(_as_of(classes, item) for item in value)
     else:
         return value
     theirs = classes[type(value).__name__]

@@ -36,10 +36,10 @@ def steady(value: Any, names: Mapping[Any, str] = {}) -> Any:
         names: Texts, also within others, and numbers; and what to write instead.
     """
     if isinstance(value, dict):
-        found = {steady(name, names): steady(each, names) for name, each in value.items()}
+        found = {steady(name, names): steady(item, names) for name, item in value.items()}
         return dict(sorted(found.items()))
     if isinstance(value, (list, tuple)):
-        return [steady(each, names) for each in value]
+        return [steady(item, names) for item in value]
     if isinstance(value, str):
         return _steady_text(value, names)
     if isinstance(value, (int, float)) and not isinstance(value, bool):
@@ -59,16 +59,18 @@ def _steady_text(text: str, names: Mapping[Any, str]) -> Any:
         text = text.replace(name, instead) if isinstance(name, str) else text
     for pattern, instead in _IN_TEXTS.items():
         text = re.sub(pattern, instead, text)
-    moments = (each for pattern, each in _MOMENTS_IN_TEXTS.items() if re.fullmatch(pattern, text))
+    moments = (
+        moment for pattern, moment in _MOMENTS_IN_TEXTS.items() if re.fullmatch(pattern, text)
+    )
     return next(moments, text)
 
 
 def at(now: float, value: Any) -> Any:
     """The same with moments again, all of which are now."""
     if isinstance(value, dict):
-        return {name: at(now, each) for name, each in value.items()}
+        return {name: at(now, item) for name, item in value.items()}
     if isinstance(value, list):
-        return [at(now, each) for each in value]
+        return [at(now, item) for item in value]
     us = int(now * 1_000_000)
     moments = {US: us, US_TEXT: str(us), S: now, MS: us // 1000 + 30_000}
     moments |= {PADDED_US_TEXT: f"0{us}", MS_TEXT: str(moments[MS])}

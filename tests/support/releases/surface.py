@@ -112,61 +112,61 @@ def _of_modules(is_everything: bool) -> Iterator[str]:
             continue
         yield module_name
         for name in names.split() or module.__all__:
-            path, each = f"{module_name}.{name}", getattr(module, name, None)
-            if isinstance(each, FunctionType):
-                yield f"{path}{_signature(each)}"
-            elif each is not None:
+            path, member = f"{module_name}.{name}", getattr(module, name, None)
+            if isinstance(member, FunctionType):
+                yield f"{path}{_signature(member)}"
+            elif member is not None:
                 yield path
-            if isinstance(each, type) and each in told:
-                yield f"{path} is the same as: {told[each]}"
-            elif isinstance(each, type):
-                members = _all_names(each) if is_everything else _own_names(each, told)
-                bases = each.__mro__[1:] if is_everything else _own_bases(each)
-                told[each] = path
-                yield from _of_class(path, each, members, bases)
+            if isinstance(member, type) and member in told:
+                yield f"{path} is the same as: {told[member]}"
+            elif isinstance(member, type):
+                members = _all_names(member) if is_everything else _own_names(member, told)
+                bases = member.__mro__[1:] if is_everything else _own_bases(member)
+                told[member] = path
+                yield from _of_class(path, member, members, bases)
 
 
-def _of_class(path: str, each: type, members: set[str], bases: Iterable[type]) -> Iterator[str]:
+def _of_class(path: str, cls: type, members: set[str], bases: Iterable[type]) -> Iterator[str]:
     if path.count(".") == 1:
-        yield f"{path} in pickles and result backends: {each.__module__}.{each.__qualname__}"
+        yield f"{path} in pickles and result backends: {cls.__module__}.{cls.__qualname__}"
     for base in bases:
         yield f"{path} is a {base.__module__}.{base.__qualname__}"
-    makers = (owner for owner in each.__mro__ if {"__init__", "__new__"} & vars(owner).keys())
-    if _is_ours(next(makers)) and each.__name__ not in MADE_BY_US:
-        yield f"{path}{_signature(each)}"
+    makers = (owner for owner in cls.__mro__ if {"__init__", "__new__"} & vars(owner).keys())
+    if _is_ours(next(makers)) and cls.__name__ not in MADE_BY_US:
+        yield f"{path}{_signature(cls)}"
     for name in members:
         is_internal = name.startswith("_") or _INTERNAL_MEMBERS.search(f"{path}.{name}")
         if not is_internal or name in SYNTAX:
-            yield _of_member(path, name, inspect.getattr_static(each, name, None))
+            yield _of_member(path, name, inspect.getattr_static(cls, name, None))
 
 
-def _all_names(each: type) -> set[str]:
-    return {*dir(each), *(name for owner in each.__mro__ for name in _fields(owner))}
+def _all_names(cls: type) -> set[str]:
+    return {*dir(cls), *(name for owner in cls.__mro__ for name in _fields(owner))}
 
 
-def _own_names(each: type, told: Container[type]) -> set[str]:
+def _own_names(cls: type, told: Container[type]) -> set[str]:
     """What the class adds to those that were told of, and to Celery's and Python's.
 
     Fields of plain data are left out too, because they are parameters.
     """
     found: set[str] = set()
-    for owner in each.__mro__:
+    for owner in cls.__mro__:
         if _is_ours(owner) and owner not in told:
             is_data = is_dataclass(owner) or issubclass(owner, tuple)
             found |= vars(owner).keys() - _fields(owner) if is_data else {*vars(owner)}
             found |= set() if is_data else {*_fields(owner)}
-    theirs = {name for owner in each.__mro__ if not _is_ours(owner) for name in vars(owner)}
+    theirs = {name for owner in cls.__mro__ if not _is_ours(owner) for name in vars(owner)}
     return found - (theirs - CALLED)
 
 
-def _fields(each: type) -> Set[str]:
-    return inspect.get_annotations(each).keys()
+def _fields(cls: type) -> Set[str]:
+    return inspect.get_annotations(cls).keys()
 
 
-def _own_bases(each: type) -> Iterator[type]:
+def _own_bases(cls: type) -> Iterator[type]:
     """Its bases in this package, and what those derive from."""
-    ours = [owner for owner in each.__mro__ if _is_ours(owner)]
-    for base in each.__mro__[1:]:
+    ours = [owner for owner in cls.__mro__ if _is_ours(owner)]
+    for base in cls.__mro__[1:]:
         is_chosen = base in ours or any(base in owner.__bases__ for owner in ours)
         is_internal = base in ours and base.__module__.startswith(_INTERNAL_BASES)
         if is_chosen and not is_internal and base not in (object, ABC):
@@ -180,12 +180,12 @@ def _of_member(path: str, name: str, member: Any) -> str:
     return f"{path}.{name}{_signature(function, is_bound=not isinstance(member, staticmethod))}"
 
 
-def _is_ours(each: type) -> bool:
-    return each.__module__.partition(".")[0] == PACKAGE
+def _is_ours(cls: type) -> bool:
+    return cls.__module__.partition(".")[0] == PACKAGE
 
 
-def _signature(each: Any, is_bound: bool = False) -> str:
-    parameters = list(inspect.signature(each).parameters.values())[is_bound:]
+def _signature(member: Any, is_bound: bool = False) -> str:
+    parameters = list(inspect.signature(member).parameters.values())[is_bound:]
     return str(
         inspect.Signature(
             [

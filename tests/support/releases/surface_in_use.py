@@ -264,16 +264,16 @@ def of_commands() -> Iterator[str]:
     group = found.load()
     for name, verb in group.commands.items():
         command = f"celery singleton {name}"
-        needed = [each for each in verb.params if each.required]
-        arguments = [each for each in needed if isinstance(each, click.Argument)]
+        needed = [param for param in verb.params if param.required]
+        arguments = [param for param in needed if isinstance(param, click.Argument)]
         yield command
-        yield " ".join([command, *(each.human_readable_name for each in arguments)])
+        yield " ".join([command, *(argument.human_readable_name for argument in arguments)])
         words = ["1"] * len(arguments)
         unsaid = verb.make_context(name, [*words]).params
         for typed in TYPED.get(name, ()):
             with suppress(click.UsageError):
                 said = verb.make_context(name, [*words, typed]).params
-                changed = [said[each] for each in said if said[each] != unsaid[each]]
+                changed = [said[param] for param in said if said[param] != unsaid[param]]
                 yield f"{command} {typed}: {changed}"
         for option in verb.params:
             if not isinstance(option, click.Option):
@@ -413,15 +413,15 @@ def of_metrics() -> Iterator[str]:
 def of_attributes() -> Iterator[str]:
     """What locks and errors have that their classes do not show."""
     package, app = celery_singleton_lock, new_app()
-    for each in (
+    for instance in (
         lock(app, "inventory"),
         package.LockHeldError("held"),
         package.KeyDerivationError("buy", "sku", "is wrong"),
         package.StoreError("away"),
     ):
-        for name in vars(each):
+        for name in vars(instance):
             if not name.startswith("_"):
-                yield f"attribute {type(each).__name__}.{name}"
+                yield f"attribute {type(instance).__name__}.{name}"
 
 
 def of_pytest() -> Iterator[str]:
@@ -429,10 +429,10 @@ def of_pytest() -> Iterator[str]:
     (found,) = entry_points(group="pytest11", name="celery_singleton_lock")
     plugin = found.load()
     yield f"pytest -p {found.name}"
-    for name, each in vars(plugin).items():
+    for name, value in vars(plugin).items():
         # The latter is how pytest marks them before 8.4.
-        if type(each).__name__ == "FixtureFunctionDefinition" or hasattr(
-            each, "_pytestfixturefunction"
+        if type(value).__name__ == "FixtureFunctionDefinition" or hasattr(
+            value, "_pytestfixturefunction"
         ):
             yield f"pytest fixture {name}"
     lines: list[str] = []

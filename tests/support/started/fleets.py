@@ -70,8 +70,8 @@ class Node:
         """End it for good."""
         self._kill()
         self.server.stop()
-        for each in self._reserved:
-            each.release()
+        for port in self._reserved:
+            port.release()
 
     def come_back(self, behind: Node | None = None) -> None:
         """Start anew, empty, as a replica of this one. A node of a cluster knows its place."""
@@ -202,25 +202,27 @@ class SentinelFleet(_Fleet):
         self.sentinels = [self._all.enter_context(_Sentinel(primary.port)) for _ in range(3)]
         wait_until(lambda: primary.copies() == len(priorities), "the replicas are there")
         wait_until(self.is_settled, "the Sentinels agree")
-        for each in self.servers:
-            each.before_harm = self._watch_closely
+        for server in self.servers:
+            server.before_harm = self._watch_closely
 
     def __enter__(self) -> SentinelFleet:
         return self
 
     def url(self, database: int = 0) -> str:
         """Its address, as the lock store takes it."""
-        hosts = ",".join(f"127.0.0.1:{each.port}" for each in self.sentinels)
+        hosts = ",".join(f"127.0.0.1:{sentinel.port}" for sentinel in self.sentinels)
         return f"redis+sentinel://{hosts}/{self.name}/{database}"
 
     def celery_url(self, database: int = 0) -> str:
         """Its address, as Celery takes it, which wants the name besides."""
-        return ";".join(f"sentinel://127.0.0.1:{each.port}/{database}" for each in self.sentinels)
+        return ";".join(
+            f"sentinel://127.0.0.1:{sentinel.port}/{database}" for sentinel in self.sentinels
+        )
 
     def primary(self) -> Node:
         """The server that is the primary now, as the Sentinels have it."""
         port = self._sentinel_state()["port"]
-        return next(each for each in self.servers if each.port == port)
+        return next(server for server in self.servers if server.port == port)
 
     def primary_of(self, key: str) -> Node:
         """The server that has this key now."""
@@ -228,7 +230,7 @@ class SentinelFleet(_Fleet):
 
     def log(self) -> str:
         """What the Sentinels have seen and done."""
-        return "\n".join(each.log() for each in self.sentinels)
+        return "\n".join(sentinel.log() for sentinel in self.sentinels)
 
     def _watch_closely(self, harmed: Node) -> None:
         """Have a replica take over soon from now on, if it is the primary that is harmed.
@@ -245,7 +247,7 @@ class SentinelFleet(_Fleet):
         """Whether all Sentinels know each other and all replicas."""
         return all(
             state["num-other-sentinels"] == 2 and state["num-slaves"] >= len(self.servers) - 1
-            for state in (self._sentinel_state(each) for each in self.sentinels)
+            for state in (self._sentinel_state(sentinel) for sentinel in self.sentinels)
         )
 
     def _sentinel_state(self, sentinel: RedisServer | None = None) -> dict[str, Any]:
@@ -276,7 +278,7 @@ class ClusterFleet(_Fleet):
             *("--cluster-migration-barrier", "100"),  # each replica stays with its primary
         )
         self.servers = [self._start(*options, late=late) for _ in range(3 * (1 + replicas))]
-        clients = [self._all.enter_context(each.client()) for each in self.servers]
+        clients = [self._all.enter_context(server.client()) for server in self.servers]
         for number, client in enumerate(clients):
             client.execute_command("CLUSTER", "SET-CONFIG-EPOCH", number + 1)
             client.execute_command("CLUSTER", "MEET", "127.0.0.1", self.servers[0].server.port)
@@ -285,24 +287,24 @@ class ClusterFleet(_Fleet):
             client.execute_command("CLUSTER", "ADDSLOTS", *slots)
         size = len(clients)
         wait_until(
-            lambda: all(len(_nodes(each)) == size for each in clients), "all nodes know each other"
+            lambda: all(len(_nodes(node)) == size for node in clients), "all nodes know each other"
         )
         for number, client in enumerate(clients[3:]):
             primary = clients[number % 3].execute_command("CLUSTER", "MYID")
             client.execute_command("CLUSTER", "REPLICATE", primary)
-        wait_until(lambda: all(_is_ok(each) for each in clients), "the cluster is there")
-        for each in self.servers[:3]:
-            wait_until(lambda e=each: e.copies() == replicas, "the replicas are there")
+        wait_until(lambda: all(_is_ok(node) for node in clients), "the cluster is there")
+        for server in self.servers[:3]:
+            wait_until(lambda e=server: e.copies() == replicas, "the replicas are there")
         self._is_hasty = False
-        for each in self.servers:
-            each.before_harm = self._watch_closely
+        for server in self.servers:
+            server.before_harm = self._watch_closely
 
     def __enter__(self) -> ClusterFleet:
         return self
 
     def url(self) -> str:
         """Its address, as the lock store takes it."""
-        hosts = ",".join(f"127.0.0.1:{each.port}" for each in self.servers[:3])
+        hosts = ",".join(f"127.0.0.1:{server.port}" for server in self.servers[:3])
         return f"redis+cluster://{hosts}"
 
     def _watch_closely(self, harmed: Node) -> None:
@@ -310,10 +312,13 @@ class ClusterFleet(_Fleet):
         if self._is_hasty or not _is_primary(harmed):
             return
         self._is_hasty = True
-        for each in self.servers:
-            each.options += ("--cluster-node-timeout", str(HASTE_MS["cluster"]))  # if it comes back
-            if each.is_running:
-                with each.client() as client:
+        for server in self.servers:
+            server.options += (
+                "--cluster-node-timeout",
+                str(HASTE_MS["cluster"]),
+            )  # if it comes back
+            if server.is_running:
+                with server.client() as client:
                     client.config_set("cluster-node-timeout", HASTE_MS["cluster"])
 
     def is_settled(self) -> bool:
@@ -334,14 +339,14 @@ class ClusterFleet(_Fleet):
             with server.client() as client:
                 for first, last, (_, port, *_), *_ in client.execute_command("CLUSTER", "SLOTS"):
                     if first <= slot <= last:
-                        return next(each for each in self.servers if each.port == port)
+                        return next(node for node in self.servers if node.port == port)
         raise AssertionError("nobody has this slot")
 
     def replicas_of(self, primary: Node) -> list[Node]:
         """Its replicas now."""
         with primary.client() as client:
             ports = {int(port) for _, port, *_ in client.role()[2]}
-        return [each for each in self.servers if each.port in ports]
+        return [server for server in self.servers if server.port in ports]
 
     def move_slot(self, key: str, meanwhile: Any = lambda: None, *options: str) -> None:
         """Give the slot of a key to another primary, as redis-cli does it.
@@ -350,9 +355,11 @@ class ClusterFleet(_Fleet):
         MIGRATE.
         """
         slot, source = key_slot(key.encode()), self.primary_of(key)
-        target = next(each for each in self.servers if each is not source and _is_primary(each))
+        target = next(
+            server for server in self.servers if server is not source and _is_primary(server)
+        )
         with source.client() as from_, target.client() as to:
-            ids = [each.execute_command("CLUSTER", "MYID") for each in (from_, to)]
+            ids = [node.execute_command("CLUSTER", "MYID") for node in (from_, to)]
             to.execute_command("CLUSTER", "SETSLOT", slot, "IMPORTING", ids[0])
             from_.execute_command("CLUSTER", "SETSLOT", slot, "MIGRATING", ids[1])
             meanwhile()

@@ -77,4 +77,4 @@ class PrometheusServer:
 
     def values(self, query: str) -> list[float]:
         """The current value of each series that the query returns."""
-        return [float(each["value"][1]) for each in self.get("query", query=query)["result"]]
+        return [float(series["value"][1]) for series in self.get("query", query=query)["result"]]

@@ -69,7 +69,7 @@ class RabbitmqServer:
         self._processes: list[subprocess.Popen[bytes]] = []
         atexit.register(self.stop)
         self._reserved = [ReservedPort() for _ in range(3)]
-        self.port, own_epmd_port, node_port = (each.number for each in self._reserved)
+        self.port, own_epmd_port, node_port = (port.number for port in self._reserved)
         self._epmd_port = beside._epmd_port if beside else own_epmd_port
         self._settings = {**self._environment(node_port), "PATH": path}
         if beside:
@@ -135,8 +135,8 @@ class RabbitmqServer:
         """End the node with its epmd, and remove what they left. Does nothing the second time."""
         atexit.unregister(self.stop)
         self._kill()
-        for each in self._reserved:
-            each.release()
+        for port in self._reserved:
+            port.release()
         shutil.rmtree(self._folder, ignore_errors=True)
 
     def __enter__(self) -> RabbitmqServer:

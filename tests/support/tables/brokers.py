@@ -133,16 +133,16 @@ BROKERS = [CLASSIC, QUORUM, RABBITMQ_BROADCAST, TWO_QUEUES, LIST, REDIS_BROADCAS
 
 def _by_broker(shared: Outcome, copied: Outcome, **others: Outcome) -> Mapping[str, Outcome]:
     """The outcomes of a row: where workers share a queue, where each has a copy, and elsewhere."""
-    found = {each.name: copied if each.is_copied else shared for each in BROKERS}
+    found = {broker.name: copied if broker.is_copied else shared for broker in BROKERS}
     return {**found, **others}
 
 
 def _on_rabbitmq(outcomes: Mapping[str, Outcome]) -> Mapping[str, Outcome]:
-    return {each.name: outcomes[each.name] for each in BROKERS if each.server == "rabbitmq"}
+    return {broker.name: outcomes[broker.name] for broker in BROKERS if broker.server == "rabbitmq"}
 
 
 def _on_sqs(outcome: Outcome) -> Mapping[str, Outcome]:
-    return {each.name: outcome for each in SQS}
+    return {broker.name: outcome for broker in SQS}
 
 
 def _succeed(text: str, *bodies: int) -> Outcome:

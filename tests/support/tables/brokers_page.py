@@ -43,9 +43,9 @@ TITLES = {
 def page() -> str:
     """The whole page."""
     introduction = INTRODUCTION.format(
-        brokers="\n".join(f"| {each.name} | {each.explanation} |" for each in BROKERS),
+        brokers="\n".join(f"| {broker.name} | {broker.explanation} |" for broker in BROKERS),
     )
-    count = sum(len(each.outcomes) for each in MISHAPS)
+    count = sum(len(mishap.outcomes) for mishap in MISHAPS)
     return "\n".join([introduction, *_tables(), OUTRO.format(count=count)])
 
 

@@ -96,7 +96,7 @@ def page() -> str:
         steady_since=max((place.steady_since for place in PLACES), key=Version),
         skip=SKIP.end,
         fail=FAIL.end,
-        holders="\n".join(f"| {each.name} | {each.free} |" for each in HOLDERS_ENDS),
+        holders="\n".join(f"| {end.name} | {end.free} |" for end in HOLDERS_ENDS),
     )
     return "\n".join([introduction, *_tables(), OUTRO])
 

@@ -43,7 +43,7 @@ def _let_early_runs_leave() -> None:
         return float(left or 0) >= run.time_start
 
     Request.acknowledge = lambda _: None  # the main loop goes on if another thread is in the trap
-    runs = [each for each in list(worker_state.active_requests) if not each.task.acks_late]
+    runs = [request for request in list(worker_state.active_requests) if not request.task.acks_late]
     wait_until(lambda: all(map(has_left, runs)), "no acknowledged run has a slot")
 
 

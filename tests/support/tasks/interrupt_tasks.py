@@ -144,7 +144,7 @@ def pipeline(self, label, shape="", ids=()):
     """Publishes steps with these task ids. Without a shape, it is its own only step."""
     if not shape:
         return _work(self, label)
-    steps = [step.si(label).set(task_id=each) for each in ids]
+    steps = [step.si(label).set(task_id=task_id) for task_id in ids]
     if shape == "chain":
         return self.replace(steps[0] | steps[1] | step.si(label))
     if shape == "chord":
@@ -154,8 +154,8 @@ def pipeline(self, label, shape="", ids=()):
     elif shape == "retry":
         step.apply_async((label, True), task_id=ids[0])
     elif shape == "itself":
-        for each in ids[1:]:
-            self.apply_async((label,), task_id=each)
+        for task_id in ids[1:]:
+            self.apply_async((label,), task_id=task_id)
         steps[0].delay()
         return _work(self, label)
     return None

@@ -9,7 +9,7 @@ from unittest.mock import patch
 from celery.worker.control import inspect_command
 
 from celery_singleton_lock.app.locks import AppLocks
-from celery_singleton_lock.worker.waiting.parking import parking_of
+from celery_singleton_lock.worker.waiting.parking import get_parking
 from rate_tasks import wait_at_gates
 from worker_app import SlowToLeave, _recorded, by_label
 
@@ -86,4 +86,4 @@ def retry_in_seat(self, label, queue):
 @inspect_command()
 def locks_in_pool(state):
     """The lock keys for which this worker believes that runs with a limit are in its pool."""
-    return list(parking_of(state.consumer)._in_pool.with_limit)
+    return list(get_parking(state.consumer)._in_pool.with_limit)

@@ -43,7 +43,7 @@ class PubSub(sqlalchemy.Transport):
             self.publisher = _Publisher(self)
 
         def _put(self, queue, message, **_):
-            (topic,) = (each.exchange for each in self.state.queue_bindings(queue))
+            (topic,) = (binding.exchange for binding in self.state.queue_bindings(queue))
             self.publisher.publish(topic, message)
 
 

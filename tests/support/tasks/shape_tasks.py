@@ -70,7 +70,7 @@ class Note(NamedTuple):
 def notes(label: str) -> list[Note]:
     """All of this label so far."""
     stored = _client(os.getpid()).lrange(f"shape_tasks:notes:{label}", 0, -1)
-    return [Note(*json.loads(each)) for each in stored]
+    return [Note(*json.loads(record)) for record in stored]
 
 
 def work(self: Any, label: str, name: str, seconds: float = 0.0) -> None:
@@ -78,7 +78,7 @@ def work(self: Any, label: str, name: str, seconds: float = 0.0) -> None:
     client, header = _client(os.getpid()), (self.request.headers or {}).get("singleton_workflow")
     key, ids = f"shape_tasks:notes:{label}", (self.request.id, self.request.root_id)
     for is_start in (True, False):
-        holders = [each.task_id for each in lock(app, LOCK, label).holders()]
+        holders = [holder.task_id for holder in lock(app, LOCK, label).holders()]
         note = Note(name, is_start, holders, header and header[1][1], os.getpid(), *ids)
         client.pipeline().rpush(key, json.dumps(note)).expire(key, KEPT_FOR).execute()
         until = time.monotonic() + seconds * is_start

@@ -44,8 +44,8 @@ def describe_message(self, label):
     properties = self.request.properties
     received = properties["delivery_info"]["sqs_message"]
     attributes = {
-        name: each.get("StringValue") or each["BinaryValue"]
-        for name, each in received.get("MessageAttributes", {}).items()
+        name: attribute.get("StringValue") or attribute["BinaryValue"]
+        for name, attribute in received.get("MessageAttributes", {}).items()
     }
     return {name: value for name, value in properties.items() if name[0].isupper()}, attributes
 

@@ -18,7 +18,7 @@ from celery_singleton_lock.cli import singleton
 from celery_singleton_lock.cli.why import search
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest
 from celery_singleton_lock.locking.stores.memory import hand_over, lines
-from celery_singleton_lock.worker.diagnostics import setup_of
+from celery_singleton_lock.worker.diagnostics import describe_setup
 
 HERE, THERE = "celery@here", "celery@there"
 
@@ -33,7 +33,7 @@ class Workers:
         )
 
         def setup(probe: str = "", **_: Any) -> dict[str, Any]:
-            return {"setup": setup_of(app, self.worker, probe)} if probe else {}
+            return {"setup": describe_setup(app, self.worker, probe)} if probe else {}
 
         self.say: dict[str, dict[str, Any]] = {
             "registered": {HERE: ["buy [lock_name=buy lock_scope=one_running]"]},
@@ -47,9 +47,12 @@ class Workers:
         def request(command: str, **arguments: Any) -> dict[str, Any]:
             answers = self.say.get(command, {})
             answers = {
-                n: each for n, each in answers.items() if not destination or n in destination
+                n: answer for n, answer in answers.items() if not destination or n in destination
             }
-            return {n: each(**arguments) if callable(each) else each for n, each in answers.items()}
+            return {
+                n: answer(**arguments) if callable(answer) else answer
+                for n, answer in answers.items()
+            }
 
         return SimpleNamespace(_request=request)
 
@@ -60,7 +63,7 @@ def app(monkeypatch: pytest.MonkeyPatch) -> Celery:
     monkeypatch.setattr(hand_over, "HANDED_OVER_FOR", 600.0)  # a test looks several times
     for name in ("PLACE_LIVES", "DUE_FOR"):  # for runs that are parked, awake, or in their queue
         monkeypatch.setattr(lines, name, 600.0)
-    monkeypatch.setattr(search, "LOOK_AGAIN_AFTER", 0.0)  # nothing would happen meanwhile
+    monkeypatch.setattr(search, "RECHECK_AFTER", 0.0)  # nothing would happen meanwhile
     app = Celery("shop", broker="memory://", backend="cache+memory://", set_as_current=False)
     app.conf.singleton_store_url = "memory://"
     app.conf.task_time_limit = 60

@@ -80,15 +80,15 @@ def interrupter() -> Iterator[Interrupter]:
     set_pending = ctypes.PYFUNCTYPE(ctypes.c_int, ctypes.c_int, ctypes.py_object, ctypes.py_object)(
         ("PyErr_SetInterruptEx", ctypes.pythonapi)
     )
-    each = sys.monitoring.events.INSTRUCTION
-    sys.monitoring.register_callback(tool, each, partial(set_pending, signal.SIGUSR2))
+    event = sys.monitoring.events.INSTRUCTION
+    sys.monitoring.register_callback(tool, event, partial(set_pending, signal.SIGUSR2))
     codes = set(_codes())
     for code in codes:
-        sys.monitoring.set_local_events(tool, code, each)
+        sys.monitoring.set_local_events(tool, code, event)
     yield interrupter
     for code in codes:
         sys.monitoring.set_local_events(tool, code, 0)
-    sys.monitoring.register_callback(tool, each, None)
+    sys.monitoring.register_callback(tool, event, None)
     sys.monitoring.free_tool_id(tool)
     signal.signal(signal.SIGUSR2, before)
 
@@ -99,9 +99,9 @@ def _codes() -> Iterator[CodeType]:
     def within(code: Any) -> Iterator[CodeType]:
         if isinstance(code, CodeType):
             yield code
-            for each in code.co_consts:
-                yield from within(each)
+            for constant in code.co_consts:
+                yield from within(constant)
 
-    for each in gc.get_objects():
-        if type(each) is FunctionType and str(each.__module__).startswith(PACKAGE):
-            yield from within(each.__code__)
+    for value in gc.get_objects():
+        if type(value) is FunctionType and str(value.__module__).startswith(PACKAGE):
+            yield from within(value.__code__)

@@ -50,8 +50,8 @@ class Runs:
 
     def ask(self, task: str, ids: str, tenant: Any = "acme", worker: str = HERE) -> str:
         """Have a run for each letter in ``ids`` take a seat or wait. Returns the lock key."""
-        for each in ids:
-            claimant, token = Claimant(each, worker, 7), self._token(task, each)
+        for task_id in ids:
+            claimant, token = Claimant(task_id, worker, 7), self._token(task, task_id)
             self._store.acquire(
                 LockRequest(self.key(task, tenant), token, 600.0, claimant, Place())
             )
@@ -59,8 +59,8 @@ class Runs:
 
     def end(self, task: str, ids: str, **how: Any) -> None:
         """Have these runs release their seats."""
-        for each in ids:
-            assert self._store.release(self.key(task), self._token(task, each), **how)
+        for task_id in ids:
+            assert self._store.release(self.key(task), self._token(task, task_id), **how)
 
     def _token(self, task: str, task_id: str) -> str:
         return self._app.tasks[task]._singleton_options.terms.token(task_id)

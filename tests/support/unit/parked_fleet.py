@@ -28,7 +28,7 @@ from celery_singleton_lock.locking.stores.terms import Terms
 from celery_singleton_lock.messages.delivery import Delivery
 from celery_singleton_lock.messages.headers import Waiting
 from celery_singleton_lock.worker.backlog.broker import Broker
-from celery_singleton_lock.worker.brokers.prefetch import slots_of
+from celery_singleton_lock.worker.brokers.prefetch import pool_size
 from celery_singleton_lock.worker.waiting import in_pool, parking
 from celery_singleton_lock.worker.waiting.dozes import Dozes
 from celery_singleton_lock.worker.waiting.parking import Parking
@@ -58,7 +58,7 @@ class Timer:
     def fire(self) -> None:
         """Make the calls that are due."""
         now, entries = self._clock(), self._entries
-        self._entries = [each for each in entries if each[0] > now]
+        self._entries = [entry for entry in entries if entry[0] > now]
         for due, call, args in entries:
             if due <= now:
                 call(*args)
@@ -93,7 +93,7 @@ class WaitReporter:
         parked = [Parked(key, self._name, self._worker, 7, *self._waiting(key))]
         if self.may_doze:
             dozes = self.store.park_and_doze(parked).values()
-            self.is_paused = any(each.is_paused for each in dozes)
+            self.is_paused = any(doze.is_paused for doze in dozes)
         else:
             self.is_paused = bool(self.store.park(parked))
 
@@ -104,8 +104,8 @@ class WaitReporter:
     def read_wakeups(self, is_lost: bool = False, is_late: bool = False) -> None:
         """Handle the new wake-ups. Late ones are handled the next time."""
         late, self._late = self._late, []
-        for each in late:
-            self._on_handover(*each)
+        for handover in late:
+            self._on_handover(*handover)
         for wakeup in self.unread():
             if is_late:
                 self._late.append(wakeup)
@@ -226,7 +226,7 @@ class Worker:
                 self.parking.note_start(run, KEY)
             if self._asks(run):
                 self.bodies.append(run)
-                limits = [each.lock_limit for each in self._fleet.bodies()]
+                limits = [body.lock_limit for body in self._fleet.bodies()]
                 assert len(limits) <= min(limits), "too many bodies at once"
                 continue
             if run.delivery.was_woken:
@@ -323,7 +323,7 @@ class Fleet:
         self.queue: list[tuple[int, Waiting]] = []
         self.done: list[int] = []
         state.reserved_requests.clear()  # of an earlier fleet that is not collected yet
-        self.workers = [Worker(self, each) for each in slots]
+        self.workers = [Worker(self, count) for count in slots]
 
     def delivers_to(self, worker: Worker) -> None:
         """The next message."""
@@ -374,8 +374,8 @@ class Fleet:
 
 def _slots_of(worker: Worker) -> int:
     """Celery has one set of runs for the process. Make up for those of the other workers in it."""
-    others = (each for each in worker._fleet.workers if each is not worker)
-    return slots_of(worker) + sum(len(each.in_pool) for each in others)
+    others = (other for other in worker._fleet.workers if other is not worker)
+    return pool_size(worker) + sum(len(other.in_pool) for other in others)
 
 
 @pytest.fixture
@@ -383,6 +383,6 @@ def without_threads(monkeypatch: pytest.MonkeyPatch) -> None:
     """Have nothing happen unless the test triggers it."""
     monkeypatch.setattr(parking, "WaitReporter", WaitReporter)
     monkeypatch.setattr(parking, "Mover", Mover)
-    monkeypatch.setattr(in_pool, "slots_of", _slots_of)
+    monkeypatch.setattr(in_pool, "pool_size", _slots_of)
     began = time.monotonic()  # no run counts as stuck because the machine is busy
     monkeypatch.setattr(in_pool, "time", SimpleNamespace(time=time.time, monotonic=lambda: began))

@@ -135,7 +135,7 @@ def _check_scene(it: Experiment, scene: list[Lock]) -> None:
             assert new == ["", call.result], call
         elif call.way in errors:
             assert new[0] == errors[call.way], call
-            assert new[1] in {each.task_id for each in calls} - {call.task_id}, call
+            assert new[1] in {sent.task_id for sent in calls} - {call.task_id}, call
             assert call.task_id not in have_run, call
         else:
             assert call.way == "shared_rerun", call
@@ -144,7 +144,7 @@ def _check_scene(it: Experiment, scene: list[Lock]) -> None:
 
 def _check_order(calls: list[Call], have_run: list[str]) -> None:
     numbers = {call.task_id: number for number, call in enumerate(calls)}
-    order = [numbers[each] for each in have_run if each in numbers]
+    order = [numbers[task_id] for task_id in have_run if task_id in numbers]
     assert order == sorted(order), "an older call has run after a newer one"
 
 
@@ -160,7 +160,7 @@ def _check_that_the_holders_stayed(it: Experiment, scene: list[Lock]) -> None:
     published = Counter(call.lock for call in it.calls)
     assert (published[one_in_total], published[one_queued]) == (1, 2)
     attempts = [run.task_id for run in it.runs(retried)]
-    assert [each for each, _ in groupby(attempts)] == list(dict.fromkeys(attempts))
+    assert [task_id for task_id, _ in groupby(attempts)] == list(dict.fromkeys(attempts))
 
 
 def _kill_and_hold_back(it: Experiment, worker: CeleryTestWorker) -> Call:
@@ -211,7 +211,9 @@ def _ask_doctor(it: Experiment) -> None:
         return setups if setups.keys() >= expected.keys() else {}
 
     setups = it.work_until(all_setups, "the workers have answered doctor")
-    assert {n: each["versions"]["celery-singleton-lock"] for n, each in setups.items()} == expected
+    assert {
+        n: setup["versions"]["celery-singleton-lock"] for n, setup in setups.items()
+    } == expected
 
 
 def _kill_children(it: Experiment) -> None:
@@ -232,7 +234,7 @@ def _debounce(it: Experiment) -> None:
     def has_given_way(worker: CeleryTestWorker) -> bool:
         logs = worker.logs()
         newer = {call.task_id for call in calls()}.intersection(_LEFT_TO.findall(logs))
-        return any(f"[{each}] received" not in logs for each in newer)
+        return any(f"[{task_id}] received" not in logs for task_id in newer)
 
     def calls() -> list[Call]:
         return [call for call in it.calls if call.way == "debounce"]

@@ -54,7 +54,7 @@ class Page(NamedTuple):
     @property
     def commands(self) -> list[str]:
         """The commands to paste."""
-        return [html.unescape(each) for each in re.findall("<code>(.*?)</code>", self.source)]
+        return [html.unescape(code) for code in re.findall("<code>(.*?)</code>", self.source)]
 
     def link(self, text: str) -> str:
         """The target of the first link whose text begins with this."""
@@ -80,7 +80,7 @@ class Visitor:
         return self._open(f"{path}?{urlencode(query)}" if query else path, None)
 
     def post(self, path: str, **fields: str) -> Page:
-        token = next(each.value for each in self._cookies if each.name == "csrftoken")
+        token = next(cookie.value for cookie in self._cookies if cookie.name == "csrftoken")
         return self._open(path, urlencode({**fields, "csrfmiddlewaretoken": token}).encode())
 
     def _open(self, path: str, data: bytes | None) -> Page:
@@ -140,9 +140,9 @@ class Site:
 
         def counts() -> tuple[int, int]:
             found = list(self.locks)
-            seats = self.locks.seats([each.key for each in found])
-            running = [seat for each in seats for seat in each if seat.holder.state == "held"]
-            return len(running), sum(each.waiting for each in found)
+            seats = self.locks.seats([status.key for status in found])
+            running = [seat for of_lock in seats for seat in of_lock if seat.holder.state == "held"]
+            return len(running), sum(status.waiting for status in found)
 
         wait_until(lambda: counts() == (holders, waiting), "the tasks run or wait")
 

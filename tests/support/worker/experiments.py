@@ -217,7 +217,7 @@ class Experiment:
         workload, (start_store, address_of) = scenario.workload, STORES[scenario.store]
         self.store = stack.enter_context(start_store())
         self._store_url = address_of(self.store.url())
-        ways = sorted({*(each.way for each in workload.streams), *workload.more_ways})
+        ways = sorted({*(stream.way for stream in workload.streams), *workload.more_ways})
         settings = {**SETTINGS, **workload.settings, "accident_ways": ways}
         if rabbitmq:
             settings["broker_url"] = rabbitmq.url
@@ -347,7 +347,7 @@ class Experiment:
     def read(self) -> None:
         """Read the workers' new notes, and the outcomes of calls."""
         self._read_notes()
-        asked = [each for each in self.unfinished.values() if "ignore_result" not in WAYS[each.way]]
+        asked = [sent for sent in self.unfinished.values() if "ignore_result" not in WAYS[sent.way]]
         backend = self.fleet.app.backend
         keys = [backend.get_key_for_task(call.task_id) for call in asked]
         for call, stored in zip(asked, backend.mget(keys) if keys else [], strict=True):
@@ -444,7 +444,7 @@ class Experiment:
         self.work_until(is_idle, "all runs have ended, and all messages are acknowledged")
 
     def _supervise(self) -> None:
-        for worker in [each for each in self.workers if each.container.status == "exited"]:
+        for worker in [worker for worker in self.workers if worker.container.status == "exited"]:
             self._read_notes()
             if death := self._deaths.get(worker.container.process.pid):  # in one of backlog_traps
                 self._bury(worker, death._replace(done=time.monotonic()))
@@ -457,7 +457,9 @@ class Experiment:
     def _watch_for_idle_locks(self) -> None:
         if self.scenario.longest_idle:
             with suppress(StoreError):
-                idle = [each.key for each in self.statuses() if not (each.holder or each.pause)]
+                idle = [
+                    status.key for status in self.statuses() if not (status.holder or status.pause)
+                ]
                 since_last_round = time.monotonic() - self._next_round + EVERY
                 self._idle = Counter(
                     {key: self._idle[key] + since_last_round * (key in self._idle) for key in idle}
@@ -501,9 +503,9 @@ class Experiment:
         def busy() -> list[CeleryTestWorker]:
             pids = {run.pid for run in self.running()}
             return [
-                each
-                for each in self.workers
-                if pids & {each.container.process.pid, *children_of(each)}
+                worker
+                for worker in self.workers
+                if pids & {worker.container.process.pid, *children_of(worker)}
             ]
 
         workers = self.work_until(busy, "a worker is busy")
@@ -533,7 +535,7 @@ class Experiment:
         self.work_until(lambda: self.queue.harm([main_of(worker)], kill), "a worker can be killed")
 
     def _bury(self, worker: CeleryTestWorker, kill: Kill) -> None:
-        self.workers[:] = (each for each in self.workers if each is not worker)
+        self.workers[:] = (other for other in self.workers if other is not worker)
         self.kills.append(kill)
         if not self.scenario.visibility_timeout:
             self.queue.restore_delivered()

@@ -33,12 +33,14 @@ def key_of(fleet: Fleet, label: str) -> str:
 
 def holders(fleet: Fleet, label: str) -> list[str]:
     """The task ids of the workflows that have it."""
-    return [each.task_id for each in fleet.locks.holders(key_of(fleet, label))]
+    return [holder.task_id for holder in fleet.locks.holders(key_of(fleet, label))]
 
 
 def wait_until_free(fleet: Fleet, *labels: str) -> None:
     """Wait until no workflow of these labels has its lock."""
-    wait_until(lambda: not any(holders(fleet, each) for each in labels), "the workflows have ended")
+    wait_until(
+        lambda: not any(holders(fleet, label) for label in labels), "the workflows have ended"
+    )
 
 
 def wait_for_steps(fleet: Fleet, label: str, running: int = 0, queued: int = 1) -> None:
@@ -46,7 +48,7 @@ def wait_for_steps(fleet: Fleet, label: str, running: int = 0, queued: int = 1) 
 
     def is_so() -> bool:
         (found,) = AppLocks.of(fleet.app).store.workflows([key_of(fleet, label)])
-        states = [(each.is_first_run_on, each.running, each.queued) for each in found]
+        states = [(flow.is_first_run_on, flow.running, flow.queued) for flow in found]
         return states == [(False, running, queued)]
 
     wait_until(is_so, f"{running} steps run, and {queued} are queued")
@@ -56,7 +58,7 @@ def assert_held_for(fleet: Fleet, seconds: float, workflows: dict[str, Any]) -> 
     """The lock of each label stays with the workflow that has this result."""
     end = time.monotonic() + seconds
     while time.monotonic() < end:
-        lost = [each for each in workflows if holders(fleet, each) != [workflows[each].id]]
+        lost = [label for label in workflows if holders(fleet, label) != [workflows[label].id]]
         assert not lost, f"{end - time.monotonic():.1f} s before the end"
         time.sleep(0.25)
 

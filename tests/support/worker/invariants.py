@@ -41,9 +41,9 @@ class BrokenInvariantsError(AssertionError):
 def check(it: Experiment) -> None:
     """Check all invariants before one fails, because an experiment can take minutes."""
     broken = [
-        f"{each.__name__}: {len(found)} times, such as {found[0]}"
-        for each in INVARIANTS
-        if each not in it.scenario.excused and (found := list(each(it)))
+        f"{check.__name__}: {len(found)} times, such as {found[0]}"
+        for check in INVARIANTS
+        if check not in it.scenario.excused and (found := list(check(it)))
     ]
     if broken:
         when = f"With --seed={it.given.seed}, from {it.began:.1f} on the clock of the runs:"
@@ -84,7 +84,7 @@ def no_lock_is_left(it: Experiment) -> Found:
 
     def left() -> list[Any]:
         if is_plain:
-            return [key for key in _keys(it) if not any(each in key for each in KEPT)]
+            return [key for key in _keys(it) if not any(part in key for part in KEPT)]
         steps = re.compile(":flow:.*:(running|queued)$")
         return it.statuses() or list(filter(steps.search, _keys(it)))
 
@@ -134,7 +134,7 @@ def never_more_runs_than_the_limit(it: Experiment) -> Found:
         others: list[Run] = []
         for run in runs:
             others = [other for other in others if other.end > run.start]
-            if len({each.workflow or each for each in (*others, run)}) > lock.limit:
+            if len({peer.workflow or peer for peer in (*others, run)}) > lock.limit:
                 yield lock, *others, run
             others += [run] * (run not in lost)
 
@@ -196,7 +196,7 @@ def nothing_is_dropped_in_a_pause(it: Experiment) -> Found:
 
 @invariant
 def no_free_lock_keeps_calls_waiting(it: Experiment) -> Found:
-    yield from (each for each in it.longest_idle.items() if each[1] >= it.scenario.longest_idle)
+    yield from (idle for idle in it.longest_idle.items() if idle[1] >= it.scenario.longest_idle)
 
 
 # --- calls ---

@@ -249,9 +249,9 @@ def close_app(app: celery.Celery) -> None:
     """Close an app, with what its results have open."""
     # A result that is left behind, as by a failed test, would connect again when it is collected.
     # RedisTestBackend.teardown prevents that too, but wakes each lazy task that it looks at.
-    for each in gc.get_objects():
-        if issubclass(type(each), AsyncResult) and each.app is app:
-            each.backend = None
+    for value in gc.get_objects():
+        if issubclass(type(value), AsyncResult) and value.app is app:
+            value.backend = None
     app.backend.result_consumer.stop()
     app.backend.client.connection_pool.disconnect()
     app.close()

@@ -16,7 +16,7 @@ from history import Run
 from waiting import wait_until
 
 #: Seconds between two looks; a busy machine makes it more.
-LOOK_EVERY = 0.003
+POLL_INTERVAL = 0.003
 
 
 class Sample(NamedTuple):
@@ -83,7 +83,7 @@ class LockWatch:
         """Whether the lock was free at the last look that began after this call."""
         called_at, seen = time.monotonic(), len(self.samples)
         while not (new := self.samples[seen:]) or new[-1].asked_at < called_at:
-            time.sleep(LOOK_EVERY)
+            time.sleep(POLL_INTERVAL)
         return new[-1].owner_token is None
 
     def free_since(self) -> float:
@@ -101,7 +101,7 @@ class LockWatch:
         }
 
     def _run(self) -> None:
-        while not self._is_over.wait(LOOK_EVERY):
+        while not self._is_over.wait(POLL_INTERVAL):
             asked_at = time.monotonic()
             owner_token = self._client.hget(self._key, "owner_token")
             self.samples.append(Sample(asked_at, time.monotonic(), owner_token))
@@ -142,7 +142,7 @@ def not_expiring(url: str, task_id: str, ttl: float) -> Iterator[None]:
     """
     client, is_over = redis.Redis.from_url(url, decode_responses=True), Event()
     keys = client.scan_iter("*}:1:*", _type="hash")
-    (key,) = {each for each in keys if client.hget(each, "task_id") == task_id}
+    (key,) = {key for key in keys if client.hget(key, "task_id") == task_id}
 
     def prolong() -> None:
         while not is_over.wait(0.5):

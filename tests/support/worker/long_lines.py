@@ -10,7 +10,7 @@ from functools import partial
 from pytest_celery import CeleryTestWorker
 
 import worker_app
-from celery_singleton_lock.internals import answers_to
+from celery_singleton_lock.internals import send_inspect_command
 from waiting import DEADLINE, wait_until
 from worker_fleet import Fleet
 
@@ -18,7 +18,7 @@ from worker_fleet import Fleet
 def parked_on(fleet: Fleet, worker: CeleryTestWorker) -> int:
     """How many runs a worker has parked. It has to include :mod:`line_tasks`."""
     host = worker.hostname()
-    ask = partial(answers_to, fleet.app.control.inspect([host], timeout=5), "parked")
+    ask = partial(send_inspect_command, fleet.app.control.inspect([host], timeout=5), "parked")
     return wait_until(ask, f"{host} answers")[host]["count"]
 
 
@@ -27,8 +27,8 @@ def wait_until_all_wait(fleet: Fleet, count: int) -> None:
 
     def is_so() -> bool:
         time.sleep(0.1)  # each look takes CPU that the workers need
-        running = [each for each in fleet.workers if each.container.status == "running"]
-        return sum(parked_on(fleet, each) for each in running) + fleet.in_backlogs() == count
+        running = [worker for worker in fleet.workers if worker.container.status == "running"]
+        return sum(parked_on(fleet, worker) for worker in running) + fleet.in_backlogs() == count
 
     wait_until(is_so, f"{count} calls wait")
 

@@ -30,7 +30,7 @@ ALERTS = FOLDER / "alerts.yml"
 RULES = {rule["alert"]: rule for rule in GROUP["rules"]}
 DASHBOARD = json.loads((FOLDER / "dashboard.json").read_text("utf-8"))
 PANELS = {panel["title"]: panel for panel in DASHBOARD["panels"] if panel["type"] != "row"}
-VARIABLES = {each["name"]: each for each in DASHBOARD["templating"]["list"]}
+VARIABLES = {variable["name"]: variable for variable in DASHBOARD["templating"]["list"]}
 
 #: The names of the two groups of rules that Prometheus evaluates side by side.
 SHIPPED, SHORTENED = GROUP["name"], "shortened"
@@ -76,9 +76,9 @@ class Monitored:
         self._folder, self._settings, self._start_worker = folder, settings, start_worker
         self._began = time.time()
         ports = ReservedPort(), ReservedPort()
-        for each in ports:
-            stack.callback(each.release)
-        self.worker_port, self._exporter_port = (each.number for each in ports)
+        for port in ports:
+            stack.callback(port.release)
+        self.worker_port, self._exporter_port = (port.number for port in ports)
         self.prometheus = stack.enter_context(PrometheusServer(folder, self._config()))
         self.start_exporter()
         stack.callback(self.stop_exporter)
@@ -92,7 +92,7 @@ class Monitored:
         exporters.append({**exporters[0], "labels": {"instance": "second"}})
         group = {"name": SHORTENED, "rules": [_shortened(rule) for rule in RULES.values()]}
         (self._folder / "short.yml").write_text(yaml.safe_dump({"groups": [group]}), "utf-8")
-        config["rule_files"] = [*(str(FOLDER / each) for each in config["rule_files"]), "short.yml"]
+        config["rule_files"] = [*(str(FOLDER / name) for name in config["rule_files"]), "short.yml"]
         return config
 
     def start_exporter(self) -> None:
@@ -132,7 +132,9 @@ class Monitored:
         wait_until(lambda: self.prometheus.values(query), query)
 
     def _group(self, name: str) -> dict[str, Any]:
-        return next(each for each in self.prometheus.get("rules")["groups"] if each["name"] == name)
+        return next(
+            group for group in self.prometheus.get("rules")["groups"] if group["name"] == name
+        )
 
     def alerts(self, group: str) -> dict[str, list[dict[str, Any]]]:
         """The pending and firing alerts of each rule that has any."""
@@ -157,9 +159,9 @@ class Monitored:
             return max(self.prometheus.values(query), default=-1)
         times = {"start": self._began, "end": time.time(), "step": 0.5}
         series = self.prometheus.get("query_range", query=query, **times)["result"]
-        for each in series:  # or the legend would have gaps, or the same entry twice
-            assert set(re.findall(r"{{(\w+)}}", target["legendFormat"])) == set(each["metric"])
-        values = [value for each in series for _, value in each["values"] if value != "NaN"]
+        for curve in series:  # or the legend would have gaps, or the same entry twice
+            assert set(re.findall(r"{{(\w+)}}", target["legendFormat"])) == set(curve["metric"])
+        values = [value for curve in series for _, value in curve["values"] if value != "NaN"]
         return max(map(float, values), default=-1)
 
     def selectable_tasks(self) -> list[str]:

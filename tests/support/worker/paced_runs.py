@@ -27,7 +27,7 @@ def key_of(task: Any, label: str) -> str:
 
 def ids(results: Iterable[Any]) -> list[str]:
     """The task ids of these results."""
-    return [each.id for each in results]
+    return [result.id for result in results]
 
 
 def started(label: str) -> list[Run]:
@@ -43,9 +43,9 @@ def running(label: str) -> list[Run]:
 def finish(label: str, results: Iterable[Any]) -> None:
     """Let all runs end. Each has to succeed."""
     open_gate(label)
-    for each in results:
-        wait_until(each.ready, f"{each.id} has ended")  # on Celery 5.4, get() may take a second
-        each.get(timeout=DEADLINE)
+    for result in results:
+        wait_until(result.ready, f"{result.id} has ended")  # on Celery 5.4, get() may take a second
+        result.get(timeout=DEADLINE)
 
 
 def drain(fleet: Fleet, task: Any, label: str, results: Iterable[Any]) -> None:
@@ -59,8 +59,8 @@ def wait_until_dozing(server: Any, key: str) -> None:
     pattern = key.replace("}:", "}:line:", 1) + ":*"
 
     def dozes() -> bool:
-        values = (client.get(each) or "" for each in client.scan_iter(pattern, _type="string"))
-        return any("dozes" in json.loads(each) for each in values if each.startswith("{"))
+        values = (client.get(key) or "" for key in client.scan_iter(pattern, _type="string"))
+        return any("dozes" in json.loads(value) for value in values if value.startswith("{"))
 
     with server.client() as client:
         wait_until(dozes, f"a worker dozes with calls of {key}")

@@ -45,8 +45,8 @@ class Node:
         """Those that it consists of, links included."""
         if not self.children:
             yield self
-        for each in (*self.children, *self.links):
-            yield from each.parts()
+        for node in (*self.children, *self.links):
+            yield from node.parts()
 
     @property
     def is_steady(self) -> bool:
@@ -60,7 +60,7 @@ class Node:
             not before.ends_in_group or (before.kind == "group" and after.kind != "group")
             for before, after in pairwise(steps)
         )
-        return is_once and all(each.is_steady for each in (*self.children, *self.links))
+        return is_once and all(node.is_steady for node in (*self.children, *self.links))
 
     @property
     def ends_in_group(self) -> bool:
@@ -73,7 +73,7 @@ class Node:
         """Those of a chain, whichever chain within it has them; else itself."""
         if self.kind != "chain":
             return [self]
-        return [step for each in self.children for step in each.steps()]
+        return [step for child in self.children for step in child.steps()]
 
     def run(self, ran: set[str], with_errback: set[str], is_followed: bool = False) -> bool:
         """Whether it succeeds if the duplicate does not run.
@@ -83,7 +83,7 @@ class Node:
         """
         if self.kind == "chain":
             *others, last = self.children
-            are_done = all(each.run(ran, with_errback, True) for each in others)
+            are_done = all(node.run(ran, with_errback, True) for node in others)
             return are_done and last.run(ran, with_errback, is_followed)
         if self.kind == "chord":
             *header, body = self.children
@@ -102,7 +102,7 @@ class Node:
 
 
 def _run_all(nodes: list[Node], ran: set[str], with_errback: set[str]) -> bool:
-    return False not in [each.run(ran, with_errback) for each in nodes]
+    return False not in [node.run(ran, with_errback) for node in nodes]
 
 
 class RandomCanvas(NamedTuple):

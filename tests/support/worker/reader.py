@@ -143,16 +143,16 @@ class Reader:
         elif command := _COMMAND.fullmatch(text):
             self._start("celery", *shlex.split(command[1]))
         elif text.startswith("pip install "):
-            for each in text.split()[2:]:
-                if each == ".":  # in a clone
+            for word in text.split()[2:]:
+                if word == ".":  # in a clone
                     assert (ROOT / "pyproject.toml").exists()
                     continue
-                wanted = Requirement(each)
+                wanted = Requirement(word)
                 assert wanted.specifier.contains(version(wanted.name))
         elif re.match("(pipx run |uvx .*)?tox run ", text):
             environments = re.findall(r"run -e (\w+)", text)
             known = (ROOT / "tox.ini").read_text("utf-8")
-            assert all(f"[testenv:{each}]" in known for each in environments)
+            assert all(f"[testenv:{env}]" in known for env in environments)
         elif tests := re.match(r"pytest (tests/\S+)$", text):
             assert (ROOT / tests[1]).exists()  # they run anyway
         else:

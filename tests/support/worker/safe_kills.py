@@ -92,11 +92,11 @@ class RedisQueue:
 
     def asks_for_more(self, worker: Process) -> bool:
         """Whether the next message may go to this worker, which stops: kombu may have asked."""
-        return any("b" in each["flags"] for each in self._clients_of([worker]))
+        return any("b" in client["flags"] for client in self._clients_of([worker]))
 
     def is_empty(self, workers: Sequence[Process]) -> bool:
         """Whether all messages are acknowledged, and none is on its way to these workers."""
-        ids = {each["id"] for each in self._clients_of(workers)}
+        ids = {client["id"] for client in self._clients_of(workers)}
         pipeline = self._client.pipeline()  # at one moment, because a message can move
         clients, *counts = pipeline.client_list().llen(self._queue).hlen("unacked").execute()
         return not any(counts) and not any(_has_answer(e) for e in clients if e["id"] in ids)
@@ -139,30 +139,30 @@ class RedisQueue:
 
     def _cut_off(self, workers: Sequence[Process]) -> bool:
         # End each BRPOP of theirs, at one moment. A suspended worker cannot ask again.
-        ids = {each["id"] for each in self._clients_of(workers)}
+        ids = {client["id"] for client in self._clients_of(workers)}
         pipeline = self._client.pipeline().client_list()
-        for each in ids:
-            pipeline.client_unblock(each)
-        if any(_has_answer(each) for each in pipeline.execute()[0] if each["id"] in ids):
+        for client_id in ids:
+            pipeline.client_unblock(client_id)
+        if any(_has_answer(client) for client in pipeline.execute()[0] if client["id"] in ids):
             return False
         # Messages first: a call that another worker ends between the two reads would look lost.
         pipeline.lrange(self._queue, 0, -1).lrange(self._hidden, 0, -1).hvals("unacked")
-        queued, hidden, delivered = ([*map(json.loads, each)] for each in pipeline.execute())
-        messages = [*queued, *hidden, *(each[0] for each in delivered)]
-        if self._unfinished() - {each["headers"]["id"] for each in messages}:
+        queued, hidden, delivered = ([*map(json.loads, reply)] for reply in pipeline.execute())
+        messages = [*queued, *hidden, *(entry[0] for entry in delivered)]
+        if self._unfinished() - {message["headers"]["id"] for message in messages}:
             return False
-        for each in ids:
-            self._client.client_kill_filter(_id=each)
+        for client_id in ids:
+            self._client.client_kill_filter(_id=client_id)
         return True
 
     def _clients_of(self, workers: Sequence[Process]) -> list[dict[str, str]]:
         addresses = {
-            f"127.0.0.1:{each.laddr.port}"
+            f"127.0.0.1:{link.laddr.port}"
             for worker in workers
-            for each in worker.net_connections("tcp")
-            if each.raddr and each.raddr.port == self._server.port
+            for link in worker.net_connections("tcp")
+            if link.raddr and link.raddr.port == self._server.port
         }
-        return [each for each in self._client.client_list() if each["addr"] in addresses]
+        return [client for client in self._client.client_list() if client["addr"] in addresses]
 
 
 def _has_answer(client: Mapping[str, str]) -> bool:
@@ -174,14 +174,14 @@ def _has_answer(client: Mapping[str, str]) -> bool:
 def suspended(processes: Sequence[Process]) -> Iterator[None]:
     """These processes do nothing during the block."""
     try:
-        for each in processes:
+        for process in processes:
             with suppress(psutil.NoSuchProcess):
-                each.suspend()
+                process.suspend()
         yield
     finally:
-        for each in processes:
+        for process in processes:
             with suppress(psutil.NoSuchProcess):
-                each.resume()
+                process.resume()
 
 
 def main_of(worker: CeleryTestWorker) -> Process:

@@ -29,14 +29,14 @@ def wait_for_note(label: str, name: str, is_start: bool = True, count: int = 1) 
     """Wait until so many bodies of this name have started, or ended. Returns the last note."""
 
     def found() -> list[Note]:
-        return [each for each in notes(label) if each[:2] == (name, is_start)][count - 1 :]
+        return [note for note in notes(label) if note[:2] == (name, is_start)][count - 1 :]
 
     return wait_until(found, f"{name} of {label} has {'started' if is_start else 'ended'}")[0]
 
 
 def holders(fleet: Fleet, label: str) -> list[str]:
     """The task ids that have the label's lock."""
-    return [each.task_id for each in lock(fleet.app, LOCK, label).holders()]
+    return [holder.task_id for holder in lock(fleet.app, LOCK, label).holders()]
 
 
 def wait_until_free(fleet: Fleet, label: str) -> None:
@@ -48,4 +48,4 @@ def left_in_store(fleet: Fleet) -> list[str]:
     """The locks that are held, and the sets of steps that are still there."""
     with fleet.lock_server.client() as client:
         patterns = LOCK_KEYS, "*:flow:*:running", "*:flow:*:queued"
-        return [key for each in patterns for key in client.keys(each)]
+        return [key for pattern in patterns for key in client.keys(pattern)]

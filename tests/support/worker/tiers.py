@@ -18,7 +18,7 @@ ORDER = pytest.mark.nightly(part="order")
 def row(tier: Any, *values: Any, **options: Any) -> Any:
     """A row for ``parametrize`` in that tier. With a quorum queue, it needs a Celery for that."""
     marks = [tier] if tier else []
-    if any(isinstance(each, str) and each in ("quorum", "limited") for each in values):
+    if any(isinstance(value, str) and value in ("quorum", "limited") for value in values):
         marks.append(needs_quorum_queues)
     return pytest.param(*values, marks=marks, **options)
 

@@ -24,7 +24,7 @@ import celery.bin
 from redis_server import END_WITH_PARENT
 
 #: Not celery.bin.celery, which loads this package as its plugin: each program finds its own copy.
-_COMMANDS = [each.name for each in iter_modules(celery.bin.__path__) if each.name != "celery"]
+_COMMANDS = [module.name for module in iter_modules(celery.bin.__path__) if module.name != "celery"]
 get_context("forkserver").set_forkserver_preload(
     [
         "celery.__main__",

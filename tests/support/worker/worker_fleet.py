@@ -16,7 +16,7 @@ from celery.result import AsyncResult
 from pytest_celery import CeleryTestWorker
 
 from celery_singleton_lock import Locks, locks
-from celery_singleton_lock.worker.backlog import broker_of
+from celery_singleton_lock.worker.backlog import open_broker
 from queue_kinds import queues_of
 from rabbitmq_server import CONFIRMING
 from redis_server import RedisServer
@@ -137,7 +137,7 @@ class Fleet:
     @contextmanager
     def broker(self) -> Iterator[Any]:
         """The package's view of the broker."""
-        with self.app.connection() as connection, closing(broker_of(self.app, connection)) as it:
+        with self.app.connection() as connection, closing(open_broker(self.app, connection)) as it:
             yield it
 
     def queued(self) -> int:

@@ -9,7 +9,7 @@ import pytest
 
 from celery_singleton_lock.app import background
 from celery_singleton_lock.app.background import BackgroundJobs
-from celery_singleton_lock.mutexes import Bell
+from celery_singleton_lock.mutexes import SignalSafeEvent
 
 LONG = 10.0
 
@@ -66,13 +66,13 @@ def test_what_has_to_come_first_is_waited_for(runner, monkeypatch):
 
 def test_a_store_that_hangs_is_waited_for_once(runner, hang, monkeypatch):
     waits = []
-    wait = Bell.wait
+    wait = SignalSafeEvent.wait
 
     def count(self, seconds):
         waits.append(seconds)
         return wait(self, seconds)
 
-    monkeypatch.setattr(Bell, "wait", count)
+    monkeypatch.setattr(SignalSafeEvent, "wait", count)
 
     for _ in range(100):
         runner.run_first(hang)
@@ -112,6 +112,6 @@ def test_a_forked_child_waits_for_nothing_of_its_parents(runner, hang, monkeypat
     runner.run(hang)
     pid = os.getpid()
     monkeypatch.setattr(os, "getpid", lambda: pid + 1)
-    monkeypatch.setattr(Bell, "wait", lambda *_: pytest.fail("it waited"))
+    monkeypatch.setattr(SignalSafeEvent, "wait", lambda *_: pytest.fail("it waited"))
 
     runner.finish()

@@ -12,7 +12,7 @@ from waiting import DEADLINE
 @pytest.fixture
 def has_time(monkeypatch):
     """Who waits in its slot for a lock that is about to come does so on any busy machine."""
-    monkeypatch.setattr(conflict_module, "LONGEST_STAY", DEADLINE)
+    monkeypatch.setattr(conflict_module, "MAX_BLOCKING_WAIT", DEADLINE)
 
 
 @pytest.fixture

@@ -219,7 +219,7 @@ def test_a_loss_that_is_reported_again_starts_no_further_thread():
 
     for _ in range(5):
         abort.fire()  # this thread is not in the body, so the error has to wait
-    new = [each.name for each in set(threading.enumerate()) - before]
+    new = [thread.name for thread in set(threading.enumerate()) - before]
     abort.disarm()
 
     assert new.count("singleton-stopping") == 1

@@ -58,8 +58,8 @@ def backs_off(app, monkeypatch):
 @pytest.mark.parametrize(
     ("retry_after", "seconds"),
     [
-        *((each, 120) for each in (120, 120.0, "120", " 120\r\n", b"120", "60, 120")),
-        *((each, 1.5) for each in ("1.5", "1.5s", "1s500ms")),
+        *((value, 120) for value in (120, 120.0, "120", " 120\r\n", b"120", "60, 120")),
+        *((value, 1.5) for value in ("1.5", "1.5s", "1s500ms")),
         ("1m30s", 90),
         (timedelta(minutes=2), 120),
         (formatdate(NOW + 120, usegmt=True), 120),
@@ -68,11 +68,14 @@ def backs_off(app, monkeypatch):
         ("2027-01-15T09:02:00+01:00", 120),
         ("2027-01-15T08:02:00Z", 120),
         (datetime.fromtimestamp(NOW + 120, timezone.utc), 120),
-        *((each, 0) for each in (0, "0", -5, "-5", formatdate(NOW - 5, usegmt=True))),
-        *((each, 3600) for each in (86400, math.inf, "9" * 400, str(round(NOW)))),
-        *((each, 42) for each in (None, "", "soon", "nan", math.nan, "Fri, 99 Jan 2027 08:02:00")),
+        *((value, 0) for value in (0, "0", -5, "-5", formatdate(NOW - 5, usegmt=True))),
+        *((value, 3600) for value in (86400, math.inf, "9" * 400, str(round(NOW)))),
+        *(
+            (value, 42)
+            for value in (None, "", "soon", "nan", math.nan, "Fri, 99 Jan 2027 08:02:00")
+        ),
     ],
-    ids=lambda each: repr(each)[:40],
+    ids=lambda value: repr(value)[:40],
 )
 def test_the_lock_is_paused_until_the_retry(backs_off, retry_after, seconds):
     retry, paused_for = backs_off(retry_after)
@@ -87,7 +90,9 @@ def test_the_lock_is_paused_until_the_retry(backs_off, retry_after, seconds):
 def test_it_says_when_it_does_not_follow_the_header(backs_off, caplog, retry_after, line):
     backs_off(retry_after, max_wait=timedelta(minutes=1))
 
-    assert [each.levelname for each in caplog.records if line in each.getMessage()] == ["WARNING"]
+    assert [record.levelname for record in caplog.records if line in record.getMessage()] == [
+        "WARNING"
+    ]
 
 
 def test_the_longer_pause_of_an_operator_stays(app, backs_off):

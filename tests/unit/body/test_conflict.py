@@ -86,8 +86,10 @@ class Booking:
         self._store.asked = 0
         with hearing(self._app, lock_refused) as told:
             info = build_tracer("book", self.task, app=self._app)("mine", (), {}, request).info
-        state, refusals = info.state if info else states.SUCCESS, [each.event for each in told]
-        return Fate(state, self._sent(), self._store.asked, [each.outcome for each in refusals])
+        state, refusals = info.state if info else states.SUCCESS, [heard.event for heard in told]
+        return Fate(
+            state, self._sent(), self._store.asked, [refusal.outcome for refusal in refusals]
+        )
 
     def _sent(self) -> Waiting | None:
         name = self._app.conf.task_default_queue
@@ -187,7 +189,7 @@ def test_a_callable_is_asked_once_and_its_run_takes_a_place_when_it_has_answered
 
     assert (fate.asked, fate.refusals) == (2, ["wait"])
     assert fate.waiting.place > 0
-    assert [each.holder.task_id for each in conflicts] == ["other"]
+    assert [conflict.holder.task_id for conflict in conflicts] == ["other"]
 
 
 @pytest.mark.parametrize("ancestor", ["parent_id", "root_id"])
@@ -200,7 +202,7 @@ def test_a_run_that_its_holder_has_led_to_says_once_that_it_may_wait_for_ever(
     waiting = booking.deliver(waiting, **{ancestor: "other"}).waiting
     again = booking.deliver(waiting, **{ancestor: "other"})
 
-    (warning,) = (each for each in caplog.messages if "Possible deadlock" in each)
+    (warning,) = (message for message in caplog.messages if "Possible deadlock" in message)
     assert "which is held by its ancestor, task other on celery@there" in warning
     assert again.refusals == []
 
@@ -271,7 +273,7 @@ def test_of_a_burst_from_a_holder_that_goes_on_only_one_call_waits_for_it(new_bo
         how = {"message_id": f"{round(seconds * 1_000_000):014x}{0:018x}"}
         return booking.deliver(how=how, parent_id="other").asked > 1
 
-    monkeypatch.setattr(conflict_module, "LONGEST_STAY", 0.2)
+    monkeypatch.setattr(conflict_module, "MAX_BLOCKING_WAIT", 0.2)
     booking = new_booking(on_conflict="skip")
 
     assert [waits(seconds) for seconds in (7.0, 7.01, 7.02, 9.0)] == [True, False, False, True]
@@ -327,7 +329,7 @@ def test_who_stays_awake_goes_when_another_copy_of_its_message_has_the_lock(
 def test_who_was_woken_in_vain_and_is_parked_again_leaves_no_place_in_its_queue(
     new_booking, store, clock, monkeypatch
 ):
-    monkeypatch.setattr(conflict_module, "LONGEST_STAY", 0.001)
+    monkeypatch.setattr(conflict_module, "MAX_BLOCKING_WAIT", 0.001)
     booking = new_booking(on_conflict="wait")
 
     fate = booking.deliver(how={"number": 7, "can_be_parked": True, "was_woken": True})
@@ -489,7 +491,9 @@ def test_the_body_of_a_chord_gets_one_outcome_however_many_parts_lead_to_it(
     monkeypatch.setattr(app.backend, "on_chord_part_return", lambda *_: None)
     monkeypatch.setattr(followers, "_store", lambda _, step: stored.append(step.request.id))
 
-    booking.deliver(callbacks=[booking.task.si().set(task_id=each, chord=chord) for each in "ab"])
+    booking.deliver(
+        callbacks=[booking.task.si().set(task_id=task_id, chord=chord) for task_id in "ab"]
+    )
 
     assert stored == ["a", "b", body.id]
 

@@ -67,7 +67,7 @@ def test_a_run_that_ends_without_its_lock_sends_no_long_traceback(app, store, po
 
     traced = deliver(task, **delivered(app, {"id": "mine"}))
 
-    frames = [each.name for each in extract_tb(traced.retval.tb)]
+    frames = [frame.name for frame in extract_tb(traced.retval.tb)]
     assert frames == ["trace_task", "before_start"]
 
 
@@ -229,7 +229,7 @@ def test_a_run_leaves_nothing_to_the_garbage_collector(app):
     gc.disable()
     try:
         deliver(task)
-        assert [each() for each in left] == [None, None]
+        assert [ref() for ref in left] == [None, None]
     finally:
         gc.enable()
 

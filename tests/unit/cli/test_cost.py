@@ -36,5 +36,5 @@ def test_a_command_looks_through_the_store_and_reads_holders_and_lines_only_so_o
     singleton_says(*command.format(key=key).split())
 
     assert store.statuses.call_count == looks
-    assert sum(len(each.args[0]) for each in store.seats.call_args_list) == seats
-    assert sum(len(each.args[0]) for each in store.lines.call_args_list) == lines
+    assert sum(len(call.args[0]) for call in store.seats.call_args_list) == seats
+    assert sum(len(call.args[0]) for call in store.lines.call_args_list) == lines

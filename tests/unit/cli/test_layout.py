@@ -84,4 +84,4 @@ def test_every_command_and_option_has_help_that_is_not_cut_off(singleton_says, n
     command = singleton.commands[name]
 
     assert command.short_help in " ".join(singleton_says("--help")[1].split())
-    assert all(each.help for each in command.params if each.param_type_name == "option")
+    assert all(param.help for param in command.params if param.param_type_name == "option")

@@ -43,7 +43,7 @@ def second_worker(app):
 
 
 def of_fd2ca13(setup):
-    return {name: each for name, each in setup.items() if name not in ("knows", "later_options")}
+    return {name: value for name, value in setup.items() if name not in ("knows", "later_options")}
 
 
 CALLS = ["{} 7", "{} tenant=7", "'{}(7)'", "{} --args [7]", "{} -k tenant=7"]
@@ -120,7 +120,7 @@ def test_bad_input_gets_a_remedy_and_changes_nothing(store, says, line, code, te
 def test_limit_says_if_it_may_not_do_what_was_meant(says, line, remark):
     _, *remarks = re.split(r"\n(?=\S)", says(f"limit {line} --for 1h")[1])
 
-    assert [remark in each for each in remarks] == ([True] if remark else [])
+    assert [remark in said for said in remarks] == ([True] if remark else [])
 
 
 def test_a_limit_and_a_rate_for_a_whole_task_need_its_star(app, runs, says):
@@ -211,6 +211,6 @@ def test_holder_lists_who_waits_also_beyond_what_the_store_knows(app, store, run
 
     ids = ["x", "y", "d"] if answers else ["x", "d"]
     assert re.findall(r"^  task (\w) on", said, re.MULTILINE) == ids
-    assert [each["task_id"] for each in json.loads(data)["waiters"]] == ids
+    assert [waiter["task_id"] for waiter in json.loads(data)["waiters"]] == ids
     assert (f"1 more on {THERE}" in said, "backlog" in said) == (not answers, False)
     assert "waiters" not in says("holder export acme --json")[1]

@@ -29,7 +29,7 @@ def hold(app, store):
         return key
 
     def running(ids):
-        return {each: ("active", {}) for each in ids if each in (ID, OTHER)}
+        return {task_id: ("active", {}) for task_id in ids if task_id in (ID, OTHER)}
 
     app.control.say["query_task"] = {HERE: running}
     return hold
@@ -59,7 +59,7 @@ def test_a_name_that_fits_two_tasks_lists_them_and_changes_nothing(
     code, said = singleton_says(*words.split(), "report")
 
     assert (code > 0, "several names: crm.report, shop.report" in said) == (True, True), said
-    assert [(each.key, each.pause) for each in locks(app)] == [(key, None)]
+    assert [(status.key, status.pause) for status in locks(app)] == [(key, None)]
 
 
 def test_only_verbs_that_change_nothing_take_any_part_of_a_name(singleton_says, hold):
@@ -70,11 +70,11 @@ def test_only_verbs_that_change_nothing_take_any_part_of_a_name(singleton_says, 
 
 
 def test_a_name_that_is_cut_in_the_middle_has_to_fit_at_both_ends(singleton_says, hold):
-    meant, *others = (short(hold(each)) for each in ("shop.report", "shop.mail", "crm.report"))
+    meant, *others = (short(hold(name)) for name in ("shop.report", "shop.mail", "crm.report"))
 
     said = singleton_says("list", "--task", "sh\u2026ort")[1]
 
-    assert [each for each in (meant, *others) if each in said] == [meant]
+    assert [name for name in (meant, *others) if name in said] == [meant]
 
 
 @pytest.mark.parametrize("typed", ["'report'", "report.", " report "])
@@ -117,7 +117,7 @@ def test_a_task_id_releases_only_the_seat_of_that_run(singleton_says, app, hold,
         key = hold("shop.report", task_id=task_id, owner="2.", lock_limit=2, on_conflict="wait")
 
     assert singleton_says("release", *words, *FORCE)[0] == 0
-    assert [each.task_id for each in locks(app).holders(key)] == [ID]
+    assert [holder.task_id for holder in locks(app).holders(key)] == [ID]
 
 
 @pytest.mark.parametrize(

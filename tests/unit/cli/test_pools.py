@@ -43,7 +43,10 @@ def runs_on(app, pool, release="current", celery="5.7.0", **changed):
         ("gevent", {"celery": "5.5.0rc1"}, "terminate SIGTERM a"),
         ("gevent", {"celery": "5.4.0"}, "gevent pool of that worker cannot"),
         ("gevent", {"release": "64d00bf"}, "may not be able to"),
-        *[("thread", {"release": each}, "threads pool of that worker cannot") for each in RELEASES],
+        *[
+            ("thread", {"release": release}, "threads pool of that worker cannot")
+            for release in RELEASES
+        ],
         ("shop.pool", {}, "may not be able to"),
     ],
 )
@@ -76,7 +79,7 @@ def test_a_run_that_has_survived_terminate_keeps_its_lock(singleton_says, app, t
         ("prefork", "soft_time_limit", True),
         ("gevent", "time_limit", True),
         ("gevent", "soft_time_limit", False),
-        *[(each, "time_limit", False) for each in ("thread", "solo", "eventlet", "shop.pool")],
+        *[(kind, "time_limit", False) for kind in ("thread", "solo", "eventlet", "shop.pool")],
     ],
 )
 def test_doctor_counts_only_time_limits_that_are_enforced(
@@ -90,10 +93,10 @@ def test_doctor_counts_only_time_limits_that_are_enforced(
 
     found = json.loads(singleton_says("doctor", "--json")[1])
 
-    assert sum("No time limit applies to buy" in each for each in found["concerns"]) == (
+    assert sum("No time limit applies to buy" in concern for concern in found["concerns"]) == (
         not is_enforced
     )
-    assert all(bool(each["time_limit"]) == is_enforced for each in found["setups"].values())
+    assert all(bool(setup["time_limit"]) == is_enforced for setup in found["setups"].values())
 
 
 def test_without_workers_doctor_goes_by_the_setting_worker_pool(singleton_says, app):

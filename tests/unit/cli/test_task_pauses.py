@@ -133,7 +133,7 @@ def test_neither_the_pause_nor_its_copies_count_as_locks(singleton_says, app, st
     store.release(key, "by-a")
 
     assert list(locks(app)) == []
-    assert not any(each.samples for each in prometheus._Watch(app).collect())
+    assert not any(family.samples for family in prometheus._Watch(app).collect())
     assert len(json.loads(singleton_says("list", "--json")[1])) == 1
 
 
@@ -185,7 +185,7 @@ def test_a_failure_half_way_says_so(singleton_says, app, store, take, monkeypatc
 
     assert (code, "partly paused" in said) == (69, True)
     assert all(
-        "buy is only partly paused" in singleton_says(each)[1] for each in ("list", "doctor")
+        "buy is only partly paused" in singleton_says(word)[1] for word in ("list", "doctor")
     )
     assert singleton_says(verb, "buy")[0] == 0
     assert singleton_says("doctor")[0] == 0

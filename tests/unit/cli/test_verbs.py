@@ -25,7 +25,7 @@ def short(key):
 
 
 def runs_it(ids):
-    return {each: ("active", {}) for each in ids}
+    return {task_id: ("active", {}) for task_id in ids}
 
 
 def test_list_shows_all_locks_oldest_first(singleton_says, take, store, app):
@@ -64,7 +64,7 @@ def test_list_can_be_asked_for_less(singleton_says, take, store, app, words, fou
 
     _, said = singleton_says("list", "--json", *words, quiet=True)
 
-    assert [each["holder"]["task_id"] for each in json.loads(said)] == found
+    assert [status["holder"]["task_id"] for status in json.loads(said)] == found
 
 
 def test_arguments_are_shown_as_their_worker_shows_them(singleton_says, take, app):
@@ -103,7 +103,7 @@ def test_holder_shows_the_key_of_a_call_and_whether_anybody_has_it(singleton_say
 )
 def test_why_shows_where_a_run_is(singleton_says, take, store, app, task_id, state, text):
     key = take("holder")
-    runs = [ParkedRun(number, f"by-{each}", each) for number, each in enumerate("pq", 1)]
+    runs = [ParkedRun(number, f"by-{task_id}", task_id) for number, task_id in enumerate("pq", 1)]
     store.park([Parked(key, "box", THERE, 9, runs, in_all=42)])
     take("awake", place=Place(50))
     take("queued", place=Place(60, due_in=60.0))
@@ -326,10 +326,10 @@ def test_doctor_finds_nothing_in_an_app_that_is_well_and_says_what_is_not(single
     found = json.loads(said)["concerns"]
     assert singleton_says("doctor")[1].splitlines()[-len(found) - 1 :] == [
         f"Found {len(found)} problems:",
-        *(f"- {each}" for each in found),
+        *(f"- {concern}" for concern in found),
     ]
     for part in ("No worker responded", "No time limit applies to buy", "A run of buy is lost"):
-        assert any(part in each for each in found), part
+        assert any(part in concern for concern in found), part
 
 
 @pytest.mark.usefixtures("all_are_overdue")
@@ -354,7 +354,7 @@ def test_what_users_have_sent_stays_text_on_a_terminal(app, singleton_says, take
 
     lines = "".join(said).split("\n")
     assert all(line.isprintable() for line in lines)
-    assert [len(each.splitlines()) for each in said[:4]] == [2, 5, 6, 8]
+    assert [len(line.splitlines()) for line in said[:4]] == [2, 5, 6, 8]
     assert json.loads(singleton_says("list", "--json")[1])[0]["holder"]["task_id"] == text
 
 

@@ -7,18 +7,18 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from celery_singleton_lock import Holder
-from celery_singleton_lock.cli.output import said_of_rate
+from celery_singleton_lock.cli.output import describe_rate
 from celery_singleton_lock.cli.waits import expected_wait
 from celery_singleton_lock.locking.stores.base import Seat
 from celery_singleton_lock.locking.stores.limits import Limits, Override, RateUse
 from celery_singleton_lock.locking.stores.terms import Rate
-from celery_singleton_lock.views import SeenLock
+from celery_singleton_lock.views import LockSnapshot
 
 FULL = RateUse(Rate(100, 60.0), 100, 2.6)
 
 
 def lock(*rates, **more):
-    return SeenLock("key", None, limits=Limits(rates, **more))
+    return LockSnapshot("key", None, limits=Limits(rates, **more))
 
 
 @given(st.integers(1, 6), st.lists(st.integers(-59, 0), max_size=8), st.integers(0, 30))
@@ -56,4 +56,4 @@ def test_an_estimate_says_how_sure_it_is(status, ahead, text):
 def test_the_rate_that_is_named_is_the_one_that_a_run_waits_for():
     status = lock(RateUse(Rate(10, 1.0), 10, 0.2), FULL, RateUse(Rate(1000, 3600.0), 100, 0.0))
 
-    assert said_of_rate(status) == "Rate limit reached (100 per 60 s); next start in 3 s"
+    assert describe_rate(status) == "Rate limit reached (100 per 60 s); next start in 3 s"

@@ -122,7 +122,7 @@ def test_a_lock_that_is_named_in_full_is_released(singleton_says, take, store, t
 
 @pytest.mark.parametrize(
     ("verb", "typed"),
-    [("release", each) for each in ("buy:*", "singleton:{0}:1:buy:*", "buy:", "uy:a5cfe8b4")]
+    [("release", pattern) for pattern in ("buy:*", "singleton:{0}:1:buy:*", "buy:", "uy:a5cfe8b4")]
     + [
         (verb, typed)
         for verb in ("pause", "resume")
@@ -164,9 +164,9 @@ def test_no_lock_is_touched_that_may_not_be_the_one(singleton_says, app, take, s
     code, _ = singleton_says(verb, typed.format(**keys, typo=typo, bucket=bucket))
 
     assert code in (1, 2)
-    found = {each.key: each for each in store.statuses("singleton:")}
-    assert {each: found[each].holder.task_id for each in found} == {key: "a", other: "b"}
-    assert not any(each.pause for each in found.values())
+    found = {status.key: status for status in store.statuses("singleton:")}
+    assert {key: found[key].holder.task_id for key in found} == {key: "a", other: "b"}
+    assert not any(status.pause for status in found.values())
 
 
 # --- calls: what `holder` is asked ---------------------------------------------------------------

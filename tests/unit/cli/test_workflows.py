@@ -63,14 +63,14 @@ def begin(app, store):
     def begin(day="mon", steps=2, limit=""):
         key, token = task.lock().key, f"{limit}flow-{day}"
         store.acquire(LockRequest(key, token, TTL, Claimant(day, "celery@gone", 7)))
-        holder = next(each for each in locks(app).holders(key) if each.task_id == day)
+        holder = next(holder for holder in locks(app).holders(key) if holder.task_id == day)
         flow = Workflow(key, token, "nightly", day, holder.fencing_token, 0, TTL, 3600.0)
         names = [step_name(f"{day}{n:05}", "load", f"{day}-{n}") for n in range(steps)]
 
         def report(event, number=None):
             name = "" if number is None else names[number]
             execution = name and execution_name("secret", THERE, name)
-            published = [] if name else [(each, 0.0) for each in names]
+            published = [] if name else [(step_id, 0.0) for step_id in names]
             store.report_steps([Report(flow, event, execution, name, published=published)])
 
         report("leave")
@@ -105,7 +105,7 @@ def test_each_verb_tells_a_living_workflow_from_a_dead_one(
 
     app.control.say["singleton_parked"] = {HERE: answer}
     unacked = {"in a backlog": {str(report.token): True}, "fetched": {str(report.token): False}}
-    monkeypatch.setattr(Queues, "unacked_with", lambda *_: unacked.get(case, {}))
+    monkeypatch.setattr(Queues, "search_unacked", lambda *_: unacked.get(case, {}))
     monkeypatch.setattr(Queues, "count", lambda *_: int(case == "in a queue"))
     if case in ("runs", "killed"):
         report("start", 0)
@@ -141,8 +141,8 @@ def test_each_seat_has_its_steps_and_other_locks_have_none(begin, take, singleto
     assert plain.endswith(" -")
     assert monday.endswith("2 of 2 1 running, 14 queued")
     assert tuesday.endswith("2 of 2 0 running, 3 queued")
-    assert [len(listed("--state", each)) for each in ("held", "workflow", "dead")] == [3, 2, 1]
-    assert [each.split()[2:4] for each in listed("--worker", THERE)] == [["mon", THERE]]
+    assert [len(listed("--state", state)) for state in ("held", "workflow", "dead")] == [3, 2, 1]
+    assert [row.split()[2:4] for row in listed("--worker", THERE)] == [["mon", THERE]]
     data = json.loads(singleton_says("list", "--json", "--task", "nightly")[1])[0]
     assert data["holder"]["state"] == "held"
     assert data["workflows"][0]["running_steps"] == [Step("load", "mon-0", THERE)._asdict()]
@@ -165,7 +165,7 @@ def test_why_finds_a_step_on_any_page(begin, singleton_says, monkeypatch, number
 
     answer = json.loads(singleton_says("why", f"mon-{number}", "--json")[1])
 
-    assert (answer["state"], [each["key"] for each in answer["step_of"]]) == ("step", [report.key])
+    assert (answer["state"], [flow["key"] for flow in answer["step_of"]]) == ("step", [report.key])
 
 
 def test_a_call_behind_a_workflow_and_a_pause_name_it(begin, store, singleton_says):
@@ -194,7 +194,7 @@ def test_the_gauges_count_a_workflow_between_two_steps_and_its_hold_once(app, be
     holds = "celery_singleton_hold_seconds_count", {"task": "nightly"}
     before = client.REGISTRY.get_sample_value(*holds) or 0
 
-    gauges = {each.name: each.samples[0].value for each in prometheus._Watch(app).collect()}
+    gauges = {family.name: family.samples[0].value for family in prometheus._Watch(app).collect()}
     for signal in lease_lost, lease_lost, lock_released:  # two steps lose it; one takes it back
         prometheus._count(signal, event)
 
@@ -244,6 +244,6 @@ def test_a_worker_warns_if_it_cannot_receive_the_newer_call(app, pool, multiplie
     worker = SimpleNamespace(**vars(app.control.worker))
     worker.pool_cls, worker.prefetch_multiplier = pool.TaskPool, multiplier
 
-    lines = [each for each in on_tasks(worker) if "may fail to interrupt render" in each]
+    lines = [line for line in on_tasks(worker) if "may fail to interrupt render" in line]
 
-    assert [each.rpartition(" with ")[2] for each in lines] == [remedy] * bool(remedy)
+    assert [line.rpartition(" with ")[2] for line in lines] == [remedy] * bool(remedy)

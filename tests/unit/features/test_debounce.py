@@ -55,8 +55,13 @@ class Index:
 
     def run(self, *requests):
         trace = build_tracer(self.task.name, self.task, app=self.task.app)
-        for each in requests:
-            trace(each.id, each.args, each.kwargs, {**each.request_dict, **each._payload[2]})
+        for request in requests:
+            trace(
+                request.id,
+                request.args,
+                request.kwargs,
+                {**request.request_dict, **request._payload[2]},
+            )
         return self.ran
 
 
@@ -314,9 +319,9 @@ def test_lock_debounce_beats_the_policy_of_the_app(app):
 @pytest.mark.parametrize(
     "other",
     [
-        *({"on_conflict": each} for each in ("skip", "fail", "wait", "join", "rerun", print)),
-        *({"lock_scope": each} for each in ("one_in_total", "one_queued_one_running")),
-        *({"lock_limit": each} for each in (2, save)),
+        *({"on_conflict": policy} for policy in ("skip", "fail", "wait", "join", "rerun", print)),
+        *({"lock_scope": scope} for scope in ("one_in_total", "one_queued_one_running")),
+        *({"lock_limit": limit} for limit in (2, save)),
         {"lock_rate": "5/s", "lock_limit": math.inf},
         {"lock_rate": "5/s"},
     ],

@@ -143,7 +143,7 @@ class Counts(Feature, Policy, ConflictHooks):
     def decide(self, conflict):
         return Skip()
 
-    def carry_out(self, run, conflict, outcome):
+    def on_outcome(self, run, conflict, outcome):
         self.holders.append(conflict.holder.task_id)
         return False
 

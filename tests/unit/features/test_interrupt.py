@@ -92,7 +92,7 @@ class Render:
 @pytest.fixture(autouse=True)
 def as_in_a_child(monkeypatch):
     """Celery has a handler for soft time limits there. No test may leave another one behind."""
-    monkeypatch.setattr(interrupt, "LOOK_EVERY", DEADLINE)
+    monkeypatch.setattr(interrupt, "POLL_INTERVAL", DEADLINE)
     before = signal.signal(signal.SIGUSR1, handler := lambda *_: pytest.fail("a soft time limit"))
     yield
     assert signal.signal(signal.SIGUSR1, before) is handler
@@ -140,10 +140,10 @@ def test_the_newest_call_stops_the_running_one_and_skips_those_between(render, a
     second, third = map(render.run, calls)
 
     assert render.ran == [1, 3]
-    assert [each.state for each in (first, second, third)] == ["REVOKED", "REVOKED", "SUCCESS"]
+    assert [result.state for result in (first, second, third)] == ["REVOKED", "REVOKED", "SUCCESS"]
     assert first.result.holder.task_id == second.result.holder.task_id == third.id
     policy = render.task._singleton_options.policy
-    assert all(third.id in policy.explain_ending(each.result) for each in (first, second))
+    assert all(third.id in policy.explain_ending(result.result) for result in (first, second))
 
 
 def test_a_worker_whose_clock_is_a_little_behind_does_not_swap_calls(render):
@@ -151,7 +151,7 @@ def test_a_worker_whose_clock_is_a_little_behind_does_not_swap_calls(render):
     AppLocks.of(render.app).clock_ahead = -0.5
     newest = render.call(2)
 
-    assert [render.run(each).state for each in (older, newest)] == ["REVOKED", "SUCCESS"]
+    assert [render.run(call).state for call in (older, newest)] == ["REVOKED", "SUCCESS"]
 
 
 def revoked_on_arrival(render):

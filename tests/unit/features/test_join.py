@@ -96,7 +96,7 @@ class Scene:
         self.store.asked, tracer = 0, build_tracer("price", self.task, app=self.app)
         with hearing(self.app, lock_acquired, lock_refused, lock_released) as heard:
             answer = tracer(task_id, ("anvil",), {}, request)
-        told = [each.event.outcome or each.name for each in heard]
+        told = [signal.event.outcome or signal.name for signal in heard]
         state = answer.info.state if answer.info else states.SUCCESS
         value = answer.info.retval if answer.info else answer.retval
         return Fate(state, value, self._sent(), self.store.asked, told)
@@ -289,7 +289,7 @@ def test_a_free_lock_is_left_alone_for_the_time_of_grace(scene, result, state):
         assert deliveries[-1].waiting.joined == "theirs"
         deliveries.append(scene.deliver(deliveries[-1].waiting))
 
-    waits = [each.waiting.free_for for each in deliveries[:-1]]
+    waits = [delivery.waiting.free_for for delivery in deliveries[:-1]]
     assert waits == sorted(waits)
     assert waits[-1] == pytest.approx(JOIN_GRACE)
     assert deliveries[-1].value == "its own"

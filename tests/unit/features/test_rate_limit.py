@@ -17,8 +17,8 @@ from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.locking.stores.base import limit_in
 from celery_singleton_lock.locking.stores.memory import MemoryStore
 from celery_singleton_lock.locking.stores.terms import MOST_STARTS, UNLIMITED, Terms, terms_in
-from celery_singleton_lock.messages.headers import TERMS, terms_header_in
-from celery_singleton_lock.options.limits import rates_of
+from celery_singleton_lock.messages.headers import TERMS, read_terms
+from celery_singleton_lock.options.limits import parse_rates
 from celery_singleton_lock.worker.startup_warnings import _names, _on_shared_rates
 from one_worker import RUNS, SKIPPED, OneWorker
 
@@ -78,14 +78,14 @@ def sent_by(task, *args, **options):
     ],
 )
 def test_the_spellings_of_a_rate(written, meant):
-    assert list(rates_of(written, "It")) == meant
+    assert list(parse_rates(written, "It")) == meant
 
 
 @pytest.mark.parametrize(
     ("written", "advice"),
     [
-        *((each, 'such as "100/m"') for each in ("", "fast", "10/w", "-1/s", "1/s, 5/m", True)),
-        *((each, 'such as "100/m"') for each in ((100, 60), {"m": 100}, math.inf, "10/M")),
+        *((rate, 'such as "100/m"') for rate in ("", "fast", "10/w", "-1/s", "1/s, 5/m", True)),
+        *((rate, 'such as "100/m"') for rate in ((100, 60), {"m": 100}, math.inf, "10/M")),
         ("0/s", "singleton pause"),
         ("100001/d", "at most 100000"),
         ("2.5/s", '"5/2s"'),
@@ -180,7 +180,7 @@ def test_a_worker_warns_of_tasks_that_share_a_name_but_not_a_rate(new_task, othe
 
     warnings = list(_on_shared_rates(tasks, _names))
 
-    assert ["(read: '2/m'; write: " in each for each in warnings] == [True] * is_named
+    assert ["(read: '2/m'; write: " in line for line in warnings] == [True] * is_named
 
 
 rates = st.builds(Rate, st.integers(1, MOST_STARTS), st.integers(1, 10**10).map(lambda n: n / 1000))
@@ -189,7 +189,7 @@ seats = st.sampled_from([0, 1, 7, UNLIMITED])
 
 @given(st.builds(Terms, seats, st.none() | st.lists(rates, max_size=8).map(tuple)))
 def test_terms_survive_the_token_and_the_header_and_earlier_releases_read_the_limit(terms):
-    assert terms_in(terms.token("0123abcd")) == terms_header_in({TERMS: terms.token("")}) == terms
+    assert terms_in(terms.token("0123abcd")) == read_terms({TERMS: terms.token("")}) == terms
     assert limit_in(terms.token("0123abcd")) == terms.limit
 
 
@@ -197,7 +197,7 @@ def test_terms_survive_the_token_and_the_header_and_earlier_releases_read_the_li
     "header", [3, ["3."], "3", "0.", "3.x", "/0/1000", "/5/0", "/5", "/999999/1", "9" * 5000 + "."]
 )
 def test_a_header_that_makes_no_sense_counts_as_absent(header, caplog):
-    assert terms_header_in({TERMS: header}) is None
+    assert read_terms({TERMS: header}) is None
     assert TERMS in caplog.text
 
 
@@ -225,7 +225,7 @@ def test_chunks_do_not_keep_to_a_rate_and_that_is_logged_once(app, new_task, cap
 
     assert task.starmap([("ann",)] * 5).apply().get() == ["ann"] * 5
 
-    assert len([each for each in caplog.messages if "ignores its lock_rate" in each]) == 1
+    assert len([message for message in caplog.messages if "ignores its lock_rate" in message]) == 1
 
 
 def test_a_policy_sees_that_the_rate_is_the_reason(store):
@@ -330,7 +330,7 @@ def test_during_a_deploy_the_header_counts_only_for_what_is_a_callable(
 ):
     task = new_task(lock_args=(), on_conflict="wait", **own)
 
-    assert task._singleton_options.terms_in({TERMS: header}) == terms
+    assert task._singleton_options.message_terms({TERMS: header}) == terms
 
 
 # --- an operator ---

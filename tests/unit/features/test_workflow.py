@@ -17,7 +17,7 @@ from celery_singleton_lock import (
     outside_workflow,
 )
 from celery_singleton_lock.app.locks import AppLocks
-from celery_singleton_lock.features.workflow.header import HEADER, MOST_NESTED, sent_in
+from celery_singleton_lock.features.workflow.header import HEADER, MOST_NESTED, read_step_header
 from celery_singleton_lock.locking.stores.workflows import Workflow
 from celery_singleton_lock.testing import (
     assert_duplicate,
@@ -62,7 +62,7 @@ def step(app):
 
 def steps_of(task):
     """How many steps each workflow with the task's lock has queued."""
-    return [each.queued for each in AppLocks.of(task.app).store.workflows([task.lock().key])[0]]
+    return [flow.queued for flow in AppLocks.of(task.app).store.workflows([task.lock().key])[0]]
 
 
 # --- the options ---
@@ -71,7 +71,7 @@ def steps_of(task):
 @pytest.mark.parametrize(
     "options",
     [
-        *({"on_conflict": each} for each in ("skip", "fail", "wait", lambda conflict: "skip")),
+        *({"on_conflict": policy} for policy in ("skip", "fail", "wait", lambda conflict: "skip")),
         {"on_conflict": "join"},
         {"on_conflict": "rerun"},
         {"on_conflict": "interrupt"},
@@ -83,7 +83,9 @@ def steps_of(task):
         {"lock_min_hold_from_start": 60},
         {"lock_on_retry": "hold"},
     ],
-    ids=lambda options: " ".join(getattr(each, "__name__", str(each)) for each in options.values()),
+    ids=lambda options: " ".join(
+        getattr(value, "__name__", str(value)) for value in options.values()
+    ),
 )
 def test_a_workflow_runs_under_its_lock_with(app, step, options):
     late = {"acks_late": True, "reject_on_worker_lost": True}
@@ -157,7 +159,7 @@ def test_an_eager_workflow_has_the_lock_in_each_step_and_then_releases_it(app, s
 
     assert_free(nightly.lock())
     attempts = 2 if body == "retry" else 1
-    assert [each.name for each in emitted] == ["lock_acquired", "lock_released"] * attempts
+    assert [signal.name for signal in emitted] == ["lock_acquired", "lock_released"] * attempts
 
 
 def test_an_eager_step_that_fails_ends_the_workflow(app):
@@ -238,7 +240,7 @@ def test_a_first_run_that_loses_its_lock_notices(app, on_lease_lost):
     with hearing(app) as emitted:
         assert isinstance(nightly.delay().result, LeaseLostError)
 
-    assert [each.name for each in emitted] == ["lock_acquired", "lease_lost"]
+    assert [signal.name for signal in emitted] == ["lock_acquired", "lease_lost"]
     assert_free(nightly.lock())
 
 
@@ -285,18 +287,18 @@ def flow(app):
 
 
 def test_a_header_of_a_later_release_may_have_more_fields(flow):
-    assert sent_in({HEADER: ["step", [*flow, "more"]]}, "singleton:") == ("step", (flow,))
+    assert read_step_header({HEADER: ["step", [*flow, "more"]]}, "singleton:") == ("step", (flow,))
 
 
 @pytest.mark.parametrize(
     "change",
     [
-        *({"key": each} for each in (7, "", "singleton:", "singleton:{7}:fencing", "celery")),
-        *({"owner_token": each} for each in (None, "", "*", "of another run")),
-        *({"task_id": each} for each in (None, ["id"], "x" * 5000, "\ud800")),
-        *({"fencing_token": each} for each in (-1, 2**53, 7.0, "7", True)),
-        *({"ttl": each} for each in (0, -1, math.inf, math.nan, "30")),
-        *({"patience": each} for each in (-1, 1e30, None)),
+        *({"key": key} for key in (7, "", "singleton:", "singleton:{7}:fencing", "celery")),
+        *({"owner_token": token} for token in (None, "", "*", "of another run")),
+        *({"task_id": task_id} for task_id in (None, ["id"], "x" * 5000, "\ud800")),
+        *({"fencing_token": token} for token in (-1, 2**53, 7.0, "7", True)),
+        *({"ttl": ttl} for ttl in (0, -1, math.inf, math.nan, "30")),
+        *({"patience": patience} for patience in (-1, 1e30, None)),
         {"min_hold": math.inf},
         {"generation": -1},
         {"aborts": 1},
@@ -306,7 +308,7 @@ def test_a_header_of_a_later_release_may_have_more_fields(flow):
 def test_a_header_with_a_wrong_field_is_ignored(flow, change, caplog):
     header = ["step", [*flow], [*flow._replace(**change)]]
 
-    assert sent_in({HEADER: header}, "singleton:") is None
+    assert read_step_header({HEADER: header}, "singleton:") is None
     assert "cannot read it" in caplog.text
 
 
@@ -314,5 +316,9 @@ def test_a_header_of_another_form_or_of_another_app_is_ignored(flow):
     forms = ["", 7, {}, [], ["step"], ["step", None], ["", flow], [7, flow], ["step", flow[:-1]]]
     too_deep = ["step", *[flow] * (MOST_NESTED + 1)]
 
-    assert [each for each in [*forms, too_deep] if sent_in({HEADER: each}, "singleton:")] == []
-    assert [each for each in ("other:", "single") if sent_in({HEADER: ["a", flow]}, each)] == []
+    assert [
+        form for form in [*forms, too_deep] if read_step_header({HEADER: form}, "singleton:")
+    ] == []
+    assert [
+        prefix for prefix in ("other:", "single") if read_step_header({HEADER: ["a", flow]}, prefix)
+    ] == []

@@ -100,7 +100,7 @@ values = st.recursive(
         st.lists(inner, max_size=4).map(tuple),
         st.dictionaries(keys, inner, max_size=4),
         st.dictionaries(keys, inner, max_size=4).map(OrderedDict),
-        st.dictionaries(keys, inner, max_size=4).map(lambda each: defaultdict(list, each)),
+        st.dictionaries(keys, inner, max_size=4).map(lambda items: defaultdict(list, items)),
     ),
     max_leaves=12,
 )

@@ -28,7 +28,7 @@ def use_all_there_is(store, key):
 
 def sizes(store):
     tables = store._entries.by_key, store._lines.by_key, store._lines._served, store._history.newest
-    return [len(each) for each in tables]
+    return [len(table) for table in tables]
 
 
 def test_what_is_over_is_forgotten_though_nobody_asks_for_it_again():

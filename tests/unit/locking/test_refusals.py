@@ -53,7 +53,7 @@ STORIES = {
 
 
 def warnings_in(caplog):
-    return [each.getMessage() for each in caplog.records if each.levelname == "WARNING"]
+    return [record.getMessage() for record in caplog.records if record.levelname == "WARNING"]
 
 
 @pytest.mark.parametrize("story", STORIES.values(), ids=STORIES)
@@ -185,5 +185,5 @@ def test_each_kind_of_work_warns_once_of_each_refusal_also_after_an_outage(caplo
         fail.side_effect = ERRORS[name]
         attempt()
 
-    causes = [each.split()[1] for each in warnings_in(caplog) if each.startswith("refused")]
+    causes = [line.split()[1] for line in warnings_in(caplog) if line.startswith("refused")]
     assert causes == ["no", "OOM."]

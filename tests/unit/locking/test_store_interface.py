@@ -18,7 +18,7 @@ METHODS = {
 
 def test_lock_store_gets_no_further_method():
     kinds = FunctionType, classmethod, staticmethod, property
-    found = {name for name, each in vars(base.LockStore).items() if isinstance(each, kinds)}
+    found = {name for name, member in vars(base.LockStore).items() if isinstance(member, kinds)}
 
     assert found == METHODS, (
         "Users' stores implement LockStore, so its methods can never be changed or removed. "
@@ -30,5 +30,5 @@ def test_a_star_import_of_base_has_all_data_and_constants():
     imported = {}
     exec(f"from {base.__name__} import *", imported)
 
-    public = {name for each in (constants, data) for name in vars(each) if name[0] != "_"}
+    public = {name for module in (constants, data) for name in vars(module) if name[0] != "_"}
     assert public | {"LockStore", "WrongSpellingError"} <= set(imported)

@@ -79,9 +79,9 @@ def test_what_a_url_says_of_the_servers_and_of_the_sentinels():
     assert (kwargs["username"], kwargs["password"], kwargs["db"]) == ("me", SECRET, 2)
     assert theirs["password"] == "theirs"
     assert "username" not in theirs
-    for each in (kwargs, theirs):
-        assert each["connection_class"] is redis.SSLConnection
-        assert each["ssl_ca_certs"] == "/ca.pem"
+    for options in (kwargs, theirs):
+        assert options["connection_class"] is redis.SSLConnection
+        assert options["ssl_ca_certs"] == "/ca.pem"
 
 
 def test_a_cluster_is_found_from_any_of_its_nodes():

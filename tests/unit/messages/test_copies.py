@@ -9,7 +9,7 @@ from celery import Celery, states
 
 from celery_singleton_lock import SingletonTask
 from celery_singleton_lock.callers.result_backend import has_succeeded
-from celery_singleton_lock.messages.copies import LONG_AGO, MARGIN, mark_for
+from celery_singleton_lock.messages.copies import LONG_AGO, MARGIN, done_mark
 from celery_singleton_lock.messages.delivery import Delivery, new_message_id
 from celery_singleton_lock.messages.headers import NEVER, Waiting
 from waiting import DEADLINE
@@ -38,7 +38,7 @@ def mark(task, waiting=NEVER, **delivery):
     """What the run of a message leaves that has just come."""
     just_now = time.monotonic() + DEADLINE  # however slow this machine is
     given = {"owner_token": "mine", "message_id": "one", "received_at": just_now}
-    return mark_for(task, "its id", Delivery(**{**given, **delivery}), waiting, KEY)
+    return done_mark(task, "its id", Delivery(**{**given, **delivery}), waiting, KEY)
 
 
 def test_the_copies_of_one_message_look_for_one_mark_in_the_bucket_of_the_lock(task):

@@ -15,4 +15,4 @@ from celery_singleton_lock.messages.delivery import Delivery
 def test_a_message_that_waits_is_sent_anew_before_its_queue_drops_it(limit, returns, expected):
     delivery = Delivery("token", headers={RETURNS[0]: returns}, limit=limit)
 
-    assert delivery.is_to_be_sent_anew is expected
+    assert delivery.is_near_delivery_limit is expected

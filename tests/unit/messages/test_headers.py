@@ -23,8 +23,8 @@ from celery_singleton_lock.messages.headers import (
     HEADER,
     RESERVED,
     Waiting,
-    generation_in,
-    reserved_in,
+    read_generation,
+    read_reserved_key,
 )
 from celery_singleton_lock.worker.request import combined_request
 
@@ -148,8 +148,8 @@ def test_what_cannot_be_read_is_logged_without_its_value(app, caplog, name, valu
     headers = {name: value}
     with caplog.at_level(logging.WARNING):
         Waiting.from_headers(headers)
-        reserved_in(headers)
-        generation_in(headers)
+        read_reserved_key(headers)
+        read_generation(headers)
 
     if name in (HEADER, RESERVED):
         assert f"Ignored the message header {name}" in caplog.text
@@ -168,7 +168,7 @@ def test_a_number_out_of_range_makes_the_waiting_header_unreadable_in_any_field(
     assert Waiting.from_headers({HEADER: header}) == Waiting(requeues=1)
 
 
-@given(told=ANYTHING.filter(lambda each: each is not None) | NEARLY_RIGHT)
+@given(told=ANYTHING.filter(lambda value: value is not None) | NEARLY_RIGHT)
 def test_a_waiting_header_that_cannot_be_read_still_says_that_the_run_was_requeued(told):
     waiting = Waiting.from_headers({HEADER: told})
 

@@ -106,7 +106,7 @@ def test_a_header_that_is_named_headers_is_requeued_as_it_came(task, hands, thei
 def test_every_option_of_a_call_is_looked_at():
     app = Celery(set_as_current=False)
     known = set()
-    for each in (
+    for func in (
         Task.apply_async,
         app.send_task,
         app.amqp.as_task_v2,
@@ -114,7 +114,7 @@ def test_every_option_of_a_call_is_looked_at():
         Producer.publish,
     ):
         known |= {
-            p.name for p in inspect.signature(each).parameters.values() if p.kind != p.VAR_KEYWORD
+            p.name for p in inspect.signature(func).parameters.values() if p.kind != p.VAR_KEYWORD
         }
 
     assert known - {"self", "options", "kwargs", "properties"} <= OPTIONS.keys() | NOT_OF_A_MESSAGE

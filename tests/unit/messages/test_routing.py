@@ -13,7 +13,7 @@ from kombu import Exchange, Queue, binding
 from kombu.common import Broadcast
 
 from celery_singleton_lock.messages.delivery import Delivery
-from celery_singleton_lock.messages.routing import _overlap, source_of
+from celery_singleton_lock.messages.routing import _overlap, message_source
 
 DIRECT, TOPIC, FANOUT, HEADERS, HASH = (
     Exchange(kind, type=kind) for kind in ("direct", "topic", "fanout", "headers", "x-random")
@@ -29,7 +29,7 @@ def seen_by_a_worker_of(queue, others, is_amqp=True):
     if is_amqp:
         info["consumer_tag"] = "tag"
     message = SimpleNamespace(delivery_info=info, properties={})
-    return Delivery.seen_by(consumer, message, "token", None)
+    return Delivery.from_message(consumer, message, "token", None)
 
 
 #: A queue, others that the app has, and whether none of those gets its messages.
@@ -109,15 +109,15 @@ def test_a_queue_is_looked_at_again_only_when_it_is_a_new_object_or_the_app_has_
     app, queue = Celery(set_as_current=False), Queue("a", DIRECT, "key")
     app.conf.task_queues = [queue]
     consumer = SimpleNamespace(app=app)
-    first = source_of(consumer, queue, is_amqp=True)
+    first = message_source(consumer, queue, is_amqp=True)
     assert first.is_alone
-    assert source_of(consumer, queue, is_amqp=True) is first
+    assert message_source(consumer, queue, is_amqp=True) is first
 
     app.amqp.queues.add(Queue("b", DIRECT, "key"))
-    assert not source_of(consumer, queue, is_amqp=True).is_alone
+    assert not message_source(consumer, queue, is_amqp=True).is_alone
 
     anew = Queue("a", DIRECT, "key", queue_arguments={"x-delivery-limit": 5})
-    assert source_of(consumer, anew, is_amqp=True).limit == 5
+    assert message_source(consumer, anew, is_amqp=True).limit == 5
 
 
 def test_each_value_gets_into_the_field_of_its_name_although_they_are_passed_by_position():
@@ -128,7 +128,7 @@ def test_each_value_gets_into_the_field_of_its_name_although_they_are_passed_by_
     passed = {name: name for name in ("number", "can_redeliver_locally")}
     sent = {name: name for name in ("body", "content_type", "content_encoding", "headers")}
 
-    seen = Delivery.seen_by(consumer, message, "token", "key", sent=tuple(sent), **passed)
+    seen = Delivery.from_message(consumer, message, "token", "key", sent=tuple(sent), **passed)
 
     found = {"queue": "a", "can_requeue": True, "limit": 5, "message_id": "m"}
     expected = Delivery("token", "key", properties=message.properties, **found, **passed, **sent)

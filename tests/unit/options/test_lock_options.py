@@ -186,7 +186,7 @@ def test_celerys_own_tasks_take_no_lock_where_ours_is_the_apps_task_class(is_bou
     app.finalize()
 
     assert isinstance(app.tasks["celery.chord_unlock"], SingletonTask)
-    for name in (each for each in app.tasks if each.startswith("celery.")):
+    for name in (name for name in app.tasks if name.startswith("celery.")):
         assert app.tasks[name]._singleton_options is None, name
 
 

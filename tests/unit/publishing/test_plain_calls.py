@@ -32,7 +32,7 @@ def test_a_plain_call_gets_a_message_id_and_no_lock_key(app, monkeypatch):
     buy.delay(7, sku="anvil")
     buy.apply_async((7,), message_id="mine")
 
-    made, given = (each.kwargs["message_id"] for each in app.send_task.call_args_list)
+    made, given = (call.kwargs["message_id"] for call in app.send_task.call_args_list)
     assert (len(made), given) == (32, "mine")
 
 

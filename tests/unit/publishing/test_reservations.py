@@ -143,8 +143,8 @@ def test_without_a_scope_every_call_is_published_and_none_is_a_duplicate(app, se
 
     results = [task.delay("anvil"), task.delay("anvil")]
 
-    assert sent() == [each.id for each in results]
-    assert [(each.is_duplicate, each.holder) for each in results] == [(False, None)] * 2
+    assert sent() == [result.id for result in results]
+    assert [(result.is_duplicate, result.holder) for result in results] == [(False, None)] * 2
 
 
 def test_for_its_lifetime_a_call_is_a_duplicate_of_the_run_too(app, sent):
@@ -392,7 +392,7 @@ def test_what_other_processes_cannot_see_is_not_reserved(app, store, sent):
 
     results = [task.delay("anvil"), task.delay("anvil")]
 
-    assert sent() == [each.id for each in results]
+    assert sent() == [result.id for result in results]
     assert store.holder(key_of(task, "anvil")) is None
 
 
@@ -412,8 +412,8 @@ def test_eager_runs_reserve_nothing(app, store):
 
     results = [task.delay("anvil"), task.delay("anvil")]
 
-    assert [each.get() for each in results] == ["anvil"] * 2
-    assert [each.is_duplicate for each in results] == [False] * 2
+    assert [result.get() for result in results] == ["anvil"] * 2
+    assert [result.is_duplicate for result in results] == [False] * 2
     assert isinstance(results[0], EagerResult)
     assert store.asked == 2 * 2, "to take it and to give it back"
 
@@ -591,8 +591,8 @@ def test_while_the_store_is_down_every_call_is_published(app, store, sent, caplo
 
     results = [task.delay("anvil"), task.delay("anvil")]
 
-    assert sent() == [each.id for each in results]
-    assert not any(each.is_duplicate for each in results)
+    assert sent() == [result.id for result in results]
+    assert not any(result.is_duplicate for result in results)
     assert caplog.text.count("are published without checking for duplicates") == 1, (
         "once per outage"
     )
@@ -682,7 +682,7 @@ def test_where_locks_are_switched_off_nothing_is_reserved(app, store, sent):
     results = [task.delay("anvil"), task.delay("anvil")]
 
     assert len(sent()) == 2
-    assert not any(each.is_duplicate for each in results)
+    assert not any(result.is_duplicate for result in results)
 
 
 # Django ------------------------------------------------------------------------------------------
@@ -742,4 +742,4 @@ def test_the_task_id_of_a_reserved_call_is_a_random_uuid_as_celerys_are(app):
     task_ids = {count.delay(number).id for number in range(50)}
 
     assert len(task_ids) == 50
-    assert {str(UUID(each, version=4)) for each in task_ids} == task_ids
+    assert {str(UUID(task_id, version=4)) for task_id in task_ids} == task_ids

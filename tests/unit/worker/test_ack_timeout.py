@@ -8,7 +8,7 @@ import pytest
 
 from celery_singleton_lock.worker.brokers.ack_timeout import (
     DEFAULT,
-    ack_timeout_of,
+    known_ack_timeout,
     reconnect_after_timeouts,
 )
 
@@ -49,12 +49,12 @@ def consumer_whose_loop_raises(error):
 )
 def test_the_worker_connects_again_and_knows_better(said, seconds):
     consumer = consumer_whose_loop_raises(ChannelError(said))
-    assert ack_timeout_of(consumer) == DEFAULT
+    assert known_ack_timeout(consumer) == DEFAULT
 
     with pytest.raises(ConnectionResetError):
         consumer.loop()
 
-    assert ack_timeout_of(consumer) == seconds
+    assert known_ack_timeout(consumer) == seconds
 
 
 def test_other_errors_stay_what_they_are():

@@ -4,7 +4,7 @@ from unittest.mock import Mock
 import pytest
 from billiard.exceptions import WorkerLostError
 
-from celery_singleton_lock.worker.dead_child import DeadChildrenStep, comes_again_after
+from celery_singleton_lock.worker.dead_child import DeadChildrenStep, will_return_after
 
 
 def test_dead_children_are_looked_for_twice_a_second():
@@ -42,4 +42,4 @@ def _comes_again(retries, max_retries):
         reject_on_worker_lost=True,
     )
     context = SimpleNamespace(retries=retries)
-    return comes_again_after(SimpleNamespace(task=task, _context=context), WorkerLostError())
+    return will_return_after(SimpleNamespace(task=task, _context=context), WorkerLostError())

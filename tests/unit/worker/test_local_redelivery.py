@@ -72,11 +72,11 @@ def test_a_worker_that_stops_requeues_each_run_that_it_can(monkeypatch, caplog):
     failures = Mock(side_effect=ConnectionError("away"))
     redelivery = LocalRedelivery(SimpleNamespace(app=None, call_soon=Mock()))
     runs = [new_request("new", True, on_failure=failures) for _ in range(3)]
-    for each in runs:
-        redelivery.accept(each, {})
+    for run in runs:
+        redelivery.accept(run, {})
     monkeypatch.setattr(local_redelivery, "send", Mock(side_effect=RequeueError))
 
     redelivery.close()
 
     assert failures.call_count == 3
-    assert sum("is lost" in each.message for each in caplog.records) == 3
+    assert sum("is lost" in record.message for record in caplog.records) == 3

@@ -23,7 +23,9 @@ def test_only_calls_that_the_broker_has_not_taken_are_received_again(monkeypatch
     monkeypatch.setattr("celery_singleton_lock.worker.backlog.broker.send", send)
     messages = [Mock(headers={}) for _ in range(3)]
 
-    mover.move([Call(each, Backlog("celery", "key"), Waiting()) for each in messages], "queue")
+    mover.move(
+        [Call(message, Backlog("celery", "key"), Waiting()) for message in messages], "queue"
+    )
 
-    assert [each.ack.call_count for each in messages] == [1, 0, 0]
+    assert [message.ack.call_count for message in messages] == [1, 0, 0]
     assert [call.args[0] for call in consumer.task_consumer.on_message.mock_calls] == messages[1:]

@@ -49,14 +49,16 @@ class Rabbitmq:
     def basic_cancel(self, tag, nowait):
         assert nowait, "during an alarm there is no answer"
         assert len(self._quotas) > 1, "an auto-delete queue would be gone"
-        lost = [each for each in self.under_way if each.delivery_info["consumer_tag"] == tag]
+        lost = [
+            message for message in self.under_way if message.delivery_info["consumer_tag"] == tag
+        ]
         assert not lost, "a quorum queue counts what comes back"
         del self._quotas[tag]
 
     def send(self):
         """Sends what its consumers may have."""
         for tag, quota in self._quotas.items():
-            left = quota - sum(not each.acknowledged for each in self._sent[tag])
+            left = quota - sum(not message.acknowledged for message in self._sent[tag])
             for message in self.ready[:left]:
                 message.delivery_info["consumer_tag"] = tag
                 self._sent[tag].append(message)
@@ -155,7 +157,7 @@ def test_every_message_comes_although_others_wait(app, kinds, slots, multiplier)
 
     while worker.round():
         most = slots * multiplier + slots - 1
-        assert sum(not each.message.acknowledged for each in worker.running) <= most
+        assert sum(not request.message.acknowledged for request in worker.running) <= most
 
     quotas.close()
     assert not rabbitmq.ready

@@ -130,7 +130,7 @@ def test_a_retry_that_died_has_held_its_lock_since_its_own_start(receive, monkey
     retry.time_start = now - 2
 
     with hearing(retry.app, lock_released) as emitted:
-        release_lock(retry, comes_again=False)
+        release_lock(retry, will_return=False)
 
     (released,) = emitted
     assert 2 <= released.event.held <= 2 + time.time() - now

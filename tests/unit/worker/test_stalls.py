@@ -13,7 +13,7 @@ import pytest
 from celery_singleton_lock.errors import Holder, StoreError
 from celery_singleton_lock.locking.stores.base import Claimant, Doze, LockRequest
 from celery_singleton_lock.locking.stores.memory import MemoryStore
-from celery_singleton_lock.worker.received import note_received, parents_of
+from celery_singleton_lock.worker.received import ancestor_ids, note_received
 from celery_singleton_lock.worker.waiting import stalls
 from celery_singleton_lock.worker.waiting.dozes import Dozes
 from celery_singleton_lock.worker.waiting.stalls import StallCheck
@@ -39,14 +39,14 @@ def holder(task_id, worker="celery@here", pid=7):
 def family():
     """A run, what it has published, and what that has."""
     found = [Request("a"), Request("b", "a", "a"), Request("c", "b", "a")]
-    for each in found:
-        note_received(each)
+    for request in found:
+        note_received(request)
     return found
 
 
 def test_a_run_knows_who_has_led_to_it(family):
-    assert parents_of(family[2]) == ["b", "a"]
-    assert [stalls._has_led_to(holder(each), family[2]) for each in "abcx"] == [
+    assert ancestor_ids(family[2]) == ["b", "a"]
+    assert [stalls._is_ancestor(holder(task_id), family[2]) for task_id in "abcx"] == [
         True,
         True,
         False,  # another copy of its own message
@@ -57,8 +57,8 @@ def test_a_run_knows_who_has_led_to_it(family):
 def test_a_manual_lock_may_be_of_a_body_that_has_led_to_it(family):
     manual = holder("", socket.gethostname(), os.getpid())
 
-    assert stalls._has_led_to(manual, family[2])
-    assert not stalls._has_led_to(manual, family[0])  # nobody has published that one
+    assert stalls._is_ancestor(manual, family[2])
+    assert not stalls._is_ancestor(manual, family[0])  # nobody has published that one
 
 
 def test_while_a_server_hangs_nobody_asks_it_again_and_again(monkeypatch, family, caplog):
@@ -81,7 +81,7 @@ def test_while_a_server_hangs_nobody_asks_it_again_and_again(monkeypatch, family
     waits.look({KEY: [family[1]]})
     background.pop()()
 
-    (warning,) = (each.message for each in caplog.records if each.levelname == "WARNING")
+    (warning,) = (record.message for record in caplog.records if record.levelname == "WARNING")
     assert "task report[b] is waiting for" in warning
     assert asked == []
 

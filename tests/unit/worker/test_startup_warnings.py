@@ -51,7 +51,7 @@ def test_debounced_tasks_are_named_if_rabbitmq_holds_their_calls_back(app, kind,
     lines = said(app, time_limit=60)
 
     is_held_back = (kind, exchange) == ("quorum", "topic") and celery.VERSION >= (5, 5)
-    assert ["shop.index are not debounced" in each for each in lines] == [True] * is_held_back
+    assert ["shop.index are not debounced" in line for line in lines] == [True] * is_held_back
 
 
 def test_tasks_whose_strategy_may_take_no_lock_are_named(app):

@@ -57,10 +57,10 @@ class ClusterRoute(Route):
         self._known: tuple[Address, ...] = self._seeds
 
     def run(self, call: ScriptCall) -> tuple[Any, bool]:
-        return self._ask(_key_of(call), lambda node, is_moving: node.run(call, is_moving))
+        return self._ask(_first_key(call), lambda node, is_moving: node.run(call, is_moving))
 
     def run_many(self, calls: Sequence[ScriptCall]) -> list[Any]:
-        answers = self._ask(_key_of(calls[0]), lambda node, _: node.run_many(calls))
+        answers = self._ask(_first_key(calls[0]), lambda node, _: node.run_many(calls))
         # Some slots may have moved since the calls were grouped by node.
         return [
             self._again(call) if refusal_of_cluster(answer) else answer
@@ -132,7 +132,7 @@ class ClusterRoute(Route):
         """
         slot = key_slot(key.encode())
         give_up_at = 0.0  # set at the first refusal, which may end a long BLPOP
-        address, is_moving, tries = self._address_of(slot), False, 0
+        address, is_moving, tries = self._slot_address(slot), False, 0
         while True:
             try:
                 return ask(self._node(address), is_moving)
@@ -146,14 +146,14 @@ class ClusterRoute(Route):
                 if not is_redirect or tries > SENT_ON:
                     time.sleep(TRY_EVERY)  # the slot is on its way: each node has only some keys
                 if is_redirect:
-                    address, is_moving = _address_in(error, address), kind == "ASK"
+                    address, is_moving = _redirect_address(error, address), kind == "ASK"
                     if not is_moving:
                         self._moved[slot] = address
                 else:
                     self._is_old = True
-                    address, is_moving = self._address_of(slot), False
+                    address, is_moving = self._slot_address(slot), False
             except (RedisError, OSError, NotConnectedError, NotConfirmedError):
-                self._doubt(address)  # so that the next try finds the node that has taken over
+                self._mark_stale(address)  # so that the next try finds the node that has taken over
                 raise
 
     def _node(self, address: Address) -> Connections:
@@ -165,10 +165,10 @@ class ClusterRoute(Route):
             node = self._nodes.setdefault(address, new)
         return node
 
-    def _doubt(self, address: Address) -> None:
+    def _mark_stale(self, address: Address) -> None:
         """After the node at ``address`` has failed, have the next command read a new slot table."""
         self._is_old, self._moved = True, {}
-        others = tuple(each for each in self._known if each != address)
+        others = tuple(known for known in self._known if known != address)
         self._known = (*others, address)  # ask it last: if it is cut off, its table is old
 
     def _address_in_table(self, slot: int) -> Address | None:
@@ -177,7 +177,7 @@ class ClusterRoute(Route):
             return moved
         return next((at for first, last, at in self._table if first <= slot <= last), None)
 
-    def _address_of(self, slot: int) -> Address:
+    def _slot_address(self, slot: int) -> Address:
         """The node to ask about this slot. If the slot table is stale, a new one is read first."""
         if self._is_old:
             self._read_table()
@@ -198,18 +198,18 @@ class ClusterRoute(Route):
                 reason = error.__cause__ if isinstance(error, NotConnectedError) else error
                 continue
             found = [
-                (int(first), int(last), [_address(each, asked) for each in nodes])
+                (int(first), int(last), [_address(node, asked) for node in nodes])
                 for first, last, *nodes in ranges
             ]
             self._table = [(first, last, nodes[0]) for first, last, nodes in found]
             self._is_old, self._moved = False, {}
-            all_nodes = (each for _, _, nodes in found for each in nodes)
+            all_nodes = (node for _, _, nodes in found for node in nodes)
             self._known = tuple(dict.fromkeys((asked, *all_nodes, *self._seeds)))
             return
         raise NotConnectedError from reason
 
 
-def _key_of(call: ScriptCall) -> str:
+def _first_key(call: ScriptCall) -> str:
     """The first key of a script call. All its keys lie in the same slot."""
     return str(call.values[0])
 
@@ -235,7 +235,7 @@ def refusal_of_cluster(answer: Any) -> str:
     return word if word in ("MOVED", "ASK", "TRYAGAIN", "CLUSTERDOWN") else ""
 
 
-def _address_in(error: ResponseError, asked: Address) -> Address:
+def _redirect_address(error: ResponseError, asked: Address) -> Address:
     """The target of a redirect like ``MOVED 3999 host:6381``. No host means that of ``asked``."""
     host, _, port = str(error).split(" ")[-1].rpartition(":")
     return host or asked[0], int(port)

@@ -33,7 +33,7 @@ from .refusals import WITHOUT_CONFIRMATION
 from .resp import Value, exchange, packed
 
 #: Seconds. A connection that was not in use for longer is checked before it is used again.
-LOOKED_AT_AFTER = 10.0
+CHECK_IDLE_AFTER = 10.0
 #: Seconds. A process that begins a long wait closes the connections that were not in use for
 #: longer. The one that renews leases every 10 s stays open.
 SPARE_AFTER = 12.0
@@ -375,7 +375,7 @@ class Connections(Route):
         connection = self._new_connection()
         try:
             connection.connect()
-            run_id = self._get_to_know(connection)
+            run_id = self._identify_server(connection)
         except BaseException:
             connection.disconnect()
             raise
@@ -385,7 +385,7 @@ class Connections(Route):
             self._server = server
         return connection
 
-    def _get_to_know(self, connection: Any) -> str:
+    def _identify_server(self, connection: Any) -> str:
         """Check the kind of the server, and note when it started.
 
         Returns:
@@ -424,7 +424,7 @@ class Connections(Route):
                 connection, since = self._free.pop()
             except IndexError:
                 return None
-            if time.monotonic() - since < LOOKED_AT_AFTER or _is_quiet(connection):
+            if time.monotonic() - since < CHECK_IDLE_AFTER or _is_quiet(connection):
                 return connection
             connection.disconnect()
 

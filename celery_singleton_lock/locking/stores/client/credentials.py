@@ -90,7 +90,7 @@ class _GuardedProvider(CredentialProvider):
             )
         else:
             is_short = isinstance(found, (tuple, list)) and len(found) in (1, 2)
-            if is_short and all(isinstance(each, (str, bytes)) for each in found) and found[-1]:
+            if is_short and all(isinstance(secret, (str, bytes)) for secret in found) and found[-1]:
                 return found
             fault = "returned no credentials. It must return (user, token) or (token,), as strings"
         raise NoCredentialsError(

@@ -14,7 +14,7 @@ from .cluster import ClusterRoute
 from .connections import Connections, Route
 from .credentials import with_guarded_provider
 from .sentinel import PrimaryBySentinel
-from .url_hints import advice_on, check_tls
+from .url_hints import address_advice, check_tls
 from .urls import CLUSTER, SENTINEL, RedisAddress
 
 #: Seconds until a command, or a connection attempt, counts as not answered. This is well below a
@@ -60,7 +60,7 @@ class Endpoint:
         sentinels: The Sentinels, if the address names any.
         longest_command: Seconds that a plain command may block. It has to end before the
             connection's time limit.
-        advice_on: Gives advice about the address for the text of an error, or ``""``.
+        address_advice: Gives advice about the address for the text of an error, or ``""``.
     """
 
     def __init__(self, address: RedisAddress) -> None:
@@ -79,7 +79,7 @@ class Endpoint:
         self.confirmed_by = int(self.can_fail_over) if confirmed_by is None else confirmed_by
         self.sentinels: PrimaryBySentinel | None = None
         self.route = self._route(address, partial(connection_class, **kwargs))
-        self.advice_on = partial(advice_on, connection_kwargs=kwargs, is_tls=is_tls)
+        self.address_advice = partial(address_advice, connection_kwargs=kwargs, is_tls=is_tls)
         self._address = _shown(address, connection_class, kwargs)
 
     def __str__(self) -> str:
@@ -122,7 +122,7 @@ def _shown(address: RedisAddress, connection_class: type, kwargs: Mapping[str, A
         return f"unix://{kwargs.get('path')}?db={database}"
     scheme = "rediss" if issubclass(connection_class, redis.SSLConnection) else "redis"
     one = (str(kwargs.get("host", "localhost")), kwargs.get("port", 6379))
-    hosts = ",".join(_host_and_port(*each) for each in address.hosts or [one])
+    hosts = ",".join(_host_and_port(*host) for host in address.hosts or [one])
     name = f"{address.master_name}/" if address.master_name else ""
     where = "" if address.kind == CLUSTER else f"/{name}{database}"
     return f"{scheme}{address.kind}://{hosts}{where}"

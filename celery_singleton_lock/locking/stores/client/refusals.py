@@ -73,7 +73,7 @@ def advice_on_refusal(error: BaseException, scripts: Iterable[Script]) -> str:
     name = " or ".join(commands).replace("|", " ")
     otherwise = _WITHOUT.get(name, "store the locks in another Redis")
     if is_by_acl:
-        rights = " ".join(f"+{each.lower()}" for each in commands)
+        rights = " ".join(f"+{command.lower()}" for command in commands)
         return (
             f". The Redis user is not allowed to run {name}. Run ACL SETUSER USER {rights}, or "
             f"{otherwise}"
@@ -85,7 +85,9 @@ def _commands(text: str, question: str, scripts: Iterable[Script]) -> list[str]:
     """The command that the error ``text`` is about; several if one line of a script has several."""
     if quoted := _QUOTED.search(text):
         return [quoted[1].upper()]
-    sent = (each.source for each in scripts if each.sha in question or each.source in question)
+    sent = (
+        script.source for script in scripts if script.sha in question or script.source in question
+    )
     source = next(sent, "")
     if not source or "script" not in text:
         return question.split("\r\n")[2:3]
@@ -93,6 +95,6 @@ def _commands(text: str, question: str, scripts: Iterable[Script]) -> list[str]:
         return _CAUGHT.findall(source)
     before = int(line[1]) - 1
     calls = (
-        each for each in _CALL.finditer(source) if source.count("\n", 0, each.start()) == before
+        match for match in _CALL.finditer(source) if source.count("\n", 0, match.start()) == before
     )
-    return list(dict.fromkeys(each[1] for each in calls))
+    return list(dict.fromkeys(call[1] for call in calls))

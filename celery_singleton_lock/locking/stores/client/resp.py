@@ -19,7 +19,7 @@ from redis.exceptions import ConnectionError as RedisConnectionError
 from redis.exceptions import ReadOnlyError, ResponseError
 from redis.exceptions import TimeoutError as RedisTimeoutError
 
-from ....internals import socket_of
+from ....internals import connection_socket
 
 #: Bytes of the longest answer that counts as short.
 SHORT = 400
@@ -67,10 +67,10 @@ def exchange(connection: Any, questions: Sequence[bytes]) -> list[Any]:
 
     After any exception, the caller has to close the connection.
     """
-    sock = socket_of(connection)
+    sock = connection_socket(connection)
     if len(questions) > 1 or type(sock) is not socket.socket or connection.health_check_interval:
         connection.send_packed_command(_joined(questions))
-        return [answer_or_error(connection, each) for each in questions]
+        return [answer_or_error(connection, question) for question in questions]
     connection.send_packed_command(questions, False)  # False: no health check
     try:
         data = sock.recv(SHORT, _PEEK)  # leaves the bytes where the parser can read them

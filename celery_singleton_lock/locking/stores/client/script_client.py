@@ -55,7 +55,7 @@ class ScriptClient:
     def _prepare(self, script: Script, *names: str) -> tuple[Script, int, Arrange, bool]:
         """The variant of a script to send, the order of its values, and whether to send WAIT."""
         sent = script.with_constant("IS_CONFIRMED", 1) if self.endpoint.confirmed_by else script
-        return sent, *script.order_of(*names), sent != script
+        return sent, *script.argument_order(*names), sent != script
 
     def run(self, script: Script, key: str, /, **named: Value) -> Any:
         """Run a script for the lock ``key``, and return its answer."""
@@ -73,8 +73,8 @@ class ScriptClient:
                 found.update(zip(indexes, answers, strict=True))
             except StoreError as error:
                 errors.append(error)
-        refused = [each for each in found.values() if isinstance(each, RedisError)]
-        errors += [self._error(each, is_unsent=False) for each in refused]
+        refused = [answer for answer in found.values() if isinstance(answer, RedisError)]
+        errors += [self._error(answer, is_unsent=False) for answer in refused]
         if errors:
             raise errors[0]
         return [found[index] for index in range(len(calls))]
@@ -135,9 +135,9 @@ class ScriptClient:
         elif not isinstance(error, _EXPLAINED):
             if kind and kind not in reason:  # redis-py has cut the word out of the text
                 reason = f"{kind} {reason}"
-            scripts = [each[0] for each in list(self._prepared.values())]
+            scripts = [script[0] for script in list(self._prepared.values())]
             advice = advice_on_refusal(error, scripts) if isinstance(error, ResponseError) else ""
-            reason += advice or self.endpoint.advice_on(reason)
+            reason += advice or self.endpoint.address_advice(reason)
             reason = f"{'refused' if is_refused else NO_ANSWER}: {reason}"
         return StoreError(f"The lock store {self.endpoint} {reason}", is_unsent, is_refused)
 

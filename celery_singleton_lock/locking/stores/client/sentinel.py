@@ -53,7 +53,8 @@ class PrimaryBySentinel:
             RedisConnectionError: No Sentinel answers.
         """
         return [
-            int(as_mapping(each).get("slave-priority", 100)) for each in self._answer("REPLICAS")
+            int(as_mapping(replica).get("slave-priority", 100))
+            for replica in self._answer("REPLICAS")
         ]
 
     def _address(self) -> tuple[str, str]:
@@ -79,7 +80,7 @@ class PrimaryBySentinel:
             finally:
                 connection.disconnect()
             if answer is not None:
-                others = [each for each in self._sentinels if each is not sentinel]
+                others = [other for other in self._sentinels if other is not sentinel]
                 self._sentinels = [sentinel, *others]
                 return answer
             reasons.append(

@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-from ....escaping import bare
+from ....escaping import strip_quotes
 from ..base import WrongSpellingError
 
 #: The beginning of an address within a line of an .env file, a Dockerfile or a terminal.
@@ -34,7 +34,7 @@ def as_url(text: str) -> str:
     Raises:
         WrongSpellingError: The text is an address in another format.
     """
-    url = bare(text).rstrip(",")
+    url = strip_quotes(text).rstrip(",")
     begin = _BEGIN.search(url)
     if begin and begin.start() > 0:
         url = re.split(r"[\s'\"<>]", url[begin.start() :], maxsplit=1)[0]
@@ -68,10 +68,10 @@ _WANTS_PASSWORD = ("noauth", "authenticat", "wrongpass", "invalid username-passw
 _SPEAKS_NO_TLS = ("timeout connecting", "timed out", "wrong version number", "wrong_version_number")
 
 
-def advice_on(refusal: str, connection_kwargs: Mapping[str, Any], is_tls: bool) -> str:
+def address_advice(refusal: str, connection_kwargs: Mapping[str, Any], is_tls: bool) -> str:
     """Advice on the address, to append to the error text ``refusal``; empty if there is none."""
     text = refusal.lower()
-    if not connection_kwargs.get("password") and any(each in text for each in _WANTS_PASSWORD):
+    if not connection_kwargs.get("password") and any(phrase in text for phrase in _WANTS_PASSWORD):
         if connection_kwargs.get("credential_provider"):
             return ". Check that its credential_provider returns the right user and a fresh token"
         if connection_kwargs.get("username"):
@@ -84,7 +84,7 @@ def advice_on(refusal: str, connection_kwargs: Mapping[str, Any], is_tls: bool) 
         return ". Raise maxclients in Redis, or set its timeout so that it closes idle connections"
     if "certificate_verify_failed" in text:
         return _advice_on_certificate(text)
-    if is_tls and any(each in text for each in _SPEAKS_NO_TLS):
+    if is_tls and any(phrase in text for phrase in _SPEAKS_NO_TLS):
         return ". If the server does not use TLS on that port, use redis:// instead of rediss://"
     return ""
 

@@ -103,7 +103,7 @@ def _of_several(scheme: str, kind: str, rest: str) -> RedisAddress:
     path, _, query = path_and_query.partition("?")
     user_info, at, hosts = locations.rpartition("@")
     default_port = SENTINEL_PORT if kind == SENTINEL else 6379
-    found = tuple(_host_and_port(each, default_port) for each in hosts.split(","))
+    found = tuple(_host_and_port(host, default_port) for host in hosts.split(","))
     name, _, database = path.partition("/") if kind == SENTINEL else ("", "", path)
     if kind == SENTINEL and not name:
         raise WrongSpellingError(
@@ -168,7 +168,7 @@ def _without_our_options(url: str) -> tuple[str, dict[str, Any]]:
     rest = []
     for name, value in parse_qsl(query, keep_blank_values=True):
         if name == "confirm":
-            options["confirmed_by"] = confirmed_by(value)
+            options["confirmed_by"] = parse_confirm(value)
         elif name in ("sentinel_password", "sentinel_username"):
             options.setdefault("sentinel_kwargs", {})[name.removeprefix("sentinel_")] = value
         else:
@@ -176,7 +176,7 @@ def _without_our_options(url: str) -> tuple[str, dict[str, Any]]:
     return (f"{address}?{urlencode(rest)}" if rest else address), options
 
 
-def confirmed_by(value: Any) -> int:
+def parse_confirm(value: Any) -> int:
     """Parse the option ``confirm``: a number of replicas, or ``"all"`` for :data:`ALL_REPLICAS`.
 
     Raises:

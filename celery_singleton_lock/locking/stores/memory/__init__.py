@@ -36,7 +36,7 @@ from ..terms import seats_in
 from ..workflows import Answer, KeepsWorkflows, Report, WorkflowStatus
 from .acquire import Acquirer
 from .admission import Admission
-from .entries import Entries, Entry, left_of
+from .entries import Entries, Entry, min_hold_left
 from .hand_over import HandOver
 from .history import History
 from .lines import Lines
@@ -125,7 +125,7 @@ class MemoryStore(RunsOperations, ChangesLimits, KeepsWorkflows):
                 return False
             keep = held.hold
             if at_least_for:
-                keep = max(keep, left_of(at_least_for, held.holder.since, now))
+                keep = max(keep, min_hold_left(at_least_for, held.holder.since, now))
             if keep > 0 and not held.heir:
                 self._hand_over.keep(key, held, until=now + keep)
             else:
@@ -149,7 +149,7 @@ class MemoryStore(RunsOperations, ChangesLimits, KeepsWorkflows):
                 of_steps.owner_token = owner_token
             held = entries.of_owner(key, owner_token)
             has_room = not entries.of(key) or self._admission.has_room(key, limit)
-            fits = has_room and not entries.seat_of(key, holder.task_id)
+            fits = has_room and not entries.find_seat(key, holder.task_id)
             if held is None and epoch != self._epoch and fits:
                 held = entries.add(key, Entry(owner_token, math.inf, holder, made_for=owner_token))
                 last = max(self._history.last_fencing_token, holder.fencing_token)
@@ -172,9 +172,13 @@ class MemoryStore(RunsOperations, ChangesLimits, KeepsWorkflows):
 
     def park(self, parked: Sequence[Parked]) -> Collection[str]:
         with self._mutex:
-            for each in parked:
-                self._park(each)
-        return {each.key for each in parked if each.runs and self._admission.pause_of(each.key)}
+            for report in parked:
+                self._park(report)
+        return {
+            report.key
+            for report in parked
+            if report.runs and self._admission.find_pause(report.key)
+        }
 
     def _park(self, parked: Parked) -> None:
         """Replace a process's runs in a lock's line, and hand the lock over if it is free.
@@ -236,33 +240,35 @@ class MemoryStore(RunsOperations, ChangesLimits, KeepsWorkflows):
         with self._mutex:
             entries = self._entries.of(key)
             holder = entries[0].shown_at(self._clock()) if entries else None
-            waiting = sum(each.count for each in self._lines.of(key))
-            return LockStatus(key, holder, waiting, self._admission.pause_of(key))
+            waiting = sum(place.count for place in self._lines.of(key))
+            return LockStatus(key, holder, waiting, self._admission.find_pause(key))
 
     def seats(self, keys: Sequence[str]) -> list[list[Seat]]:
         with self._mutex:
             now, entries = self._clock(), tuple(map(self._entries.of, keys))
-        return [[Seat(each.shown_at(now), each.limit or 1) for each in found] for found in entries]
+        return [
+            [Seat(entry.shown_at(now), entry.limit or 1) for entry in found] for found in entries
+        ]
 
     def statuses(self, prefix: str) -> Iterator[LockStatus]:
         with self._mutex:
             limited = self._admission.limited_keys()
             keys = {*self._entries.by_key, *self._lines.by_key, *self._admission.pauses, *limited}
             statuses = tuple(self.status(key) for key in keys if lock_told_by(key, prefix))
-        return iter([each for each in statuses if any(each[1:]) or each.key in limited])
+        return iter([status for status in statuses if any(status[1:]) or status.key in limited])
 
     def lines(self, keys: Sequence[str]) -> list[list[Waiter]]:
         with self._mutex:
             lines = map(self._lines.of, keys)
-            found = [[each for place in line for each in place.waiters] for line in lines]
-        return [sorted(line, key=lambda each: each.since) for line in found]
+            found = [[waiter for place in line for waiter in place.waiters] for line in lines]
+        return [sorted(line, key=lambda waiter: waiter.since) for line in found]
 
     def force_release(self, key: str, holder: Holder) -> bool:
         with self._mutex:
-            held = next((each for each in self._entries.of(key) if each.holder == holder), None)
+            held = next((entry for entry in self._entries.of(key) if entry.holder == holder), None)
             if held is None:
                 return False
-            self._workflows.take_away(held)
+            self._workflows.invalidate(held)
             self._hand_over.free(key, held)
             return True
 
@@ -342,7 +348,9 @@ class MemoryStore(RunsOperations, ChangesLimits, KeepsWorkflows):
         if now < self._sweep_at:
             return
         self._records = {
-            key: each for key, each in self._records.items() if each.expires_at_ms > now * 1000
+            key: record
+            for key, record in self._records.items()
+            if record.expires_at_ms > now * 1000
         }
         left = self._entries.sweep() + self._lines.sweep(now) + self._history.sweep(now)
         left += self._admission.sweep(now) + self._workflows.sweep(now)

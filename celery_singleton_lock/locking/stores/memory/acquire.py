@@ -58,7 +58,7 @@ class Acquirer:
             return Acquisition(False, NO_HOLDER, is_done=True)
         answer = self._take_or_refuse(request)
         if not (answer.is_acquired or answer.is_paused):
-            answer = answer._replace(pause=self._admission.pause_of(key))
+            answer = answer._replace(pause=self._admission.find_pause(key))
         if request.generation:
             answer = self._note_generation(request, request.generation, answer)
         self._hand_over.settle_seats(key)
@@ -124,7 +124,7 @@ class Acquirer:
         if held is None or may_take_it or (is_ours and held.holder.pid != claimant.pid):
             held = self._take(held, request, now)
         if held.owner_token != owner_token:
-            return self._refused_by(held, request, now)
+            return self._refusal(held, request, now)
         held.expires_at = now + ttl
         return Acquisition(True, held.holder, self._epoch)
 
@@ -135,7 +135,7 @@ class Acquirer:
         """
         key, task_id, limit = request.key, request.claimant.task_id, seats_in(request.owner_token)
         own = self._entries.of_owner(key, request.owner_token)
-        of_task = self._entries.seat_of(key, task_id)
+        of_task = self._entries.find_seat(key, task_id)
         if own and own.heir and limit and not self._admission.has_room(key, limit, runs=0):
             self._entries.remove(key, own)  # an operator has lowered the limit since the hand-over
             own = None
@@ -169,7 +169,7 @@ class Acquirer:
             return None  # only a pause or a rate keeps the line from a free seat
         return self._entries.ending_soon(key) or lock.seats[0]
 
-    def _refused_by(self, held: Entry, request: LockRequest, now: float) -> Acquisition:
+    def _refusal(self, held: Entry, request: LockRequest, now: float) -> Acquisition:
         """The answer to a run that finds another run's entry. The run may join the line."""
         claimant = request.claimant
         if held.owner_token != NOBODY and held.holder.task_id == claimant.task_id != "":
@@ -177,7 +177,7 @@ class Acquirer:
         answer = Acquisition(
             False,
             held.holder,
-            look_in=min(each.expires_at for each in (held, *self._entries.of(request.key))) - now,
+            look_in=min(entry.expires_at for entry in (held, *self._entries.of(request.key))) - now,
             is_kept=held.is_kept,
             is_holder_queued=held.is_kept and held.hold > 0,
             is_same_call=is_same_call(claimant.call, held.call),

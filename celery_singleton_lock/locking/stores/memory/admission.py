@@ -39,7 +39,7 @@ class Admission:
 
     def refusal(self, key: str, owner_token: str) -> Acquisition | None:
         """Why this run may not get the lock now, and when to ask again; ``None`` if it may."""
-        if pause := self.pause_of(key):
+        if pause := self.find_pause(key):
             return Acquisition(False, pause, look_in=pause.ttl_left or 0.0, is_paused=True)
         if wait := self.rate_wait(key, owner_token):
             holder = rate_limit(wait.rate, wait.seconds, self._clock())
@@ -49,7 +49,7 @@ class Admission:
     def has_room(self, key: str, limit: int, runs: int = 1) -> bool:
         """Whether so many more seats with this limit fit in. The smallest limit of all counts."""
         seats = self._entries.of(key)
-        allowed = min([limit, *(each.limit for each in seats)])
+        allowed = min([limit, *(seat.limit for seat in seats)])
         return len(seats) + runs <= (
             allowed and limit_in_force(allowed, self._override(key, "limit"))
         )
@@ -58,27 +58,27 @@ class Admission:
 
     def rate_wait(self, key: str, owner_token: str, others: int = 0) -> RateWait | None:
         """What this run has to wait for, so that it may start with so many others."""
-        rates = self._rates_of(key, owner_token)
+        rates = self._effective_rates(key, owner_token)
         if not rates:
             return None
-        starts, now = self._starts_of(key), in_us(self._clock())
+        starts, now = self._recorded_starts(key), in_us(self._clock())
 
         def last_to_open(ahead: int) -> tuple[int, Rate]:
-            times = [starts.opens_at(each, now, ahead) for each in rates]
+            times = [starts.opens_at(rate, now, ahead) for rate in rates]
             return max(times), rates[times.index(max(times))]
 
         at, rate = last_to_open(0)
         if at > now:
             return RateWait((at - now) / 1_000_000, rate, at)
         # A start is set aside for each run that was handed a seat, until that seat expires.
-        heirs = [each.heir for each in self._entries.of(key) if each.heir and each.limit]
-        heirs = [] if owner_token in heirs else [h for h in heirs if self._rates_of(key, h)]
+        heirs = [seat.heir for seat in self._entries.of(key) if seat.heir and seat.limit]
+        heirs = [] if owner_token in heirs else [h for h in heirs if self._effective_rates(key, h)]
         at, rate = last_to_open(len(heirs) + others)
         return RateWait(min((at - now) / 1_000_000, HANDED_OVER_FOR), rate, 0) if at > now else None
 
     def is_news(self, key: str, place_name: str, wait: RateWait) -> bool:
         """Whether this place in line has yet to learn when its wait ends. It is taken to do so."""
-        starts, announced = self._starts_of(key), (place_name, wait.until)
+        starts, announced = self._recorded_starts(key), (place_name, wait.until)
         if not wait.until or starts.announced == announced:
             return False
         starts.announced = announced
@@ -86,15 +86,15 @@ class Admission:
 
     def count_start(self, key: str, owner_token: str) -> None:
         """Log that this run starts now, if a rate applies to it."""
-        if rates := self._rates_of(key, owner_token):
-            starts = self._starts[key] = self._starts_of(key)
+        if rates := self._effective_rates(key, owner_token):
+            starts = self._starts[key] = self._recorded_starts(key)
             starts.count(terms_in(owner_token).rates or (), rates, in_us(self._clock()))
 
-    def _starts_of(self, key: str) -> Starts:
+    def _recorded_starts(self, key: str) -> Starts:
         starts = self._starts.get(key)
         return starts if starts and in_us(self._clock()) < starts.expires_at else Starts()
 
-    def _rates_of(self, key: str, owner_token: str) -> Sequence[Rate]:
+    def _effective_rates(self, key: str, owner_token: str) -> Sequence[Rate]:
         terms = terms_in(owner_token)
         return () if terms is PLAIN else self._in_force(key, terms.rates or ())
 
@@ -106,12 +106,12 @@ class Admission:
 
     # --- what operators do and see ---
 
-    def pause_of(self, key: str) -> Holder | None:
+    def find_pause(self, key: str) -> Holder | None:
         """Who has paused the lock, or all locks of its name, with the seconds left."""
         if not self.pauses:
             return None
-        pauses = (self.pauses.get(each, (None, 0.0)) for each in (wildcard_of(key), key))
-        pause, until = max(pauses, key=lambda each: each[1])
+        pauses = (self.pauses.get(pause_key, (None, 0.0)) for pause_key in (wildcard_of(key), key))
+        pause, until = max(pauses, key=lambda pair: pair[1])
         left = until - self._clock()
         return replace(pause, ttl_left=left) if pause and left > 0 else None
 
@@ -138,18 +138,18 @@ class Admission:
 
     def _override(self, key: str, kind: Kind) -> Override | None:
         """The override of the lock, or else that of its name, with the seconds left."""
-        for each in (key, wildcard_of(key)) if self._overrides else ():
-            override, until = self._overrides.get((each, kind), (None, 0.0))
+        for override_key in (key, wildcard_of(key)) if self._overrides else ():
+            override, until = self._overrides.get((override_key, kind), (None, 0.0))
             if override and (left := until - self._clock()) > 0:
                 return override._replace(seconds_left=left)
         return None
 
     def limits(self, key: str) -> Limits:
         """The lock's rates and overrides, as people see them."""
-        starts, now = self._starts_of(key), in_us(self._clock())
+        starts, now = self._recorded_starts(key), in_us(self._clock())
         uses = (
-            RateUse(each, starts.used(each, now), (starts.opens_at(each, now) - now) / 1_000_000)
-            for each in self._in_force(key, starts.known_rates(now))
+            RateUse(rate, starts.used(rate, now), (starts.opens_at(rate, now) - now) / 1_000_000)
+            for rate in self._in_force(key, starts.known_rates(now))
         )
         return Limits(tuple(uses), self._override(key, "limit"), self._override(key, "rate"))
 
@@ -163,14 +163,20 @@ class Admission:
     def grow_older(self, seconds: float) -> None:
         """For tests: pretend that time has passed."""
         self.pauses = {key: (pause, at - seconds) for key, (pause, at) in self.pauses.items()}
-        self._overrides = {key: (each, at - seconds) for key, (each, at) in self._overrides.items()}
+        self._overrides = {
+            key: (override, at - seconds) for key, (override, at) in self._overrides.items()
+        }
         for starts in self._starts.values():
             starts.grow_older(seconds)
 
     def sweep(self, now: float) -> int:
         """Delete the pauses, overrides and starts that are over. Returns how many logs remain."""
-        self.pauses = {key: each for key, each in self.pauses.items() if each[1] > now}
-        self._overrides = {key: each for key, each in self._overrides.items() if each[1] > now}
+        self.pauses = {key: pause for key, pause in self.pauses.items() if pause[1] > now}
+        self._overrides = {
+            key: override for key, override in self._overrides.items() if override[1] > now
+        }
         now_us = in_us(now)
-        self._starts = {key: each for key, each in self._starts.items() if each.expires_at > now_us}
+        self._starts = {
+            key: starts for key, starts in self._starts.items() if starts.expires_at > now_us
+        }
         return len(self._starts)

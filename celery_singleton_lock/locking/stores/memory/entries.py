@@ -77,7 +77,7 @@ class Entry:
 
         A follower under "rerun" needs the whole lock, so later runs have to wait for it.
         """
-        return all(number / 1_000_000 < each.since for each in self.next.values())
+        return all(number / 1_000_000 < follower.since for follower in self.next.values())
 
     @property
     def state(self) -> str:
@@ -141,7 +141,7 @@ class Entry:
         kept_for = self.follows if self.is_kept else None
         is_kept_for_task = kept_for and kept_for.task_name == name
         rivals = (kept_for if is_kept_for_task else None, newest.generation if newest else None)
-        if any(each and is_newer(each.number, generation, now) for each in rivals):
+        if any(rival and is_newer(rival.number, generation, now) for rival in rivals):
             return False
         if not generation.may_expire:
             self.next[name] = Follower(claimant, generation, newest.since if newest else now)
@@ -162,7 +162,7 @@ class Entries:
         if held is None:
             return None
         if held.seats:
-            held.seats = [each for each in held.seats if each.expires_at > now]
+            held.seats = [seat for seat in held.seats if seat.expires_at > now]
         if held.expires_at <= now or (held.owner_token == GUARD and not held.seats):
             del self.by_key[key]
             return None
@@ -175,9 +175,9 @@ class Entries:
 
     def of_owner(self, key: str, owner_token: str) -> Entry | None:
         """The lock or the seat that this owner holds, or was handed."""
-        for each in self.of(key):
-            if owner_token in (each.owner_token, each.heir):
-                return each
+        for entry in self.of(key):
+            if owner_token in (entry.owner_token, entry.heir):
+                return entry
         return None
 
     def held_by(self, key: str, owner_token: str) -> Entry | None:
@@ -187,20 +187,20 @@ class Entries:
 
     def kept_for(self, key: str, task_id: str) -> Entry | None:
         """The newest entry that is kept for this task id."""
-        kept = (each for each in reversed(self.of(key)) if each.is_kept)
-        return next((each for each in kept if each.holder.task_id == task_id), None)
+        kept = (entry for entry in reversed(self.of(key)) if entry.is_kept)
+        return next((entry for entry in kept if entry.holder.task_id == task_id), None)
 
-    def seat_of(self, key: str, task_id: str) -> Entry | None:
+    def find_seat(self, key: str, task_id: str) -> Entry | None:
         """The seat that was last taken under this task id, and is still held or kept."""
-        taken = (each for each in self.of(key) if each.limit and not each.heir)
-        own = (each for each in taken if each.holder.task_id == task_id != "")
-        return max(own, key=lambda each: each.holder.fencing_token, default=None)
+        taken = (entry for entry in self.of(key) if entry.limit and not entry.heir)
+        own = (entry for entry in taken if entry.holder.task_id == task_id != "")
+        return max(own, key=lambda entry: entry.holder.fencing_token, default=None)
 
     def ending_soon(self, key: str) -> Entry | None:
         """The kept entry that expires first, if it does so within :data:`ANNOUNCED_WITHIN`."""
         soon = self._clock() + ANNOUNCED_WITHIN
-        kept = (each for each in self.of(key) if each.is_kept and each.expires_at <= soon)
-        return min(kept, key=lambda each: each.expires_at, default=None)
+        kept = (entry for entry in self.of(key) if entry.is_kept and entry.expires_at <= soon)
+        return min(kept, key=lambda entry: entry.expires_at, default=None)
 
     def add(self, key: str, entry: Entry, followers: dict[str, Follower] | None = None) -> Entry:
         """Store an entry as the lock, or as one of its seats, and return it."""
@@ -208,7 +208,7 @@ class Entries:
             lock = self.by_key[key] = entry
         else:
             lock = self.by_key.setdefault(key, Entry(GUARD, math.inf, NO_HOLDER))
-            lock.seats = sorted((*lock.seats, entry), key=lambda each: each.holder.since)
+            lock.seats = sorted((*lock.seats, entry), key=lambda entry: entry.holder.since)
         if followers:
             lock.next = followers
         return entry
@@ -217,7 +217,7 @@ class Entries:
         """Delete an entry, and with the last seat its guard. Returns the lock's followers."""
         lock = self.by_key.pop(key, entry)
         if lock is not entry:
-            lock.seats = [each for each in lock.seats if each is not entry]
+            lock.seats = [seat for seat in lock.seats if seat is not entry]
         if lock.seats:
             self.by_key[key] = lock
         return lock.next
@@ -226,7 +226,7 @@ class Entries:
         """Under "rerun", forget that this task id gets the lock next. False if it was not noted."""
         held = self.lock(key)
         waiting = held.next if held else {}
-        names = [name for name, each in waiting.items() if each.claimant.task_id == task_id]
+        names = [name for name, follower in waiting.items() if follower.claimant.task_id == task_id]
         for name in names:
             del waiting[name]
         return bool(names)
@@ -244,7 +244,7 @@ def is_with_itself(claimant: Claimant, answer: Acquisition) -> bool:
     return answer.holder.task_id == claimant.task_id != "" and not is_over
 
 
-def left_of(at_least_for: float, since: float, now: float) -> float:
+def min_hold_left(at_least_for: float, since: float, now: float) -> float:
     """Seconds left of the minimum time of a lock taken at ``since``; 0 or less if it is over.
 
     Never more than ``at_least_for``, even if the clock has stepped back.

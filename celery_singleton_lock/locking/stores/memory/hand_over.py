@@ -37,7 +37,7 @@ class HandOver:
             self.settle_seats(key)
             return
         ahead, is_anybody_queued = self._lines.next_in_line(key)
-        follower = min(followers.values(), key=lambda each: each.since, default=None)
+        follower = min(followers.values(), key=lambda follower: follower.since, default=None)
         if follower and not (ahead and ahead.number / 1_000_000 < follower.since):
             # The number of a place is the time at which its run came, in µs.
             del followers[follower.generation.task_name]
@@ -73,7 +73,7 @@ class HandOver:
             if ahead is None:
                 return True
             fits = lock is None or self.may_sit(key, lock, ahead.owner_token, ahead.number)
-            if own := next((each for each in seats if each.made_for == ahead.owner_token), None):
+            if own := next((seat for seat in seats if seat.made_for == ahead.owner_token), None):
                 # Its process has reported it before learning that it was handed this seat.
                 self._lines.move_up(key, ahead)
                 if own.heir and own.expires_at - self._clock() < HANDED_OVER_FOR / 2:
@@ -91,7 +91,7 @@ class HandOver:
 
     def may_hand_to(self, key: str, ahead: StandingPlace) -> bool:
         """Whether the run is awake, and may start. If a rate allows that soon, announce it."""
-        if not ahead.is_awake or self._admission.pause_of(key):
+        if not ahead.is_awake or self._admission.find_pause(key):
             return False
         wait = self._admission.rate_wait(key, ahead.owner_token)
         if (

@@ -30,5 +30,5 @@ class History:
     def sweep(self, now: float) -> int:
         """Delete the marks and generations that have lapsed. Returns how many remain."""
         self.marks = {key: until for key, until in self.marks.items() if until > now}
-        self.newest = {key: each for key, each in self.newest.items() if each[2] > now}
+        self.newest = {key: newest for key, newest in self.newest.items() if newest[2] > now}
         return len(self.marks) + len(self.newest)

@@ -68,8 +68,8 @@ class StandingPlace:
             return [Waiter(task_id, worker, pid, since, state)]
         first = Waiter(task_id, worker, pid, since, "parked")
         others = [
-            Waiter(each.task_id, worker, pid, each.number / 1_000_000, "parked")
-            for each in self.behind
+            Waiter(run.task_id, worker, pid, run.number / 1_000_000, "parked")
+            for run in self.behind
         ]
         *runs, last = [first, *others]
         return [*runs, last._replace(behind=self.count - len(runs) - 1)]
@@ -90,7 +90,7 @@ class Lines:
     def of(self, key: str) -> list[StandingPlace]:
         """The places in a lock's line, in any order. Lapsed ones are deleted."""
         line, now = self.by_key.get(key, {}), self._clock()
-        for name in [name for name, each in line.items() if each.lapses_at <= now]:
+        for name in [name for name, place in line.items() if place.lapses_at <= now]:
             del line[name]
         return list(line.values())
 
@@ -124,14 +124,14 @@ class Lines:
         for the first run in its queue. If there are seats and starts for both, only one seat is
         left free. ``asker`` and ``limit`` are the place and the limit of the asking run.
         """
-        in_order = sorted(self.of(key), key=lambda each: each.number)
-        ahead = next((each for each in in_order if each.is_awake), None)
+        in_order = sorted(self.of(key), key=lambda place: place.number)
+        ahead = next((place for place in in_order if place.is_awake), None)
         first, served_then = math.inf, None
         if ahead:
             first, served_then = ahead.number, ahead.served
         if asker and asker.number and asker.number <= first:
             ahead, first, served_then = None, asker.number, self._served_at(key, asker)
-        queued = next((each for each in in_order if not each.is_awake), None)
+        queued = next((place for place in in_order if not place.is_awake), None)
         if queued is None:
             return ahead, False
         if not self._goes_first(key, queued, first, served_then):
@@ -178,7 +178,7 @@ class Lines:
     def at_number(self, key: str, number: int) -> StandingPlace | None:
         """The place with this number, even if it has lapsed."""
         line = self.by_key.get(key, {}).values()
-        return next((each for each in line if each.number == number), None)
+        return next((place for place in line if place.number == number), None)
 
     def leave(self, key: str, owner_token: str) -> None:
         """Remove a place from the lock's line, if it is there."""
@@ -196,8 +196,8 @@ class Lines:
 
     def first_awake(self, key: str) -> StandingPlace | None:
         """The first place in line whose run can be handed the lock."""
-        awake = (each for each in self.of(key) if each.is_awake)
-        return min(awake, key=lambda each: each.number, default=None)
+        awake = (other for other in self.of(key) if other.is_awake)
+        return min(awake, key=lambda other: other.number, default=None)
 
     def park(self, parked: Parked) -> None:
         """Replace a process's runs in a lock's line."""
@@ -242,8 +242,8 @@ class Lines:
         seen = self._served.get(key, 0) - served
         answer = answer._replace(place=place._replace(number=number, served=served), seen=seen)
         if seen >= MOST_PASSES:
-            earlier = (each for each in line.values() if each.number < number)
-            answer = answer._replace(is_first=all(each.lapses_at <= now for each in earlier))
+            earlier = (other for other in line.values() if other.number < number)
+            answer = answer._replace(is_first=all(other.lapses_at <= now for other in earlier))
         if place.due_in == 0:  # on its way to where it will wait: it only gets its number
             self.leave(key, owner_token)
             return answer

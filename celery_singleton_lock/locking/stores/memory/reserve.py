@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from ....errors import Holder
 from ..base import UNSTORED, UNSURE, Claimant, Place, Reservation, is_same_call
-from .entries import NOBODY, Entries, Entry, as_holder, left_of
+from .entries import NOBODY, Entries, Entry, as_holder, min_hold_left
 from .hand_over import HandOver
 from .lines import Lines
 
@@ -65,7 +65,7 @@ class Reserver:
             self._hand_over.settle_seats(key)  # the run may have kept later runs from free seats
             return was_follower
         now = self._clock()
-        keep = left_of(at_least_for, held.holder.since, now)
+        keep = min_hold_left(at_least_for, held.holder.since, now)
         if keep > 0 and not held.is_reserved:
             held.hold = 0.0
             self._hand_over.keep(key, held, until=now + keep)

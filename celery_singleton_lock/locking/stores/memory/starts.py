@@ -51,7 +51,7 @@ class Starts:
 
     def grow_older(self, seconds: float) -> None:
         """For tests: pretend that time has passed."""
-        self.times = [each - in_us(seconds) for each in self.times]
+        self.times = [start - in_us(seconds) for start in self.times]
         self.expires_at -= in_us(seconds)
         self.rates_until -= in_us(seconds)
 
@@ -62,4 +62,4 @@ def in_us(seconds: float) -> int:
 
 
 def _longest(rates: Sequence[Rate]) -> int:
-    return in_us(max((each.period for each in rates), default=0.0))
+    return in_us(max((rate.period for rate in rates), default=0.0))

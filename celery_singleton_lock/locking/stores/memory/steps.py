@@ -20,7 +20,7 @@ from ..workflows import (
     step_in,
 )
 from .admission import Admission
-from .entries import Entries, Entry, left_of
+from .entries import Entries, Entry, min_hold_left
 from .hand_over import HandOver
 from .history import History
 
@@ -88,7 +88,7 @@ class Workflows:
     _admission: Admission
     _history: History
     _hand_over: HandOver
-    #: Owner token of a first run → the steps of its workflow. Read it with :meth:`_steps_of`.
+    #: Owner token of a first run → the steps of its workflow. Read it with :meth:`_live_steps`.
     _steps: dict[str, _Steps] = field(default_factory=dict)
     #: Lock key → the fencing token of its newest workflow, and when to forget that.
     _last: dict[str, tuple[int, float]] = field(default_factory=dict)
@@ -96,7 +96,7 @@ class Workflows:
     def report(self, report: Report) -> Answer:
         """Note what has become of a step, and release the lock after the last one."""
         flow, event, now = report.workflow, report.event, self._clock()
-        key, token, steps = flow.key, flow.owner_token, self._steps_of(flow.owner_token)
+        key, token, steps = flow.key, flow.owner_token, self._live_steps(flow.owner_token)
         if event == "start" and steps.stopped:
             return self._refuse(flow, steps.stopped)
         entry = self._entries.held_by(key, token) or self._entries.held_by(key, f"{token}+")
@@ -110,7 +110,7 @@ class Workflows:
         if event == "wait" and not steps.queued:
             return Answer("held", *numbers)
         steps.note(report, now)
-        if not seats_in(token) and self._last_of(key) <= numbers[0]:
+        if not seats_in(token) and self._last_workflow(key) <= numbers[0]:
             self._last[key] = numbers[0], now + REMEMBERED_FOR
         if report.mark and (report.mark.is_needed or entry.has_seen_copy or seats_in(token)):
             self._history.marks[report.mark.key] = now + report.mark.seconds
@@ -121,7 +121,7 @@ class Workflows:
             entry.owner_token = token if is_first_run_on else f"{token}+"
             entry.hold *= event == "renew"
             return Answer(steps.stopped or "held", *numbers)
-        keep = max(entry.hold, left_of(flow.min_hold, entry.holder.since, now))
+        keep = max(entry.hold, min_hold_left(flow.min_hold, entry.holder.since, now))
         if keep > 0:
             self._hand_over.keep(key, entry, until=now + keep)
         else:
@@ -136,16 +136,18 @@ class Workflows:
     def _take_back(self, flow: Workflow, worker: str) -> Entry | None:
         """Give a workflow the lock that it has lost, if it may have that."""
         key, token, entries = flow.key, flow.owner_token, self._entries.of(flow.key)
-        if not flow.fencing_token or self._admission.pause_of(key):
+        if not flow.fencing_token or self._admission.find_pause(key):
             return None
-        for each in entries:
-            if each.is_kept and each.holder.fencing_token == flow.fencing_token:
-                each.hold = 0.0  # kept for its minimum hold, or for a retry that was never reported
-                return each
+        for other in entries:
+            if other.is_kept and other.holder.fencing_token == flow.fencing_token:
+                other.hold = (
+                    0.0  # kept for its minimum hold, or for a retry that was never reported
+                )
+                return other
         if limit := seats_in(token):
             fits = not entries or self._admission.has_room(key, limit)
         else:
-            fits = not entries and self._last_of(key) <= flow.fencing_token
+            fits = not entries and self._last_workflow(key) <= flow.fencing_token
         holder = Holder(flow.task_id, worker, os.getpid(), flow.since_us / 1e6, flow.fencing_token)
         entry = Entry(token, self._clock() + flow.ttl, holder, made_for=token)
         return self._entries.add(key, entry) if fits else None
@@ -170,7 +172,7 @@ class Workflows:
         entry, newest = self._entries.lock(key), self._history.newest.get((key, task_name))
         if entry is None or OF_WORKFLOW not in entry.owner_token:
             return False
-        steps = self._steps_of(entry.made_for)
+        steps = self._live_steps(entry.made_for)
         call = steps.call
         if not call and newest and newest[1].fencing_token == entry.holder.fencing_token:
             call = newest[0], task_name  # it has reported nothing yet
@@ -181,25 +183,25 @@ class Workflows:
             self._hand_over.free(key, entry)
         return True
 
-    def take_away(self, entry: Entry) -> None:
+    def invalidate(self, entry: Entry) -> None:
         """An operator releases the entry. If it is a workflow's, no step may take it back."""
         if OF_WORKFLOW in entry.owner_token:
-            steps = self._steps_of(entry.made_for)
+            steps = self._live_steps(entry.made_for)
             steps.stop("lost", self._clock())
             steps.running.clear()
 
     def statuses(self, key: str, first: int, count: int) -> list[WorkflowStatus]:
         """The workflows that have this lock, as people see them."""
-        entries = (each for each in self._entries.of(key) if OF_WORKFLOW in each.owner_token)
-        return [self._status(each, first, count) for each in entries]
+        entries = (entry for entry in self._entries.of(key) if OF_WORKFLOW in entry.owner_token)
+        return [self._status(entry, first, count) for entry in entries]
 
     def _status(self, entry: Entry, first: int, count: int) -> WorkflowStatus:
-        steps = self._steps_of(entry.made_for)
+        steps = self._live_steps(entry.made_for)
         # These are queued only in case they come again.
         of_running = steps.queued.keys() & {name.rsplit("\t", 2)[0] for name in steps.running}
         shown = (
-            heapq.nsmallest(first + count, zip(each.values(), each, strict=True))[first:]
-            for each in (steps.running, steps.queued)
+            heapq.nsmallest(first + count, zip(group.values(), group, strict=True))[first:]
+            for group in (steps.running, steps.queued)
         )
         return WorkflowStatus(
             entry.holder.fencing_token,
@@ -208,16 +210,16 @@ class Workflows:
             None if steps.active_at is None else self._clock() - steps.active_at,
             len(steps.running),
             len(steps.queued) - len(of_running),
-            *(tuple(step_in(name) for _, name in each if name not in of_running) for each in shown),
+            *(tuple(step_in(name) for _, name in step if name not in of_running) for step in shown),
         )
 
     def grow_older(self, seconds: float) -> None:
         """For tests: pretend that time has passed, in which no queued step has come."""
         self._last = {key: (number, at - seconds) for key, (number, at) in self._last.items()}
-        entries = (each for key in list(self._entries.by_key) for each in self._entries.of(key))
-        held = {each.owner_token: each for each in entries}
+        entries = (entry for key in list(self._entries.by_key) for entry in self._entries.of(key))
+        held = {entry.owner_token: entry for entry in entries}
         for token in list(self._steps):
-            steps = self._steps_of(token)
+            steps = self._live_steps(token)
             for name, lost_at in steps.queued.items():
                 steps.enqueue(name, lost_at - seconds)
             if not (token in held or steps.running):  # else it counts as renewed meanwhile
@@ -228,11 +230,11 @@ class Workflows:
 
     def sweep(self, now: float) -> int:
         """Delete what has lapsed. Returns how much remains."""
-        self._steps = {token: each for token, each in self._steps.items() if each.until > now}
-        self._last = {key: each for key, each in self._last.items() if each[1] > now}
+        self._steps = {token: steps for token, steps in self._steps.items() if steps.until > now}
+        self._last = {key: last for key, last in self._last.items() if last[1] > now}
         return len(self._steps) + len(self._last)
 
-    def _steps_of(self, token: str) -> _Steps:
+    def _live_steps(self, token: str) -> _Steps:
         """The steps of the first run with this owner token, without what has lapsed."""
         steps, now = self._steps.get(token), self._clock()
         if steps is None or steps.until <= now:
@@ -242,6 +244,6 @@ class Workflows:
         steps.running = {name: until for name, until in steps.running.items() if until > now}
         return steps
 
-    def _last_of(self, key: str) -> int:
+    def _last_workflow(self, key: str) -> int:
         number, until = self._last.get(key, (0, 0.0))
         return number if until > self._clock() else 0

@@ -6,7 +6,7 @@ import time
 from collections import defaultdict, deque
 from collections.abc import Callable
 
-from ....mutexes import Bell
+from ....mutexes import SignalSafeEvent
 
 
 class Wakeups:
@@ -16,14 +16,14 @@ class Wakeups:
         #: Name of a process → lock keys, each with an owner token or the announcement of an expiry.
         self.unread: defaultdict[str, deque[tuple[str, str]]] = defaultdict(deque)
         #: One for each sleeping thread.
-        self._bells: set[Bell] = set()
+        self._events: set[SignalSafeEvent] = set()
 
     def send(self, process_name: str, key: str, word: str) -> None:
         """Wake the sleeping threads. For a parked run, first leave ``word`` for its process."""
         if process_name:
             self.unread[process_name].append((key, word))
-        for bell in tuple(self._bells):
-            bell.ring()
+        for event in tuple(self._events):
+            event.set()
 
     def read(self, process_name: str) -> tuple[str, str] | None:
         """Take the oldest wake-up of this process; ``None`` if there is none."""
@@ -37,10 +37,10 @@ class Wakeups:
 
     def wait_until(self, is_so: Callable[[], bool], seconds: float) -> None:
         """Wait until ``is_so()``, at most so long. The caller must not have the store's mutex."""
-        bell, until = Bell(), time.monotonic() + seconds
+        event, until = SignalSafeEvent(), time.monotonic() + seconds
         try:
-            self._bells.add(bell)  # before the first look, so that no change is missed
+            self._events.add(event)  # before the first look, so that no change is missed
             while not is_so() and (left := until - time.monotonic()) > 0:
-                bell.wait(left)
+                event.wait(left)
         finally:
-            self._bells.discard(bell)
+            self._events.discard(event)

@@ -49,7 +49,7 @@ class Script(NamedTuple):
         source = re.sub(f"^local {name} = .*$", f"local {name} = {value}", self.source, flags=re.M)
         return self._replace(source=source, sha=_sha(source))
 
-    def order_of(self, *names: str) -> tuple[int, Arrange]:
+    def argument_order(self, *names: str) -> tuple[int, Arrange]:
         """How to put values with these names, given in this order, into KEYS and ARGV.
 
         ``lock``, ``bucket`` and ``line`` follow from the lock key, and need not be named. Optional
@@ -86,11 +86,11 @@ class Script(NamedTuple):
 
 def load_script(command: str) -> Script:
     """The script ``commands/<command>.lua``, with all that it uses."""
-    return script_of(_read("commands", command))
+    return build_script(_read("commands", command))
 
 
 @cache
-def script_of(text: str) -> Script:
+def build_script(text: str) -> Script:
     """The script with this text, which has the header of a command, with all that it uses."""
     body = _with_includes(text, set())
     constants = dict.fromkeys(" ".join(_CONST.findall(body)).split())
@@ -125,7 +125,7 @@ def _includes(names: list[str], included: set[str]) -> str:
 
 def _lazy(name: str, text: str) -> str:
     """A function ``name()`` that runs an include at its first call, and returns its functions."""
-    table = ", ".join(f"{each} = {each}" for each in _FUNCTION.findall(text))
+    table = ", ".join(f"{function} = {function}" for function in _FUNCTION.findall(text))
     return (
         f"local function {name}()\n{text}local defined = {{{table}}}\n"
         f"function {name}() return defined end\nreturn defined\nend\n"

@@ -17,4 +17,4 @@ if __name__ == "__main__":
         "on_call": ["view_lock", "view_lock_arguments"],
     }.items():
         user = User.objects.create_user(name, password=name, is_staff=name != "customer")
-        user.user_permissions.set([Permission.objects.get(codename=each) for each in codenames])
+        user.user_permissions.set([Permission.objects.get(codename=code) for code in codenames])

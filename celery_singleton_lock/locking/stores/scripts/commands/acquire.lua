@@ -91,7 +91,7 @@ end
 -- CONST HANDED_OVER_MS MOST_PASSES
 
 -- 1. Find the run's own seat, if it has one.
-local limit = limit_of(own_token)
+local limit = token_limit(own_token)
 local may_have_seats = limit > 0 or entry.state == "guard"
 if may_have_seats then
   entry = choose_seat().own_entry()
@@ -218,7 +218,7 @@ if entry.state == "free" then
   if place and entry.key == lock then
     local free_in_ms = HANDED_OVER_MS
     if may_hand_over(place) then
-      may_have_seats = limit_of(hand_over(place, is_anybody_queued)) > 0
+      may_have_seats = token_limit(hand_over(place, is_anybody_queued)) > 0
     else
       free_in_ms = redis.call("PTTL", line .. ":" .. place.owner_token)
     end

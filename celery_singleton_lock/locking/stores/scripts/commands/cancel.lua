@@ -26,7 +26,7 @@ if entry.state ~= "kept" or entry.task_id ~= own_task_id then
   end
   return was_follower and 1 or 0
 end
-local keep_ms = was_taken(entry) and left_of(tonumber(at_least_ms), entry.since_us) or 0
+local keep_ms = was_taken(entry) and min_hold_left(tonumber(at_least_ms), entry.since_us) or 0
 if keep_ms > 0 then
   keep(entry, keep_ms, true, "hold_ms", 0)
 else

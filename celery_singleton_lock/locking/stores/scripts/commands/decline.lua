@@ -7,7 +7,7 @@
 --
 -- USES  limit entry seats pass_on
 
-local entry = read_entry(limit_of(own_token) > 0 and seats().key_of(own_token) or lock)
+local entry = read_entry(token_limit(own_token) > 0 and seats().entry_key(own_token) or lock)
 if not is_handed_to(entry, own_token) then
   return 0
 end

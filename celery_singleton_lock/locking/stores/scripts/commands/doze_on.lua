@@ -37,7 +37,7 @@ if was_paused ~= (pause and "1" or "0") then
 end
 local since_us, owner_token, fencing_token, rouses = unpack(
   call("HMGET", lock, "since_us", "owner_token", "fencing_token", "rouses"))
-local state, left_ms = state_of({owner_token = owner_token}), 0
+local state, left_ms = entry_state({owner_token = owner_token}), 0
 if pause then
   left_ms = pause.left_ms
 elseif string.find(packed, '"dozes":2', 1, true)

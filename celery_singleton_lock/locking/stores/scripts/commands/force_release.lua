@@ -17,7 +17,7 @@ for _, key in ipairs(keys) do
   local entry = read_entry(key)
   if entry.task_id == their_task_id and entry.since_us == their_since_us
       and entry.fencing_token == their_fencing_token then
-    local flow = workflow_of(entry.owner_token)
+    local flow = workflow_keys(entry.owner_token)
     pass_on(entry)
     if flow then  -- or its next step would take the lock back
       redis.call("DEL", flow.running, flow.active, flow.call)

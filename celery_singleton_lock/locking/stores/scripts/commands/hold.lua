@@ -8,7 +8,7 @@
 --
 -- USES  limit seats
 
-local key = limit_of(own_token) > 0 and seats().key_of(own_token) or lock
+local key = token_limit(own_token) > 0 and seats().entry_key(own_token) or lock
 if redis.call("HGET", key, "owner_token") ~= own_token then
   return 0
 end

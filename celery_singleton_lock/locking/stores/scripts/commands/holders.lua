@@ -8,7 +8,7 @@
 
 local only, heir = shown(lock)
 if only[1] ~= "guard" then
-  only[8] = math.max(1, limit_of(heir))
+  only[8] = math.max(1, token_limit(heir))
   return only[1] == "free" and {} or {only}
 end
 local holders = {}

@@ -30,7 +30,7 @@ end
 
 -- USES  state pause line expiry
 local owner_token, heir, others = unpack(redis.call("HMGET", lock, "owner_token", "heir", "others"))
-local state = state_of({owner_token = owner_token, heir = heir})
+local state = entry_state({owner_token = owner_token, heir = heir})
 if not place then
   if redis.call("ZREM", line, process) == 1 then
     rouse_watchers_if_needed(state)

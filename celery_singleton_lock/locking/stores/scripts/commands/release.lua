@@ -42,14 +42,14 @@ end
 if may_wait then
   leave_line(own_token)
 end
-local wants_seat = limit_of(own_token) > 0
-local entry = read_entry(wants_seat and seats().key_of(own_token) or lock)
+local wants_seat = token_limit(own_token) > 0
+local entry = read_entry(wants_seat and seats().entry_key(own_token) or lock)
 local is_holder = entry.owner_token == own_token
 local is_ours = is_holder or is_handed_to(entry, own_token)
 if is_ours then
   local keep_ms = tonumber(entry.hold_ms or 0)
   if at_least_ms and is_holder then
-    keep_ms = math.max(keep_ms, left_of(tonumber(at_least_ms), entry.since_us))
+    keep_ms = math.max(keep_ms, min_hold_left(tonumber(at_least_ms), entry.since_us))
   end
   if keep_ms > 0 then
     keep(entry, keep_ms, entry.others ~= "")

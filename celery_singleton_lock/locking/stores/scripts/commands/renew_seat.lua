@@ -8,7 +8,7 @@
 --
 -- USES  replication seats guard
 
-local seat = seats().key_of(own_token)
+local seat = seats().entry_key(own_token)
 if seat == lock or redis.call("HGET", seat, "owner_token") ~= own_token then
   force_replication()
   return 0

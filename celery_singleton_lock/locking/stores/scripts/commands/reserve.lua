@@ -27,7 +27,7 @@ local entry = {
   pid = values[5], call = values[6], since_us = values[7], fencing_token = values[8],
   hold_ms = values[9],
 }
-entry.state, entry.kept_for = state_of(entry)
+entry.state, entry.kept_for = entry_state(entry)
 
 local function refuse(holder, since_us, fencing_token)
   force_replication()

@@ -31,7 +31,7 @@
 --
 -- USES  replication clock limit entry admission seats hand_over guard
 
-local own_number, limit = tonumber(own_fencing_token), limit_of(own_token)
+local own_number, limit = tonumber(own_fencing_token), token_limit(own_token)
 
 -- Whether an entry was taken before the caller's. If it was reserved or handed over, it has no
 -- fencing token yet. Then its time counts, because a fencing token is a time in µs, too.
@@ -59,7 +59,7 @@ local function fits_among_seats()
 end
 
 -- Remove the older seats that the caller replaces: all for a whole lock, else that of its task id.
--- Returns false, and removes none, if the caller may not return. key is from key_of().
+-- Returns false, and removes none, if the caller may not return. key is from entry_key().
 local function make_room(key)
   local of_task = seats().seat_of_task(own_task_id)
   if of_task and not is_older(read_entry(of_task)) then
@@ -84,7 +84,7 @@ local function guard_seats()
 end
 
 guard_seats()
-local key = limit > 0 and seats().key_of(own_token) or lock
+local key = limit > 0 and seats().entry_key(own_token) or lock
 local last, epoch = unpack(redis.call("HMGET", bucket, "fencing_token", "epoch"))
 local entry = read_entry(key)
 

@@ -14,7 +14,7 @@ local found, now_ms = {}, math.floor(now_in_us() / 1000)
 local keys = state_at(lock) == "guard" and seats().oldest_first(0, -1) or {lock}
 for _, key in ipairs(keys) do
   local owner_token, fencing_token = unpack(redis.call("HMGET", key, "owner_token", "fencing_token"))
-  local flow = workflow_of(owner_token)
+  local flow = workflow_keys(owner_token)
   if flow then
     local active_ms = redis.call("GET", flow.active)
     local running = redis.call("ZRANGE", flow.running, string.format("(%.0f", now_ms), "+inf", "BYSCORE")

@@ -26,7 +26,7 @@
 -- USES  clock replication limit entry pause starts seats guard pass_on keep steps steps_expiry
 -- CONST REMEMBERED_MS SEEN_MS
 
-local flow, limit = workflow_of(own_token), limit_of(own_token)
+local flow, limit = workflow_keys(own_token), token_limit(own_token)
 local now_ms, LAST = math.floor(now_in_us() / 1000), line .. ":flow:last"
 local stopped = redis.call("GET", flow.stopped)
 ttl_ms, patience_ms = tonumber(ttl_ms), tonumber(patience_ms)
@@ -36,7 +36,7 @@ local function in_ms(ms)
 end
 
 local function own_entry()
-  return read_entry(limit > 0 and guard().tidy() and seats().key_of(own_token) or lock)
+  return read_entry(limit > 0 and guard().tidy() and seats().entry_key(own_token) or lock)
 end
 
 -- Whether a step may take the lock back that its workflow has lost.
@@ -105,9 +105,9 @@ if step ~= "" and not stopped then
     redis.call("ZADD", flow.queued, in_ms(again_ms), step)
   end
 end
-for _, each in ipairs(published and not stopped and cjson.decode(published) or {}) do
-  if not redis.call("ZSCORE", flow.seen, each[1]) then  -- else it was quicker than its publisher
-    redis.call("ZADD", flow.queued, in_ms(each[2] + patience_ms), each[1])
+for _, sent in ipairs(published and not stopped and cjson.decode(published) or {}) do
+  if not redis.call("ZSCORE", flow.seen, sent[1]) then  -- else it was quicker than its publisher
+    redis.call("ZADD", flow.queued, in_ms(sent[2] + patience_ms), sent[1])
   end
 end
 if limit == 0 and tonumber(redis.call("GET", LAST) or 0) <= tonumber(entry.fencing_token) then
@@ -135,7 +135,7 @@ if left_ms then
   return answer(stopped or "held", entry)
 end
 local keep_ms = tonumber(entry.hold_ms or 0)
-keep_ms = math.max(keep_ms, left_of(tonumber(at_least_ms), entry.since_us))
+keep_ms = math.max(keep_ms, min_hold_left(tonumber(at_least_ms), entry.since_us))
 if keep_ms > 0 then
   keep(entry, keep_ms, true)
 else

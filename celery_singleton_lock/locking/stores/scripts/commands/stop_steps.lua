@@ -12,7 +12,7 @@
 -- USES  clock entry pass_on steps steps_expiry
 
 local entry = read_entry(lock)
-local flow = workflow_of(entry.owner_token)
+local flow = workflow_keys(entry.owner_token)
 if not flow or redis.call("EXISTS", flow.stopped) == 1 then
   return 0
 end

@@ -4,10 +4,10 @@
 -- USES  limit state_at entry kept admission seats line hand_over guard
 -- NEEDS own_token own_task_id own_message
 
-local limit = limit_of(own_token)
+local limit = token_limit(own_token)
 
 -- A seat has no followers of its own: those of the lock count.
-local function look_at(key)
+local function read_with_followers(key)
   local found = read_entry(key)
   if key ~= lock then
     found.next = redis.call("HGET", lock, "next") or ""
@@ -18,7 +18,7 @@ end
 -- The seat that the run has by its owner token or by its task id; else the lock key. A task id has
 -- one seat at most, so that two copies of a message never run side by side (R5).
 local function own_key()
-  local own, of_task = seats().key_of(own_token), seats().seat_of_task(own_task_id)
+  local own, of_task = seats().entry_key(own_token), seats().seat_of_task(own_task_id)
   local of_copy = of_task and read_entry(of_task)
   if of_copy and of_copy.kept_for == "time" and is_of_other_call(of_copy, own_message) then
     return own  -- only a minimum hold keeps that seat, so this call may have another one
@@ -35,13 +35,13 @@ local function own_key()
     -- seats. The run has to wait like any other.
     seats().remove(seat)
     guard().tidy()
-    return seats().key_of(own_token)
+    return seats().entry_key(own_token)
   end
   return seat
 end
 
 local function own_entry()
-  return look_at(guard().tidy() and own_key() or lock)
+  return read_with_followers(guard().tidy() and own_key() or lock)
 end
 
 -- For a run without a seat: a free one if it may take one, else an entry that is in its way.
@@ -53,7 +53,7 @@ local function entry_to_ask_for(entry, number, served)
     if may_hand_over(place) then  -- an earlier run, which may allow this one beside it
       hand_over(place, is_anybody_queued)
       guard().tidy()
-      entry = look_at(lock)
+      entry = read_with_followers(lock)
     end
   end
   if entry.state ~= "guard" then
@@ -61,13 +61,13 @@ local function entry_to_ask_for(entry, number, served)
   end
   local own, is_first = seats().seat_key(own_token), guard().fill_seats(number, served, limit)
   if seats().is_seat(own) then
-    return look_at(own)  -- its process had put it in line
+    return read_with_followers(own)  -- its process had put it in line
   end
   -- If only admission keeps the line from a free seat, the run has to learn that.
   if (is_first and guard().may_sit(limit, number))
     or (seats().has_room(limit, 1) and wait_before_grant(own_token)) then
     redis.call("DEL", own)  -- it may be left from a guard that was deleted
-    return look_at(own)
+    return read_with_followers(own)
   end
-  return look_at(guard().ending_seat() or guard().oldest_seat())
+  return read_with_followers(guard().ending_seat() or guard().oldest_seat())
 end

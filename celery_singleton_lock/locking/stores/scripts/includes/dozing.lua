@@ -17,7 +17,7 @@
 
 -- For a lock with seats: what shown() says of the oldest, the ms until one may be free, and the
 -- seat that expires first.
-local function look_at_seats()
+local function inspect_seats()
   local holder = shown(seats().oldest() or lock)
   if seats().has_room(math.huge, 1) then
     return holder, 0, lock
@@ -61,7 +61,7 @@ local function doze(name, number, place)
   local holder, _, others, rouses = shown(lock)
   local key, state, left_ms, doze_ms = lock, holder[1], holder[7], DOZE_MS
   if state == "guard" then
-    holder, left_ms, key = look_at_seats()
+    holder, left_ms, key = inspect_seats()
   elseif state == "held" and rouses ~= holder[6] then
     left_ms = 0
   end

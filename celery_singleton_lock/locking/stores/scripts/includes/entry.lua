@@ -17,7 +17,7 @@
 --
 -- USES  state
 
--- The fields by name, with key, and with state and kept_for from state_of().
+-- The fields by name, with key, and with state and kept_for from entry_state().
 local function read_entry(key)
   local values = redis.call("HMGET", key, "owner_token", "heir", "task_id", "worker", "pid", "call",
     "since_us", "fencing_token", "hold_ms", "others", "met", "message", "next", "follows",
@@ -28,7 +28,7 @@ local function read_entry(key)
     hold_ms = values[9], others = values[10] or "", met = values[11] or "", message = values[12],
     next = values[13] or "", follows = values[14] or "",
   }
-  local state, kept_for = state_of(entry)
+  local state, kept_for = entry_state(entry)
   entry.state = state
   if kept_for then  -- only then: with a 17th field, Lua builds the table anew
     entry.kept_for, entry.generation = kept_for, values[15]

@@ -22,9 +22,9 @@ end
 -- The follower that has waited longest, and the name of its task. packed is the lock's field next.
 local function first(packed)
   local found, found_name
-  for name, each in pairs(decoded(packed)) do
-    if not found or tonumber(each.since_us) < tonumber(found.since_us) then
-      found, found_name = each, name
+  for name, follower in pairs(decoded(packed)) do
+    if not found or tonumber(follower.since_us) < tonumber(found.since_us) then
+      found, found_name = follower, name
     end
   end
   return found, found_name
@@ -46,8 +46,8 @@ end
 -- Forget the followers with this task id. Returns whether there were any.
 local function forget(packed, task_id)
   local by_task, is_found = decoded(packed), false
-  for name, each in pairs(by_task) do
-    if each.task_id == task_id then
+  for name, follower in pairs(by_task) do
+    if follower.task_id == task_id then
       by_task[name], is_found = nil, true
       redis.call("HSET", lock, "next", encoded(by_task))
     end

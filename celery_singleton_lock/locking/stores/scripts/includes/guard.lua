@@ -12,10 +12,10 @@ local function seat_the_holder()
     "fencing_token", "hold_ms", "restored", "message"}
   local values, fields = redis.call("HMGET", lock, unpack(names)), {}
   local owner_token, heir = unpack(values)
-  if state_of({owner_token = owner_token, heir = heir}) == "handed_over" then
+  if entry_state({owner_token = owner_token, heir = heir}) == "handed_over" then
     owner_token = heir
   end
-  if limit_of(owner_token) == 0 then
+  if token_limit(owner_token) == 0 then
     return false
   end
   for i, name in ipairs(names) do
@@ -76,7 +76,7 @@ local function fill_seats(...)
         wake_later(place)
         heirs = heirs + 1
       end
-    elseif may_hand_over(place) and may_sit(limit_of(place.owner_token), place.number) then
+    elseif may_hand_over(place) and may_sit(token_limit(place.owner_token), place.number) then
       set_aside_for(seat, place, is_anybody_queued)
       seats().index(seat)
       wake_later(place)

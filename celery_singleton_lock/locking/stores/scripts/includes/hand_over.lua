@@ -59,7 +59,7 @@ end
 -- may get seats beside it, and the script has to end with settle() or wake_heirs().
 local function hand_over(place, is_anybody_queued)
   set_aside_for(lock, place, is_anybody_queued)
-  if limit_of(place.owner_token) > 0 then
+  if token_limit(place.owner_token) > 0 then
     wake_later(place)
   else
     wake(place, place.owner_token)

@@ -5,7 +5,7 @@
 
 -- How much of a minimum time is left for a lock that was taken at since_us. If the clock has
 -- stepped back since, that is the whole of it.
-local function left_of(at_least_ms, since_us)
+local function min_hold_left(at_least_ms, since_us)
   local held_ms = (now_in_us() - since_us) / 1000
   return math.min(at_least_ms, math.ceil(at_least_ms - held_ms))
 end

@@ -33,7 +33,7 @@ local function served_so_far()
   return tonumber(redis.call("GET", line .. ":served") or 0)
 end
 
-local function place_of(owner_token)
+local function read_place(owner_token)
   local packed = redis.call("GET", line .. ":" .. owner_token)
   return packed and cjson.decode(packed)
 end
@@ -67,7 +67,7 @@ end
 local function first_alive(members)
   for _ = 1, 4 do
     local owner_token, number = unpack(redis.call("ZRANGE", members, "0", "0", "WITHSCORES"))
-    local place = owner_token and place_of(owner_token)
+    local place = owner_token and read_place(owner_token)
     if place then
       local run = place.runs and place.runs[1] or place
       place.name, place.number = owner_token, tonumber(number)
@@ -113,8 +113,8 @@ local function next_in_line(own_number, own_served, own_limit)
   if first <= absent.number or not (is_due or has_seen_enough or is_passed_no_more) then
     return place, true
   end
-  local limit = place and limit_of(place.owner_token) or own_limit or 0
-  limit = math.min(limit, limit_of(absent.owner_token))
+  local limit = place and token_limit(place.owner_token) or own_limit or 0
+  limit = math.min(limit, token_limit(absent.owner_token))
   if limit > 0 and seats().has_room(limit, 2) and not wait_for_rate(absent.owner_token, 1) then
     return place, true
   end
@@ -131,7 +131,7 @@ end
 local function owner_at(number)
   for _, members in ipairs({line, QUEUE}) do
     for _, owner_token in ipairs(redis.call("ZRANGE", members, number, number, "BYSCORE")) do
-      local place = place_of(owner_token)
+      local place = read_place(owner_token)
       if place then
         place.task_id = place.runs and place.runs[1].task_id or place.task_id
         return owner_token, place

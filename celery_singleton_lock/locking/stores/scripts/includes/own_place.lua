@@ -13,7 +13,7 @@ local function take_own_place()
   local number = tonumber(redis.call("ZSCORE", line, own_token)
     or redis.call("ZSCORE", QUEUE, own_token))
   if number then
-    local place = place_of(own_token)
+    local place = read_place(own_token)
     served = place and place.served or served
   else
     number = tonumber(asked_place) or 0

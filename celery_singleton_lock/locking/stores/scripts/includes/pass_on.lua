@@ -5,7 +5,7 @@ local function pass_on(entry)
   if entry.key ~= lock then
     seats().remove(entry.key)
   end
-  if entry.key ~= lock or limit_of(free(entry.next)) > 0 then
+  if entry.key ~= lock or token_limit(free(entry.next)) > 0 then
     guard().settle(true)
   end
 end

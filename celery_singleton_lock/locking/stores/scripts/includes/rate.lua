@@ -22,7 +22,7 @@ local function in_force(own)
 end
 
 -- The rates that apply to the run with this owner token, and its own. "" stands for none.
-local function rates_of(owner_token)
+local function effective_rates(owner_token)
   local own = string.match(owner_token, "/(.*)") or ""
   return in_force(own), own
 end
@@ -40,7 +40,7 @@ end
 -- The ms until this run may start, and so many other runs with it; nil if they may now. Also
 -- returns the rate that they wait for, and the time in µs at which it allows them, if that is sure.
 local function wait_ms(owner_token, others)
-  local rates = rates_of(owner_token)
+  local rates = effective_rates(owner_token)
   if rates == "" then
     return nil
   end
@@ -57,14 +57,14 @@ local function wait_ms(owner_token, others)
 end
 
 local function set_aside(seat, heir, left_ms)
-  if rates_of(heir) ~= "" then
+  if effective_rates(heir) ~= "" then
     redis.call("ZADD", HEIRS, string.format("%.0f", now_us / 1000 + left_ms), seat)
     redis.call("PEXPIRE", HEIRS, HANDED_OVER_MS)
   end
 end
 
 local function count_start(owner_token, fencing_token, now)
-  local applied, own = rates_of(owner_token)
+  local applied, own = effective_rates(owner_token)
   if applied ~= "" then
     starts().count(own, applied, fencing_token, now)
   end

@@ -31,12 +31,12 @@ local function is_seat(seat)
 end
 
 local function has_guard()
-  return state_of({owner_token = redis.call("HGET", lock, "owner_token")}) == "guard"
+  return entry_state({owner_token = redis.call("HGET", lock, "owner_token")}) == "guard"
 end
 
 -- The owner's seat if it has one, else the lock key.
-local function key_of(owner_token)
-  local seat = limit_of(owner_token) > 0 and seat_key(owner_token)
+local function entry_key(owner_token)
+  local seat = token_limit(owner_token) > 0 and seat_key(owner_token)
   return is_seat(seat) and has_guard() and seat or lock
 end
 
@@ -72,8 +72,8 @@ local function index(seat)
   local left_ms = math.max(1, redis.call("PTTL", seat))
   redis.call("ZADD", by_expiry, string.format("%.0f", now_in_us() / 1000 + left_ms), seat)
   redis.call("ZADD", by_age, since_us, seat)
-  redis.call("ZADD", by_limit, limit_of(string.sub(seat, #SEAT + 1)), seat)
-  if state_of({owner_token = owner_token, heir = heir}) == "handed_over" then
+  redis.call("ZADD", by_limit, token_limit(string.sub(seat, #SEAT + 1)), seat)
+  if entry_state({owner_token = owner_token, heir = heir}) == "handed_over" then
     rate().set_aside(seat, heir, left_ms)
     return
   end

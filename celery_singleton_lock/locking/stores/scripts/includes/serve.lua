@@ -7,7 +7,7 @@ local function serve_line(state, heir)
     local place, is_anybody_queued = next_in_line()
     heir = may_hand_over(place) and hand_over(place, is_anybody_queued)
   end
-  if state == "guard" or limit_of(heir) > 0 then
+  if state == "guard" or token_limit(heir) > 0 then
     guard().settle()
   end
 end

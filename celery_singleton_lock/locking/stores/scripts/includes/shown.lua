@@ -6,7 +6,7 @@ local function shown(key)
   local owner_token, heir, task_id, worker, pid, since_us, fencing_token, follows, others, rouses =
     unpack(redis.call("HMGET", key, "owner_token", "heir", "task_id", "worker", "pid", "since_us",
       "fencing_token", "follows", "others", "rouses"))
-  local state, kept_for = state_of({
+  local state, kept_for = entry_state({
     owner_token = owner_token, heir = heir, fencing_token = fencing_token, follows = follows,
   })
   return {kept_for == "reservation" and "reserved" or state, task_id or "", worker or "",

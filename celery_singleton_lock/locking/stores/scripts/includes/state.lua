@@ -18,7 +18,7 @@
 
 local GUARD = "*"
 
-local function state_of(entry)
+local function entry_state(entry)
   if not entry.owner_token then
     return "free"
   elseif entry.owner_token == GUARD then

@@ -18,7 +18,7 @@
 -- CONST REMEMBERED_MS
 
 -- The keys of the workflow that has this owner token, or nil if it is that of no workflow.
-local function workflow_of(owner_token)
+local function workflow_keys(owner_token)
   if not string.find(owner_token or "", "flow-", 1, true) then
     return nil
   end
@@ -31,13 +31,13 @@ local function workflow_of(owner_token)
 end
 
 -- The highest score of a sorted set, or 0.
-local function last_of(key)
+local function highest_score(key)
   return tonumber(redis.call("ZRANGE", key, "-1", "-1", "WITHSCORES")[2] or 0)
 end
 
 -- Let no further step start. A step that is due in a week has to find this, too.
 local function stop(flow, why, now_ms)
-  local left_ms = math.max(0, last_of(flow.queued) - now_ms)
+  local left_ms = math.max(0, highest_score(flow.queued) - now_ms)
   redis.call("DEL", flow.queued, flow.seen)  -- first: see move_up in line.lua
   redis.call("SET", flow.stopped, why, "PX", string.format("%.0f", left_ms + REMEMBERED_MS))
 end

@@ -9,8 +9,8 @@
 -- Queued steps count as lost only when nothing has happened for patience_ms. Otherwise the last
 -- of many steps would be lost while the first ones are still being worked off.
 local function prolong(entry, flow, now_ms, at_least_ms, patience_ms)
-  local left_ms = math.max(at_least_ms, last_of(flow.running) - now_ms)
-  local queued_ms = last_of(flow.queued)
+  local left_ms = math.max(at_least_ms, highest_score(flow.running) - now_ms)
+  local queued_ms = highest_score(flow.queued)
   if queued_ms > 0 then
     left_ms = math.max(left_ms, queued_ms - now_ms, patience_ms)
   end

@@ -13,7 +13,7 @@ local SPARE_MS = 100
 
 -- The answer of acquire; nil if the run has to go the long way. That may skip a fencing token.
 local function answer()
-  local call, limit = redis.call, limit_of(own_token)
+  local call, limit = redis.call, token_limit(own_token)
   local seat, seat_of = line .. ":seat:" .. own_token, line .. ":seat-of:" .. own_task_id
   if call("EXISTS", line, line .. ":queue", LOCK_PAUSE, NAME_PAUSE, mark or line, reserved or line,
     seat, seat_of, line .. ":starts:heirs", override_keys()) > 0 then
@@ -64,8 +64,8 @@ local function answer()
     end
     if not guard or call("PTTL", lock) < ttl_ms + 2 then  -- 2: times are rounded
       local lives_ms = string.format("%.0f", ttl_ms + (guard and SPARE_MS or 2))
-      for _, each in ipairs({lock, by_expiry, by_age, by_limit}) do
-        call("PEXPIRE", each, lives_ms)
+      for _, key in ipairs({lock, by_expiry, by_age, by_limit}) do
+        call("PEXPIRE", key, lives_ms)
       end
     end
   end
