@@ -34,7 +34,7 @@ def with_password(server, database):
 
 
 @pytest.mark.parametrize("setting", ["broker_url", "result_backend", "singleton_store_url"])
-def test_locks_are_kept_where_the_setting_says(server, setting):
+def test_locks_are_stored_in_the_redis_that_the_setting_names(server, setting):
     locks = locks_of(**{setting: with_password(server, 3)})
 
     locks.check()
@@ -48,7 +48,7 @@ def test_locks_are_kept_where_the_setting_says(server, setting):
 
 
 @pytest.mark.parametrize("setting", ["broker_url", "result_backend", "singleton_store_url"])
-def test_a_unix_socket_is_an_address_too(server, setting):
+def test_the_store_address_can_be_a_unix_socket(server, setting):
     locks = locks_of(**{setting: f"redis+socket://:{PASSWORD}@{server.socket}?virtual_host=4"})
 
     locks.check()
@@ -62,9 +62,7 @@ def test_a_unix_socket_is_an_address_too(server, setting):
 
 
 @pytest.mark.parametrize("setting", ["broker_url", "result_backend"])
-def test_with_always_eager_a_redis_that_nobody_named_for_locks_may_be_absent(
-    setting, nowhere, caplog
-):
+def test_always_eager_falls_back_to_memory_if_celerys_redis_is_down(setting, nowhere, caplog):
     locks = locks_of(**{setting: f"redis://{nowhere}/0", "task_always_eager": True})
 
     assert str(locks) == "memory:// (from task_always_eager)"
@@ -77,20 +75,20 @@ def test_with_always_eager_a_redis_that_nobody_named_for_locks_may_be_absent(
 
 
 @pytest.mark.parametrize("setting", ["broker_url", "result_backend"])
-def test_with_always_eager_a_redis_that_answers_keeps_the_locks(server, setting):
+def test_always_eager_uses_celerys_redis_if_it_is_up(server, setting):
     locks = locks_of(**{setting: with_password(server, 3), "task_always_eager": True})
 
     assert locks.address.origin == setting
     locks.store.close()
 
 
-def test_with_always_eager_a_store_that_was_named_is_not_replaced(nowhere):
+def test_always_eager_never_replaces_an_explicit_store_url(nowhere):
     locks = locks_of(singleton_store_url=f"redis://{nowhere}/0", task_always_eager=True)
 
     assert str(locks.store) == f"redis://{nowhere}/0"
 
 
-def test_the_brokers_global_key_prefix_stands_before_all_lock_keys(server):
+def test_the_brokers_global_key_prefix_is_prepended_to_lock_keys(server):
     locks = locks_of(
         broker_url=with_password(server, 0),
         broker_transport_options={"global_keyprefix": "shop:"},

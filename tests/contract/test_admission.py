@@ -60,7 +60,7 @@ def test_a_run_that_was_handed_the_lock_before_a_pause_waits_at_its_place(
 
 
 @pytest.mark.parametrize("paused", [KEY, wildcard_of(KEY)])
-def test_the_refusal_of_a_held_lock_names_its_pause(store, ask, paused):
+def test_a_refusal_by_a_held_lock_also_reports_its_pause(store, ask, paused):
     ask("a")
     assert ask("b").pause is None
 
@@ -94,7 +94,9 @@ def test_a_reused_task_id_gets_a_free_seat(store):
 
 
 @pytest.mark.parametrize(("period", "is_new"), [(LONG, False), (0.05, True)])
-def test_a_retry_after_the_period_begins_another(store, ask, token, let_time_pass, period, is_new):
+def test_a_retry_after_the_minimum_hold_starts_a_new_hold_period(
+    store, ask, token, let_time_pass, period, is_new
+):
     first = ask("a", message="first").holder
     store.hold(KEY, token("a"), LONG)
     store.release(KEY, token("a"))

@@ -63,7 +63,7 @@ def step_back(store, redis_server):
     return in_memory if isinstance(store, MemoryStore) else in_redis
 
 
-def test_a_clock_that_has_stepped_back_makes_nobody_superseded(store, ask, step_back):
+def test_a_clock_that_steps_back_does_not_make_a_new_call_look_superseded(store, ask, step_back):
     ask(0, "before")
     store.release(KEY, "token-before")
 
@@ -72,7 +72,7 @@ def test_a_clock_that_has_stepped_back_makes_nobody_superseded(store, ask, step_
     assert ask(0, "after").is_acquired
 
 
-def test_a_clock_that_has_stepped_back_makes_no_earlier_one_the_newest(ask, step_back):
+def test_the_later_call_is_the_newest_even_after_the_clock_steps_back(ask, step_back):
     ask(1)
     ask(0, "before")
 
@@ -81,7 +81,7 @@ def test_a_clock_that_has_stepped_back_makes_no_earlier_one_the_newest(ask, step
     assert ask(0, "after").is_newest
 
 
-def test_what_is_kept_for_one_from_before_the_clock_stepped_back_is_a_later_ones_too(
+def test_a_later_call_takes_a_lock_kept_for_a_call_from_before_the_clock_stepped_back(
     store, ask, step_back
 ):
     ask(1)
@@ -93,7 +93,7 @@ def test_what_is_kept_for_one_from_before_the_clock_stepped_back_is_a_later_ones
     assert ask(0, "after").is_acquired
 
 
-def test_a_clock_that_steps_back_does_not_lengthen_what_a_lock_is_kept_for_in_memory():
+def test_a_clock_that_steps_back_does_not_extend_a_kept_lock_in_memory():
     clock = FakeClock()
     store = MemoryStore(clock=clock)
     for name, release in _ways_to_keep(store):
@@ -104,7 +104,7 @@ def test_a_clock_that_steps_back_does_not_lengthen_what_a_lock_is_kept_for_in_me
         assert store.holder(KEY + name) is None, name
 
 
-def test_a_clock_that_steps_back_does_not_lengthen_it_in_redis(redis_server):
+def test_a_clock_that_steps_back_does_not_extend_a_kept_lock_in_redis(redis_server):
     client, store = redis_server.client(), store_from_url(redis_server.url(), "the test")
     for name, release in _ways_to_keep(store):
         store.acquire(LockRequest(KEY + name, "a", LONG, ME))

@@ -59,13 +59,13 @@ def acquire(store, token="a"):
         ("can_read", (0,)),
     ],
 )
-def test_the_connections_of_this_redis_py_have_the_methods_that_are_used(method, arguments):
+def test_redis_py_connections_have_the_methods_that_we_use(method, arguments):
     found = getattr(redis.Connection, method)
 
     inspect.signature(found).bind(None, *arguments)
 
 
-def test_what_a_closed_connection_was_asked_is_asked_again_over_a_new_one(store, server):
+def test_a_command_on_a_closed_connection_is_retried_on_a_new_one(store, server):
     acquire(store)
     server.client().client_kill_filter(_type="normal", skipme=True)
 
@@ -74,7 +74,7 @@ def test_what_a_closed_connection_was_asked_is_asked_again_over_a_new_one(store,
     assert store.release(KEY, "a")
 
 
-def test_with_one_closed_connection_the_others_are_given_up(store, server):
+def test_one_closed_connection_discards_all_pooled_connections(store, server):
     taken = [store._connections._new_connection() for _ in range(3)]
     for connection in taken:
         connection.connect()
@@ -87,7 +87,7 @@ def test_with_one_closed_connection_the_others_are_given_up(store, server):
     assert left not in taken
 
 
-def test_a_release_whose_answer_was_lost_is_no_loss(store, proxy, monkeypatch):
+def test_a_release_whose_reply_was_lost_is_not_reported_as_a_lost_lock(store, proxy, monkeypatch):
     new_connection = store._connections._new_connection
 
     def new_connection_of_a_healthy_server():
@@ -113,9 +113,7 @@ def break_once(monkeypatch, error):
     monkeypatch.setattr(connections, "exchange", broken)
 
 
-def test_a_release_that_is_asked_again_brings_its_script_if_the_server_forgot_it(
-    store, server, monkeypatch
-):
+def test_a_retried_release_resends_its_script_after_a_script_flush(store, server, monkeypatch):
     acquire(store)
     store.release(KEY, "a")
     acquire(store)
@@ -131,7 +129,7 @@ def test_a_release_that_is_asked_again_brings_its_script_if_the_server_forgot_it
     assert store.release(KEY, "a")
 
 
-def test_an_answer_in_the_shape_of_a_broken_connection_is_not_asked_for_again(store, monkeypatch):
+def test_a_loading_error_is_not_retried_like_a_broken_connection(store, monkeypatch):
     acquire(store)
     store.release(KEY, "a")
     break_once(monkeypatch, redis.BusyLoadingError("LOADING"))
@@ -140,7 +138,7 @@ def test_an_answer_in_the_shape_of_a_broken_connection_is_not_asked_for_again(st
         store.release(KEY, "a")
 
 
-def test_a_new_connection_that_breaks_is_not_asked_again(store, proxy):
+def test_a_command_that_fails_on_a_new_connection_is_not_retried(store, proxy):
     proxy.lose_replies(once=True, names={"EVALSHA"})
 
     with pytest.raises(StoreError) as caught:
@@ -153,7 +151,7 @@ def test_a_new_connection_that_breaks_is_not_asked_again(store, proxy):
 @pytest.mark.parametrize(
     ("looked_at_after", "is_looked_at"), [(-1.0, True), (60.0, False)], ids=["idled", "in use"]
 )
-def test_a_connection_that_idled_is_looked_at_before_it_is_used(
+def test_an_idle_connection_is_checked_before_it_is_used(
     store, server, monkeypatch, looked_at_after, is_looked_at
 ):
     acquire(store)
@@ -168,7 +166,7 @@ def test_a_connection_that_idled_is_looked_at_before_it_is_used(
 
 
 @pytest.mark.usefixtures("long_lines")
-def test_whoever_is_asked_again_for_a_place_has_but_one(store, server, monkeypatch):
+def test_a_retried_acquire_takes_only_one_place_in_line(store, server, monkeypatch):
     # Given a place that was given, and its answer lost with the connection
     acquire(store)
     break_once(monkeypatch, redis.ConnectionError("closed"))
@@ -189,14 +187,14 @@ def test_connections_can_be_closed_by_several_threads_at_once(store):
     store.close()
 
 
-def test_many_questions_need_no_more_connections_than_are_in_use_at_once(store):
+def test_sequential_commands_reuse_one_connection(store):
     for _ in range(10):
         acquire(store)
 
     assert len(store._connections._free) == 1
 
 
-def test_an_answer_that_is_a_refusal_leaves_the_connection_in_use(store, server):
+def test_an_error_reply_does_not_close_the_connection(store, server):
     acquire(store)
     (before,) = store._connections._free
     server.client().set("singleton:{7}:1:other", "not a lock")
@@ -207,7 +205,7 @@ def test_an_answer_that_is_a_refusal_leaves_the_connection_in_use(store, server)
     assert store._connections._free[0][0] is before[0]
 
 
-def test_a_forked_process_starts_anew(store, monkeypatch):
+def test_a_forked_process_opens_its_own_connection(store, monkeypatch):
     acquire(store)
     ((parents, _),) = store._connections._free
     monkeypatch.setattr(os, "getpid", lambda: -1)
@@ -224,14 +222,14 @@ class Colour(str, Enum):
 
 
 @pytest.mark.parametrize("word", ["", "a", "ä€😀", "1\r\n2", 7, -1, 2**60, Colour.RED])
-def test_a_word_is_packed_as_redis_py_packs_it(word):
+def test_a_command_argument_is_packed_as_redis_py_packs_it(word):
     packer = redis.Connection()
 
     assert wire.packed(("SET", "key", word)) == b"".join(packer.pack_command("SET", "key", word))
 
 
 @pytest.mark.parametrize("word", [None, True, 1.5, b"bytes", "\ud800"])
-def test_what_is_neither_text_nor_a_number_is_refused(word):
+def test_an_argument_that_is_not_valid_text_or_an_integer_is_refused(word):
     with pytest.raises(ValueError, match=r"neither a string nor a number|surrogates not allowed"):
         wire.packed(("SET", "key", word))
 
@@ -240,7 +238,7 @@ TEXTS = st.lists(st.sampled_from(["a", "ä", " ", "\r\n", "$1", ":1", "*2"])).ma
 
 
 @given(st.integers() | TEXTS | st.lists(TEXTS, max_size=3))
-def test_a_short_answer_is_read_whole_or_left_to_redis_py(answer):
+def test_a_short_reply_is_parsed_whole_or_left_to_redis_py(answer):
     if isinstance(answer, int):
         data = b":%d\r\n" % answer
     else:
@@ -252,7 +250,7 @@ def test_a_short_answer_is_read_whole_or_left_to_redis_py(answer):
 
 
 @pytest.mark.by_version
-def test_a_hand_over_needs_no_parser_with_this_redis_py(store, monkeypatch, long_lines):
+def test_a_hand_over_does_not_use_the_redis_py_parser(store, monkeypatch, long_lines):
     store.check(KEY)  # loads the scripts
     acquire(store)
     store.acquire(LockRequest(KEY, "b", 60.0, ME._replace(task_id="b"), Place()))
@@ -264,7 +262,7 @@ def test_a_hand_over_needs_no_parser_with_this_redis_py(store, monkeypatch, long
 
 
 @pytest.mark.parametrize("text", ["", "a b  c", "ä€😀", "1\r\n2", "x" * 2 * wire.SHORT], ids=len)
-def test_a_duplicate_learns_the_holder_whatever_its_names_are(store, text):
+def test_a_duplicate_gets_the_holders_task_id_and_worker_whatever_text_they_contain(store, text):
     first = Claimant(f"{text}1", text, 7, "-abc")
 
     for claimant in (first, ME):

@@ -19,7 +19,7 @@ def database(tmp_path_factory):
 
 @pytest.mark.parametrize("timezone", [None, "UTC", "Asia/Tokyo", "America/New_York"])
 @pytest.mark.parametrize("enable_utc", [True, False])
-def test_a_stored_success_is_of_the_message_that_was_published_before_it(
+def test_a_stored_success_counts_only_for_a_message_published_before_it(
     database, timezone, enable_utc
 ):
     app = Celery("shop", set_as_current=False, broker="memory://")

@@ -16,7 +16,7 @@ def call(number, due_in=0.0, countdown=60.0, task_name="index"):
 
 
 @pytest.mark.parametrize("arrivals", [(1, 2, 3), (3, 2, 1), (1, 3, 2, 3, 1)])
-def test_calls_give_way_to_the_newest_in_whatever_order_they_arrive(store, arrivals):
+def test_the_newest_call_supersedes_the_others_in_any_order_of_arrival(store, arrivals):
     for number in arrivals:
         store.note_delayed(call(number, due_in=30.0))
 
@@ -34,7 +34,7 @@ def test_a_call_runs_unless_a_newer_one_of_its_task_is_due_soon(store, noted):
     assert store.newer_delayed(call(2)) is None
 
 
-def test_no_call_gives_way_to_one_that_was_revoked(store):
+def test_a_revoked_call_supersedes_no_other_call(store):
     store.note_delayed(call(4))
     store.note_delayed(call(3), is_revoked=True)
     assert store.newer_delayed(call(1))
@@ -45,7 +45,7 @@ def test_no_call_gives_way_to_one_that_was_revoked(store):
     assert store.newer_delayed(call(2)) is None
 
 
-def test_a_copy_of_a_call_that_may_be_running_does_not_give_way(store):
+def test_a_copy_of_a_call_that_may_be_running_is_not_superseded(store):
     store.note_delayed(call(1))
     assert store.newer_delayed(call(1)) is None
     store.note_delayed(call(2))
@@ -53,7 +53,7 @@ def test_a_copy_of_a_call_that_may_be_running_does_not_give_way(store):
     assert store.newer_delayed(call(1)) is None
 
 
-def test_a_late_call_gives_way_and_does_not_shorten_the_next_burst(store, let_time_pass):
+def test_a_late_call_is_superseded_and_does_not_shorten_the_next_burst(store, let_time_pass):
     store.note_delayed(call(2))
     assert store.newer_delayed(call(2)) is None
     assert store.newer_delayed(call(1, countdown=0.01))
@@ -64,7 +64,7 @@ def test_a_late_call_gives_way_and_does_not_shorten_the_next_burst(store, let_ti
     assert store.newer_delayed(call(3))
 
 
-def test_a_call_gives_way_to_one_that_is_in_time_although_the_newest_is_not(store):
+def test_a_call_is_superseded_by_one_within_its_max_wait_even_if_the_newest_is_beyond_it(store):
     def one(number, due_in=0.0):
         return call(number)._replace(countdown=600.0, due_in=due_in, max_wait=900.0)
 
@@ -76,7 +76,9 @@ def test_a_call_gives_way_to_one_that_is_in_time_although_the_newest_is_not(stor
     assert store.newer_delayed(one(3)) is None
 
 
-def test_a_steady_stream_runs_after_ten_countdowns_and_then_counts_anew(store, let_time_pass):
+def test_a_steady_stream_runs_after_ten_countdowns_and_then_restarts_the_count(
+    store, let_time_pass
+):
     store.note_delayed(call(9))
     assert store.newer_delayed(call(1, countdown=0.02))
 

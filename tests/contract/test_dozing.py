@@ -107,7 +107,7 @@ def test_only_the_first_processes_watch_a_lock_with_a_short_ttl(line, store):
     assert [process.reports for process in line.living] == [11] * WATCHERS + [1] * (10 - WATCHERS)
 
 
-def test_processes_far_back_in_a_moving_line_only_repeat_their_doze(line):
+def test_processes_far_back_in_a_moving_line_only_renew_their_doze(line):
     line.join(SWEPT + 5)
 
     line.leave(line.token("a"), at_least_for=FIRST_DOZE + SOON)
@@ -132,7 +132,7 @@ CHANGES = {
 
 
 @pytest.mark.parametrize("change", CHANGES)
-def test_a_doze_is_not_repeated_after_a_change(line, store, change):
+def test_a_doze_is_not_renewed_after_a_change(line, store, change):
     line.join(1)
     name, dozes = line.living[0].name, {KEY: line.living[0].dozes.of(KEY)}
     assert store.doze_on(name, dozes) == {KEY: LONGEST_DOZE}
@@ -142,7 +142,7 @@ def test_a_doze_is_not_repeated_after_a_change(line, store, change):
     assert not store.doze_on(name, dozes)
 
 
-def test_a_hand_over_rouses_only_the_next_few(line):
+def test_a_hand_over_wakes_only_the_next_few_processes(line):
     line.join(10)
 
     line.leave(line.token("a"))
@@ -151,9 +151,7 @@ def test_a_hand_over_rouses_only_the_next_few(line):
     assert [process.reports for process in line.living[1:]] == [2] * WATCHERS + [1] * (9 - WATCHERS)
 
 
-def test_a_sign_of_life_takes_the_same_few_commands_in_a_line_of_any_length(
-    store, clock, monkeypatch
-):
+def test_a_heartbeat_takes_the_same_few_commands_in_a_line_of_any_length(store, clock, monkeypatch):
     monkeypatch.undo()  # the test's clock adds commands
     line, client = DozingLine(store, clock), clock.client
     line.enter("a", ttl=FOR_EVER)
@@ -271,7 +269,7 @@ WAYS = [
 
 @pytest.mark.parametrize("dead", range(WATCHERS))
 @pytest.mark.parametrize("way", WAYS)
-def test_a_free_lock_waits_for_no_doze_and_once_for_the_dead(line, way, dead):
+def test_a_free_lock_is_not_delayed_by_a_doze_and_only_once_by_dead_waiters(line, way, dead):
     free_in = way(line, lambda: line.join(6, runs=3))
     del line.living[:dead]
 
@@ -282,14 +280,14 @@ def test_a_free_lock_waits_for_no_doze_and_once_for_the_dead(line, way, dead):
 
 @pytest.mark.parametrize("threads", [WATCHERS + 1, MOST_WATCHERS - 1])
 @pytest.mark.parametrize("way", [released_by_its_run, its_holder_dies, a_minimum_hold_ends])
-def test_a_dead_process_with_many_waiting_threads_is_waited_for_once(line, way, threads):
+def test_a_dead_process_with_many_waiting_threads_delays_the_lock_only_once(line, way, threads):
     free_in = way(line, lambda: (line.join(threads, worker="web"), line.join(1)))
     del line.living[:threads]
 
     assert line.seconds_until_served() - free_in <= HANDED_OVER_FOR + 2 * BEAT
 
 
-def test_a_roll_call_finds_dead_processes_all_over_a_fast_line(line):
+def test_dead_processes_all_over_a_fast_line_cost_at_most_two_hand_over_timeouts(line):
     line.join(30)
     del line.living[::5]
     holder, idle = line.token("a"), 0.0
@@ -302,7 +300,7 @@ def test_a_roll_call_finds_dead_processes_all_over_a_fast_line(line):
     assert idle <= 2 * (HANDED_OVER_FOR + BEAT)
 
 
-def test_a_roll_call_finds_fifty_dead_processes_at_once(line):
+def test_fifty_dead_processes_cost_at_most_two_hand_over_timeouts(line):
     line.join(50, runs=3)
     for _ in range(round(FIRST_DOZE / BEAT)):  # so that one of the others reports at each beat
         line.join(1)
@@ -317,7 +315,7 @@ def test_a_roll_call_finds_fifty_dead_processes_at_once(line):
 @pytest.mark.nightly(part="slow")
 @pytest.mark.parametrize("dead", [WATCHERS + 1, 50, 250])
 @pytest.mark.parametrize("way", [released_by_its_run, its_holder_dies, a_minimum_hold_ends])
-def test_a_single_survivor_gets_the_lock_when_the_other_places_have_lapsed(line, way, dead):
+def test_the_only_live_waiter_gets_the_lock_when_the_other_places_have_expired(line, way, dead):
     free_in = way(line, lambda: line.join(dead + 1))
     del line.living[:dead]
 
@@ -348,7 +346,7 @@ def test_a_follow_up_that_never_comes_ends_a_long_doze(store, clock):
     assert FOLLOW_UP_FOR <= line.seconds_until_served() <= FOLLOW_UP_FOR + BEAT
 
 
-def test_a_survivor_of_fifty_in_a_long_doze_gets_the_lock_within_twenty_seconds(line):
+def test_a_dozing_process_behind_fifty_dead_ones_gets_the_lock_within_twenty_seconds(line):
     line.join(51)
     line.wait_for(FIRST_DOZE)
     del line.living[:50]
@@ -405,7 +403,7 @@ STEPS = st.tuples(
 
 @settings(deadline=None, suppress_health_check=list(HealthCheck))
 @given(limit=st.sampled_from([1, 2]), steps=st.lists(STEPS, min_size=10, max_size=30))
-def test_whatever_happens_no_watcher_dozes_past_the_time_when_the_lock_is_free(
+def test_no_process_at_the_head_of_the_line_dozes_past_the_time_when_the_lock_is_free(
     store, clock, limit, steps
 ):
     clock.start_again()
@@ -459,7 +457,7 @@ def test_dozing_processes_share_a_line_with_the_earlier_release(store, clock, ol
 
 @pytest.mark.nightly(part="releases")
 @pytest.mark.parametrize(("dead", "at_least_for"), [(1, 0.0), (0, 2.0)])
-def test_watchers_stay_alert_behind_a_holder_of_the_earlier_release(
+def test_the_first_waiters_do_not_oversleep_behind_a_holder_of_the_earlier_release(
     store, clock, old, dead, at_least_for
 ):
     line = DozingLine(store, clock)
@@ -504,7 +502,7 @@ def test_a_process_returns_to_a_line_that_the_earlier_release_has_let_expire(sto
     assert line.seconds_until_served() <= LONGEST_DOZE - OLD_LINE_LIVES
 
 
-def test_a_manual_lock_dozes_although_memory_is_full(store, server, long_lines):
+def test_a_manual_lock_can_doze_when_redis_is_out_of_memory(store, server, long_lines):
     Room(store).enter("a")
     Room(store).wait("b")
     server.client().config_set("maxmemory", 1)
@@ -513,7 +511,9 @@ def test_a_manual_lock_dozes_although_memory_is_full(store, server, long_lines):
 
 
 @pytest.mark.parametrize("at_least_for", [0.0, SOON])
-def test_a_release_rouses_although_memory_is_full(store, clock, monkeypatch, at_least_for):
+def test_a_release_wakes_dozing_processes_when_redis_is_out_of_memory(
+    store, clock, monkeypatch, at_least_for
+):
     monkeypatch.undo()  # the test's clock needs memory
     line = DozingLine(store, clock)
     line.enter("a", ttl=FOR_EVER)

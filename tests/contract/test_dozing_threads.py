@@ -125,7 +125,7 @@ def test_the_listener_renews_its_doze_over_its_one_connection(
     assert client.info("stats")["total_connections_received"] - before == 1
 
 
-def test_no_doze_is_renewed_while_the_main_loop_stands_still(
+def test_no_doze_is_renewed_while_the_main_loop_is_blocked(
     own_store, dozing, doze, client, monkeypatch
 ):
     doze.ms = 1100
@@ -159,7 +159,7 @@ def test_a_restart_of_redis_ends_a_doze(own_store, dozing, private_server, clien
     wait_until(lambda: "b" in heard, "it is in line again, and gets the free lock")
 
 
-def test_the_end_of_a_tasks_pause_rouses_a_process_that_came_during_it(app, own_store):
+def test_resuming_a_task_wakes_a_process_that_started_dozing_during_the_pause(app, own_store):
     @app.task(base=SingletonTask, shared=False, name="report")
     def report(number): ...
 
@@ -188,7 +188,7 @@ def test_a_long_wait_ends_when_another_connection_fails(own_store, client, monke
 
 
 @pytest.mark.nightly(part="order")
-def test_a_wait_may_outlast_the_time_limit_of_a_command_but_not_a_silent_server(
+def test_a_blocking_wait_may_exceed_the_socket_timeout_but_fails_on_a_silent_server(
     private_server, request
 ):
     proxy = FaultProxy(private_server.port)
@@ -215,7 +215,7 @@ def test_a_long_wait_closes_the_connections_that_were_idle_for_long(
     assert len(pool._free) == left
 
 
-def test_a_redis_without_room_for_a_connection_is_named(own_store, client):
+def test_the_error_for_too_many_clients_suggests_raising_maxclients(own_store, client):
     client.config_set("maxclients", 1)
 
     with pytest.raises(StoreError, match="Raise maxclients"):

@@ -93,7 +93,7 @@ def noted(client, prefix=""):
 
 
 @pytest.mark.parametrize("prefix", ["", "shop:"])
-def test_the_messages_of_a_dead_worker_come_to_another_one(
+def test_the_messages_of_a_dead_worker_are_requeued_by_another_worker(
     private_server, new_worker, deliver, monkeypatch, prefix
 ):
     dead, other = new_worker(prefix), new_worker(prefix)
@@ -110,7 +110,9 @@ def test_the_messages_of_a_dead_worker_come_to_another_one(
         assert noted(client, prefix) == {}
 
 
-def test_a_message_stays_as_long_as_its_worker_lives(private_server, new_worker, deliver):
+def test_the_entry_of_a_message_is_renewed_until_the_worker_forgets_it(
+    private_server, new_worker, deliver
+):
     worker = new_worker()
     deliver(worker, 1)
     with private_server.client() as client:
@@ -122,7 +124,7 @@ def test_a_message_stays_as_long_as_its_worker_lives(private_server, new_worker,
         wait_until(lambda: noted(client) == {}, "its entry is removed")
 
 
-def test_a_worker_that_stops_gives_its_messages_back_before_its_runs_have_ended(
+def test_a_stopping_worker_requeues_its_waiting_messages_at_once(
     private_server, new_worker, deliver
 ):
     worker = new_worker()
@@ -171,7 +173,7 @@ def test_the_thread_ends_with_its_worker(new_worker):
     wait_until(lambda: not thread.is_alive(), "it has ended")
 
 
-def test_a_broker_that_returns_them_soon_or_by_itself_needs_no_such_thing(new_worker):
+def test_early_return_is_off_for_other_brokers_and_short_visibility_timeouts(new_worker):
     worker = new_worker()
     worker.task_consumer.channel.visibility_timeout = 60
     assert not EarlyReturn.is_needed(worker)
@@ -189,7 +191,7 @@ def without_thread(monkeypatch):
 
 @pytest.mark.usefixtures("without_thread")
 @pytest.mark.parametrize("count", [0, 20])
-def test_a_worker_renews_its_entries_and_looks_for_dead_workers_in_one_round_trip(
+def test_a_worker_renews_its_entries_and_checks_for_dead_workers_in_one_round_trip(
     private_server, new_worker, deliver, count
 ):
     worker = new_worker()
@@ -240,7 +242,7 @@ def sweep(worker):
 
 
 @pytest.mark.usefixtures("without_thread")
-def test_a_run_that_starts_before_the_next_look_costs_the_broker_nothing(
+def test_a_run_that_starts_before_the_next_poll_costs_the_broker_nothing(
     private_server, new_worker, deliver
 ):
     worker = new_worker()
@@ -309,7 +311,7 @@ def test_an_entry_from_a_lost_connection_does_not_take_the_message_from_the_next
 
 @pytest.mark.usefixtures("without_thread")
 @pytest.mark.parametrize("is_stopping", [False, True])
-def test_messages_that_a_worker_could_not_requeue_come_back_by_their_entries(
+def test_messages_that_a_worker_could_not_requeue_are_restored_from_their_entries(
     private_server, new_worker, deliver, is_stopping
 ):
     worker = new_worker()
@@ -347,7 +349,7 @@ def reconnect(worker):
 
 @pytest.mark.usefixtures("without_thread")
 @pytest.mark.parametrize("prefix", ["", "shop:"])
-def test_a_worker_that_is_back_restores_what_kombu_could_not_in_its_order(
+def test_a_reconnected_worker_restores_in_order_what_kombu_could_not(
     private_server, new_worker, deliver, prefix
 ):
     # Given messages without entries: one has ended, one has started, and the others wait
@@ -372,7 +374,7 @@ def test_a_worker_that_is_back_restores_what_kombu_could_not_in_its_order(
 
 @pytest.mark.usefixtures("without_thread")
 @pytest.mark.parametrize("restored_by", ["kombu", "its entry"])
-def test_a_worker_that_is_back_takes_no_message_from_another_worker(
+def test_a_reconnected_worker_takes_no_message_from_another_worker(
     private_server, new_worker, deliver, restored_by
 ):
     worker, other = new_worker(), new_worker()
@@ -393,7 +395,7 @@ def test_a_worker_that_is_back_takes_no_message_from_another_worker(
 
 
 @pytest.mark.usefixtures("without_thread")
-def test_a_worker_that_is_back_tries_until_the_broker_lets_it_and_leaves_plain_tasks_alone(
+def test_a_reconnected_worker_retries_a_refused_restore_and_leaves_plain_tasks_alone(
     private_server, new_worker, deliver, monkeypatch
 ):
     worker = new_worker()

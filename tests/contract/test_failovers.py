@@ -170,7 +170,7 @@ def fail_over(harm, folder, count, seed, options):
 
 @pytest.mark.promised("it is cut off, and clients still reach it", "Sentinel, Cluster")
 @pytest.mark.parametrize("harm", [kill, hang, cut_off])
-def test_no_lock_has_two_holders_while_primaries_fail(harm, tmp_path, given):
+def test_no_lock_has_two_holders_during_failovers(harm, tmp_path, given):
     times = 4 if harm is kill and given.failovers > 1 else 1
 
     uses, errors = fail_over(harm, tmp_path, times * given.failovers, given.seed, SURE)
@@ -181,7 +181,7 @@ def test_no_lock_has_two_holders_while_primaries_fail(harm, tmp_path, given):
     assert out_of_order(uses) == []
 
 
-def test_what_no_replica_has_confirmed_may_be_lost(tmp_path, given):
+def test_without_replica_confirmation_failovers_can_give_a_lock_two_holders(tmp_path, given):
     if given.failovers < 50:
         pytest.skip("the long form only: a few failovers may lose nothing")
 
@@ -191,7 +191,7 @@ def test_what_no_replica_has_confirmed_may_be_lost(tmp_path, given):
 
 
 @pytest.mark.promised("a replica restarts", "Sentinel, Cluster")
-def test_a_replica_that_restarts_fails_nobody_while_another_one_confirms(tmp_path, given):
+def test_a_replica_restart_causes_no_error_while_another_replica_confirms(tmp_path, given):
     with (
         SentinelFleet() as fleet,
         # Who is only late, on a busy machine, fails nobody either
@@ -235,7 +235,7 @@ def test_no_lock_has_two_holders_while_nodes_die_and_slots_move(tmp_path, given)
 
 @pytest.mark.usefixtures("long_lines")
 @pytest.mark.parametrize("is_cluster", [False, True], ids=["sentinel", "cluster"])
-def test_seats_outlive_their_primary(is_cluster, monkeypatch):
+def test_seats_survive_a_failover(is_cluster, monkeypatch):
     def is_renewed():
         try:
             return all(store.renew(KEY, owner, 600.0) for owner in ("3.a", "3.b", "3.c"))

@@ -42,7 +42,7 @@ def test_a_higher_limit_lets_waiting_runs_in_and_a_reset_stops_none(app, runs, s
     assert singleton_says("limit", short(key), "--reset")[0] == 1
 
 
-def test_a_limit_for_a_whole_task_raises_nothing_unless_told_to(app, runs, singleton_says):
+def test_a_task_wide_override_raises_the_limit_only_with_the_raise_flag(app, runs, singleton_says):
     key = runs.ask("export", "abcdef")
 
     assert re.search(
@@ -60,7 +60,7 @@ def test_a_limit_for_a_whole_task_raises_nothing_unless_told_to(app, runs, singl
 @pytest.mark.parametrize(
     "words", [("list",), ("why", "export"), ("why", "d"), ("holder", "export", "acme"), ("doctor",)]
 )
-def test_each_verb_shows_an_override_once_with_who_set_it_and_until_when(
+def test_each_command_shows_an_override_once_with_who_set_it_and_until_when(
     runs, singleton_says, words
 ):
     key = runs.ask("export", "abcd")
@@ -85,7 +85,7 @@ def test_the_override_of_a_task_without_locks_is_shown_once(runs, singleton_says
     assert len(json.loads(singleton_says("list", "--json")[1])) == 1
 
 
-def test_a_rate_is_one_row_with_its_use_and_the_next_start(runs, singleton_says):
+def test_list_shows_a_rate_as_one_row_with_its_usage_and_the_next_start(runs, singleton_says):
     runs.ask("api", "abcd")
 
     heads, row = cells(singleton_says("list")[1])
@@ -97,7 +97,7 @@ def test_a_rate_is_one_row_with_its_use_and_the_next_start(runs, singleton_says)
     assert cells(singleton_says("list", "--state", "rate limited")[1])[1][1] == "rate limited"
 
 
-def test_the_one_row_of_a_rate_hides_no_holder_in_trouble(runs, singleton_says):
+def test_the_row_of_a_rate_shows_a_holder_whose_worker_is_silent(runs, singleton_says):
     runs.ask("api", "a")
     runs.ask("api", "b", worker=THERE)
 
@@ -134,7 +134,7 @@ def test_why_estimates_a_minimum_hold_and_a_pause_but_not_a_body(app, runs, sing
     assert (hours("e"), hours("z")) == ([2, 2], [5, None])
 
 
-def test_nobody_sees_what_stands_for_an_infinite_limit(runs, singleton_says):
+def test_no_command_prints_the_internal_value_of_an_unlimited_limit(runs, singleton_says):
     runs.ask("api", "abcd")
     said = [singleton_says("limit", "export", "tenant=x", "unlimited", *FOR_A_DAY)[1]]
 
@@ -145,7 +145,7 @@ def test_nobody_sees_what_stands_for_an_infinite_limit(runs, singleton_says):
     assert re.findall(r"\b1000000000|Infinity|\binf\b", "\n".join(said)) == []
 
 
-def test_an_autoscaler_learns_only_of_runs_that_a_rate_lets_start(app, runs):
+def test_the_runnable_gauge_counts_only_runs_that_the_rate_lets_start(app, runs):
     key = runs.ask("api", "abcdefgh")
     assert (gauges(app, "api")["runnable"], gauges(app, "api")["waiting_for_rate"]) == (4, 5)
 
@@ -156,7 +156,7 @@ def test_an_autoscaler_learns_only_of_runs_that_a_rate_lets_start(app, runs):
 
 
 @pytest.mark.parametrize(("task", "running"), [("export", 3), ("by_plan", 1)])
-def test_an_autoscaler_follows_an_override(app, runs, task, running):
+def test_the_runnable_gauge_follows_an_override(app, runs, task, running):
     key = runs.ask(task, "abcdefgh")
     assert (gauges(app, task)["runnable"], gauges(app, task)["waiting_for_rate"]) == (running, 0)
 

@@ -150,7 +150,7 @@ class NeedsRegion(token_provider.Tokens):
     ],
 )
 @pytest.mark.parametrize("url", ["redis://a?", "redis+cluster://a?", "sentinel://a?master_name=m&"])
-def test_a_wrong_provider_is_an_error_of_the_setting(new_store, url, path, said):
+def test_a_wrong_credential_provider_is_a_configuration_error(new_store, url, path, said):
     with pytest.raises(ConfigurationError, match=f"^The test names .*credential_provider.*{said}"):
         new_store(f"{url}credential_provider={path}")
 
@@ -195,7 +195,7 @@ def test_the_check_finds_that_a_user_could_not_follow_a_moving_slot(
 
 @pytest.mark.skipif(not hasattr(Connection(), "credential_provider"), reason="needs a newer Celery")
 @pytest.mark.parametrize("setting", ["broker_url", "result_backend"])
-def test_a_provider_of_celery_that_raises_is_an_outage_too(server, client, fetch, setting):
+def test_a_failing_provider_in_celerys_own_url_is_an_outage_too(server, client, fetch, setting):
     app = Celery(set_as_current=False, changes={setting: f"{server.url()}?{OPTION}"})
     assert app.backend
     fetch.side_effect = RuntimeError(TOKEN)
@@ -208,7 +208,7 @@ def test_a_provider_of_celery_that_raises_is_an_outage_too(server, client, fetch
 @pytest.mark.usefixtures("long_waits")
 @pytest.mark.parametrize("use", USES.values(), ids=USES)
 @pytest.mark.parametrize("refusal", ["NOAUTH Authentication required.", "WRONGPASS expired"])
-def test_a_connection_whose_token_has_expired_is_replaced_unnoticed(
+def test_a_connection_whose_token_has_expired_is_replaced_transparently(
     proxy, new_store, fetch, use, refusal
 ):
     store = new_store(f"{proxy.url()}?{OPTION}")
@@ -237,7 +237,7 @@ def test_a_lost_lock_is_noticed_by_a_release_that_needed_a_new_token(proxy, new_
         f"redis+sentinel://{{}}/name?sentinel_password={TOKEN}",
     ],
 )
-def test_a_server_without_auth_does_not_get_the_secret_into_the_error(new_store, fetch, url):
+def test_the_error_from_a_server_without_auth_does_not_contain_the_secret(new_store, fetch, url):
     with redis_or_skip(*without("AUTH", "HELLO")) as server:
         store = new_store(url.format(f"127.0.0.1:{server.port}"))
 
@@ -312,7 +312,7 @@ def test_the_check_finds_a_blocked_command_that_is_rarely_needed(
         ("OOM command not allowed when used memory > 'maxmemory'", None),
     ],
 )
-def test_advice_fits_the_refusal(proxy, new_store, refusal, said):
+def test_each_redis_error_gets_the_matching_advice(proxy, new_store, refusal, said):
     proxy.answer(refusal)
 
     text = str(error_of(new_store(proxy.url()).acquire, REQUEST))
@@ -357,7 +357,9 @@ def authority(server, tmp_path, monkeypatch):
         ("expired", "Renew"),
     ],
 )
-def test_the_advice_on_a_certificate_helps(stack, authority, new_store, fault, remedy):
+def test_a_certificate_error_suggests_a_remedy_that_works(
+    stack, authority, new_store, fault, remedy
+):
     certificate = (trustme.CA() if fault == "unknown authority" else authority).issue_cert(
         "other.test" if fault == "other name" else "127.0.0.1",
         not_after=datetime.fromisoformat("2020-01-01T00:00+00:00") if fault == "expired" else None,
@@ -380,7 +382,7 @@ def test_the_advice_on_a_certificate_helps(stack, authority, new_store, fault, r
         (without("ROLE"), "all", "does not support ROLE.*a number of replicas"),
     ],
 )
-def test_a_server_that_cannot_confirm_locks_says_how_to_do_without(
+def test_the_error_for_unconfirmed_locks_suggests_turning_confirmation_off(
     new_store, monkeypatch, options, confirm, said
 ):
     path = "celery_singleton_lock.locking.stores.client.connections.CONFIRMED_WITHIN"
@@ -407,7 +409,7 @@ def emulated_addresses():
     return dict(re.findall(r"^\| (.+?) \| `(.+?)` .*\| emulated \|$", page, re.MULTILINE))
 
 
-def test_each_provider_that_the_manual_calls_emulated_is():
+def test_the_manual_and_the_tests_list_the_same_emulated_providers():
     assert emulated_addresses().keys() == EMULATED.keys()
 
 

@@ -94,14 +94,14 @@ def observed():
     return Observed(turns, round_trips, called)
 
 
-def test_nobody_is_overtaken(observed):
+def test_waiters_get_the_lock_in_fifo_order(observed):
     numbers = [turn.number for turn in observed.turns]
 
     assert len(set(numbers)) == PROCESSES
     assert numbers == sorted(numbers)
 
 
-def test_one_at_a_time_has_the_lock_and_fencing_tokens_grow_in_the_order_of_the_line(observed):
+def test_holders_never_overlap_and_fencing_tokens_grow_in_the_order_of_the_line(observed):
     assert [pair for pair in pairwise(observed.turns) if pair[1].began < pair[0].ended] == []
     tokens = [turn.fencing_token for turn in observed.turns]
     assert tokens == sorted(set(tokens))

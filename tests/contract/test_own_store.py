@@ -41,7 +41,7 @@ def run(shop, *words):
     )
 
 
-def test_the_suite_runs_on_it_as_its_docs_say(shop):
+def test_the_store_suite_runs_on_a_custom_store_as_documented(shop):
     observed = run(
         shop, "-m", "pytest", "-q", "-p", "no:cacheprovider", "-k", "free_lock or data or bounded"
     )
@@ -62,7 +62,7 @@ def test_a_store_that_breaks_a_promise_fails_the_suite(shop):
     assert "assert store.holder(KEY) is None" in observed.stdout
 
 
-def test_the_settings_name_it(shop):
+def test_the_store_url_can_name_a_custom_store(shop):
     program = """
         from celery import Celery
         from celery_singleton_lock import lock

@@ -86,7 +86,7 @@ def put_behind_another(worker, run, seconds):
     run._apply_result, run.seen_in_pool_at = "Celery's", time.monotonic() - seconds
 
 
-def test_all_run_in_the_order_in_which_they_came_and_wait_in_no_slot(new_fleet):
+def test_parked_runs_start_in_arrival_order_and_occupy_no_slot(new_fleet):
     fleet = new_fleet(2, 2)
     first, second = fleet.workers
     publish(fleet, 30)
@@ -105,7 +105,7 @@ def test_all_run_in_the_order_in_which_they_came_and_wait_in_no_slot(new_fleet):
     assert fleet.store.holder(KEY) is None
 
 
-def test_the_thread_that_reads_wake_ups_leaves_the_pool_to_the_timer(new_fleet, monkeypatch):
+def test_the_wakeup_thread_submits_runs_to_the_pool_through_the_timer(new_fleet, monkeypatch):
     """Some pools wait for a free slot, and no other lock's wake-up would be read meanwhile."""
     fleet, timed = new_fleet(2), []
     worker = park_behind_one_that_runs(fleet, 1)
@@ -193,7 +193,7 @@ def at_the_cap(new_fleet):
     return worker
 
 
-def test_runs_beyond_the_cap_do_not_make_a_woken_run_give_way(at_the_cap):
+def test_runs_beyond_the_parking_cap_do_not_displace_a_woken_run(at_the_cap):
     for run_id in range(4, 9):
         arrives(at_the_cap, Run(run_id, Waiting(place=2**52 + run_id), 0))
 
@@ -224,7 +224,7 @@ def test_a_run_that_is_revoked_while_it_waits_leaves_the_line(new_fleet):
 
 
 @pytest.mark.parametrize(("seconds", "is_woken"), [(-60, False), (2, True)])
-def test_a_run_that_runs_on_after_an_early_release_keeps_nobody_waiting(
+def test_a_run_that_continues_after_an_early_release_does_not_block_parked_runs(
     new_fleet, seconds, is_woken
 ):
     fleet = new_fleet(2)
@@ -240,7 +240,7 @@ def test_a_run_that_runs_on_after_an_early_release_keeps_nobody_waiting(
 
 
 @pytest.mark.parametrize(("seconds", "is_woken"), [(1, False), (60, True)])
-def test_a_run_that_stands_behind_another_run_in_the_pool_keeps_nobody_waiting(
+def test_a_run_stuck_behind_another_in_the_pool_does_not_block_parked_runs(
     new_fleet, seconds, is_woken
 ):
     fleet = new_fleet(2)
@@ -257,7 +257,7 @@ def test_a_run_that_stands_behind_another_run_in_the_pool_keeps_nobody_waiting(
 
 
 @pytest.mark.parametrize(("seconds", "is_woken"), [(1, False), (60, True)])
-def test_a_run_that_was_woken_without_a_slot_keeps_nobody_waiting_behind_another_run(
+def test_a_woken_run_stuck_behind_another_in_the_pool_does_not_block_parked_runs(
     new_fleet, seconds, is_woken
 ):
     full = wake_without_a_slot(new_fleet(1, 1), 2)
@@ -270,7 +270,7 @@ def test_a_run_that_was_woken_without_a_slot_keeps_nobody_waiting_behind_another
     assert (len(full.in_pool) == 2) is is_woken
 
 
-def test_the_time_in_which_the_store_is_down_does_not_count(new_fleet):
+def test_a_store_outage_does_not_count_as_waiting_time(new_fleet):
     worker = park_behind_one_that_runs(new_fleet(1), 1)
     (run,) = worker.parked
     run.waiting = run.waiting.without(-60.0)
@@ -282,7 +282,7 @@ def test_the_time_in_which_the_store_is_down_does_not_count(new_fleet):
     assert run.waiting.seconds() == pytest.approx(before - 50.0, abs=5.0)
 
 
-def test_a_run_that_may_have_its_lock_already_is_not_parked_for_it(new_fleet):
+def test_a_run_that_may_already_have_its_lock_is_not_parked(new_fleet):
     fleet = new_fleet(2)
     (worker,) = fleet.workers
     publish(fleet, 3)
@@ -319,7 +319,7 @@ def test_a_run_whose_lock_may_be_kept_for_it_asks_again_after_a_pause(new_fleet)
 # --- with a limit ---
 
 
-def test_runs_on_their_way_get_their_seats_before_runs_that_are_parked(new_fleet):
+def test_runs_already_sent_to_the_pool_get_their_seats_before_parked_runs(new_fleet):
     fleet = new_fleet(5, limits=[3])
     (worker,) = fleet.workers
     publish(fleet, 5)
@@ -331,7 +331,7 @@ def test_runs_on_their_way_get_their_seats_before_runs_that_are_parked(new_fleet
     assert (ids(worker.bodies), ids(worker.parked), fleet.queue) == ([0, 1, 2], [3, 4], [])
 
 
-def test_a_seat_passes_on_if_a_run_on_its_way_does_not_take_it(new_fleet):
+def test_a_seat_passes_on_if_a_run_sent_to_the_pool_does_not_take_it(new_fleet):
     fleet = new_fleet(3, limits=[2])
     (worker,) = fleet.workers
     publish(fleet, 3)
@@ -345,7 +345,7 @@ def test_a_seat_passes_on_if_a_run_on_its_way_does_not_take_it(new_fleet):
     assert ids(worker.bodies) == [1, 2]
 
 
-def test_a_run_that_waits_in_the_pool_for_a_slot_is_not_on_its_way(new_fleet):
+def test_a_run_that_waits_in_the_pool_for_a_slot_gets_no_seat(new_fleet):
     fleet = new_fleet(1, limits=[2])
 
     send(fleet, fleet.workers[0], 0, 1, 2)
@@ -429,7 +429,7 @@ def test_one_release_wakes_as_many_runs_as_fit(new_fleet, limit, at_once):
     assert ids(worker.bodies) == list(range(1, limit + 1))
 
 
-def test_a_revoked_run_that_needs_the_whole_lock_keeps_no_run_from_a_seat(new_fleet):
+def test_a_revoked_exclusive_run_does_not_block_the_runs_behind_it(new_fleet):
     fleet = new_fleet(3, limits=[3, 1, 3])
     (worker,) = fleet.workers
     send(fleet, worker, 0, 1, 2)
@@ -627,7 +627,7 @@ def free_seats_for(fleet, how, homes, may_doze=False):
         pytest.param([1, 1], [0, 1, 0, 1], False, id="two workers"),
     ],
 )
-def test_runs_that_get_their_seats_together_start_in_the_order_in_which_they_came(
+def test_runs_that_get_their_seats_together_start_in_arrival_order(
     new_fleet, how, slots, homes, may_doze
 ):
     fleet = new_fleet(*slots, limits=[3])
@@ -688,7 +688,7 @@ def test_a_run_does_not_wait_long_for_an_earlier_one_whose_wakeup_is_lost(new_fl
     assert [run.id for run in worker.bodies] == [1, 2]
 
 
-def test_an_heir_is_woken_if_a_publisher_finds_the_lock_expired(new_fleet):
+def test_the_next_in_line_is_woken_if_a_publisher_finds_the_lock_expired(new_fleet):
     fleet = new_fleet(1, limits=[3])
     ask(fleet, "whole", ttl=1.0)
     send(fleet, fleet.workers[0], 0)
@@ -763,7 +763,5 @@ def test_a_run_that_had_no_slot_keeps_no_run_waiting_after_its_release(new_fleet
     assert ids(full.bodies) == [2]
 
 
-def test_nobody_is_lost_and_never_too_many_have_the_lock_whatever_happens(
-    new_stopped_store, run_machine
-):
+def test_no_run_is_lost_and_the_limit_holds_under_random_events(new_stopped_store, run_machine):
     run_machine(lambda: ParkingMachine(*new_stopped_store()), 150)

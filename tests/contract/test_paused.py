@@ -63,7 +63,7 @@ def test_a_run_whose_body_may_have_begun_is_no_duplicate(paused, store, sent):
     assert worker.drains() == [RUNS] * 2
 
 
-def test_a_run_covers_no_call_of_the_next_pause(paused, store):
+def test_a_call_from_an_earlier_pause_does_not_deduplicate_calls_in_the_next_pause(paused, store):
     worker = paused()
     worker.receives("first")
     store.resume(worker.key)
@@ -73,7 +73,7 @@ def test_a_run_covers_no_call_of_the_next_pause(paused, store):
     assert worker.receives("second") == "waits"
 
 
-def test_a_revoked_run_covers_no_call(paused, store):
+def test_a_revoked_call_does_not_deduplicate_later_calls(paused, store):
     worker = paused()
     worker.receives("first")
 
@@ -86,7 +86,7 @@ def test_a_revoked_run_covers_no_call(paused, store):
     ("first", "second", "survivor"),
     [(None, 5, "a"), (60, 5, "a"), (900, None, "a"), (5, 60, "b"), (5, None, "b")],
 )
-def test_of_calls_that_expire_one_runs_that_outlasts_the_other_or_the_pause(
+def test_of_two_expiring_calls_the_one_that_outlasts_the_other_or_the_pause_runs(
     paused, store, first, second, survivor
 ):
     worker = paused()

@@ -60,9 +60,7 @@ def test_the_worker_is_asked_whether_it_still_has_the_run(app, key, why, worker,
 @pytest.mark.parametrize("worker", [HERE, THERE], ids=["another worker", "the same name"])
 @pytest.mark.parametrize("listed", ["run", "other"], ids=["listed", "only counted"])
 @pytest.mark.parametrize("number", [1, 5], ids=["its old number", "a new number"])
-def test_a_run_that_was_delivered_again_is_found_at_its_new_place(
-    app, store, key, why, worker, listed, number
-):
+def test_a_redelivered_run_is_found_at_its_new_place(app, store, key, why, worker, listed, number):
     runs, in_all = [ParkedRun(number, "again", listed)], 1 if listed == "run" else 2
     store.park([Parked(key, "new", worker, 10, runs, in_all=in_all)])
     app.control.say["singleton_parked"] = {worker: {"key": key, "number": number}}
@@ -100,7 +98,9 @@ def test_a_run_that_is_parked_but_not_reported_yet_waits_for_its_lock(
     assert (remarks, found["at"], found["how"], found["number"]) == ([], THERE, "parked", 1)
 
 
-def test_a_run_that_has_ended_elsewhere_is_said_to_have_a_result(app, key, singleton_says, request):
+def test_why_reports_the_result_of_a_run_that_has_ended_elsewhere(
+    app, key, singleton_says, request
+):
     app.backend.store_result("run", None, states.REVOKED)
     request.addfinalizer(lambda: app.backend.forget("run"))  # the cache is the whole process's
 
@@ -125,7 +125,7 @@ def test_without_the_result_backend_the_store_still_shows_the_place(app, key, wh
     assert (remarks, found["at"], found["is_in_doubt"]) == ([SILENT], THERE, True)
 
 
-def test_a_silent_worker_is_waited_for_once(app, key, singleton_says):
+def test_an_unresponsive_worker_is_queried_only_once(app, key, singleton_says):
     app.control.inspect = Mock(wraps=app.control.inspect)
 
     singleton_says("why", "run")
@@ -133,7 +133,9 @@ def test_a_silent_worker_is_waited_for_once(app, key, singleton_says):
     assert sum(THERE in call.args[0] for call in app.control.inspect.call_args_list) == 1
 
 
-def test_workers_further_back_are_not_asked_if_its_own_has_it(app, store, key, singleton_says):
+def test_other_workers_are_not_queried_if_the_runs_own_worker_has_it(
+    app, store, key, singleton_says
+):
     store.park([Parked(key, "late", "celery@late", 10, [ParkedRun(5, "by-z", "z")], in_all=20)])
     app.control.say["singleton_parked"] = {THERE: {"key": key, "number": 1}}
     app.control.inspect = Mock(wraps=app.control.inspect)

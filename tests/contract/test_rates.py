@@ -106,7 +106,7 @@ def test_uneven_arrivals_reach_the_rate(runs):
     assert started == 40
 
 
-def test_two_rates_both_hold(runs):
+def test_two_rates_on_one_lock_are_both_enforced(runs):
     terms, started = Terms(UNLIMITED, (Rate(2, 1.0), Rate(5, 60.0))), []
     for _ in range(4):
         started.append(runs.run(terms, 9))
@@ -155,7 +155,7 @@ def test_no_more_runs_are_woken_than_may_start(runs):
 
 
 @with_and_without_seats
-def test_the_first_in_line_is_told_once_when_the_next_run_may_start(runs, seats):
+def test_the_first_in_line_is_notified_once_of_the_next_start_time(runs, seats):
     terms = Terms(seats, (Rate(1, 5.0),))
     runs.run(terms)
     assert runs.park(terms, "a") == []
@@ -170,7 +170,7 @@ def test_the_first_in_line_is_told_once_when_the_next_run_may_start(runs, seats)
     assert runs.park(terms, "a") == [terms.token("a")]
 
 
-def test_a_run_in_its_queue_gets_a_start_although_parked_runs_would_take_each(runs):
+def test_parked_runs_do_not_starve_a_polling_run_under_a_rate(runs):
     terms, passed = Terms(UNLIMITED, (Rate(1, 1.0),)), 0
     runs.run(terms)
     runs.ask(terms, "polls", Place(due_in=60.0))
@@ -222,7 +222,9 @@ def test_a_back_off_never_shortens_a_pause(runs):
         (2, (1, True), 3, 3),
     ],
 )
-def test_which_limit_counts(runs, own, of_task, of_lock, allowed):
+def test_the_effective_limit_follows_the_precedence_of_overrides(
+    runs, own, of_task, of_lock, allowed
+):
     if of_task:
         runs.store.set_override(wildcard_of(KEY), Override(*of_task, "ann", 60.0))
     if of_lock:
@@ -244,7 +246,7 @@ def test_a_lower_limit_stops_no_run_and_a_higher_one_wakes_the_line(runs):
     assert sorted(runs.words()) == ["2.c", "2.d", "2.e"]
 
 
-def test_the_starts_under_a_higher_rate_count_after_its_end(runs):
+def test_starts_under_a_raised_rate_still_count_after_the_override_ends(runs):
     terms = Terms(UNLIMITED, (Rate(2, 60.0),))
     runs.store.set_override(KEY, Override((Rate(5, 1.0),), False, "ann", 10.0))
     assert runs.run(terms, 9) == 5
@@ -254,7 +256,7 @@ def test_the_starts_under_a_higher_rate_count_after_its_end(runs):
     assert runs.run(terms) == 0
 
 
-def test_the_log_holds_one_period_and_then_expires(in_redis):
+def test_the_log_of_starts_holds_one_period_and_then_expires(in_redis):
     terms, client = Terms(UNLIMITED, (Rate(50, 1.0),)), in_redis.clock.client
     for _ in range(5):
         assert in_redis.run(terms, 60) == 50

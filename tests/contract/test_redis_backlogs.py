@@ -59,7 +59,7 @@ def places(calls):
     return [call.waiting.place for call in calls]
 
 
-def test_calls_come_by_their_places_and_each_lock_has_its_own(redis):
+def test_each_lock_has_its_own_backlog_ordered_by_place(redis):
     redis.add(ANN, [30, 4, 100])
     redis.add(BOB, [1])
     redis.add(ANN, [5])
@@ -90,7 +90,7 @@ def test_a_call_is_moved_although_its_copy_in_another_queue_was_acknowledged(red
 
 
 @pytest.mark.parametrize("restored", [0, 1, 12, 28, 29])
-def test_calls_that_kombu_has_put_back_into_their_queue_are_not_counted(redis, restored):
+def test_calls_that_kombu_has_requeued_are_not_counted(redis, restored):
     redis.add(ANN, range(1, 30))
     redis.add(BOB, [1])
     order = next(redis.client.scan_iter("*:backlog-order"))
@@ -103,7 +103,7 @@ def test_calls_that_kombu_has_put_back_into_their_queue_are_not_counted(redis, r
     assert redis.broker.counts(["celery"]) == {ANN: 29 - restored, BOB: 1}
 
 
-def test_kombu_alone_puts_a_backlog_back_that_nobody_has_renewed(redis):
+def test_kombu_restores_a_backlog_that_no_worker_has_renewed(redis):
     redis.add(ANN, range(1, 30))
     redis.let_time_pass(3601)
 
@@ -112,7 +112,7 @@ def test_kombu_alone_puts_a_backlog_back_that_nobody_has_renewed(redis):
     assert redis.broker.counts(["celery"]) == {}
 
 
-def test_a_worker_of_its_queue_renews_all_of_a_backlog_and_no_other(redis):
+def test_a_worker_renews_whole_backlogs_of_its_own_queues_only(redis):
     other = Backlog("other", ANN.key)
     redis.add(ANN, range(1, 1101))  # more than one script renews
     redis.add(other, [1])
@@ -125,7 +125,7 @@ def test_a_worker_of_its_queue_renews_all_of_a_backlog_and_no_other(redis):
     assert redis.broker.counts(["celery"]) == {ANN: 1100}
 
 
-def test_a_sweep_takes_only_what_it_is_told_and_leaves_the_rest_in_order(redis):
+def test_a_sweep_moves_only_the_selected_calls_and_leaves_the_rest_in_order(redis):
     (last,) = redis.receive(ANN, [100])
     for number in range(1, 11):
         Producer(redis.channel).publish([number], routing_key="celery", headers={"task": "a"})

@@ -44,7 +44,7 @@ def restore(room, owner, taken):
 
 
 @pytest.mark.parametrize(("newcomer", "holders"), [("", "b"), ("2.c", "ac")])
-def test_a_whole_lock_is_restored_over_seats_unless_one_was_taken_since(
+def test_an_exclusive_lock_is_restored_over_stale_seats_unless_one_was_taken_since(
     room, client, private_server, newcomer, holders
 ):
     room.enter("2.a")
@@ -74,7 +74,7 @@ def test_a_run_keeps_its_seat_although_a_snapshot_has_it_in_line(room, client, p
     assert room.store.renew(KEY, "3.d", LONG)
 
 
-def test_seats_that_were_restored_and_have_ended_are_in_no_later_runs_way(
+def test_stale_seats_in_a_snapshot_do_not_block_restoring_a_later_seat(
     room, client, private_server
 ):
     earlier = {owner: room.ask(owner) for owner in ("2.a", "2.b")}
@@ -89,7 +89,7 @@ def test_seats_that_were_restored_and_have_ended_are_in_no_later_runs_way(
 
 
 @pytest.mark.parametrize("state", ["kept", "handed_over"])
-def test_no_run_starts_on_a_seat_that_a_snapshot_has_too_many(room, client, private_server, state):
+def test_no_run_starts_on_a_surplus_seat_from_a_snapshot(room, client, private_server, state):
     # Given a seat for b, which an operator has freed since the snapshot
     room.enter("2.a")
     if state == "kept":
@@ -108,7 +108,7 @@ def test_no_run_starts_on_a_seat_that_a_snapshot_has_too_many(room, client, priv
     assert room.who() == "ac"
 
 
-def test_a_server_without_memory_renews_keeps_hands_over_and_frees_seats(room, client):
+def test_seats_are_renewed_kept_handed_over_and_freed_when_redis_is_out_of_memory(room, client):
     store, mark = room.store, Mark("singleton:{7}:done:a", LONG)
     room.enter("3.a 3.b")
     holder = room.ask("3.c").holder
@@ -130,7 +130,9 @@ def test_a_server_without_memory_renews_keeps_hands_over_and_frees_seats(room, c
 
 @pytest.mark.nightly(part="releases")
 @pytest.mark.parametrize("state", ["held", "kept", "handed_over"])
-def test_an_old_operator_never_deletes_the_guard(room, old_room, state):
+def test_a_force_release_from_an_earlier_release_does_not_free_a_lock_with_seats(
+    room, old_room, state
+):
     room.park("2.a")
     if state != "handed_over":
         room.enter("2.a")
@@ -146,7 +148,7 @@ def test_an_old_operator_never_deletes_the_guard(room, old_room, state):
 
 
 @pytest.mark.nightly(part="releases")
-def test_a_report_fills_the_seats_beside_a_run_that_an_old_worker_has_called(room, old_room):
+def test_a_report_fills_the_free_seats_after_a_hand_over_by_an_earlier_release(room, old_room):
     old_room.enter("a")
     room.wait("2.b")
     old_room.leave("a")
@@ -158,7 +160,7 @@ def test_a_report_fills_the_seats_beside_a_run_that_an_old_worker_has_called(roo
 
 @pytest.mark.parametrize("is_cancelled", [False, True], ids=["released", "cancelled"])
 @pytest.mark.parametrize("owner", ["a", "2.a"])
-def test_what_is_kept_for_its_last_millisecond_is_not_kept_for_ever(
+def test_a_lock_kept_for_its_last_millisecond_still_expires(
     room, client, monkeypatch, owner, is_cancelled
 ):
     clock = StoppedTime(client)
@@ -178,7 +180,7 @@ def test_what_is_kept_for_its_last_millisecond_is_not_kept_for_ever(
 
 @pytest.mark.parametrize("ttls", [*permutations([10.0, 20.0, 30.0])], ids=str)
 @pytest.mark.parametrize("leaving", ["a", "b", "c", "ab", "ba", "ac", "ca", "bc", "cb"])
-def test_the_lock_ends_with_the_seats_of_dead_runs_whoever_has_left(
+def test_the_lock_key_expires_with_the_last_remaining_seat(
     room, client, monkeypatch, ttls, leaving
 ):
     """No script has to tidy up, because those of 64d00bf would not: they know no seats."""
@@ -243,7 +245,7 @@ def test_a_limit_of_one_costs_about_as_many_commands_as_in_the_earlier_release(
     }
 
 
-def test_a_hundred_seats_serve_a_crowd_in_order(room, client, given, monkeypatch):
+def test_a_hundred_seats_serve_a_long_line_in_order(room, client, given, monkeypatch):
     monkeypatch.setattr(redis_store, "PLACE_LIVES", 3600.0)
     crowd = [f"100.{number}" for number in range(given.parked_at_once)]
     room.enter("alone", ttl=3600.0)

@@ -98,7 +98,7 @@ def test_fencing_tokens_are_microseconds_to_the_last_digit(store, client):
 
 
 @pytest.mark.quick
-def test_fencing_tokens_grow_over_the_loss_of_all_data(store, client):
+def test_fencing_tokens_keep_growing_after_all_data_is_lost(store, client):
     before = store.acquire(LockRequest(KEY, "a", 60.0, ME)).holder.fencing_token
     client.flushall()
 
@@ -118,7 +118,7 @@ def test_a_lock_is_restored_into_a_server_that_came_back_with_an_old_snapshot(st
 
 
 @pytest.mark.usefixtures("long_lines")
-def test_a_lock_that_was_restored_goes_to_those_whom_the_snapshot_has_in_line(store, client):
+def test_a_restored_lock_is_handed_to_the_waiters_in_the_snapshot(store, client):
     store.check(KEY)
     snapshot = client.hgetall("singleton:{7}:fencing")
     _, holder, epoch, *_ = store.acquire(LockRequest(KEY, "a", 60.0, ME))
@@ -132,7 +132,7 @@ def test_a_lock_that_was_restored_goes_to_those_whom_the_snapshot_has_in_line(st
     assert store.holder(KEY).task_id == "b"
 
 
-def test_a_lock_that_somebody_wrote_over_is_not_restored(store, client):
+def test_an_overwritten_lock_is_not_restored(store, client):
     _, holder, epoch, *_ = store.acquire(LockRequest(KEY, "a", 60.0, ME))
     client.flushdb()
     client.set(KEY, "somebody else's data")
@@ -148,7 +148,7 @@ def test_a_lock_that_an_operator_deleted_is_not_restored(store, client):
     assert store.restore(KEY, "a", 60.0, holder, epoch) is None
 
 
-def test_fencing_tokens_grow_although_the_servers_clock_lies_behind(store, client):
+def test_fencing_tokens_grow_even_if_the_server_clock_is_behind(store, client):
     ahead = 9_000_000_000_000_000  # below 2**53, far in the future
     client.hset("singleton:{7}:fencing", "fencing_token", ahead)
 
@@ -186,7 +186,7 @@ def test_a_thousand_leases_are_renewed_in_one_round_trip(store, client, monkeypa
 
 
 @pytest.mark.quick
-def test_scripts_that_the_server_forgot_are_sent_again(store, client):
+def test_scripts_are_sent_again_after_a_script_flush(store, client):
     store.acquire(LockRequest(KEY, "a", 60.0, ME))
 
     client.script_flush()
@@ -197,7 +197,7 @@ def test_scripts_that_the_server_forgot_are_sent_again(store, client):
     assert store.acquire(LockRequest(KEY, "b", 60.0, ME)).is_acquired
 
 
-def test_a_server_that_is_not_there_is_a_store_error_that_names_it(nowhere):
+def test_an_unreachable_server_is_a_store_error_that_names_it(nowhere):
     store = store_from_url(f"redis://{nowhere}/3", "the test")
 
     for ask in (
@@ -212,7 +212,7 @@ def test_a_server_that_is_not_there_is_a_store_error_that_names_it(nowhere):
         assert caught.value.__cause__ is not None
 
 
-def test_a_password_that_is_missing_or_wrong_is_a_store_error_without_it():
+def test_a_missing_or_wrong_password_is_a_store_error_that_does_not_show_it():
     with redis_or_skip("--requirepass", "s3cr3t-pw") as server:
         right, wrong = server.url().replace("//", "//:s3cr3t-pw@"), "wr0ng-pw"
         for url in (server.url(), right.replace("s3cr3t-pw", wrong)):
@@ -234,14 +234,14 @@ def test_a_server_that_cannot_write_is_a_store_error(redis_server):
         store.close()
 
 
-def test_keys_that_are_no_locks_are_a_store_error_not_a_free_lock(store, client):
+def test_a_key_of_the_wrong_type_is_a_store_error_not_a_free_lock(store, client):
     client.set(KEY, "somebody else's data")
 
     with pytest.raises(StoreError, match="WRONGTYPE"):
         store.acquire(LockRequest(KEY, "a", 60.0, ME))
 
 
-def test_a_lock_that_somebody_wrote_over_is_lost_and_takes_no_other_with_it(store, client):
+def test_an_overwritten_lock_is_lost_without_affecting_other_renewals(store, client):
     other = "singleton:{7}:1:report:43"
     store.acquire(LockRequest(KEY, "a", 60.0, ME))
     store.acquire(LockRequest(other, "a", 60.0, ME))
@@ -319,7 +319,7 @@ def call_for(monkeypatch):
 
 
 @pytest.mark.parametrize("script", ASKED, ids=lambda script: script.source.splitlines()[-1])
-def test_a_script_is_given_all_that_its_header_names_and_uses_all_of_it(script, call_for):
+def test_a_script_is_given_every_value_in_its_header_and_uses_them_all(script, call_for):
     call = call_for(ASKED[script])
     code = re.split(
         r"unpack\((?:KEYS|ARGV)\)(?:\nif .* = nil end)*", re.sub("--.*", "", script.source)
@@ -335,7 +335,7 @@ def test_a_script_is_given_all_that_its_header_names_and_uses_all_of_it(script, 
     assert "ARGV[" not in code
 
 
-def test_a_plain_run_sends_no_more_than_it_has_to(call_for):
+def test_a_plain_run_sends_only_the_keys_and_values_that_it_needs(call_for):
     acquire = call_for(lambda store: store.acquire(LockRequest(KEY, "a", 60.0, ME)))
     release = call_for(lambda store: store.release(KEY, "a"))
 
@@ -344,7 +344,7 @@ def test_a_plain_run_sends_no_more_than_it_has_to(call_for):
 
 
 @pytest.mark.parametrize("names", [["own_tokn"], ["own_token", "may_wat"], ["mark_ms"]])
-def test_a_name_that_is_misspelt_or_missing_is_an_error(names):
+def test_a_misspelt_or_missing_script_parameter_is_an_error(names):
     with pytest.raises(TypeError, match=names[-1]):
         redis_store.RELEASE.argument_order(*names)
 
@@ -361,7 +361,7 @@ def test_an_optional_value_that_is_left_out_is_nil_in_the_script(store, named):
     assert json.loads(store._client.run(script, KEY, **named)) == named
 
 
-def test_a_refusal_has_any_text_and_large_numbers_unchanged(store, client):
+def test_a_refusal_preserves_any_text_and_large_numbers(store, client):
     text, ahead = 'a "b" \\ / {\x00\x7f\r\n} µ \u2028 🔒', 9_000_000_000_000_001
     client.hset("singleton:{7}:fencing", "fencing_token", ahead)
     holder = store.acquire(LockRequest(KEY, "a", 60.0, Claimant(text, text, 1, text))).holder
@@ -373,7 +373,7 @@ def test_a_refusal_has_any_text_and_large_numbers_unchanged(store, client):
     assert (refused.place.number, refused.pause.worker) == (ahead, text)
 
 
-def test_every_script_says_what_it_answers():
+def test_every_script_documents_what_it_returns():
     commands = [*(files(stores.scripts) / "commands").iterdir()]
 
     assert len(commands) == len(ASKED)
@@ -381,7 +381,7 @@ def test_every_script_says_what_it_answers():
 
 
 @pytest.mark.parametrize("interrupted", ["send_packed_command", "short_answer"])
-def test_a_signal_between_question_and_answer_does_not_shift_the_answers(
+def test_a_signal_between_command_and_reply_does_not_mix_up_later_replies(
     store, monkeypatch, interrupted
 ):
     # Given a connection that has been used, and a soft time limit in the middle of a command
@@ -405,7 +405,7 @@ def test_a_signal_between_question_and_answer_does_not_shift_the_answers(
     assert store.release(KEY, "a") is True
 
 
-def test_more_threads_than_any_pool_has_by_default_get_an_answer(redis_server):
+def test_the_store_serves_150_threads_at_once(redis_server):
     store = store_from_url(redis_server.url() + "?socket_timeout=60", "the test")
     client = redis_server.client()
     together = threading.Barrier(150)
@@ -430,7 +430,9 @@ def test_more_threads_than_any_pool_has_by_default_get_an_answer(redis_server):
         (["~*", "+@all", "-hset"], "refused"),
     ],
 )
-def test_a_user_that_may_not_lock_is_found_out_by_the_check(redis_server, client, rules, message):
+def test_the_check_detects_a_user_without_the_permissions_to_lock(
+    redis_server, client, rules, message
+):
     client.execute_command("ACL", "SETUSER", "limited", "reset", "on", ">s3cr3t-pw", *rules)
     url = redis_server.url().replace("//", "//limited:s3cr3t-pw@")
     store = store_from_url(url, "the test")
@@ -443,7 +445,7 @@ def test_a_user_that_may_not_lock_is_found_out_by_the_check(redis_server, client
 
 
 @pytest.mark.parametrize(("confirm", "more"), [("1", []), ("all", ["+role"])])
-def test_who_may_do_nothing_but_lock_may_have_locks_confirmed(redis_server, client, confirm, more):
+def test_a_least_privilege_user_can_use_replica_confirmation(redis_server, client, confirm, more):
     rules = [*LEAST_PRIVILEGES.split(" "), "+wait", "+persist", *more]
     client.execute_command("ACL", "SETUSER", "limited", "reset", "on", ">pw", *rules)
     with redis_or_skip("--replicaof", "127.0.0.1", str(redis_server.port)):
@@ -480,7 +482,7 @@ def test_a_lock_whose_expiry_cannot_be_set_is_not_left_behind(redis_server, clie
     client.execute_command("ACL", "DELUSER", "limited")
 
 
-def test_a_replica_is_found_out_by_the_check(redis_server):
+def test_the_check_detects_a_replica(redis_server):
     with redis_or_skip("--replicaof", "127.0.0.1", str(redis_server.port)) as replica:
         store = store_from_url(replica.url(), "the test")
         with pytest.raises(StoreError, match="is a replica"):
@@ -490,7 +492,7 @@ def test_a_replica_is_found_out_by_the_check(redis_server):
 
 @pytest.mark.parametrize("protocol", [2, 3])
 @pytest.mark.parametrize("has_all_slots", [False, True])
-def test_a_cluster_node_is_refused_by_name(has_all_slots, protocol):
+def test_the_check_refuses_a_cluster_node_and_suggests_the_cluster_url(has_all_slots, protocol):
     with redis_or_skip("--cluster-enabled", "yes") as node:
         if has_all_slots:  # and would keep each lock, as long as it has them all
             client = node.client()
@@ -502,7 +504,7 @@ def test_a_cluster_node_is_refused_by_name(has_all_slots, protocol):
         store.close()
 
 
-def test_a_publisher_that_finds_a_cluster_node_learns_what_it_is():
+def test_a_publisher_that_hits_a_cluster_node_gets_an_error_that_suggests_the_cluster_url():
     # It checks nothing first. Without slots, every key belongs to somebody else.
     with redis_or_skip("--cluster-enabled", "yes") as node:
         store = store_from_url(node.url(), "the test")
@@ -511,7 +513,7 @@ def test_a_publisher_that_finds_a_cluster_node_learns_what_it_is():
         store.close()
 
 
-def test_a_user_that_may_not_ask_what_server_it_is_passes_the_check(redis_server, client):
+def test_a_user_that_may_not_run_hello_passes_the_check(redis_server, client):
     client.acl_setuser("locks", enabled=True, nopass=True, keys="*", commands=["+@all", "-hello"])
     url = redis_server.url().replace("redis://", "redis://locks:any@") + "?protocol=2"
 
@@ -527,7 +529,7 @@ def test_a_value_that_the_client_cannot_send_is_no_outage(store):
         store.acquire(LockRequest(KEY, "a", 60.0, ME._replace(task_id=object())))
 
 
-def test_an_error_says_whether_the_store_was_asked(redis_server, store, nowhere):
+def test_a_store_error_records_whether_the_command_was_sent(redis_server, store, nowhere):
     absent = store_from_url(f"redis://{nowhere}/0", "the test")
     with pytest.raises(StoreError, match=r"refused$") as caught:
         absent.holder(KEY)
@@ -540,7 +542,7 @@ def test_an_error_says_whether_the_store_was_asked(redis_server, store, nowhere)
 
 
 @pytest.mark.nightly(part="order")
-def test_a_waiting_run_is_not_cut_off_by_the_time_limit_of_its_commands(redis_server):
+def test_a_waiting_run_is_not_cut_off_by_the_socket_timeout(redis_server):
     store = store_from_url(redis_server.url() + "?socket_timeout=4", "the test")
 
     store.await_turn(KEY, "a", 10.0)
@@ -548,7 +550,7 @@ def test_a_waiting_run_is_not_cut_off_by_the_time_limit_of_its_commands(redis_se
     store.close()
 
 
-def test_what_a_line_leaves_behind_expires(store, client, monkeypatch):
+def test_all_keys_of_a_line_expire(store, client, monkeypatch):
     clock = StoppedTime(client)
     clock.govern(redis_store, monkeypatch)
 
@@ -583,7 +585,7 @@ def test_a_worker_refuses_to_work_with_a_newer_release(store, client):
     assert client.hget("singleton:{7}:fencing", "protocol") == str(redis_store.PROTOCOL + 1)
 
 
-def test_places_that_have_lapsed_do_not_pile_up_behind_one_who_lives(store, client):
+def test_expired_places_do_not_pile_up_behind_a_live_waiter(store, client):
     def ask(owner, due_in):
         claimant = ME._replace(task_id=owner)
         store.acquire(LockRequest(KEY, owner, 60.0, claimant, Place(due_in=due_in)))
@@ -605,14 +607,16 @@ def test_places_that_have_lapsed_do_not_pile_up_behind_one_who_lives(store, clie
     ("policy", "maxmemory", "is_said"),
     [("volatile-lru", "1gb", True), ("noeviction", "1gb", False), ("volatile-lru", "0", False)],
 )
-def test_a_server_that_may_evict_locks_is_a_concern(redis_server, policy, maxmemory, is_said):
+def test_a_server_that_may_evict_locks_is_reported_as_a_concern(
+    redis_server, policy, maxmemory, is_said
+):
     with redis_or_skip("--maxmemory", maxmemory, "--maxmemory-policy", policy) as server:
         concerns = store_from_url(server.url(), "the test").concerns()
 
     assert [policy in line for line in concerns] == [True] * is_said
 
 
-def test_a_user_that_may_not_ask_for_concerns_has_none(redis_server, client):
+def test_no_concerns_are_reported_if_the_user_may_not_run_info(redis_server, client):
     client.acl_setuser("locks", enabled=True, nopass=True, keys="*", commands=["+@all", "-info"])
     url = redis_server.url().replace("redis://", "redis://locks:any@")
 
@@ -622,7 +626,7 @@ def test_a_user_that_may_not_ask_for_concerns_has_none(redis_server, client):
     client.acl_deluser("locks")
 
 
-def test_what_an_update_leaves_behind_expires(store, client):
+def test_the_key_that_records_the_newest_call_expires(store, client):
     began = time.monotonic()
     store.acquire(LockRequest(KEY, "a", 60.0, ME, generation=Generation("shop.index", 1)))
     store.release(KEY, "a")
@@ -632,7 +636,7 @@ def test_what_an_update_leaves_behind_expires(store, client):
     assert expires_in(client, remembered, 3600, began)
 
 
-def test_what_a_publish_leaves_behind_expires(store, client):
+def test_reservation_keys_expire(store, client):
     queued, began = "singleton:{7}:queued:1:report:42", time.monotonic()
     for key in (KEY, queued):
         store.reserve(key, ME, 60.0)

@@ -97,7 +97,7 @@ def test_each_kind_of_key_that_the_scripts_list_is_tried_here():
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_kind_of_key_that_is_left_out_is_named_if_a_task_needs_it(server, kind):
+def test_a_denied_key_pattern_is_named_if_a_task_needs_it(server, kind):
     others = only(*KINDS.keys() - {kind})
 
     with pytest.raises(StoreError, match=rf"needs keys such as singleton:\{{\d+\}}:{kind}\b"):
@@ -107,7 +107,7 @@ def test_a_kind_of_key_that_is_left_out_is_named_if_a_task_needs_it(server, kind
         check(server, *others)
 
 
-def test_keys_that_may_only_be_read_are_named(server):
+def test_read_only_key_patterns_are_named(server):
     with server.client() as client:
         if client.info()["redis_version"].startswith("6."):
             pytest.skip("Redis 6 has no read-only key patterns")

@@ -30,14 +30,14 @@ def test_each_period_has_as_many_starts_as_the_limit_allows(store, clock, limit,
         worker.drains()
 
 
-def test_the_policy_applies_to_it(store):
+def test_the_conflict_policy_applies_to_a_reused_task_id(store):
     worker = OneWorker(store, "skip", lock_min_hold_from_start=5)
 
     assert "waits" not in [worker.receives("sync", number) for number in range(3)]
     assert len(worker.ran) == 1
 
 
-def test_an_eager_call_is_no_retry_either(store):
+def test_an_eager_call_with_a_reused_task_id_is_not_a_retry(store):
     worker = OneWorker(store, "skip", lock_min_hold_from_start=5)
 
     assert [worker.task.apply((n,), task_id="sync").state for n in range(2)] == [RUNS, "REVOKED"]

@@ -51,7 +51,7 @@ def key(request, app, store):
         ("ended", "The task finished with state SUCCESS"),
     ],
 )
-def test_a_run_that_moves_on_while_it_is_looked_for_is_found(
+def test_why_finds_a_run_that_changes_state_during_the_search(
     singleton_says, app, store, take, broker_has, key, shown, step, text
 ):
     def move_on():
@@ -71,7 +71,7 @@ def test_a_run_that_moves_on_while_it_is_looked_for_is_found(
         app.backend.forget("a")
 
 
-def test_a_message_that_stays_with_a_silent_worker_is_said_to_come_again(
+def test_why_reports_when_a_message_held_by_a_silent_worker_will_be_redelivered(
     singleton_says, broker_has, key
 ):
     broker_has(UNACKNOWLEDGED)

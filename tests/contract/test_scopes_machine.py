@@ -441,7 +441,7 @@ def fleet(request, redis_server, monkeypatch):
 
 
 @pytest.mark.parametrize("is_lost", [True, False])
-def test_nobody_waits_for_a_copy_of_a_run_that_died_with_its_success_stored(fleet, is_lost):
+def test_a_run_that_died_with_its_success_stored_leaves_no_reservation(fleet, is_lost):
     fleet.publish()
     [delivery] = fleet.published()
     run = Run(delivery, fleet.request(delivery))
@@ -467,7 +467,7 @@ def test_a_copy_of_a_run_that_has_succeeded_leaves_the_reservation_of_its_retry(
     assert fleet.publish().is_duplicate
 
 
-def test_what_is_reserved_is_what_should_be_whatever_happens(fleet):
+def test_reservations_match_the_model_under_random_events(fleet):
     run_state_machine_as_test(
         lambda: ScopeMachine(fleet),
         settings=settings(

@@ -33,7 +33,7 @@ def store(private_server):
         yield store
 
 
-def test_seats_in_memory_keep_their_promises(run_machine):
+def test_seats_in_memory_keep_their_invariants(run_machine):
     def new_machine():
         clock = FakeClock()
         store = MemoryStore(clock)
@@ -44,7 +44,7 @@ def test_seats_in_memory_keep_their_promises(run_machine):
 
 @pytest.mark.nightly(part="releases")
 @pytest.mark.parametrize("run_machine", ["full"], indirect=True)
-def test_seats_in_redis_keep_their_promises_beside_an_earlier_release(
+def test_seats_in_redis_keep_their_invariants_beside_an_earlier_release(
     run_machine, store, clock, release, private_server, monkeypatch
 ):
     def new_machine():
@@ -56,7 +56,7 @@ def test_seats_in_redis_keep_their_promises_beside_an_earlier_release(
         run_machine(new_machine, 60)
 
 
-def test_seats_in_redis_keep_their_promises_over_restarts(run_machine, store, clock):
+def test_seats_in_redis_keep_their_invariants_across_restarts(run_machine, store, clock):
     def new_machine():
         clock.start_again()
         return RedisSeatsMachine(store, clock, clock.client.flushdb, store)
@@ -73,7 +73,7 @@ def test_both_stores_give_the_same_seats_to_the_same_runs(run_machine, store, cl
     run_machine(new_machine, 25)
 
 
-def test_rates_in_memory_keep_their_promises(run_machine):
+def test_rates_in_memory_keep_their_invariants(run_machine):
     def new_machine():
         clock = FakeClock()
         return RatesMachine(MemoryStore(clock), clock)
@@ -83,7 +83,7 @@ def test_rates_in_memory_keep_their_promises(run_machine):
 
 @pytest.mark.nightly(part="releases")
 @pytest.mark.parametrize("run_machine", ["full"], indirect=True)
-def test_rates_in_redis_keep_their_promises_beside_both_earlier_releases(
+def test_rates_in_redis_keep_their_invariants_beside_both_earlier_releases(
     run_machine, store, clock, unpacked, private_server, monkeypatch
 ):
     def new_machine():
@@ -107,7 +107,7 @@ def test_both_stores_give_the_same_starts_to_the_same_runs(run_machine, store, c
     run_machine(new_machine, 25)
 
 
-def test_a_seat_that_stays_set_aside_for_a_run_calls_it_again(store, clock):
+def test_a_run_is_woken_again_if_the_wakeup_for_its_seat_expired_unread(store, clock):
     """The first call has expired unread. The machine finds this order only now and then."""
     clock.start_again()
     state = RedisSeatsMachine(store, clock, clock.client.flushdb, store)

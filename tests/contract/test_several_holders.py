@@ -77,7 +77,7 @@ def test_filters_find_a_holder_that_is_not_the_oldest(singleton_says, app, one_i
 
 
 @pytest.mark.parametrize("words", [("holder", "sync", "7"), ("why", "sync")])
-def test_all_holders_are_named_and_which_is_dead(singleton_says, one_is_dead, words):
+def test_all_holders_are_listed_and_the_dead_one_is_marked(singleton_says, one_is_dead, words):
     said = singleton_says(*words)[1]
 
     assert re.search("(?s)2 of 3 seats.*task first.*task second.*not renewed its seat", said)
@@ -85,7 +85,7 @@ def test_all_holders_are_named_and_which_is_dead(singleton_says, one_is_dead, wo
 
 
 @pytest.mark.parametrize("typed", ["second", "sec"])
-def test_why_knows_a_holder_that_is_not_the_oldest(singleton_says, app, one_is_dead, typed):
+def test_why_finds_a_holder_that_is_not_the_oldest(singleton_says, app, one_is_dead, typed):
     app.control.say["query_task"] = {}
 
     assert re.search(
@@ -105,7 +105,7 @@ def test_why_knows_a_holder_that_is_not_the_oldest(singleton_says, app, one_is_d
         ("3.a 3.b 2.me", 2, "This task has lock_limit=2"),
     ],
 )
-def test_why_says_what_keeps_a_run_from_a_seat(
+def test_why_explains_what_keeps_a_run_from_a_seat(
     singleton_says, app, ask, owners, limit_of_first, text
 ):
     app.control.say["singleton_parked"] = {HERE: {"lock_limit": limit_of_first}}
@@ -122,7 +122,7 @@ def test_why_warns_if_any_holder_has_published_the_waiting_run(singleton_says, a
     assert "this task was sent by one of the holders" in singleton_says("why", "me")[1]
 
 
-def test_why_knows_debounced_calls(singleton_says, app):
+def test_why_explains_debounced_calls(singleton_says, app):
     late = {"acks_late": True, "reject_on_worker_lost": True}
 
     @app.task(base=SingletonTask, name="index", shared=False, on_conflict="debounce", **late)
@@ -144,7 +144,7 @@ def test_why_knows_debounced_calls(singleton_says, app):
 
 
 @pytest.mark.parametrize("typed", ["second", " 'second' ", "sec\u2026", "Task sync[second] got"])
-def test_release_judges_and_frees_only_the_named_holder(
+def test_release_checks_and_frees_only_the_named_holder(
     singleton_says, app, key, one_is_dead, typed
 ):
     assert (
@@ -155,7 +155,9 @@ def test_release_judges_and_frees_only_the_named_holder(
 
 
 @pytest.mark.parametrize("words", [(), ("--holder", "fir"), ("--holder", "")])
-def test_release_says_what_to_type_also_for_manual_holders(singleton_says, app, key, ask, words):
+def test_release_lists_holder_options_that_also_work_for_manual_locks(
+    singleton_says, app, key, ask, words
+):
     ask("3.first 3.1 3.2")
     before = locks(app).holders(key)
 
@@ -170,7 +172,7 @@ def test_release_says_what_to_type_also_for_manual_holders(singleton_says, app, 
 @pytest.mark.parametrize(
     ("ttl", "text"), [(900.0, "is renewing the lock"), (15.0, "Released the seat of task b")]
 )
-def test_release_watches_the_renewals_of_that_holder(
+def test_release_watches_the_renewals_of_the_named_holder(
     singleton_says, store, key, ask, monkeypatch, ttl, text
 ):
     def renew(_):
@@ -183,7 +185,7 @@ def test_release_watches_the_renewals_of_that_holder(
     assert text in singleton_says("release", key, "-y", "--holder", "b")[1]
 
 
-def test_doctor_misses_the_worker_of_any_holder(singleton_says, one_is_dead):
+def test_doctor_reports_the_unresponsive_worker_of_any_holder(singleton_says, one_is_dead):
     assert f"waiting tasks are not responding: {THERE}" in singleton_says("doctor")[1]
 
 

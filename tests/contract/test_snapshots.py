@@ -67,7 +67,7 @@ EARLIER = {setup.__name__: setup for setup in (held, reserved, kept_for_a_retry,
 
 @pytest.mark.parametrize("is_busy", [False, True], ids=["", "others have taken locks since"])
 @pytest.mark.parametrize("earlier", ["nothing", *EARLIER])
-def test_a_lock_whose_run_goes_on_is_restored(private_server, store, new_store, earlier, is_busy):
+def test_the_lock_of_a_running_task_is_restored(private_server, store, new_store, earlier, is_busy):
     # Given a snapshot of what was before, and a run that has its lock
     store.check("singleton:{7}:check:1")  # the bucket is older, too
     if earlier != "nothing":
@@ -92,7 +92,7 @@ def test_a_lock_whose_run_goes_on_is_restored(private_server, store, new_store, 
     assert store.holder(KEY) is None
 
 
-def test_a_lock_that_somebody_has_taken_since_stays_theirs(private_server, store, new_store):
+def test_a_lock_is_not_restored_if_another_run_has_taken_it_since(private_server, store, new_store):
     with private_server.client() as client:
         client.save()
     lease = take(store)
@@ -104,7 +104,9 @@ def test_a_lock_that_somebody_has_taken_since_stays_theirs(private_server, store
     assert theirs.check() is None
 
 
-def test_a_lock_that_somebody_has_reserved_since_stays_theirs(private_server, store, new_store):
+def test_a_lock_is_not_restored_if_another_call_has_reserved_it_since(
+    private_server, store, new_store
+):
     with private_server.client() as client:
         client.save()
     lease = take(store)
@@ -116,7 +118,7 @@ def test_a_lock_that_somebody_has_reserved_since_stays_theirs(private_server, st
     assert store.holder(KEY).task_id == "theirs"
 
 
-def test_who_may_not_ask_for_info_locks_as_before(private_server, new_store):
+def test_a_user_that_may_not_run_info_can_still_restore_its_lock(private_server, new_store):
     """It cannot detect a restart, so what is left to it is a bucket that lies behind."""
 
     def add_user():
@@ -137,7 +139,7 @@ def test_who_may_not_ask_for_info_locks_as_before(private_server, new_store):
     assert store.outlived(KEY, 1.0) is None
 
 
-def test_a_store_reports_what_has_outlived_a_restart(private_server, store):
+def test_a_store_reports_which_locks_predate_a_restart(private_server, store):
     reserved(store)
     since = store.holder(KEY).since
     with private_server.client() as client:
@@ -151,7 +153,7 @@ def test_a_store_reports_what_has_outlived_a_restart(private_server, store):
     assert store.outlived(KEY, since + 3600) is None
 
 
-def test_a_store_reports_since_when_a_lock_is_kept_for_a_run_in_its_queue(store):
+def test_a_store_reports_since_when_a_lock_is_kept_for_a_queued_run(store):
     def reported(key, keep):
         before = store.acquire(LockRequest("singleton:{7}:1:clock", key, TTL, ME)).holder.since
         keep(store)

@@ -101,7 +101,7 @@ def store(proxy, new_store):
 @pytest.mark.parametrize(
     "fault", [pytest.param(fault, marks=[BY_THE_CLOCK] * (fault == "silent")) for fault in FAULTS]
 )
-def test_a_failure_is_a_store_error_soon_and_the_store_works_after_it(
+def test_a_failure_raises_a_store_error_quickly_and_the_store_recovers(
     new_store, proxy, fault, verb, is_connected
 ):
     begin, message = FAULTS[fault]
@@ -131,7 +131,7 @@ def test_a_server_that_stays_silent_is_a_store_error(new_store, proxy):
 
 
 @BY_THE_CLOCK
-def test_a_connection_that_is_never_made_is_a_store_error_soon(new_store):
+def test_a_connect_timeout_raises_a_store_error_quickly(new_store):
     # Given a listener whose queue is full: the kernel drops what else wants to connect
     with socket.socket() as listener:
         listener.bind(("127.0.0.1", 0))
@@ -159,9 +159,7 @@ def lose_reply(store, proxy, verb):
     proxy.heal()
 
 
-def test_a_lock_whose_acquisition_was_not_heard_of_is_the_same_when_asked_for_again(
-    store, proxy, client
-):
+def test_an_acquire_retried_after_a_lost_reply_gets_the_same_lock(store, proxy, client):
     lose_reply(store, proxy, "acquire")
     first = store.holder(KEY)
     client.pexpire(KEY, 20_000)
@@ -173,7 +171,7 @@ def test_a_lock_whose_acquisition_was_not_heard_of_is_the_same_when_asked_for_ag
     assert not store.acquire(LockRequest(KEY, "b", 60.0, YOU)).is_acquired
 
 
-def test_a_lock_whose_release_was_not_heard_of_is_free(store, proxy):
+def test_a_release_whose_reply_was_lost_still_frees_the_lock(store, proxy):
     store.acquire(LockRequest(KEY, "a", 60.0, ME))
 
     lose_reply(store, proxy, "release")
@@ -183,7 +181,7 @@ def test_a_lock_whose_release_was_not_heard_of_is_free(store, proxy):
     assert store.acquire(LockRequest(KEY, "b", 60.0, YOU)).is_acquired
 
 
-def test_a_release_that_was_not_heard_of_and_is_asked_again_frees_no_others_lock(store, proxy):
+def test_a_release_retried_after_a_lost_reply_does_not_free_the_next_holders_lock(store, proxy):
     store.acquire(LockRequest(KEY, "a", 60.0, ME))
     lose_reply(store, proxy, "release")
     store.acquire(LockRequest(KEY, "b", 60.0, YOU))
@@ -192,7 +190,7 @@ def test_a_release_that_was_not_heard_of_and_is_asked_again_frees_no_others_lock
     assert store.holder(KEY).task_id == "you"
 
 
-def test_a_renewal_that_was_not_heard_of_counts(store, proxy, client):
+def test_a_renewal_whose_reply_was_lost_still_counts(store, proxy, client):
     store.acquire(LockRequest(KEY, "a", 20.0, ME))
 
     lose_reply(store, proxy, "renew")
@@ -201,7 +199,7 @@ def test_a_renewal_that_was_not_heard_of_counts(store, proxy, client):
     assert store.renew(KEY, "a", 60.0) is True
 
 
-def test_a_promise_to_a_retry_that_was_not_heard_of_stands(store, proxy):
+def test_a_hold_for_a_retry_whose_reply_was_lost_still_applies(store, proxy):
     store.acquire(LockRequest(KEY, "a", 60.0, ME))
 
     lose_reply(store, proxy, "hold")
@@ -213,7 +211,7 @@ def test_a_promise_to_a_retry_that_was_not_heard_of_stands(store, proxy):
 
 
 @pytest.mark.parametrize("renewed", [1, 100])
-def test_of_renewals_that_were_not_answered_none_is_taken_for_a_loss(store, proxy, renewed):
+def test_failed_renewals_are_not_treated_as_lost_leases(store, proxy, renewed):
     claims = [Claim(f"{KEY}:{number}", "a", 60.0) for number in range(renewed)]
     for claim in claims:
         store.acquire(LockRequest(*claim, ME))
@@ -226,7 +224,9 @@ def test_of_renewals_that_were_not_answered_none_is_taken_for_a_loss(store, prox
     assert store.renew_many(claims) == [True] * renewed
 
 
-def test_a_master_that_becomes_a_replica_refuses_until_it_is_one_again(server, client, new_store):
+def test_a_primary_that_becomes_a_replica_refuses_commands_until_it_is_promoted(
+    server, client, new_store
+):
     store = new_store(server.url())
     store.acquire(LockRequest(KEY, "a", 60.0, ME))
     client.replicaof("127.0.0.1", "1")
@@ -243,7 +243,7 @@ def test_a_master_that_becomes_a_replica_refuses_until_it_is_one_again(server, c
     assert store.release(KEY, "a")
 
 
-def test_a_server_without_memory_refuses_locks_and_keeps_those_that_it_has(
+def test_a_server_out_of_memory_refuses_new_locks_and_keeps_existing_ones(
     server, client, new_store
 ):
     other = "singleton:{7}:1:other"
@@ -263,7 +263,7 @@ def test_a_server_without_memory_refuses_locks_and_keeps_those_that_it_has(
 
 
 @pytest.mark.usefixtures("long_lines")
-def test_a_server_without_memory_hands_locks_over_and_keeps_them_for_as_long_as_is_said(
+def test_a_server_out_of_memory_still_hands_locks_over_and_honours_minimum_holds(
     server, client, new_store
 ):
     other = "singleton:{7}:1:other"
@@ -283,7 +283,7 @@ def test_a_server_without_memory_hands_locks_over_and_keeps_them_for_as_long_as_
 
 
 @pytest.mark.parametrize("may_wait", [False, True], ids=["fast", "after waiting"])
-def test_a_server_without_memory_for_a_mark_frees_the_lock_and_leaves_the_mark(
+def test_a_server_out_of_memory_still_frees_the_lock_and_writes_the_success_marker(
     server, client, new_store, may_wait
 ):
     mark = Mark("singleton:{7}:done:1", 60.0, is_needed=True)
@@ -301,7 +301,9 @@ def test_a_server_without_memory_for_a_mark_frees_the_lock_and_leaves_the_mark(
 
 
 @pytest.mark.parametrize("before", ["", "0ld-pw"], ids=["none", "another"])
-def test_a_password_that_changes_is_refused_and_never_shown(server, client, new_store, before):
+def test_a_changed_password_is_a_store_error_that_shows_no_password(
+    server, client, new_store, before
+):
     # This client's connection stays what it is, whatever password is set.
     client.config_set("requirepass", before)
     store = new_store(server.url().replace("//", f"//:{before}@" if before else "//"))

@@ -37,7 +37,7 @@ def test_a_store_counts_each_start_of_a_run_once(store, let_time_pass):  # other
     assert starts("third", name=other) == [1]
 
 
-def test_an_heir_has_had_its_lock_since_it_took_it(store, let_time_pass):
+def test_a_handed_over_lock_counts_as_held_from_when_it_is_taken(store, let_time_pass):
     def ask(owner, place=None):
         key, claimant = "singleton:{7}:1:report:42", Claimant(owner, "celery@here", 7)
         return store.acquire(LockRequest(key, owner, 60.0, claimant, place))

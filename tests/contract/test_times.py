@@ -28,7 +28,9 @@ def room(store, monkeypatch):
 
 @pytest.mark.parametrize(("holders", "waiter"), [("a", "z"), ("2.a 2.b", "2.z"), ("2.a", "z")])
 @pytest.mark.parametrize("is_waiting_already", [True, False])
-def test_a_process_hears_once_when_a_minimum_hold_ends(room, holders, waiter, is_waiting_already):
+def test_a_parked_process_is_notified_once_of_when_a_minimum_hold_ends(
+    room, holders, waiter, is_waiting_already
+):
     began = time.monotonic()
     room.enter(holders)
     if is_waiting_already:
@@ -43,7 +45,7 @@ def test_a_process_hears_once_when_a_minimum_hold_ends(room, holders, waiter, is
     assert room.called() == ""
 
 
-def test_an_end_that_is_far_away_is_not_announced(room):
+def test_the_end_of_a_long_minimum_hold_is_not_announced(room):
     room.enter("a")
     room.park("b")
 
@@ -54,7 +56,7 @@ def test_an_end_that_is_far_away_is_not_announced(room):
 
 @pytest.mark.nightly(part="order")
 @pytest.mark.parametrize(("holders", "waiter"), [("a", "z"), ("2.a 2.b", "2.z")])
-def test_a_run_that_is_awake_is_woken_to_learn_when_a_minimum_hold_ends(room, holders, waiter):
+def test_a_blocked_waiter_is_woken_to_learn_when_a_minimum_hold_ends(room, holders, waiter):
     room.enter(holders)
     room.wait(waiter)
     room.leave(holders.split()[-1], at_least_for=30.0)

@@ -90,7 +90,7 @@ def take(store, key=KEY, token="a", claimant=ME, ttl=60.0):
 
 
 @pytest.mark.promised("the primary dies", "Sentinel, Cluster")
-def test_a_lock_outlives_the_primary_that_sentinel_named(sentinel, new_store):
+def test_a_lock_survives_a_sentinel_failover(sentinel, new_store):
     store = new_store(sentinel.url())
     store.check("singleton:{3}:1:check")
     mine = take(store)
@@ -107,7 +107,7 @@ def test_a_lock_outlives_the_primary_that_sentinel_named(sentinel, new_store):
     assert take(store, token="b", claimant=YOU).holder.fencing_token > mine.holder.fencing_token
 
 
-def test_clients_of_a_primary_that_is_cut_off_go_on_with_the_next_one(new_store):
+def test_clients_of_a_primary_that_is_cut_off_switch_to_the_new_one(new_store):
     with SentinelFleet(late=0.001) as fleet:
         store = new_store(fleet.url())
         take(store)
@@ -120,7 +120,7 @@ def test_clients_of_a_primary_that_is_cut_off_go_on_with_the_next_one(new_store)
 
 
 @pytest.mark.promised("it hangs, and wakes up again", "Sentinel, Cluster")
-def test_a_primary_that_hangs_and_comes_back_gives_no_lock_away(sentinel, new_store):
+def test_a_primary_that_hangs_and_recovers_does_not_grant_a_held_lock(sentinel, new_store):
     # Given a client with connections to a primary that hangs
     store, other = new_store(sentinel.url()), new_store(sentinel.url())
     take(store, KEYS[1])
@@ -142,7 +142,7 @@ def test_a_primary_that_hangs_and_comes_back_gives_no_lock_away(sentinel, new_st
 
 
 @pytest.mark.promised("all replicas are down", "Sentinel, Cluster")
-def test_a_lease_that_no_replica_confirms_ends_by_its_own_clock(sentinel, new_store):
+def test_a_renewal_that_no_replica_confirms_does_not_extend_the_lease(sentinel, new_store):
     store = new_store(sentinel.url())
     lease = StoreLease(store, LockRequest(KEY, "a", 60.0, ME))
     lease.acquire()
@@ -165,7 +165,7 @@ def test_a_lease_that_no_replica_confirms_ends_by_its_own_clock(sentinel, new_st
 
 
 @pytest.mark.promised("the primary dies", "with `confirm=0`")
-def test_a_lock_that_nobody_has_confirmed_may_be_free_after_a_failover(new_store):
+def test_an_unconfirmed_lock_may_be_free_after_a_failover(new_store):
     with SentinelFleet(late=0.3) as fleet:
         store = new_store(f"{fleet.url()}?confirm=0")
         primary = fleet.primary()
@@ -179,7 +179,7 @@ def test_a_lock_that_nobody_has_confirmed_may_be_free_after_a_failover(new_store
 @pytest.mark.promised("it is cut off, and clients still reach it", "with `confirm=0`")
 @pytest.mark.promised("it hangs, and wakes up again", "with `confirm=0`")
 @pytest.mark.parametrize("harm", [cut_off, hang])
-def test_without_confirmation_two_may_have_one_lock(harm, new_store):
+def test_without_confirmation_a_lock_can_have_two_holders(harm, new_store):
     with SentinelFleet(late=0.001) as fleet:
         mine, yours = (new_store(f"{fleet.url()}?confirm=0") for _ in range(2))
         take(mine, KEYS[1])
@@ -195,7 +195,7 @@ def test_without_confirmation_two_may_have_one_lock(harm, new_store):
 
 @pytest.mark.promised("a replica restarts", "with `confirm=0`")
 @pytest.mark.promised("all replicas are down", "with `confirm=0`")
-def test_without_confirmation_nobody_needs_a_replica(sentinel, new_store):
+def test_without_confirmation_locks_work_with_no_replica(sentinel, new_store):
     store = new_store(f"{sentinel.url()}?confirm=0")
     for server in sentinel.servers[1:]:
         server.kill()
@@ -204,7 +204,7 @@ def test_without_confirmation_nobody_needs_a_replica(sentinel, new_store):
     assert store.renew(KEY, "a", 60.0)
 
 
-def test_with_all_every_connected_replica_has_to_confirm(sentinel, new_store, monkeypatch):
+def test_with_confirm_all_every_connected_replica_has_to_confirm(sentinel, new_store, monkeypatch):
     # Given replicas that may be late, as long as they are not stopped
     monkeypatch.setattr(endpoint, "COMMAND_TIMEOUT", 20.0)
     monkeypatch.setattr(connections, "CONFIRMED_WITHIN", 3.0)
@@ -226,7 +226,7 @@ def test_with_all_every_connected_replica_has_to_confirm(sentinel, new_store, mo
     other.signal("SIGCONT")
 
 
-def test_with_all_a_replica_that_loads_its_first_copy_is_not_waited_for(sentinel, new_store):
+def test_confirm_all_does_not_wait_for_a_replica_in_its_initial_sync(sentinel, new_store):
     store = new_store(f"{sentinel.url()}?confirm=all")
     primary = sentinel.primary()
     with RedisServer() as newcomer, newcomer.client() as client, primary.client() as filled:
@@ -248,7 +248,7 @@ def test_replicas_of_unequal_priority_are_a_concern_unless_all_confirm(new_store
             assert new_store(f"{fleet.url()}?confirm={chosen}").concerns() == []
 
 
-def test_a_lock_that_no_replica_had_heard_of_is_restored_after_the_failover(sentinel, new_store):
+def test_a_lock_that_was_not_replicated_is_restored_after_the_failover(sentinel, new_store):
     # Given a lock that is lost with its server, and others of its bucket that were taken since
     store = new_store(f"{sentinel.url()}?confirm=0")
     lease, released = (
@@ -293,7 +293,7 @@ def test_locks_of_a_cluster_live_on_all_its_primaries(cluster, new_store):
 
 
 @pytest.mark.promised("the primary dies", "Sentinel, Cluster")
-def test_a_lock_outlives_the_node_that_kept_it(cluster, new_store):
+def test_a_lock_survives_the_death_of_its_cluster_node(cluster, new_store):
     store = new_store(cluster.url())
     take(store)
 
@@ -304,7 +304,7 @@ def test_a_lock_outlives_the_node_that_kept_it(cluster, new_store):
     assert store.release(KEY, "a")
 
 
-def test_a_node_that_has_become_a_replica_still_leads_to_the_cluster(cluster, new_store):
+def test_a_cluster_is_found_through_a_node_that_has_become_a_replica(cluster, new_store):
     primary = cluster.primary_of(KEY)
     primary.kill()
     wait_until(lambda: cluster.primary_of(KEY) is not primary, "another one has taken over")
@@ -359,7 +359,7 @@ def test_locks_are_taken_renewed_and_released_while_their_slot_moves(cluster, ne
     assert store.release(free, "a")
 
 
-def test_who_waits_in_line_is_woken_on_whatever_node_that_is(cluster, new_store):
+def test_a_waiter_in_a_cluster_gets_the_lock_after_its_release(cluster, new_store):
     store = new_store(cluster.url())
     take(store)
     store.acquire(LockRequest(KEY, "b", 60.0, YOU, Place()))
@@ -370,7 +370,9 @@ def test_who_waits_in_line_is_woken_on_whatever_node_that_is(cluster, new_store)
     assert take(store, token="b", claimant=YOU).is_acquired
 
 
-def test_who_may_not_ask_what_a_server_is_hears_that_it_is_a_node_of_a_cluster(cluster, new_store):
+def test_a_user_that_may_not_run_hello_still_gets_the_hint_to_use_the_cluster_url(
+    cluster, new_store
+):
     node = next(server for server in cluster.servers if server is not cluster.primary_of(KEY))
     rules = "reset", "on", ">pw", *LEAST_PRIVILEGES.split(" "), "-hello"
     with node.client() as client:

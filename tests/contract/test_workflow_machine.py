@@ -73,7 +73,7 @@ def store(private_server):
         yield store
 
 
-def test_workflows_in_memory_keep_their_promises(run_machine):
+def test_workflows_in_memory_keep_their_invariants(run_machine):
     def new_machine():
         clock = FakeClock()
         store = MemoryStore(clock)
@@ -82,7 +82,9 @@ def test_workflows_in_memory_keep_their_promises(run_machine):
     run_machine(new_machine, 100)
 
 
-def test_workflows_in_redis_keep_their_promises_and_get_the_same_answers(run_machine, store, clock):
+def test_workflows_in_redis_keep_their_invariants_and_match_the_memory_store(
+    run_machine, store, clock
+):
     def new_machine():
         clock.start_again()
         twins = WorkflowTwins(store, clock)
@@ -115,7 +117,9 @@ def test_both_stores_hand_an_expired_seat_over_when_they_refuse_a_step(store, cl
 @pytest.mark.nightly(part="model")
 @pytest.mark.parametrize("run_machine", ["full"], indirect=True)
 @pytest.mark.parametrize("fault", MUTANTS)
-def test_the_machine_finds_a_fault_in_the_script(run_machine, store, clock, monkeypatch, fault):
+def test_the_state_machine_finds_a_bug_planted_in_the_script(
+    run_machine, store, clock, monkeypatch, fault
+):
     def new_machine():
         clock.start_again()
         return WorkflowMachine(store, clock, clock.client.flushdb)

@@ -57,7 +57,7 @@ def own_store(private_server):
 
 
 @whole_or_seat
-def test_people_see_the_running_and_the_queued_steps_page_by_page(store, token):
+def test_running_and_queued_steps_are_listed_page_by_page(store, token):
     flow = begin(store, token)
     assert store.workflows([KEY]) == [[(flow.fencing_token, True, False, None, 0, 0, (), ())]]
 
@@ -90,7 +90,7 @@ def test_reports_about_several_locks_are_answered_in_their_order(store):
     assert [answer.state for answer in store.report_steps(reports)] == ["held", "ended", "lost"]
 
 
-def test_a_workflow_can_be_interrupted_after_its_grant_is_forgotten(store):
+def test_a_workflow_can_be_interrupted_after_the_record_of_its_grant_expires(store):
     """The store remembers a grant for an hour, and a nightly pipeline may take longer."""
     flow = begin(store)._replace(generation=5)
     send(store, flow, "leave", publishes="a")
@@ -136,7 +136,7 @@ def test_a_step_that_a_killed_first_run_has_not_reported_takes_the_lock_back(
 
 
 @pytest.mark.parametrize("events", [["start", "end"], ["end"]], ids=["it ran", "it was revoked"])
-def test_the_lock_is_not_kept_for_a_retry_that_was_quicker_than_its_first_run(store, events):
+def test_the_lock_is_not_kept_for_a_retry_that_ended_before_its_first_run(store, events):
     flow = begin(store)
     store.hold(KEY, flow.owner_token, HOUR)
     for event in events:
@@ -146,7 +146,7 @@ def test_the_lock_is_not_kept_for_a_retry_that_was_quicker_than_its_first_run(st
     assert store.holder(KEY) is None
 
 
-def test_a_first_run_that_has_succeeded_leaves_its_mark_for_its_copies(store):
+def test_a_successful_first_run_leaves_a_success_marker_for_its_copies(store):
     mark = Mark("singleton:{7}:done:abc", HOUR, True)
 
     send(store, begin(store), "leave", publishes="a", mark=mark)
@@ -156,7 +156,9 @@ def test_a_first_run_that_has_succeeded_leaves_its_mark_for_its_copies(store):
 
 @whole_or_seat
 @pytest.mark.usefixtures("long_lines")
-def test_a_workflow_goes_on_and_ends_in_a_server_without_memory(own_store, private_server, token):
+def test_a_workflow_continues_and_ends_when_redis_is_out_of_memory(
+    own_store, private_server, token
+):
     store, flow = own_store, begin(own_store, token)
     send(store, flow, "start", "a")
     store.acquire(LockRequest(KEY, "b", HOUR, Claimant("next", "w", 7), Place()))

@@ -76,7 +76,7 @@ def test_each_model_holds_and_can_fail():
     assert found == {(name, expected) for name in names for expected in ("holds", "fails")}
 
 
-def test_the_model_has_the_numbers_of_the_package():
+def test_the_model_uses_the_same_constants_as_the_package():
     defined = dict(re.findall(r"#define (MOST_\w+) (\d+)", (MODEL / "passes.pml").read_text()))
 
     assert defined == {
@@ -86,7 +86,7 @@ def test_the_model_has_the_numbers_of_the_package():
 
 
 @pytest.mark.parametrize(("path", "function"), FUNCTIONS)
-def test_what_an_action_stands_for_is_there(path, function):
+def test_each_function_that_the_model_refers_to_exists(path, function):
     text = (ROOT / "celery_singleton_lock" / path).read_text()
 
     name = function.rpartition(".")[2]

@@ -37,7 +37,7 @@ print(gc.isenabled())
 
 
 @pytest.mark.by_version
-def test_a_collection_during_an_abort_does_not_deadlock():
+def test_garbage_collection_during_an_abort_does_not_deadlock():
     done = subprocess.run(
         [sys.executable, "-c", PROGRAM], capture_output=True, text=True, timeout=DEADLINE
     )

@@ -27,7 +27,7 @@ def forked(check):
     return os.waitpid(pid, 0)[1] == 0
 
 
-def test_a_fork_waits_for_a_thread(monkeypatch):
+def test_a_fork_waits_for_a_thread_in_a_critical_section(monkeypatch):
     is_inside, is_awaited, is_over = threading.Event(), threading.Event(), threading.Event()
 
     class WatchedEvent(SignalSafeEvent):
@@ -54,7 +54,7 @@ def test_a_fork_waits_for_a_thread(monkeypatch):
     assert has_waited
 
 
-def test_a_thread_that_hangs_delays_a_fork_for_a_while_and_no_other_thread(monkeypatch):
+def test_a_hung_thread_delays_a_fork_only_briefly_and_blocks_no_other_thread(monkeypatch):
     monkeypatch.setattr(forks, "LONGEST_WAIT", 0.01)
     is_inside, may_end = threading.Event(), threading.Event()
 

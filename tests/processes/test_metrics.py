@@ -48,7 +48,7 @@ def run(script, **environment):
     ).stdout
 
 
-def test_opentelemetry_gets_what_the_page_promises():
+def test_opentelemetry_gets_the_documented_metrics():
     reader = """
 from opentelemetry import metrics
 from opentelemetry.sdk.metrics import MeterProvider
@@ -72,7 +72,7 @@ for each in reader.get_metrics_data().resource_metrics[0].scope_metrics[0].metri
     ]
 
 
-def test_statsd_gets_what_the_page_promises():
+def test_statsd_gets_the_documented_metrics():
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as server:
         server.bind(("127.0.0.1", 0))
         server.settimeout(0)
@@ -90,7 +90,7 @@ def test_statsd_gets_what_the_page_promises():
     assert packets[0].endswith(":1|c")
 
 
-def test_a_child_that_is_forked_while_a_thread_counts_can_count_too():
+def test_a_child_forked_during_a_metrics_update_can_update_metrics():
     run("""
 import os, signal, threading, warnings
 
@@ -117,7 +117,7 @@ assert os.waitpid(child, 0)[1] == 0
 """)
 
 
-def test_the_app_of_the_page_counts_its_locks():
+def test_the_documented_prometheus_example_counts_locks():
     printed = run(
         next(block.text for block in blocks(ROOT / "docs/tutorial/first-lock.md") if block.name)
         + block_of("Prometheus")

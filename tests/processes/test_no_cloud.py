@@ -25,7 +25,7 @@ WITH_SQS = [
 ]
 
 
-def test_nothing_is_left_of_a_developers_credentials_and_proxies():
+def test_a_developers_credentials_and_proxies_are_removed_from_the_environment():
     names = "AWS_PROFILE AWS_SESSION_TOKEN AWS_ENDPOINT_URL_SQS AWS_CONTAINER_CREDENTIALS_FULL_URI "
     names += "AWS_SECRET_ACCESS_KEY GOOGLE_APPLICATION_CREDENTIALS HTTPS_PROXY NO_PROXY all_proxy"
 

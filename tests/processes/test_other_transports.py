@@ -131,7 +131,7 @@ def test_a_queue_with_the_same_binding_gets_no_second_copy(new_scene, broker):
 
 
 @pytest.mark.parametrize("broker", BROKERS)
-def test_a_refusal_is_noticed_and_the_next_try_succeeds(new_scene, broker):
+def test_a_refused_requeue_raises_and_the_next_try_succeeds(new_scene, broker):
     scene = new_scene(broker)
 
     with scene.refusing(), pytest.raises(RequeueError):
@@ -176,7 +176,7 @@ def test_a_worker_never_sees_the_file_of_a_requeued_run_before_it_is_complete(ne
     assert (set(seen), scene.count("orders")) == ({0}, 1)
 
 
-def test_a_parked_run_goes_by_the_lock_duration_of_azure_service_bus(new_scene):
+def test_a_parked_run_uses_the_azure_service_bus_lock_duration_as_its_visibility_timeout(new_scene):
     scene = new_scene("database")
     scene.hands.task_consumer.channel.peek_lock_seconds = 60
 
@@ -194,7 +194,7 @@ def test_a_parked_run_goes_by_the_lock_duration_of_azure_service_bus(new_scene):
         *((f"{scheme}://localhost:1", None) for scheme in ("redis", "rediss", "sentinel")),
     ],
 )
-def test_a_worker_says_once_that_its_broker_is_untested(url, name):
+def test_a_worker_warns_once_that_its_broker_is_untested(url, name):
     app = Celery("tests", set_as_current=False, broker=url)
     worker = SimpleNamespace(app=app, pool_cls=prefork.TaskPool, time_limit=60, soft_time_limit=0)
 

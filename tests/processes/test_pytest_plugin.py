@@ -84,7 +84,7 @@ def test_lock(singleton_locks):
 """).assert_outcomes(passed=3)
 
 
-def test_the_app_can_be_another_one_than_the_current(run):
+def test_the_fixture_can_use_an_app_other_than_the_current_one(run):
     run("""
 other = Celery("other")
 
@@ -98,7 +98,7 @@ def test_lock(singleton_locks):
 """).assert_outcomes(passed=1)
 
 
-def test_the_plugin_can_be_left_out(run):
+def test_the_plugin_can_be_disabled(run):
     text = "def test_locks(singleton_locks): ..."
 
     run(text, "-p", "no:celery_singleton_lock").assert_outcomes(errors=1)

@@ -45,7 +45,7 @@ def broker(left, redis_server):
         yield broker
 
 
-def test_the_current_tree_leaves_what_is_on_record(earlier, redis_server, client):
+def test_the_current_tree_writes_the_recorded_data(earlier, redis_server, client):
     records.check(earlier, "in_backlogs", left_in_backlogs.leave(redis_server.url(), client))
 
 
@@ -57,7 +57,7 @@ def test_a_backlog_is_found_and_its_calls_are_counted(broker):
     assert released.attribute(broker, "find_place")(last) == (BACKLOG.key, 2)
 
 
-def test_its_calls_come_in_order_and_leave_nothing_behind(broker, client):
+def test_backlog_calls_are_fetched_in_order_and_leave_no_keys(broker, client):
     (backlog,) = broker.counts([BACKLOG.queue])
 
     calls = broker.take(backlog)
@@ -68,7 +68,7 @@ def test_its_calls_come_in_order_and_leave_nothing_behind(broker, client):
     assert client.keys() == []
 
 
-def test_its_calls_can_be_requeued(broker, client):
+def test_backlog_calls_can_be_requeued(broker, client):
     (backlog,) = broker.counts([BACKLOG.queue])
 
     assert broker.requeue(backlog) == 3

@@ -99,7 +99,7 @@ with start_worker(app, pool="threads", concurrency=2, perform_ping_check=False):
 """
 
 
-def test_a_worker_an_eager_run_and_a_manual_lock_use_it(shop):
+def test_an_older_custom_store_still_serves_workers_eager_runs_and_manual_locks(shop):
     process = subprocess.run(
         [sys.executable, "-c", textwrap.dedent(PROGRAM)],
         cwd=shop,

@@ -95,14 +95,14 @@ def is_now(moment):
     return abs(moment - time.time()) < LONG
 
 
-def test_the_current_tree_leaves_what_is_on_record(earlier, current, client):
+def test_the_current_tree_writes_the_recorded_data(earlier, current, client):
     states = records.read(earlier, "in_redis")
     left = {state: left_in_redis.leave(state, current, client) for state in states}
 
     records.check(earlier, "in_redis", left)
 
 
-def test_a_held_lock(left, client):
+def test_a_held_lock_can_be_read_renewed_and_released(left, client):
     store = left("held")
 
     holder = store.holder(LOCK)
@@ -122,7 +122,7 @@ def test_a_held_lock(left, client):
     assert (following.holder.fencing_token, following.epoch) == (LAST_TOKEN + 2, epoch)
 
 
-def test_a_lock_whose_owner_asks_again(left):
+def test_the_owner_of_a_lock_can_acquire_it_again(left):
     store = left("held")
 
     again = ask(store, HOLDER, "holder's")
@@ -131,7 +131,7 @@ def test_a_lock_whose_owner_asks_again(left):
     assert ask(store, HOLDER._replace(pid=1), "holder's").holder.fencing_token == LAST_TOKEN + 2
 
 
-def test_who_waits(left):
+def test_waiters_are_listed_and_the_first_gets_the_lock(left):
     store = left("held, with a line")
 
     assert store.status(LOCK).waiting == 2
@@ -142,7 +142,7 @@ def test_who_waits(left):
     assert store.holder(LOCK).task_id == SLOT.task_id
 
 
-def test_a_run_in_its_queue_is_passed_until_it_is_due(left):
+def test_a_queued_waiter_is_passed_until_it_is_due(left):
     store = left("held, with a line")
     store.release(LOCK, "holder's")
     assert ask(store, SLOT, "slot's").is_acquired
@@ -155,7 +155,7 @@ def test_a_run_in_its_queue_is_passed_until_it_is_due(left):
     assert (refused.place.number, refused.place.served, refused.seen) == (6, 0, 2)
 
 
-def test_who_is_parked(left, client):
+def test_parked_runs_are_listed_and_woken_in_order(left, client):
     store = left("held, and runs are held back")
 
     assert store.status(LOCK).waiting == 3
@@ -173,7 +173,7 @@ def test_who_is_parked(left, client):
         assert ask(store, OTHER, owner_token).is_acquired
 
 
-def test_a_run_that_is_parked_and_woken(left):
+def test_a_woken_parked_run_can_decline_the_lock_for_the_next_one(left):
     store = left("handed over to a run that is held back")
 
     holder = store.holder(LOCK)
@@ -187,7 +187,7 @@ def test_a_run_that_is_parked_and_woken(left):
     assert store.await_call(store.box_of(MAILBOX, LOCK), LONG) == (LOCK, "parked-8's")
 
 
-def test_a_lock_that_is_handed_over(left, client):
+def test_a_handed_over_lock_can_be_taken_only_by_the_next_in_line(left, client):
     store = left("handed over")
 
     holder = store.holder(LOCK)
@@ -202,7 +202,7 @@ def test_a_lock_that_is_handed_over(left, client):
     assert ask(store, SLOT, "slot's").is_acquired
 
 
-def test_a_lock_that_was_taken_while_a_run_is_in_its_queue(left):
+def test_a_queued_waiter_keeps_its_place_when_another_run_takes_the_lock(left):
     store = left("held past a run in its queue")
 
     assert (store.holder(LOCK).task_id, store.status(LOCK).waiting) == (PASSING.task_id, 1)
@@ -210,7 +210,7 @@ def test_a_lock_that_was_taken_while_a_run_is_in_its_queue(left):
     assert (refused.seen, refused.place.served) == (2, 0)
 
 
-def test_a_lock_that_a_retry_has_taken_leaves_no_mark_and_is_kept_no_longer(left):
+def test_a_lock_taken_by_a_retry_is_freed_on_release_without_a_success_marker(left):
     store = left("held by a retry")
 
     assert store.release(LOCK, "retry's", mark=Mark(MARK, LONG))
@@ -219,7 +219,7 @@ def test_a_lock_that_a_retry_has_taken_leaves_no_mark_and_is_kept_no_longer(left
     assert ask(store, HOLDER, mark=Mark(MARK)).is_acquired
 
 
-def test_a_lock_that_the_last_update_has_taken_is_kept_for_no_other_one(left):
+def test_a_lock_taken_by_the_last_update_is_freed_on_release(left):
     store = left("held by an update that has followed")
 
     assert store.holder(LOCK).state == "held"
@@ -228,7 +228,7 @@ def test_a_lock_that_the_last_update_has_taken_is_kept_for_no_other_one(left):
     assert store.holder(LOCK) is None
 
 
-def test_a_lock_that_is_promised_to_a_retry(left):
+def test_a_lock_promised_to_a_retry_is_kept_after_its_release(left):
     store = left("held, and promised to a retry")
 
     assert store.release(LOCK, "holder's")
@@ -238,7 +238,7 @@ def test_a_lock_that_is_promised_to_a_retry(left):
     assert 30.0 < refused.look_in <= 45.0
 
 
-def test_a_lock_that_is_kept_for_a_retry(left):
+def test_a_lock_kept_for_a_retry_admits_only_that_retry(left):
     store = left("kept for a retry")
 
     kept = store.holder(LOCK)
@@ -252,7 +252,7 @@ def test_a_lock_that_is_kept_for_a_retry(left):
     assert store.holder(LOCK) is None
 
 
-def test_a_lock_that_is_kept_for_a_time(left):
+def test_a_lock_kept_for_a_minimum_hold_refuses_other_runs(left):
     store = left("kept for a time")
 
     refused = ask(store, OTHER)
@@ -263,14 +263,14 @@ def test_a_lock_that_is_kept_for_a_time(left):
     assert LONG < store.holder(LOCK).ttl_left <= 80.0
 
 
-def test_a_lock_whose_retry_will_not_come_is_kept_for_a_time(left):
+def test_a_lock_whose_retry_was_cancelled_is_kept_for_its_minimum_hold(left):
     refused = ask(left("kept for a time, and its retry will not come"), OTHER)
 
     assert (refused.is_kept, refused.is_holder_queued) == (True, False)
     assert LONG < refused.look_in <= 90.0
 
 
-def test_a_lock_that_its_own_copy_has_asked_for_leaves_a_mark(left):
+def test_a_holder_whose_copy_asked_for_the_lock_leaves_a_success_marker(left):
     store = left("held, and met by a copy")
 
     assert store.release(LOCK, "holder's", mark=Mark(MARK, LONG))
@@ -278,11 +278,11 @@ def test_a_lock_that_its_own_copy_has_asked_for_leaves_a_mark(left):
     assert ask(store, HOLDER, mark=Mark(MARK)).is_done
 
 
-def test_a_copy_of_a_run_that_has_succeeded(left):
+def test_a_copy_of_a_successful_run_finds_the_success_marker(left):
     assert ask(left("free, and its run has succeeded"), HOLDER, mark=Mark(MARK)).is_done
 
 
-def test_a_lock_that_is_reserved(left):
+def test_a_reserved_lock_admits_only_the_call_that_reserved_it(left):
     store = left("reserved")
 
     holder = store.holder(LOCK)
@@ -296,7 +296,7 @@ def test_a_lock_that_is_reserved(left):
     assert ask(store, PUBLISHED).is_acquired
 
 
-def test_a_reservation_whose_run_will_not_come(left):
+def test_a_reservation_can_be_cancelled_only_by_its_task_id(left):
     store = left("reserved")
 
     assert not store.cancel(LOCK, OTHER.task_id)
@@ -305,7 +305,7 @@ def test_a_reservation_whose_run_will_not_come(left):
     assert store.holder(LOCK) is None
 
 
-def test_a_place_in_the_queue_that_is_reserved(left):
+def test_a_queue_reservation_is_removed_when_its_run_starts(left):
     store = left("held, with a place in the queue reserved")
 
     assert store.holder(QUEUED).task_id == PUBLISHED.task_id
@@ -319,7 +319,7 @@ def update(number, may_expire=False):
     return {"generation": Generation("shop.buy", number, may_expire)}
 
 
-def test_an_update_that_follows(left):
+def test_the_lock_is_kept_for_the_newest_update_after_a_release(left):
     store = left("held by an update, and a newer one follows")
 
     assert not ask(store, OTHER, **update(101)).is_newest
@@ -330,7 +330,7 @@ def test_an_update_that_follows(left):
     assert ask(store, OTHER._replace(call="u2")).is_same_call
 
 
-def test_an_update_that_will_not_come(left):
+def test_the_lock_is_not_kept_for_an_update_that_is_cancelled(left):
     store = left("held by an update, and a newer one follows")
 
     assert store.cancel(LOCK, UPDATES[2].task_id)
@@ -339,14 +339,14 @@ def test_an_update_that_will_not_come(left):
     assert store.holder(LOCK) is None
 
 
-def test_a_lock_after_which_no_update_follows(left):
+def test_the_lock_is_not_kept_for_an_update_that_the_other_release_cancelled(left):
     store = left("held by an update, and the newer one will not come")
 
     assert store.release(LOCK, "update-0's")
     assert store.holder(LOCK) is None
 
 
-def test_an_update_that_comes_too_late(left):
+def test_an_older_update_is_superseded(left):
     store = left("held by an update, and a newer one follows")
 
     late = ask(store, OTHER, **update(99))
@@ -356,7 +356,7 @@ def test_an_update_that_comes_too_late(left):
     assert is_now(late.holder.since)
 
 
-def test_a_lock_that_is_kept_for_an_update(left):
+def test_a_lock_kept_for_an_update_refuses_older_updates(left):
     store = left("kept for an update")
 
     kept = store.holder(LOCK)
@@ -365,7 +365,7 @@ def test_a_lock_that_is_kept_for_an_update(left):
     assert ask(store, OTHER, **update(102)).is_acquired
 
 
-def test_a_lock_that_was_restored_after_a_loss_of_data(left):
+def test_a_lock_restored_after_data_loss_can_be_read_and_released(left):
     store = left("held again after a loss of data")
 
     holder = store.holder(LOCK)
@@ -374,7 +374,7 @@ def test_a_lock_that_was_restored_after_a_loss_of_data(left):
     assert store.release(LOCK, "holder's")
 
 
-def test_a_pause(left):
+def test_a_paused_lock_refuses_runs_until_it_is_resumed(left):
     store = left("paused")
 
     pause = store.status(LOCK).pause
@@ -387,7 +387,7 @@ def test_a_pause(left):
 
 
 @only_if("has_task_pauses")
-def test_the_pause_of_a_whole_task(left):
+def test_a_paused_task_refuses_runs_until_it_is_resumed(left):
     store = left("paused with its whole task")
 
     pause = store.status(LOCK).pause
@@ -403,7 +403,7 @@ def seats(store):
 
 
 @only_if("has_limits")
-def test_seats_that_are_held(left):
+def test_held_seats_count_towards_the_limit_and_can_be_released(left):
     store = left("two of three seats are held")
 
     first, second = store.seats([LOCK])[0]
@@ -422,7 +422,7 @@ def test_seats_that_are_held(left):
 
 
 @only_if("has_limits")
-def test_a_run_that_waits_for_a_seat(left):
+def test_a_released_seat_is_handed_to_the_waiting_run(left):
     store = left("all seats are held, with a line")
 
     assert store.status(LOCK).waiting == 1
@@ -432,7 +432,7 @@ def test_a_run_that_waits_for_a_seat(left):
 
 
 @only_if("has_limits")
-def test_a_seat_that_is_handed_over(left):
+def test_a_handed_over_seat_can_be_taken_only_by_its_waiter(left):
     store = left("a seat is handed over")
 
     assert seats(store) == {"seat-1": "held", "seat-2": "held", "seat-3": "handed_over"}
@@ -441,7 +441,7 @@ def test_a_seat_that_is_handed_over(left):
 
 
 @only_if("has_limits")
-def test_seats_that_are_kept(left):
+def test_kept_seats_count_towards_the_limit_and_admit_their_retry(left):
     store = left("seats are kept for a retry, and for a time")
 
     assert seats(store) == {"seat-0": "kept", "seat-1": "kept"}
@@ -462,7 +462,7 @@ def test_a_process_that_dozes_is_handed_the_lock(left, state):
 
 
 @only_if("has_dozes")
-def test_a_process_that_dozes_is_roused_by_a_pause(left):
+def test_a_dozing_process_is_woken_by_a_pause(left):
     store = left("held, and a process dozes")
 
     store.pause(LOCK, "ann@desk", 47, LONG)
@@ -471,7 +471,7 @@ def test_a_process_that_dozes_is_roused_by_a_pause(left):
 
 
 @only_if("has_dozes")
-def test_a_process_that_was_roused(left):
+def test_the_wakeup_of_a_dozing_process_can_be_read(left):
     store = left("held, and a process was roused")
 
     assert store.await_call(store.box_of(MAILBOX, LOCK), LONG) == (LOCK, ROUSED)
@@ -479,7 +479,7 @@ def test_a_process_that_was_roused(left):
 
 @pytest.mark.parametrize("state", ["a debounced call is noted", "a debounced call has given way"])
 @only_if("has_debouncing")
-def test_an_older_call_gives_way_to_a_debounced_one(left, state):
+def test_an_older_call_is_superseded_by_a_debounced_one(left, state):
     store = left(state)
 
     newer = store.newer_delayed(delayed(1))
@@ -489,7 +489,7 @@ def test_an_older_call_gives_way_to_a_debounced_one(left, state):
 
 
 @only_if("has_debouncing")
-def test_the_copy_of_a_debounced_call_that_was_let_through_does_not_give_way(left):
+def test_the_copy_of_a_debounced_call_that_was_let_through_is_not_superseded(left):
     store = left("a debounced call was let through")
 
     assert store.newer_delayed(delayed(1)) is None
@@ -497,12 +497,12 @@ def test_the_copy_of_a_debounced_call_that_was_let_through_does_not_give_way(lef
 
 
 @only_if("has_debouncing")
-def test_no_call_gives_way_to_a_debounced_one_that_is_revoked(left):
+def test_a_revoked_debounced_call_supersedes_no_other_call(left):
     assert left("a debounced call is revoked").newer_delayed(delayed(1)) is None
 
 
 @only_if("has_rates")
-def test_the_starts_of_a_rate(left):
+def test_recorded_starts_count_towards_the_rate(left):
     store = left("all starts of a rate are used")
 
     ((use,), *overrides) = store.limits([LOCK])[0]
@@ -523,7 +523,7 @@ def test_a_run_that_waits_for_a_start_gets_it_when_the_rate_is_raised(left):
 
 
 @only_if("has_rates")
-def test_a_start_that_is_set_aside_for_the_heir_of_a_seat(left):
+def test_a_start_is_set_aside_for_the_run_that_was_handed_a_seat(left):
     store = left("a start is set aside with a seat")
 
     assert not ask(store, OTHER, rated("another's", "3.")).is_acquired
@@ -542,7 +542,7 @@ def test_a_back_off_is_not_shortened_by_a_later_one(left):
 
 
 @only_if("has_overrides")
-def test_the_override_of_a_limit(left):
+def test_a_limit_override_applies_until_it_is_ended(left):
     store = left("its limit is overridden")
 
     found = store.limits([LOCK])[0].limit_override
@@ -555,7 +555,7 @@ def test_the_override_of_a_limit(left):
 
 
 @only_if("has_overrides")
-def test_the_override_of_the_rate_of_a_whole_task(left):
+def test_a_task_wide_rate_override_applies_until_it_is_ended(left):
     store = left("the rate of its task is overridden")
 
     found = store.limits([LOCK])[0].rate_override
@@ -601,7 +601,7 @@ def test_no_step_of_an_interrupted_workflow_starts(left):
 
 
 @only_if("has_workflows")
-def test_a_workflow_whose_step_waits_in_a_backlog(left):
+def test_a_workflow_whose_step_waits_in_a_backlog_is_listed(left):
     assert waiting_workflows(left("a step waits in a backlog")) == ['["a workflow"]']
 
 

@@ -72,7 +72,7 @@ def test_callers_get_the_same_error_from_a_result_of_another_release(read, seria
 
 
 @pytest.mark.parametrize("serializer", ["json", "pickle"])
-def test_callers_learn_which_rate_has_skipped_their_call(read, earlier, serializer):
+def test_the_error_of_a_skipped_call_names_its_rate_limit(read, earlier, serializer):
     if earlier.has_rates:
         *_, attributes = read[f"over its rate, {serializer}"]
         expected = {"state": "rate_limited", "worker": "100 per 60 s", "ttl_left": 3.0}
@@ -83,7 +83,7 @@ def test_a_pickled_result_of_a_duplicate_still_names_the_holder(read):
     assert read["duplicate"] == ["first", True, HOLDER]
 
 
-def test_the_current_tree_stores_errors_as_on_record(earlier):
+def test_the_current_tree_stores_errors_as_recorded(earlier):
     # Pickles differ between releases of Python.
     left = {**records.read(earlier, "as_results"), "json": left_as_results.leave()["json"]}
 

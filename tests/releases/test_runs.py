@@ -93,7 +93,7 @@ def check_meaning(left, earlier, headers, delivery, steps):
         ) == int(now * 1_000_000)
 
 
-def test_what_is_played_with_the_release_is_the_release(release):
+def test_the_release_fixture_imports_the_released_code(release):
     line = "from importlib.util import find_spec as f; print(f('celery_singleton_lock').origin)"
 
     assert Path(released.run_with(release, "-c", line).strip()).is_relative_to(release)
@@ -105,7 +105,7 @@ def left_by_the_current_tree(url):
     return records.play(PACKAGE, "by_runs", url)
 
 
-def test_the_current_tree_leaves_what_is_on_record_and_the_release_reads_its_messages(
+def test_the_current_tree_writes_the_recorded_data_and_the_release_reads_its_messages(
     redis_server, client, earlier, release
 ):
     left = left_by_the_current_tree(redis_server.url().rpartition("/")[0])
@@ -116,7 +116,7 @@ def test_the_current_tree_leaves_what_is_on_record_and_the_release_reads_its_mes
     check_meaning(left, earlier, *(released.module(release, name) for name in names), steps)
 
 
-def test_the_current_tree_reads_the_messages_on_record(earlier):
+def test_the_current_tree_reads_the_recorded_messages(earlier):
     check_meaning(records.read(earlier, "by_runs"), earlier, headers, delivery, workflow_header)
 
 

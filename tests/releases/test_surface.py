@@ -29,7 +29,7 @@ def current() -> list[str]:
     return subprocess.run(words, stdout=subprocess.PIPE, text=True, check=True).stdout.splitlines()
 
 
-def test_all_that_programs_use_is_still_there_and_takes_the_same_calls(earlier, recorded):
+def test_the_released_api_still_exists_with_compatible_signatures(earlier, recorded):
     broken = breaks(recorded, current())
 
     assert not broken, "\n".join([f"Programs written for {earlier.commit} use this:", *broken])
@@ -37,7 +37,7 @@ def test_all_that_programs_use_is_still_there_and_takes_the_same_calls(earlier, 
 
 @pytest.mark.nightly(part="releases")
 @pytest.mark.by_version
-def test_the_record_is_what_the_release_says(recorded, release):
+def test_the_recorded_api_matches_the_release(recorded, release):
     assert run_with(release, surface.__file__).splitlines() == recorded
 
 
@@ -50,7 +50,7 @@ def test_the_record_is_what_the_release_says(recorded, release):
         for line in (release.recorded / "pickles.txt").read_text("utf-8").splitlines()
     ],
 )
-def test_what_the_release_has_pickled_can_be_read(kind, pickled):
+def test_objects_pickled_by_the_release_can_be_unpickled(kind, pickled):
     found = pickle.loads(bytes.fromhex(pickled))
 
     assert type(found).__name__ == kind
@@ -67,7 +67,7 @@ def test_what_the_release_has_pickled_can_be_read(kind, pickled):
         ["f(a, b=1)", "g(a)"],
     ],
 )
-def test_what_is_new_breaks_nothing(now):
+def test_api_additions_are_not_reported_as_breaks(now):
     assert breaks(["f(a, b=1)"], now) == []
 
 
@@ -89,11 +89,11 @@ def test_a_break_is_reported_in_one_line(now, why):
     assert breaks(["f(a, b=1)"], now) == [why]
 
 
-def test_the_methods_of_a_class_that_is_gone_are_not_reported():
+def test_the_methods_of_a_removed_class_are_not_reported():
     assert breaks(["m.A", "m.A.b(c)", "m.A is a m.B", "m.B"], ["m.B"]) == ["m.A: gone"]
 
 
-def test_a_value_that_has_changed_is_reported_with_both():
+def test_a_changed_value_is_reported_with_its_old_and_new_value():
     assert breaks(["ttl by default: 30.0"], ["ttl by default: 60.0"]) == [
         "ttl by default: was 30.0, is 60.0"
     ]

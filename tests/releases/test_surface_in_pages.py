@@ -15,7 +15,7 @@ from released import SUPPORT
 SLOW = "test_worker.py"
 
 
-def test_tasks_are_defined_as_the_pages_say(earlier, monkeypatch):
+def test_the_examples_in_the_released_docs_still_run(earlier, monkeypatch):
     monkeypatch.setenv("PYTHONPATH", str(SUPPORT), prepend=os.pathsep)
     pages = sorted(page for page in earlier.recorded.glob("pages/*.md") if page.name != ABOUT_TESTS)
 
@@ -32,7 +32,7 @@ def test_tasks_are_defined_as_the_pages_say(earlier, monkeypatch):
     }
 
 
-def test_tests_of_users_pass_with_the_fixtures_that_they_know(earlier, tmp_path, monkeypatch):
+def test_the_test_examples_in_the_released_docs_still_pass(earlier, tmp_path, monkeypatch):
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")  # of others: they take seconds
     tests = 0
     for block in blocks(earlier.recorded / "pages" / ABOUT_TESTS):

@@ -19,7 +19,7 @@ from servers import LEAST_PRIVILEGES
 @pytest.mark.parametrize(
     "of", [brokers_page, conflicts_page, endings_page], ids=["brokers", "conflicts", "endings"]
 )
-def test_the_page_of_a_table_is_the_table_that_the_tests_go_by(of):
+def test_each_generated_table_page_is_up_to_date(of):
     name = of.__name__.removesuffix("_page")
     written = (ROOT / "tests" / "support" / "tables" / f"{name}.md").read_text("utf-8")
 
@@ -28,13 +28,13 @@ def test_the_page_of_a_table_is_the_table_that_the_tests_go_by(of):
     )
 
 
-def test_every_option_and_setting_is_on_its_page():
+def test_every_option_and_setting_is_documented():
     written = (ROOT / "docs" / "reference" / "options.md").read_text("utf-8")
 
     assert [name for name in (*ATTRIBUTES, *SETTINGS) if f"`{name}`" not in written] == []
 
 
-def test_the_table_of_pools_is_the_one_that_warnings_and_advice_go_by():
+def test_the_documented_table_of_pools_matches_the_code():
     page = (ROOT / "docs" / "operations" / "pools.md").read_text("utf-8")
     rows = [line.strip("| ").split(" | ") for line in page.splitlines() if line.startswith("| ")]
     abilities = [[cell.startswith("yes") for cell in row[1:]] for row in rows[1:4]]
@@ -42,13 +42,13 @@ def test_the_table_of_pools_is_the_one_that_warnings_and_advice_go_by():
     assert list(zip(rows[0], *abilities, strict=True)) == list(POOLS.values())
 
 
-def test_a_user_of_redis_needs_the_rights_that_the_tests_have():
+def test_the_documented_redis_acl_is_the_one_that_the_tests_use():
     page = (ROOT / "docs" / "operations" / "redis-settings.md").read_text("utf-8")
 
     assert LEAST_PRIVILEGES in page
 
 
-def test_each_promise_about_the_servers_of_locks_has_a_test():
+def test_each_documented_guarantee_of_a_redis_setup_has_a_test():
     """A cell of the table and a mark ``promised`` on a test name each other."""
     page = (ROOT / "docs" / "operations" / "choose-a-redis.md").read_text("utf-8")
     section = page.partition("## What each set-up guarantees")[2]

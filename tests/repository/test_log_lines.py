@@ -56,7 +56,7 @@ def format_of(example, formats):
     return max(filter(matches, formats), key=lambda text: len(FIELD.sub("", text)), default=example)
 
 
-def test_each_message_that_is_logged_has_one_example_and_no_other_has():
+def test_the_log_lines_page_has_exactly_one_example_of_each_message():
     modules = (ROOT / "celery_singleton_lock").rglob("*.py")
     messages = {message for module in modules for message in logged(module)}
     messages |= {(outcome.log_line, "INFO") for outcome in subclasses(Outcome)}

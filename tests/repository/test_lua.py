@@ -138,12 +138,12 @@ def test_a_file_names_exactly_what_it_uses(name):
         ("-- NEEDS heir\nlocal function f(heir) return heir end", "names heir without using it"),
     ],
 )
-def test_a_header_that_says_too_little_or_too_much_is_found(text, fault):
+def test_a_header_with_missing_or_surplus_names_is_detected(text, fault):
     assert faults_in(text) == [fault]
 
 
 @pytest.mark.parametrize("name", COMMANDS)
-def test_a_command_takes_all_that_it_and_its_includes_need_and_no_more(name):
+def test_a_command_declares_exactly_the_parameters_that_it_and_its_includes_need(name):
     command = COMMANDS[name]
     without_parameters = re.sub("-- (KEYS|ARGV|NEEDS) .*", "", "\n".join(with_includes(command)))
     read = set(TOKEN.findall(without_parameters))
@@ -153,7 +153,7 @@ def test_a_command_takes_all_that_it_and_its_includes_need_and_no_more(name):
 
 
 @pytest.mark.parametrize("name", COMMANDS)
-def test_no_name_in_a_script_hides_another(name):
+def test_no_name_in_a_script_shadows_another(name):
     command = COMMANDS[name]
     includes = [include for include, text in INCLUDES.items() if text in with_includes(command)]
     names = Counter([*declared(command, "KEYS", "ARGV"), *top_level_names(command)])
@@ -162,7 +162,7 @@ def test_no_name_in_a_script_hides_another(name):
     assert [word for word, count in names.items() if count > 1] == []
 
 
-def test_what_is_called_of_a_lazy_include_is_there():
+def test_every_function_called_on_a_lazy_include_exists():
     called = re.findall(r"(\w+)\(\)\.(\w+)", re.sub("--.*", "", "".join(FILES.values())))
 
     assert called

@@ -15,7 +15,7 @@ NAMED_TUPLES = {"_asdict", "_make", "_replace"}
 PYTHONS = {"_current_frames", "_get_running_loop"}
 
 
-def test_every_logger_is_made_by_one_module_which_escapes_what_users_have_sent():
+def test_only_the_escaping_module_creates_loggers():
     makers = [
         path.name
         for path, tree in MODULES.items()
@@ -48,7 +48,7 @@ def own_names():
                 yield node.attr
 
 
-def test_only_internals_uses_what_is_private_of_other_packages():
+def test_only_the_internals_module_uses_private_names_of_other_packages():
     known = {*own_names(), *NAMED_TUPLES, *PYTHONS}
     found = {
         (path.name, name)
@@ -60,7 +60,7 @@ def test_only_internals_uses_what_is_private_of_other_packages():
     assert found == set()
 
 
-def test_the_core_does_not_ask_for_a_feature_by_its_name():
+def test_the_core_does_not_refer_to_a_feature_by_name():
     features = {path.stem for path in MODULES if path.parent.name == "features"} - {"__init__"}
     found = {
         (path.name, node.value)

@@ -25,7 +25,7 @@ IO = [
     (os, "fork", "forks"),
 ]
 #: Has to start a program, because eventlet minds what else its process does.
-EXCEPTED = "test_a_body_in_a_greenlet_is_stopped_where_it_waits_unless_it_is_over"
+EXCEPTED = "test_a_body_in_a_greenlet_is_stopped_where_it_waits_unless_it_has_finished"
 
 
 @pytest.fixture(autouse=True)

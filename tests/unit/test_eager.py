@@ -118,7 +118,7 @@ def test_a_nested_call_of_the_same_lock_does_not_conflict_with_itself(app, locks
     assert len(set(tokens)) == 1
 
 
-def test_after_an_early_release_a_nested_call_takes_the_lock_anew(app):
+def test_after_an_early_release_a_nested_call_acquires_the_lock_again(app):
     def body(self, sku, depth):
         token = self.lease.fencing_token
         if depth == 0:
@@ -152,7 +152,7 @@ def test_a_skipped_run_is_revoked_and_raises_to_its_caller(app, locks, events):
 
 
 @pytest.mark.parametrize("is_stored", [False, True])
-def test_a_run_that_finds_its_lock_held_looks_for_results_only_where_they_are_stored(
+def test_an_eager_duplicate_reads_the_holders_state_only_if_eager_results_are_stored(
     app, locks, monkeypatch, is_stored
 ):
     app.conf.task_store_eager_result = is_stored
@@ -175,7 +175,7 @@ def test_a_skipped_run_raises_at_once_where_errors_propagate(app, locks):
         task.delay("anvil")
 
 
-def test_a_run_without_a_queue_waits_where_it_is(app, locks):
+def test_an_eager_run_waits_in_place_for_the_lock(app, locks):
     task = a_task(app, sell, on_conflict="wait")
     key = another_runs(task, "anvil")
     another_ends_when_waited_for(app, key)
@@ -260,7 +260,7 @@ def test_with_always_eager_a_store_that_is_down_is_not_asked_each_time(
     assert store.asked == 2  # to take it, and to release it: the first time it may have answered
 
 
-def test_with_always_eager_a_store_that_is_back_is_found(app, locks, store, monkeypatch):
+def test_with_always_eager_a_store_that_recovers_is_used_again(app, locks, store, monkeypatch):
     task = a_task(app, sell)
     locks.store = store
     store.is_down = True
@@ -273,7 +273,7 @@ def test_with_always_eager_a_store_that_is_back_is_found(app, locks, store, monk
     assert task.delay("anvil").get() == "anvil"
 
 
-def test_an_eager_run_of_an_app_with_workers_asks_each_time(app, locks, store, monkeypatch):
+def test_without_always_eager_apply_tries_the_store_each_time(app, locks, store, monkeypatch):
     task = a_task(app, sell)
     app.conf.task_always_eager = False
     locks.store = store
@@ -287,21 +287,21 @@ def test_an_eager_run_of_an_app_with_workers_asks_each_time(app, locks, store, m
 
 
 @pytest.mark.parametrize("task_id", [UUID(int=7), 12345])
-def test_an_id_that_is_no_string_is_known_as_one(app, locks, task_id):
+def test_a_task_id_that_is_not_a_string_is_converted_to_one(app, locks, task_id):
     def body(self, sku):
         return locks.store.holder(self.lease.key).task_id
 
     assert a_task(app, body).apply(("anvil",), task_id=task_id).get() == str(task_id)
 
 
-def test_a_tracer_may_know_no_id_of_its_run(app, locks):
+def test_a_run_without_a_task_id_can_hold_a_lock(app, locks):
     def body(self, sku):
         return locks.store.holder(self.lease.key).task_id
 
     assert traced_without_id(a_task(app, body), "anvil").retval == ""
 
 
-def test_a_run_without_an_id_does_not_take_a_manual_lock_for_its_own(app, locks):
+def test_a_run_without_an_id_does_not_mistake_a_manual_lock_for_its_own(app, locks):
     task = a_task(app, sell, on_conflict="fail")
     key = another_runs(task, "anvil")
     locks.store.release(key, "theirs")
@@ -335,7 +335,7 @@ def test_a_retry_that_runs_inline_gets_the_lock_again(app):
     assert a_task(app, body).delay("anvil").get() == 2
 
 
-def test_a_retry_with_a_lock_option_of_its_own_is_refused(app):
+def test_a_lock_option_passed_to_retry_is_refused(app):
     def body(self, sku):
         raise self.retry(lock_ttl=5)
 

@@ -37,7 +37,7 @@ def test_an_error_comes_back_from_the_result_backend_with_its_holder(kind, seria
     assert str(error) == "it was held"
 
 
-def test_a_skipped_run_is_handled_by_who_handles_held_locks_and_by_who_handles_revoked_tasks():
+def test_duplicate_task_error_is_both_a_lock_held_error_and_a_task_revoked_error():
     assert issubclass(DuplicateTaskError, (LockHeldError,))
     assert issubclass(DuplicateTaskError, TaskRevokedError)
     assert issubclass(DuplicateTaskError, SingletonError)
@@ -50,14 +50,14 @@ def test_errors_survive_pickle_as_prefork_pools_need_it():
 
 
 @pytest.mark.parametrize("name", [name for name in package.__all__ if name[0].isupper()])
-def test_what_may_be_stored_or_pickled_names_the_package_and_no_module_of_it(name):
+def test_public_classes_pickle_under_the_package_name(name):
     public = getattr(package, name)
 
     assert f"{public.__module__}.{public.__qualname__}" == f"celery_singleton_lock.{name}"
     assert pickle.loads(pickle.dumps(public)) is public
 
 
-def test_a_result_is_pickled_without_the_name_of_a_module():
+def test_a_result_is_pickled_without_the_name_of_a_submodule():
     result = SingletonResult("some-id", app=Celery("errors", set_as_current=False))
 
     assert b"celery_singleton_lock." not in pickle.dumps(result)

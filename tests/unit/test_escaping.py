@@ -22,14 +22,14 @@ TEXTS = {
 
 
 @pytest.mark.parametrize(("text", "shown"), TEXTS.items())
-def test_text_has_one_line_and_all_of_it_is_seen(text, shown):
+def test_control_characters_in_text_are_escaped(text, shown):
     assert escape(text) == shown
     assert shown in str(Holder(text, "celery@here", 7, 0.0, 1))
     assert shown in str(Holder("", text, 7, 0.0, 0, state="paused"))
 
 
 @pytest.mark.parametrize(("text", "shown"), TEXTS.items())
-def test_a_log_line_is_one_line(caplog, text, shown):
+def test_control_characters_in_log_arguments_are_escaped(caplog, text, shown):
     with caplog.at_level(logging.INFO):
         get_logger("celery_singleton_lock.here").info("Task %s: %s, %.1f s", text, OSError(text), 7)
 

@@ -22,7 +22,7 @@ ON_SQS = [pytest.mark.nightly(part="sqs"), pytest.mark.by_version]
         for name in names
     ],
 )
-def test_the_installed_release_has_what_we_use(where, name):
+def test_the_installed_dependencies_have_the_private_names_that_we_use(where, name):
     if celery.VERSION[:2] < SINCE.get(name, (0, 0)):
         pytest.skip(f"Celery {celery.__version__} does not have {name}, and we do without")
     module, _, owner = where.partition(":")

@@ -57,20 +57,20 @@ def another_takes():
         ("10/m", "lock_rate='10/m'"),
     ],
 )
-def test_a_limit_that_is_no_count_is_refused_with_advice(app, new_task, value, advice):
+def test_an_invalid_limit_is_refused_with_advice(app, new_task, value, advice):
     with pytest.raises(ConfigurationError, match=f"lock_limit of task export .*{advice}"):
         new_task(lock_limit=value)
     with pytest.raises(ConfigurationError, match=advice):
         lock(app, "export", lock_limit=value)
 
 
-def test_a_misspelt_limit_is_named_and_a_longer_name_stays_the_users(new_task):
+def test_a_misspelt_lock_limit_is_refused_but_longer_attribute_names_are_accepted(new_task):
     assert new_task(name="own", lock_limits=3, lock_limiter="mine").lock_limit == 1
     with pytest.raises(ConfigurationError, match="Did you mean lock_limit"):
         new_task(lock_limt=3)
 
 
-def test_so_many_have_a_manual_lock_and_no_more(app, another_takes):
+def test_a_manual_lock_admits_at_most_lock_limit_holders(app, another_takes):
     export = lock(app, "export", lock_limit=2)
 
     first, second, third = (another_takes(export) for _ in range(3))
@@ -115,7 +115,7 @@ def test_code_that_has_the_lock_takes_no_second_seat(app, outer):
         assert len(inner.holders()) == 1
 
 
-def test_code_that_shares_a_lock_does_not_seem_to_have_it_alone(app):
+def test_the_holder_of_a_seat_cannot_also_take_the_lock_exclusively(app):
     with (
         lock(app, "export", lock_limit=3),
         pytest.raises(ConfigurationError, match="Release the lock"),
@@ -131,7 +131,7 @@ def test_a_callable_cannot_join_one_of_several_holders(new_task, another_takes):
         task.apply().get()
 
 
-def test_a_store_that_knows_no_limits_is_never_asked_for_a_seat(app, new_task):
+def test_a_store_without_limit_support_refuses_only_tasks_with_a_limit(app, new_task):
     AppLocks.of(app).store.knows_limits = False
     task = new_task(lock_limit=2)
 

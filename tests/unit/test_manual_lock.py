@@ -67,7 +67,9 @@ def elsewhere(call, *args):
         return thread.submit(call, *args).result()
 
 
-def test_a_lock_by_name_is_that_of_the_task_with_this_name_and_these_arguments(app, task, anvils):
+def test_a_lock_by_name_has_the_key_of_the_task_with_that_name_and_those_arguments(
+    app, task, anvils
+):
     assert anvils.key == task.lock("anvil").key == task.lock(sku="anvil", body=None).key
     assert anvils.key != lock(app, "inventory", "hammer").key
     assert anvils.key != lock(app, "inventory").key
@@ -87,7 +89,7 @@ def test_a_lock_is_held_within_its_with_block_and_excludes_runs_of_the_task(task
     assert elsewhere(task.delay, "anvil").get() == "anvil"
 
 
-def test_a_lock_is_released_by_whatever_ends_the_block(anvils):
+def test_a_lock_is_released_when_its_block_raises(anvils):
     with pytest.raises(KeyboardInterrupt), anvils:
         raise KeyboardInterrupt
 
@@ -101,7 +103,7 @@ def test_a_held_lock_is_not_waited_for_unless_asked(app, anvils):
     assert anvils.holder().task_id == "theirs"
 
 
-def test_who_waits_has_the_lock_as_soon_as_it_is_free(app, anvils):
+def test_a_waiter_gets_the_lock_as_soon_as_it_is_free(app, anvils):
     another_holds(app, anvils.key)
     another_ends_when_waited_for(app, anvils.key)
 
@@ -112,7 +114,7 @@ def test_who_waits_has_the_lock_as_soon_as_it_is_free(app, anvils):
     assert anvils.holder() is None
 
 
-def test_who_waits_in_vain_learns_of_the_holder_and_leaves_the_line(app, anvils):
+def test_a_waiter_that_times_out_gets_an_error_with_the_holder_and_leaves_the_line(app, anvils):
     app.conf.singleton_lock_wait_timeout = 0.1
     anvils = lock(app, "inventory", "anvil")
     another_holds(app, anvils.key)
@@ -125,7 +127,7 @@ def test_who_waits_in_vain_learns_of_the_holder_and_leaves_the_line(app, anvils)
     assert anvils.holder() is None
 
 
-def test_who_is_interrupted_while_it_waits_leaves_the_line(app, anvils, monkeypatch):
+def test_an_interrupted_waiter_leaves_the_line(app, anvils, monkeypatch):
     another_holds(app, anvils.key)
     store = AppLocks.of(app).store
 
@@ -196,7 +198,7 @@ def test_a_block_whose_end_is_interrupted_releases_the_lock(app, anvils, monkeyp
     assert anvils.holder() is None
 
 
-def test_a_setting_that_is_changed_later_counts_from_then_on(app):
+def test_a_changed_setting_applies_to_later_locks(app):
     before = lock(app, "inventory", "anvil").acquire()
     before.release()
     app.conf.singleton_lock_ttl = 7
@@ -218,7 +220,7 @@ def test_a_setting_that_is_changed_later_counts_from_then_on(app):
         ("CELERY", "singleton_lock_ttl"),
     ],
 )
-def test_a_setting_with_a_namespace_counts_each_time_it_is_changed(namespace, name):
+def test_each_change_of_a_namespaced_setting_applies(namespace, name):
     app = Celery("manual", set_as_current=False, broker="memory://", namespace=namespace)
     app.conf.singleton_store_url = "memory://"
 
@@ -237,7 +239,7 @@ def test_a_misspelt_setting_is_named_with_either_spelling_of_its_namespace(names
         lock(app, "inventory", "anvil")
 
 
-def test_who_waits_has_the_thread_that_renews_run_before_the_lock_is_there(app, monkeypatch):
+def test_the_renewal_thread_starts_while_a_manual_lock_is_still_waiting(app, monkeypatch):
     renewer, started = AppLocks.of(app)._renewer, []
     held = elsewhere(lock(app, "inventory", "anvil").acquire)
     renewer.forget(held._lease)
@@ -251,7 +253,7 @@ def test_who_waits_has_the_thread_that_renews_run_before_the_lock_is_there(app, 
     held.release()
 
 
-def test_leases_that_are_let_go_are_forgotten(app):
+def test_released_leases_are_forgotten(app):
     for sku in range(100):
         elsewhere(lock(app, "inventory", sku).acquire().release)
 
@@ -281,7 +283,7 @@ def test_a_block_that_ends_in_another_context_releases_no_other_threads_lock(app
         thread.submit(anvils.__exit__, None, None, None).result()
 
 
-def test_one_more_lock_costs_what_the_first_one_did(app):
+def test_acquiring_a_lock_costs_no_more_when_hundreds_are_held(app):
     def calls_for_one_more(sku):
         calls, anvils = [], lock(app, "inventory", sku)
         sys.setprofile(lambda _, event, __: calls.append(event))
@@ -300,7 +302,7 @@ def test_one_more_lock_costs_what_the_first_one_did(app):
         lease.release()
 
 
-def test_a_thread_that_replaces_another_has_none_of_its_locks(app, monkeypatch):
+def test_a_thread_that_reuses_a_thread_id_inherits_no_locks(app, monkeypatch):
     monkeypatch.setattr(context, "threading", SimpleNamespace(get_ident=lambda: 7))
     held = elsewhere(lock(app, "inventory", "anvil").acquire)
 
@@ -323,7 +325,7 @@ def test_within_a_manual_lock_a_run_of_its_task_can_be_called(task):
         assert task.holder("anvil") is not None
 
 
-def test_a_lease_that_nobody_has_any_more_is_released(app, caplog):
+def test_a_garbage_collected_lease_is_released(app, caplog):
     app.conf.singleton_lock_ttl = 0.3
     forgotten = lock(app, "inventory", "anvil")
     forgotten.acquire()
@@ -361,9 +363,7 @@ def test_a_lost_manual_lease_is_warned_of_and_its_check_raises(app, caplog):
     assert anvils.holder().task_id == "theirs"
 
 
-def test_a_store_that_is_down_is_an_error_at_the_beginning_and_a_warning_at_the_end(
-    app, anvils, store, caplog
-):
+def test_a_store_outage_is_an_error_on_entry_and_a_warning_on_exit(app, anvils, store, caplog):
     AppLocks.of(app).store = store
     store.is_down = True
     with pytest.raises(StoreError), anvils:
@@ -376,7 +376,7 @@ def test_a_store_that_is_down_is_an_error_at_the_beginning_and_a_warning_at_the_
     assert "will expire after its TTL" in caplog.text
 
 
-def test_what_makes_no_sense_is_said_at_once(app, task):
+def test_invalid_arguments_and_settings_raise_at_once(app, task):
     with pytest.raises(KeyDerivationError, match="No lock key for inventory"):
         lock(app, "inventory", object())
     with pytest.raises(ConfigurationError, match="non-empty"):
@@ -395,7 +395,7 @@ def test_celerys_own_tasks_have_no_lock():
         app.tasks["celery.chord_unlock"].lock()
 
 
-def test_locks_that_are_switched_off_are_free_for_all(app, task, anvils):
+def test_with_locks_switched_off_every_acquire_succeeds(app, task, anvils):
     another_holds(app, anvils.key)
     app.conf.singleton_enabled = False
 
@@ -408,12 +408,12 @@ def test_locks_that_are_switched_off_are_free_for_all(app, task, anvils):
 
 
 @pytest.mark.parametrize("args", [("inventory", "anvil"), (None, "inventory")])
-def test_the_error_for_a_lock_without_its_app_says_how_to_write_it(args):
+def test_the_error_for_a_lock_without_its_app_shows_an_example(args):
     with pytest.raises(ConfigurationError, match=r'For example: lock\(app, "inventory", sku\)$'):
         lock(*args)
 
 
-def test_half_a_character_in_the_name_of_a_lock_is_refused_at_once(app):
+def test_a_lone_surrogate_in_a_lock_name_is_refused_at_once(app):
     with pytest.raises(ConfigurationError, match="lone surrogate"):
         lock(app, "a\ud800")
 
@@ -429,7 +429,7 @@ def functions_called_by(call):
 
 
 @pytest.mark.parametrize("limit", [1, 3])
-def test_a_new_name_neither_checks_all_settings_nor_makes_a_signature(app, limit):
+def test_a_new_lock_name_costs_about_as_much_as_a_cached_one(app, limit):
     lock(app, "known", "anvil", lock_limit=limit)
     gc.collect()  # or finalizers might be counted
 
@@ -440,7 +440,7 @@ def test_a_new_name_neither_checks_all_settings_nor_makes_a_signature(app, limit
     assert len(new) <= len(known) + 20
 
 
-def test_locks_that_differ_in_name_arguments_or_limit_have_options_of_their_own(app):
+def test_locks_that_differ_in_name_arguments_or_limit_have_separate_options(app):
     for name, args, limit in [("a", (1,), 1), ("b", (1,), 1), ("a", (1, 2), 1), ("a", (1,), 3)]:
         options = lock(app, name, *args, lock_limit=limit)._options
 
@@ -448,7 +448,7 @@ def test_locks_that_differ_in_name_arguments_or_limit_have_options_of_their_own(
         assert (len(options.lock_args), options.lock_limit) == (len(args), limit)
 
 
-def test_only_so_many_names_are_remembered(app, monkeypatch):
+def test_the_cache_of_lock_names_is_bounded(app, monkeypatch):
     monkeypatch.setattr(parsing, "MOST_NAMES", 5)
     for number in range(23):
         lock(app, f"order {number}")
@@ -466,7 +466,7 @@ def test_only_so_many_names_are_remembered(app, monkeypatch):
         ("Shop", "shop_singleton_lock_ttl"),
     ],
 )
-def test_a_new_name_sees_a_change_in_the_object_that_has_the_settings(namespace, name):
+def test_a_new_lock_name_sees_a_change_in_the_config_object(namespace, name):
     app, source = Celery(set_as_current=False), SimpleNamespace()
     app.config_from_object(source, namespace=namespace)
     lock(app, "before")
@@ -476,14 +476,14 @@ def test_a_new_name_sees_a_change_in_the_object_that_has_the_settings(namespace,
     assert lock(app, "after")._options.lock_ttl == 7
 
 
-def test_a_setting_with_a_namespace_counts_although_celery_has_read_none_yet():
+def test_a_namespaced_setting_applies_before_celery_has_loaded_its_config():
     app = Celery(set_as_current=False)
     app.config_from_object({"CELERY_SINGLETON_ENABLED": False}, namespace="CELERY")
 
     assert not is_enabled(app)
 
 
-def test_a_name_has_its_key_also_after_a_member_of_an_enum_that_equals_it(app):
+def test_a_cached_str_enum_name_does_not_change_the_key_of_the_equal_string(app):
     lock(app, Enum("Names", {"STOCK": "stock"}, type=str).STOCK)
 
     assert ":1:stock:" in lock(app, "stock").key

@@ -67,7 +67,7 @@ def test_a_run_that_waited_is_counted_from_its_conflict_to_its_release(counted):
     assert counted("lost_total", task="waits") == 0
 
 
-def test_what_ends_without_a_lock_or_loses_it_is_counted(counted):
+def test_failures_duplicates_and_lost_leases_are_counted(counted):
     for signal, fields in [
         (lock_refused, {"outcome": "fail", "waited": 5.0, "requeues": 2}),
         (lock_refused, {"outcome": "skip", "at": "publish"}),
@@ -109,7 +109,7 @@ def test_an_outage_is_counted(counted):
     assert counted("store_errors_total") == before + 1
 
 
-def test_a_worker_says_so_when_its_metrics_miss_what_its_children_count(monkeypatch, caplog):
+def test_a_worker_warns_if_its_metrics_would_miss_its_child_processes(monkeypatch, caplog):
     served = []
     monkeypatch.setattr(prometheus, "start_http_server", lambda *port, **_: served.append(port))
     monkeypatch.delenv("PROMETHEUS_MULTIPROC_DIR", raising=False)
@@ -124,7 +124,7 @@ def test_a_worker_says_so_when_its_metrics_miss_what_its_children_count(monkeypa
     assert served == [(9540,), (9540,)]
 
 
-def test_the_main_process_has_no_slot_in_the_pool_under_the_solo_pool_either():
+def test_the_main_process_keeps_its_main_id_under_the_solo_pool():
     prometheus._note_pool_slot()  # Celery's signal, which the solo pool sends too
 
     assert prometheus._process_id() == f"{os.getpid()}-main"
@@ -139,7 +139,7 @@ def watched():
     REGISTRY.unregister(watch)
 
 
-def test_locks_that_are_held_now_are_seen_until_they_are_released(watched):
+def test_the_gauges_show_held_locks_until_they_are_released(watched):
     names = ["held", "waiting", "oldest_hold_seconds"]
 
     def seen():
@@ -154,7 +154,7 @@ def test_locks_that_are_held_now_are_seen_until_they_are_released(watched):
     assert seen() == [None] * 3
 
 
-def test_the_page_names_each_metric_and_no_other(watched):
+def test_the_metrics_page_lists_exactly_the_exported_metrics(watched):
     ours = [family for family in REGISTRY.collect() if family.name.startswith("celery_singleton_")]
     names = {family.name + ("_total" if family.type == "counter" else "") for family in ours}
 
@@ -162,7 +162,7 @@ def test_the_page_names_each_metric_and_no_other(watched):
     assert found - {"celery_singleton_lock"} == names
 
 
-def test_a_name_with_control_characters_is_a_label_that_can_be_read(counted):
+def test_control_characters_in_a_label_are_escaped(counted):
     name = "customer \x1b]0;title\x07\n"
     app = Celery("labels", set_as_current=False, changes={"singleton_store_url": "memory://"})
     with lock(app, name):
@@ -173,7 +173,7 @@ def test_a_name_with_control_characters_is_a_label_that_can_be_read(counted):
     assert [sample.labels["task"] for sample in held] == [shown]
 
 
-def test_each_holder_counts_also_if_the_oldest_seat_is_only_kept(watched):
+def test_the_gauges_count_holders_even_if_the_oldest_seat_is_only_kept(watched):
     key, store = lock(watched, "sync").key, AppLocks.of(watched).store
     for run in "abc":
         store.acquire(LockRequest(key, f"3.{run}", 600.0, Claimant(run, "celery@here", 7)))
@@ -184,7 +184,7 @@ def test_each_holder_counts_also_if_the_oldest_seat_is_only_kept(watched):
 
 
 @pytest.mark.parametrize(("limit", "runnable"), [(1, 1), (2, 2), (5, 3)])
-def test_an_autoscaler_learns_of_no_more_runs_than_a_lock_allows(watched, limit, runnable):
+def test_the_runnable_gauge_does_not_exceed_the_lock_limit(watched, limit, runnable):
     key, store = lock(watched, "sync").key, AppLocks.of(watched).store
     for run in "abc":
         claimant = Claimant(run, "celery@here", 7)
@@ -202,7 +202,7 @@ def test_with_the_memory_store_no_broker_is_asked_for_backlogs(watched):
     watched.connection_for_write.assert_not_called()
 
 
-def test_a_refusal_by_a_rate_is_also_counted_by_itself(counted):
+def test_a_refusal_by_a_rate_has_an_additional_counter(counted):
     for holder in (rate_limit(Rate(5, 1.0), 0.5, 1.0), Holder("a", "celery@here", 7, 1.0, 1), None):
         event = LockEvent("quota", "id", "key", outcome="skip", holder=holder)
         lock_refused.send(sender=None, event=event)
@@ -215,7 +215,7 @@ def test_a_refusal_by_a_rate_is_also_counted_by_itself(counted):
     ("task", "limit", "runnable"),
     [("api", None, 3), ("api", 2, 2), ("export", 20, 20), ("by_plan", None, 1), ("by_plan", 9, 1)],
 )
-def test_a_backlog_without_workers_asks_only_for_the_slots_that_it_can_use(
+def test_the_runnable_gauge_of_a_backlog_is_capped_by_its_limit_and_rate(
     watched, monkeypatch, task, limit, runnable
 ):
     key = Runs(watched).key(task)
@@ -237,7 +237,7 @@ def test_a_scrape_reads_rates_and_overrides_only_of_locks_with_a_line(watched):
     store.limits.assert_called_once_with([key])
 
 
-def test_monitors_learn_which_rate_has_refused_a_run():
+def test_the_refusal_event_names_the_rate():
     step, holder = Mock(), rate_limit(Rate(5, 1.0), 0.5, 1.0)
     event = LockEvent("quota", "id", "key", outcome="skip", holder=holder)
 

@@ -96,7 +96,7 @@ def test_a_direct_call_has_its_flask_context_and_takes_no_lock(app):
     assert task("anvil") == ("shop", 0)
 
 
-def test_a_before_start_that_does_not_call_the_next_one_is_found_out_by_its_runs(app):
+def test_a_run_warns_if_before_start_does_not_call_super(app):
     class Forgetful(SingletonTask):
         def before_start(self, *args):
             """Does something else."""
@@ -145,7 +145,7 @@ def test_only_the_body_is_in_the_flask_context(app):
 # base= and the app's task_cls -----------------------------------------------------------------
 
 
-def test_a_base_replaces_the_apps_task_class_and_that_is_warned_of():
+def test_a_base_that_replaces_the_apps_task_class_gets_a_warning():
     app = new_app(task_cls=FlaskTask)
 
     task = new_task(app, context_and_token, base=SingletonTask)
@@ -156,7 +156,7 @@ def test_a_base_replaces_the_apps_task_class_and_that_is_warned_of():
     assert token > 0
 
 
-def test_a_class_based_task_is_warned_of_by_its_own_name():
+def test_the_warning_for_a_class_based_task_names_its_class():
     app = new_app(task_cls=FlaskTask)
 
     class Buy(SingletonTask):
@@ -171,7 +171,7 @@ def test_a_class_based_task_is_warned_of_by_its_own_name():
         app.register_task(Buy())
 
 
-def test_many_tasks_of_one_class_are_warned_of_with_one_text():
+def test_tasks_of_one_class_all_get_the_same_warning_text():
     app = new_app(task_cls=FlaskTask)
 
     tasks = [
@@ -186,7 +186,7 @@ def test_many_tasks_of_one_class_are_warned_of_with_one_text():
     assert len({str(warning.message) for warning in warned}) == 1
 
 
-def test_a_base_that_adds_ours_to_the_apps_own_task_class_does_both():
+def test_a_base_that_combines_singleton_task_with_the_apps_task_class_does_both():
     app = new_app(task_cls=FlaskTask)
 
     class FlaskSingletonTask(SingletonTask, app.Task):
@@ -198,7 +198,7 @@ def test_a_base_that_adds_ours_to_the_apps_own_task_class_does_both():
     assert token > 0
 
 
-def test_where_ours_is_the_apps_task_class_each_of_its_tasks_has_a_lock():
+def test_with_singleton_task_as_task_cls_every_task_has_a_lock():
     app = new_app(task_cls=SingletonTask)
 
     _, token = new_task(app, context_and_token).delay("anvil").get()
@@ -206,7 +206,7 @@ def test_where_ours_is_the_apps_task_class_each_of_its_tasks_has_a_lock():
     assert token > 0
 
 
-def test_where_ours_is_the_apps_task_class_a_task_with_another_base_has_no_lock():
+def test_with_singleton_task_as_task_cls_a_task_with_another_base_has_no_lock():
     app = new_app(task_cls=SingletonTask)
 
     def body(self):
@@ -252,7 +252,7 @@ def publish_on_commit(task, how, *args):
 
 
 @pytest.mark.parametrize("how", ["delay", "apply_async"])
-def test_what_is_published_on_commit_is_published_when_the_transaction_commits(
+def test_an_on_commit_call_is_published_when_the_transaction_commits(
     django_project, app, published, how
 ):
     task = new_django_task(app)
@@ -266,7 +266,7 @@ def test_what_is_published_on_commit_is_published_when_the_transaction_commits(
 
 
 @pytest.mark.parametrize("how", ["delay", "apply_async"])
-def test_what_has_no_key_fails_where_the_caller_is_and_not_at_the_commit(
+def test_an_on_commit_call_without_a_lock_key_fails_before_the_commit(
     django_project, app, published, how
 ):
     task = new_django_task(app)
@@ -279,7 +279,9 @@ def test_what_has_no_key_fails_where_the_caller_is_and_not_at_the_commit(
     assert published == []
 
 
-def test_a_lock_option_of_one_call_is_refused_where_the_caller_is(django_project, app, published):
+def test_an_on_commit_call_with_a_lock_option_is_refused_before_the_commit(
+    django_project, app, published
+):
     task = new_django_task(app)
 
     with transaction.atomic():
@@ -291,7 +293,7 @@ def test_a_lock_option_of_one_call_is_refused_where_the_caller_is(django_project
 
 
 @pytest.mark.parametrize("how", ["delay", "apply_async"])
-def test_what_is_rolled_back_is_not_published(django_project, app, published, how):
+def test_an_on_commit_call_is_not_published_after_a_rollback(django_project, app, published, how):
     task = new_django_task(app)
 
     with transaction.atomic():
@@ -321,7 +323,7 @@ def test_a_django_task_locks_like_any_other(django_project, app):
         task.delay(1).get()
 
 
-def test_in_a_django_project_our_base_has_to_be_the_one_for_django(django_project):
+def test_only_the_django_base_has_delay_on_commit(django_project):
     # Given Celery's own choice there
     app = new_app()
     assert issubclass(app.Task, DjangoTask)
@@ -338,7 +340,7 @@ def test_in_a_django_project_our_base_has_to_be_the_one_for_django(django_projec
 @pytest.mark.parametrize(
     "task_cls", [DjangoSingletonTask, "celery_singleton_lock.django:DjangoSingletonTask"]
 )
-def test_celery_leaves_the_task_class_of_an_app_in_a_django_project(django_project, task_cls):
+def test_django_singleton_task_works_as_the_task_cls_of_a_django_project(django_project, task_cls):
     app = new_app(task_cls=task_cls)
 
     task = new_task(app, buy, bind=False)
@@ -421,7 +423,7 @@ def test_an_annotation_for_all_wins_over_one_by_name_which_wins_over_the_task(ap
     assert (task.lock_ttl, task.lock_wait_timeout) == (1.0, 2.0)
 
 
-def test_an_annotation_for_all_goes_past_tasks_without_a_lock(app):
+def test_an_annotation_for_all_does_not_affect_tasks_without_a_lock(app):
     app.conf.task_annotations = {"*": {"lock_ttl": 7}}
 
     plain = new_task(app, buy_some, bind=False)
@@ -430,7 +432,7 @@ def test_an_annotation_for_all_goes_past_tasks_without_a_lock(app):
     app.finalize()  # Celery's own tasks too
 
 
-def test_an_annotation_that_is_misspelt_is_named_with_the_right_ones(app):
+def test_the_error_for_a_misspelt_annotation_suggests_the_right_option(app):
     app.conf.task_annotations = {"*": {"lock_tll": 7}}
 
     with pytest.raises(ConfigurationError, match=r"no option lock_tll\. Did you mean lock_ttl"):
@@ -503,7 +505,7 @@ def test_the_methods_of_other_bases_are_called_once_in_both_orders(
 
 
 @pytest.mark.parametrize("is_ours_first", [True, False])
-def test_a_base_whose_on_bound_forgets_super_has_its_lock_all_the_same(app, is_ours_first):
+def test_a_task_locks_even_if_on_bound_of_a_base_does_not_call_super(app, is_ours_first):
     class Scheduled(Task):
         @classmethod
         def on_bound(cls, app):
@@ -518,7 +520,7 @@ def test_a_base_whose_on_bound_forgets_super_has_its_lock_all_the_same(app, is_o
     assert task.lock_ttl == 7.0
 
 
-def test_autoretry_for_leaves_a_run_alone_that_was_refused(app):
+def test_autoretry_for_does_not_retry_a_refused_run(app):
     def body(self):
         raise AssertionError("must not run")
 
@@ -531,7 +533,7 @@ def test_autoretry_for_leaves_a_run_alone_that_was_refused(app):
     assert isinstance(result.result, LockHeldError)
 
 
-def test_autoretry_for_runs_a_body_again_with_a_lease_of_its_own(app):
+def test_autoretry_for_runs_a_body_again_with_a_new_lease(app):
     tokens = []
 
     def body(self):
@@ -564,7 +566,7 @@ def test_a_body_has_the_same_key_and_a_lease_whether_it_is_bound_or_not(app):
     assert second.delay(1).get() > 0
 
 
-def test_a_shared_task_locks_in_each_app_as_that_app_says(shared_tasks_of_this_test):
+def test_a_shared_task_uses_the_lock_settings_of_each_app(shared_tasks_of_this_test):
     @shared_task(base=SingletonTask, bind=True, name="shop.shared", on_conflict="fail")
     def shared(self):
         return self.lease.fencing_token
@@ -583,7 +585,7 @@ def test_a_shared_task_locks_in_each_app_as_that_app_says(shared_tasks_of_this_t
 # Direct calls ---------------------------------------------------------------------------------
 
 
-def test_apply_runs_a_body_here_and_takes_its_lock(app):
+def test_apply_takes_the_lock(app):
     task = new_task(app, context_and_token, base=SingletonTask)
 
     assert task.apply(("anvil",)).get()[1] > 0
@@ -603,7 +605,7 @@ def test_a_direct_call_may_have_its_lock_taken_manually(app):
 
 
 @pytest.mark.parametrize("how", ["call", "run"])
-def test_neither_a_call_nor_its_run_takes_the_lock(app, how):
+def test_calling_a_task_or_its_run_method_directly_takes_no_lock(app, how):
     task = new_task(app, context_and_token, base=SingletonTask)
     another_runs(task, "anvil")
 
@@ -611,7 +613,7 @@ def test_neither_a_call_nor_its_run_takes_the_lock(app, how):
 
 
 @pytest.mark.parametrize("flask_task", [FlaskTask, PoliteFlaskTask])
-def test_a_call_in_the_body_of_the_same_task_has_no_lease(app, flask_task):
+def test_a_direct_call_in_the_body_of_the_same_task_has_no_lease(app, flask_task):
     def body(self, sku, is_nested=False):
         token = self.lease.fencing_token
         return [token] if is_nested else [token, *self("hammer", is_nested=True)]

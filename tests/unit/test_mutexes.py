@@ -302,7 +302,7 @@ OPERATIONS = {
 
 @pytest.mark.usefixtures(without_threads.__name__)
 @pytest.mark.parametrize("place", OPERATIONS, ids="-".join)
-def test_no_signal_leaves_it_locked(interrupter, place):  # noqa: F811
+def test_no_signal_leaves_a_mutex_locked(interrupter, place):  # noqa: F811
     prepare = OPERATIONS[place]()
 
     with ThreadPoolExecutor(1) as elsewhere:
@@ -326,7 +326,7 @@ def modules():
     return {path: [n for n in ast.walk(tree) if isinstance(n, kinds)] for path, tree in trees}
 
 
-def test_all_that_threads_share_is_known_here(modules):
+def test_these_tests_list_every_threading_primitive_in_the_package(modules):
     mutexes, others = set(), set()
     for path, nodes in modules.items():
         name = path.relative_to(PACKAGE).as_posix()
@@ -345,7 +345,7 @@ def test_all_that_threads_share_is_known_here(modules):
     assert others == set(OTHERS)
 
 
-def test_no_loop_with_a_condition_is_in_the_block_of_a_mutex(modules):
+def test_no_loop_with_a_condition_runs_under_a_mutex(modules):
     # Python's compiler puts the jump to the start of such a loop outside of the block.
     mutexes = {name for _, name in OPERATIONS}
     found = [

@@ -144,7 +144,7 @@ def test_a_callable_policy_is_reported_by_what_it_returned(app, emitted, held):
     assert [event.policy for _, _, event in emitted] == [None, None, "fail"]
 
 
-def test_a_lock_whose_release_the_store_does_not_answer_has_an_end_too(app, emitted, store):
+def test_lock_released_is_sent_even_if_the_store_is_down_at_the_release(app, emitted, store):
     def body():
         store.is_down = True
 
@@ -201,7 +201,7 @@ def test_a_manual_lock_that_was_lost_unnoticed_is_reported_at_its_end(
     assert "was lost before it was released" in caplog.text
 
 
-def test_an_outage_begins_and_ends_once_whoever_notices_it(app, emitted, store, clock):
+def test_an_outage_is_signalled_once_however_many_parts_notice_it(app, emitted, store, clock):
     outages, error = AppLocks.of(app).outages, StoreError("no answer")
 
     outages.record_failure(error, "key")
@@ -241,7 +241,7 @@ def test_without_a_receiver_no_event_is_made(app, monkeypatch, held):
     buyer.runs()
 
 
-def test_no_line_of_an_eager_run_speaks_of_a_worker_or_a_queue(
+def test_no_log_line_of_an_eager_run_mentions_a_worker_or_a_queue(
     app, own_lines, store, held, monkeypatch
 ):
     """An eager run has neither."""

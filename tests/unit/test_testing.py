@@ -90,7 +90,7 @@ def test_a_lock_cannot_be_held_twice(app):
         held(pay.lock(7)).__enter__()
 
 
-def test_a_policy_that_looks_at_the_conflict_sees_a_run_with_the_same_or_other_arguments(app):
+def test_a_policy_callable_sees_whether_a_held_lock_is_for_the_same_call(app):
     def body(sku, quantity):
         """Two arguments, of which one has the lock."""
 
@@ -112,7 +112,7 @@ def test_a_policy_that_looks_at_the_conflict_sees_a_run_with_the_same_or_other_a
 
 
 @pytest.mark.parametrize("policy", ["wait", "join", "rerun"])
-def test_no_policy_makes_a_test_wait_and_the_error_says_what_cut_it_short(app, policy):
+def test_no_policy_makes_a_test_wait_and_the_error_names_the_longest_wait_setting(app, policy):
     pay = new_task(
         app, on_conflict=policy, lock_wait_timeout=600, acks_late=True, reject_on_worker_lost=True
     )
@@ -130,7 +130,7 @@ def test_no_manual_lock_makes_a_test_wait(app):
             anvils.__enter__()
 
 
-def test_a_task_that_is_less_patient_has_its_own_option_in_the_error(app):
+def test_the_error_names_lock_wait_timeout_if_that_is_the_shorter_limit(app):
     pay = new_task(app, on_conflict="wait", lock_wait_timeout=0.01)
 
     with settings(app, singleton_longest_wait=600), held(pay.lock(7)):
@@ -143,7 +143,7 @@ def test_a_task_that_is_less_patient_has_its_own_option_in_the_error(app):
 # Lost leases, and a store that is down --------------------------------------------------------
 
 
-def test_a_run_that_loses_its_lock_hears_of_it_at_once(app):
+def test_lose_makes_the_lease_check_fail_at_once(app):
     def body(self, order_id):
         self.lease.check()
         lose(self.lock(order_id))
@@ -156,7 +156,7 @@ def test_a_run_that_loses_its_lock_hears_of_it_at_once(app):
     assert [heard.event.task_name for heard in told] == ["shop.pay"]
 
 
-def test_a_body_that_is_to_be_stopped_then_is_stopped(app):
+def test_lose_aborts_a_body_whose_task_asks_for_that(app):
     def body(self, order_id):
         lose(self.lock(order_id))
         raise AssertionError("must not come here")
@@ -187,12 +187,12 @@ def test_the_error_is_not_raised_while_lose_is_still_starting_its_thread(app, mo
     assert threading.current_thread() in undisturbed
 
 
-def test_what_nobody_holds_cannot_be_lost(app):
+def test_lose_fails_for_a_lock_that_is_not_held(app):
     with pytest.raises(AssertionError, match="no task in this process holds it"):
         lose(lock(app, "inventory", "anvil"))
 
 
-def test_a_store_that_is_down_answers_nobody_and_answers_again_after_the_block(app):
+def test_the_store_raises_only_inside_the_store_away_block(app):
     pay, anvils = new_task(app), lock(app, "inventory", "anvil")
 
     with store_away(app):
@@ -208,7 +208,7 @@ def test_a_store_that_is_down_answers_nobody_and_answers_again_after_the_block(a
 
 
 @pytest.mark.parametrize("namespace", [None, "CELERY"])
-def test_settings_are_others_in_a_block_only(namespace):
+def test_the_settings_helper_applies_only_inside_its_block(namespace):
     app = Celery("shop", set_as_current=False, broker="memory://")
     mine = {"singleton_longest_wait": 3, "task_always_eager": True}
     if namespace:
@@ -226,7 +226,7 @@ def test_settings_are_others_in_a_block_only(namespace):
     assert [app.conf.get(name) for name in names] == [3, True, None]
 
 
-def test_another_store_has_other_locks_and_those_before_are_there_afterwards(app):
+def test_a_key_prefix_set_in_a_block_hides_the_existing_locks_until_the_block_ends(app):
     pay = new_task(app)
 
     with held(pay.lock(7)) as holder:
@@ -248,7 +248,7 @@ def test_a_setting_that_would_change_nothing_is_an_error(app, name, match):
         settings(app, **{name: 1}).__enter__()
 
 
-def test_each_test_begins_without_locks_also_with_the_store_of_a_worker_that_goes_on():
+def test_fresh_locks_also_clears_a_configured_memory_store():
     app = new_app(singleton_store_url="memory://")
     pay = new_task(app, lock_min_hold_from_start=3600)
     for _ in range(2):
@@ -257,7 +257,7 @@ def test_each_test_begins_without_locks_also_with_the_store_of_a_worker_that_goe
             assert pay.delay(7).is_duplicate
 
 
-def test_where_locks_are_off_the_kit_does_not_feign_any(app):
+def test_test_helpers_raise_if_locks_are_switched_off(app):
     pay = new_task(app)
 
     with settings(app, singleton_enabled=False):
@@ -269,7 +269,7 @@ def test_where_locks_are_off_the_kit_does_not_feign_any(app):
 # Assertions -----------------------------------------------------------------------------------
 
 
-def test_a_run_is_no_duplicate_and_a_duplicate_is_one_of_its_holder(app):
+def test_assert_duplicate_fails_for_a_normal_run_and_for_the_wrong_holder(app):
     pay = new_task(app)
     first = pay.delay(7)
     with held(pay.lock(7)):
@@ -281,7 +281,7 @@ def test_a_run_is_no_duplicate_and_a_duplicate_is_one_of_its_holder(app):
         assert_duplicate(second, of=first)
 
 
-def test_whether_a_task_has_run_is_known_without_its_result(app):
+def test_assert_not_run_fails_only_if_the_task_ran(app):
     pay = new_task(app)
 
     with held(pay.lock(7)), assert_not_run(pay):
@@ -290,7 +290,7 @@ def test_whether_a_task_has_run_is_known_without_its_result(app):
         pay.delay(7)
 
 
-def test_a_lock_that_is_staged_or_taken_manually_is_no_run(app):
+def test_assert_not_run_ignores_held_and_manual_locks(app):
     pay = new_task(app)
 
     with assert_not_run(pay), held(pay.lock(7)), pay.lock(8):
@@ -309,7 +309,7 @@ def test_a_lock_that_is_kept_is_not_free(app):
 # let_time_pass --------------------------------------------------------------------------------
 
 
-def test_time_ends_what_is_kept_and_nothing_that_is_in_progress(app):
+def test_let_time_pass_ends_kept_locks_but_not_held_ones(app):
     pay = new_task(app, lock_min_hold_from_start=3600)
     assert pay.delay(7).get() == 7
 
@@ -323,7 +323,7 @@ def test_time_ends_what_is_kept_and_nothing_that_is_in_progress(app):
         assert_duplicate(pay.delay(8), of=holder)
 
 
-def test_time_does_not_pass_in_a_real_store():
+def test_let_time_pass_refuses_a_real_store():
     with pytest.raises(ConfigurationError, match="fresh_locks"):
         let_time_pass(new_app(singleton_store_url="redis://localhost:1/0"), 1)
 
@@ -338,7 +338,7 @@ def test_a_held_lock_keeps_out_a_task_with_a_limit(app):
         assert_duplicate(pay.delay(7), of=holder)
 
 
-def test_other_runs_can_take_some_seats(app):
+def test_held_can_take_only_some_of_the_seats(app):
     pay = new_task(app, lock_limit=3, on_conflict="skip")
 
     with held(pay.lock(7), seats=2) as first:
@@ -352,14 +352,14 @@ def test_other_runs_can_take_some_seats(app):
 
 
 @pytest.mark.parametrize(("seats", "error"), [(0, ConfigurationError), (3, LockHeldError)])
-def test_seats_that_a_lock_has_not_leave_it_free(app, seats, error):
+def test_held_with_an_invalid_number_of_seats_raises_and_leaves_the_lock_free(app, seats, error):
     with pytest.raises(error), held(lock(app, "stock", lock_limit=2), seats=seats):
         pass
 
     assert_free(lock(app, "stock"))
 
 
-def test_time_passes_for_each_seat_and_none_is_seen_while_the_store_is_down(app):
+def test_let_time_pass_frees_each_kept_seat_and_holders_raises_in_an_outage(app):
     pay = new_task(app, lock_limit=2, on_conflict="skip", lock_min_hold_from_start=3600)
     assert [pay.delay(7).state for _ in range(3)] == ["SUCCESS", "SUCCESS", "REVOKED"]
 
@@ -376,7 +376,7 @@ RATED = {"lock_args": (), "on_conflict": "wait", "lock_limit": math.inf, "lock_r
 
 
 @pytest.mark.parametrize("rate", ["2/h", lambda order_id: "2/h"])
-def test_a_call_over_the_rate_passes_when_time_has(app, rate):
+def test_a_call_over_the_rate_runs_after_time_has_passed(app, rate):
     pay = new_task(app, **{**RATED, "lock_rate": rate})
     assert [pay.delay(number).get() for number in (1, 2)] == [1, 2]
 
@@ -467,7 +467,7 @@ def test_a_retry_that_does_not_back_off_runs_at_once(app):
     assert new_task(app, body, bind=True).delay(7).result == 7
 
 
-def test_a_back_off_without_a_store_goes_ahead_as_in_production(app):
+def test_a_back_off_retries_even_if_the_store_is_down(app):
     def body(self):
         if not self.request.retries:
             with store_away(app):
@@ -561,7 +561,7 @@ def test_a_call_that_may_expire_replaces_no_other(app):
     assert ran == ["sure", "unsure"]
 
 
-def test_a_countdown_under_the_policy_alone_is_ignored_as_by_celery(app):
+def test_an_eager_countdown_is_ignored_without_lock_debounce(app):
     index, ran = new_index(app, on_conflict="debounce")
 
     index.apply_async((7, "a"), countdown=600)

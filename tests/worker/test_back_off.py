@@ -33,7 +33,7 @@ def test_no_run_of_the_lock_starts_until_the_time_in_the_header(fleet, history, 
     assert min(run.start for run in later) >= min(one.end, other.end) + 1
 
 
-def test_other_locks_go_on(fleet, label, new_label):
+def test_a_back_off_does_not_delay_other_locks(fleet, label, new_label):
     open_gate(label)
     (refused,) = fleet.send(crawl, label, LONG)
     assert refused.id in wait_until(lambda: pause_of(fleet, label), "it backs off").worker

@@ -191,7 +191,9 @@ def test_another_worker_finds_a_backlog_and_takes_its_share(fleet, label, histor
 
 
 @on_shared(redis=IN_CI, direct=SLOW, quorum=SLOW)
-def test_celerys_own_tools_work_on_a_call_in_a_backlog(shared_fleet, new_log, label):
+def test_revoke_expiry_retry_replace_and_reject_work_on_calls_in_a_backlog(
+    shared_fleet, new_log, label
+):
     fleet, (worker,) = shared_fleet, shared_fleet.workers
     new_log(worker)
     with held(label):
@@ -305,7 +307,7 @@ def test_a_worker_that_has_scaled_down_to_no_process_fetches_a_few_calls(fleet, 
         pytest.param(six, False, 4, id="limits above the slots"),
     ],
 )
-def test_floods_that_want_more_slots_than_there_are_let_a_later_call_pass(
+def test_floods_that_need_more_slots_than_there_are_do_not_starve_a_later_call(
     fleet, task, is_mixed, multiplier, label, history
 ):
     tenants = [0, 1, 2] * 400 if is_mixed else sorted([0, 1, 2] * 400)
@@ -320,7 +322,7 @@ def test_floods_that_want_more_slots_than_there_are_let_a_later_call_pass(
 
 
 @on_each_broker
-def test_a_backlog_runs_at_full_speed_after_a_deploy_has_taken_the_lock_off_its_task(fleet, label):
+def test_a_backlog_drains_after_a_deploy_has_removed_the_lock_from_its_task(fleet, label):
     (worker,) = fleet.start(returned_at_stop=0)
     with held(label):
         sent = fleet.publish(one, label, count=MOST_HELD + 1000)
@@ -386,7 +388,7 @@ def goes_round_slowly(fleet, worker, label):
     assert worker.logs().count("Could not create a backlog") == 1
 
 
-def test_on_a_broker_without_backlogs_the_surplus_goes_round_the_queue(fleet, label):
+def test_on_a_broker_without_backlogs_surplus_calls_cycle_through_the_queue(fleet, label):
     options = {"ack_emulation": False}
     (worker,) = fleet.start(most_parked=20, broker_transport_options=options)
 
@@ -394,7 +396,7 @@ def test_on_a_broker_without_backlogs_the_surplus_goes_round_the_queue(fleet, la
 
 
 @on_rabbitmq
-def test_without_the_permission_for_a_backlog_the_surplus_goes_round_the_queue(
+def test_without_the_permission_for_a_backlog_surplus_calls_cycle_through_the_queue(
     fleet, label, troubled
 ):
     with troubled("its user may not make a backlog"):
@@ -434,7 +436,7 @@ def test_a_backlog_is_as_durable_as_its_queue(fleet, label, rabbitmq, troubled):
 
 
 @on(quorum=SLOW)
-def test_a_backlog_from_before_its_queue_became_a_quorum_queue_is_named(fleet, label):
+def test_a_worker_warns_of_a_classic_backlog_left_behind_by_a_switch_to_quorum_queues(fleet, label):
     name = backlog_queue_name(Backlog(fleet.queue, one.lock(label).key))
     with fleet.app.connection() as connection:
         Queue(name)(connection).declare()
@@ -627,7 +629,7 @@ def test_a_redelivered_call_returns_to_the_nearer_end_of_its_line(fleet, label):
 
 
 @on_shared(redis=IN_CI, direct=ORDER, quorum=ORDER)
-def test_cancel_consumer_returns_what_was_parked(shared_fleet, new_log, label, history):
+def test_cancel_consumer_returns_parked_calls_to_the_broker(shared_fleet, new_log, label, history):
     fleet, (worker,) = shared_fleet, shared_fleet.workers
     new_log(worker)
     with held(label):
@@ -647,7 +649,7 @@ def test_cancel_consumer_returns_what_was_parked(shared_fleet, new_log, label, h
 
 
 @on(redis=IN_CI, direct=SLOW, quorum=SLOW)
-def test_a_queue_that_its_last_worker_leaves_is_not_left_empty(fleet, label):
+def test_a_backlog_is_requeued_when_its_last_worker_stops_consuming_the_queue(fleet, label):
     (worker,) = fleet.start(returned_at_stop=0)
     with held(label):
         fleet.publish(one, label, count=LONGEST_LINE + 200)
@@ -664,7 +666,7 @@ def test_a_queue_that_its_last_worker_leaves_is_not_left_empty(fleet, label):
 
 
 @on(redis=IN_CI, direct=ORDER, quorum=ORDER)
-def test_new_calls_do_not_pass_the_backlog_of_a_queue_that_a_worker_is_given(fleet, label):
+def test_new_calls_do_not_pass_an_existing_backlog_after_add_consumer(fleet, label):
     (worker,) = fleet.start(returned_at_stop=0)
     with held(label):
         sent = fleet.publish(one, label, count=200)
@@ -679,7 +681,7 @@ def test_new_calls_do_not_pass_the_backlog_of_a_queue_that_a_worker_is_given(fle
 
 
 @on_shared(redis=IN_CI, direct=ORDER, quorum=ORDER)
-def test_priorities_do_not_count_in_a_backlog_and_a_run_still_has_its_own(
+def test_a_backlog_ignores_priorities_but_each_call_keeps_its_priority(
     shared_fleet, new_log, label
 ):
     fleet, (worker,) = shared_fleet, shared_fleet.workers
@@ -695,7 +697,7 @@ def test_priorities_do_not_count_in_a_backlog_and_a_run_still_has_its_own(
 
 
 @on_shared(redis=IN_CI)
-def test_the_log_says_once_that_priorities_do_not_count_in_a_line(shared_fleet, new_log, label):
+def test_a_worker_logs_once_that_a_line_ignores_priorities(shared_fleet, new_log, label):
     fleet, (worker,) = shared_fleet, shared_fleet.workers
     log = new_log(worker)
     with held(label):

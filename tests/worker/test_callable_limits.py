@@ -70,7 +70,7 @@ def test_each_tenant_has_the_rate_of_its_plan(fleet, label, new_label, task):
     assert len(asked_by(label)) == 8
 
 
-def test_the_smallest_limit_counts_while_calls_of_one_lock_bring_different_ones(
+def test_the_smallest_limit_applies_when_calls_of_one_lock_have_different_limits(
     fleet, history, label
 ):
     set_plan(label, 2)
@@ -99,7 +99,7 @@ def test_an_error_of_the_callable_reaches_the_caller_and_nothing_is_sent(fleet, 
 
 
 @pytest.mark.parametrize("task", [export, export.name], ids=WAYS)
-def test_a_retry_gets_the_limit_of_its_own_time(fleet, history, label, task):
+def test_a_retry_evaluates_the_limit_callable_again(fleet, history, label, task):
     set_plan(label, 2)
     (retried,) = fleet.send(task, label, True)
     (first,) = history.wait_for_starts(label)
@@ -128,7 +128,9 @@ def test_an_operator_can_raise_a_limit_of_one(fleet, fill, label):
 # --- after send_task, the run asks in its slot ---
 
 
-def test_each_run_asks_once_in_its_slot_and_is_parked_afterwards(fleet, fill, label):
+def test_after_send_task_each_run_calls_the_limit_callable_once_in_its_pool_process(
+    fleet, fill, label
+):
     set_plan(label, 2)
 
     finish(label, fill(label, seats=2, waiting=10, task=export.name))
@@ -169,7 +171,7 @@ def test_the_seat_of_a_killed_child_is_freed_before_it_expires(fleet, history, l
         killed.get(timeout=DEADLINE)
 
 
-def test_the_main_process_does_not_ask_for_an_errback_that_it_sends(
+def test_the_main_process_does_not_call_the_limit_callable_for_an_errback(
     fleet, history, label, new_label
 ):
     set_plan(label, 1)
@@ -183,7 +185,7 @@ def test_the_main_process_does_not_ask_for_an_errback_that_it_sends(
 
 
 @pytest.mark.nightly(part="slow")
-def test_the_main_process_renews_the_seat_of_a_child_that_cannot(fleet, history, label):
+def test_the_main_process_renews_the_seat_of_a_stopped_child(fleet, history, label):
     set_plan(label, 2)
     results = fleet.send(export_with_short_ttl.name, label)
     (run,) = history.wait_for_starts(label)

@@ -75,7 +75,7 @@ def test_an_operator_sees_who_waits_and_lets_the_next_one_in(operator, worker, h
 
 
 @pytest.mark.parametrize("task", [hold, run_soon, share], ids=["skip", "a short wait", "join"])
-def test_runs_that_find_a_pause_wait_in_silence(
+def test_paused_runs_wait_without_being_requeued_repeatedly(
     operator, worker, history, new_log, new_label, task
 ):
     # Given runs whose lock is paused for longer than one of them may wait for it. Under "skip",
@@ -121,7 +121,7 @@ def test_the_lock_of_a_dead_worker_is_released_without_force(
     assert hold_under_own_name.apply_async((label,), queue=worker.worker_queue).get(DEADLINE)
 
 
-def test_celery_has_the_command_and_it_ends_with_69_if_the_store_is_down(worker, nowhere):
+def test_the_celery_singleton_command_exits_with_69_if_the_store_is_down(worker, nowhere):
     away = json.dumps({"singleton_store_url": f"redis://{nowhere}/0"})
 
     code, said = worker.container.exec_run(
@@ -132,7 +132,9 @@ def test_celery_has_the_command_and_it_ends_with_69_if_the_store_is_down(worker,
     assert said.count(b"\n") == 1
 
 
-def test_a_run_that_its_lock_holder_waits_for_is_named(operator, worker, new_log, history, label):
+def test_a_run_that_waits_for_its_ancestor_is_reported_in_the_log_and_by_why(
+    operator, worker, new_log, history, label
+):
     log = new_log(worker)
     first = wait_for_itself.apply_async((label,), queue=worker.worker_queue)
     history.wait_for_starts(label)

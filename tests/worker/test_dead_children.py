@@ -46,7 +46,7 @@ def lock_is_gone(held_locks):
 
 
 @pytest.mark.parametrize("platform", ["Linux", "macOS before Python 3.13"])
-def test_a_child_is_gone_when_it_has_ended_and_not_before(monkeypatch, platform):
+def test_a_child_process_counts_as_gone_only_after_it_has_exited(monkeypatch, platform):
     if platform != "Linux":
         monkeypatch.delattr(os, "waitid")
     with subprocess.Popen([sys.executable, "-c", "input()"], stdin=subprocess.PIPE) as child:
@@ -76,14 +76,14 @@ def test_the_lock_of_a_killed_child_is_free_as_soon_as_celery_notices(
         result.get(timeout=DEADLINE)
 
 
-def test_a_callable_may_look_at_what_is_known_when_the_run_is_set_up(worker, history, label):
+def test_a_lock_args_callable_can_read_the_headers_of_the_request(worker, history, label):
     for name in ("acme", "globex"):
         hold_for_tenant.apply_async((label,), queue=worker.worker_queue, headers={"tenant": name})
 
     history.wait_for_starts(label, count=2)
 
 
-def test_what_is_kept_for_a_retry_is_free_when_that_has_expired(
+def test_a_lock_kept_for_a_retry_is_freed_when_the_retry_expires(
     worker, history, label, held_locks, lock_is_gone
 ):
     result = retry_too_late.apply_async((label,), queue=worker.worker_queue)
@@ -96,7 +96,7 @@ def test_what_is_kept_for_a_retry_is_free_when_that_has_expired(
     wait_until(lambda: result.state == states.REVOKED, "it is revoked")
 
 
-def test_what_is_kept_for_a_retry_is_free_as_soon_as_that_is_revoked(
+def test_a_lock_kept_for_a_retry_is_freed_as_soon_as_the_retry_is_revoked(
     start_worker, app, history, label, held_locks, lock_is_gone
 ):
     worker = start_worker()  # the message stays with it until it is due

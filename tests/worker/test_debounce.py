@@ -19,7 +19,7 @@ def burst_key(label):
 
 
 @QUICK
-def test_of_a_burst_only_the_newest_call_runs(worker, history, label, lock_server):
+def test_only_the_newest_call_of_a_burst_runs(worker, history, label, lock_server):
     # Given older calls that reach the worker only when it has noted the newest, however busy it is
     open_gate(label)
     older = [
@@ -39,7 +39,7 @@ def test_of_a_burst_only_the_newest_call_runs(worker, history, label, lock_serve
 
 
 @ORDER
-def test_of_a_burst_on_two_workers_the_newest_runs(shared_worker, history, label, lock_server):
+def test_the_newest_call_of_a_burst_runs_on_two_workers(shared_worker, history, label, lock_server):
     queues = cycle([shared_worker(pool).worker_queue for pool in ("prefork", "threads")])
     open_gate(label)
     began, countdown = time.monotonic(), 2.0
@@ -63,7 +63,7 @@ def test_of_a_burst_on_two_workers_the_newest_runs(shared_worker, history, label
 
 
 @on_pools("gevent")
-def test_a_call_runs_while_a_steady_stream_goes_on(worker, history, label):
+def test_a_steady_stream_of_calls_does_not_starve_the_task(worker, history, label):
     open_gate(label)
     numbers, calls = count(1), []
 
@@ -79,7 +79,7 @@ def test_a_call_runs_while_a_steady_stream_goes_on(worker, history, label):
     assert effect_of(label) == len(calls)
 
 
-def test_under_rerun_a_delayed_call_gives_way_to_none_that_is_still_to_come(worker, label):
+def test_under_rerun_a_delayed_call_is_not_superseded_by_one_that_is_not_due_yet(worker, label):
     open_gate(label)
     first = update.apply_async((label, 1), countdown=0.5, queue=worker.worker_queue)
     second = update.apply_async((label, 2), countdown=1.5, queue=worker.worker_queue)

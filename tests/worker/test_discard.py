@@ -124,7 +124,7 @@ def gauges(fleet):
     ],
     indirect=["fleet"],
 )
-def test_discard_ends_what_waits_for_a_lock_and_nothing_else(
+def test_discard_revokes_only_the_calls_that_wait_for_the_lock(
     fleet, tasks, run, history, new_label, pool, count
 ):
     # Given two locks with running bodies, of which one has a long line
@@ -182,7 +182,7 @@ def test_each_call_runs_or_is_revoked_if_the_line_moves_meanwhile(fleet, tasks, 
 
 
 @on_each_broker
-def test_canvases_end_and_reservations_are_freed(fleet, tasks, run, history, label):
+def test_discard_ends_canvases_and_frees_reservations(fleet, tasks, run, history, label):
     def send_canvases():
         read, after = tasks.read.si(label), tasks.answer.si()
         return [
@@ -272,7 +272,7 @@ def test_a_backlog_is_seen_and_discarded_without_a_worker(fleet, tasks, run, new
 
 
 @on_each_broker
-def test_a_discard_that_cannot_go_on_leaves_the_other_calls_in_line(
+def test_a_discard_that_fails_halfway_leaves_the_other_calls_in_line(
     fleet, tasks, label, monkeypatch
 ):
     results = only_backlog(fleet, label)
@@ -310,7 +310,7 @@ def take_all(fleet):
 
 
 @QUICK
-def test_requeue_keeps_the_order_and_says_how_far_it_has_got(fleet, run, label, monkeypatch):
+def test_requeue_keeps_the_order_and_prints_its_progress(fleet, run, label, monkeypatch):
     waiting = [result.id for result in only_backlog(fleet, label)]
     monkeypatch.setattr(discarding, "PROGRESS_EVERY", 0)
     monkeypatch.setattr(discarding, "MOVED_AT_ONCE", step := len(waiting) // 3 + 1)

@@ -138,7 +138,7 @@ def test_the_first_visit_leaves_logging_alone_and_survives_tasks_that_cannot_be_
     assert "could not import all tasks (ModuleNotFoundError" in site.run("visit")
 
 
-def test_the_model_has_no_table_and_no_command_of_django_misses_one(site):
+def test_the_model_has_no_table_and_django_commands_still_work(site):
     site.run("django", "check", "--fail-level", "WARNING")
     site.run("django", "makemigrations", "--check", "--dry-run")
 
@@ -193,7 +193,7 @@ def test_the_commands_work_and_are_safe_whatever_the_task_id_and_the_name(site, 
     assert not (tmp_path / "attacked").exists()
 
 
-def test_the_pages_stay_up_and_say_what_is_down(tmp_path, stack):
+def test_the_pages_stay_up_and_show_which_service_is_down(tmp_path, stack):
     site = Site(tmp_path, stack, has_real_timeouts=True)
     worker = fill(site)
     visitor = site.visitor("on_call")
@@ -275,7 +275,7 @@ def test_in_a_browser_staff_see_nothing_without_permission_and_scripts_are_only_
         assert browser.find_elements("css selector", "#content :is(script, b, img[onerror])") == []
 
 
-def test_a_thousand_locks_load_in_a_second(tmp_path, stack, pytestconfig):
+def test_a_page_of_a_thousand_locks_loads_in_a_second(tmp_path, stack, pytestconfig):
     """A busy machine would break a limit on the clock, so only the long form has that one."""
     is_long, browser = pytestconfig.getoption("long"), stack.enter_context(browser_or_skip())
     site = Site(tmp_path, stack, has_real_timeouts=is_long)

@@ -44,7 +44,7 @@ def listed(client):
 
 
 @for_each("pool", prefork=IN_CI, threads=SLOW)
-def test_whatever_a_message_waits_for_it_is_redelivered_soon_after_its_worker_is_killed(
+def test_every_kind_of_waiting_message_is_redelivered_soon_after_its_worker_is_killed(
     start_worker, kill_settings, sender, client, history, new_label, pool
 ):
     def send(task, *args, **options):
@@ -101,7 +101,7 @@ def test_whatever_a_message_waits_for_it_is_redelivered_soon_after_its_worker_is
 @SLOW
 @pytest.mark.by_version
 @pytest.mark.parametrize("pool", ["prefork", "threads", "gevent"])
-def test_a_stopping_worker_requeues_what_waits_and_keeps_what_runs(
+def test_a_stopping_worker_requeues_waiting_calls_and_keeps_running_ones(
     start_worker, kill_settings, sender, client, history, new_label, pool
 ):
     # Given a run that has waited, and a delayed call

@@ -374,7 +374,7 @@ def case(broker, mishap):
     indirect=["fleet"],
     scope="module",  # or each case would get new workers
 )
-def test_what_becomes_of_runs_that_cannot_start_at_once(
+def test_runs_that_cannot_start_at_once_end_as_the_table_of_brokers_specifies(
     fleet, mishap, server, history, label, new_log
 ):
     broker = broker_of(fleet)

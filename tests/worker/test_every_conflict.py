@@ -178,7 +178,7 @@ def places_and_policies_that_end_a_duplicate():
 
 @pytest.mark.parametrize("said", ["by its name", BY_A_CALLABLE])
 @pytest.mark.parametrize(("place", "policy"), list(places_and_policies_that_end_a_duplicate()))
-def test_all_callers_learn_at_once_of_a_duplicate_that_does_not_run(scene, place, policy, said):
+def test_all_callers_of_a_refused_duplicate_get_its_outcome_at_once(scene, place, policy, said):
     expected = place.outcome(policy)
     scene.hold()
 
@@ -217,7 +217,7 @@ def test_a_duplicate_that_waits_runs_once_however_the_holder_ends(
 
 @pytest.mark.parametrize("holders_end", named(HOLDERS_ENDS))
 @pytest.mark.parametrize("place", list(steady_places()))
-def test_duplicates_that_join_end_as_the_holder_does_or_one_runs_for_all(scene, place, holders_end):
+def test_joined_duplicates_share_the_holders_outcome_or_one_runs_for_all(scene, place, holders_end):
     expected = place.joined_outcome(holders_end)
     scene.hold_and_share(place, holders_end.is_failure)
     scene.send_shared(place)

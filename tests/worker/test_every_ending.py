@@ -229,7 +229,9 @@ def scene(app, ending, pool, worker_of_ending, new_log, broker, label, history, 
 
 
 @pytest.mark.parametrize(("ending", "pool"), list(cases()))
-def test_the_lock_leaves_with_its_run(request, ending, pool, scene, watch):
+def test_the_lock_is_held_exactly_as_long_as_its_run_however_that_ends(
+    request, ending, pool, scene, watch
+):
     outcome = ending.outcome(pool)
 
     ending.trigger(scene)

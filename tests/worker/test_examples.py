@@ -102,7 +102,7 @@ def beat(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, dict[str, dict
     return folder, {run["name"]: run for run in runs}
 
 
-def test_in_the_demo_singleton_task_sells_ten_tickets_whatever_happens(tmp_path):
+def test_in_the_demo_singleton_task_sells_ten_tickets_even_if_a_worker_is_killed(tmp_path):
     options = "--only=singleton", "--buyers=20", "--calm-buyers=20", "--workers=1", "--slots=4"
 
     runs = figures(run("flash_sale", *options, f"--output={tmp_path}"))
@@ -114,7 +114,7 @@ def test_in_the_demo_singleton_task_sells_ten_tickets_whatever_happens(tmp_path)
 
 @pytest.mark.parametrize("name", ["plain Task", "tutorial lock", "SingletonTask"])
 @by_the_clock
-def test_the_same_failures_happen_to_all_and_every_buyer_is_served(sale, name):
+def test_every_variant_gets_the_same_failures_and_serves_every_buyer(sale, name):
     rough, calm = sale.runs[name, True], sale.runs[name, False]
 
     assert (rough["served"], rough["killed"]) == (20, 1)
@@ -130,7 +130,7 @@ def test_a_plain_task_oversells(sale):
 
 
 @by_the_clock
-def test_the_tutorial_lock_is_right_until_something_goes_wrong(sale):
+def test_the_tutorial_lock_works_only_without_failures(sale):
     calm, rough = sale.runs["tutorial lock", False], sale.runs["tutorial lock", True]
 
     assert (calm["sold"], calm["overlaps"]) == (10, 0)
@@ -139,7 +139,7 @@ def test_the_tutorial_lock_is_right_until_something_goes_wrong(sale):
 
 @pytest.mark.parametrize("has_accidents", [False, True])
 @by_the_clock
-def test_singleton_task_sells_what_there_is_whatever_happens(sale, has_accidents):
+def test_singleton_task_sells_exactly_the_stock_with_and_without_failures(sale, has_accidents):
     singleton = sale.runs["SingletonTask", has_accidents]
 
     assert (singleton["sold"], singleton["overlaps"]) == (10, 0)
@@ -178,7 +178,7 @@ def test_beat_with_a_lock_never_has_two_copies(beat, name):
 
 
 @by_the_clock
-def test_what_waited_too_long_ends_as_expired(beat):
+def test_beat_calls_that_waited_too_long_expire(beat):
     _, runs = beat
 
     assert runs["SingletonTask, away"]["expired"] == 0
@@ -197,7 +197,7 @@ def test_every_firing_of_beat_is_accounted_for(beat):
 
 @pytest.mark.parametrize("picture", ["beat-overlap.png", "beat-away.png"])
 @by_the_clock
-def test_beat_leaves_pictures(beat, picture):
+def test_the_beat_example_saves_its_charts(beat, picture):
     folder, _ = beat
 
     assert (folder / picture).read_bytes().startswith(PNG)
@@ -231,7 +231,7 @@ def test_wrong_input_is_refused_at_once(module, option, message, monkeypatch, ca
     ],
 )
 @pytest.mark.nightly(part="slow")
-def test_ctrl_c_ends_everything(module, options, under_way, tmp_path):
+def test_ctrl_c_stops_every_process_of_an_example(module, options, under_way, tmp_path):
     # Given an example that is under way
     with start(module, *options, f"--output={tmp_path}") as process:
         wait_for_line(process, under_way)
@@ -256,12 +256,12 @@ def test_each_recipe_is_broken_by_its_failure(recipes):
 
 
 @by_the_clock
-def test_our_lock_survives_them_all(recipes):
+def test_our_lock_survives_the_failure_of_every_recipe(recipes):
     assert [row["accident"] for row in recipes if not row["is_good"]["ours"]] == []
 
 
 @by_the_clock
-def test_the_page_of_the_recipes_shows_what_happened(recipes):
+def test_the_recipes_page_matches_the_observed_results(recipes):
     page = (ROOT / "examples" / "lock_recipes" / "README.md").read_text("utf-8")
     columns = ("recipe", "accident", "happened", "ours", "commands")
 

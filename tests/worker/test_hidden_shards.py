@@ -35,7 +35,7 @@ def test_runs_that_wait_for_several_locks_start_when_these_are_free(
         assert "refused" not in worker.logs()
 
 
-def test_one_server_has_one_list_for_all_locks_of_a_worker(lock_server):
+def test_one_server_uses_one_wakeup_list_for_all_locks_of_a_worker(lock_server):
     with closing(store_from_url(patient(lock_server.url()), "the test")) as store:
         store.check(probe_key("singleton:"))
 

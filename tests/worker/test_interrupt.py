@@ -123,7 +123,7 @@ def run_bursts(send, history, label, bursts):
         pytest.param("eventlet", 1, "render", marks=SLOW),
     ],
 )
-def test_of_each_burst_the_newest_call_runs(worker, slots, task, history, label):
+def test_the_newest_call_of_each_burst_runs(worker, slots, task, history, label):
     """Older calls that are queued are skipped, and the threads pool can stop a body too.
 
     https://github.com/hatchet-dev/hatchet/pull/1127, https://github.com/celery/celery/issues/8147
@@ -155,7 +155,9 @@ def test_a_body_stops_within_two_seconds(worker, history, label, given):
         pytest.param("cluster", marks=pytest.mark.nightly(part="failovers")),
     ],
 )
-def test_bursts_in_other_setups(request, setup, new_fleet, history, label):
+def test_interrupts_work_with_two_workers_rabbitmq_and_a_cluster(
+    request, setup, new_fleet, history, label
+):
     """For the cluster, see https://github.com/inngest/inngest/pull/2625."""
     settings = {"concurrency": 1, **TASKS, **NO_REMOTE_CONTROL}
     if setup == "cluster":
@@ -264,7 +266,9 @@ def test_a_body_that_waits_for_a_subprocess_ends_it_in_finally(worker, label):
         ("threads", "publishes"),
     ],
 )
-def test_other_bodies_and_options(worker, task, history, label, redis_server):
+def test_interrupts_work_for_guarded_and_publishing_bodies(
+    worker, task, history, label, redis_server
+):
     run_bursts(sender(getattr(tasks, task), label, worker), history, label, bursts=1)
 
     with redis_server.client() as client:
@@ -309,7 +313,7 @@ def test_a_call_interrupts_when_it_is_due_unless_it_was_revoked(app, worker, lab
     finish(newest)
 
 
-def test_a_call_by_name_interrupts_too(app, worker, history, label):
+def test_a_call_sent_with_send_task_interrupts_too(app, worker, history, label):
     send = partial(app.send_task, tasks.render.name, (label,), queue=worker.worker_queue)
 
     run_bursts(send, history, label, bursts=1)

@@ -72,7 +72,7 @@ def test_a_duplicate_ends_with_the_value_of_the_holder(worker, history, label, l
     assert f"[{duplicate.id}] finished with the result of task {holder.id}" in log()
 
 
-def test_who_has_joined_a_run_that_keeps_its_lock_for_its_retry_waits_for_that(
+def test_a_joined_run_waits_for_the_retry_of_a_holder_that_keeps_its_lock(
     history, label, hold, join
 ):
     holder = hold(share_after_retry)
@@ -94,7 +94,7 @@ def header(task, label, queue):
 
 @SLOW
 @pytest.mark.parametrize("is_killed", [False, True], ids=["all is well", "the holder is killed"])
-def test_a_chord_of_a_hundred_equal_calls(worker, history, log, label, is_killed):
+def test_a_chord_of_a_hundred_equal_calls_shares_one_result(worker, history, log, label, is_killed):
     queue = worker.worker_queue
     result = chord(header(share_late, label, queue))(collect.s().set(queue=queue))
     (holder,) = history.wait_for_starts(label)
@@ -110,7 +110,7 @@ def test_a_chord_of_a_hundred_equal_calls(worker, history, log, label, is_killed
 
 
 @SLOW
-def test_of_a_hundred_that_have_joined_a_run_whose_worker_is_killed_one_runs(
+def test_one_of_a_hundred_joined_calls_runs_when_the_holders_worker_is_killed(
     worker, start_worker, history, log, label
 ):
     doomed = start_worker(concurrency=1)

@@ -18,7 +18,7 @@ from worker_app import open_gate
 MANY = 200
 
 
-def test_limit_changes_what_a_backlog_waits_for(new_fleet, history, label):
+def test_the_limit_command_changes_the_limit_and_rate_of_a_backlog(new_fleet, history, label):
     fleet = new_fleet(own_lock_server=True, include=["broker_tasks"])
     app, export = fleet.app, tasks_of(fleet.app).export
     app.set_current()

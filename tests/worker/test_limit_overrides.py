@@ -52,7 +52,7 @@ def wait_until_so_many(fleet, task, label, holders, waiting):
 
 
 @either_kind
-def test_raising_starts_calls_of_a_backlog(fleet, label, task, raised):
+def test_raising_a_limit_starts_calls_from_a_backlog(fleet, label, task, raised):
     results = line_up(fleet, task, label, waiting=3 * LONGEST_LINE)
 
     fleet.locks.set_limit(key_of(task, label), seconds=LONG, **raised)
@@ -66,7 +66,7 @@ def test_raising_starts_calls_of_a_backlog(fleet, label, task, raised):
 @pytest.mark.parametrize(
     "scope", [pytest.param("lock", marks=pytest.mark.nightly(part="slow")), "task"]
 )
-def test_raising_starts_calls_that_have_waited_for_long(
+def test_raising_a_limit_starts_calls_that_have_waited_a_long_time(
     fleet, lock_server, label, task, raised, scope
 ):
     key, results = key_of(task, label), line_up(fleet, task, label, waiting=4)
@@ -79,7 +79,7 @@ def test_raising_starts_calls_that_have_waited_for_long(
 
 
 @pytest.mark.quick
-def test_lowering_stops_no_run_and_holds_for_later_ones(fleet, label):
+def test_lowering_a_limit_stops_no_run_and_applies_to_later_ones(fleet, label):
     results = line_up(fleet, two_at_once, label, waiting=3)
     first, second = running(label)
 

@@ -120,7 +120,7 @@ def shortest_period(runs, limit):
 
 
 @pytest.mark.quick
-def test_exactly_so_many_run_at_a_time_on_two_workers(app, pair, history, label):
+def test_exactly_lock_limit_runs_execute_at_a_time_on_two_workers(app, pair, history, label):
     end_one_by_one(history, label, send(tasks.wait, label, *pair, count=16))
 
     for worker in pair:
@@ -133,7 +133,7 @@ def test_exactly_so_many_run_at_a_time_on_two_workers(app, pair, history, label)
     "pool",
     ["threads", "gevent", "eventlet", "solo"],
 )
-def test_exactly_so_many_run_at_a_time_on_each_pool(
+def test_exactly_lock_limit_runs_execute_at_a_time_on_each_pool(
     app, pair, start_worker, seat, history, label, pool
 ):
     worker = start_worker(pool=pool, concurrency=1 if pool == "solo" else SLOTS, **WITH_LIMITS)
@@ -150,7 +150,9 @@ def test_exactly_so_many_run_at_a_time_on_each_pool(
 
 @SLOW
 @pytest.mark.parametrize("kind", ["direct", pytest.param("quorum", marks=needs_quorum_queues)])
-def test_exactly_so_many_run_at_a_time_on_rabbitmq(new_fleet, history, label, new_label, kind):
+def test_exactly_lock_limit_runs_execute_at_a_time_on_rabbitmq(
+    new_fleet, history, label, new_label, kind
+):
     fleet, other = new_fleet(kind, **WITH_LIMITS), new_label()
     fleet.start(2, concurrency=SLOTS, worker_prefetch_multiplier=1)
     results = fleet.send(tasks.wait, label, count=20)
@@ -159,7 +161,7 @@ def test_exactly_so_many_run_at_a_time_on_rabbitmq(new_fleet, history, label, ne
     end_one_by_one(history, label, results)
 
 
-def test_a_callable_may_name_the_lock(pair, seat, history, label):
+def test_a_limit_works_with_a_lock_args_callable(pair, seat, history, label):
     holders = seat(tasks.by_callable, *pair)
     waiting = send(tasks.by_callable, label, *pair)
     wait_until(lambda: ids(waiting) <= logged("is waiting in line for", pair), "it is parked")
@@ -170,7 +172,7 @@ def test_a_callable_may_name_the_lock(pair, seat, history, label):
 @pytest.mark.parametrize(
     ("policy", "error"), [("skip", DuplicateTaskError), ("fail", LockHeldError)]
 )
-def test_the_policy_applies_to_one_run_too_many(pair, seat, history, label, policy, error):
+def test_the_policy_applies_to_a_run_over_the_limit(pair, seat, history, label, policy, error):
     task = getattr(tasks, policy)
     holders = seat(task, *pair)
 
@@ -227,7 +229,7 @@ def test_a_worker_without_a_slot_leaves_seats_to_others(pair, seat, history, lab
     [tasks.leave_slowly, tasks.look_slowly],
     ids=["as usual", "the seat is handed over before the run looks"],
 )
-def test_calls_and_steps_one_after_the_other_all_get_the_last_seat(pair, seat, label, task):
+def test_consecutive_calls_and_chain_steps_all_get_the_last_seat(pair, seat, label, task):
     holders = seat(tasks.skip, *pair, count=LIMIT - 1)
     steps = [task.si(label).set(queue=worker.worker_queue) for worker in pair * 2]
 
@@ -277,7 +279,9 @@ def test_a_retry_keeps_its_seat_and_no_other(pair, seat, history, label, new_lab
 
 
 @pytest.mark.parametrize(("name", "count"), [("paced_starts", 2 * SLOTS), ("single_starts", 3)])
-def test_runs_that_release_at_once_overlap_and_start_apart(pair, seat, history, label, name, count):
+def test_runs_that_release_early_overlap_but_their_starts_are_spaced(
+    pair, seat, history, label, name, count
+):
     task = getattr(tasks, name)
 
     finish(label, seat(task, *pair, count=count))
@@ -354,7 +358,7 @@ def test_all_seats_are_restored_when_redis_has_lost_its_data(
 
 
 @pytest.mark.nightly(part="releases")
-def test_a_worker_of_a_release_without_limits_runs_alone(
+def test_a_run_on_a_release_without_limits_takes_the_lock_exclusively(
     pair, start_worker, release, seat, history, label
 ):
     old = start_worker(release=release, include=["accident_tasks"])

@@ -69,7 +69,7 @@ def refused(start_conflict, troubled, labels):
         for case in product(["direct", "quorum"], REFUSALS, ["wait", "wait_late"])
     ],
 )
-def test_a_run_that_its_queue_refuses_gets_its_lock(
+def test_a_run_that_its_queue_refuses_to_take_back_still_gets_its_lock(
     start_conflict, troubled, history, labels, kind, why, task
 ):
     _, worker, waiter, plain = start_conflict(kind, getattr(tasks, task))
@@ -106,7 +106,9 @@ def test_a_run_whose_queue_has_lost_too_many_nodes_gets_its_lock(start_conflict,
 
 
 @SLOW
-def test_a_refused_run_outlives_the_connection(refused, rabbitmq, history, labels):
+def test_a_run_that_could_not_be_requeued_survives_a_lost_connection(
+    refused, rabbitmq, history, labels
+):
     with refused() as (_, worker, waiter):
         rabbitmq.close_connections()
 
@@ -117,7 +119,7 @@ def test_a_refused_run_outlives_the_connection(refused, rabbitmq, history, label
 
 
 @SLOW
-def test_a_refused_run_is_in_its_queue_again_when_its_worker_has_stopped(refused, labels):
+def test_a_run_that_could_not_be_requeued_is_requeued_when_its_worker_stops(refused, labels):
     with refused() as (fleet, worker, waiter):
         pass
 
@@ -132,7 +134,7 @@ def test_a_refused_run_is_in_its_queue_again_when_its_worker_has_stopped(refused
 
 
 @SLOW
-def test_a_refused_run_that_is_lost_with_its_worker_is_reported_to_its_caller(refused, labels):
+def test_a_run_that_still_cannot_be_requeued_at_shutdown_fails_for_its_caller(refused, labels):
     with refused() as (_, worker, waiter):
         worker.container.kill("SIGTERM")
         wait_until(lambda: f"[{waiter.id}] is lost" in worker.logs(), "it is logged")

@@ -20,7 +20,7 @@ from worker_app import (
 
 
 @on_pools("threads", "solo", "gevent", "eventlet", prefork=QUICK)
-def test_a_body_that_lost_its_lease_is_stopped_if_the_task_says_so(
+def test_a_body_that_lost_its_lease_is_aborted_if_the_task_asks_for_that(
     worker, lock_server, history, label, held_locks
 ):
     # Given a body that has its lease, and waits
@@ -47,7 +47,7 @@ def test_a_body_that_lost_its_lease_is_stopped_if_the_task_says_so(
 @pytest.mark.parametrize(
     "pool", ["prefork", pytest.param("threads", marks=[SLOW, pytest.mark.by_version])]
 )
-def test_a_lock_that_the_store_has_lost_is_restored_under_its_body(
+def test_a_lock_that_the_store_has_lost_is_restored_while_its_body_runs(
     start_worker, private_server, history, label, pool
 ):
     worker = start_worker(pool=pool, singleton_store_url=patient(private_server.url()))

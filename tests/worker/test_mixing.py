@@ -66,7 +66,7 @@ def test_a_duplicate_is_skipped_in_whatever_way_its_task_is_made(
     assert [run.task_id for run in history.runs(label)] == [holder.id]
 
 
-def test_calls_that_no_worker_sees_take_no_lock(app, worker, call, send, history, label):
+def test_direct_calls_map_starmap_and_chunks_take_no_lock(app, worker, call, send, history, label):
     # Given a lock that blocks runs of the task
     send("bound", label)
     history.wait_for_starts(label)
@@ -96,7 +96,7 @@ def sender_and_worker(request, settings, start_worker, tmp_path):
         yield sender, worker
 
 
-def test_a_chord_of_tasks_that_all_lock_completes_and_celerys_own_take_no_lock(
+def test_a_chord_of_locking_tasks_completes_and_celerys_builtin_tasks_take_no_lock(
     sender_and_worker, lock_server, new_label
 ):
     sender, worker = sender_and_worker

@@ -73,7 +73,7 @@ def test_the_check_names_every_wrong_option_and_a_worker_refuses_to_start(projec
     assert "Error: celery-singleton-lock: lock_" in worker[0]
 
 
-def test_the_check_says_so_if_there_is_no_celery_app(tmp_path):
+def test_the_django_check_warns_if_there_is_no_celery_app(tmp_path):
     output = run(
         tmp_path, "-c", "from celery_singleton_lock import apps; print(apps.check_options())"
     )

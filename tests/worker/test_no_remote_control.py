@@ -200,7 +200,9 @@ def fill_line(fleet, app, history, count):
     [row(ON_SQS if "sqs" in broker else SLOW, broker) for broker in BROKERS],
     indirect=True,
 )
-def test_each_command_tells_the_living_from_the_dead_by_their_renewals(fleet, operator, history):
+def test_each_command_distinguishes_live_from_dead_holders_by_their_renewals(
+    fleet, operator, history
+):
     # Given a run with a line behind it, and workflows whose first run or step runs, or whose step
     # waits for its countdown
     (worker,) = fleet.start(singleton_lock_ttl=LONGER_TTL)
@@ -297,7 +299,7 @@ def test_discard_ends_the_calls_in_a_backlog_and_names_those_that_stay(fleet, op
 
 
 @pytest.mark.parametrize("trouble", ["none", "denied", "invalid queue"])
-def test_doctor_reads_the_redrive_policy_or_says_why_it_could_not(sqs, operator, trouble):
+def test_doctor_reads_the_redrive_policy_or_reports_why_it_could_not(sqs, operator, trouble):
     name = sqs.create(f"unasked-{uuid4().hex[:12]}", max_receives=1)
     # kombu refuses to connect if a FIFO queue has the name of a standard one.
     invalid = {"predefined_queues": {name: {"url": sqs.url(f"{name}.fifo")}}}
@@ -318,7 +320,7 @@ def test_doctor_reads_the_redrive_policy_or_says_why_it_could_not(sqs, operator,
 
 
 @pytest.mark.parametrize("predefined", [False, True])
-def test_doctor_does_not_wait_for_an_sqs_that_is_silent(sqs, operator, predefined):
+def test_doctor_times_out_on_an_unresponsive_sqs(sqs, operator, predefined):
     name = sqs.create(f"unasked-{uuid4().hex[:12]}")
     with socket.create_server(("127.0.0.1", 0)) as silent:
         url = f"sqs://a:b@127.0.0.1:{silent.getsockname()[1]}"

@@ -72,7 +72,7 @@ def in_a_shell(shop, *words, **changed):
     return done.returncode, done.stdout + done.stderr
 
 
-def test_why_a_run_does_not_run_is_known_in_each_case(shop):
+def test_why_explains_each_reason_that_a_task_is_not_running(shop):
     # Given two locks that are held, and one that is paused
     shop.start(name="alive", concurrency=4)
     first, report = send(shop, "bill", "acme"), send(shop, "report", "May")
@@ -102,7 +102,7 @@ def test_why_a_run_does_not_run_is_known_in_each_case(shop):
 
 
 @slow
-def test_a_dead_worker_is_said_to_be_dead_and_its_messages_to_come_again(shop, private_server):
+def test_why_reports_a_dead_worker_and_the_redelivery_of_its_messages(shop, private_server):
     # Given a worker with a run and three that wait for it, and a worker with another run
     (dead,) = shop.start(name="dead", concurrency=1)
     lost = send(shop, "bill", "lost")
@@ -184,7 +184,7 @@ def test_doctor_names_each_worker_that_is_set_up_wrongly(shop, wrong):
 
 
 @pytest.mark.parametrize("kind", ["redis", pytest.param("direct", marks=slow)])
-def test_living_and_dead_workflows_are_told_apart(new_shop, kind):
+def test_commands_distinguish_live_and_dead_workflows(new_shop, kind):
     queue = f"later-{uuid4().hex[:8]}"
     routes = {"on_call_workflows.load": {"queue": queue}}
     shop = new_shop(kind, singleton_lock_ttl=SHORT_TTL, task_routes=routes)

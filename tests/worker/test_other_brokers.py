@@ -23,7 +23,7 @@ ROUTE = {"exchange": "shop", "routing_key": "order.new"}
         row(SLOW, "database", "threads", run_in_line_late),
     ],
 )
-def test_runs_that_wait_for_their_lock_or_their_eta_outlive_a_warm_stop(
+def test_runs_that_wait_for_their_lock_or_their_eta_survive_a_warm_shutdown(
     start_worker, new_app, history, new_label, tmp_path, broker, pool, task
 ):
     settings = {

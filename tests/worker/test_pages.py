@@ -21,7 +21,7 @@ def server() -> Iterator[RedisServer]:
 
 
 @pytest.mark.parametrize("name", WITH_BLOCKS)
-def test_the_blocks_of_a_page_can_be_pasted(name, server, tmp_path):
+def test_the_code_blocks_of_each_page_run_as_documented(name, server, tmp_path):
     server.client().flushall()
     with Reader(tmp_path, server) as reader:
         reader.reads(blocks(ROOT / name))

@@ -29,7 +29,7 @@ def line_up(shared_worker, new_log, history, label):
 
 
 @for_each("worker", indirect=True, prefork=QUICK, threads=IN_CI, solo=IN_CI, gevent=IN_CI)
-def test_who_waits_fills_no_slot(worker, line_up, label, new_label):
+def test_a_waiting_run_occupies_no_slot(worker, line_up, label, new_label):
     results = line_up(worker, 9)  # more than any shared worker has slots
 
     other = run.apply_async((new_label(),), queue=worker.worker_queue)
@@ -41,7 +41,7 @@ def test_who_waits_fills_no_slot(worker, line_up, label, new_label):
 
 
 @QUICK
-def test_who_waits_is_shown_with_what_waits_for_its_time(worker, line_up, app, label):
+def test_a_waiting_run_is_listed_by_inspect_scheduled(worker, line_up, app, label):
     (result,) = line_up(worker, 1)
 
     scheduled = ask(app, worker.hostname(), "scheduled")
@@ -64,7 +64,7 @@ def test_a_task_with_a_rate_limit_waits_in_its_queue(start_worker, line_up, app,
 
 
 @SLOW
-def test_who_waits_does_not_mind_what_becomes_of_the_pool(start_worker, line_up, app, label):
+def test_waiting_runs_survive_pool_growth_and_restarts(start_worker, line_up, app, label):
     settings = {"worker_pool_restarts": True, "worker_max_tasks_per_child": 1}
     worker = start_worker(concurrency=1, **settings)
     results = line_up(worker, 2)

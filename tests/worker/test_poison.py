@@ -51,7 +51,7 @@ def die(dead_letters, label):
 
 @needs_quorum_queues
 @pytest.mark.parametrize("deadly", [1, 2], ids="{} of them".format)
-def test_runs_that_kill_their_worker_end_as_their_queue_says(
+def test_runs_that_kill_their_worker_stop_at_the_queues_delivery_limit(
     new_fleet, die, history, label, deadly
 ):
     # Given a queue that lets a message return 3 times
@@ -69,7 +69,7 @@ def test_runs_that_kill_their_worker_end_as_their_queue_says(
 
 
 @needs_quorum_queues
-def test_a_run_that_kills_its_process_ends_although_others_use_its_lock(
+def test_a_run_that_kills_its_process_is_dead_lettered_although_others_use_its_lock(
     new_fleet, dead_letters, history, label
 ):
     # Given a queue that lets a message return 3 times, and a lock that is never free for long
@@ -87,7 +87,7 @@ def test_a_run_that_kills_its_process_ends_although_others_use_its_lock(
 
 
 @needs_quorum_queues
-def test_a_run_that_kills_its_worker_ends_as_a_policy_says(
+def test_a_run_that_kills_its_worker_stops_at_the_delivery_limit_of_a_rabbitmq_policy(
     new_fleet, die, troubled, history, label
 ):
     with troubled("it takes a message back 3 times"):
@@ -97,7 +97,7 @@ def test_a_run_that_kills_its_worker_ends_as_a_policy_says(
 
 
 @pytest.mark.parametrize("kind", ["direct", pytest.param("quorum", marks=needs_quorum_queues)])
-def test_runs_wait_for_longer_than_rabbitmq_does(
+def test_runs_can_wait_longer_than_rabbitmqs_consumer_timeout(
     new_fleet, rabbitmq, troubled, history, label, kind
 ):
     if kind == "direct" and rabbitmq.version >= (4, 3):

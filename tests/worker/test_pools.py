@@ -26,7 +26,7 @@ pytestmark = pytest.mark.by_version
 
 
 @pytest.mark.parametrize("pool", POOLS)
-def test_a_pool_enforces_the_time_limits_that_the_table_says(
+def test_each_pool_enforces_the_time_limits_listed_in_the_table(
     shared_worker, history, new_label, pool
 ):
     worker, table = shared_worker(pool), pool_named(pool_name(pool))
@@ -46,7 +46,9 @@ def test_a_pool_enforces_the_time_limits_that_the_table_says(
 
 
 @pytest.mark.parametrize("pool", POOLS)
-def test_release_names_what_ends_a_run_on_its_pool(app, shared_worker, history, label, pool):
+def test_release_suggests_a_way_to_stop_a_run_that_works_on_its_pool(
+    app, shared_worker, history, label, pool
+):
     worker, table = shared_worker(pool), pool_named(pool_name(pool), celery.__version__)
     result = hold_beyond_ttl.apply_async((label,), queue=worker.worker_queue)
     history.wait_for_starts(label)

@@ -59,7 +59,9 @@ EXAMPLES = {
 
 
 @pytest.mark.parametrize(("one", "other", "outcome"), EXAMPLES.values(), ids=EXAMPLES)
-def test_a_second_call_ends_as_the_readme_says(delay, history, new_label, one, other, outcome):
+def test_a_second_call_ends_as_the_original_readme_describes(
+    delay, history, new_label, one, other, outcome
+):
     a, b = new_label(), new_label()
     names = {name: partial(delay, task) for name, task in vars(ported_tasks).items()}
     names.update(a=a, b=b)
@@ -84,7 +86,9 @@ def test_a_second_call_ends_as_the_readme_says(delay, history, new_label, one, o
 
 
 @pytest.mark.parametrize("given", [None, "skip"], ids=["by the app", "overridden by the task"])
-def test_singleton_raise_on_duplicate_for_the_whole_app(delay, new_app, label, given):
+def test_ported_singleton_raise_on_duplicate_can_be_set_for_the_whole_app(
+    delay, new_app, label, given
+):
     def never_run(*args, **kwargs):
         """The worker runs the other one."""
 
@@ -102,7 +106,7 @@ def test_singleton_raise_on_duplicate_for_the_whole_app(delay, new_app, label, g
     assert first.get(timeout=DEADLINE) == "woke up"
 
 
-def test_once_unlock_before_run(delay, history, label):
+def test_ported_once_unlock_before_run_queues_one_more_call(delay, history, label):
     first = delay(unlock_before_run, label)
     history.wait_for_starts(label)
 
@@ -117,7 +121,7 @@ def test_once_unlock_before_run(delay, history, label):
     assert len(history.runs(label)) == 2
 
 
-def test_once_unlock_before_run_with_keys_loses_no_call(delay, history, label):
+def test_ported_once_unlock_before_run_with_keys_loses_no_call(delay, history, label):
     first = delay(unlock_before_run_by_a, label, 1)
     history.wait_for_starts(label)
 
@@ -129,7 +133,7 @@ def test_once_unlock_before_run_with_keys_loses_no_call(delay, history, label):
 
 
 @SLOW
-def test_heimdall_expiry_of_what_is_stuck(delay, history, label):
+def test_ported_heimdall_expiry_frees_the_lock_of_a_stuck_run(delay, history, label):
     first = delay(generate_report_within, label)
     history.wait_for_starts(label)
     with pytest.raises(TimeLimitExceeded):
@@ -142,7 +146,9 @@ def test_heimdall_expiry_of_what_is_stuck(delay, history, label):
 
 
 @SLOW
-def test_heimdall_unique_interval_and_singleton_lock_expiry(delay, history, label):
+def test_ported_heimdall_unique_interval_and_singleton_lock_expiry_space_the_runs(
+    delay, history, label
+):
     open_gate(label)
     first = delay(do_once_in_a_while, label)
     first.get(timeout=DEADLINE)

@@ -67,7 +67,7 @@ def test_waiting_runs_block_no_other_message_whatever_the_pool(new_fleet, histor
 
 
 @for_each("kind", direct=SLOW, quorum=SLOW)
-def test_who_waits_in_a_worker_that_is_killed_runs_elsewhere(new_fleet, history, label, kind):
+def test_runs_waiting_in_a_killed_worker_run_elsewhere(new_fleet, history, label, kind):
     fleet = new_fleet(kind, **SETTINGS)
     workers = fleet.start(2)
     holder = fleet.send(tasks.wait_late, label)
@@ -86,7 +86,7 @@ def test_who_waits_in_a_worker_that_is_killed_runs_elsewhere(new_fleet, history,
 
 @SLOW
 @needs_quorum_queues
-def test_workers_that_die_again_and_again_cost_no_run_that_waits(new_fleet, history, label):
+def test_repeated_worker_crashes_lose_no_waiting_run(new_fleet, history, label):
     # Given runs that wait in a queue which drops what comes back more than three times
     elsewhere, fleet = new_fleet("direct", **SETTINGS), new_fleet("limited", **SETTINGS)
     elsewhere.start()
@@ -115,7 +115,7 @@ def test_workers_that_die_again_and_again_cost_no_run_that_waits(new_fleet, hist
 
 
 @for_each("kind", direct=SLOW, quorum=SLOW)
-def test_a_retry_that_keeps_its_lock_comes_before_all_who_wait(new_fleet, history, label, kind):
+def test_a_retry_that_keeps_its_lock_runs_before_all_waiters(new_fleet, history, label, kind):
     fleet = new_fleet(kind, **SETTINGS)
     fleet.start()
     (retried,) = fleet.send(tasks.hold_on, label, True)

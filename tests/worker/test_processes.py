@@ -100,7 +100,7 @@ def test_a_forked_child_shares_neither_connections_nor_renewal_with_its_parent(p
 
 
 @pytest.mark.parametrize("whose", ["task", "manual"])
-def test_a_forked_child_that_unwinds_leaves_its_parents_lock_alone(private_server, whose):
+def test_a_forked_child_that_exits_does_not_release_its_parents_lock(private_server, whose):
     program = PROGRAMS / "forked_exit.py"
 
     done = subprocess.run(
@@ -154,7 +154,7 @@ def test_a_store_in_memory_is_refused_by_a_pool_of_several_processes(launch_work
 
 
 @SLOW
-def test_a_store_in_memory_will_do_for_a_pool_of_threads(start_worker, label):
+def test_a_memory_store_is_accepted_by_the_threads_pool(start_worker, label):
     worker = start_worker(pool="threads", singleton_store_url="memory://")
 
     assert run.apply_async((label,), queue=worker.worker_queue).get(timeout=DEADLINE) == label
@@ -228,5 +228,5 @@ def test_a_worker_whose_locks_are_switched_off_needs_no_store_and_runs_copies_si
     assert "singleton_enabled is False" in worker.logs()
 
 
-def test_a_worker_warns_of_what_will_cause_trouble(worker):
+def test_a_worker_warns_at_startup_of_tasks_without_a_time_limit(worker):
     assert "WARNING/MainProcess] No time limit applies to " in worker.logs()

@@ -148,7 +148,7 @@ def test_a_run_that_waits_while_the_connection_is_lost_blocks_no_others_later(
 
 @SLOW
 @pytest.mark.by_version
-def test_a_run_that_stands_behind_another_one_keeps_nobody_waiting(
+def test_a_run_stuck_behind_another_in_the_pool_does_not_block_other_runs(
     own_fleet, close_connections, history, label
 ):
     # Given a worker that forgets with its connection, before Celery 5.7, which process is busy

@@ -62,7 +62,7 @@ def test_the_rate_holds_on_other_pools(new_fleet, label, pool):
 
 
 @pytest.mark.quick
-def test_runs_of_one_lock_name_share_its_rate_and_start_while_earlier_ones_go_on(fleet, label):
+def test_tasks_with_one_lock_name_share_its_rate_and_their_runs_may_overlap(fleet, label):
     in_turn = cycle([tasks.brisk, tasks.brisk_too])
     results = [fleet.send(next(in_turn), label)[0] for _ in range(SLOTS)]
 
@@ -72,7 +72,7 @@ def test_runs_of_one_lock_name_share_its_rate_and_start_while_earlier_ones_go_on
     assert_rate(started(label), 2, 0.2)
 
 
-def test_the_limit_holds_beside_the_rate(fleet, history, label):
+def test_a_limit_and_a_rate_are_both_enforced(fleet, history, label):
     task = tasks.FIVE_A_SECOND["three"]
     results = fleet.send(task, label, count=7)
 

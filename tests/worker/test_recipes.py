@@ -89,7 +89,7 @@ def test_a_chain_has_its_lock_to_its_end_whichever_step_fails_or_retries(
 @of_a_release
 @pytest.mark.parametrize("has_workflows", [False, True])
 @pytest.mark.parametrize("page", ["lock-a-workflow.md", "replace-the-running-run.md"])
-def test_the_first_version_of_a_recipe_still_does_what_its_page_said(caller, page, has_workflows):
+def test_the_first_version_of_each_recipe_still_works_as_documented(caller, page, has_workflows):
     for block in blocks(FIRST_RECIPES / page):
         caller.does(block)
         if has_workflows and block.name == "shop.py":

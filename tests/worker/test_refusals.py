@@ -45,7 +45,7 @@ def warnings_of(worker):
         ),
     ],
 )
-def test_a_worker_does_not_start_without_what_it_needs_later(
+def test_a_worker_refuses_to_start_if_redis_denies_something_that_it_needs_later(
     launch_worker, private_server, rules, named
 ):
     set_rules(private_server, rules)
@@ -60,7 +60,7 @@ def test_a_worker_does_not_start_without_what_it_needs_later(
 @pytest.mark.parametrize(
     "rules", [pytest.param(denial, marks=[SLOW] * (denial != "-BLPOP")) for denial in DENIALS]
 )
-def test_what_is_denied_while_runs_wait_is_one_warning_and_they_start_afterwards(
+def test_a_command_denied_while_runs_wait_logs_one_warning_and_they_start_afterwards(
     start_worker, private_server, history, label, rules
 ):
     worker = start_worker(pool="threads", singleton_store_url=patient(private_server.url()))
@@ -124,7 +124,7 @@ def _row(feature, *row):
         _row("workflow", FLOWS, _run_a_workflow, "while their steps are running"),
     ],
 )
-def test_a_feature_says_once_what_does_not_work(
+def test_a_feature_warns_once_of_what_a_denied_command_breaks(
     start_worker, private_server, app, history, label, tasks, start, consequence
 ):
     worker = start_worker(
@@ -146,7 +146,7 @@ def test_a_feature_says_once_what_does_not_work(
     ("command", "consequence"),
     [("zcount", "until the visibility_timeout"), ("hgetall", "calls in a long line")],
 )
-def test_a_redis_broker_that_refuses_is_one_warning(
+def test_a_command_denied_by_a_redis_broker_logs_one_warning(
     start_worker, private_server, command, consequence
 ):
     set_rules(private_server, f"-{command}")

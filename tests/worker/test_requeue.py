@@ -68,7 +68,7 @@ def publish(hands, **options):
 
 @pytest.mark.parametrize("countdown", [0.0, 0.1], ids=["at once", "later"])
 @pytest.mark.parametrize("kind", KINDS)
-def test_a_message_is_as_it_was_when_it_comes_again(new_hands, kind, countdown):
+def test_a_requeued_message_is_unchanged(new_hands, kind, countdown):
     hands = new_hands(kind)
     options = {name: value for name, value in OPTIONS.items() if name != "countdown"}
     first = publish(hands, stamp="a stamp", **options)
@@ -101,7 +101,7 @@ def test_requeueing_to_a_queue_that_is_gone_raises_an_error(new_hands, kind):
         hands.requeue(message)
 
 
-def test_a_run_that_was_refused_during_an_alarm_does_not_come_after_it(new_hands, troubled):
+def test_a_requeue_refused_during_a_memory_alarm_is_not_delivered_after_it(new_hands, troubled):
     hands = new_hands("classic")
     message = publish(hands)
 

@@ -29,7 +29,7 @@ OPTIONS = {
 
 
 @pytest.mark.parametrize("options", [{}, OPTIONS], ids=["plain", "with everything"])
-def test_a_requeued_run_sees_the_request_that_it_would_have_seen_before(
+def test_a_requeued_run_sees_the_same_request_as_one_that_did_not_wait(
     worker, shared_worker, history, label, new_label, options
 ):
     noted, after = new_label(), new_label()

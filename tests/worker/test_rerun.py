@@ -58,7 +58,7 @@ def test_one_run_follows_with_the_newest_arguments(worker, publish, first, histo
     assert {result.state for result in older} == {states.REVOKED}
 
 
-def test_what_comes_late_although_it_is_older_does_not_undo_the_newer(publish, history, label):
+def test_an_older_call_that_arrives_late_does_not_undo_the_newer_one(publish, history, label):
     open_gate(label)
     newer = publish(2)
     assert newer.get(timeout=DEADLINE) == 2
@@ -73,7 +73,7 @@ def test_what_comes_late_although_it_is_older_does_not_undo_the_newer(publish, h
     assert len(history.runs(label)) == 1
 
 
-def test_no_update_is_left_out_for_a_newer_one_that_expires(worker, publish, first, label):
+def test_an_update_is_not_skipped_for_a_newer_one_that_expires(worker, publish, first, label):
     older = publish(2)
     wait_for_requeue(worker, older)
     newer = publish(3, expires=2.0)
@@ -87,7 +87,7 @@ def test_no_update_is_left_out_for_a_newer_one_that_expires(worker, publish, fir
     assert effect_of(label) == 2
 
 
-def test_a_newer_update_that_may_expire_and_does_not_is_the_last(worker, publish, first, label):
+def test_a_newer_update_that_does_not_reach_its_expiry_runs_last(worker, publish, first, label):
     older, newer = publish(2), publish(3, expires=600)
     for result in (older, newer):
         wait_for_requeue(worker, result)
@@ -99,9 +99,7 @@ def test_a_newer_update_that_may_expire_and_does_not_is_the_last(worker, publish
     assert effect_of(label) == 3
 
 
-def test_a_run_that_nobody_published_through_the_task_is_as_new_as_its_arrival(
-    app, worker, first, history, label
-):
+def test_calls_sent_with_send_task_are_ordered_by_arrival(app, worker, first, history, label):
     send = {"queue": worker.worker_queue}
     older = app.send_task(update.name, (label, 2), **send)
     wait_for_requeue(worker, older)
@@ -115,7 +113,7 @@ def test_a_run_that_nobody_published_through_the_task_is_as_new_as_its_arrival(
     assert effect_of(label) == 3
 
 
-def test_a_retry_does_not_undo_what_is_newer(worker, publish, history, label):
+def test_a_retry_does_not_undo_a_newer_update(worker, publish, history, label):
     retried = publish(1, update_with_retry)
     history.wait_for_starts(label)
     newer = publish(2, update_with_retry)
@@ -128,7 +126,7 @@ def test_a_retry_does_not_undo_what_is_newer(worker, publish, history, label):
     assert effect_of(label) == 2
 
 
-def test_a_retry_that_nothing_newer_came_before_is_run(publish, label):
+def test_a_retry_runs_if_there_is_no_newer_call(publish, label):
     open_gate(label)
 
     assert publish(1, update_with_retry).get(timeout=DEADLINE) == 1
@@ -138,7 +136,7 @@ def test_a_retry_that_nothing_newer_came_before_is_run(publish, label):
     "arrange",
     [pytest.param(sorted, id="all run"), pytest.param(list, id="in order", marks=ORDER)],
 )
-def test_tasks_that_share_a_lock_follow_each_for_itself(
+def test_the_newest_call_of_each_task_that_shares_a_lock_runs(
     worker, publish, first, history, label, arrange
 ):
     theirs = [publish(number, update_too) for number in (2, 3)]
@@ -157,7 +155,7 @@ def test_tasks_that_share_a_lock_follow_each_for_itself(
     )
 
 
-def test_steps_after_one_that_was_left_out_get_an_outcome(worker, publish, first, label):
+def test_steps_after_a_superseded_call_get_an_outcome(worker, publish, first, label):
     queue = worker.worker_queue
     left_out = chain(update.si(label, 2).set(queue=queue), collect.si([]).set(queue=queue))()
     newer = publish(3)
@@ -169,7 +167,7 @@ def test_steps_after_one_that_was_left_out_get_an_outcome(worker, publish, first
 
 
 @pytest.mark.parametrize("whom", ["the run", "the newest"])
-def test_who_is_killed_is_run_again_and_the_newest_is_last(
+def test_the_newest_call_still_runs_last_if_a_process_is_killed(
     worker, publish, first, history, label, whom
 ):
     newest = publish(2)
@@ -188,7 +186,7 @@ def test_who_is_killed_is_run_again_and_the_newest_is_last(
 
 
 @ORDER
-def test_a_revoked_follow_up_keeps_nobody_out(worker, publish, first, held_locks, label):
+def test_a_revoked_follow_up_does_not_keep_the_lock(worker, publish, first, held_locks, label):
     follow_up = publish(2)
     wait_for_requeue(worker, follow_up)
 

@@ -82,7 +82,7 @@ def test_a_run_costs_two_round_trips(fleet, new_label):
     assert [name for name in names(tap) if name not in GREETING] == ["EVALSHA"] * 2 * 20
 
 
-def test_so_does_one_with_a_limit_or_a_rate_also_beside_another(fleet, history, label, new_label):
+def test_a_run_with_a_limit_or_a_rate_costs_two_round_trips_too(fleet, history, label, new_label):
     # Given a run that has a seat, and leaves only one child to the others
     fleet.publish(limit_tasks.wait, label)
     history.wait_for_starts(label)
@@ -162,7 +162,7 @@ def test_hundreds_of_duplicates_at_once_cost_one_round_trip_each(fleet, label):
     assert names(tap) == ["EVALSHA"] * 300
 
 
-def test_a_worker_listens_as_long_as_anybody_waits_there(fleet, history, label):
+def test_a_worker_listens_for_wakeups_only_while_it_has_waiting_runs(fleet, history, label):
     with fleet.lock_server.client() as client:
 
         def listens():

@@ -80,7 +80,9 @@ def test_the_next_call_after_get_runs_although_the_lock_is_not_released_yet(
 
 
 @ORDER  # each waits for at most a second for the release of the one before
-def test_many_calls_that_wait_for_the_one_before_all_run(worker, history, label, given):
+def test_many_consecutive_calls_that_each_wait_for_their_result_all_run(
+    worker, history, label, given
+):
     for _ in range(given.calls_one_after_another):
         assert run.apply_async((label,), queue=worker.worker_queue).get(timeout=DEADLINE) == label
 
@@ -130,7 +132,7 @@ def test_a_retry_runs_although_others_take_the_lock_in_between(
     assert overlaps(runs) == 0
 
 
-def test_of_two_copies_of_a_message_that_wait_for_a_lock_one_runs(worker, history, label):
+def test_only_one_of_two_waiting_copies_of_a_message_runs(worker, history, label):
     # Given a publish whose confirmation was lost, so that it was made twice
     holder = hold.apply_async((label,), queue=worker.worker_queue)
     history.wait_for_starts(label)
@@ -168,7 +170,7 @@ def test_a_redelivered_copy_of_a_run_that_has_not_succeeded_runs(app, history, l
     assert len(history.runs(label)) == 1
 
 
-def test_a_copy_looks_for_a_success_while_it_holds_the_lock(
+def test_a_copy_checks_for_a_stored_success_while_it_holds_the_lock(
     app, history, label, held_locks, monkeypatch
 ):
     # Given a first copy that succeeds while the second one asks for its lock
@@ -182,7 +184,7 @@ def test_a_copy_looks_for_a_success_while_it_holds_the_lock(
     assert events == [], "no body had it"
 
 
-def test_a_run_that_got_its_lock_starts_afresh_when_it_is_retried(app, history, label):
+def test_the_waiting_header_is_removed_once_a_run_has_its_lock(app, history, label):
     seen = []
 
     def note(sender, **_):
@@ -211,7 +213,7 @@ def test_a_run_that_got_its_lock_starts_afresh_when_it_is_retried(app, history, 
         ("after_return: raise", 1),
     ],
 )
-def test_a_lock_is_kept_for_that_long_however_its_run_ends(
+def test_the_minimum_hold_applies_however_the_run_ends(
     worker, lock_server, history, label, held_locks, how, count
 ):
     result = end_rarely.apply_async((label, how), queue=worker.worker_queue)
@@ -233,7 +235,7 @@ def test_a_lock_is_kept_for_that_long_however_its_run_ends(
 
 
 @ORDER
-def test_a_retry_that_comes_too_late_for_its_promise_is_like_anyones(
+def test_a_retry_that_arrives_after_its_kept_lock_has_expired_waits_its_turn(
     start_worker, worker, lock_server, history, label, held_locks
 ):
     # Given a retry that is promised its lock for its countdown of 5 s and one ttl of 1 s, and a
@@ -288,7 +290,7 @@ def test_a_step_without_a_lock_key_fails_and_the_one_before_it_does_not(worker, 
 
 
 @QUICK
-def test_nobody_gets_in_before_a_retry_that_holds_the_lock(worker, history, label, held_locks):
+def test_no_other_run_starts_before_a_retry_that_holds_the_lock(worker, history, label, held_locks):
     result = retry_when_passed_on.apply_async((label,), queue=worker.worker_queue)
     history.wait_for_ends(label)
 

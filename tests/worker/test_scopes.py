@@ -80,7 +80,7 @@ def broker_proxy():
 
 
 @QUICK
-def test_a_duplicate_has_the_firsts_outcome(publish, history, label):
+def test_a_duplicate_gets_the_outcome_of_the_first_call(publish, history, label):
     first = publish(hold_once)
     history.wait_for_starts(label)
 
@@ -104,7 +104,9 @@ def test_a_duplicate_has_the_firsts_outcome(publish, history, label):
         ),
     ],
 )
-def test_called_again_and_again_it_runs_every_time(start_worker, label, pool):
+def test_consecutive_calls_that_each_wait_for_their_result_are_not_duplicates(
+    start_worker, label, pool
+):
     # On a busy machine, the run before may take more than a second to release its lock.
     worker = start_worker(
         pool=pool, concurrency=2, patched={"body.conflict.MAX_BLOCKING_WAIT": DEADLINE}
@@ -119,7 +121,7 @@ def test_called_again_and_again_it_runs_every_time(start_worker, label, pool):
 
 
 @QUICK
-def test_one_runs_and_one_waits_and_the_others_are_duplicates_of_that(
+def test_one_call_runs_one_waits_and_the_others_are_duplicates_of_the_waiting_one(
     worker, publish, history, label
 ):
     first = publish(hold_one_ahead)
@@ -141,7 +143,9 @@ def test_one_runs_and_one_waits_and_the_others_are_duplicates_of_that(
 
 
 @pytest.mark.parametrize("task", [retry_after_gate, retry_one_ahead])
-def test_between_its_attempts_it_is_no_less_one(worker, publish, history, label, is_free, task):
+def test_a_call_between_two_attempts_of_a_retrying_task_is_a_duplicate(
+    worker, publish, history, label, is_free, task
+):
     first = publish(task)
     wait_until(lambda: first.state == states.RETRY, "it waits for its retry")
 
@@ -155,7 +159,9 @@ def test_between_its_attempts_it_is_no_less_one(worker, publish, history, label,
     wait_until(is_free(task), "nothing is left")
 
 
-def test_a_retry_that_does_not_end_the_body_keeps_it_after_that(publish, history, label, worker):
+def test_a_retry_that_does_not_end_the_body_keeps_the_reservation_after_the_body_ends(
+    publish, history, label, worker
+):
     first = publish(retry_and_go_on)
     history.wait_for_starts(label)
     open_gate(label)
@@ -168,7 +174,7 @@ def test_a_retry_that_does_not_end_the_body_keeps_it_after_that(publish, history
     history.wait_for_ends(label, count=2)
 
 
-def test_a_killed_child_releases_it(publish, history, label, is_free):
+def test_a_killed_child_releases_the_reservation(publish, history, label, is_free):
     first = publish(hold_once)
     (run,) = history.wait_for_starts(label)
 
@@ -179,7 +185,7 @@ def test_a_killed_child_releases_it(publish, history, label, is_free):
     assert not publish(hold_once).is_duplicate
 
 
-def test_a_killed_child_whose_message_comes_again_keeps_it(publish, history, label):
+def test_a_killed_child_whose_message_is_redelivered_keeps_the_reservation(publish, history, label):
     first = publish(hold_once_late)
     (run,) = history.wait_for_starts(label)
     os.kill(run.pid, signal.SIGKILL)
@@ -196,13 +202,13 @@ def test_a_killed_child_whose_message_comes_again_keeps_it(publish, history, lab
 @pytest.mark.parametrize(
     "task", [pytest.param(options, id=name) for name, options in REFUSE_ONCE.items()]
 )
-def test_a_run_that_another_hook_refuses_releases_it(publish, is_free, task):
+def test_a_run_that_another_hook_refuses_releases_the_reservation(publish, is_free, task):
     publish(task)
 
     wait_until(is_free(task), "it is free")
 
 
-def test_a_retry_with_another_lock_keeps_that_and_not_its_own(
+def test_a_retry_with_other_arguments_reserves_the_new_lock_and_both_end_up_free(
     worker, publish, history, label, new_label
 ):
     other = new_label()
@@ -221,7 +227,9 @@ def test_a_retry_with_another_lock_keeps_that_and_not_its_own(
     assert first.get(timeout=DEADLINE) in (label, other)  # both of its attempts succeed
 
 
-def test_one_that_has_waited_too_long_releases_it(publish, history, label, is_free):
+def test_a_run_that_exceeds_its_wait_timeout_releases_the_reservation(
+    publish, history, label, is_free
+):
     publish(hold_one_ahead_impatiently)
     history.wait_for_starts(label)
     second = publish(hold_one_ahead_impatiently)
@@ -244,7 +252,9 @@ needs_requeue = pytest.mark.skipif(
     "soft",
     [pytest.param(0.0, id="cold shutdown"), pytest.param(1.0, id="soft shutdown", marks=SLOW)],
 )
-def test_a_run_that_a_shutdown_ends_stays_the_only_one(start_worker, history, label, is_free, soft):
+def test_a_run_ended_by_a_shutdown_keeps_its_reservation(
+    start_worker, history, label, is_free, soft
+):
     worker = start_worker(worker_soft_shutdown_timeout=soft)
     send = {"queue": worker.worker_queue}
     first = hold_once_late.apply_async((label,), **send)
@@ -262,7 +272,7 @@ def test_a_run_that_a_shutdown_ends_stays_the_only_one(start_worker, history, la
 
 
 @SLOW
-def test_a_run_that_is_ended_as_the_connection_is_lost_stays_the_only_one(
+def test_a_run_cancelled_by_a_lost_connection_keeps_its_reservation(
     start_worker, broker_server, new_app, history, label
 ):
     settings = {"broker_url": broker_server.url()}
@@ -284,7 +294,9 @@ def test_a_run_that_is_ended_as_the_connection_is_lost_stays_the_only_one(
 
 @SLOW
 @needs_requeue
-def test_one_whose_body_goes_on_to_its_end_leaves_nothing(start_worker, label, is_free):
+def test_a_body_that_finishes_despite_a_cold_shutdown_leaves_no_reservation(
+    start_worker, label, is_free
+):
     worker = start_worker()
     hold_once_to_the_end.apply_async((label,), queue=worker.worker_queue)
     worker.wait_for_log("From here on the end is ignored")
@@ -300,7 +312,7 @@ def test_one_whose_body_goes_on_to_its_end_leaves_nothing(start_worker, label, i
 # messages that are never run ---------------------------------------------------------------------
 
 
-def test_a_call_or_a_retry_that_is_revoked_long_before_it_is_due_releases_it(
+def test_revoking_a_call_or_a_retry_long_before_its_eta_releases_the_reservation(
     app, start_worker, is_free, label
 ):
     worker = start_worker()  # the messages stay with it until they are due
@@ -324,7 +336,9 @@ def test_a_call_or_a_retry_that_is_revoked_long_before_it_is_due_releases_it(
 
 
 @pytest.mark.parametrize("task", [hold_once, hold_one_ahead])
-def test_a_message_that_is_revoked_before_it_arrives_releases_it(app, worker, label, is_free, task):
+def test_a_message_that_is_revoked_before_it_arrives_releases_the_reservation(
+    app, worker, label, is_free, task
+):
     first = task.apply_async((label,), queue=held_queue(label))
     command(app, worker.hostname(), "revoke", task_id=first.id)
 
@@ -333,7 +347,7 @@ def test_a_message_that_is_revoked_before_it_arrives_releases_it(app, worker, la
     wait_until(is_free(task), "it is free")
 
 
-def test_an_expired_message_releases_it(publish, is_free):
+def test_an_expired_message_releases_the_reservation(publish, is_free):
     first = publish(hold_once, countdown=1.5, expires=1)
 
     with pytest.raises(TaskRevokedError):
@@ -341,7 +355,7 @@ def test_an_expired_message_releases_it(publish, is_free):
     wait_until(is_free(hold_once), "it is free")
 
 
-def test_a_message_that_no_worker_knows_releases_it(app, worker, label, is_free):
+def test_a_message_of_an_unregistered_task_releases_the_reservation(app, worker, label, is_free):
     key = key_of(hold_once, label)
     AppLocks.of(app).store.reserve(key, Claimant("gone", "publisher", 1), 60.0)
 
@@ -360,7 +374,9 @@ def impatient_app(request, new_app, broker_proxy):
     )
 
 
-def test_a_publish_without_an_answer_releases_it(impatient_app, broker_proxy, label, is_free):
+def test_a_publish_whose_broker_reply_is_lost_releases_the_reservation(
+    impatient_app, broker_proxy, label, is_free
+):
     task = bound_to(impatient_app, hold_once)
     broker_proxy.lose_replies(once=True, names={"LPUSH"})
 
@@ -373,7 +389,7 @@ def test_a_publish_without_an_answer_releases_it(impatient_app, broker_proxy, la
 # settled at start --------------------------------------------------------------------------------
 
 
-def test_members_of_a_group_run_where_nothing_is_reserved(worker, history, label):
+def test_one_of_several_equal_group_members_runs_and_the_others_are_skipped(worker, history, label):
     members = group(hold_once.si(label).set(queue=worker.worker_queue) for _ in range(3))
 
     result = members.apply_async()
@@ -386,7 +402,7 @@ def test_members_of_a_group_run_where_nothing_is_reserved(worker, history, label
     assert sum(isinstance(outcome, DuplicateTaskError) for outcome in outcomes) == 2
 
 
-def test_who_does_not_call_the_task_finds_what_is_reserved(app, worker, label):
+def test_a_call_sent_with_send_task_is_a_duplicate_of_a_reserved_call(app, worker, label):
     first = hold_once.apply_async((label,), queue=held_queue(label))
 
     bypassing = app.send_task(hold_once.name, (label,), queue=worker.worker_queue)
@@ -399,7 +415,9 @@ def test_who_does_not_call_the_task_finds_what_is_reserved(app, worker, label):
     assert first.get(timeout=DEADLINE) == label
 
 
-def test_what_an_older_release_reserved_is_released_at_the_start(app, worker, history, label):
+def test_a_reservation_made_by_an_older_release_is_released_when_the_run_starts(
+    app, worker, history, label
+):
     for bucket in (0, 1):  # one is not the lock's own
         key = f"singleton:{{{bucket}}}:1:worker_app.older:{label}"
         task_id = f"{label}-{bucket}"
@@ -431,7 +449,9 @@ def tapped(launch):
 
 
 @pytest.mark.parametrize("task", [hold_once, hold_one_ahead])
-def test_a_publish_costs_one_round_trip_more_and_a_run_none(tapped, new_app, new_label, task):
+def test_a_reservation_adds_one_round_trip_to_the_publish_and_none_to_the_run(
+    tapped, new_app, new_label, task
+):
     worker, server, url = tapped
     bound = bound_to(new_app(singleton_store_url=url), task)
     send = {"queue": worker.worker_queue}

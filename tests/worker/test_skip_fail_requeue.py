@@ -48,7 +48,7 @@ def test_the_caller_of_a_skipped_run_learns_who_holds_the_lock(app, worker, hold
 
 
 @QUICK
-def test_a_run_that_fails_on_conflict_says_so_and_its_errback_runs(
+def test_a_run_that_fails_on_conflict_raises_lock_held_error_and_its_errback_runs(
     worker, history, holder, label, new_label
 ):
     noted = new_label()

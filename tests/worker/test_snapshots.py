@@ -67,7 +67,9 @@ def lock_manually(task, label, send):
     "again",
     [publish_again, publish_in_any_case, lock_manually, pytest.param(None, id="nothing is stored")],
 )
-def test_what_was_reserved_for_a_run_that_has_ended_is_free(worker, server, new_task, label, again):
+def test_a_reservation_restored_for_a_finished_run_does_not_block_new_calls(
+    worker, server, new_task, label, again
+):
     is_stored = again is not None
     # Where nothing is stored, it lives one ttl more.
     ttl = 30.0 if is_stored else 1.0
@@ -84,7 +86,7 @@ def test_what_was_reserved_for_a_run_that_has_ended_is_free(worker, server, new_
         wait_until(lambda: not task.apply_async((label,), **send).is_duplicate, "it runs again")
 
 
-def test_who_waits_in_line_does_not_wait_for_a_run_that_has_ended(
+def test_a_waiter_is_not_blocked_by_the_restored_lock_of_a_finished_run(
     worker, server, new_task, history, label
 ):
     # Given a run whose reservation the snapshot has, and one that waits for it
@@ -105,7 +107,7 @@ def test_who_waits_in_line_does_not_wait_for_a_run_that_has_ended(
 
 
 @SLOW
-def test_results_that_were_lost_as_well_do_not_block_a_call(
+def test_a_restored_reservation_does_not_block_calls_if_the_results_were_lost_too(
     start_worker, private_server, new_app, history, label
 ):
     """By default, locks live in the Redis of the results. The broker is another one."""

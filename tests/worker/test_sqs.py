@@ -77,7 +77,9 @@ def test_sqs_delivers_no_copy_of_a_run_that_waits_or_runs(sqs, start, history, l
     assert sqs.dead_letters(queue) == 0
 
 
-def test_a_waiting_run_is_sent_anew_if_its_timeout_cannot_be_extended(sqs, start, history, label):
+def test_a_waiting_run_is_republished_if_its_visibility_timeout_cannot_be_extended(
+    sqs, start, history, label
+):
     queue = sqs.create(label, 2 * TIMEOUT, max_receives=1)
     worker, send = start(queue)
     with sqs.denying(EXTEND, queue), run_in_line.lock(label):
@@ -91,7 +93,7 @@ def test_a_waiting_run_is_sent_anew_if_its_timeout_cannot_be_extended(sqs, start
 
 @pytest.mark.by_version
 @pytest.mark.parametrize("pool", ["solo", "gevent"])
-def test_a_worker_that_stops_reading_has_received_nothing_that_it_does_not_extend(
+def test_a_worker_that_stops_polling_extends_every_message_that_it_has_received(
     sqs, start_worker, new_app, history, label, new_label, pool
 ):
     settings = sqs.settings(sqs.create(label, TIMEOUT, max_receives=1))
@@ -206,7 +208,7 @@ def test_waiting_runs_outlast_more_workers_than_their_redrive_policy_allows(
     assert len(history.runs(label)) == 3
 
 
-def test_a_redelivered_run_is_sent_anew_although_no_slot_is_free(
+def test_a_redelivered_run_is_republished_although_no_slot_is_free(
     sqs, start_worker, new_app, history, label
 ):
     """Otherwise each deploy would count, until the run is dead-lettered without having started."""

@@ -194,7 +194,7 @@ def test_under_rerun_only_the_newest_call_follows(fleet, history, label):
     assert len(history.runs(label)) == 2
 
 
-def test_of_a_debounced_burst_only_the_newest_call_runs(fleet, history, label):
+def test_only_the_newest_call_of_a_debounced_burst_runs(fleet, history, label):
     open_gate(label)
     began, calls = time.monotonic(), []
     for number in range(1, 5):

@@ -62,7 +62,7 @@ def worker_with_many_slots(start_worker):
 
 
 @pytest.mark.parametrize("task", [stream_skip, stream_wait])
-def test_whoever_waits_is_next_however_many_come(
+def test_a_waiting_run_is_not_starved_by_a_stream_of_new_calls(
     worker_with_many_slots, stream, history, label, task
 ):
     # Given a stream that keeps the lock busy

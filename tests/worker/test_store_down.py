@@ -87,7 +87,7 @@ def test_with_the_broker_down_too_a_run_waits_in_its_slot(
 
 
 @SLOW
-def test_a_worker_that_waits_for_both_shuts_down_and_logs_what_early_acknowledgement_loses(
+def test_a_worker_stopped_with_store_and_broker_down_logs_the_early_acked_run_as_lost(
     stranded_worker, history, label
 ):
     worker = stranded_worker

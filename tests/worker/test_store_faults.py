@@ -266,7 +266,7 @@ def test_the_main_loop_does_not_wait_for_a_store_that_hangs(locks_down, app, new
 
 @SLOW
 @pytest.mark.parametrize(("fault", "task"), BROKER_FAULTS)
-def test_with_the_broker_in_the_same_redis_they_wait_in_their_slots(
+def test_runs_wait_in_their_slots_if_the_broker_is_in_the_same_failed_redis(
     app, all_down, new_log, history, new_label, fault, task
 ):
     site, worker = all_down
@@ -296,7 +296,7 @@ def test_with_the_broker_in_the_same_redis_they_wait_in_their_slots(
     assert log().count(OUTAGE_WARNING) == 1, "one warning per outage"
 
 
-def test_a_key_that_is_no_lock_is_named_and_its_run_waits_until_somebody_removes_it(
+def test_a_key_of_the_wrong_type_is_logged_and_its_run_waits_until_it_is_removed(
     patient, new_log, history, label
 ):
     site, worker = patient
@@ -348,7 +348,7 @@ def test_copies_of_one_message_that_hit_a_failure_do_not_overlap(
 
 
 @SLOW
-def test_a_run_comes_again_if_the_broker_was_down_when_kombu_tried_to_restore_it(
+def test_a_run_is_redelivered_if_the_broker_was_down_when_kombu_tried_to_restore_it(
     app, all_down, new_log, history, label
 ):
     # Given a late acknowledged run that a full Redis gives no lock, and does not take back
@@ -375,7 +375,7 @@ def test_a_run_comes_again_if_the_broker_was_down_when_kombu_tried_to_restore_it
 
 
 @SLOW
-def test_a_run_whose_grant_got_lost_gets_the_same_lock_when_it_asks_again(
+def test_a_run_whose_acquire_reply_was_lost_gets_the_same_lock_when_it_retries(
     app, all_down, new_log, history, label
 ):
     site, worker = all_down
@@ -402,7 +402,7 @@ def test_a_run_whose_grant_got_lost_gets_the_same_lock_when_it_asks_again(
 
 
 @SLOW
-def test_a_run_whose_grant_got_lost_and_that_was_requeued_runs_when_the_ttl_is_over(
+def test_a_run_requeued_after_a_lost_acquire_reply_runs_when_the_ttl_expires(
     locks_down, new_log, history, label
 ):
     site, worker = locks_down
@@ -449,9 +449,7 @@ def test_a_body_outlives_a_failure_that_is_shorter_than_its_ttl(
     assert "lost its lease" not in log()
 
 
-def test_a_release_that_the_store_does_not_answer_leaves_the_lock_to_its_ttl(
-    patient, new_log, history, label
-):
+def test_a_lock_whose_release_fails_expires_after_its_ttl(patient, new_log, history, label):
     site, worker = patient
     log = new_log(worker)
     result = hold_with_short_ttl.apply_async((label,), queue=worker.worker_queue)

@@ -93,7 +93,7 @@ def test_a_run_that_loses_its_lock_notices(app):
         value(app.tasks["lose"].delay(7))
 
 
-def test_a_run_goes_on_once_the_store_is_back(app):
+def test_a_run_starts_once_the_store_is_back(app):
     with store_away(app):
         result = app.tasks["pay"].delay(7)
 

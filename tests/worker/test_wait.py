@@ -31,9 +31,7 @@ def stands_in_line(log, result):
 
 
 @for_each("pool", prefork=QUICK, threads=IN_CI, gevent=IN_CI, eventlet=IN_CI)
-def test_waiting_runs_have_their_turn_in_the_order_in_which_they_came(
-    shared_worker, new_log, history, label, pool
-):
+def test_waiting_runs_start_in_fifo_order(shared_worker, new_log, history, label, pool):
     worker = shared_worker(pool)
     log = new_log(worker)
     first = hold_in_line.apply_async((label,), queue=worker.worker_queue)
@@ -150,7 +148,7 @@ def test_a_warm_shutdown_requeues_waiting_runs(
 
 
 @ORDER
-def test_when_the_heads_of_the_line_are_killed_with_their_worker_the_next_has_it_soon(
+def test_the_next_waiter_gets_the_lock_soon_after_the_head_of_the_line_is_killed(
     start_worker, shared_worker, new_log, lock_server, history, label
 ):
     # Given a line of eight on one worker, and a ninth on another

@@ -146,7 +146,7 @@ def test_the_lock_lasts_until_the_last_step_has_ended(fleet, shape):
 
 
 @pytest.mark.by_version
-def test_it_does_so_however_the_first_run_ends(fleet):
+def test_the_lock_lasts_until_the_last_step_however_the_first_run_ends(fleet):
     check(fleet, OF_FIRST_RUN)
 
 
@@ -166,7 +166,7 @@ def test_chords_that_poll_keep_the_lock_but_not_for_a_part_that_never_ends(new_f
 @SLOW
 @pytest.mark.by_version
 @pytest.mark.parametrize("pool", ["threads", "solo", "gevent"])
-def test_it_does_so_on_pools_without_children(new_fleet, pool):
+def test_the_lock_lasts_until_the_last_step_on_pools_without_child_processes(new_fleet, pool):
     fleet = new_fleet(**SHAPED)
     fleet.start(2, pool=pool, concurrency=1 if pool == "solo" else 4)
     # Celery's solo worker does not survive an errback that raises.
@@ -182,7 +182,7 @@ def test_it_does_so_on_pools_without_children(new_fleet, pool):
 
 @SLOW
 @pytest.mark.by_version
-def test_it_does_so_on_rabbitmq(new_fleet):
+def test_the_lock_lasts_until_the_last_step_on_rabbitmq(new_fleet):
     fleet = new_fleet("direct", **SHAPED)
     fleet.start(2)
     check(fleet, [*product(SHAPES, KNOWN), *OF_FIRST_RUN])
@@ -190,7 +190,7 @@ def test_it_does_so_on_rabbitmq(new_fleet):
 
 @SLOW
 @pytest.mark.by_version
-def test_it_does_so_with_message_protocol_1(new_fleet):
+def test_the_lock_lasts_until_the_last_step_with_message_protocol_1(new_fleet):
     fleet = new_fleet(**SHAPED, task_protocol=1)
     fleet.start(2)
     # Celery sends some steps twice. If one copy is killed or terminated, the other one still runs.
@@ -201,7 +201,7 @@ def test_it_does_so_with_message_protocol_1(new_fleet):
 @SLOW
 @pytest.mark.by_version
 @pytest.mark.skipif(celery.VERSION < (5, 7), reason="Celery can spawn its children since 5.7")
-def test_it_does_so_in_spawned_children(new_fleet):
+def test_the_lock_lasts_until_the_last_step_in_spawned_children(new_fleet):
     fleet = new_fleet(**SHAPED, worker_pool_start_method="spawn", worker_proc_alive_timeout=60)
     fleet.start(concurrency=2)
     check(fleet, [*product(SHAPES, WITHOUT_CHILDREN), ("chord", "killed"), (FIRST_RUN, "killed")])

@@ -114,14 +114,14 @@ def test_a_workflow_has_its_lock_to_the_last_step_however_long_they_run(shop):
 
 
 @pytest.mark.parametrize("step", ["same", "manual"])
-def test_a_step_may_want_the_lock_of_its_workflow(shop, step):
+def test_a_step_may_acquire_the_lock_of_its_workflow(shop, step):
     assert shop.same.type.lock().key == shop.nightly.lock().key
 
     assert value(shop.nightly.delay(getattr(shop, step))) == "held"
     assert_free(shop.nightly.lock(), DEADLINE)
 
 
-def test_a_step_that_loses_the_lock_goes_on_but_the_next_one_fails(shop):
+def test_a_step_that_loses_the_lock_continues_but_the_next_one_fails(shop):
     with hearing(shop.app) as emitted:
         result = shop.nightly.delay(shop.pause | shop.check)
         may_end = shop.until_paused()
@@ -135,7 +135,7 @@ def test_a_step_that_loses_the_lock_goes_on_but_the_next_one_fails(shop):
         value(result)
 
 
-def test_a_step_that_loses_the_lock_is_aborted_if_its_workflow_says_so(shop):
+def test_a_step_that_loses_the_lock_is_aborted_if_its_workflow_asks_for_that(shop):
     result = shop.aborting.delay(shop.pause)
     shop.until_paused()
 
@@ -145,7 +145,7 @@ def test_a_step_that_loses_the_lock_is_aborted_if_its_workflow_says_so(shop):
         value(result)
 
 
-def test_a_workflow_goes_on_and_ends_once_the_store_is_back(shop, caplog):
+def test_a_workflow_continues_and_ends_once_the_store_is_back(shop, caplog):
     result = shop.nightly.delay(shop.pause | shop.check)
     may_end = shop.until_paused()
 

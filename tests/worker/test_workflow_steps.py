@@ -159,7 +159,9 @@ def test_steps_that_need_the_lock_of_their_workflow_get_it_one_at_a_time(fleet, 
 
 
 @pytest.mark.parametrize("name", ["same", "same_by_callable"])
-def test_they_get_it_even_if_their_publisher_does_not_know_their_task(fleet, label, name):
+def test_steps_get_their_workflows_lock_even_if_the_publisher_does_not_know_their_task(
+    fleet, label, name
+):
     calls = (tasks.by_name.si(name, label, "same", 0.1) for _ in range(3))
 
     task_id = send(fleet, first.si(label, "first", group(calls)))
@@ -187,7 +189,7 @@ def test_a_step_that_has_started_keeps_the_lock_of_a_first_run_that_is_killed(fl
 
 @pytest.mark.parametrize("how", ["outside_workflow", "header"])
 @pytest.mark.parametrize("publisher", ["first run", "step"])
-def test_a_call_that_is_left_out_does_not_keep_the_lock(fleet, label, how, publisher):
+def test_a_call_published_outside_the_workflow_does_not_keep_the_lock(fleet, label, how, publisher):
     call = first.si(label, "first", gated(label), how)
     if publisher == "step":
         call = first.si(label, "first", publish.si(label, "step", gated(label), how))

@@ -29,7 +29,7 @@ def connection_kwargs(store: RedisStore) -> dict:
     return store._connections._new_connection.keywords
 
 
-def test_the_setting_comes_first():
+def test_the_store_url_setting_wins_over_the_result_backend():
     address = find_store(
         an_app(singleton_store_url="redis://locks:1234/5", result_backend="redis://results/1")
     )
@@ -39,7 +39,7 @@ def test_the_setting_comes_first():
     assert address.key_prefix == "singleton:"
 
 
-def test_else_the_result_backend_with_all_its_options():
+def test_the_store_defaults_to_the_result_backend_with_all_its_options():
     address = find_store(
         an_app(
             result_backend=f"redis://user:{SECRET}@results:1234/5",
@@ -59,7 +59,7 @@ def test_else_the_result_backend_with_all_its_options():
     assert address.key_prefix == "shop_singleton:"  # as Celery puts it before its own keys
 
 
-def test_tls_of_the_result_backend_is_taken_over():
+def test_the_store_inherits_tls_from_the_result_backend():
     address = find_store(
         an_app(
             result_backend="rediss://results:1234/0",
@@ -73,13 +73,13 @@ def test_tls_of_the_result_backend_is_taken_over():
     assert connection_kwargs(store)["ssl_ca_certs"] == "/ca.pem"
 
 
-def test_a_unix_socket_of_the_result_backend_is_taken_over():
+def test_the_store_inherits_a_unix_socket_from_the_result_backend():
     address = find_store(an_app(result_backend="redis+socket:///run/redis.sock?virtual_host=3"))
 
     assert str(address.new_store()) == "unix:///run/redis.sock?db=3"
 
 
-def test_commands_are_bounded_by_seconds_whatever_celery_waits_for_its_results():
+def test_the_store_does_not_inherit_the_result_backends_socket_timeout():
     kwargs = connection_kwargs(
         find_store(an_app(result_backend="redis://results", redis_socket_timeout=120)).new_store()
     )
@@ -87,14 +87,14 @@ def test_commands_are_bounded_by_seconds_whatever_celery_waits_for_its_results()
     assert kwargs["socket_timeout"] == kwargs["socket_connect_timeout"] == COMMAND_TIMEOUT
 
 
-def test_a_command_is_sent_once():
+def test_redis_py_retries_are_turned_off():
     store = find_store(an_app(singleton_store_url="redis://locks")).new_store()
     connection = store._connections._new_connection()
 
     assert connection.retry._retries == 0
 
 
-def test_the_url_may_set_its_own_limits():
+def test_the_url_may_set_its_own_socket_timeout():
     store = store_from_url("redis://locks/0?socket_timeout=0.5", "x")
 
     assert connection_kwargs(store)["socket_timeout"] == 0.5
@@ -113,7 +113,7 @@ def test_the_url_may_set_its_own_limits():
         ("redis+socket:///run/redis.sock?virtual_host=2", "unix:///run/redis.sock?db=2"),
     ],
 )
-def test_urls_and_what_people_are_shown_of_them(url, address):
+def test_a_store_url_is_displayed_in_a_normalised_form(url, address):
     assert str(store_from_url(url, "x")) == address
 
 
@@ -143,7 +143,7 @@ def test_a_wrong_url_names_the_setting_and_never_the_password(url):
     assert caught.value.__suppress_context__ or caught.value.__context__ is None
 
 
-def test_an_address_can_be_shown_without_its_password():
+def test_the_repr_of_an_address_hides_its_password():
     for settings in (
         {"singleton_store_url": f"redis://:{SECRET}@locks/0"},
         {"result_backend": f"redis://:{SECRET}@results/0"},
@@ -159,7 +159,7 @@ def test_without_any_redis_the_error_says_what_to_set():
 SENTINELS = f"sentinel://:{SECRET}@a:26379/3;sentinel://b:26380"
 
 
-def test_the_sentinels_of_the_result_backend_are_taken_over_with_their_options():
+def test_the_store_inherits_the_result_backends_sentinels_and_their_options():
     address = find_store(
         an_app(
             result_backend=SENTINELS,
@@ -185,7 +185,7 @@ def test_the_sentinels_of_the_result_backend_are_taken_over_with_their_options()
 
 
 @pytest.mark.parametrize("setting", ["result_backend", "broker_url"])
-def test_a_sentinel_without_the_name_of_a_primary_says_what_to_set(setting):
+def test_a_sentinel_url_without_master_name_is_an_error_that_names_the_option(setting):
     with pytest.raises(ConfigurationError, match=r"Set master_name in \w+_transport_options"):
         find_store(an_app(**{setting: SENTINELS}))
 
@@ -211,12 +211,12 @@ def test_a_sentinel_without_the_name_of_a_primary_says_what_to_set(setting):
         ({"singleton_store_url": "redis://locks", "singleton_store_confirm": "all"}, ALL_REPLICAS),
     ],
 )
-def test_how_many_replicas_have_to_confirm_a_lock(settings, confirmed_by):
+def test_the_settings_decide_how_many_replicas_confirm_a_lock(settings, confirmed_by):
     assert find_store(an_app(**settings)).new_store()._endpoint.confirmed_by == confirmed_by
 
 
 @pytest.mark.parametrize("value", [-1, True, "1", 1.5])
-def test_a_wrong_number_of_replicas_is_refused_by_the_name_of_its_setting(value):
+def test_the_error_for_a_wrong_number_of_replicas_names_the_setting(value):
     with pytest.raises(ConfigurationError, match="The setting singleton_store_confirm"):
         find_store(an_app(singleton_store_url="redis://locks", singleton_store_confirm=value))
 
@@ -236,6 +236,6 @@ def test_eager_mode_without_a_redis_locks_in_memory():
         ),
     ],
 )
-def test_a_wrong_key_prefix_is_refused_by_the_name_of_its_setting(settings, message):
+def test_the_error_for_a_wrong_key_prefix_names_the_setting(settings, message):
     with pytest.raises(ConfigurationError, match=message):
         find_store(an_app(result_backend="redis://results", **settings))

@@ -45,7 +45,7 @@ def test_jobs_are_run_in_their_order_in_another_thread(runner):
     assert done == [(0, False), (1, False), (2, False)]
 
 
-def test_one_that_fails_is_logged_and_the_next_one_runs(runner, caplog):
+def test_a_job_that_fails_is_logged_and_the_next_one_runs(runner, caplog):
     def fail():
         raise KeyError("a fault of ours")
 
@@ -55,7 +55,7 @@ def test_one_that_fails_is_logged_and_the_next_one_runs(runner, caplog):
     assert "a fault of ours" in caplog.text
 
 
-def test_what_has_to_come_first_is_waited_for(runner, monkeypatch):
+def test_run_first_waits_for_its_job(runner, monkeypatch):
     monkeypatch.setattr(background, "LONGEST_WAIT", LONG)
     done = []
 
@@ -80,7 +80,7 @@ def test_a_store_that_hangs_is_waited_for_once(runner, hang, monkeypatch):
     assert len(waits) == 1
 
 
-def test_when_it_answers_again_it_is_waited_for_again(runner, monkeypatch):
+def test_a_store_that_recovers_is_waited_for_again(runner, monkeypatch):
     answers = threading.Event()
     runner.run_first(lambda: answers.wait(LONG))
     assert not runner._is_prompt
@@ -108,7 +108,7 @@ def test_a_process_that_ends_waits_for_unfinished_jobs(runner, monkeypatch):
     assert finished == [True]
 
 
-def test_a_forked_child_waits_for_nothing_of_its_parents(runner, hang, monkeypatch):
+def test_a_forked_child_does_not_wait_for_its_parents_jobs(runner, hang, monkeypatch):
     runner.run(hang)
     pid = os.getpid()
     monkeypatch.setattr(os, "getpid", lambda: pid + 1)

@@ -186,7 +186,7 @@ ways = st.tuples(
     max_examples=settings().max_examples // 2,
 )
 @given(steps=ways, base=st.sampled_from(list(BASES)))
-def test_a_lease_is_that_of_the_run_wherever_that_is_certain_and_of_no_direct_call(
+def test_self_lease_is_the_runs_lease_where_that_is_certain_and_never_in_a_direct_call(
     app, deliver, steps, base
 ):
     app.tasks.pop("shop.task", None)
@@ -200,7 +200,7 @@ def test_a_lease_is_that_of_the_run_wherever_that_is_certain_and_of_no_direct_ca
     assert kind(lease, token) == expected(steps)
 
 
-def test_a_subclass_of_a_bound_class_has_one_body_though_both_have_a_call(app, deliver):
+def test_a_direct_call_has_no_lease_in_a_subclass_that_overrides_call(app, deliver):
     tokens = []
 
     class Parent(SingletonTask):
@@ -234,7 +234,7 @@ def test_outside_any_run_of_the_task_its_lease_is_the_null_lease(app):
     assert in_thread(follow, task, []) is NO_LEASE
 
 
-def test_in_a_thread_only_a_run_of_that_very_task_leaves_it_uncertain(app):
+def test_in_a_thread_only_the_lease_of_the_running_task_is_uncertain(app):
     def body(self):
         return in_thread(follow, self, []), in_thread(follow, other, [])
 
@@ -246,7 +246,7 @@ def test_in_a_thread_only_a_run_of_that_very_task_leaves_it_uncertain(app):
     assert none is NO_LEASE
 
 
-def test_a_thread_that_runs_another_task_for_the_worker_belongs_to_no_run_of_this_one(app):
+def test_a_thread_that_runs_another_task_sees_no_lease_of_this_one(app):
     def body(self):
         return in_thread(lambda: other.apply().result)
 
@@ -258,7 +258,7 @@ def test_a_thread_that_runs_another_task_for_the_worker_belongs_to_no_run_of_thi
     assert task.delay().get() is NO_LEASE
 
 
-def test_what_is_uncertain_says_what_to_do():
+def test_an_uncertain_lease_raises_an_error_with_a_remedy():
     lease = UncertainLease("shop.buy")
 
     assert lease.is_lost
@@ -268,7 +268,7 @@ def test_what_is_uncertain_says_what_to_do():
             ask()
 
 
-def test_a_thread_that_outlives_its_run_has_a_lease_that_is_over(app):
+def test_a_thread_that_outlives_its_run_has_a_released_lease(app):
     contexts = []
 
     def body(self):
@@ -304,7 +304,7 @@ def test_two_runs_of_a_task_at_once_have_a_lease_each(app):
 
 
 @pytest.mark.parametrize("base", list(BASES))
-def test_hooks_see_the_lease_and_after_its_end_one_that_is_over(app, deliver, base):
+def test_hooks_see_the_lease_and_it_is_released_after_the_run(app, deliver, base):
     seen = []
 
     def body(self, steps):
@@ -333,7 +333,7 @@ def test_hooks_see_the_lease_and_after_its_end_one_that_is_over(app, deliver, ba
     assert len(seen) == 3
 
 
-def test_a_run_that_was_refused_has_no_lease_to_pass_for_one(app):
+def test_the_lease_of_a_refused_run_fails_its_check(app):
     seen = []
 
     class Hooks(SingletonTask):
@@ -349,7 +349,7 @@ def test_a_run_that_was_refused_has_no_lease_to_pass_for_one(app):
         seen[0].check()
 
 
-def test_a_run_that_ended_without_a_word_leaves_nothing_uncertain(app, monkeypatch):
+def test_a_run_that_ends_without_cleanup_leaves_no_uncertain_lease(app, monkeypatch):
     # Given a signal that ends Celery's own report of the run's end
     monkeypatch.setattr(renewal, "RENEW_AFTER", 0.001)
     monkeypatch.setattr(Run, "end", lambda *_, **__: None)
@@ -365,7 +365,7 @@ def test_a_run_that_ended_without_a_word_leaves_nothing_uncertain(app, monkeypat
     wait_until(lambda: task.holder([]) is None, "what they held is released")
 
 
-def test_a_pool_may_run_the_body_beside_its_hooks(app):
+def test_a_pool_may_run_the_body_and_its_hooks_in_different_threads(app):
     """celery-aio-pool does, and updates the request that threads without one see."""
 
     @app.task(base=SingletonTask, bind=True, name="shop.sell", shared=False)

@@ -11,7 +11,7 @@ from celery_singleton_lock.app.shared_memory import ChildKeys
 TOKEN = "0" * 32
 
 
-def test_a_key_that_a_child_has_written_is_known():
+def test_a_key_that_a_child_has_written_can_be_read():
     keys = ChildKeys()
     keys.write(TOKEN, "singleton:{1}:1:b\u00fcro:0")
     keys.write(TOKEN, "singleton:{1}:1:x:1")
@@ -20,7 +20,7 @@ def test_a_key_that_a_child_has_written_is_known():
 
 
 @pytest.mark.parametrize(("pid", "token"), [(0, "1" * 32), (1, TOKEN)])
-def test_another_childs_and_another_runs_key_is_not(pid, token):
+def test_the_key_of_another_child_or_another_run_is_not_returned(pid, token):
     keys = ChildKeys()
     keys.write(TOKEN, "singleton:{1}:1:x:1")
 
@@ -34,7 +34,7 @@ def test_a_key_that_is_too_long_is_not_written():
     assert keys.read(os.getpid(), TOKEN) is None
 
 
-def test_all_children_have_slots():
+def test_a_key_can_be_looked_up_for_any_pid():
     keys = ChildKeys()
 
     assert keys.read(2**22 - 1, TOKEN) is None

@@ -51,7 +51,7 @@ def report():
         (states.PENDING, False, TTL + 1, True),
     ],
 )
-def test_a_lock_that_is_kept_for_a_run_is_released_if_that_has_ended(
+def test_a_lock_kept_for_a_run_is_released_if_that_run_has_ended(
     report, state, is_stored, up_for, is_released
 ):
     locks, options = AppLocks.of(report.app), report._singleton_options

@@ -62,7 +62,7 @@ def test_a_body_in_the_main_thread_is_stopped(soft_time_limit):
     assert signal.getsignal(signal.SIGUSR1) is soft_time_limit
 
 
-def test_so_is_one_that_waits(soft_time_limit):
+def test_a_body_that_is_blocked_in_a_wait_is_stopped(soft_time_limit):
     abort, began = Abort.for_current_thread(), time.monotonic()
     timer = Timer(0.1, abort.fire)
 
@@ -78,7 +78,7 @@ def test_so_is_one_that_waits(soft_time_limit):
     assert time.monotonic() - began < DEADLINE / 2
 
 
-def test_a_soft_time_limit_is_still_one(soft_time_limit):
+def test_a_soft_time_limit_still_raises_its_own_error(soft_time_limit):
     abort = Abort.for_current_thread()
 
     with pytest.raises(SoftTimeLimitExceeded):
@@ -88,7 +88,7 @@ def test_a_soft_time_limit_is_still_one(soft_time_limit):
 
 
 @pytest.mark.parametrize("is_main", [True, False])
-def test_a_body_that_is_over_is_not_stopped(soft_time_limit, is_main):
+def test_a_finished_body_is_not_stopped(soft_time_limit, is_main):
     def run():
         abort = Abort.for_current_thread()
         abort.disarm()
@@ -102,7 +102,9 @@ def test_a_body_that_is_over_is_not_stopped(soft_time_limit, is_main):
 
 
 @pytest.mark.parametrize("is_main", [True, False])
-def test_a_body_that_ends_while_it_is_stopped_leaves_nothing_behind(soft_time_limit, is_main):
+def test_an_abort_that_races_with_the_end_of_the_body_raises_nothing_later(
+    soft_time_limit, is_main
+):
     def run():
         for _ in range(300):
             abort, go = Abort.for_current_thread(), Event()
@@ -122,7 +124,7 @@ def test_a_body_that_ends_while_it_is_stopped_leaves_nothing_behind(soft_time_li
         assert (run() if is_main else other.submit(run).result()) == "undisturbed"
 
 
-def test_a_body_that_is_stopped_while_it_ends_is_over_all_the_same(soft_time_limit, monkeypatch):
+def test_an_abort_during_disarm_still_restores_the_signal_handler(soft_time_limit, monkeypatch):
     abort = Abort.for_current_thread()
     call_off = abort._cancel
 
@@ -138,7 +140,9 @@ def test_a_body_that_is_stopped_while_it_ends_is_over_all_the_same(soft_time_lim
 
 @pytest.mark.parametrize(("moment", "outcome"), [("", "stopped"), ("over", "undisturbed")])
 @pytest.mark.parametrize("library", ["gevent", "eventlet"])
-def test_a_body_in_a_greenlet_is_stopped_where_it_waits_unless_it_is_over(library, moment, outcome):
+def test_a_body_in_a_greenlet_is_stopped_where_it_waits_unless_it_has_finished(
+    library, moment, outcome
+):
     if not find_spec(library):
         missing(f"{library} is not installed")
     program = Path(waiting.__file__).parent / "programs" / "greenlet_abort.py"
@@ -225,7 +229,7 @@ def test_a_loss_that_is_reported_again_starts_no_further_thread():
     assert new.count("singleton-stopping") == 1
 
 
-def test_it_comes_up_once(soft_time_limit):
+def test_the_abort_error_is_raised_only_once(soft_time_limit):
     abort = Abort.for_current_thread()
 
     def twice():
@@ -242,7 +246,7 @@ def test_it_comes_up_once(soft_time_limit):
     abort.disarm()
 
 
-def test_where_the_signal_would_end_the_process_an_asynchronous_error_does():
+def test_without_a_signal_handler_an_asynchronous_exception_stops_the_body():
     assert signal.getsignal(signal.SIGUSR1) is signal.SIG_DFL
     abort = Abort.for_current_thread()
     assert signal.getsignal(signal.SIGUSR1) is signal.SIG_DFL

@@ -87,7 +87,9 @@ def test_the_lock_is_paused_until_the_retry(backs_off, retry_after, seconds):
 @pytest.mark.parametrize(
     ("retry_after", "line"), [("soon", "default_retry_delay"), (90, "its max_wait of 60 s")]
 )
-def test_it_says_when_it_does_not_follow_the_header(backs_off, caplog, retry_after, line):
+def test_back_off_warns_when_it_does_not_follow_the_retry_after_header(
+    backs_off, caplog, retry_after, line
+):
     backs_off(retry_after, max_wait=timedelta(minutes=1))
 
     assert [record.levelname for record in caplog.records if line in record.getMessage()] == [
@@ -95,13 +97,13 @@ def test_it_says_when_it_does_not_follow_the_header(backs_off, caplog, retry_aft
     ]
 
 
-def test_the_longer_pause_of_an_operator_stays(app, backs_off):
+def test_back_off_does_not_shorten_a_longer_pause_by_an_operator(app, backs_off):
     retry, paused_for = backs_off("2", before=lambda key: locks(app).pause(key, 3600))
 
     assert (retry.when, paused_for) == (2, pytest.approx(3600))
 
 
-def test_endless_refusals_end_and_the_other_runs_hold_off_even_then(backs_off):
+def test_back_off_pauses_the_lock_even_when_max_retries_is_exceeded(backs_off):
     error, paused_for = backs_off(5, retries=2, max_retries=2)
 
     assert isinstance(error, MaxRetriesExceededError)
@@ -123,7 +125,9 @@ def test_the_run_is_retried_although_the_store_is_down(backs_off, store, caplog)
         (5, {"max_wait": "long"}, "max_wait of back_off"),
     ],
 )
-def test_a_wrong_call_is_named_and_pauses_nothing(backs_off, retry_after, options, advice):
+def test_wrong_arguments_raise_a_configuration_error_and_pause_nothing(
+    backs_off, retry_after, options, advice
+):
     error, paused_for = backs_off(retry_after, **options)
 
     assert isinstance(error, ConfigurationError)

@@ -116,7 +116,9 @@ def new_booking(app, store):
 
 
 @pytest.mark.parametrize("policy", ["skip", "fail"])
-def test_who_is_skipped_asks_once_and_stands_nowhere(new_booking, store, clock, policy):
+def test_a_skipped_or_failed_run_asks_the_store_once_and_takes_no_place_in_line(
+    new_booking, store, clock, policy
+):
     booking = new_booking(on_conflict=policy)
 
     fate = booking.deliver()
@@ -127,7 +129,7 @@ def test_who_is_skipped_asks_once_and_stands_nowhere(new_booking, store, clock, 
     assert booking.new_one_is_let_in()
 
 
-def test_nobody_waits_in_a_slot_for_a_lock_that_is_kept_after_its_run(new_booking, store):
+def test_a_duplicate_does_not_wait_in_its_slot_for_a_lock_kept_after_its_run(new_booking, store):
     booking = new_booking(on_conflict="skip")
     booking.task.backend.store_result("other", None, states.SUCCESS)
     store.release(booking.key, "other", at_least_for=60.0)
@@ -135,7 +137,7 @@ def test_nobody_waits_in_a_slot_for_a_lock_that_is_kept_after_its_run(new_bookin
     assert booking.deliver().asked == 1
 
 
-def test_who_is_requeued_asks_once_and_takes_its_place_along(new_booking, store, clock):
+def test_a_requeued_run_asks_the_store_once_and_keeps_its_place_in_line(new_booking, store, clock):
     booking = new_booking(on_conflict="wait")
 
     fate = booking.deliver()
@@ -148,7 +150,7 @@ def test_who_is_requeued_asks_once_and_takes_its_place_along(new_booking, store,
     assert booking.deliver(fate.waiting).state == states.SUCCESS
 
 
-def test_who_has_gone_without_its_lock_for_too_long_leaves_the_line(new_booking, store, clock):
+def test_a_run_that_exceeds_its_wait_timeout_leaves_the_line(new_booking, store, clock):
     booking = new_booking(on_conflict="wait", lock_wait_timeout=1)
     first = booking.deliver()
 
@@ -160,7 +162,7 @@ def test_who_has_gone_without_its_lock_for_too_long_leaves_the_line(new_booking,
     assert booking.new_one_is_let_in()
 
 
-def test_who_comes_again_stands_where_it_stood(new_booking, store, clock):
+def test_a_run_that_is_requeued_again_keeps_its_place(new_booking, store, clock):
     booking = new_booking(on_conflict="wait")
     first = booking.deliver()
     clock.advance(1.0)
@@ -178,7 +180,7 @@ def test_a_retry_is_requeued_with_a_place_whatever_its_policy(new_booking):
     assert fate.waiting.place > 0
 
 
-def test_a_callable_is_asked_once_and_its_run_takes_a_place_when_it_has_answered(new_booking):
+def test_a_policy_callable_is_called_once_and_the_run_then_takes_a_place(new_booking):
     conflicts = []
 
     def decide(conflict):
@@ -193,7 +195,7 @@ def test_a_callable_is_asked_once_and_its_run_takes_a_place_when_it_has_answered
 
 
 @pytest.mark.parametrize("ancestor", ["parent_id", "root_id"])
-def test_a_run_that_its_holder_has_led_to_says_once_that_it_may_wait_for_ever(
+def test_a_run_that_waits_for_its_ancestor_warns_once_of_a_possible_deadlock(
     new_booking, caplog, ancestor
 ):
     booking, long_ago = new_booking(on_conflict="wait"), time.time() - 60
@@ -207,7 +209,7 @@ def test_a_run_that_its_holder_has_led_to_says_once_that_it_may_wait_for_ever(
     assert again.refusals == []
 
 
-def test_a_run_that_is_its_own_holder_takes_no_place(new_booking, store):
+def test_a_run_whose_lock_is_held_by_its_own_copy_takes_no_place(new_booking, store):
     booking = new_booking(on_conflict="wait")
     store.release(booking.key, "other")
     store.acquire(LockRequest(booking.key, "first copy", 60.0, OTHER._replace(task_id="mine")))
@@ -259,7 +261,9 @@ def test_a_run_that_was_woken_waits_in_its_slot_for_a_moment(often_passed, store
 @pytest.mark.parametrize("sent", [{}, {"parent_id": "other"}], ids=["any", "its holder's child"])
 @pytest.mark.parametrize("is_new", [True, False])
 @pytest.mark.parametrize("can_be_parked", [True, False])
-def test_no_other_run_of_a_backlog_waits_in_its_slot(often_passed, is_new, can_be_parked, sent):
+def test_a_run_that_was_not_woken_does_not_wait_in_its_slot(
+    often_passed, is_new, can_be_parked, sent
+):
     booking, waiting = often_passed
     how = {"number": 2**52, "can_be_parked": can_be_parked}
 
@@ -268,7 +272,7 @@ def test_no_other_run_of_a_backlog_waits_in_its_slot(often_passed, is_new, can_b
     assert (fate.state, fate.asked) == (states.IGNORED, 1)
 
 
-def test_of_a_burst_from_a_holder_that_goes_on_only_one_call_waits_for_it(new_booking, monkeypatch):
+def test_only_one_call_of_a_burst_from_a_running_holder_waits_for_it(new_booking, monkeypatch):
     def waits(seconds):
         how = {"message_id": f"{round(seconds * 1_000_000):014x}{0:018x}"}
         return booking.deliver(how=how, parent_id="other").asked > 1
@@ -279,13 +283,15 @@ def test_of_a_burst_from_a_holder_that_goes_on_only_one_call_waits_for_it(new_bo
     assert [waits(seconds) for seconds in (7.0, 7.01, 7.02, 9.0)] == [True, False, False, True]
 
 
-def test_a_new_run_that_polls_has_not_been_passed_by_earlier_ones(often_passed):
+def test_a_new_polling_run_does_not_count_earlier_holders_as_having_passed_it(often_passed):
     booking, _ = often_passed
 
     assert booking.deliver(how={"number": 2**52}).waiting.served == MOST_PASSES
 
 
-def test_the_lock_waits_for_a_run_that_is_late_from_its_queue_again(often_passed, store, clock):
+def test_the_lock_waits_for_a_run_that_is_repeatedly_late_from_its_queue(
+    often_passed, store, clock
+):
     booking, waiting = often_passed
     late = {"headers": {"eta": (datetime.now(timezone.utc) - timedelta(seconds=12)).isoformat()}}
 
@@ -297,7 +303,9 @@ def test_the_lock_waits_for_a_run_that_is_late_from_its_queue_again(often_passed
     assert booking.deliver(waiting, late).state == states.SUCCESS
 
 
-def test_nobody_stays_awake_for_a_lock_that_is_kept_for_a_retry(often_passed, store, monkeypatch):
+def test_a_woken_run_does_not_wait_in_its_slot_for_a_lock_kept_for_a_retry(
+    often_passed, store, monkeypatch
+):
     booking, waiting = often_passed
     store.hold(booking.key, "other", 60.0)
     store.release(booking.key, "other")
@@ -311,7 +319,7 @@ def test_nobody_stays_awake_for_a_lock_that_is_kept_for_a_retry(often_passed, st
     assert (fate.state, fate.waiting.place) == (states.IGNORED, waiting.place)
 
 
-def test_who_stays_awake_goes_when_another_copy_of_its_message_has_the_lock(
+def test_a_run_stops_waiting_in_its_slot_when_a_copy_of_its_message_has_the_lock(
     often_passed, store, monkeypatch
 ):
     booking, waiting = often_passed
@@ -326,7 +334,7 @@ def test_who_stays_awake_goes_when_another_copy_of_its_message_has_the_lock(
     assert (fate.state, fate.asked) == (states.IGNORED, 4)  # three times, and the copy once
 
 
-def test_who_was_woken_in_vain_and_is_parked_again_leaves_no_place_in_its_queue(
+def test_a_woken_run_that_misses_the_lock_and_is_parked_again_leaves_no_stale_place(
     new_booking, store, clock, monkeypatch
 ):
     monkeypatch.setattr(conflict_module, "MAX_BLOCKING_WAIT", 0.001)
@@ -341,7 +349,9 @@ def test_who_was_woken_in_vain_and_is_parked_again_leaves_no_place_in_its_queue(
 
 
 @pytest.mark.parametrize("policy", ["wait"])
-def test_time_behind_its_own_lock_is_no_waiting(new_booking, store, policy):
+def test_time_behind_its_own_copy_does_not_count_towards_the_wait_timeout(
+    new_booking, store, policy
+):
     booking = new_booking(on_conflict=policy, lock_wait_timeout=60)
     store.lose_data()
     store.acquire(LockRequest(booking.key, "copy", 60.0, OTHER._replace(task_id="mine")))
@@ -355,9 +365,7 @@ def test_time_behind_its_own_lock_is_no_waiting(new_booking, store, policy):
 @pytest.mark.parametrize(
     "on_conflict", ["skip", "fail", "wait", "rerun", "join", lambda conflict: "skip"]
 )
-def test_a_paused_lock_skips_no_run_whatever_the_policy_says(
-    new_booking, store, on_conflict, at_least_for
-):
+def test_a_paused_lock_skips_no_run_under_any_policy(new_booking, store, on_conflict, at_least_for):
     booking = new_booking(
         on_conflict=on_conflict,
         lock_wait_timeout=0.001,
@@ -376,7 +384,7 @@ def test_a_paused_lock_skips_no_run_whatever_the_policy_says(
     assert booking.deliver(fate.waiting).state == states.SUCCESS
 
 
-def test_a_run_keeps_its_place_as_often_as_it_finds_a_pause(new_booking, store):
+def test_a_run_keeps_its_place_each_time_it_finds_a_pause(new_booking, store):
     booking = new_booking(on_conflict="skip")
     store.release(booking.key, "other")
     store.pause(booking.key, "ann", 7, 60.0)
@@ -396,9 +404,7 @@ def new_link(app):
 
 
 @pytest.mark.parametrize("answer", ["ignore", KeyError("sku")], ids=["no policy", "an error"])
-def test_a_callable_that_answers_with_no_policy_fails_its_run_and_who_would_have_followed(
-    new_booking, new_link, answer
-):
+def test_a_broken_policy_callable_fails_its_run_and_its_callbacks(new_booking, new_link, answer):
     def on_conflict(conflict):
         if isinstance(answer, Exception):
             raise answer
@@ -411,7 +417,7 @@ def test_a_callable_that_answers_with_no_policy_fails_its_run_and_who_would_have
     assert (fate.state, link.state) == (states.FAILURE, states.FAILURE)
 
 
-def test_one_outcome_that_cannot_be_stored_does_not_keep_the_others_from_theirs(
+def test_an_outcome_that_cannot_be_stored_does_not_prevent_storing_the_others(
     new_booking, new_link, app, monkeypatch
 ):
     booking, first, second = new_booking(on_conflict="skip"), new_link(), new_link()
@@ -440,7 +446,7 @@ def test_one_outcome_that_cannot_be_stored_does_not_keep_the_others_from_theirs(
         ({"store_errors_even_if_ignored": True}, {"ignore_result": True}, states.REVOKED),
     ],
 )
-def test_a_skipped_run_whose_result_is_ignored_is_stored_if_errors_are(
+def test_a_skipped_run_with_ignore_result_is_stored_only_if_errors_are_stored(
     new_booking, app, options, called_with, state
 ):
     booking = new_booking(on_conflict="skip", **options)
@@ -465,7 +471,7 @@ def test_steps_after_a_failed_one_get_the_outcome_and_steps_after_a_success_do_n
     assert ends == {states.FAILURE: states.FAILURE, states.SUCCESS: states.PENDING}
 
 
-def test_a_chord_counts_its_part_when_all_is_stored_and_once(
+def test_a_chord_part_is_counted_once_and_only_after_all_outcomes_are_stored(
     new_booking, new_link, app, monkeypatch
 ):
     booking, member, inner, outer = new_booking(on_conflict="skip"), *(new_link() for _ in "123")
@@ -498,7 +504,7 @@ def test_the_body_of_a_chord_gets_one_outcome_however_many_parts_lead_to_it(
     assert stored == ["a", "b", body.id]
 
 
-def test_a_chord_counts_a_part_once_for_which_two_ended_at_the_same_moment(
+def test_a_chord_part_is_counted_once_when_two_of_its_tasks_end_at_the_same_moment(
     new_booking, new_link, app, monkeypatch
 ):
     # Given two in the header of a chord within a chord, of which neither saw what the other stored
@@ -525,7 +531,7 @@ def test_steps_after_the_body_of_a_chord_get_the_outcome(new_booking, new_link):
     assert (body.state, next_step.state) == (states.FAILURE, states.FAILURE)
 
 
-def test_the_outcome_of_who_has_had_its_turn_already_stays(new_booking, new_link, app):
+def test_the_outcome_of_a_finished_callback_is_not_overwritten(new_booking, new_link, app):
     booking, link = new_booking(on_conflict="skip"), new_link()
     app.backend.store_result(link.id, KeyError("sku"), states.FAILURE)
 
@@ -546,7 +552,7 @@ def test_the_outcome_of_who_has_had_its_turn_already_stays(new_booking, new_link
         ("rerun", 1.0, 0.1, 0.1),
     ],
 )
-def test_a_run_that_no_worker_wakes_is_there_when_a_minimum_hold_ends(
+def test_a_polling_run_is_due_again_when_a_minimum_hold_ends(
     new_booking, store, monkeypatch, policy, hold, left, countdown
 ):
     booking, asked = new_booking(on_conflict=policy, lock_min_hold_from_start=hold), []
@@ -562,7 +568,7 @@ def test_a_run_that_no_worker_wakes_is_there_when_a_minimum_hold_ends(
     assert asked == [pytest.approx(countdown, abs=0.01)]
 
 
-def test_a_run_takes_a_key_along_that_its_main_process_cannot_derive(new_booking):
+def test_a_requeued_run_carries_a_lock_key_that_the_main_process_cannot_derive(new_booking):
     booking = new_booking(on_conflict="wait", lock_args=lambda: "acme")
 
     booking.deliver(how={"can_be_parked": True})

@@ -78,7 +78,7 @@ def test_a_body_that_changes_its_arguments_does_not_change_the_key_of_its_retry(
     assert hands.request(hands.receive())._delivery.key == first_key
 
 
-def test_a_retry_whose_arguments_have_no_key_any_more_keeps_the_one_it_had(app, hands):
+def test_a_retry_whose_arguments_no_longer_give_a_key_keeps_its_original_key(app, hands):
     @app.task(
         bind=True,
         base=SingletonTask,
@@ -99,7 +99,7 @@ def test_a_retry_whose_arguments_have_no_key_any_more_keeps_the_one_it_had(app, 
 @pytest.mark.skipif(
     celery.VERSION < (5, 5), reason="Celery 5.4 retries no body whose request its __call__ hides"
 )
-def test_a_retry_takes_nothing_of_our_own_along_where_celery_copies_the_request(app, hands):
+def test_retry_headers_stay_serialisable_when_celery_copies_the_request(app, hands):
     class Polite(Task):
         def __call__(self, *args, **kwargs):
             return super().__call__(*args, **kwargs)
@@ -131,7 +131,7 @@ def test_a_retry_with_other_arguments_has_their_key(app, hands):
     assert hands.request(retry)._delivery.key == order.lock(["c"]).key
 
 
-def test_what_a_base_class_adds_does_not_change_the_key_of_a_retry(app, hands):
+def test_an_argument_added_by_a_base_class_does_not_change_the_key_of_a_retry(app, hands):
     @app.task(bind=True, base=LocksAndAddsRegion, shared=False)
     def order(self, item, region=None):
         raise self.retry(countdown=0)
@@ -143,7 +143,7 @@ def test_what_a_base_class_adds_does_not_change_the_key_of_a_retry(app, hands):
 
 
 @pytest.mark.parametrize("forged", [5, "", "singleton:{1}:1:order:00", "{1}:1:else:" + "0" * 40])
-def test_a_key_that_cannot_be_the_tasks_own_counts_as_absent(app, hands, forged):
+def test_a_forged_key_header_is_ignored(app, hands, forged):
     @app.task(base=SingletonTask, shared=False, name="order")
     def order(item):
         return item

@@ -73,7 +73,7 @@ def test_a_run_that_ends_without_its_lock_sends_no_long_traceback(app, store, po
 
 @pytest.mark.parametrize(("limit", "bodies"), [(1, 1), (3, 3), (None, 6)])
 @pytest.mark.parametrize("holder", ["mine", "other"])
-def test_a_run_that_dies_with_its_lock_ends_when_its_queue_would_drop_it(
+def test_a_run_that_keeps_dying_with_its_lock_stops_at_the_delivery_limit(
     app, store, limit, bodies, holder
 ):
     ran = []
@@ -115,7 +115,7 @@ def test_a_run_that_dies_with_its_lock_ends_when_its_queue_would_drop_it(
         ("mine", False, 2, True, 31, Requeued),
     ],
 )
-def test_a_queue_can_go_on_counting_how_often_a_run_has_died(
+def test_waiting_does_not_reset_the_queues_delivery_count_of_a_run_that_died(
     app, store, holder, has_died, returns, acks_late, age, outcome
 ):
     def body(self):
@@ -145,7 +145,7 @@ def take_away(store, task):
 
 @pytest.mark.parametrize(("owner", "name"), [(AppLocks, "of"), (AppLocks, "release_lease")])
 @pytest.mark.parametrize("on_lease_lost", ["warn", "abort"])
-def test_a_time_limit_that_comes_while_the_lock_is_released_leaks_none(
+def test_a_time_limit_during_the_release_does_not_leak_the_lock(
     app, store, monkeypatch, soft_time_limit, owner, name, on_lease_lost
 ):
     def body(self):
@@ -166,7 +166,7 @@ def test_a_time_limit_that_comes_while_the_lock_is_released_leaks_none(
     assert signal.getsignal(signal.SIGUSR1) is soft_time_limit
 
 
-def test_so_does_one_that_comes_while_an_abort_is_cancelled(
+def test_a_time_limit_while_an_abort_is_cancelled_does_not_leak_the_lock(
     app, store, monkeypatch, soft_time_limit
 ):
     def body(self):
@@ -188,7 +188,7 @@ def test_so_does_one_that_comes_while_an_abort_is_cancelled(
 
 
 @pytest.mark.usefixtures("has_time")
-def test_a_lock_whose_run_ended_without_a_word_is_released(app, store, monkeypatch):
+def test_the_lock_of_a_run_that_ended_without_cleanup_is_released(app, store, monkeypatch):
     # Given a signal that ends Celery's own telling
     monkeypatch.setattr(Run, "end", lambda *_, **__: None)
     tokens = []
@@ -205,7 +205,7 @@ def test_a_lock_whose_run_ended_without_a_word_is_released(app, store, monkeypat
     wait_until(lambda: store.holder(key_of(task)) is None, "the lock is free")
 
 
-def test_a_run_that_is_requeued_for_an_outage_takes_no_traceback_along(app, store, monkeypatch):
+def test_a_run_that_is_requeued_for_an_outage_carries_no_traceback(app, store, monkeypatch):
     def refuse(request):
         raise StoreError("away")
 
@@ -219,7 +219,7 @@ def test_a_run_that_is_requeued_for_an_outage_takes_no_traceback_along(app, stor
     assert traced.info.retval.__context__ is None
 
 
-def test_a_run_leaves_nothing_to_the_garbage_collector(app):
+def test_a_run_leaves_no_reference_cycles(app):
     left = []
 
     def body(self):
@@ -272,7 +272,7 @@ def test_a_body_that_has_returned_is_not_aborted(app, store, losses, monkeypatch
     assert task.AsyncResult("two").state == "SUCCESS"
 
 
-def test_a_lock_that_was_lost_before_its_body_began_is_no_loss_to_report(
+def test_a_lock_lost_before_the_body_began_is_not_reported_as_lost(
     app, store, losses, monkeypatch, caplog
 ):
     # Given a time limit that comes when the lock is taken and not yet looked after
@@ -323,7 +323,7 @@ def test_a_copy_that_need_not_run_passes_on_the_lock_that_was_handed_to_it(app, 
     assert store.holder(key_of(task)) is None
 
 
-def test_a_newer_release_may_say_more_of_a_run_that_waits():
+def test_extra_waiting_header_fields_from_a_newer_release_are_ignored():
     told = {HEADER: [1.0, 2, True, None, 7, 1, "theirs", 0.5, "join", 0, "new"]}
 
     assert Waiting.from_headers(told) == Waiting(1.0, 2, True, None, 7, 1, "theirs", 0.5, "join")

@@ -31,7 +31,9 @@ def test_a_run_keeps_its_state_until_its_body_begins(store, before):
     ],
 )
 @pytest.mark.parametrize("is_enabled", [True, False])
-def test_it_is_stored_where_celery_would_store_it(store, options, state, is_enabled):
+def test_the_started_state_is_stored_exactly_when_celery_would_store_it(
+    store, options, state, is_enabled
+):
     worker = OneWorker(store, **options)
     worker.app.conf.singleton_enabled = is_enabled
 

@@ -65,7 +65,7 @@ def new_task(app, base, **options):
 
 
 @pytest.mark.parametrize("base", [SingletonFirst, AbortableFirst])
-def test_a_task_that_can_be_aborted_gives_both_kinds_of_result(app, base):
+def test_the_result_of_an_abortable_task_is_both_abortable_and_a_singleton_result(app, base):
     task = new_task(app, base)
 
     for result in (task.delay(1), task.AsyncResult("some-id")):
@@ -78,14 +78,14 @@ def test_a_task_that_can_be_aborted_gives_both_kinds_of_result(app, base):
 
 
 @pytest.mark.parametrize("base", [OrderSecond, OrderFirst])
-def test_a_task_whose_base_has_a_result_class_gives_both_kinds_of_result(app, base):
+def test_the_result_class_of_a_base_is_combined_with_the_singleton_result(app, base):
     result = new_task(app, base).delay(1)
 
     assert result.order_number() == f"order {result.id}"
     assert result.is_duplicate is False
 
 
-def test_a_task_whose_app_has_a_result_class_gives_both_kinds_of_result(app):
+def test_the_result_class_of_the_app_is_combined_with_the_singleton_result(app):
     app.AsyncResult = app.subclass_with_self(OrderResult)
 
     result = new_task(app, SingletonTask).delay(1)
@@ -94,7 +94,7 @@ def test_a_task_whose_app_has_a_result_class_gives_both_kinds_of_result(app):
     assert result.is_duplicate is False
 
 
-def test_a_class_that_is_bound_twice_calls_the_next_one_once(app):
+def test_a_class_that_is_bound_twice_calls_the_inherited_async_result_once(app):
     calls = []
 
     class Counting(Task):
@@ -114,7 +114,7 @@ def test_a_class_that_is_bound_twice_calls_the_next_one_once(app):
 @pytest.mark.parametrize(
     "base", [SingletonTask, SingletonFirst, AbortableFirst, OrderSecond, OrderFirst]
 )
-def test_copies_and_pickles_know_what_the_result_knew(app, base, again):
+def test_copies_and_pickles_of_a_result_keep_is_duplicate_and_holder(app, base, again):
     result = new_task(app, base).AsyncResult("first")
     result.is_duplicate, result.holder = True, HOLDER
 
@@ -127,7 +127,7 @@ def test_copies_and_pickles_know_what_the_result_knew(app, base, again):
 @pytest.mark.parametrize(
     "again", [lambda it: it, copy.copy, lambda it: pickle.loads(pickle.dumps(it))]
 )
-def test_an_eager_result_is_of_no_duplicate(app, again):
+def test_the_eager_result_of_a_normal_run_is_not_a_duplicate(app, again):
     app.conf.task_always_eager = True
     result = again(new_task(app, SingletonTask).apply((1,)))
 
@@ -138,7 +138,7 @@ def test_an_eager_result_is_of_no_duplicate(app, again):
 @pytest.mark.parametrize(
     "again", [lambda it: it, copy.copy, lambda it: pickle.loads(pickle.dumps(it))]
 )
-def test_an_eager_result_of_a_skipped_run_is_of_a_duplicate(app, again):
+def test_the_eager_result_of_a_skipped_run_is_a_duplicate(app, again):
     app.conf.task_always_eager = True
     task = new_task(app, SingletonTask)
     with held(task.lock(1)) as holder:
@@ -147,7 +147,7 @@ def test_an_eager_result_of_a_skipped_run_is_of_a_duplicate(app, again):
     assert (result.state, result.is_duplicate, result.holder) == ("REVOKED", True, holder)
 
 
-def test_what_is_no_result_of_celerys_is_left_alone(app):
+def test_a_result_that_is_not_a_celery_result_is_left_alone(app):
     class Strange(Task):
         def AsyncResult(self, task_id, **kwargs):
             return f"result {task_id}"

@@ -24,7 +24,7 @@ LOCKS = 5
         ("pause {key}", 2, 1, 0),
     ],
 )
-def test_a_command_looks_through_the_store_and_reads_holders_and_lines_only_so_often(
+def test_each_command_makes_a_fixed_number_of_store_scans_and_reads(
     store, take, singleton_says, command, looks, seats, lines
 ):
     for sku in range(LOCKS):

@@ -8,7 +8,7 @@ from celery_singleton_lock import lock, locks
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest, Place
 
 
-def test_a_run_that_polls_is_out_of_reach(take, singleton_says, app, store):
+def test_discard_reports_that_it_cannot_discard_polling_calls(take, singleton_says, app, store):
     take("holds")
     take("polls", place=Place())
     for task_id in ("holds another lock", "waits for that"):  # and does not count
@@ -21,14 +21,14 @@ def test_a_run_that_polls_is_out_of_reach(take, singleton_says, app, store):
     assert "Cannot discard calls that are polling for the lock (1)" in said
 
 
-def test_nothing_to_discard_is_no_error_and_needs_no_question(singleton_says):
+def test_nothing_to_discard_is_not_an_error_and_needs_no_confirmation(singleton_says):
     code, said = singleton_says("discard", "buy", "--json", "--yes")
 
     assert (code, json.loads(said)["discarded"]) == (0, 0)
     assert singleton_says("discard", "buy")[0] == 0
 
 
-def test_an_unknown_name_is_a_wrong_usage(singleton_says):
+def test_an_unknown_name_is_a_usage_error(singleton_says):
     code, said = singleton_says("discard", "bye", "--yes")
 
     assert (code, "Did you mean buy?" in said) == (2, True)

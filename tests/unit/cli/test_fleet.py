@@ -38,7 +38,7 @@ def fleet(two=None, here=None, **changed):
     return Fleet(**{**reported, **changed})
 
 
-def test_a_fleet_that_is_set_up_well_has_no_differences():
+def test_a_consistent_fleet_has_no_differences():
     assert list(differences(fleet())) == []
 
 
@@ -65,7 +65,7 @@ ELSEWHERE = {"sees_us": False, "locks": "redis://a/5 (from singleton_store_url)"
         ),
     ],
 )
-def test_each_difference_is_reported_once_with_who_differs(found, parts):
+def test_each_difference_is_reported_once_with_the_workers_that_differ(found, parts):
     (line,) = differences(found)
 
     assert all(part in line for part in parts), line
@@ -77,13 +77,13 @@ def test_one_store_may_have_several_names():
     assert list(differences(fleet(other_name))) == []
 
 
-def test_a_shell_that_looks_elsewhere_than_all_workers_gets_a_warning():
+def test_a_command_that_uses_a_different_store_than_the_workers_gets_a_warning():
     (line,) = differences(fleet(setups={ONE: setup(**ELSEWHERE), TWO: setup(**ELSEWHERE)}))
 
     assert "use different lock stores\n  This command: redis://a/0" in line
 
 
-def test_what_all_workers_say_is_said_once_and_without_names():
+def test_a_concern_shared_by_all_workers_is_reported_once_without_their_names():
     both, one = {"concerns": ["No time limit"]}, {"concerns": ["No time limit", "Alone"]}
 
     assert list(concerns_of_workers(fleet(setups={ONE: both, TWO: one}))) == [
@@ -92,7 +92,7 @@ def test_what_all_workers_say_is_said_once_and_without_names():
     ]
 
 
-def test_queues_that_nobody_reads_and_tasks_that_nobody_knows_are_named():
+def test_unconsumed_queues_and_unregistered_tasks_are_reported():
     routes = {"shop.buy": "celery", "shop.mail": "mails", "shop.new": "celery"}
 
     lines = list(unread_queues(fleet(), routes, {"mails": 0, "old": 1, "empty": 0}))

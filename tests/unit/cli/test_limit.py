@@ -117,13 +117,13 @@ def test_bad_input_gets_a_remedy_and_changes_nothing(store, says, line, code, te
         ("ping 1", 'dropped, because its on_conflict is "skip"'),
     ],
 )
-def test_limit_says_if_it_may_not_do_what_was_meant(says, line, remark):
+def test_limit_warns_if_an_override_may_not_have_the_intended_effect(says, line, remark):
     _, *remarks = re.split(r"\n(?=\S)", says(f"limit {line} --for 1h")[1])
 
     assert [remark in said for said in remarks] == ([True] if remark else [])
 
 
-def test_a_limit_and_a_rate_for_a_whole_task_need_its_star(app, runs, says):
+def test_limit_sets_a_limit_and_a_rate_for_a_whole_task_named_with_a_star(app, runs, says):
     assert says("limit 'export:*' 2 --rate 1/m --for 1h")[0] == 0
 
     ((_, limit, rate),) = locks(app).limits([runs.key("export", 7)])
@@ -185,13 +185,13 @@ def test_doctor_names_workers_whose_rates_or_limits_differ(says, second_worker):
         assert re.search(f"{option} differs.*\n +{HERE}: {here}\n +{THERE}: {there}\n", said)
 
 
-def test_the_one_of_a_callable_does_not_need_the_whole_lock(runs, says):
+def test_a_callable_limit_of_one_is_not_reported_as_needing_the_whole_lock(runs, says):
     runs.ask("by_plan", "ab")
 
     assert "whole lock" not in says("why b")[1]
 
 
-def test_why_knows_a_call_that_a_rate_has_refused(app, says):
+def test_why_explains_a_call_that_a_rate_has_refused(app, says):
     error = DuplicateTaskError("skipped", rate_limit(Rate(100, 60.0), 3.0, 1.0))
     app.backend.store_result("late", error, states.REVOKED)
 
@@ -202,7 +202,7 @@ def test_why_knows_a_call_that_a_rate_has_refused(app, says):
 
 
 @pytest.mark.parametrize("answers", [True, False])
-def test_holder_lists_who_waits_also_beyond_what_the_store_knows(app, store, runs, says, answers):
+def test_holder_also_lists_waiters_that_only_their_worker_knows(app, store, runs, says, answers):
     key = runs.ask("export", "abcd")
     store.park([Parked(key, "box", THERE, 7, [ParkedRun(1, "3.x", "x")], in_all=2)])
     app.control.say["singleton_parked"][THERE] = {"line": [["y", 2], ["x", 1]]} if answers else {}

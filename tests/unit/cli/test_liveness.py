@@ -12,7 +12,9 @@ from celery_singleton_lock.cli import liveness
 
 @pytest.mark.parametrize("is_alive", [True, False])
 @pytest.mark.parametrize("ttl", [1, 1.5, 30, 3600])
-def test_watching_sees_a_renewal_whenever_it_begins(app, monkeypatch, ttl, is_alive):
+def test_watching_detects_a_live_holder_at_any_point_of_its_renewal_cycle(
+    app, monkeypatch, ttl, is_alive
+):
     app.conf.worker_enable_remote_control = False
     clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
     clock.sleep = lambda seconds: setattr(clock, "now", clock.now + seconds)

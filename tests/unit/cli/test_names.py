@@ -36,7 +36,7 @@ def hold(app, store):
 
 
 @pytest.mark.parametrize("typed", ["shop.report", "report", "REPORT", "crm.monthly", "monthly"])
-def test_every_verb_but_release_takes_a_task_name_a_lock_name_and_their_last_part(
+def test_every_command_but_release_takes_a_task_name_a_lock_name_or_their_last_part(
     singleton_says, hold, typed
 ):
     name = short(hold("shop.report", 7, lock_name="crm.monthly"))
@@ -50,7 +50,7 @@ def test_every_verb_but_release_takes_a_task_name_a_lock_name_and_their_last_par
 
 
 @pytest.mark.parametrize("words", ["why", "holder", "pause", "resume"])
-def test_a_name_that_fits_two_tasks_lists_them_and_changes_nothing(
+def test_a_name_that_matches_two_tasks_lists_them_and_changes_nothing(
     singleton_says, app, hold, words
 ):
     key = hold("shop.report")
@@ -62,14 +62,14 @@ def test_a_name_that_fits_two_tasks_lists_them_and_changes_nothing(
     assert [(status.key, status.pause) for status in locks(app)] == [(key, None)]
 
 
-def test_only_verbs_that_change_nothing_take_any_part_of_a_name(singleton_says, hold):
+def test_only_read_only_commands_take_any_part_of_a_name(singleton_says, hold):
     name = short(hold("shop.report"))
 
     assert name in singleton_says("why", "repo")[1]
     assert singleton_says("pause", "repo")[0] == singleton_says("release", "repo", *FORCE)[0] == 2
 
 
-def test_a_name_that_is_cut_in_the_middle_has_to_fit_at_both_ends(singleton_says, hold):
+def test_a_name_that_is_cut_in_the_middle_has_to_match_at_both_ends(singleton_says, hold):
     meant, *others = (short(hold(name)) for name in ("shop.report", "shop.mail", "crm.report"))
 
     said = singleton_says("list", "--task", "sh\u2026ort")[1]
@@ -78,7 +78,9 @@ def test_a_name_that_is_cut_in_the_middle_has_to_fit_at_both_ends(singleton_says
 
 
 @pytest.mark.parametrize("typed", ["'report'", "report.", " report "])
-def test_a_name_may_be_pasted_with_what_stood_around_it(singleton_says, hold, typed):
+def test_a_name_may_be_pasted_with_quotes_punctuation_or_spaces_around_it(
+    singleton_says, hold, typed
+):
     hold("shop.report")
 
     assert singleton_says("pause", typed)[1].startswith("Paused all locks of shop.report")
@@ -133,7 +135,7 @@ def test_a_task_id_releases_only_the_seat_of_that_run(singleton_says, app, hold,
         (([1, None],), "report([1, None])"),
     ],
 )
-def test_holder_takes_a_call_as_python_writes_it(singleton_says, hold, args, typed):
+def test_holder_takes_a_call_in_python_syntax(singleton_says, hold, args, typed):
     key = hold("shop.report", *args)
 
     code, said = singleton_says("holder", typed)

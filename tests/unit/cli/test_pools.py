@@ -99,7 +99,7 @@ def test_doctor_counts_only_time_limits_that_are_enforced(
     assert all(bool(setup["time_limit"]) == is_enforced for setup in found["setups"].values())
 
 
-def test_without_workers_doctor_goes_by_the_setting_worker_pool(singleton_says, app):
+def test_without_workers_doctor_uses_the_worker_pool_setting(singleton_says, app):
     app.control.say, app.conf.worker_pool = {}, "threads"
 
     assert "the threads pool does not enforce" in singleton_says("doctor")[1]

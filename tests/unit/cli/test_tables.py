@@ -52,7 +52,7 @@ def test_a_table_fits_and_its_locks_and_ids_can_be_pasted(
         assert "held" in singleton_says("why", typed)[1]
 
 
-def test_a_program_gets_all_of_it(singleton_says, take, monkeypatch):
+def test_piped_output_is_not_truncated(singleton_says, take, monkeypatch):
     take(ID, worker=WORKER)
     monkeypatch.setenv("COLUMNS", "40")
 

@@ -114,7 +114,7 @@ def test_known_locks_are_paused_for_earlier_releases(singleton_says, app, store,
 
 
 @pytest.mark.parametrize("words", [("list",), ("why", "buy"), ("doctor",)])
-def test_the_pause_is_shown_once_with_and_without_locks(singleton_says, app, take, words):
+def test_a_task_pause_is_shown_once_whether_or_not_it_has_locks(singleton_says, app, take, words):
     locks(app).pause("buy", 600, "migration")
 
     code, said = singleton_says(*words)
@@ -137,7 +137,7 @@ def test_neither_the_pause_nor_its_copies_count_as_locks(singleton_says, app, st
     assert len(json.loads(singleton_says("list", "--json")[1])) == 1
 
 
-def test_one_lock_stays_paused_with_its_task(singleton_says, app, store, take):
+def test_one_lock_cannot_be_resumed_while_its_task_is_paused(singleton_says, app, store, take):
     key = take("a")
     locks(app).pause("buy", 600)
     assert "It is also paused" in singleton_says("pause", key, "--for", "1m")[1]
@@ -169,7 +169,9 @@ def test_a_shorter_pause_replaces_a_longer_one_and_ends_by_itself(app, store, ta
 
 
 @pytest.mark.parametrize(("verb", "written"), [("pause", 30), ("resume", 30), ("resume", 64)])
-def test_a_failure_half_way_says_so(singleton_says, app, store, take, monkeypatch, verb, written):
+def test_a_failure_halfway_is_reported_as_a_partial_pause(
+    singleton_says, app, store, take, monkeypatch, verb, written
+):
     def fail_later(*args):
         if next(calls) == written:
             raise StoreError("away")

@@ -57,7 +57,7 @@ def test_list_shows_all_locks_oldest_first(singleton_says, take, store, app):
         (("--limit", "2"), ["a", "b"]),
     ],
 )
-def test_list_can_be_asked_for_less(singleton_says, take, store, app, words, found):
+def test_list_can_be_filtered(singleton_says, take, store, app, words, found):
     take("a")
     take("b", "rope", worker=THERE)
     store.reserve(app.tasks["buy"].lock("tnt").key, Claimant("c", "publisher", 1), 60.0)
@@ -75,7 +75,7 @@ def test_arguments_are_shown_as_their_worker_shows_them(singleton_says, take, ap
     assert "('***',) {}" in singleton_says("list", "--args")[1]
 
 
-def test_holder_shows_the_key_of_a_call_and_whether_anybody_has_it(singleton_says, take):
+def test_holder_shows_the_key_of_a_call_and_whether_it_is_held(singleton_says, take):
     key = take("a")
 
     assert singleton_says("holder", "buy", "--args", '["anvil"]')[0] == 0
@@ -132,7 +132,7 @@ def test_why_shows_where_a_run_is(singleton_says, take, store, app, task_id, sta
     assert json.loads(singleton_says("why", task_id, "--json")[1])["state"] == state
 
 
-def test_a_lock_whose_run_goes_on_is_not_released(singleton_says, take, store, app):
+def test_the_lock_of_a_running_task_is_released_only_by_force(singleton_says, take, store, app):
     key = take("a")
     app.control.say["query_task"] = {HERE: runs_it}
 
@@ -171,7 +171,7 @@ def test_a_manual_lock_is_not_judged_by_the_ttl_of_a_task(singleton_says, app):
     assert (code, "the code that holds a manual lock is still running" in said) == (1, True)
 
 
-def test_a_silent_worker_that_releases_its_lock_is_not_said_to_answer(
+def test_a_silent_worker_that_releases_its_lock_is_not_reported_as_responding(
     singleton_says, take, store, monkeypatch
 ):
     key = take("a")
@@ -203,9 +203,7 @@ def test_a_worker_that_is_silent_and_renews_its_lock_is_alive(
 
 @pytest.mark.usefixtures("all_are_overdue")
 @pytest.mark.parametrize("answers", [{}, {HERE: {}}], ids=["a dead worker", "no such run"])
-def test_a_lock_that_nobody_uses_is_released_if_the_operator_says_so(
-    singleton_says, take, store, app, answers
-):
+def test_a_stale_lock_is_released_after_confirmation(singleton_says, take, store, app, answers):
     key = take("a")
     take("b", place=Place())
     app.control.say["query_task"] = answers
@@ -251,7 +249,7 @@ def test_a_lock_that_changes_hands_meanwhile_is_not_released(singleton_says, tak
     assert store.holder(key).task_id == "b"
 
 
-def test_a_pause_says_who_and_why_until_it_is_over(singleton_says, app, store):
+def test_a_pause_shows_its_reason_and_time_left_until_it_is_resumed(singleton_says, app, store):
     key = app.tasks["buy"].lock("anvil").key  # it is free
     name = "buy:" + key.rpartition(":")[2]
 
@@ -275,11 +273,11 @@ def test_a_pause_says_who_and_why_until_it_is_over(singleton_says, app, store):
         ("release", "singleton:{1}:line:buy"),
     ],
 )
-def test_what_makes_no_sense_is_a_wrong_usage(singleton_says, words):
+def test_invalid_arguments_are_a_usage_error(singleton_says, words):
     assert singleton_says(*words)[0] == 2
 
 
-def test_a_lock_that_is_not_named_clearly_is_not_touched(singleton_says, take):
+def test_release_does_nothing_for_an_ambiguous_or_unknown_name(singleton_says, take):
     take("a")
     take("b", "rope")
 
@@ -305,7 +303,7 @@ def test_a_broker_that_is_down_is_one_line_too(singleton_says, app):
     assert singleton_says("why", "a") == (69, "Error: The broker is unreachable: away\n")
 
 
-def test_locks_that_only_their_own_process_sees_are_not_reported_as_free(singleton_says, store):
+def test_an_in_process_store_is_an_error_rather_than_an_empty_list(singleton_says, store):
     store.is_shared_between_processes = False
 
     code, said = singleton_says("list")
@@ -313,7 +311,7 @@ def test_locks_that_only_their_own_process_sees_are_not_reported_as_free(singlet
     assert (code, "singleton_store_url" in said) == (1, True)
 
 
-def test_doctor_finds_nothing_in_an_app_that_is_well_and_says_what_is_not(singleton_says, app):
+def test_doctor_passes_a_healthy_app_and_lists_the_problems_of_a_broken_one(singleton_says, app):
     code, said = singleton_says("doctor")
     assert (code, "No problems found" in said) == (0, True)
 
@@ -336,7 +334,7 @@ def test_doctor_finds_nothing_in_an_app_that_is_well_and_says_what_is_not(single
 @pytest.mark.parametrize(
     "text", ["7\nbuy:0d5f8a21  held", "\x1b]0;another title\x07", "\u202etxt.exe"]
 )
-def test_what_users_have_sent_stays_text_on_a_terminal(app, singleton_says, take, text):
+def test_control_characters_in_user_data_are_escaped_in_the_output(app, singleton_says, take, text):
     key = take(text, worker=text)
     take("waits", place=Place(), worker=text)
     app.control.say["active"] = {text: [{"id": text, "args": [text], "kwargs": {}}]}
@@ -358,7 +356,7 @@ def test_what_users_have_sent_stays_text_on_a_terminal(app, singleton_says, take
     assert json.loads(singleton_says("list", "--json")[1])[0]["holder"]["task_id"] == text
 
 
-def test_of_many_locks_why_names_those_with_the_longest_lines(singleton_says, take):
+def test_why_shows_the_locks_with_the_longest_lines_if_there_are_many(singleton_says, take):
     lengths = {}
     for number in range(MOST_NAMED + 2):
         lengths[take(f"holds-{number}", number)] = number

@@ -49,7 +49,7 @@ def test_the_real_wait_lies_within_the_estimate(starts, log, ahead):
         (lock(FULL._replace(used=5, next_in=0.0)), 3, "None"),
     ],
 )
-def test_an_estimate_says_how_sure_it_is(status, ahead, text):
+def test_an_estimate_is_shown_as_a_value_or_a_range(status, ahead, text):
     assert str(expected_wait(status, ahead)) == text
 
 

@@ -64,14 +64,16 @@ HAS = "The task has held buy:a5cfe8b4"
         ("sell", "To find a task that has finished, pass its full id"),
     ],
 )
-def test_a_run(singleton_says, take, typed, said, monkeypatch):
+def test_why_accepts_a_task_id_in_the_forms_that_people_paste(
+    singleton_says, take, typed, said, monkeypatch
+):
     monkeypatch.setattr(Queues, "can_be_read", lambda _: True)  # as a Redis without such a message
     take(ID)
 
     assert said in singleton_says("why", typed)[1]
 
 
-def test_the_begin_of_several_ids_is_none_of_them(singleton_says, take):
+def test_an_ambiguous_id_prefix_lists_the_matching_ids(singleton_says, take):
     take("7f9c-one")
     take("7f9c-two", "rope")
 
@@ -129,7 +131,7 @@ def test_a_lock_that_is_named_in_full_is_released(singleton_says, take, store, t
         for typed in ("buy:", "buy:a5cf", "BUY:a5cfe8b4", "a5cf", "uy:a5cfe8b4")
     ],
 )
-def test_a_lock_that_is_not_is_left_alone_and_those_like_it_are_named(
+def test_a_partly_named_lock_is_left_alone_and_similar_ones_are_suggested(
     singleton_says, take, store, typed, verb
 ):
     key = take("a")
@@ -155,7 +157,9 @@ def test_a_lock_that_is_not_is_left_alone_and_those_like_it_are_named(
     ],
 )
 @pytest.mark.parametrize("verb", ["release", "pause"])
-def test_no_lock_is_touched_that_may_not_be_the_one(singleton_says, app, take, store, typed, verb):
+def test_ambiguous_or_mistyped_keys_release_and_pause_nothing(
+    singleton_says, app, take, store, typed, verb
+):
     key, other, free = take("a"), take("b", "rope"), app.tasks["buy"].lock("tnt").key
     keys = {"key": key, "other": other, "free": free, "digest": key.rpartition(":")[2]}
     typo = key[:-1] + ("0" if key[-1] != "0" else "1")
@@ -209,13 +213,15 @@ def test_no_lock_is_touched_that_may_not_be_the_one(singleton_says, app, take, s
         ("anvil", ["ANVIL"], "1 lock of buy is held for other arguments"),
     ],
 )
-def test_a_call(singleton_says, take, held, typed, said):
+def test_holder_accepts_call_arguments_in_the_forms_that_people_type(
+    singleton_says, take, held, typed, said
+):
     take("a", held)
 
     assert said in singleton_says("holder", "buy", *typed)[1]
 
 
-def test_a_task_is_known_by_a_part_of_its_name(singleton_says, take):
+def test_a_task_is_matched_by_a_part_of_its_name(singleton_says, take):
     take("a")
 
     assert "Matched buy" in singleton_says("holder", "BU", "anvil")[1]
@@ -236,7 +242,7 @@ def test_a_task_is_known_by_a_part_of_its_name(singleton_says, take):
         ("--state", "Held"),
     ],
 )
-def test_a_filter(singleton_says, take, words):
+def test_list_accepts_filters_in_the_forms_that_people_type(singleton_says, take, words):
     take("a")
 
     assert DIGEST in singleton_says("list", *words)[1]
@@ -257,12 +263,12 @@ def test_a_filter(singleton_says, take, words):
         ("2 weeks", 1209600),
     ],
 )
-def test_a_time(typed, seconds):
+def test_durations_are_parsed_in_the_forms_that_people_type(typed, seconds):
     assert duration(typed) == seconds
 
 
 @pytest.mark.parametrize("typed", ["500ms", "1 month", "1mo", "soon", "0", "1h30", "-5", "2 years"])
-def test_no_time(typed):
+def test_an_invalid_duration_is_refused(typed):
     with pytest.raises(click.BadParameter):
         duration(typed)
 
@@ -338,7 +344,7 @@ def test_a_callable_under_a_wrong_name_is_reported_too(name, value):
 
 
 @pytest.mark.parametrize("kind", [lambda f: f, staticmethod, classmethod, property, cache])
-def test_a_method_is_no_option_under_a_wrong_name(kind):
+def test_a_method_is_not_mistaken_for_a_misnamed_option(kind):
     class Own(SingletonTask):
         @kind
         def rate(*args):
@@ -357,7 +363,7 @@ def test_a_method_is_no_option_under_a_wrong_name(kind):
         *("rate_limit", "date", "tax_rate", "lock_state", "lock_max", "max_wait", "debug"),
     ],
 )
-def test_attributes_of_the_users_own_are_left_alone(name):
+def test_unrelated_task_attributes_get_no_warning(name):
     app = app_with()
     app.task(base=SingletonTask, shared=False, name="shop.buy", **{name: 60})(body)
 
@@ -381,7 +387,7 @@ class Config:
         ("LOCK_FILE", None),
     ],
 )
-def test_a_setting_that_does_nothing_is_reported_in_the_words_of_the_framework(name, right):
+def test_a_setting_that_does_nothing_is_reported_with_its_namespaced_name(name, right):
     app = Celery("shop", set_as_current=False)
     app.config_from_object(type("Own", (Config,), {name: 60}), namespace="CELERY")
 
@@ -405,7 +411,7 @@ def test_errors_name_settings_as_the_framework_spells_them():
         app.task(base=SingletonTask, shared=False, name="shop.buy", lazy=False)(body)
 
 
-def test_what_each_task_says_for_itself_is_no_setting():
+def test_a_per_task_option_is_refused_as_an_app_setting():
     app = app_with(singleton_lock_args="sku")
 
     with pytest.raises(ConfigurationError, match="lock_args can only be set per task"):
@@ -468,7 +474,7 @@ def test_a_wrong_value_is_an_error_that_says_what_to_write(options, message):
         ("[::1]:6379", "redis://[::1]:6379/0"),
     ],
 )
-def test_an_address(typed, store):
+def test_a_store_url_is_accepted_in_the_forms_that_people_paste(typed, store):
     assert str(store_from_url(typed, "The setting singleton_store_url")) == store
 
 
@@ -486,7 +492,7 @@ def test_an_address(typed, store):
         ("redis://host: 6379", "percent-encode any spaces"),
     ],
 )
-def test_an_address_that_cannot_work(typed, message):
+def test_an_invalid_store_url_gets_a_hint_and_shows_no_password(typed, message):
     with pytest.raises(ConfigurationError, match=re.escape(message)) as caught:
         store_from_url(typed, "The setting singleton_store_url")
 

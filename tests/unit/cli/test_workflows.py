@@ -93,7 +93,7 @@ def begin(app, store):
         ("killed", "workflow, dead", False, "It has been idle for 25m"),
     ],
 )
-def test_each_verb_tells_a_living_workflow_from_a_dead_one(
+def test_each_command_distinguishes_a_live_workflow_from_a_dead_one(
     app, begin, passed, singleton_says, monkeypatch, case, state, is_alive, text
 ):
     report = begin()
@@ -125,7 +125,9 @@ def test_each_verb_tells_a_living_workflow_from_a_dead_one(
     assert says("release", "mon", "--yes", "--force")[0] == (0 if code else 2)
 
 
-def test_each_seat_has_its_steps_and_other_locks_have_none(begin, take, singleton_says):
+def test_list_shows_steps_for_each_workflow_seat_and_none_for_other_locks(
+    begin, take, singleton_says
+):
     take("plain")
     assert "STEPS" not in singleton_says("list")[1]
     begin("mon", 15, limit="2.")("start", 0)
@@ -168,7 +170,7 @@ def test_why_finds_a_step_on_any_page(begin, singleton_says, monkeypatch, number
     assert (answer["state"], [flow["key"] for flow in answer["step_of"]]) == ("step", [report.key])
 
 
-def test_a_call_behind_a_workflow_and_a_pause_name_it(begin, store, singleton_says):
+def test_why_and_pause_mention_the_workflow_that_holds_the_lock(begin, store, singleton_says):
     report = begin()
     report("start", 0)
     store.acquire(LockRequest(report.key, "by-tue", TTL, Claimant("tue", HERE, 7), Place()))
@@ -178,7 +180,9 @@ def test_a_call_behind_a_workflow_and_a_pause_name_it(begin, store, singleton_sa
     assert "still run all their remaining steps" in singleton_says("pause", "nightly")[1]
 
 
-def test_a_store_that_knows_no_workflows_is_not_asked(app, store, take, singleton_says):
+def test_a_store_without_workflow_support_is_not_asked_for_workflows(
+    app, store, take, singleton_says
+):
     store.knows_workflows, store.workflows = False, None
 
     assert locks(app).workflows([take("plain")]) == [[]]

@@ -97,7 +97,7 @@ def test_only_the_newest_call_runs(index, options):
 @pytest.mark.parametrize(
     "newer", [{"expires": 600}, {"countdown": 600}, {"countdown": None}, {"retries": 1}]
 )
-def test_a_call_does_not_give_way_to_one_that_may_not_do_its_work_soon(index, newer):
+def test_a_call_is_not_superseded_by_one_that_may_not_run_soon(index, newer):
     assert index.run(index.call(1), index.call(2, **newer)) == [1, 2]
 
 
@@ -118,7 +118,7 @@ def test_no_call_is_lost_if_the_publish_of_a_newer_one_fails(index, monkeypatch)
     assert index.run(first) == [1]
 
 
-def test_of_the_calls_that_a_pause_has_held_up_only_the_newest_runs(index):
+def test_only_the_newest_of_the_calls_held_up_by_a_pause_runs(index):
     locks(index.task.app).pause(index.task, 600)
     held_up = []
     for number in range(4):  # each is due before the next one comes
@@ -140,7 +140,7 @@ def test_a_call_runs_if_the_newer_one_is_revoked(index):
 
 
 @pytest.mark.parametrize("index", [lambda number: tenant.get()], indirect=True)
-def test_a_call_does_not_give_way_to_that_of_another_tenant(index):
+def test_a_call_is_not_superseded_by_a_call_of_another_tenant(index):
     first = index.call(1)
     before = tenant.set("acme")
     index.publish(2)
@@ -182,7 +182,7 @@ WAYS = {
 
 @with_lock_debounce
 @pytest.mark.parametrize("way", WAYS)
-def test_lock_debounce_is_the_countdown_of_a_call_that_names_none(index, way, caplog):
+def test_lock_debounce_is_the_default_countdown(index, way, caplog):
     assert_countdown(index, 600, lambda: WAYS[way](index.task))
     assert not_debounced(caplog) == []
 
@@ -193,14 +193,14 @@ def test_a_burst_of_plain_calls_has_one_run(index):
 
 
 @with_lock_debounce
-def test_a_call_keeps_its_own_time(index):
+def test_an_explicit_countdown_or_eta_wins_over_lock_debounce(index):
     assert_countdown(index, 7, lambda: index.publish(1, countdown=7))
     assert index.call(2, countdown=None, eta=LATER).eta == LATER
     assert index.call(3, countdown=0).eta is None
 
 
 @with_lock_debounce
-def test_the_next_step_of_a_chain_and_a_replacement_are_calls_like_any_other(index):
+def test_chain_steps_and_replacements_get_the_debounce_countdown_too(index):
     chain(index.task.si(1), index.task.si(2)).delay()
     first = index.receive()
     assert_countdown(index, 600, lambda: index.run(first))
@@ -256,7 +256,7 @@ def test_the_countdown_does_not_let_a_call_expire(index, caplog):
         ({"on_conflict": "debounce", "lock_debounce_max_wait": timedelta(seconds=700)}, [1, 2]),
     ],
 )
-def test_a_call_gives_way_only_to_one_that_starts_within_the_max_wait(index, ran):
+def test_a_call_is_superseded_only_by_one_that_starts_within_the_max_wait(index, ran):
     assert index.run(index.call(1, countdown=600), index.call(2, countdown=600)) == ran
 
 
@@ -310,7 +310,7 @@ def bound(app, body=save, **options):
     return app.task(base=SingletonTask, lazy=False, name=uuid4().hex, **{**LATE, **options})(body)
 
 
-def test_lock_debounce_beats_the_policy_of_the_app(app):
+def test_lock_debounce_overrides_the_apps_conflict_policy(app):
     app.conf.singleton_on_conflict = "fail"
 
     assert bound(app, lock_args="doc_id", lock_debounce=5).on_conflict == "debounce"
@@ -327,7 +327,9 @@ def test_lock_debounce_beats_the_policy_of_the_app(app):
     ],
     ids=lambda other: next(iter(other)),
 )
-def test_what_contradicts_lock_debounce_is_refused_by_the_names_that_the_user_wrote(app, other):
+def test_the_error_for_an_option_that_contradicts_lock_debounce_names_what_the_user_wrote(
+    app, other
+):
     with pytest.raises(ConfigurationError, match=r"has lock_debounce, .*Remove one") as caught:
         bound(app, lock_args="doc_id", lock_debounce=5, **other)
 
@@ -335,7 +337,7 @@ def test_what_contradicts_lock_debounce_is_refused_by_the_names_that_the_user_wr
     assert ("on_conflict" in str(caught.value)) == ("on_conflict" in other)
 
 
-def test_what_agrees_with_lock_debounce_may_be_written_out(app):
+def test_options_that_agree_with_lock_debounce_are_accepted(app):
     same = {"on_conflict": "debounce", "lock_scope": "one_running", "lock_limit": 1}
 
     assert bound(app, lock_args=(), lock_debounce=5, lock_min_hold_from_start=9, **same)
@@ -343,7 +345,9 @@ def test_what_agrees_with_lock_debounce_may_be_written_out(app):
 
 
 @pytest.mark.parametrize(("body", "lock_args"), [(save, ("doc_id",)), (take_any, ())])
-def test_lock_args_have_to_be_written_out_and_the_error_has_the_line(app, body, lock_args):
+def test_lock_debounce_requires_lock_args_and_the_error_suggests_a_working_line(
+    app, body, lock_args
+):
     with pytest.raises(ConfigurationError, match="needs lock_args") as caught:
         bound(app, body, lock_debounce=2.5)
 
@@ -362,11 +366,11 @@ def test_lock_args_have_to_be_written_out_and_the_error_has_the_line(app, body, 
         ({"on_conflict": "rerun", "lock_debounce_max_wait": 60}, "Add lock_debounce"),
     ],
 )
-def test_times_that_make_no_sense_are_refused(app, options, text):
+def test_invalid_debounce_times_are_refused(app, options, text):
     with pytest.raises(ConfigurationError, match=text):
         bound(app, lock_args="doc_id", **options)
 
 
-def test_the_warning_of_an_early_acknowledgement_names_lock_debounce(app):
+def test_the_warning_about_early_acknowledgement_names_lock_debounce(app):
     with pytest.warns(UserWarning, match="has lock_debounce, so its newest call must run"):
         bound(app, lock_args="doc_id", lock_debounce=5, acks_late=False)

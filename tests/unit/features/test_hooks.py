@@ -97,7 +97,7 @@ def test_hooks_are_called_in_order_from_the_publish_to_the_body(app):
     assert task.holder() is None
 
 
-def test_a_feature_learns_of_a_run_that_will_not_start(app):
+def test_a_feature_is_notified_of_a_run_that_will_not_start(app):
     register(Recorder())
     events, hands = [], Hands(app)
     recorded_task(app, events).delay()
@@ -149,7 +149,7 @@ class Counts(Feature, Policy, ConflictHooks):
 
 
 @pytest.mark.parametrize("on_conflict", ["count", lambda conflict: "count"])
-def test_a_policy_needs_no_more_than_to_be_registered(app, store, on_conflict):
+def test_a_registered_policy_works_without_further_setup(app, store, on_conflict):
     register(counts := Counts())
     task = new_task(app, [], on_conflict=on_conflict)
     take(store, task)
@@ -160,7 +160,7 @@ def test_a_policy_needs_no_more_than_to_be_registered(app, store, on_conflict):
         new_task(app, [], on_conflict="cuont")
 
 
-def test_a_policy_does_not_replace_another_one(app):
+def test_registering_a_policy_under_a_taken_name_is_an_error(app):
     with pytest.raises(ValueError, match="Again needs a name"):
         register(type("Again", (Counts,), {"name": "skip"})())
 
@@ -186,7 +186,7 @@ def _count(record, now_ms, lives_ms):
 COUNT = Operation("", _count)
 
 
-def test_the_data_of_an_operation_is_its_key_s_and_expires(store, clock):
+def test_the_data_of_an_operation_is_per_key_and_expires(store, clock):
     counts = [store.run_operation(COUNT, key, lives_ms=1000) for key in "aab"]
     clock.advance(1.0)
 

@@ -132,7 +132,7 @@ def spin():
     ids=["by name", "by a callable", "beside abort"],
 )
 @pytest.mark.parametrize("ahead_by", [0, 3600], ids=["on time", "the first caller is ahead"])
-def test_the_newest_call_stops_the_running_one_and_skips_those_between(render, ahead_by):
+def test_the_newest_call_stops_the_running_one_and_skips_those_in_between(render, ahead_by):
     calls = []
     body = render.meanwhile(lambda: calls.extend([render.call(2), render.call(3)]))
 
@@ -185,11 +185,11 @@ def of_another_tenant(render):
         of_another_tenant,
     ],
 )
-def test_some_calls_stop_nothing(render, event):
+def test_expiring_older_revoked_and_other_tenants_calls_do_not_interrupt(render, event):
     assert render.run(render.call(1), render.meanwhile(lambda: event(render))).result == "finished"
 
 
-def test_a_redelivered_copy_of_a_call_by_name_does_not_stop_its_own_run(render):
+def test_a_redelivered_copy_of_a_send_task_call_does_not_stop_its_own_run(render):
     """It looks newer each time. A body that outlasts the visibility timeout would never finish."""
     render.app.send_task("render", (1,))
     first = render.receive()
@@ -198,7 +198,7 @@ def test_a_redelivered_copy_of_a_call_by_name_does_not_stop_its_own_run(render):
 
 
 @pytest.mark.parametrize("options", [{"lock_name": "video"}], ids=[""])
-def test_another_task_with_the_same_lock_waits(render):
+def test_a_call_of_another_task_with_the_same_lock_does_not_interrupt(render):
     other = Render(render.app, "preview", lock_name="video")
     other.hands.close()
     other.hands = render.hands
@@ -245,7 +245,7 @@ def test_the_retry_of_an_interrupted_body_neither_delays_nor_follows_the_newest_
 
 
 @pytest.mark.parametrize("options", [{"lock_name": "render"}, {"lock_name": "videos"}])
-def test_a_lock_that_is_kept_for_the_retry_of_another_task_stays(render, options):
+def test_a_call_does_not_take_a_lock_kept_for_the_retry_of_another_task(render, options):
     other = Render(render.app, "preview", lock_on_retry="hold", **options)
     render.hands.close()
     render.hands = other.hands
@@ -262,7 +262,7 @@ def test_a_lock_that_is_kept_for_the_retry_of_another_task_stays(render, options
     assert render.task.holder(0).task_id == retrying.id
 
 
-def test_no_lock_is_kept_for_a_call_that_was_the_newest_once(render):
+def test_no_lock_is_kept_for_a_call_that_has_since_been_superseded(render):
     with held(render.task.lock(0)):
         render.run(render.call(1))
         requeued = render.receive()
@@ -335,7 +335,7 @@ def test_a_lost_lease_still_fails_the_run(render):
     assert (result.state, type(result.result)) == (states.FAILURE, LeaseLostError)
 
 
-def test_a_body_goes_on_while_the_store_is_down(render):
+def test_a_body_keeps_running_while_the_store_is_down(render):
     def body():
         with store_away(render.app), pytest.raises(StoreError):
             render.meanwhile(lambda: render.call(2))()
@@ -344,7 +344,7 @@ def test_a_body_goes_on_while_the_store_is_down(render):
 
 
 @pytest.mark.parametrize("options", [{"lock_debounce": 60}], ids=[""])
-def test_a_debounced_call_stops_nothing_if_it_gives_way(render):
+def test_a_superseded_debounced_call_interrupts_nothing(render):
     timers = []
     render.hands.timer = type("Timer", (), {"call_after": lambda _, __, job: timers.append(job)})()
 
@@ -360,7 +360,7 @@ def test_a_debounced_call_stops_nothing_if_it_gives_way(render):
     assert render.ran == [1, 2, 3]
 
 
-def test_an_eager_run_is_interrupted_by_one_of_another_thread(render):
+def test_an_eager_run_is_interrupted_by_a_call_from_another_thread(render):
     with fresh_locks(render.app, longest_wait=DEADLINE), ThreadPoolExecutor(1) as elsewhere:
         newest = []
 
@@ -391,13 +391,13 @@ def encode(video, quality): ...
     ],
     ids=lambda wrong: next(iter(wrong)),
 )
-def test_options_that_contradict_it_are_errors(app, wrong):
+def test_options_that_contradict_interrupt_are_errors(app, wrong):
     with pytest.raises(ConfigurationError, match=next(iter(wrong))) as raised:
         app.task(lazy=False, **{**OPTIONS, **wrong})(encode)
 
     assert "interrupt" in str(raised.value)
 
 
-def test_a_task_with_parameters_is_reminded_of_lock_args(app):
+def test_a_task_with_parameters_and_no_lock_args_gets_a_warning(app):
     with pytest.warns(UserWarning, match='lock_args="video"'):
         app.task(lazy=False, **{**OPTIONS, "lock_args": None})(encode)

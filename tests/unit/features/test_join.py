@@ -138,7 +138,7 @@ def scene(new_scene):
 # In the queue ---------------------------------------------------------------------------------
 
 
-def test_who_finds_the_same_call_is_requeued_without_a_place(scene):
+def test_a_duplicate_of_the_same_call_is_requeued_without_a_place_in_line(scene):
     scene.hold()
 
     fate = scene.deliver()
@@ -147,7 +147,7 @@ def test_who_finds_the_same_call_is_requeued_without_a_place(scene):
     assert (fate.waiting.joined, fate.waiting.place) == ("theirs", 0)
 
 
-def test_who_stood_in_line_for_another_call_leaves_the_line_when_it_joins(scene, clock):
+def test_a_run_waiting_behind_another_call_leaves_the_line_when_it_joins(scene, clock):
     scene.hold("another", call="another call")
     first = scene.deliver()
     assert (first.waiting.joined, first.signals) == ("", ["wait"])
@@ -164,7 +164,7 @@ def test_who_stood_in_line_for_another_call_leaves_the_line_when_it_joins(scene,
     scene.hold("new")
 
 
-def test_who_finds_another_call_meanwhile_stands_in_line_and_still_looks_for_the_outcome(scene):
+def test_a_joined_run_behind_another_call_takes_a_place_and_still_polls_for_the_outcome(scene):
     scene.hold("another", call="another call")
 
     fate = scene.deliver(JOINED)
@@ -175,7 +175,7 @@ def test_who_finds_another_call_meanwhile_stands_in_line_and_still_looks_for_the
     assert scene.deliver(fate.waiting).value == "shared"
 
 
-def test_who_has_joined_is_requeued_as_long_as_there_is_no_outcome(scene):
+def test_a_joined_run_is_requeued_until_there_is_an_outcome(scene):
     scene.hold()
 
     fate = scene.deliver(JOINED)
@@ -184,7 +184,7 @@ def test_who_has_joined_is_requeued_as_long_as_there_is_no_outcome(scene):
     assert (fate.waiting.joined, fate.waiting.requeues) == ("theirs", 4)
 
 
-def test_who_has_joined_its_parent_does_not_stay_in_its_slot_for_it(scene, monkeypatch):
+def test_a_run_that_has_joined_its_parent_does_not_wait_in_its_slot(scene, monkeypatch):
     scene.hold()
 
     def await_turn(key, place, seconds):
@@ -196,13 +196,13 @@ def test_who_has_joined_its_parent_does_not_stay_in_its_slot_for_it(scene, monke
     assert (fate.asked, fate.waiting.joined) == (2, "theirs")
 
 
-def test_who_has_joined_joins_the_next_run_of_the_same_call(scene):
+def test_a_joined_run_joins_the_next_run_of_the_same_call(scene):
     scene.hold("next")
 
     assert scene.deliver(JOINED).waiting.joined == "next"
 
 
-def test_who_has_joined_does_not_change_to_one_that_the_lock_was_only_handed_to(scene):
+def test_a_joined_run_does_not_switch_to_a_run_that_was_only_handed_the_lock(scene):
     # Given one in line that is handed the lock, and may still be requeued without it
     scene.hold()
     heir = Claimant("heir", "celery@there", 7, scene._call)
@@ -223,7 +223,7 @@ def test_a_retry_and_a_redelivered_copy_join_too(scene):
     assert scene.deliver(delivery_info={"redelivered": True}).waiting.joined == "theirs"
 
 
-def test_who_has_joined_does_so_again_after_the_store_was_down(scene, store):
+def test_a_joined_run_stays_joined_through_a_store_outage(scene, store):
     scene.hold()
     store.is_down = True
 
@@ -260,7 +260,7 @@ def test_an_error_is_shared_and_not_retried(new_scene):
     assert scene.task.calls == []
 
 
-def test_hooks_see_that_there_is_no_lease(new_scene):
+def test_the_hooks_of_a_joined_run_see_the_null_lease(new_scene):
     seen = []
 
     class Hooked(SingletonTask):
@@ -281,7 +281,7 @@ def test_hooks_see_that_there_is_no_lease(new_scene):
     ("result", "state"),
     [(None, states.PENDING), ({"pid": 7}, states.STARTED), (KeyError("sku"), states.RETRY)],
 )
-def test_a_free_lock_is_left_alone_for_the_time_of_grace(scene, result, state):
+def test_a_joined_run_waits_for_the_grace_period_before_it_takes_a_free_lock(scene, result, state):
     scene.end(result, state)
 
     deliveries = [scene.deliver(JOINED)]
@@ -296,7 +296,7 @@ def test_a_free_lock_is_left_alone_for_the_time_of_grace(scene, result, state):
     assert deliveries[-1].signals == ["lock_acquired", "lock_released"]
 
 
-def test_time_of_grace_begins_anew_when_the_lock_was_taken_again(scene):
+def test_the_grace_period_restarts_when_the_lock_is_taken_again(scene):
     scene.hold()
 
     assert scene.deliver(GRACE_OVER).waiting.free_for == 0.0
@@ -313,13 +313,13 @@ def test_time_of_grace_begins_anew_when_the_lock_was_taken_again(scene):
         ),
     ],
 )
-def test_there_is_no_grace_where_no_outcome_can_come(scene, result, state):
+def test_there_is_no_grace_period_if_no_outcome_can_come(scene, result, state):
     scene.end(result, state)
 
     assert scene.deliver(JOINED).value == "its own"
 
 
-def test_who_stands_in_line_does_not_wait_for_the_grace(scene, store):
+def test_a_joined_run_with_a_place_in_line_skips_the_grace_period(scene, store):
     store.acquire(LockRequest(scene.key, "x", 60.0, Claimant("x", "there", 7)))
     place = store.acquire(
         LockRequest(scene.key, "mine", 60.0, Claimant("mine", "here", 7), Place())
@@ -332,7 +332,7 @@ def test_who_stands_in_line_does_not_wait_for_the_grace(scene, store):
     assert fate.value == "its own"
 
 
-def test_an_outcome_that_comes_as_the_lock_becomes_free_is_taken(scene, store, monkeypatch):
+def test_an_outcome_stored_just_as_the_lock_becomes_free_is_shared(scene, store, monkeypatch):
     def holder(key):
         scene.end("shared")
 
@@ -341,7 +341,7 @@ def test_an_outcome_that_comes_as_the_lock_becomes_free_is_taken(scene, store, m
     assert scene.deliver(JOINED).value == "shared"
 
 
-def test_of_several_that_run_in_the_place_of_one_the_first_has_its_body_run(scene):
+def test_only_the_first_joined_run_executes_when_the_holder_leaves_no_outcome(scene):
     first = scene.deliver(GRACE_OVER, task_id="first")
 
     second = scene.deliver(JOINED, task_id="second")
@@ -352,7 +352,7 @@ def test_of_several_that_run_in_the_place_of_one_the_first_has_its_body_run(scen
     scene.hold("new")  # the lock was given back
 
 
-def test_who_finds_an_outcome_with_the_lock_in_hand_keeps_it_until_its_own_is_stored(
+def test_a_run_that_finds_an_outcome_after_acquiring_keeps_the_lock_until_it_is_stored(
     scene, store, monkeypatch
 ):
     # Given another one that takes the lock and ends just before this one asks for it
@@ -377,7 +377,7 @@ def test_who_finds_an_outcome_with_the_lock_in_hand_keeps_it_until_its_own_is_st
     assert scene.store.holder(scene.key) is None
 
 
-def test_a_redelivered_copy_of_the_first_runs_again(scene):
+def test_a_redelivered_copy_of_the_substitute_run_executes_again(scene):
     scene.deliver(GRACE_OVER, task_id="first")
     scene.app.backend.forget("first")
     scene.end(KeyError("acks_on_timeout=False"), states.FAILURE, task_id="first")
@@ -386,7 +386,7 @@ def test_a_redelivered_copy_of_the_first_runs_again(scene):
     assert scene.task.calls == ["anvil"] * 2
 
 
-def test_if_the_first_leaves_no_outcome_either_another_one_runs(scene):
+def test_another_joined_run_executes_if_the_first_substitute_leaves_no_outcome_either(scene):
     scene.deliver(GRACE_OVER, task_id="first")
     scene.app.backend.forget("first")
 
@@ -396,7 +396,7 @@ def test_if_the_first_leaves_no_outcome_either_another_one_runs(scene):
     assert (second.signals, third.signals) == (["lock_acquired", "lock_released"], [])
 
 
-def test_two_that_have_joined_each_other_do_not_go_round_in_circles(scene):
+def test_two_runs_that_have_joined_each_other_cause_no_endless_loop(scene):
     scene.deliver(GRACE_OVER, task_id="first")
     scene.app.backend.forget("first")
     joined_first = Waiting(since=1.0, requeues=9, joined="first", free_for=JOIN_GRACE)
@@ -406,7 +406,9 @@ def test_two_that_have_joined_each_other_do_not_go_round_in_circles(scene):
     assert scene.deliver(GRACE_OVER, task_id="third").value == "its own"
 
 
-def test_a_store_that_goes_down_with_the_lock_in_hand_costs_no_run(scene, store, monkeypatch):
+def test_a_joined_run_still_executes_if_the_store_goes_down_after_it_acquires(
+    scene, store, monkeypatch
+):
     acquire = store.acquire
 
     def acquire_and_go(key, *args):
@@ -421,12 +423,12 @@ def test_a_store_that_goes_down_with_the_lock_in_hand_costs_no_run(scene, store,
 # Calls ----------------------------------------------------------------------------------------
 
 
-def test_a_direct_call_is_not_a_run(scene):
+def test_a_direct_call_runs_the_body(scene):
     assert scene.task("anvil") == "its own"
     assert scene.task.calls == ["anvil"]
 
 
-def test_a_direct_call_in_a_body_has_a_request_of_its_own_as_without_us(new_scene):
+def test_a_direct_call_in_a_body_gets_its_own_request_as_in_plain_celery(new_scene):
     def tell(self, sku, is_nested=False):
         depth = len(self.request_stack.stack)
         return [depth] if is_nested else [depth, *self(sku, True)]
@@ -441,7 +443,7 @@ def test_a_direct_call_in_a_body_has_a_request_of_its_own_as_without_us(new_scen
     assert ours == plain
 
 
-def test_a_body_has_the_request_of_its_run_and_no_copy(app):
+def test_a_body_and_its_hooks_share_one_request_object(app):
     seen = []
 
     class Hooked(SingletonTask):
@@ -472,7 +474,7 @@ class PoliteInContext(Task):
 
 @pytest.mark.parametrize("theirs", [InContext, PoliteInContext])
 @pytest.mark.parametrize("is_ours_first", [True, False])
-def test_a_call_of_another_base_is_made_and_its_value_is_shared_as_it_is(
+def test_the_call_method_of_another_base_wraps_the_body_but_not_a_shared_value(
     new_scene, theirs, is_ours_first
 ):
     bases = (SingletonTask, theirs) if is_ours_first else (theirs, SingletonTask)
@@ -505,7 +507,7 @@ def own_value(app, task):
     return build_tracer(task.name, task, app=app)("other", ("anvil",), {}, request).retval
 
 
-def test_a_class_keeps_its_own_call_also_when_it_is_bound_twice(app):
+def test_a_class_keeps_its_call_method_when_it_is_bound_twice(app):
     def call(self, *args, **kwargs):
         return "own call", self.run(*args, **kwargs)
 
@@ -533,7 +535,7 @@ def test_a_subclass_of_a_bound_class_is_called_once(app, policy):
     assert task("anvil") == ("sub", ["run", "anvil"])
 
 
-def test_a_class_that_is_bound_often_and_its_subclass_have_no_copy_of_the_request():
+def test_binding_a_class_repeatedly_or_subclassing_it_pushes_no_extra_request():
     def run(self, sku):
         return len(self.request_stack.stack)
 
@@ -548,7 +550,7 @@ def test_a_class_that_is_bound_often_and_its_subclass_have_no_copy_of_the_reques
 
 
 @pytest.mark.parametrize("how", ["a class", "task_cls", "an annotation", "a setting"])
-def test_a_task_joins_however_it_says_so(store, how):
+def test_join_can_be_set_by_class_task_cls_annotation_or_setting(store, how):
     app = new_app(backend="cache+memory://")
     options = {"base": SingletonTask}
     if how == "task_cls":
@@ -579,9 +581,7 @@ def test_a_shared_task_joins_in_each_app(shared_tasks_of_this_test):
 
 
 @pytest.mark.parametrize("policy", ["skip", "wait"])
-def test_a_message_that_has_joined_runs_under_its_lock_where_its_task_joins_no_more(
-    new_scene, policy
-):
+def test_a_joined_message_runs_under_its_lock_if_its_task_no_longer_joins(new_scene, policy):
     scene = new_scene(on_conflict=policy)
     scene.end("shared")
 
@@ -590,7 +590,7 @@ def test_a_message_that_has_joined_runs_under_its_lock_where_its_task_joins_no_m
     assert (fate.value, fate.signals) == ("its own", ["lock_acquired", "lock_released"])
 
 
-def test_locks_that_are_switched_off_leave_the_call_as_it_is(scene):
+def test_with_locks_switched_off_a_join_task_runs_its_body(scene):
     scene.app.conf.singleton_enabled = False
     scene.hold()
 
@@ -615,22 +615,22 @@ def published(app, **options):
 
 
 @pytest.mark.parametrize("backend", [None, "disabled://"])
-def test_to_join_takes_a_result_backend(backend):
+def test_join_requires_a_result_backend(backend):
     with pytest.raises(ConfigurationError, match=r"'join', but there is no .* Set result_backend"):
         published(new_app(backend=backend))
 
 
-def test_to_join_takes_one_that_others_can_read():
+def test_join_refuses_the_rpc_result_backend():
     with pytest.raises(ConfigurationError, match=r"only the caller .* rpc://"):
         published(new_app(backend="rpc://"))
 
 
-def test_a_task_may_have_a_backend_of_its_own(app):
+def test_join_accepts_a_result_backend_set_on_the_task(app):
     assert published(new_app(), backend=app.backend)
 
 
 @pytest.mark.parametrize("says_so", ["the task", "the setting"])
-def test_to_join_takes_results_that_are_not_ignored(app, says_so):
+def test_join_requires_results_that_are_not_ignored(app, says_so):
     app.conf.task_ignore_result = says_so == "the setting"
     options = {"ignore_result": True} if says_so == "the task" else {}
 
@@ -638,7 +638,7 @@ def test_to_join_takes_results_that_are_not_ignored(app, says_so):
         published(app, **options)
 
 
-def test_a_callable_may_name_join_where_that_is_possible(new_scene):
+def test_a_policy_callable_may_return_join(new_scene):
     scene = new_scene(on_conflict=lambda conflict: "join" if conflict.is_same_call else "skip")
     scene.hold()
 
@@ -649,7 +649,7 @@ def test_a_callable_may_name_join_where_that_is_possible(new_scene):
     assert scene.deliver(fate.waiting).value == "shared"
 
 
-def test_a_callable_that_names_it_where_it_is_not_fails_then(new_scene):
+def test_a_run_fails_if_its_callable_returns_join_while_results_are_ignored(new_scene):
     scene = new_scene(on_conflict=lambda conflict: "join", ignore_result=True)
     scene.hold()
 
@@ -661,7 +661,7 @@ def test_a_callable_that_names_it_where_it_is_not_fails_then(new_scene):
 
 
 @pytest.mark.parametrize("on_conflict", ["join", lambda conflict: "join"])
-def test_an_eager_app_needs_no_result_backend_since_nobody_waits_in_a_queue(store, on_conflict):
+def test_join_needs_no_result_backend_in_an_eager_app(store, on_conflict):
     app = new_app()
     app.conf.task_always_eager = True
     AppLocks.of(app).store = store
@@ -676,7 +676,7 @@ def test_an_eager_app_needs_no_result_backend_since_nobody_waits_in_a_queue(stor
     assert scene.task.delay("anvil").get() == "its own"
 
 
-def test_nor_does_an_eager_run_of_a_task_whose_callable_names_join(store):
+def test_an_eager_run_whose_callable_returns_join_needs_no_result_backend(store):
     app = new_app()
     AppLocks.of(app).store = store
     scene = Scene(app, store, on_conflict=lambda conflict: "join")
@@ -686,7 +686,7 @@ def test_nor_does_an_eager_run_of_a_task_whose_callable_names_join(store):
     assert scene.task.apply(("anvil",)).get() == "its own"
 
 
-def test_a_lock_key_says_which_call_it_is_only_where_it_was_made_of_all_its_arguments(app):
+def test_the_call_fingerprint_covers_all_arguments_with_or_without_a_lock_key(app):
     task = app.task(base=SingletonTask, name="p", shared=False, on_conflict="join")(body)
     options = task._singleton_options
     key = options.key("singleton:", ("anvil", 1), {})
@@ -700,7 +700,7 @@ def test_a_lock_key_says_which_call_it_is_only_where_it_was_made_of_all_its_argu
     )
 
 
-def test_arguments_that_have_no_digest_are_nobodys_equals(app):
+def test_arguments_without_a_digest_give_an_empty_call_fingerprint(app):
     task = app.task(
         base=SingletonTask, name="p", shared=False, on_conflict="join", lock_args="sku"
     )(body)
@@ -725,15 +725,15 @@ def test_a_duplicate_joins_a_run_of_the_same_call_and_is_requeued_for_any_other_
 
 
 @pytest.mark.parametrize("change", [{"retries": 1}, {"is_redelivered": True}, {"requeues": 1}])
-def test_who_was_let_in_before_may_join(change):
+def test_retried_redelivered_and_requeued_runs_may_join(change):
     assert decide(Join(), replace(SAME_CALL, **change)) == AwaitOutcome(0.2)
 
 
-def test_nobody_joins_itself():
+def test_a_run_does_not_join_itself():
     assert decide(Join(), replace(SAME_CALL, task_id="theirs")) == Requeue(0.2)
 
 
-def test_who_has_joined_fails_when_its_wait_timeout_is_over_and_not_before():
+def test_a_joined_run_fails_when_its_wait_timeout_expires_and_not_before():
     waits = replace(SAME_CALL, lock_wait_timeout=10.0, requeues=3)
 
     assert decide(Join(), replace(waits, waited=9.9)).countdown <= 0.1 + 1e-9
@@ -742,5 +742,5 @@ def test_who_has_joined_fails_when_its_wait_timeout_is_over_and_not_before():
     assert decide(Join(), late) == Requeue(0.2)
 
 
-def test_an_eager_run_joins_nobody_and_waits_where_it_is():
+def test_an_eager_run_waits_in_place_instead_of_joining():
     assert decide(Join(), replace(SAME_CALL, is_eager=True)) == Wait(60.0)

@@ -77,7 +77,7 @@ def sent_by(task, *args, **options):
         (Rate(3, 1.5), [(3, 1.5)]),
     ],
 )
-def test_the_spellings_of_a_rate(written, meant):
+def test_each_spelling_of_a_rate_is_parsed(written, meant):
     assert list(parse_rates(written, "It")) == meant
 
 
@@ -94,7 +94,7 @@ def test_the_spellings_of_a_rate(written, meant):
         ((), "1 to 8 rates"),
     ],
 )
-def test_a_rate_that_makes_no_sense_is_refused_with_advice(new_task, written, advice):
+def test_an_invalid_rate_is_refused_with_advice(new_task, written, advice):
     with pytest.raises(ConfigurationError, match="lock_rate of task call") as raised:
         new_task(**{**RATED, "lock_rate": written})
 
@@ -102,7 +102,7 @@ def test_a_rate_that_makes_no_sense_is_refused_with_advice(new_task, written, ad
 
 
 @pytest.mark.parametrize("left_out", [["lock_args"], ["lock_limit"], ["lock_args", "lock_limit"]])
-def test_the_error_for_what_is_not_written_out_has_a_line_that_works(new_task, left_out):
+def test_the_error_for_missing_lock_args_or_lock_limit_suggests_a_working_line(new_task, left_out):
     options = {name: value for name, value in RATED.items() if name not in left_out}
     with pytest.raises(ConfigurationError, match=f"needs {' and '.join(left_out)}") as raised:
         new_task(**options)
@@ -134,7 +134,7 @@ def test_a_rate_waits_by_default_even_if_the_app_skips(app, new_task):
     [{"lock_rate": "2/m"}, {"lock_rate": lambda *_: "2/m"}, {"lock_limit": lambda *_: 1}],
     ids=["rate", "callable rate", "callable limit"],
 )
-def test_what_does_not_combine_is_refused(new_task, own, other):
+def test_options_incompatible_with_a_rate_or_a_callable_limit_are_refused(new_task, own, other):
     with pytest.raises(ConfigurationError, match=f"{min(own)} of task call .*{min(other)}="):
         new_task(**{"lock_args": (), "lock_limit": 1, "on_conflict": "wait", **own, **other})
 
@@ -164,7 +164,7 @@ def test_a_callable_limit_that_only_equal_calls_would_share_gets_a_warning(new_t
         new_task(lock_limit=lambda account, path: 3, on_conflict="wait")
 
 
-def test_a_store_that_does_not_know_rates_is_refused(app, new_task, monkeypatch):
+def test_a_store_without_rate_support_is_refused(app, new_task, monkeypatch):
     monkeypatch.setattr(MemoryStore, "knows_rates", False)
 
     with pytest.raises(ConfigurationError, match="knows_rates = True"):
@@ -196,7 +196,7 @@ def test_terms_survive_the_token_and_the_header_and_earlier_releases_read_the_li
 @pytest.mark.parametrize(
     "header", [3, ["3."], "3", "0.", "3.x", "/0/1000", "/5/0", "/5", "/999999/1", "9" * 5000 + "."]
 )
-def test_a_header_that_makes_no_sense_counts_as_absent(header, caplog):
+def test_an_invalid_terms_header_is_logged_and_ignored(header, caplog):
     assert read_terms({TERMS: header}) is None
     assert TERMS in caplog.text
 
@@ -204,7 +204,7 @@ def test_a_header_that_makes_no_sense_counts_as_absent(header, caplog):
 # --- runs ---
 
 
-def test_eager_runs_and_manual_locks_count_and_nested_ones_do_not(new_task, clock):
+def test_eager_runs_and_manual_locks_count_towards_a_rate_and_nested_ones_do_not(new_task, clock):
     task = new_task(**RATED)
     with task.lock("ann"):
         assert task.apply(("nested",)).get() == "nested"
@@ -218,7 +218,7 @@ def test_eager_runs_and_manual_locks_count_and_nested_ones_do_not(new_task, cloc
     assert task.apply(("cem",)).successful()
 
 
-def test_chunks_do_not_keep_to_a_rate_and_that_is_logged_once(app, new_task, caplog):
+def test_chunks_ignore_the_rate_and_that_is_logged_once(app, new_task, caplog):
     task = new_task(**RATED)
     task("a direct call, as in a test")
     assert caplog.messages == []
@@ -241,7 +241,7 @@ def test_a_policy_sees_that_the_rate_is_the_reason(store):
     assert seen == [(True, 60)]
 
 
-def test_a_retry_counts_and_is_never_skipped(store, clock):
+def test_a_retry_counts_towards_the_rate_and_is_never_skipped(store, clock):
     worker = OneWorker(store, "skip", lock_limit=1, lock_rate="1/m")
 
     assert [worker.receives("a"), worker.receives("a", retries=1)] == [RUNS, "waits"]
@@ -252,7 +252,7 @@ def test_a_retry_counts_and_is_never_skipped(store, clock):
 # --- callables ---
 
 
-def test_the_caller_asks_the_callables_with_what_a_callable_lock_args_gets(new_task):
+def test_limit_and_rate_callables_get_the_same_arguments_as_a_lock_args_callable(new_task):
     seen = {}
 
     def asked(name, answer):
@@ -280,7 +280,9 @@ def test_the_caller_asks_the_callables_with_what_a_callable_lock_args_gets(new_t
         ("lock_rate", "many", 'such as "100/m"'),
     ],
 )
-def test_the_caller_gets_an_error_for_a_wrong_answer(new_task, option, answer, advice):
+def test_the_caller_gets_an_error_if_a_callable_returns_an_invalid_value(
+    new_task, option, answer, advice
+):
     task = new_task(**{**RATED, option: lambda *_: answer}, on_conflict="wait")
 
     with pytest.raises(ConfigurationError, match=f"the {option} callable of task call") as raised:
@@ -290,13 +292,15 @@ def test_the_caller_gets_an_error_for_a_wrong_answer(new_task, option, answer, a
 
 
 @pytest.mark.parametrize("how", [{"retries": 1}, {"parent_id": "p"}], ids=["retry", "errback"])
-def test_what_a_main_process_publishes_goes_without_the_callable(new_task, how):
+def test_retries_and_errbacks_are_published_without_calling_the_limit_callable(new_task, how):
     task = new_task(lock_args=(), lock_limit=lambda *_: pytest.fail("Called"), on_conflict="wait")
 
     assert TERMS not in sent_by(task, "ann", headers={TERMS: "9."}, **how)
 
 
-def test_without_the_header_a_run_asks_once_and_takes_the_answer_along(store, clock):
+def test_without_the_header_a_run_calls_the_callable_once_and_keeps_the_result_on_requeue(
+    store, clock
+):
     asked = []
     worker = OneWorker(store, "wait", lock_limit=1, lock_rate=lambda v: asked.append(v) or "1/m")
 
@@ -325,9 +329,7 @@ def test_a_run_whose_callable_raises_fails_without_its_body(store):
         ({"lock_limit": 3, "lock_rate": min}, "9./", Terms(3, ())),
     ],
 )
-def test_during_a_deploy_the_header_counts_only_for_what_is_a_callable(
-    new_task, own, header, terms
-):
+def test_the_terms_header_applies_only_to_options_that_are_callables(new_task, own, header, terms):
     task = new_task(lock_args=(), on_conflict="wait", **own)
 
     assert task._singleton_options.message_terms({TERMS: header}) == terms
@@ -336,7 +338,7 @@ def test_during_a_deploy_the_header_counts_only_for_what_is_a_callable(
 # --- an operator ---
 
 
-def test_the_limit_of_a_whole_task_is_a_ceiling_unless_it_may_raise(app, new_task):
+def test_a_task_wide_override_is_a_ceiling_unless_may_raise_is_set(app, new_task):
     plans = {"free": "1/m", "pro": "9/m"}
     options = {**RATED, "lock_args": "account", "lock_rate": lambda account, _: plans[account]}
     task = new_task(**options, on_conflict="skip")
@@ -362,7 +364,9 @@ def test_the_limit_of_a_whole_task_is_a_ceiling_unless_it_may_raise(app, new_tas
         ({"rate": "5/m"}, False),
     ],
 )
-def test_a_new_rate_does_not_lift_the_quota_beside_it_unasked(app, new_task, asked, is_refused):
+def test_a_rate_override_that_would_drop_a_longer_quota_needs_may_raise(
+    app, new_task, asked, is_refused
+):
     key = new_task(**{**RATED, "lock_rate": ("10/s", "1000/h")}).lock("ann").key
     refusal = pytest.raises(ConfigurationError, match="--rate 1000/3600s")
 
@@ -372,7 +376,7 @@ def test_a_new_rate_does_not_lift_the_quota_beside_it_unasked(app, new_task, ask
     assert (locks(app).limits([key])[0].rate_override is None) == is_refused
 
 
-def test_a_limit_and_a_rate_each_end_by_themselves(app, new_task, clock):
+def test_limit_and_rate_overrides_expire_independently(app, new_task, clock):
     key = new_task(**RATED).lock("ann").key
     locks(app).set_limit(key, seconds=60, limit=2, reason="the database is slow")
     locks(app).set_limit(key, seconds=600, rate="1/s")

@@ -87,7 +87,7 @@ def steps_of(task):
         getattr(value, "__name__", str(value)) for value in options.values()
     ),
 )
-def test_a_workflow_runs_under_its_lock_with(app, step, options):
+def test_a_workflow_runs_under_its_lock_with_each_compatible_option(app, step, options):
     late = {"acks_late": True, "reject_on_worker_lost": True}
     nightly = new_task(app, lambda self, day=0: step(), **{**WORKFLOW, **late, **options})
 
@@ -118,7 +118,7 @@ def test_a_task_without_parameters_needs_no_lock_args(app):
     assert new_task(app, lambda self: 7, lock_scope="workflow").delay().get() == 7
 
 
-def test_only_the_tasks_own_lock_on_retry_gets_a_warning(app):
+def test_lock_on_retry_release_warns_only_if_it_is_set_on_the_task(app):
     app.conf.singleton_lock_on_retry = "release"
     with warnings.catch_warnings():
         warnings.simplefilter("error")
@@ -172,7 +172,7 @@ def test_an_eager_step_that_fails_ends_the_workflow(app):
 
 
 @pytest.mark.parametrize("scope", ["one_running", "workflow"])
-def test_an_eager_step_may_want_the_lock_of_its_workflow(app, step, scope):
+def test_an_eager_step_may_acquire_the_lock_of_its_workflow(app, step, scope):
     def take_it(self):
         with self.lock():
             return step()
@@ -199,7 +199,7 @@ def publishing(app, step):
     app.control.purge()
 
 
-def test_a_call_is_a_duplicate_of_a_held_lock(app):
+def test_a_workflow_call_that_finds_its_lock_held_is_a_duplicate(app):
     nightly = new_task(app, **WORKFLOW)
 
     with held(nightly.lock()) as holder:
@@ -264,7 +264,7 @@ def test_an_eager_workflow_does_not_run_while_the_store_is_down(app):
 
 
 @pytest.mark.parametrize(("is_outside", "queued"), [(False, [2]), (True, [1])])
-def test_a_workflow_that_a_body_applies_has_its_own_steps(
+def test_a_workflow_applied_inside_another_counts_its_steps_separately(
     app, step, publishing, is_outside, queued
 ):
     def body(self):
@@ -312,7 +312,7 @@ def test_a_header_with_a_wrong_field_is_ignored(flow, change, caplog):
     assert "cannot read it" in caplog.text
 
 
-def test_a_header_of_another_form_or_of_another_app_is_ignored(flow):
+def test_a_malformed_header_or_one_from_another_app_is_ignored(flow):
     forms = ["", 7, {}, [], ["step"], ["step", None], ["", flow], [7, flow], ["step", flow[:-1]]]
     too_deep = ["step", *[flow] * (MOST_NESTED + 1)]
 

@@ -50,7 +50,7 @@ def test_a_call_fits_and_is_bound_exactly_as_python_does_it(signature, call):
         ((), {"a": 1, 2: 3}),
     ],
 )
-def test_a_call_that_no_body_would_get_does_not_fit(args, kwargs):
+def test_a_call_that_python_would_reject_does_not_fit_the_signature(args, kwargs):
     def body(a, b=1):
         """A task with two parameters."""
 

@@ -119,7 +119,7 @@ values = st.recursive(
 @example({"\U0001f600": 1, "\uffff": 2, "\ud83d": 3})
 @example({"a": {"b": [1, {"c": {2}}]}})
 @example([10**5000])
-def test_no_value_has_another_key_or_another_error_for_being_plain(value):
+def test_the_fast_path_for_plain_values_gives_the_same_key_or_error(value):
     assert key_or_error(value) == key_or_error(the_long_way(value))
 
 
@@ -142,7 +142,7 @@ class Once(list):
         return iter(items)
 
 
-def test_a_container_of_a_users_type_is_asked_for_its_items_once():
+def test_a_custom_container_is_iterated_only_once():
     assert of_value(Once([1, 2])) == of_value([1, 2])
     assert of_value(Hidden([1])) == of_value([]) != of_value([1])
     assert of_value(Renamed(a=1)) == of_value({"b": 1}) != of_value({"a": 1})
@@ -172,11 +172,11 @@ def slow(*_):
         max_leaves=8,
     )
 )
-def test_a_form_is_spelt_the_same_by_pythons_documented_way(form):
+def test_the_fallback_json_encoder_gives_the_same_output(form):
     for make_c_encoder in (None, changed, slow):
         assert make_encode(make_c_encoder)(form) == encode(form)
 
 
-def test_the_pythons_that_are_supported_have_the_short_way():
+def test_supported_pythons_use_the_c_json_encoder():
     assert encode != make_encode(None)
     assert make_encode(json.encoder.c_make_encoder).__name__ != "encode"

@@ -126,7 +126,7 @@ def test_types_that_users_register_with_kombu_have_a_key():
     assert of_value(Money(5)) != of_value({"cents": 5})
 
 
-def test_a_type_that_users_register_is_never_taken_for_one_of_ours():
+def test_a_user_registered_type_never_collides_with_one_of_ours():
     class Lapse:
         """Its authors chose a marker that this package uses for timedelta."""
 
@@ -136,7 +136,7 @@ def test_a_type_that_users_register_is_never_taken_for_one_of_ours():
     assert of_value(Lapse()) != of_value(timedelta(days=1))
 
 
-def test_an_object_that_reduces_itself_for_json_has_the_key_of_what_is_sent():
+def test_an_object_with_a_json_method_has_the_key_of_its_json_form():
     class Point:
         def __json__(self):
             return {"x": 1}
@@ -217,11 +217,11 @@ def test_two_values_share_a_key_exactly_when_json_merges_them(pair):
 @example(Colour.RED, "red")
 @example(Colour.RED, Colour.BLUE)
 @example(timedelta(1), 86400)
-def test_values_that_only_pickle_can_send_share_a_key_only_if_they_are_one(one, other):
+def test_pickle_only_values_share_a_key_only_if_their_values_and_types_are_equal(one, other):
     assert (of_value(one) == of_value(other)) == (with_types(one) == with_types(other))
 
 
-def test_arguments_are_not_glued_together():
+def test_argument_boundaries_are_part_of_the_key():
     assert key(f, "1_b-2") != key(f, "1", b=2)
     assert key(f, "1", "2") != key(f, "12")
     assert key(f, ["1", "2"]) != key(f, "1", "2")
@@ -235,7 +235,7 @@ def test_parameters_that_hold_each_others_values_do_not_collide():
     assert key(takes_any, args=[1]) != key(takes_any, 1)
 
 
-def test_lock_names_keep_equal_arguments_apart():
+def test_different_lock_names_give_different_keys_for_equal_arguments():
     assert key(f, 1, name="shop.buy") != key(f, 1, name="shop.sell")
 
 
@@ -245,7 +245,7 @@ def test_keys_spread_over_all_buckets():
     assert buckets == {str(bucket) for bucket in range(BUCKETS)}
 
 
-def test_the_lock_name_stands_in_clear_and_the_arguments_do_not():
+def test_a_key_contains_the_lock_name_in_clear_text_but_not_the_arguments():
     made = key(f, "s3cret", name="shop.buy")
 
     assert ":1:shop.buy:" in made
@@ -259,7 +259,7 @@ def take(item):
     """Another task, which spells the same argument differently."""
 
 
-def test_lock_args_leaves_the_others_out():
+def test_arguments_outside_lock_args_do_not_affect_the_key():
     assert key(decrement, 1, "anvil", lock_args=("sku",)) == key(
         decrement, 2, quantity=5, sku="anvil", lock_args=("sku",)
     )
@@ -337,7 +337,7 @@ def test_two_calls_share_a_key_exactly_when_they_mean_the_same(signature, one, o
 
 
 @given(signatures(), calls, st.randoms(use_true_random=False))
-def test_a_call_has_one_key_however_it_is_spelt_whatever_is_missing_or_surplus(
+def test_a_call_with_missing_or_surplus_arguments_has_one_key_however_it_is_spelt(
     signature, call, random
 ):
     known, *left = meaning(signature, call)
@@ -352,7 +352,7 @@ def test_a_call_has_one_key_however_it_is_spelt_whatever_is_missing_or_surplus(
     assert key_of(signature, spelt_out) == key_of(signature, call)
 
 
-def test_what_a_wrapper_adds_is_missing_from_the_call_however_it_is_spelt():
+def test_an_argument_that_a_wrapper_adds_is_not_part_of_the_key():
     def body(order_id, clock):
         """Its wrapper adds the clock."""
 
@@ -360,7 +360,7 @@ def test_what_a_wrapper_adds_is_missing_from_the_call_however_it_is_spelt():
     assert key(body, 1) != key(body, 1, None)
 
 
-def test_what_a_wrapper_consumes_counts():
+def test_an_argument_that_a_wrapper_consumes_is_part_of_the_key():
     def body(order_id):
         """Its wrapper consumes the tenant."""
 
@@ -405,7 +405,7 @@ def value_key(value):
         ((5,), {}, "clock", None),
     ],
 )
-def test_a_named_argument_of_a_call_that_does_not_fit_is_certain_or_an_error(
+def test_lock_args_of_a_call_that_does_not_fit_are_unambiguous_or_an_error(
     args, kwargs, name, value
 ):
     if value is None:
@@ -415,7 +415,7 @@ def test_a_named_argument_of_a_call_that_does_not_fit_is_certain_or_an_error(
         assert key(buy_for, *args, lock_args=(name,), **kwargs) == value_key(value)
 
 
-def test_a_callable_is_given_a_call_that_does_not_fit_as_it_is():
+def test_a_lock_args_callable_gets_a_call_that_does_not_fit_unchanged():
     def order(*args, tenant=None, **kwargs):
         return args[0], tenant
 
@@ -440,7 +440,7 @@ def test_a_callable_is_given_a_call_that_does_not_fit_as_it_is():
         pytest.param(10**5000, "integer", id="huge integer"),
     ],
 )
-def test_what_has_no_canonical_form_is_named_by_its_argument(value, reason):
+def test_the_error_for_a_value_without_a_canonical_form_names_its_argument(value, reason):
     with pytest.raises(KeyDerivationError, match=reason) as caught:
         key(f, 1, b=value)
 
@@ -466,7 +466,7 @@ class Moody(dict):
 
 
 @pytest.mark.parametrize("error", [ValueError("s3cret"), TypeError("s3cret"), KeyError("s3cret")])
-def test_an_error_of_a_users_type_is_reported_as_what_it_is(error):
+def test_an_error_raised_by_a_custom_type_is_reported_by_class_without_its_text(error):
     with pytest.raises(KeyDerivationError) as caught:
         key(f, 1, b=Moody(error))
 
@@ -480,12 +480,12 @@ def test_an_error_of_a_users_type_is_reported_as_what_it_is(error):
     [10**5000, {10**5000: 1}, {10**5000, 1}, [{"a": {10**5000}}]],
     ids=["value", "key", "set", "deep"],
 )
-def test_an_integer_that_is_too_long_is_reported_as_that(value):
+def test_the_error_for_an_oversized_integer_names_the_cause(value):
     with pytest.raises(KeyDerivationError, match="contains an integer that is too long for JSON"):
         key(f, 1, b=value)
 
 
-def test_a_callable_that_raises_in_a_library_is_reported_by_its_own_line():
+def test_a_library_error_in_a_lock_args_callable_is_reported_at_the_callables_line():
     def raising(a, b):
         return json.loads("no JSON")
 
@@ -494,12 +494,12 @@ def test_a_callable_that_raises_in_a_library_is_reported_by_its_own_line():
         key(f, 1, lock_args=raising)
 
 
-def test_a_builtin_callable_that_raises_has_no_line():
+def test_an_error_in_a_builtin_callable_is_reported_without_a_line_number():
     with pytest.raises(KeyDerivationError, match=r"raised builtins\.ValueError$"):
         key(f, "no number", b=10, lock_args=int)
 
 
-def test_a_callable_that_raises_is_named_without_the_values_that_it_quotes():
+def test_an_error_in_a_lock_args_callable_does_not_leak_argument_values():
     def raising(a, b):
         raise ValueError(f"bad card {a}")
 
@@ -522,7 +522,7 @@ def digest(*args, **kwargs):
     return call_digest("shop.buy", Parameters(inspect.signature(f)), args, kwargs)
 
 
-def test_a_call_has_one_digest_however_it_is_spelt_and_others_have_others():
+def test_a_call_has_one_digest_however_it_is_spelt_and_other_calls_differ():
     spellings = {digest(1, 2), digest(1, b=2), digest(a=1, b=2)}
 
     assert len(spellings) == 1

@@ -31,7 +31,7 @@ def sizes(store):
     return [len(table) for table in tables]
 
 
-def test_what_is_over_is_forgotten_though_nobody_asks_for_it_again():
+def test_expired_entries_are_swept_without_being_accessed():
     clock = FakeClock()
     store = MemoryStore(clock=clock)
     for number in range(100):
@@ -45,7 +45,7 @@ def test_what_is_over_is_forgotten_though_nobody_asks_for_it_again():
     assert store._lines._served_until == {}
 
 
-def test_what_is_not_over_stays():
+def test_a_sweep_keeps_unexpired_entries():
     clock = FakeClock()
     store = MemoryStore(clock=clock)
     use_all_there_is(store, "report")
@@ -58,7 +58,7 @@ def test_what_is_not_over_stays():
     assert not store.acquire(LockRequest("held", "b", 60.0, THEM)).is_acquired
 
 
-def test_a_count_stays_while_somebody_is_in_its_queue():
+def test_the_served_count_is_kept_while_a_waiter_is_queued():
     clock = FakeClock()
     store = MemoryStore(clock=clock)
     use_all_there_is(store, "report")
@@ -72,7 +72,7 @@ def test_a_count_stays_while_somebody_is_in_its_queue():
     assert store._lines._served == {"report": 1}
 
 
-def test_fencing_tokens_grow_over_what_was_forgotten():
+def test_fencing_tokens_keep_growing_after_an_entry_is_swept():
     clock = FakeClock()
     store = MemoryStore(clock=clock)
     first = store.acquire(LockRequest("report", "a", 1.0, ME)).holder.fencing_token
@@ -86,7 +86,7 @@ def test_fencing_tokens_grow_over_what_was_forgotten():
     assert again > first
 
 
-def test_a_line_that_is_over_leaves_nothing():
+def test_an_emptied_line_leaves_no_data():
     store = MemoryStore()
     for owner in "abc":
         claimant = Claimant(owner, "celery@here", 11)
@@ -99,7 +99,7 @@ def test_a_line_that_is_over_leaves_nothing():
     assert sizes(store)[:3] == [0, 0, 0]
 
 
-def test_a_sweep_comes_once_in_a_while():
+def test_the_store_sweeps_at_most_once_a_second():
     clock = FakeClock()
     store = MemoryStore(clock=clock)
     store.acquire(LockRequest("report", "a", 0.5, ME))

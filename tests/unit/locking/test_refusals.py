@@ -57,7 +57,7 @@ def warnings_in(caplog):
 
 
 @pytest.mark.parametrize("story", STORIES.values(), ids=STORIES)
-def test_when_an_error_is_a_warning(caplog, story):
+def test_a_refusal_is_warned_about_once_per_cause_and_again_if_it_returns(caplog, story):
     clock, seen = FakeClock(), []
     refusals = Refusals("nothing works", clock=clock)
 
@@ -80,7 +80,7 @@ def test_when_an_error_is_a_warning(caplog, story):
         "unknown command 'LPUSH', with args beginning with: 'jobs' 's3cr3t'",
     ],
 )
-def test_a_warning_of_the_broker_does_not_quote_a_message(caplog, text):
+def test_a_warning_about_a_broker_refusal_does_not_quote_the_message(caplog, text):
     Refusals("nothing works", "Allow it").log(ResponseError(text))
 
     assert warnings_in(caplog) == [

@@ -43,7 +43,7 @@ def lost():
     return []
 
 
-def test_a_lease_is_renewed_for_as_long_as_its_run_goes_on(renewer, new_lease, clock, lost):
+def test_a_lease_is_renewed_for_as_long_as_its_run_lasts(renewer, new_lease, clock, lost):
     lease = new_lease(ttl=30)
     lease.acquire()
     renewer.add(lease, lost.append)
@@ -125,7 +125,7 @@ def test_a_thousand_leases_are_renewed_in_one_trip(renewer, new_lease, clock, st
     assert all(lease.is_held for lease in leases)
 
 
-def test_a_lease_that_another_run_has_is_reported_once(renewer, new_lease, clock, store, lost):
+def test_a_lease_lost_to_another_run_is_reported_once(renewer, new_lease, clock, store, lost):
     lease = new_lease(ttl=30)
     lease.acquire()
     renewer.add(lease, lost.append)
@@ -163,9 +163,7 @@ def test_renewal_outlives_a_store_that_is_down_for_half_a_ttl(
     assert [record.levelname for record in caplog.records] == ["WARNING", "INFO"]
 
 
-def test_a_store_that_stays_down_loses_the_lease_by_the_leases_own_clock(
-    renewer, new_lease, clock, store, lost
-):
+def test_a_lease_expires_locally_if_the_store_stays_down(renewer, new_lease, clock, store, lost):
     lease = new_lease(ttl=30)
     lease.acquire()
     renewer.add(lease, lost.append)
@@ -180,7 +178,7 @@ def test_a_store_that_stays_down_loses_the_lease_by_the_leases_own_clock(
     assert store.holder("report") is None, "renewal must not have brought it back"
 
 
-def test_a_lease_that_ended_while_the_store_was_asked_in_vain_is_asked_for_once_more(
+def test_a_lease_that_expired_during_a_failed_renewal_is_renewed_once_more(
     renewer, new_lease, clock, store, lost
 ):
     # Given a trip that takes so long to fail that the lease is over by then
@@ -277,7 +275,7 @@ def test_a_callback_that_raises_does_not_end_the_renewal_of_others(
     assert "ZeroDivisionError" in caplog.text
 
 
-def test_a_store_that_raises_what_it_should_not_loses_no_lease(
+def test_an_unexpected_exception_from_the_store_loses_no_lease(
     renewer, new_lease, clock, store, lost, caplog, monkeypatch
 ):
     lease = new_lease(ttl=30)
@@ -312,7 +310,7 @@ def test_an_abandoned_lease_is_released(renewer, new_lease, clock, store, lost, 
     assert "holder of left ended" in caplog.text
 
 
-def test_a_lease_that_is_forgotten_leaves_at_once(renewer, new_lease, clock, lost):
+def test_a_forgotten_lease_leaves_the_renewal_queue_at_once(renewer, new_lease, clock, lost):
     leases = [new_lease(str(number), ttl=24 * 3600 + number % 2) for number in range(100)]
     for lease in leases:
         lease.acquire()
@@ -325,7 +323,7 @@ def test_a_lease_that_is_forgotten_leaves_at_once(renewer, new_lease, clock, los
     assert not any(renewer._queues.values())
 
 
-def test_a_lease_that_is_over_is_not_remembered_for_its_whole_ttl(renewer, new_lease, clock):
+def test_a_released_lease_leaves_the_renewal_queue_before_its_ttl(renewer, new_lease, clock):
     for number in range(100):
         lease = new_lease(str(number), ttl=24 * 3600)
         lease.acquire()
@@ -398,7 +396,9 @@ def test_an_outage_of_one_server_of_several_is_reported_once(
     assert [error and str(error) for error in reported] == ["no answer", None]
 
 
-def test_two_stores_take_a_trip_each(renewer, new_lease, clock, store, lost):
+def test_an_outage_of_one_store_does_not_stop_renewals_in_another(
+    renewer, new_lease, clock, store, lost
+):
     other_store = AbsentStore(clock=clock)
     here, there = new_lease(key="a"), new_lease(key="b")
     there._store = other_store
@@ -453,7 +453,7 @@ def test_a_lease_that_is_due_before_all_others_wakes_the_thread(new_lease, store
     renewer.forget(fast)
 
 
-def test_a_yes_that_comes_too_late_is_asked_again_and_no_loss(
+def test_a_late_renewal_reply_is_retried_and_not_treated_as_a_loss(
     renewer, new_lease, clock, store, lost
 ):
     # Given a process that is stopped between its question and the answer; another one renewed
@@ -478,7 +478,9 @@ def test_a_yes_that_comes_too_late_is_asked_again_and_no_loss(
     assert lease.is_held
 
 
-def test_what_a_child_holds_is_renewed_until_its_body_has_ended(renewer, store, clock, lost):
+def test_the_lock_of_a_child_process_is_renewed_until_its_body_has_ended(
+    renewer, store, clock, lost
+):
     # Given a child that takes the lock only after the main process has renewed once in vain
     has_ended = False
     claim = Claim("report", "childs", 30.0)

@@ -53,7 +53,7 @@ def test_a_refused_lease_learns_who_has_the_lock_and_frees_nothing(new_lease, st
     assert store.holder("report").task_id == "first"
 
 
-def test_a_released_lock_is_anyones_and_a_second_release_asks_nothing(new_lease, store):
+def test_a_released_lock_is_free_and_a_second_release_does_not_call_the_store(new_lease, store):
     lease = new_lease()
     lease.acquire()
 
@@ -67,7 +67,7 @@ def test_a_released_lock_is_anyones_and_a_second_release_asks_nothing(new_lease,
     assert store.holder("report").task_id == "second"
 
 
-def test_a_lease_that_nobody_renewed_is_lost_by_its_own_clock(new_lease, clock):
+def test_a_lease_that_is_not_renewed_is_lost_after_its_ttl(new_lease, clock):
     lease = new_lease(ttl=10)
     lease.acquire()
 
@@ -91,7 +91,7 @@ def renewed_elsewhere(new_lease, store, clock):
 
 
 @pytest.mark.parametrize("is_nested", [False, True])
-def test_a_lease_that_is_over_by_its_own_clock_alone_asks_once_and_lives_on(
+def test_a_lease_renewed_elsewhere_checks_the_store_once_and_stays_held(
     new_lease, store, clock, is_nested
 ):
     lease = renewed_elsewhere(new_lease, store, clock)
@@ -106,7 +106,9 @@ def test_a_lease_that_is_over_by_its_own_clock_alone_asks_once_and_lives_on(
     assert store.asked == asked + 1
 
 
-def test_a_lease_in_doubt_whose_store_is_down_is_lost_for_now_only(new_lease, store, clock):
+def test_a_locally_expired_lease_counts_as_lost_only_while_the_store_is_down(
+    new_lease, store, clock
+):
     lease = renewed_elsewhere(new_lease, store, clock)
 
     store.is_down = True
@@ -118,7 +120,7 @@ def test_a_lease_in_doubt_whose_store_is_down_is_lost_for_now_only(new_lease, st
     lease.check()
 
 
-def test_a_lease_that_is_gone_is_not_made_again_by_asking(new_lease, store, clock):
+def test_checking_an_expired_lease_does_not_recreate_its_lock(new_lease, store, clock):
     lease = new_lease(ttl=10)
     lease.acquire()
     clock.advance(10)
@@ -130,7 +132,7 @@ def test_a_lease_that_is_gone_is_not_made_again_by_asking(new_lease, store, cloc
         lease.check()
 
 
-def test_an_answer_that_takes_longer_than_the_ttl_proves_nothing(new_lease, store, clock):
+def test_a_renewal_reply_slower_than_the_ttl_does_not_confirm_the_lease(new_lease, store, clock):
     lease = renewed_elsewhere(new_lease, store, clock)
     renew_many = store.renew_many
 
@@ -157,7 +159,7 @@ def test_the_check_of_a_lease_that_was_not_acquired_raises(new_lease, store):
             lease.check()
 
 
-def test_in_a_forked_child_the_store_alone_knows(new_lease, store, monkeypatch):
+def test_a_forked_child_checks_a_lease_against_the_store(new_lease, store, monkeypatch):
     # Given a child that the body has forked: nobody renews or releases its copy of the lease
     lease = new_lease()
     lease.acquire()
@@ -171,7 +173,9 @@ def test_in_a_forked_child_the_store_alone_knows(new_lease, store, monkeypatch):
         lease.check()
 
 
-def test_the_lease_counts_from_before_it_asked_so_it_ends_before_the_stores_ttl(new_lease, clock):
+def test_a_lease_is_timed_from_before_the_request_so_it_ends_before_the_stores_ttl(
+    new_lease, clock
+):
     # Given a store that takes three seconds to answer
     lease = new_lease(ttl=10)
     acquire = lease.store.acquire
@@ -229,7 +233,7 @@ def test_fencing_tokens_grow_even_when_the_clock_stands_still(new_lease):
     assert tokens == sorted(set(tokens))
 
 
-def test_after_a_lost_reply_asking_again_gives_the_same_lease(new_lease, store):
+def test_an_acquire_retried_after_a_lost_reply_gives_the_same_lease(new_lease, store):
     lease = new_lease()
     with lost_reply(store):
         lease.acquire()
@@ -238,7 +242,7 @@ def test_after_a_lost_reply_asking_again_gives_the_same_lease(new_lease, store):
     assert lease.is_held
 
 
-def test_a_lock_whose_reply_was_lost_is_released_all_the_same(new_lease, store):
+def test_a_lock_can_be_released_although_its_acquire_reply_was_lost(new_lease, store):
     lease = new_lease()
     with lost_reply(store):
         lease.acquire()
@@ -247,7 +251,7 @@ def test_a_lock_whose_reply_was_lost_is_released_all_the_same(new_lease, store):
     assert store.holder("report") is None
 
 
-def test_after_a_lost_reply_who_asks_again_stands_where_it_stands_already(new_lease, store):
+def test_an_acquire_retried_after_a_lost_reply_keeps_its_place_in_line(new_lease, store):
     first, lease = new_lease(task_id="first"), new_lease(task_id="second")
     first.acquire()
     with lost_reply(store):
@@ -260,7 +264,7 @@ def test_after_a_lost_reply_who_asks_again_stands_where_it_stands_already(new_le
     assert store.holder("report").task_id == "third"
 
 
-def test_a_place_whose_reply_was_lost_is_left_all_the_same(new_lease, store):
+def test_a_release_leaves_the_line_although_the_acquire_reply_was_lost(new_lease, store):
     first, lease = new_lease(task_id="first"), new_lease(task_id="second")
     first.acquire()
     with lost_reply(store):
@@ -272,7 +276,7 @@ def test_a_place_whose_reply_was_lost_is_left_all_the_same(new_lease, store):
     assert store.holder("report") is None
 
 
-def test_a_release_that_was_interrupted_can_be_made_again(new_lease, store):
+def test_an_interrupted_release_can_be_retried(new_lease, store):
     lease = new_lease()
     lease.acquire()
     release, store.release = store.release, lambda *_: (_ for _ in ()).throw(SystemExit)
@@ -283,7 +287,7 @@ def test_a_release_that_was_interrupted_can_be_made_again(new_lease, store):
     assert lease.release()
 
 
-def test_the_check_of_a_lease_that_was_released_says_so(new_lease):
+def test_the_check_of_a_released_lease_raises(new_lease):
     lease = new_lease()
     lease.acquire()
     lease.release()
@@ -302,7 +306,7 @@ def test_a_confirmed_loss_stays_a_loss(new_lease, clock):
     assert lease.is_lost
 
 
-def test_a_lease_that_has_ended_by_its_own_clock_is_not_restored(new_lease, clock, store):
+def test_a_locally_expired_lease_is_not_restored(new_lease, clock, store):
     lease = new_lease(ttl=10)
     lease.acquire()
     store.lose_data()
@@ -338,7 +342,7 @@ def test_a_lock_that_was_restored_and_then_deleted_stays_deleted(new_lease, stor
 
 
 @pytest.mark.parametrize("is_answered", [True, False])
-def test_a_lease_that_was_released_stays_so_whatever_the_store_loses(new_lease, store, is_answered):
+def test_a_released_lease_is_never_restored(new_lease, store, is_answered):
     lease = new_lease()
     lease.acquire()
     store.is_down = not is_answered
@@ -378,7 +382,7 @@ def test_a_release_waits_for_a_lock_that_is_being_restored(new_lease, store):
     assert store.holder("report") is None
 
 
-def test_a_late_yes_proves_that_the_lock_was_never_anyone_elses(new_lease, clock):
+def test_a_late_confirmation_revives_a_locally_expired_lease(new_lease, clock):
     # Given a body that held the GIL for longer than the ttl, while the main process renewed
     lease = new_lease(ttl=10)
     lease.acquire()
@@ -391,7 +395,7 @@ def test_a_late_yes_proves_that_the_lock_was_never_anyone_elses(new_lease, clock
     assert not lease.is_lost
 
 
-def test_a_nested_lease_shares_the_enclosing_ones_fate_and_does_not_release_it(new_lease, clock):
+def test_a_nested_lease_is_lost_with_the_outer_one_and_does_not_release_it(new_lease, clock):
     lease = new_lease()
     lease.acquire()
     nested = NestedLease(lease)
@@ -432,7 +436,7 @@ def test_a_waiting_run_sleeps_until_its_next_heartbeat(new_lease, sleeps):
     assert sleeps == [HEARTBEAT_INTERVAL]
 
 
-def test_who_waits_looks_when_the_lease_that_it_has_seen_would_end(new_lease, sleeps):
+def test_a_waiter_wakes_when_the_holders_lease_would_expire(new_lease, sleeps):
     new_lease(task_id="first", ttl=0.2).acquire()
     second = new_lease(task_id="second")
     second.acquire(Place())
@@ -443,7 +447,7 @@ def test_who_waits_looks_when_the_lease_that_it_has_seen_would_end(new_lease, sl
     assert sleeps[0] > 0.2
 
 
-def test_who_waits_for_a_moment_sleeps_no_longer(new_lease, sleeps):
+def test_a_waiter_sleeps_no_longer_than_its_timeout(new_lease, sleeps):
     new_lease(task_id="first").acquire()
     second = new_lease(task_id="second")
     second.acquire(Place())
@@ -453,7 +457,7 @@ def test_who_waits_for_a_moment_sleeps_no_longer(new_lease, sleeps):
     assert sleeps == [0.1]
 
 
-def test_who_stands_nowhere_takes_a_place_before_it_sleeps(new_lease, sleeps):
+def test_a_waiter_takes_a_place_in_line_before_it_sleeps(new_lease, sleeps):
     new_lease(task_id="first").acquire()
     second = new_lease(task_id="second")
     second.acquire()
@@ -464,7 +468,7 @@ def test_who_stands_nowhere_takes_a_place_before_it_sleeps(new_lease, sleeps):
     assert len(sleeps) == 1
 
 
-def test_a_run_sleeps_by_itself_for_the_last_of_a_minimum_hold(
+def test_a_waiter_acquires_the_lock_as_soon_as_a_minimum_hold_ends(
     new_lease, store, clock, monkeypatch
 ):
     # Given a store that is late to end a wait, as Redis is

@@ -32,7 +32,7 @@ SECRET = "s3cr3t-pw"
         ("sentinel://:a,b@a?master_name=m;sentinel://b", "redis+sentinel://a:26379,b:26379/m/0"),
     ],
 )
-def test_spellings_and_what_people_are_shown_of_them(url, shown):
+def test_each_url_spelling_is_displayed_normalised_and_without_its_password(url, shown):
     store = store_from_url(url, "x")
 
     assert str(store) == shown
@@ -66,7 +66,7 @@ def test_a_url_that_is_nearly_right_gets_a_hint_how_to_fix_it(url, message):
     assert str(caught.value).startswith("The setting singleton_store_url")
 
 
-def test_what_a_url_says_of_the_servers_and_of_the_sentinels():
+def test_a_sentinel_url_gives_separate_options_for_servers_and_sentinels():
     address = read_url(
         f"rediss+sentinel://me:{SECRET}@a,b/main/2?sentinel_password=theirs&confirm=2"
         "&socket_timeout=3&ssl_ca_certs=/ca.pem"
@@ -84,7 +84,7 @@ def test_what_a_url_says_of_the_servers_and_of_the_sentinels():
         assert options["ssl_ca_certs"] == "/ca.pem"
 
 
-def test_a_cluster_is_found_from_any_of_its_nodes():
+def test_a_cluster_url_may_list_several_nodes():
     assert read_url("redis+cluster://a:1,b")[1:3] == (CLUSTER, (("a", 1), ("b", 6379)))
 
 
@@ -96,7 +96,7 @@ class ShopStore(MemoryStore):
         return cls()
 
 
-def test_a_store_of_a_users_own_is_named_by_its_path(monkeypatch):
+def test_a_custom_store_is_named_by_its_import_path(monkeypatch):
     import sys
     import types
 

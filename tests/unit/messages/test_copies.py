@@ -41,21 +41,21 @@ def mark(task, waiting=NEVER, **delivery):
     return done_mark(task, "its id", Delivery(**{**given, **delivery}), waiting, KEY)
 
 
-def test_the_copies_of_one_message_look_for_one_mark_in_the_bucket_of_the_lock(task):
+def test_copies_of_a_message_share_one_success_marker_in_the_bucket_of_the_lock(task):
     assert mark(task).key == mark(task, received_at=0.0).key
     assert mark(task).key.startswith("singleton:{7}:done:")
 
 
 @pytest.mark.parametrize("other", [{"message_id": "two"}, {"queue": "another one"}])
-def test_another_publish_and_another_queues_copy_have_marks_of_their_own(task, other):
+def test_another_publish_or_another_queue_gets_a_different_success_marker(task, other):
     assert mark(task).key != mark(task, **other).key
 
 
-def test_a_message_that_nothing_names_has_none(task):
+def test_a_message_without_an_id_has_no_success_marker(task):
     assert mark(task, message_id="") is None
 
 
-def test_a_run_that_starts_at_once_and_is_acknowledged_early_needs_none(task):
+def test_a_run_that_starts_at_once_and_is_acknowledged_early_needs_no_success_marker(task):
     assert not mark(task).is_needed
 
 
@@ -67,18 +67,20 @@ def test_a_run_that_starts_at_once_and_is_acknowledged_early_needs_none(task):
         {"received_at": time.monotonic() - LONG_AGO - 0.1},
     ],
 )
-def test_one_that_can_come_twice_does(task, why):
+def test_a_run_that_may_be_delivered_twice_needs_a_success_marker(task, why):
     assert mark(task, **why).is_needed
 
 
-def test_one_that_is_acknowledged_late_does(app):
+def test_a_run_with_acks_late_needs_a_success_marker(app):
     late = app.task(base=SingletonTask, name="late", shared=False, acks_late=True)(body)
 
     assert mark(late).is_needed
 
 
 @pytest.mark.parametrize(("visibility", "lives"), [({}, 3600.0), ({"visibility_timeout": 7}, 7.0)])
-def test_a_mark_lives_as_long_as_the_broker_may_deliver_a_copy(app, task, visibility, lives):
+def test_a_success_marker_lives_as_long_as_the_broker_may_deliver_a_copy(
+    app, task, visibility, lives
+):
     app.conf.broker_transport_options = visibility
 
     assert mark(task).seconds == lives + MARGIN
@@ -92,7 +94,7 @@ def test_a_message_id_of_ours_records_when_the_message_was_published():
     assert Delivery("mine", message_id="somebody's own").published_at == 0.0
 
 
-def test_a_success_that_was_stored_before_the_publish_is_of_another_message(task):
+def test_a_success_stored_before_the_publish_belongs_to_another_message(task):
     task.backend.store_result("used again", "first", states.SUCCESS)
 
     assert has_succeeded(task, "used again", time.time() - 60)

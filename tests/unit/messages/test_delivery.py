@@ -12,7 +12,9 @@ from celery_singleton_lock.messages.delivery import Delivery
     ("limit", "returns", "expected"),
     [(20, 2, False), (20, 3, True), (None, 3, True), (5, 1, False), (5, 2, True), (1, 1, True)],
 )
-def test_a_message_that_waits_is_sent_anew_before_its_queue_drops_it(limit, returns, expected):
+def test_a_waiting_message_is_republished_before_it_reaches_the_delivery_limit(
+    limit, returns, expected
+):
     delivery = Delivery("token", headers={RETURNS[0]: returns}, limit=limit)
 
     assert delivery.is_near_delivery_limit is expected

@@ -98,7 +98,7 @@ def received(task, headers, properties=None, body=((), {}, {})):
 
 
 @given(args=ANYTHING, kwargs=ANYTHING)
-def test_arguments_of_any_shape_reach_the_run_as_plain_celerys_do(task, args, kwargs):
+def test_arguments_of_any_shape_reach_the_run_unchanged(task, args, kwargs):
     body = [args, kwargs, {}]
 
     request = received(task, {}, body=body)
@@ -129,7 +129,7 @@ def test_a_forged_header_neither_fails_a_run_nor_drops_it(task, forged):
 
 @settings(max_examples=settings().max_examples // 3)
 @given(forged=FORGED)
-def test_a_message_that_is_discarded_frees_nothing_of_others(task, forged):
+def test_a_discarded_message_frees_no_other_runs_lock(task, forged):
     # Given a lock of somebody else, and a message that names it
     store = AppLocks.of(task.app).store
     request = received(task, {**forged, RESERVED: forged.get(RESERVED) or "singleton:{1}:x"})
@@ -144,7 +144,7 @@ def test_a_message_that_is_discarded_frees_nothing_of_others(task, forged):
 
 @pytest.mark.parametrize("name", OURS)
 @pytest.mark.parametrize("value", [5, ["x"], {"a": 1}, True, "x" * 10_000, [None, 10**400]])
-def test_what_cannot_be_read_is_logged_without_its_value(app, caplog, name, value):
+def test_an_unreadable_header_is_logged_without_its_value(app, caplog, name, value):
     headers = {name: value}
     with caplog.at_level(logging.WARNING):
         Waiting.from_headers(headers)
@@ -169,7 +169,7 @@ def test_a_number_out_of_range_makes_the_waiting_header_unreadable_in_any_field(
 
 
 @given(told=ANYTHING.filter(lambda value: value is not None) | NEARLY_RIGHT)
-def test_a_waiting_header_that_cannot_be_read_still_says_that_the_run_was_requeued(told):
+def test_an_unreadable_waiting_header_still_marks_the_run_as_requeued(told):
     waiting = Waiting.from_headers({HEADER: told})
 
     is_readable = isinstance(told, list) and waiting.next_header()[: len(told)] != [None, 2]
@@ -191,7 +191,7 @@ def test_a_waiting_header_that_cannot_be_read_still_says_that_the_run_was_requeu
     ),
     more=st.lists(ANYTHING, max_size=3),
 )
-def test_what_a_later_release_adds_is_left_out(waiting, more):
+def test_header_fields_from_a_later_release_are_ignored(waiting, more):
     told = Waiting.from_headers({HEADER: [*waiting.next_header(), *more]})
 
     assert told.next_header()[2:] == waiting.next_header()[2:]
@@ -199,7 +199,7 @@ def test_what_a_later_release_adds_is_left_out(waiting, more):
 
 
 @given(forged=ANYTHING)
-def test_a_delivery_is_only_what_the_main_process_has_made(task, forged):
+def test_a_forged_delivery_property_is_ignored(task, forged):
     task.push_request(properties={DELIVERY: forged})
     try:
         assert Run(task).delivery is UNSEEN
@@ -207,13 +207,13 @@ def test_a_delivery_is_only_what_the_main_process_has_made(task, forged):
         task.pop_request()
 
 
-def test_the_main_process_overwrites_what_the_wire_says_of_a_delivery(app, task):
+def test_the_main_process_overwrites_a_delivery_property_sent_in_the_message(app, task):
     request = received(task, {}, {DELIVERY: {"owner_token": "forged"}})
 
     assert Delivery(*request.request_dict["properties"][DELIVERY]).owner_token != "forged"
 
 
-def test_a_run_that_is_discarded_before_it_started_leaves_what_was_kept_for_it(app):
+def test_a_run_that_is_discarded_before_it_starts_frees_the_lock_kept_for_it(app):
     task = app.task(base=SingletonTask, name="wire.kept", shared=False, lock_on_retry="hold")(body)
     store = AppLocks.of(app).store
     request = received(task, {})

@@ -103,7 +103,7 @@ def test_a_header_that_is_named_headers_is_requeued_as_it_came(task, hands, thei
     assert parts(hands.receive()) == parts(first)
 
 
-def test_every_option_of_a_call_is_looked_at():
+def test_the_requeue_tests_cover_every_publish_option_of_celery():
     app = Celery(set_as_current=False)
     known = set()
     for func in (
@@ -121,7 +121,7 @@ def test_every_option_of_a_call_is_looked_at():
 
 
 @pytest.mark.parametrize("option", [None, *OPTIONS, "all"])
-def test_what_a_call_says_is_said_again(app, task, hands, option):
+def test_a_requeue_preserves_every_publish_option(app, task, hands, option):
     options = {}
     if option:
         options = dict(OPTIONS) if option == "all" else {option: OPTIONS[option]}
@@ -142,7 +142,7 @@ def test_what_a_call_says_is_said_again(app, task, hands, option):
 
 @pytest.mark.parametrize("serializer", ["json", "pickle", "spaced"])
 @pytest.mark.parametrize("compression", [None, "zlib", "bzip2"])
-def test_a_body_is_sent_as_it_came(app, task, hands, serializer, compression):
+def test_a_requeue_preserves_the_message_body(app, task, hands, serializer, compression):
     app.send_task("book", ("ä" * 500,), serializer=serializer, compression=compression)
     first = hands.receive()
 
@@ -168,7 +168,7 @@ def test_a_message_of_the_older_protocol_is_requeued_too(app, task, hands):
     assert (fields["retries"], fields["mine"]) == (2, 1)
 
 
-def test_a_delay_is_an_eta_where_the_worker_can_hold_messages(app, task, hands):
+def test_a_requeue_delay_becomes_an_eta(app, task, hands):
     before = datetime.now(timezone.utc)
     task.delay()
 
@@ -218,7 +218,7 @@ def test_a_message_whose_queue_is_not_certain_is_not_requeued(app, task, kind):
 
 
 @pytest.mark.parametrize("deaths", ["forged", ["forged"], [{"queue": 1}], [None]])
-def test_forged_notes_of_a_broker_do_not_prevent_a_requeue(task, hands, deaths):
+def test_forged_x_death_headers_do_not_prevent_a_requeue(task, hands, deaths):
     task.apply_async(headers={"x-death": deaths, "x-first-death-queue": deaths})
 
     hands.requeue(hands.receive())
@@ -239,9 +239,7 @@ def test_a_message_from_a_delay_queue_of_release_0_1_keeps_its_expiration(task, 
 @pytest.mark.parametrize(
     "error", [ChannelError("it is full"), OperationalError("it is away"), OSError(), KeyError()]
 )
-def test_whatever_a_client_library_raises_means_that_the_run_cannot_be_requeued(
-    task, hands, monkeypatch, error
-):
+def test_any_client_library_error_becomes_a_requeue_error(task, hands, monkeypatch, error):
     task.delay()
     monkeypatch.setattr(requeueing, "_publish", Mock(side_effect=error))
 
@@ -264,7 +262,7 @@ def test_a_broker_that_refuses_a_login_is_not_down(task, hands, monkeypatch, err
     assert isinstance(raised.value, BrokerDownError) is is_down
 
 
-def test_a_queue_that_has_refused_a_message_is_left_alone_for_a_while(
+def test_a_queue_that_has_refused_a_message_is_not_tried_again_for_a_while(
     task, hands, monkeypatch, clock
 ):
     monkeypatch.setattr(time, "monotonic", clock)
@@ -284,7 +282,9 @@ def test_a_queue_that_has_refused_a_message_is_left_alone_for_a_while(
     assert tries() == 1
 
 
-def test_a_time_limit_that_comes_up_meanwhile_is_no_fault_of_the_brokers(task, hands, monkeypatch):
+def test_a_soft_time_limit_during_a_requeue_is_not_turned_into_a_requeue_error(
+    task, hands, monkeypatch
+):
     task.delay()
     monkeypatch.setattr(requeueing, "_publish", Mock(side_effect=SoftTimeLimitExceeded))
 

@@ -58,7 +58,7 @@ CASES = {
 
 
 @pytest.mark.parametrize(("queue", "others", "is_alone"), CASES.values(), ids=CASES)
-def test_a_queue_is_alone_if_no_other_gets_its_messages(queue, others, is_alone):
+def test_a_queue_counts_as_alone_if_no_other_queue_gets_its_messages(queue, others, is_alone):
     delivery = seen_by_a_worker_of(queue, others)
 
     assert (delivery.queue, delivery.is_alone) == (queue.name, is_alone)
@@ -74,7 +74,7 @@ def test_a_queue_is_alone_if_no_other_gets_its_messages(queue, others, is_alone)
         (Queue("q", FANOUT), [], False),  # each consumer gets a copy
     ],
 )
-def test_so_it_is_where_no_consumer_tag_names_the_queue(queue, others, is_alone):
+def test_a_queue_is_identified_without_a_consumer_tag_too(queue, others, is_alone):
     delivery = seen_by_a_worker_of(queue, others, is_amqp=False)
 
     assert (delivery.queue, delivery.is_alone) == ("q", is_alone)
@@ -105,7 +105,7 @@ def test_patterns_that_no_key_fits_do_not_overlap():
         assert not _overlap(tuple(one.split(".")), tuple(other.split(".")))
 
 
-def test_a_queue_is_looked_at_again_only_when_it_is_a_new_object_or_the_app_has_another():
+def test_routing_is_recomputed_only_if_the_queue_object_or_the_apps_queues_change():
     app, queue = Celery(set_as_current=False), Queue("a", DIRECT, "key")
     app.conf.task_queues = [queue]
     consumer = SimpleNamespace(app=app)
@@ -120,7 +120,7 @@ def test_a_queue_is_looked_at_again_only_when_it_is_a_new_object_or_the_app_has_
     assert message_source(consumer, anew, is_amqp=True).limit == 5
 
 
-def test_each_value_gets_into_the_field_of_its_name_although_they_are_passed_by_position():
+def test_positional_values_end_up_in_the_right_delivery_fields():
     queue = Queue("a", DIRECT, "a", queue_arguments={"x-delivery-limit": 5})
     app, task_consumer = Celery(set_as_current=False), SimpleNamespace(queues=[queue])
     consumer = SimpleNamespace(app=app, task_consumer=task_consumer)

@@ -54,7 +54,7 @@ def test_the_defaults_are_visible_on_the_task(app):
     assert task.lock_on_retry == "release"
 
 
-def test_a_task_with_a_wrong_option_never_runs_whoever_has_caught_the_first_error(app):
+def test_a_task_with_a_wrong_option_raises_on_every_call(app):
     app.conf.task_always_eager = True
 
     @app.task(base=SingletonTask, lock_ttl=-1, shared=False)
@@ -67,7 +67,7 @@ def test_a_task_with_a_wrong_option_never_runs_whoever_has_caught_the_first_erro
 
 
 @pytest.mark.parametrize("value", ["false", 0])
-def test_a_switch_that_is_neither_on_nor_off_is_an_error(app, value):
+def test_singleton_enabled_must_be_a_boolean(app, value):
     app.conf.singleton_enabled = value
 
     with pytest.raises(ConfigurationError, match=r"singleton_enabled must be True or False"):
@@ -159,7 +159,7 @@ def test_a_class_based_task_without_a_name_has_the_one_that_celery_gives_it(app)
     )
 
 
-def test_tasks_of_one_class_that_name_themselves_have_locks_of_their_own(app):
+def test_instances_of_one_class_with_different_names_have_separate_locks(app):
     class Fetch(SingletonTask):
         def __init__(self, name):
             self.name = name
@@ -179,7 +179,7 @@ def test_tasks_of_one_class_that_name_themselves_have_locks_of_their_own(app):
 
 
 @pytest.mark.parametrize("is_bound_itself", [False, True])
-def test_celerys_own_tasks_take_no_lock_where_ours_is_the_apps_task_class(is_bound_itself):
+def test_celerys_builtin_tasks_take_no_lock_when_singleton_task_is_the_task_cls(is_bound_itself):
     app = Celery("all", set_as_current=False, task_cls=SingletonTask, broker="memory://")
     if is_bound_itself:
         assert app.Task.app is app  # to ask is enough
@@ -194,22 +194,22 @@ def test_celerys_own_tasks_take_no_lock_where_ours_is_the_apps_task_class(is_bou
 
 
 @pytest.mark.parametrize("lock_args", ["sku", ("order_id", "sku"), (), lambda *args: 1])
-def test_a_lock_that_leaves_arguments_out_needs_on_conflict_said(app, lock_args):
+def test_lock_args_that_leave_arguments_out_require_an_explicit_on_conflict(app, lock_args):
     with pytest.raises(ConfigurationError, match=r"leaves out .*on_conflict"):
         bound(app, lock_args=lock_args)
 
 
-def test_saying_it_on_the_task_is_enough(app):
+def test_on_conflict_on_the_task_is_enough_for_partial_lock_args(app):
     assert bound(app, lock_args="sku", on_conflict="skip").on_conflict == "skip"
 
 
-def test_saying_it_for_the_whole_app_is_enough(app):
+def test_on_conflict_in_the_app_settings_is_enough_for_partial_lock_args(app):
     app.conf.singleton_on_conflict = "wait"
 
     assert bound(app, lock_args="sku").on_conflict == "wait"
 
 
-def test_naming_every_argument_leaves_nothing_out(app):
+def test_lock_args_that_name_every_argument_need_no_on_conflict(app):
     assert bound(app, lock_args=("quantity", "sku", "order_id")).on_conflict == "skip"
 
 
@@ -233,7 +233,7 @@ def test_a_subclass_of_a_bound_task_has_a_lock_of_its_own(app):
     assert child.lock_ttl == 7.0, "what the parent said itself is inherited"
 
 
-def test_a_subclass_of_a_bound_task_has_to_say_on_conflict_itself(app):
+def test_a_subclass_with_partial_lock_args_does_not_inherit_the_default_on_conflict(app):
     class Parent(SingletonTask):
         name = "shop.parent"
 
@@ -268,7 +268,7 @@ def test_a_class_that_is_bound_to_two_apps_reads_each_ones_settings(app):
     assert Buy.throws.count(LockHeldError) == 1
 
 
-def test_throws_may_be_one_class_as_celery_takes_it(app):
+def test_throws_may_be_a_single_class_as_in_celery(app):
     assert bound(app, throws=KeyError).throws == (KeyError, LockHeldError)
 
 
@@ -284,7 +284,7 @@ def test_a_body_that_mutates_its_default_does_not_change_its_key(app):
     assert task._singleton_options.key("", (1, []), {}) == before
 
 
-def test_a_default_that_cannot_be_sent_has_a_place_in_the_key(app):
+def test_a_default_that_cannot_be_serialised_still_gives_a_stable_key(app):
     missing = object()
 
     def buy(sku, coupon=missing):
@@ -300,7 +300,7 @@ def test_a_default_that_cannot_be_sent_has_a_place_in_the_key(app):
     )
 
 
-def test_a_sentinel_default_reaches_a_lock_args_callable_as_itself(app):
+def test_a_sentinel_default_reaches_a_lock_args_callable_unchanged(app):
     missing = object()
 
     def buy(sku, coupon=missing):
@@ -318,7 +318,7 @@ def test_a_sentinel_default_reaches_a_lock_args_callable_as_itself(app):
     )
 
 
-def test_a_users_task_may_be_named_as_celerys_own_are():
+def test_a_user_task_whose_name_starts_with_celery_still_has_a_lock():
     app = Celery("celery", set_as_current=False, broker="memory://")
 
     assert bound(app, name="celery.add")._singleton_options is not None
@@ -363,7 +363,7 @@ WRONG_OPTIONS = [
 
 
 @pytest.mark.parametrize(("options", "message"), WRONG_OPTIONS)
-def test_a_wrong_task_option_is_named_with_the_right_ones(app, options, message):
+def test_the_error_for_a_wrong_task_option_explains_what_is_valid(app, options, message):
     with pytest.raises(ConfigurationError, match=message):
         bound(app, **options)
 
@@ -377,14 +377,14 @@ WRONG_SETTINGS = [
 
 
 @pytest.mark.parametrize(("settings", "message"), WRONG_SETTINGS)
-def test_a_wrong_setting_is_named_with_the_right_ones(app, settings, message):
+def test_the_error_for_a_wrong_setting_explains_what_is_valid(app, settings, message):
     app.conf.update(settings)
 
     with pytest.raises(ConfigurationError, match=message):
         bound(app)
 
 
-def test_no_message_has_two_dots_or_ends_with_one(app):
+def test_no_configuration_error_has_two_dots_or_ends_with_one(app):
     def refused(options, settings):
         app.conf.clear()
         app.conf.update(settings)
@@ -405,7 +405,7 @@ def test_no_message_has_two_dots_or_ends_with_one(app):
 
 
 @pytest.mark.parametrize("reason", ["Connection refused.", "away", ""])
-def test_the_words_of_a_client_library_fit_into_a_message(app, reason):
+def test_a_redis_py_error_is_quoted_without_stray_dots(app, reason):
     app.conf.singleton_store_url = "redis://127.0.0.1:1/0"
     locks = AppLocks.of(app)
 
@@ -421,12 +421,12 @@ def test_the_words_of_a_client_library_fit_into_a_message(app, reason):
 
 
 @pytest.mark.parametrize("option", [{"lock_name": "a\ud800"}, {"name": "a\ud800"}])
-def test_half_a_character_in_a_lock_name_is_refused_at_once(app, option):
+def test_a_lone_surrogate_in_a_lock_name_is_refused_at_once(app, option):
     with pytest.raises(ConfigurationError, match="lone surrogate"):
         bound(app, **option)
 
 
-def test_an_instance_as_a_base_is_named_as_the_mistake(app):
+def test_the_error_for_an_instance_as_a_base_suggests_the_class(app):
     with pytest.raises(ConfigurationError, match=r"Use base=SingletonTask$"):
         bound(app, base=SingletonTask())
 
@@ -444,7 +444,7 @@ def test_introspection_of_a_task_does_not_raise(app):
     assert not hasattr(task, "__mro_entries__")
 
 
-def test_a_users_own_attributes_are_their_own(app):
+def test_unrelated_task_attributes_are_accepted(app):
     task = bound(app, locksmith=1, on_success_url="x", timeout=3)
 
     assert task.locksmith == 1
@@ -489,7 +489,7 @@ class Sells(SingletonTask):
     _lock_options = _own_options = _checked_call = _key = _locks = _as_sent = "theirs"
 
 
-def test_private_names_of_users_are_theirs(app):
+def test_private_attributes_of_a_subclass_do_not_clash_with_ours(app):
     app.conf.singleton_store_url = "memory://"
     task = app.register_task(Sells())
 
@@ -535,7 +535,7 @@ def test_a_name_a_letter_or_two_off_an_option_is_a_misspelling(name, option):
 
 
 @pytest.mark.parametrize("name", THEIR_OWN)
-def test_a_name_that_only_begins_like_an_option_is_the_users_own(app, name):
+def test_a_name_that_only_begins_like_an_option_is_not_a_misspelling(app, name):
     def method(self, account):
         """As a method, and below as a value."""
 
@@ -548,7 +548,7 @@ def test_a_name_that_only_begins_like_an_option_is_the_users_own(app, name):
     assert getattr(bound(app, base=both, name="two"), name) == 3600
 
 
-def test_a_misspelling_is_found_in_any_class_of_the_users(app):
+def test_a_misspelt_option_is_found_in_any_base_class(app):
     older = type("Older", (Task,), {"lock_tll": 3, "abstract": True, "__module__": "shop"})
     both = type("Both", (SingletonTask, older), {"abstract": True, "__module__": "shop"})
 
@@ -571,7 +571,7 @@ def test_a_misspelling_is_found_in_any_class_of_the_users(app):
     ],
     ids=["apply_async", "set", "signature", "group", "apply"],
 )
-def test_a_lock_option_of_one_call_is_refused_at_the_call(app, monkeypatch, call, name):
+def test_a_per_call_lock_option_is_refused_in_the_caller(app, monkeypatch, call, name):
     ran, published = [], []
 
     def body(order_id, sku):
@@ -587,7 +587,7 @@ def test_a_lock_option_of_one_call_is_refused_at_the_call(app, monkeypatch, call
     assert published in ([], ["anvil"])  # of a group, the members before it
 
 
-def test_what_a_call_may_carry_besides_is_passed_on(app, monkeypatch):
+def test_other_call_options_are_passed_on(app, monkeypatch):
     task, published = bound(app), []
     monkeypatch.setattr(app, "send_task", lambda *_, **options: published.append(options))
 
@@ -596,7 +596,7 @@ def test_what_a_call_may_carry_besides_is_passed_on(app, monkeypatch):
     assert (published[0]["priority"], published[0]["lock_rows"]) == (3, True)
 
 
-def test_a_step_of_a_chain_goes_on_without_the_option_that_it_cannot_have(app, monkeypatch, caplog):
+def test_a_chain_step_is_published_without_its_per_call_lock_option(app, monkeypatch, caplog):
     task, published = bound(app), []
     monkeypatch.setattr(app, "send_task", lambda *_, **options: published.append(options))
 
@@ -607,7 +607,7 @@ def test_a_step_of_a_chain_goes_on_without_the_option_that_it_cannot_have(app, m
     assert "on_conflict cannot be set for one call of shop.buy" in caplog.text
 
 
-def test_what_has_no_key_fails_where_the_caller_is(app, monkeypatch):
+def test_a_call_without_a_lock_key_fails_in_the_caller(app, monkeypatch):
     task = bound(app)
     published = []
     monkeypatch.setattr(app, "send_task", lambda *args, **kwargs: published.append(args))
@@ -622,7 +622,7 @@ def test_what_has_no_key_fails_where_the_caller_is(app, monkeypatch):
     assert len(published) == 1
 
 
-def test_arguments_that_do_not_fit_are_celerys_own_error(app):
+def test_wrong_arguments_raise_celerys_usual_type_error(app):
     with pytest.raises(TypeError, match="missing"):
         bound(app).delay()
 
@@ -660,9 +660,7 @@ def passing_all_on(*args, **kwargs):
         (buy_bound, passing_all_on),
     ],
 )
-def test_behind_a_decorator_the_task_is_no_argument_whether_it_is_passed_on_or_kept(
-    app, body, wrapper
-):
+def test_the_bound_task_is_not_a_lock_argument_behind_a_decorator(app, body, wrapper):
     task = bound(app, functools.wraps(body)(wrapper), bind=True)
 
     assert list(task._singleton_options.signature.parameters) == ["order_id", "sku"]
@@ -688,7 +686,7 @@ def without_tenant(*args, tenant=None, **kwargs):
         (buy, keeping_the_task, (1, "anvil"), {}, (1, "anvil")),
     ],
 )
-def test_what_a_decorator_adds_or_consumes_keeps_no_run_from_its_lock(
+def test_a_task_locks_although_a_decorator_adds_or_consumes_arguments(
     app, body, wrapper, args, kwargs, outcome
 ):
     app.conf.update(task_always_eager=True, singleton_store_url="memory://")
@@ -707,7 +705,7 @@ class TakesTenant(Task):
         return super().__call__(*args, **kwargs)
 
 
-def test_what_a_base_consumes_keeps_no_run_from_its_lock_if_celery_checks_no_arguments(app):
+def test_a_task_with_typing_off_locks_although_a_base_consumes_arguments(app):
     app.conf.update(task_always_eager=True, singleton_store_url="memory://")
     base = type("Both", (SingletonTask, TakesTenant), {})
     task = bound(app, buy, base=base, typing=False)
@@ -717,7 +715,7 @@ def test_what_a_base_consumes_keeps_no_run_from_its_lock_if_celery_checks_no_arg
     assert len(keys) == 2
 
 
-def test_a_call_that_leaves_in_doubt_what_its_lock_args_are_is_refused_at_once(app, monkeypatch):
+def test_a_call_with_ambiguous_lock_args_is_refused_at_once(app, monkeypatch):
     published = []
     monkeypatch.setattr(app, "send_task", lambda *args, **kwargs: published.append(args))
     task = bound(

@@ -28,13 +28,13 @@ def decide(name, conflict):
     return policies.decide(POLICIES[name], conflict)
 
 
-def test_a_duplicate_is_skipped_fails_or_is_requeued_as_its_policy_says():
+def test_a_duplicate_is_skipped_fails_or_is_requeued_according_to_its_policy():
     assert decide("skip", MET) == Skip()
     assert isinstance(decide("fail", MET), Fail)
     assert isinstance(decide("wait", MET), Requeue)
 
 
-def test_a_callable_sees_the_frozen_conflict_and_names_a_policy():
+def test_a_callable_gets_a_frozen_conflict_and_returns_a_policy():
     seen = []
 
     assert policy_name(lambda conflict: seen.append(conflict) or "skip", MET) == "skip"
@@ -43,7 +43,7 @@ def test_a_callable_sees_the_frozen_conflict_and_names_a_policy():
         MET.task_id = "x"
 
 
-def test_a_callable_that_names_no_policy_gets_the_names_in_its_error():
+def test_the_error_for_an_unknown_policy_from_a_callable_lists_the_valid_ones():
     with pytest.raises(ConfigurationError, match=r"shop\.buy.*'ignore'.*'skip'"):
         policy_name(lambda conflict: "ignore", MET)
 
@@ -52,7 +52,7 @@ def test_a_callable_that_names_no_policy_gets_the_names_in_its_error():
 @pytest.mark.parametrize(
     "change", [{"retries": 1}, {"is_redelivered": True}, {"requeues": 1}, {"task_id": "theirs"}]
 )
-def test_who_was_let_in_before_is_requeued_whatever_the_policy(policy, change):
+def test_retries_redeliveries_and_requeued_runs_are_requeued_under_any_policy(policy, change):
     assert isinstance(decide(policy, replace(MET, **change)), Requeue)
 
 
@@ -66,7 +66,7 @@ def test_wait_fails_when_its_wait_timeout_is_over_and_not_before():
 
 @pytest.mark.parametrize("policy", ["wait"])
 @pytest.mark.parametrize("change", [{"retries": 1}, {"is_redelivered": True}])
-def test_a_wait_timeout_is_not_for_runs_that_were_under_way(policy, change):
+def test_retries_and_redeliveries_have_no_wait_timeout(policy, change):
     late = replace(MET, lock_wait_timeout=10.0, waited=10.0, delay=0.2, **change)
 
     assert decide(policy, late) == Requeue(0.2)
@@ -85,12 +85,12 @@ def test_runs_without_a_task_id_are_not_taken_for_one_another():
 
 
 @pytest.mark.parametrize("change", [{}, {"retries": 1}])
-def test_an_eager_run_has_no_queue_and_waits_where_it_is(change):
+def test_an_eager_run_waits_in_place(change):
     assert decide("wait", replace(MET, is_eager=True, **change)) == Wait(60.0)
 
 
 @pytest.mark.parametrize("change", [{"task_id": "theirs"}, {"is_holder_queued": True}])
-def test_an_eager_run_does_not_wait_for_who_cannot_come_before_it(change):
+def test_an_eager_run_fails_if_the_holder_is_itself_or_still_queued(change):
     outcome = decide("wait", replace(MET, is_eager=True, **change))
 
     assert isinstance(outcome, Fail)
@@ -104,7 +104,7 @@ def test_an_eager_run_waits_for_what_is_left_of_its_wait_timeout():
     assert isinstance(decide("wait", replace(eager, waited=10.0)), Fail)
 
 
-def test_delays_grow_are_spread_and_have_an_end():
+def test_requeue_delays_grow_with_jitter_up_to_a_cap():
     firsts = {requeue_delay(0) for _ in range(100)}
     lasts = {requeue_delay(10**6) for _ in range(100)}
 
@@ -116,7 +116,7 @@ def test_delays_grow_are_spread_and_have_an_end():
 @pytest.mark.parametrize(
     ("policy", "change"), [("wait", {}), ("rerun", {"is_newest": True}), ("skip", {"retries": 1})]
 )
-def test_in_tests_nobody_waits_for_longer_than_the_setting_says(policy, change):
+def test_singleton_longest_wait_limits_every_wait(policy, change):
     patient = replace(MET, waited=4.0, longest_wait=5.0, **change)
 
     assert isinstance(decide(policy, patient), Requeue)

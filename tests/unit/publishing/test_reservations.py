@@ -127,7 +127,7 @@ def test_a_second_publish_returns_the_firsts_result_and_publishes_nothing(app, s
 
 
 @pytest.mark.parametrize("scope", [LIFETIME, QUEUED])
-def test_the_same_call_spelt_otherwise_is_a_duplicate_and_another_is_none(app, sent, scope):
+def test_the_same_call_spelt_differently_is_a_duplicate_and_another_call_is_not(app, sent, scope):
     task = new_task(app, lock_scope=scope)
 
     first = task.delay("anvil")
@@ -147,7 +147,7 @@ def test_without_a_scope_every_call_is_published_and_none_is_a_duplicate(app, se
     assert [(result.is_duplicate, result.holder) for result in results] == [(False, None)] * 2
 
 
-def test_for_its_lifetime_a_call_is_a_duplicate_of_the_run_too(app, sent):
+def test_under_one_in_total_a_call_is_a_duplicate_of_the_running_one_too(app, sent):
     task = new_task(app, lock_scope=LIFETIME)
     first = task.delay("anvil")
     starts(task, first, "anvil")
@@ -159,7 +159,7 @@ def test_for_its_lifetime_a_call_is_a_duplicate_of_the_run_too(app, sent):
     assert sent() == [first.id]
 
 
-def test_beside_the_one_that_runs_one_more_may_wait(app, sent):
+def test_one_more_call_may_be_queued_while_one_runs(app, sent):
     task = new_task(app, lock_scope=QUEUED)
     first = task.delay("anvil")
     starts(task, first, "anvil")
@@ -195,7 +195,7 @@ def test_under_fail_the_caller_of_a_duplicate_gets_an_error(app, sent):
     ("on_conflict", "is_published"),
     [("skip", False), ("wait", True), (lambda conflict: "skip", True)],
 )
-def test_another_call_under_the_same_lock_is_left_out_only_if_the_task_says_skip(
+def test_a_different_call_with_the_same_lock_is_dropped_only_under_skip(
     app, sent, on_conflict, is_published
 ):
     task = new_task(app, lock_scope=LIFETIME, lock_args="sku", on_conflict=on_conflict)
@@ -208,7 +208,7 @@ def test_another_call_under_the_same_lock_is_left_out_only_if_the_task_says_skip
     assert sent() == [first.id, *([other.id] if is_published else [])]
 
 
-def test_one_queued_per_call_under_a_shared_lock(app, sent):
+def test_different_calls_with_the_same_lock_are_each_queued(app, sent):
     task = new_task(app, lock_scope=QUEUED, lock_args="sku")
     first = task.delay("anvil", 1)
 
@@ -248,7 +248,7 @@ def test_a_run_may_publish_its_own_successor(app, sent):
     assert successor.id in sent()
 
 
-def test_a_run_whose_result_is_there_is_no_reason_to_leave_a_call_out(app, sent):
+def test_a_call_is_published_if_the_holders_result_is_already_stored(app, sent):
     task = new_task(app, lock_scope=LIFETIME)
     first = task.delay("anvil")
     starts(task, first, "anvil")
@@ -264,7 +264,9 @@ def test_a_run_whose_result_is_there_is_no_reason_to_leave_a_call_out(app, sent)
 
 
 @pytest.mark.parametrize("scope", [LIFETIME, QUEUED])
-def test_a_result_that_nobody_will_store_is_given_to_nobody_who_wants_one(app, sent, scope):
+def test_a_call_that_wants_a_result_is_not_deduplicated_against_one_that_ignores_it(
+    app, sent, scope
+):
     task = new_task(app, lock_scope=scope)
     first = task.apply_async(("anvil",), ignore_result=True)
 
@@ -276,7 +278,7 @@ def test_a_result_that_nobody_will_store_is_given_to_nobody_who_wants_one(app, s
     assert sent() == [first.id, curious.id]
 
 
-def test_what_the_call_says_of_its_result_goes_before_what_the_task_says(app, sent):
+def test_ignore_result_on_the_call_wins_over_the_task_option(app, sent):
     task = new_task(app, lock_scope=LIFETIME, ignore_result=True)
     task.delay("anvil")
     task.apply_async(("rope",), ignore_result=False)
@@ -286,7 +288,7 @@ def test_what_the_call_says_of_its_result_goes_before_what_the_task_says(app, se
     assert task.apply_async(("rope",), ignore_result=False).is_duplicate
 
 
-def test_a_run_whose_result_is_ignored_has_none_to_give(app):
+def test_a_call_that_wants_a_result_is_published_if_the_running_one_ignores_its_result(app):
     task = new_task(app, lock_scope=LIFETIME, ignore_result=True)
     first = task.delay("anvil")
     starts(task, first, "anvil")
@@ -295,7 +297,7 @@ def test_a_run_whose_result_is_ignored_has_none_to_give(app):
     assert not task.apply_async(("anvil",), ignore_result=False).is_duplicate
 
 
-def test_under_fail_the_caller_of_a_duplicate_gets_an_error_and_no_result(app):
+def test_under_fail_a_duplicate_raises_even_if_the_first_call_ignores_its_result(app):
     task = new_task(app, lock_scope=LIFETIME, on_conflict="fail")
     task.apply_async(("anvil",), ignore_result=True)
 
@@ -303,7 +305,7 @@ def test_under_fail_the_caller_of_a_duplicate_gets_an_error_and_no_result(app):
         task.delay("anvil")
 
 
-def test_a_run_that_is_over_has_a_result_until_that_has_expired(app, store):
+def test_a_call_in_the_minimum_hold_gets_the_finished_runs_result_while_it_is_stored(app, store):
     task = new_task(app, lock_scope=LIFETIME, lock_min_hold_from_start=60.0)
     first = task.delay("anvil")
     starts(task, first, "anvil")
@@ -319,7 +321,7 @@ def test_a_run_that_is_over_has_a_result_until_that_has_expired(app, store):
     assert indifferent.is_duplicate
 
 
-def test_a_lock_that_is_kept_for_a_retry_will_have_a_result(app, store):
+def test_a_call_is_a_duplicate_of_a_run_that_waits_for_its_retry(app, store):
     task = new_task(app, lock_scope=LIFETIME)
     first = task.delay("anvil")
     starts(task, first, "anvil")
@@ -329,7 +331,7 @@ def test_a_lock_that_is_kept_for_a_retry_will_have_a_result(app, store):
     assert task.delay("anvil").is_duplicate
 
 
-def test_a_result_that_only_its_caller_can_read_is_given_to_nobody_else(app, sent):
+def test_with_the_rpc_backend_only_calls_that_ignore_their_result_are_deduplicated(app, sent):
     app.conf.result_backend = "rpc://"
     task = new_task(app, lock_scope=LIFETIME)
     first, second = task.delay("anvil"), task.delay("anvil")
@@ -338,7 +340,7 @@ def test_a_result_that_only_its_caller_can_read_is_given_to_nobody_else(app, sen
     assert task.apply_async(("anvil",), ignore_result=True).is_duplicate
 
 
-def test_without_a_result_backend_there_is_none_to_wait_for(app):
+def test_without_a_result_backend_calls_are_deduplicated(app):
     app.conf.result_backend = "disabled://"
     task = new_task(app, lock_scope=LIFETIME)
     task.delay("anvil")
@@ -351,7 +353,7 @@ def test_without_a_result_backend_there_is_none_to_wait_for(app):
 
 @pytest.mark.parametrize("scope", [LIFETIME, QUEUED])
 @pytest.mark.parametrize("what", ["task_id", "link", "link_error", "chain"])
-def test_a_call_that_somebody_waits_for_is_published_all_the_same(app, sent, scope, what):
+def test_a_call_with_a_task_id_link_or_chain_is_never_deduplicated(app, sent, scope, what):
     task = new_task(app, lock_scope=scope)
     first = task.delay("anvil")
 
@@ -363,7 +365,7 @@ def test_a_call_that_somebody_waits_for_is_published_all_the_same(app, sent, sco
     assert sent() == [first.id, second.id]
 
 
-def test_members_of_a_canvas_are_published_all_the_same(app, sent):
+def test_members_of_a_canvas_are_always_published(app, sent):
     task = new_task(app, lock_scope=LIFETIME)
     first = task.delay("anvil")
 
@@ -377,7 +379,7 @@ def test_members_of_a_canvas_are_published_all_the_same(app, sent):
     assert first.id in sent()
 
 
-def test_a_signature_is_a_plain_call(app, sent):
+def test_a_signature_is_deduplicated_like_a_plain_call(app, sent):
     task = new_task(app, lock_scope=LIFETIME)
 
     first, second = task.si("anvil").delay(), task.si("anvil").apply_async()
@@ -386,7 +388,7 @@ def test_a_signature_is_a_plain_call(app, sent):
     assert sent() == [first.id]
 
 
-def test_what_other_processes_cannot_see_is_not_reserved(app, store, sent):
+def test_an_in_process_store_reserves_nothing(app, store, sent):
     store.is_shared_between_processes = False
     task = new_task(app, lock_scope=LIFETIME)
 
@@ -396,7 +398,7 @@ def test_what_other_processes_cannot_see_is_not_reserved(app, store, sent):
     assert store.holder(key_of(task, "anvil")) is None
 
 
-def test_who_does_not_call_the_task_reserves_nothing(app, store, sent):
+def test_send_task_reserves_nothing(app, store, sent):
     task = new_task(app, lock_scope=LIFETIME)
 
     app.send_task("shop.task", ("anvil",))
@@ -441,7 +443,7 @@ def in_future(seconds):
         ({"expires": 120, "countdown": 50}, 120.0),
     ],
 )
-def test_a_lost_message_is_waited_for_so_long(app, clock, message, expected):
+def test_the_reservation_of_a_lost_message_expires_after_its_ttl(app, clock, message, expected):
     task = new_task(app, lock_scope=LIFETIME, lock_reservation_ttl=100.0)
     began = time.monotonic()
     message = {name: value() if callable(value) else value for name, value in message.items()}
@@ -454,7 +456,7 @@ def test_a_lost_message_is_waited_for_so_long(app, clock, message, expected):
     assert not task.apply_async(("anvil",), expires=1).is_duplicate
 
 
-def test_the_result_of_an_eager_run_is_nobody_elses_unless_it_is_stored(app):
+def test_an_eager_result_counts_as_ignored_unless_it_is_stored(app):
     task = new_task(app)
 
     def is_ignored():
@@ -468,7 +470,7 @@ def test_the_result_of_an_eager_run_is_nobody_elses_unless_it_is_stored(app):
 @pytest.mark.parametrize(
     "message", [{"parent_id": "before"}, {"task_id": "the body"}], ids=["link", "chord"]
 )
-def test_a_follower_without_a_key_fails_by_itself_and_not_the_run_before_it(app, sent, message):
+def test_a_callback_without_a_lock_key_does_not_fail_the_run_that_publishes_it(app, sent, message):
     task = new_task(app, lock_args=lambda sku: sku["id"], on_conflict="skip")
 
     @app.task(bind=True, shared=False)
@@ -483,7 +485,7 @@ def test_a_follower_without_a_key_fails_by_itself_and_not_the_run_before_it(app,
         task.apply_async(("no mapping",))
 
 
-def test_a_lock_option_of_a_chords_body_is_left_out(app, sent, caplog):
+def test_a_chord_body_is_published_without_its_per_call_lock_option(app, sent, caplog):
     task = new_task(app)
 
     @app.task(bind=True, shared=False)
@@ -510,7 +512,7 @@ def test_a_body_that_is_called_directly_can_publish_a_group(app, sent):
 
 
 @pytest.mark.parametrize("ignore_result", [False, True])
-def test_a_call_that_may_expire_covers_none_that_may_not(app, ignore_result):
+def test_an_expiring_call_does_not_deduplicate_one_that_never_expires(app, ignore_result):
     task = new_task(app, lock_scope=LIFETIME, ignore_result=ignore_result)
     task.apply_async(("anvil",), expires=70)
 
@@ -518,7 +520,7 @@ def test_a_call_that_may_expire_covers_none_that_may_not(app, ignore_result):
     assert task.apply_async(("anvil",), expires=70).is_duplicate
 
 
-def test_nor_does_it_make_one_fail_that_may_not_expire(app):
+def test_under_fail_an_expiring_call_does_not_refuse_one_that_never_expires(app):
     task = new_task(app, lock_scope=LIFETIME, on_conflict="fail")
     task.apply_async(("anvil",), expires=70)
 
@@ -527,7 +529,7 @@ def test_nor_does_it_make_one_fail_that_may_not_expire(app):
         task.apply_async(("anvil",), expires=70)
 
 
-def test_a_task_that_expires_is_not_waited_for_any_longer(app, clock):
+def test_a_reservation_ends_when_its_message_expires(app, clock):
     task = new_task(app, lock_scope=LIFETIME, expires=70)
     task.delay("anvil")
 
@@ -536,7 +538,7 @@ def test_a_task_that_expires_is_not_waited_for_any_longer(app, clock):
     assert not task.delay("anvil").is_duplicate
 
 
-def test_it_is_an_hour_unless_the_app_or_the_task_says_otherwise(app):
+def test_the_reservation_ttl_defaults_to_an_hour_and_can_be_set_on_the_app_or_the_task(app):
     assert new_task(app).lock_reservation_ttl == 3600.0
     app.conf.singleton_lock_reservation_ttl = 60
     assert new_task(app, name="shop.second").lock_reservation_ttl == 60.0
@@ -547,7 +549,7 @@ def test_it_is_an_hour_unless_the_app_or_the_task_says_otherwise(app):
 # when something goes wrong -----------------------------------------------------------------------
 
 
-def test_what_cannot_be_published_is_not_reserved(app, store, sent):
+def test_a_call_that_cannot_be_serialised_leaves_no_reservation(app, store, sent):
     task = new_task(app, lock_scope=LIFETIME)
 
     with pytest.raises(EncodeError):
@@ -557,7 +559,7 @@ def test_what_cannot_be_published_is_not_reserved(app, store, sent):
     assert sent() == []
 
 
-def test_what_was_reserved_is_released_if_the_publish_is_interrupted(app, store, monkeypatch):
+def test_a_reservation_is_released_if_the_publish_is_interrupted(app, store, monkeypatch):
     task = new_task(app, lock_scope=LIFETIME)
 
     def interrupted(*args, **kwargs):
@@ -570,7 +572,7 @@ def test_what_was_reserved_is_released_if_the_publish_is_interrupted(app, store,
     assert store.holder(key_of(task, "anvil")) is None
 
 
-def test_what_was_interrupted_while_it_was_reserved_is_released(app, store, monkeypatch):
+def test_a_reservation_is_released_if_the_reserve_call_is_interrupted(app, store, monkeypatch):
     task = new_task(app, lock_scope=LIFETIME)
     reserve = store.reserve
 
@@ -620,7 +622,7 @@ def test_the_callers_own_headers_are_sent_too(app, sent):
         message.requeue()
 
 
-def test_a_copy_of_a_result_says_so_too(app):
+def test_a_copy_of_a_duplicates_result_is_still_a_duplicate(app):
     task = new_task(app, lock_scope=LIFETIME)
     task.delay("anvil")
 
@@ -630,7 +632,7 @@ def test_a_copy_of_a_result_says_so_too(app):
     assert copied.holder.worker
 
 
-def test_an_eager_retry_is_promised_nothing(app, store):
+def test_an_eager_retry_reserves_nothing(app, store):
     app.conf.task_always_eager = True
 
     def again(self, sku):
@@ -643,9 +645,7 @@ def test_an_eager_retry_is_promised_nothing(app, store):
     assert store.holder(key_of(task, "anvil")) is None
 
 
-def test_arguments_that_do_not_fit_are_celerys_to_refuse_before_anything_is_reserved(
-    app, store, sent, monkeypatch
-):
+def test_wrong_arguments_raise_before_anything_is_reserved(app, store, sent, monkeypatch):
     task = new_task(app, lock_scope=LIFETIME)
     reserved = []
     monkeypatch.setattr(store, "reserve", lambda *args: reserved.append(args))
@@ -665,12 +665,12 @@ def test_a_scope_that_does_not_exist_is_an_error(app):
 
 
 @pytest.mark.parametrize("on_conflict", ["skip", "fail", "rerun", "join", lambda conflict: "wait"])
-def test_what_was_promised_to_a_publish_is_not_dropped_at_the_start(app, on_conflict):
+def test_one_queued_one_running_requires_the_wait_policy(app, on_conflict):
     with pytest.raises(ConfigurationError, match="'wait'"):
         new_task(app, lock_scope=QUEUED, on_conflict=on_conflict).name  # noqa: B018
 
 
-def test_one_that_waits_in_its_queue_is_requeued_by_default(app):
+def test_one_queued_one_running_defaults_to_the_wait_policy(app):
     assert new_task(app, lock_scope=QUEUED).on_conflict == "wait"
     assert new_task(app, name="other", lock_scope=QUEUED, on_conflict="wait").on_conflict == "wait"
 
@@ -688,7 +688,7 @@ def test_where_locks_are_switched_off_nothing_is_reserved(app, store, sent):
 # Django ------------------------------------------------------------------------------------------
 
 
-def test_what_is_published_on_commit_is_reserved_at_commit(app, store, sent, monkeypatch):
+def test_delay_on_commit_reserves_at_commit(app, store, sent, monkeypatch):
     monkeypatch.setenv("DJANGO_SETTINGS_MODULE", django_settings.__name__)
     django.setup()
     task = new_task(app, base=DjangoSingletonTask, lock_scope=LIFETIME)
@@ -702,12 +702,12 @@ def test_what_is_published_on_commit_is_reserved_at_commit(app, store, sent, mon
     assert sent() == [in_between.id], "at commit it was a duplicate"
 
 
-def test_where_the_queue_is_noted_is_in_the_slot_of_its_lock():
+def test_the_queued_key_has_the_same_hash_tag_as_its_lock():
     assert queued_key("shop:{7}:1:task:d1") == "shop:{7}:queued:1:task:d1"
 
 
 @pytest.mark.parametrize("error", [ValueError("no key"), StoreError("away")])
-def test_what_cannot_be_released_ends_no_worker(app, monkeypatch, caplog, error):
+def test_a_failure_to_cancel_a_reservation_is_logged_not_raised(app, monkeypatch, caplog, error):
     def refuse(*args):
         raise error
 
@@ -718,7 +718,7 @@ def test_what_cannot_be_released_ends_no_worker(app, monkeypatch, caplog, error)
     assert str(error) in caplog.text
 
 
-def test_a_copy_that_ends_without_running_leaves_the_lock_that_is_kept(app):
+def test_a_copy_that_ends_without_running_does_not_free_a_kept_lock(app):
     # Given a run that was reserved at its publish, has succeeded, and whose lock is kept
     task = new_task(app, lock_scope="one_in_total", lock_min_hold_from_start=50.0)
     store = AppLocks.of(app).store
@@ -734,7 +734,7 @@ def test_a_copy_that_ends_without_running_leaves_the_lock_that_is_kept(app):
     assert store.holder(key).task_id == "first"
 
 
-def test_the_task_id_of_a_reserved_call_is_a_random_uuid_as_celerys_are(app):
+def test_the_task_id_of_a_reserved_call_is_a_random_uuid_as_in_celery(app):
     @app.task(base=SingletonTask, lock_scope=LIFETIME, shared=False)
     def count(number):
         return number

@@ -47,7 +47,7 @@ def consumer_whose_loop_raises(error):
         ),
     ],
 )
-def test_the_worker_connects_again_and_knows_better(said, seconds):
+def test_an_ack_timeout_makes_the_worker_reconnect_and_remember_the_timeout(said, seconds):
     consumer = consumer_whose_loop_raises(ChannelError(said))
     assert known_ack_timeout(consumer) == DEFAULT
 
@@ -57,12 +57,12 @@ def test_the_worker_connects_again_and_knows_better(said, seconds):
     assert known_ack_timeout(consumer) == seconds
 
 
-def test_other_errors_stay_what_they_are():
+def test_other_channel_errors_propagate_unchanged():
     with pytest.raises(ChannelError, match="inequivalent arg"):
         consumer_whose_loop_raises(ChannelError("inequivalent arg 'x-max-length'")).loop()
 
 
-def test_a_new_connection_changes_nothing_more():
+def test_the_consumer_loop_is_wrapped_only_once():
     consumer = consumer_whose_loop_raises(ChannelError())
     loop = consumer.loop
 

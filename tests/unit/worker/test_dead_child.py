@@ -7,7 +7,7 @@ from billiard.exceptions import WorkerLostError
 from celery_singleton_lock.worker.dead_child import DeadChildrenStep, will_return_after
 
 
-def test_dead_children_are_looked_for_twice_a_second():
+def test_the_pool_is_checked_for_dead_children_twice_a_second():
     worker, hub = SimpleNamespace(pool=Mock()), Mock()
 
     DeadChildrenStep(worker).register_with_event_loop(worker, hub)
@@ -15,7 +15,7 @@ def test_dead_children_are_looked_for_twice_a_second():
     hub.call_repeatedly.assert_called_once_with(0.5, worker.pool.maintain_pool)
 
 
-def test_a_new_connection_does_not_double_the_looks():
+def test_a_reconnect_does_not_add_a_second_timer():
     worker, hub = SimpleNamespace(pool=Mock()), Mock()
     step = DeadChildrenStep(worker)
 
@@ -26,11 +26,11 @@ def test_a_new_connection_does_not_double_the_looks():
 
 
 @pytest.mark.parametrize(("retries", "max_retries"), [(0, 1), (5, None)])
-def test_a_lost_run_that_celery_retries_comes_again(retries, max_retries):
+def test_a_lost_run_with_retries_left_is_expected_to_run_again(retries, max_retries):
     assert _comes_again(retries, max_retries)
 
 
-def test_a_lost_run_whose_retries_are_used_up_does_not_come_again():
+def test_a_lost_run_whose_retries_are_used_up_is_not_expected_to_run_again():
     assert not _comes_again(1, 1)
 
 

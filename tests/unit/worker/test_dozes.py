@@ -22,7 +22,7 @@ def test_a_doze_counts_from_its_report_and_is_renewed_with_those_that_are_half_o
     assert dozes.left("d") is None
 
 
-def test_a_wakeup_that_overtakes_the_answer_to_a_report_ends_the_doze_all_the_same():
+def test_a_wakeup_that_overtakes_the_reply_to_a_report_still_ends_the_doze():
     dozes = Dozes(FakeClock())
 
     dozes.ask("a")
@@ -32,7 +32,7 @@ def test_a_wakeup_that_overtakes_the_answer_to_a_report_ends_the_doze_all_the_sa
     assert dozes.due("a") == ["a"]
 
 
-def test_of_two_reasons_to_stay_alert_the_longer_one_counts():
+def test_the_longer_of_two_alert_periods_applies():
     dozes, asked = Dozes(clock := FakeClock()), []
 
     dozes.end("a", alert_for=3.0)

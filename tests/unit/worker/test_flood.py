@@ -42,7 +42,7 @@ def flood(monkeypatch):
     return SimpleNamespace(**locals())
 
 
-def test_only_a_sample_is_reported_until_the_flood_ends(flood):
+def test_only_a_sample_of_waiting_runs_is_reported_until_the_flood_ends(flood):
     flood.goes_on(200, STEPS)
     assert len(flood.reported) == REPORTED * STEPS
 
@@ -51,14 +51,14 @@ def test_only_a_sample_is_reported_until_the_flood_ends(flood):
     assert sorted(flood.reported) == sorted(flood.keys)
 
 
-def test_a_flood_outlasts_a_moment_in_which_the_worker_stands_still(flood):
+def test_a_short_stall_of_the_worker_does_not_end_a_flood(flood):
     for runs in (200, 200, 0, 200):
         flood.goes_on(runs)
 
     assert len(flood.reported) == 4 * REPORTED
 
 
-def test_all_are_reported_as_soon_as_one_lock_is_free(flood):
+def test_all_waiting_runs_are_reported_as_soon_as_one_lock_is_free(flood):
     flood.goes_on(200, 3)
 
     flood.contended.note_free_lock()
@@ -67,7 +67,7 @@ def test_all_are_reported_as_soon_as_one_lock_is_free(flood):
     assert sorted(flood.reported) == sorted(flood.keys)
 
 
-def test_a_flood_without_end_does_not_keep_runs_unreported(flood):
+def test_an_endless_flood_leaves_a_bounded_number_of_runs_unreported(flood):
     flood.goes_on(1000, STEPS)
 
     assert set(flood.keys[:-MOST_UNREPORTED]) <= set(flood.reported)

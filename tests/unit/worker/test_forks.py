@@ -41,7 +41,7 @@ def fingerprint_its_call(request):
 
 
 @pytest.mark.parametrize("job", [release, notify_monitors, fingerprint_its_call])
-def test_a_thread_looks_at_kombu_s_cached_properties_only_where_forks_wait_for_it(receive, job):
+def test_threads_read_kombus_cached_properties_only_while_forks_are_blocked(receive, job):
     request, looks = receive(), []
 
     def note_looks(frame, event, _):

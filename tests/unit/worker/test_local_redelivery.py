@@ -30,7 +30,7 @@ def new_request(channel, is_acknowledged, **more):
     [(False, False, True), (False, True, False), (True, True, True)],
     ids=["unacknowledged", "over a lost connection", "acknowledged, over a lost connection"],
 )
-def test_what_the_broker_delivers_again_is_not_redelivered_locally(
+def test_a_message_that_the_broker_redelivers_is_not_redelivered_locally(
     is_acknowledged, is_old, is_kept
 ):
     soon = []
@@ -47,7 +47,7 @@ def test_what_the_broker_delivers_again_is_not_redelivered_locally(
 
 
 @pytest.mark.parametrize("has_begun", [False, True], ids=["waits", "has begun"])
-def test_over_a_new_connection_it_is_received_again_until_it_has_begun(has_begun):
+def test_a_run_is_received_again_after_a_reconnect_unless_it_has_started(has_begun):
     soon, received = [], []
     tasks = SimpleNamespace(channel="new", on_message=received.append)
     app = Celery(set_as_current=False, changes={"singleton_store_url": "memory://"})
@@ -67,7 +67,7 @@ def test_over_a_new_connection_it_is_received_again_until_it_has_begun(has_begun
     assert received == [request.message][has_begun:]
 
 
-def test_a_worker_that_stops_requeues_each_run_that_it_can(monkeypatch, caplog):
+def test_a_stopping_worker_fails_and_logs_each_run_that_it_cannot_requeue(monkeypatch, caplog):
     # Given a result backend that is down, too
     failures = Mock(side_effect=ConnectionError("away"))
     redelivery = LocalRedelivery(SimpleNamespace(app=None, call_soon=Mock()))

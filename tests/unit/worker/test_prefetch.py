@@ -149,7 +149,7 @@ def app():
     slots=st.integers(1, 4),
     multiplier=st.integers(1, 4),
 )
-def test_every_message_comes_although_others_wait(app, kinds, slots, multiplier):
+def test_every_message_is_delivered_although_others_wait(app, kinds, slots, multiplier):
     rabbitmq = Rabbitmq(kinds)
     worker = Worker(app, rabbitmq, slots, slots * multiplier)
     quotas = PrefetchRotation(worker)
@@ -183,7 +183,7 @@ def test_the_pool_may_change_before_a_queue_has_messages(app, before, after):
     assert len(worker.held) == 30
 
 
-def test_without_an_event_loop_one_look_for_a_slot_is_due_at_a_time(app):
+def test_without_an_event_loop_only_one_slot_check_is_scheduled_at_a_time(app):
     worker, due = Worker(app, Rabbitmq(["late"] * 4), 1, 1), []
     worker.hub, worker.call_soon = None, lambda look, *args: due.append(look)
     worker.timer = SimpleNamespace(call_after=lambda seconds, call, args: due.append(args[0]))
@@ -201,7 +201,7 @@ def test_without_an_event_loop_one_look_for_a_slot_is_due_at_a_time(app):
     state.reserved_requests.discard(running)
 
 
-def test_a_message_that_is_under_way_to_the_old_consumer_is_taken(app):
+def test_a_message_in_flight_to_the_old_consumer_is_accepted(app):
     worker = Worker(app, Rabbitmq(["waits"] * 30), 1, 4)
 
     worker.work()
@@ -210,7 +210,7 @@ def test_a_message_that_is_under_way_to_the_old_consumer_is_taken(app):
     assert set(worker.rabbitmq.callbacks) == {f"tag{worker.number - 1}", f"tag{worker.number}"}
 
 
-def test_a_queue_that_wants_no_acknowledgements_keeps_its_consumer(app):
+def test_a_no_ack_queue_keeps_its_consumer(app):
     # kombu never notes that its messages are acknowledged
     worker = Worker(app, Rabbitmq(["waits"] * 9), 1, 4)
     worker.rabbitmq.no_ack_consumers.add("tag1")
@@ -220,7 +220,7 @@ def test_a_queue_that_wants_no_acknowledgements_keeps_its_consumer(app):
     assert worker.task_consumer._active_tags == {NAME: "tag1"}
 
 
-def test_a_pool_that_may_grow_gets_what_it_grows_for(app):
+def test_an_autoscaling_pool_gets_messages_for_the_slots_that_it_can_add(app):
     worker = Worker(app, Rabbitmq(["waits"] * 4 + ["late"]), 1, 4)
     worker.controller.max_concurrency = 2
     state.reserved_requests.add(busy := Request(Message("late")))
@@ -261,7 +261,7 @@ def test_no_more_messages_wait_in_a_worker_than_celery_allows(app):
         ("", True, {}, True),
     ],
 )
-def test_rabbitmq_counts_for_each_consumer_since_4_and_for_quorum_queues(
+def test_prefetch_is_per_consumer_on_rabbitmq_4_and_for_quorum_queues(
     version, matches, arguments, expected
 ):
     app = Celery("shop", broker="memory://", set_as_current=False)

@@ -9,7 +9,7 @@ class Request:
     id = "twice delivered"
 
 
-def test_the_last_delivery_is_known_until_it_is_gone_itself():
+def test_the_latest_delivery_of_a_task_id_is_tracked_until_it_is_garbage_collected():
     first, second = Request(), Request()
     received.note_received(first)
     received.note_received(second)

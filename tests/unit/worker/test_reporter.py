@@ -18,7 +18,7 @@ KEY = "singleton:{7}:1:report:42"
 
 
 @pytest.mark.parametrize("verb", ["park", "await_call"])
-def test_an_error_that_nobody_expects_ends_no_thread(monkeypatch, verb):
+def test_an_unexpected_error_does_not_kill_the_reporter_threads(monkeypatch, verb):
     # Given a store that fails once in a way of its own
     store, received = MemoryStore(), []
     works = getattr(store, verb)
@@ -49,7 +49,7 @@ def test_an_error_that_nobody_expects_ends_no_thread(monkeypatch, verb):
     reporter.close()
 
 
-def test_a_report_that_is_asked_for_after_a_decline_comes_after_it(monkeypatch):
+def test_a_report_requested_after_a_decline_is_sent_after_it(monkeypatch):
     # The store ignores a run in a report while it has a seat, and forgets it with that seat.
     store, background, received = MemoryStore(), [], []
     store.park = lambda parked: received.extend("report" for _ in parked)
@@ -73,7 +73,7 @@ def test_a_report_that_is_asked_for_after_a_decline_comes_after_it(monkeypatch):
 
 
 @pytest.mark.parametrize("how", ["the store is down", "the lock is paused"])
-def test_it_is_known_how_long_nobody_could_have_the_lock_while_somebody_waited(monkeypatch, how):
+def test_the_reporter_measures_the_time_spent_in_outages_and_pauses(monkeypatch, how):
     # Given a store that answers, is down or has the lock paused for a minute, and answers again
     clock, store = FakeClock(), MemoryStore()
     monkeypatch.setattr(
@@ -111,7 +111,7 @@ def test_it_is_known_how_long_nobody_could_have_the_lock_while_somebody_waited(m
 
 
 @pytest.mark.parametrize(("fails_after", "down_for"), [(0.0, 0.0), (2.0, 9.0)])
-def test_only_a_silent_store_may_have_been_down_for_a_whole_doze(
+def test_a_doze_counts_as_outage_time_only_if_the_store_times_out(
     monkeypatch, fails_after, down_for
 ):
     clock, store = FakeClock(), MemoryStore()

@@ -49,32 +49,32 @@ class LockCountingTask(Task):
     Request = CountsLocks
 
 
-def test_a_task_that_asks_for_nothing_gets_ours():
+def test_a_task_without_a_request_class_gets_singleton_request():
     assert combined_request(SingletonTask) is SingletonRequest
 
 
-def test_ours_comes_before_one_that_the_task_asks_for():
+def test_singleton_request_comes_before_the_tasks_request_class():
     class Both(CountingTask, SingletonTask):
         pass
 
     assert combined_request(Both).__mro__[1:3] == (SingletonRequest, Counting)
 
 
-def test_a_request_that_extends_another_base_s_stands_for_both():
+def test_a_request_class_that_extends_that_of_another_base_replaces_it():
     class Mixed(SingletonTask, CountingTask, TimingTask):
         pass
 
     assert combined_request(Mixed).__bases__ == (SingletonRequest, CountingAndTiming)
 
 
-def test_a_request_that_extends_ours_stands_for_it_also_from_a_later_base():
+def test_a_subclass_of_singleton_request_replaces_it_even_from_a_later_base():
     class Mixed(SingletonTask, LockCountingTask):
         pass
 
     assert combined_request(Mixed) is CountsLocks
 
 
-def test_one_that_extends_ours_comes_first_as_ours_does():
+def test_a_subclass_of_singleton_request_comes_first_among_the_bases():
     class Mixed(CountingTask, LockCountingTask):
         pass
 
@@ -96,7 +96,7 @@ def _failed(request):
 @pytest.mark.parametrize(
     "report", [lambda request: request.on_success((False, "ordered", 0.1)), _failed]
 )
-def test_what_a_child_holds_is_renewed_no_more_as_soon_as_it_has_reported(received, report):
+def test_the_lease_of_a_child_is_no_longer_renewed_once_its_run_has_ended(received, report):
     renewer = AppLocks.of(received.app)._renewer
     received.on_accepted(1, time.monotonic())
     assert [len(queue) for queue in renewer._queues.values()] == [1]
@@ -118,7 +118,7 @@ def test_the_next_delivery_of_a_run_that_was_requeued_can_still_be_revoked(recei
     assert "went back" not in state.requests
 
 
-def test_a_retry_that_died_has_held_its_lock_since_its_own_start(receive, monkeypatch):
+def test_the_hold_time_of_a_retry_that_died_counts_from_its_own_start(receive, monkeypatch):
     retry = receive(retries=1)
     store, now = AppLocks.of(retry.app).store, time.time()
     claimant = Claimant(retry.id, "celery@here", 7)
@@ -136,7 +136,7 @@ def test_a_retry_that_died_has_held_its_lock_since_its_own_start(receive, monkey
     assert 2 <= released.event.held <= 2 + time.time() - now
 
 
-def test_for_a_retry_and_for_what_is_reserved_at_the_publish_the_lock_may_be_kept(receive):
+def test_retries_and_calls_that_reserved_the_lock_may_already_have_it(receive):
     new = receive()
 
     assert not new.may_have_its_lock
@@ -145,7 +145,7 @@ def test_for_a_retry_and_for_what_is_reserved_at_the_publish_the_lock_may_be_kep
     assert not receive(headers={RESERVED: queued_key(new.delivery.key)}).may_have_its_lock
 
 
-def test_the_store_learns_whether_a_call_may_expire_before_it_starts(receive):
+def test_the_call_fingerprint_marks_a_call_that_may_expire(receive):
     assert not receive().call_fingerprint.startswith(UNSURE)
     assert receive(expires=3600).call_fingerprint.startswith(UNSURE)
 

@@ -44,7 +44,7 @@ def family():
     return found
 
 
-def test_a_run_knows_who_has_led_to_it(family):
+def test_the_ancestors_of_a_run_are_recognised_as_holders(family):
     assert ancestor_ids(family[2]) == ["b", "a"]
     assert [stalls._is_ancestor(holder(task_id), family[2]) for task_id in "abcx"] == [
         True,
@@ -54,14 +54,14 @@ def test_a_run_knows_who_has_led_to_it(family):
     ]
 
 
-def test_a_manual_lock_may_be_of_a_body_that_has_led_to_it(family):
+def test_a_manual_lock_in_the_process_of_an_ancestor_counts_as_that_ancestors(family):
     manual = holder("", socket.gethostname(), os.getpid())
 
     assert stalls._is_ancestor(manual, family[2])
     assert not stalls._is_ancestor(manual, family[0])  # nobody has published that one
 
 
-def test_while_a_server_hangs_nobody_asks_it_again_and_again(monkeypatch, family, caplog):
+def test_stall_checks_do_not_pile_up_while_a_server_hangs(monkeypatch, family, caplog):
     background, store, asked = [], MemoryStore(), []
     store.acquire(LockRequest(KEY, "a", 60.0, Claimant("a", "celery@here", 7)))
     locks = SimpleNamespace(store=store, background=SimpleNamespace(run=background.append))
@@ -90,7 +90,7 @@ def test_while_a_server_hangs_nobody_asks_it_again_and_again(monkeypatch, family
     ("named", "holds", "questions", "warnings"),
     [("x", "x", 0, 0), ("a", "x", 1, 0), ("a", "a", 1, 1)],
 )
-def test_a_process_that_dozes_asks_only_about_a_suspect_holder(
+def test_a_dozing_process_queries_the_store_only_if_the_holder_may_be_an_ancestor(
     family, caplog, named, holds, questions, warnings
 ):
     store, dozes = MemoryStore(), Dozes()

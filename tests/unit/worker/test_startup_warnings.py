@@ -42,7 +42,7 @@ class Batches(Task):
 
 @pytest.mark.parametrize("kind", ["quorum", "classic"])
 @pytest.mark.parametrize("exchange", ["topic", "direct"])
-def test_debounced_tasks_are_named_if_rabbitmq_holds_their_calls_back(app, kind, exchange):
+def test_a_worker_warns_of_debounced_tasks_if_rabbitmq_delays_their_calls(app, kind, exchange):
     queue = Queue("celery", Exchange("shop", exchange), queue_arguments={"x-queue-type": kind})
     app.conf.update(broker_url="amqp://localhost:1", task_queues=[queue])
     add(app, "shop.index", lock_debounce=5, acks_late=True, reject_on_worker_lost=True)
@@ -54,7 +54,7 @@ def test_debounced_tasks_are_named_if_rabbitmq_holds_their_calls_back(app, kind,
     assert ["shop.index are not debounced" in line for line in lines] == [True] * is_held_back
 
 
-def test_tasks_whose_strategy_may_take_no_lock_are_named(app):
+def test_a_worker_warns_of_tasks_with_a_custom_strategy(app):
     add(app, "shop.count", base=type("Both", (SingletonTask, Batches), {}), time_limit=60)
     add(app, "shop.plain", base=Batches)
 
@@ -67,7 +67,7 @@ def test_tasks_whose_strategy_may_take_no_lock_are_named(app):
     ("package", "is_known"),
     [("celery.concurrency.solo", True), ("celery_aio_pool", True), ("x", False)],
 )
-def test_a_pool_that_may_take_no_lock_is_named(app, package, is_known):
+def test_a_worker_warns_of_an_unknown_pool(app, package, is_known):
     pool = type("Pool", (), {"__module__": package})
     add(app, "shop.a", time_limit=60)
 
@@ -77,7 +77,7 @@ def test_a_pool_that_may_take_no_lock_is_named(app, package, is_known):
 
 
 @pytest.mark.parametrize("limit", ["time_limit", "soft_time_limit"])
-def test_tasks_that_nothing_ends_are_named(app, limit):
+def test_a_worker_warns_of_tasks_without_a_time_limit(app, limit):
     for name in ("shop.a", "shop.b", "shop.c", "shop.d", "shop.e"):
         add(app, name)
     add(app, "shop.ended", **{limit: 60})
@@ -93,13 +93,13 @@ def test_tasks_that_nothing_ends_are_named(app, limit):
 
 
 @pytest.mark.parametrize("limit", ["time_limit", "soft_time_limit"])
-def test_the_workers_time_limit_is_one_for_all_its_tasks(app, limit):
+def test_a_worker_wide_time_limit_silences_the_warning(app, limit):
     add(app, "shop.a")
 
     assert said(app, **{limit: 60}) == []
 
 
-def test_the_workers_time_limit_is_that_of_tasks_that_have_none(app):
+def test_the_workers_time_limit_applies_only_to_tasks_without_their_own(app):
     add(app, "shop.a", acks_late=True)
     add(app, "shop.b", acks_late=True, time_limit=60)
 
@@ -179,7 +179,7 @@ def test_a_visibility_timeout_that_is_too_short_is_reported(
     assert all("visibility_timeout" in line and "shop.a" in line for line in lines)
 
 
-def test_a_broker_that_knows_no_visibility_timeout_has_none_that_is_too_short(app):
+def test_there_is_no_visibility_timeout_warning_on_rabbitmq(app):
     app.conf.broker_url = "amqp://localhost:1"
     add(app, "shop.a", time_limit=9999, acks_late=True)
 

@@ -36,7 +36,7 @@ def test_runs_that_wait_in_the_workers_own_process_are_notified_of_its_signal(
     assert AppLocks.of(app).is_stopping()
 
 
-def test_a_worker_of_an_app_whose_locks_are_switched_off_checks_nothing_and_says_so(caplog):
+def test_a_worker_with_locks_switched_off_logs_that_and_skips_the_store_check(caplog):
     app = Celery("shop", set_as_current=False, changes={"singleton_enabled": False})
 
     assert not StoreCheck(SimpleNamespace(app=app)).include_if(SimpleNamespace(app=app))
