@@ -82,7 +82,7 @@ class Fleet:
         Raises:
             FleetError: One of them died, or did not answer in time.
         """
-        missing = {self._node(each.name) for each in self._members if each.name != "beat"}
+        missing = {self._node(member.name) for member in self._members if member.name != "beat"}
         deadline = time.monotonic() + READY_WITHIN
         while missing:
             self.check()

@@ -22,7 +22,7 @@ _COOLING: deque[tuple[float, ExitStack]] = deque()
 #: process, because there are not enough.
 COOLS_FOR, COOLING_AT_ONCE = 60.0, 200
 
-atexit.register(lambda: [each.close() for _, each in _COOLING])
+atexit.register(lambda: [sockets.close() for _, sockets in _COOLING])
 
 #: The last ports of this process. kombu keeps its connections for as long as the process lives, by
 #: their address. It would use one to an earlier server on the same port, and find it closed.

@@ -83,7 +83,7 @@ class _Part:
 
     def look(self) -> list[Outcome]:
         self._fleet.check()
-        outcomes = [read_outcome(*each) for each in zip(self._ways, self._waiting, strict=True)]
+        outcomes = [read_outcome(*pair) for pair in zip(self._ways, self._waiting, strict=True)]
         self._display.show(outcomes)
         return outcomes
 

@@ -28,7 +28,7 @@ def draw_chart(path: Path, outcomes: Sequence[Outcome]) -> None:
 
     axis = figure.add_axes((0.25, 0.15 / height, 0.73, 1 - 1.65 / height))
     axis.set_axis_off()
-    axis.set_xlim(0, 1.55 * max(offer.tickets, *(each.sold for each in outcomes)))
+    axis.set_xlim(0, 1.55 * max(offer.tickets, *(outcome.sold for outcome in outcomes)))
     axis.set_ylim(len(outcomes) - 0.5, -0.5)
     for row, outcome in enumerate(outcomes):
         _draw_bar(axis, row, outcome)
@@ -41,7 +41,7 @@ def draw_chart(path: Path, outcomes: Sequence[Outcome]) -> None:
 def _finding(outcomes: Sequence[Outcome]) -> str:
     """The title, which claims only what this run has shown."""
     tickets = outcomes[0].offer.tickets
-    not_oversold = [each.label for each in outcomes if each.sold <= tickets]
+    not_oversold = [outcome.label for outcome in outcomes if outcome.sold <= tickets]
     if len(outcomes) > 1 and len(not_oversold) == 1:
         return f"Only {not_oversold[0]} did not oversell"
     return f"Tickets sold, with {tickets} available"

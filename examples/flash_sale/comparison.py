@@ -58,6 +58,6 @@ def _hold_sales(
                 fleet.start_worker(f"{way}{number}", slots, way)
         fleet.wait_until_ready()
         with display(console, CALM.format(calm)) as shown:
-            outcomes = [each for way in ways for each in hold_sale([way], calm, fleet, shown)]
+            outcomes = [outcome for way in ways for outcome in hold_sale([way], calm, fleet, shown)]
         with display(console, ROUGH.format(rough, KILLED, SLOW)) as shown:
             return outcomes + hold_sale(ways, rough, fleet, shown)

@@ -66,5 +66,7 @@ class _Lines:
         is_due = time.monotonic() - self._last_line >= LINE_EVERY
         if is_due or all(outcome.is_over for outcome in outcomes):
             self._last_line = time.monotonic()
-            served = (f"{each.label} {each.served}/{each.offer.buyers}" for each in outcomes)
+            served = (
+                f"{outcome.label} {outcome.served}/{outcome.offer.buyers}" for outcome in outcomes
+            )
             print(f"  Buyers served: {', '.join(served)}", flush=True)

@@ -25,8 +25,8 @@ def write_table(console: Console, path: Path, outcomes: Sequence[Outcome]) -> No
 
 
 def _table(outcomes: Sequence[Outcome]) -> Table:
-    calm = {each.way: each for each in outcomes if not each.offer.has_accidents}
-    rough = [each for each in outcomes if each.offer.has_accidents]
+    calm = {outcome.way: outcome for outcome in outcomes if not outcome.offer.has_accidents}
+    rough = [outcome for outcome in outcomes if outcome.offer.has_accidents]
     tickets = rough[0].offer.tickets
     caption = "The first four columns are from round 2, with failures."
     table = Table(box=box.SIMPLE_HEAD, collapse_padding=True, caption=caption)
@@ -34,14 +34,14 @@ def _table(outcomes: Sequence[Outcome]) -> Table:
     headings = ("Tickets\nsold", "Overlapping\npurchases", "Longest\nstall")
     for heading in (*headings, "Unrelated\ntask waited", "Round 1\ntook"):
         table.add_column(heading, justify="right")
-    for each in rough:
+    for outcome in rough:
         table.add_row(
-            each.label,
-            _alarm(f"{each.sold} of {tickets}", each.sold == tickets),
-            _alarm(str(each.overlaps), not each.overlaps),
-            f"{each.standstill:.1f} s",
-            f"{each.unrelated_waited:.1f} s",
-            f"{calm[each.way].seconds:.1f} s",
+            outcome.label,
+            _alarm(f"{outcome.sold} of {tickets}", outcome.sold == tickets),
+            _alarm(str(outcome.overlaps), not outcome.overlaps),
+            f"{outcome.standstill:.1f} s",
+            f"{outcome.unrelated_waited:.1f} s",
+            f"{calm[outcome.way].seconds:.1f} s",
         )
     return table
 
@@ -50,25 +50,25 @@ def draw_pictures(chart: Path, timeline: Path, outcomes: Sequence[Outcome]) -> N
     """Draw the round with failures: a bar chart of tickets sold, and a timeline of purchases."""
     from .chart import draw_chart  # matplotlib is slow to import, so not before the sale
 
-    rough = [each for each in outcomes if each.offer.has_accidents]
+    rough = [outcome for outcome in outcomes if outcome.offer.has_accidents]
     draw_chart(chart, rough)
     offer = rough[0].offer
     panels = [
         Panel(
-            title=each.label,
+            title=outcome.label,
             verdict=(
-                f"sold {each.sold} of {offer.tickets} tickets, "
-                f"{each.overlaps} overlapping purchases"
+                f"sold {outcome.sold} of {offer.tickets} tickets, "
+                f"{outcome.overlaps} overlapping purchases"
             ),
-            is_good=_is_right(each),
-            bodies=each.bodies,
-            begin=each.begin,
-            errands=each.errands,
+            is_good=_is_right(outcome),
+            bodies=outcome.bodies,
+            begin=outcome.begin,
+            errands=outcome.errands,
         )
-        for each in rough
+        for outcome in rough
     ]
     title = f"When each purchase ran: {offer.buyers} buyers, one killed process, one slow purchase"
-    draw(timeline, title, panels, max(each.seconds for each in rough))
+    draw(timeline, title, panels, max(outcome.seconds for outcome in rough))
 
 
 def json_line(outcomes: Sequence[Outcome]) -> str:
@@ -79,10 +79,10 @@ def json_line(outcomes: Sequence[Outcome]) -> str:
 def faults(outcomes: Sequence[Outcome]) -> list[str]:
     """Describe each round in which SingletonTask failed. The others are expected to fail."""
     return [
-        f"{each.name} sold {each.sold} of {each.offer.tickets} tickets, with {each.overlaps} "
-        "overlapping purchases"
-        for each in outcomes
-        if each.name == WAYS["singleton"][0] and not _is_right(each)
+        f"{outcome.name} sold {outcome.sold} of {outcome.offer.tickets} tickets, "
+        f"with {outcome.overlaps} overlapping purchases"
+        for outcome in outcomes
+        if outcome.name == WAYS["singleton"][0] and not _is_right(outcome)
     ]
 
 

@@ -274,7 +274,7 @@ def redlock_forgets(scene: Scene) -> Outcome:
     with ExitStack() as stack:
         servers = [stack.enter_context(RedisServer()) for _ in range(3)]
         at_once = Retry(NoBackoff(), 0)
-        clients = [each.client(retry=at_once) for each in servers]
+        clients = [server.client(retry=at_once) for server in servers]
         one, two, three = servers
         three.kill()
         for _ in range(5):  # the numbers of servers 1 and 2 have come so far

@@ -47,13 +47,13 @@ def _table(found: Sequence[Result]) -> Table:
         "Recipe's commands",
     ):
         table.add_column(heading)
-    for each in found:
-        colour = "green" if each.theirs.is_good else "red"
+    for result in found:
+        colour = "green" if result.theirs.is_good else "red"
         table.add_row(
-            each.row.title,
-            each.row.accident,
-            f"[{colour}]{each.theirs.happened}[/]",
-            f"[{'green' if each.ours.is_good else 'red'}]{each.ours.happened}[/]",
-            each.commands,
+            result.row.title,
+            result.row.accident,
+            f"[{colour}]{result.theirs.happened}[/]",
+            f"[{'green' if result.ours.is_good else 'red'}]{result.ours.happened}[/]",
+            result.commands,
         )
     return table
