@@ -28,7 +28,7 @@ PROSE = [
         "ARCHITECTURE.md",
         "CONTRIBUTING.md",
         "tests/README.md",
-        "examples/*/README.md",
+        "examples/**/README.md",
         "tests/support/tables/*.md",
     ),
 ]
