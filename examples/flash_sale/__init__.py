@@ -1,1 +1,1 @@
-"""A ticket sale on real workers: without a lock, with a SETNX lock, and with SingletonTask."""
+"""A ticket sale on real workers, with no lock, a SETNX lock, redis-py's Lock and SingletonTask."""

@@ -15,12 +15,13 @@ from .offer import EXPIRY, Offer
 THINK = 0.08
 CALM_THINK = 0.005
 
-WAYS = ("plain", "tutorial", "singleton")
+WAYS = ("plain", "tutorial", "redis-py", "singleton")
 DESCRIPTION = """\
-Sell a few tickets to many buyers on real Celery workers, in three ways: without a lock (plain),
-with the Redis SETNX lock that many tutorials show (tutorial), and with SingletonTask (singleton).
+Sell a few tickets to many buyers on real Celery workers, in four ways: without a lock (plain),
+with the Redis SETNX lock that many tutorials show (tutorial), with redis-py's Lock and a thread
+that renews it (redis-py), and with SingletonTask (singleton).
 The first round has no failures. In the second, a worker process is killed and one purchase is slow.
-Prints a table and saves a chart that show which approach oversold.
+Prints a table and saves a chart that show which approach oversold, and how fast each was.
 """
 EPILOG = """\
 The last line of the output is JSON. Exits with 0 if SingletonTask sold exactly the available

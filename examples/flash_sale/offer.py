@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 #: The purchase whose process is killed, and the slow one, counted in the order in which they start.
 KILLED, SLOW = 3, 8
-#: Seconds: SingletonTask's ``lock_ttl``, and by default the expiry of the SETNX lock too.
+#: Seconds: the expiry of SingletonTask's and redis-py's locks, and by default of the SETNX lock.
 EXPIRY = 5
 #: The slow purchase takes this many times the expiry of the SETNX lock.
 OVERRUN = 1.3

@@ -7,52 +7,51 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from rich import box
-from rich.console import Console
+from rich.console import Console, Group
 from rich.table import Table
 
 from timeline import Panel, draw
 
 from .sale import WAYS, Outcome
+from .scores import Score, scores_of, verdict
 
 
 def write_table(console: Console, path: Path, outcomes: Sequence[Outcome]) -> None:
-    """Print one row for each approach, with wrong results in red, and save the table to a file."""
-    table = _table(outcomes)
-    console.print(table)
+    """Print the table, with wrong results in red, and the verdict. Save both to a file."""
+    scores, tickets = scores_of(outcomes), outcomes[0].offer.tickets
+    report = Group(_table(scores, tickets), *verdict(scores, tickets))
+    console.print(report)
     path.parent.mkdir(parents=True, exist_ok=True)
     with path.open("w", encoding="utf-8") as file:
-        Console(file=file, width=100).print(table)
+        Console(file=file, width=80).print(report)
 
 
-def _table(outcomes: Sequence[Outcome]) -> Table:
-    calm = {outcome.way: outcome for outcome in outcomes if not outcome.offer.has_accidents}
-    rough = [outcome for outcome in outcomes if outcome.offer.has_accidents]
-    tickets = rough[0].offer.tickets
-    caption = "The first four columns are from round 2, with failures."
+def _table(scores: dict[str, Score], tickets: int) -> Table:
+    caption = "The last column is from round 1, the others from round 2, with failures.\n"
     table = Table(box=box.SIMPLE_HEAD, collapse_padding=True, caption=caption)
     table.add_column("", no_wrap=True)
     headings = ("Tickets\nsold", "Overlapping\npurchases", "Longest\nstall")
-    for heading in (*headings, "Unrelated\ntask waited", "Round 1\ntook"):
+    for heading in (*headings, "Unrelated\ntask waited", "Purchases\nper second"):
         table.add_column(heading, justify="right")
-    for outcome in rough:
+    for score in scores.values():
         table.add_row(
-            outcome.label,
-            _alarm(f"{outcome.sold} of {tickets}", outcome.sold == tickets),
-            _alarm(str(outcome.overlaps), not outcome.overlaps),
-            f"{outcome.standstill:.1f} s",
-            f"{outcome.unrelated_waited:.1f} s",
-            f"{calm[outcome.way].seconds:.1f} s",
+            score.label,
+            _alarm(f"{score.sold} of {tickets}", score.sold == tickets),
+            _alarm(str(score.overlaps), not score.overlaps),
+            f"{score.stall} s",
+            f"{score.waited} s",
+            str(score.speed),
         )
     return table
 
 
 def draw_pictures(chart: Path, timeline: Path, outcomes: Sequence[Outcome]) -> None:
-    """Draw the round with failures: a bar chart of tickets sold, and a timeline of purchases."""
+    """Draw a bar chart of both rounds, and a timeline of the purchases in round 2."""
     from .chart import draw_chart  # matplotlib is slow to import, so not before the sale
 
     rough = [outcome for outcome in outcomes if outcome.offer.has_accidents]
-    draw_chart(chart, rough)
     offer = rough[0].offer
+    draw_chart(chart, scores_of(outcomes), offer)
     panels = [
         Panel(
             title=outcome.label,
@@ -77,7 +76,7 @@ def json_line(outcomes: Sequence[Outcome]) -> str:
 
 
 def faults(outcomes: Sequence[Outcome]) -> list[str]:
-    """Describe each round in which SingletonTask failed. The others are expected to fail."""
+    """Describe each round in which SingletonTask failed. The others do not set the exit code."""
     return [
         f"{outcome.name} sold {outcome.sold} of {outcome.offer.tickets} tickets, "
         f"with {outcome.overlaps} overlapping purchases"

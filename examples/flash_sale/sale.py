@@ -19,10 +19,11 @@ from .progress import Display
 WAYS = {
     "plain": ("plain Task", tasks.buy_plain),
     "tutorial": ("tutorial lock", tasks.buy_with_spin_lock),
+    "redis-py": ("redis-py Lock", tasks.buy_with_redis_py_lock),
     "singleton": ("SingletonTask", tasks.buy),
 }
-#: What tables and charts call each approach.
-LABELS = {"plain": "No lock", "tutorial": "Redis SETNX lock", "singleton": "SingletonTask"}
+#: What tables and charts call an approach, if that is not its name in JSON.
+LABELS = {"plain": "No lock", "tutorial": "Redis SETNX lock"}
 
 #: Seconds between two polls, and seconds without progress after which the sale is aborted.
 LOOK_EVERY = 0.1
@@ -61,7 +62,7 @@ class Outcome:
     @property
     def label(self) -> str:
         """The approach's name in tables and charts."""
-        return LABELS[self.way]
+        return LABELS.get(self.way, self.name)
 
     @property
     def served(self) -> int:
@@ -93,6 +94,11 @@ class Outcome:
         """From the first publish to the end of the last body."""
         return max(body.end for body in self.bodies) - self.begin
 
+    @property
+    def per_second(self) -> float:
+        """How many buyers were served per second."""
+        return self.served / self.seconds
+
     def as_json(self) -> dict[str, Any]:
         """The figures, for scripts."""
         return {
@@ -105,6 +111,7 @@ class Outcome:
             "standstill": round(self.standstill, 3),
             "unrelated_waited": round(self.unrelated_waited, 3),
             "seconds": round(self.seconds, 3),
+            "per_second": round(self.per_second, 1),
         }
 
 

@@ -1,4 +1,4 @@
-"""A purchase with a race condition, three tasks that run it, and an unrelated task."""
+"""A purchase with a race condition, four tasks that run it, and an unrelated task."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from celery_singleton_lock import SingletonTask
 from timeline import Errand, write_body
 
 from .offer import EXPIRY, KILLED, SLOW, Offer
+from .renewed_lock import renewed_lock
 from .spin_lock import spin_lock
 
 app = Celery("flash_sale.tasks")
@@ -34,6 +35,13 @@ def buy_with_spin_lock(item: str, buyer: int, offer: Offer) -> None:
     offer = Offer(*offer)
     with spin_lock(client(), key("spin-lock", item), offer.expiry):
         sell_if_left(item, buyer, offer)
+
+
+@app.task(base=Task)
+def buy_with_redis_py_lock(item: str, buyer: int, offer: Offer) -> None:
+    """The others poll here too, but a slow buyer keeps the lock."""
+    with renewed_lock(client(), key("redis-py-lock", item), EXPIRY):
+        sell_if_left(item, buyer, Offer(*offer))
 
 
 @app.task(base=SingletonTask, lock_args="item", on_conflict="wait", lock_ttl=EXPIRY)

@@ -6,6 +6,7 @@ import fcntl
 import json
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -19,6 +20,8 @@ import psutil
 import pytest
 import redis
 
+from flash_sale.scores import Score, verdict
+from pages import blocks
 from redis_server import RedisServer, given_url
 from waiting import DEADLINE, wait_until
 
@@ -102,8 +105,56 @@ def beat(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, dict[str, dict
     return folder, {run["name"]: run for run in runs}
 
 
-def test_in_the_demo_singleton_task_sells_ten_tickets_even_if_a_worker_is_killed(tmp_path):
-    options = "--only=singleton", "--buyers=20", "--calm-buyers=20", "--workers=1", "--slots=4"
+def run_basic(folder: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
+    """Run a copy of basic.py that can import the package, but nothing else from examples/."""
+    return subprocess.run(
+        [sys.executable, shutil.copy(EXAMPLES / "basic.py", folder), *arguments],
+        cwd=folder,
+        env={**os.environ, "PYTHONPATH": str(ROOT)},
+        capture_output=True,
+        text=True,
+        timeout=DEADLINE,
+        check=False,
+    )
+
+
+@pytest.mark.parametrize("has_url", [False, True], ids=["memory", "redis"])
+def test_the_basic_example_prints_what_its_page_shows(has_url, private_server, tmp_path):
+    _, shown = blocks(EXAMPLES / "README.md")
+
+    basic = run_basic(tmp_path, *[private_server.url()] * has_url)
+
+    assert (basic.returncode, basic.stdout, basic.stderr) == (0, shown.text, "")
+    with private_server.client() as client:
+        assert bool(client.dbsize()) == has_url
+
+
+def test_the_basic_example_fails_with_a_message_if_redis_is_down(nowhere, tmp_path):
+    basic = run_basic(tmp_path, f"redis://{nowhere}/0")
+
+    assert (basic.returncode, basic.stdout) == (1, "")
+    assert nowhere in basic.stderr
+    assert "Traceback" not in basic.stderr
+
+
+def test_the_demo_says_where_redis_pys_lock_did_as_well_better_and_worse():
+    one = Score("A", sold=10, overlaps=0, stall=4.9, waited=0.0, speed=120)
+    other = Score("B", sold=12, overlaps=0, stall=0.2, waited=0.1, speed=130)
+
+    assert verdict({"redis-py": one, "singleton": other}, tickets=10) == [
+        "A did as well as B on overlaps (0 vs 0).",
+        "A did better than B on tickets sold (10 vs 12) "
+        "and the unrelated task's wait (0.0 s vs 0.1 s).",
+        "A did worse than B on speed (120 vs 130 purchases per second) "
+        "and the longest stall (4.9 s vs 0.2 s).",
+    ]
+
+
+@pytest.mark.parametrize(
+    "way", ["singleton", pytest.param("redis-py", marks=pytest.mark.nightly(part="slow"))]
+)
+def test_in_the_demo_a_renewed_lock_sells_ten_tickets_even_if_a_process_is_killed(way, tmp_path):
+    options = f"--only={way}", "--buyers=20", "--calm-buyers=20", "--workers=1", "--slots=4"
 
     runs = figures(run("flash_sale", *options, f"--output={tmp_path}"))
 
@@ -112,13 +163,14 @@ def test_in_the_demo_singleton_task_sells_ten_tickets_even_if_a_worker_is_killed
     assert (tmp_path / "flash-sale.png").read_bytes().startswith(PNG)
 
 
-@pytest.mark.parametrize("name", ["plain Task", "tutorial lock", "SingletonTask"])
+@pytest.mark.parametrize("name", ["plain Task", "tutorial lock", "redis-py Lock", "SingletonTask"])
 @by_the_clock
 def test_every_variant_gets_the_same_failures_and_serves_every_buyer(sale, name):
     rough, calm = sale.runs[name, True], sale.runs[name, False]
 
     assert (rough["served"], rough["killed"]) == (20, 1)
     assert (calm["served"], calm["killed"]) == (20, 0)
+    assert calm["per_second"] == pytest.approx(20 / calm["seconds"], rel=0.05)
 
 
 @by_the_clock
@@ -154,7 +206,10 @@ def test_buyers_who_wait_for_singleton_task_occupy_no_worker_process(sale):
 
 @by_the_clock
 def test_the_sale_saves_a_table_and_two_charts_and_leaves_no_key(sale):
-    assert "SingletonTask" in (sale.folder / "flash-sale.txt").read_text("utf-8")
+    table = (sale.folder / "flash-sale.txt").read_text("utf-8")
+
+    assert "…" not in table  # no cell was cut short to fit 80 columns
+    assert "redis-py Lock did as well as SingletonTask on tickets sold" in table
     assert (sale.folder / "flash-sale.png").read_bytes().startswith(PNG)
     assert (sale.folder / "flash-sale-timeline.png").read_bytes().startswith(PNG)
     assert not sale.keys_left
