@@ -312,13 +312,10 @@ class ConflictHandler:
             return POLICIES["wait"]
         try:
             name = policy_name(options.on_conflict, conflict)
-            # What a task may lack is needed only by runs that wait in a queue.
-            reason = "" if run.is_eager else options.unusable_policies.get(name)
-            if POLICIES[name].exclusive_reason and options.lock_rate is not None:
-                reason = "that policy cannot be combined with lock_rate"
-            elif POLICIES[name].exclusive_reason and options.terms.seats:
-                limit = "a callable" if callable(options.lock_limit) else options.lock_limit
-                reason = f"that policy needs lock_limit=1, and the task's lock_limit is {limit}"
+            is_refused = callable(options.on_conflict) and name not in options.policy_names
+            reason = options.contradiction_with(name) if is_refused else ""
+            if not (reason or run.is_eager):  # an eager run needs nothing of the app
+                reason = options.unusable_policies.get(name, "")
             if reason:
                 raise ConfigurationError(
                     f"The on_conflict callable of task {run.task.name} returned {name!r}, but "

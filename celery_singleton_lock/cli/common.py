@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+import threading
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import Future
 from contextlib import contextmanager
-from contextvars import ContextVar
-from typing import Any
+from contextvars import ContextVar, copy_context
+from typing import Any, TypeVar
 
 import click
 from celery.bin.base import CeleryCommand
@@ -20,6 +22,8 @@ from ..options.names import add_namespace
 from ..worker.remote_command import broadcast, may_use_broker, why_no_remote_control
 from .layout import escaped, with_details
 from .output import NOT_CHECKED, confirm
+
+T = TypeVar("T")
 
 #: Exit codes beside 0, and 2 of click for a wrong usage.
 EXIT_FAILURE = 1
@@ -124,6 +128,34 @@ def _not_checked(cause: str, what: str) -> str:
 def command_error(*lines: str) -> CeleryCommandException:
     """The exception to raise so that the command prints ``lines`` and exits with code 1."""
     return CeleryCommandException("\n".join(map(escaped, lines)), exit_code=EXIT_FAILURE)
+
+
+@contextmanager
+def refusal_as_error() -> Iterator[None]:
+    """End the command with code 1 if the task or the store does not allow what this block does."""
+    try:
+        yield
+    except ConfigurationError as error:
+        raise command_error(str(error)) from error
+
+
+def call_with_timeout(question: Callable[[], T], seconds: float) -> Future[T]:
+    """Ask in a thread, because kombu waits for ever for a broker that hangs.
+
+    The future is not ``done()`` if no answer came in time.
+    """
+    answer = Future[T]()
+
+    def ask() -> None:
+        try:
+            answer.set_result(question())
+        except Exception as error:  # noqa: BLE001 - result() raises it again
+            answer.set_exception(error)
+
+    thread = threading.Thread(target=copy_context().run, args=[ask], daemon=True)
+    thread.start()
+    thread.join(seconds)
+    return answer
 
 
 @contextmanager

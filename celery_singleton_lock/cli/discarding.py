@@ -10,12 +10,9 @@ from typing import Any
 import click
 
 from ..discarding import Discard, Found, broker_for_commands, describe_unreachable, refuse_if_shared
-from ..errors import ConfigurationError
-from ..locking.keys import is_wildcard, name_and_digest
 from ..worker.backlog.broker import MOVED_AT_ONCE, Backlog, Broker
 from ..worker.backlog.survey import count_backlogs
 from ..worker.remote_command import COMMAND, why_no_remote_control
-from .calls import call_options, key_of_call
 from .common import (
     EXIT_FAILURE,
     Subcommand,
@@ -24,11 +21,13 @@ from .common import (
     command_error,
     connected,
     more_queues,
+    refusal_as_error,
     timeout,
 )
 from .layout import escaped, plural, with_details
-from .lookup import describe_sharing, key_or_wildcard, matching_names
-from .output import confirm, describe_reservation, echo, echo_json, is_in_queue, short
+from .lookup import describe_sharing, matching_names
+from .output import confirm, echo, echo_json
+from .targets import call_options, parse_target
 
 #: Seconds between two lines of progress.
 PROGRESS_EVERY = 2.0
@@ -68,9 +67,11 @@ def discard(
     Exits with 1 if calls are still waiting afterwards.
     """
     app = ctx.obj.app
-    key = key_of_call(ctx, lock, arguments) or _key(app, lock)
-    name = name_and_digest(key)[0]
-    what = f"any lock of {name}" if is_wildcard(key) else short(key)
+    target = parse_target(ctx, lock, arguments)
+    key, name, what = target.key, target.lock_name, target.describe("any lock")
+    if target.is_task and ":*" not in lock and name not in matching_names(app, lock, [name]):
+        with refusal_as_error():  # it would discard calls of tasks that the user has not named
+            refuse_if_shared(app, name)
     with connected(app) as connection, closing(Discard(app, connection, key, timeout)) as waiting:
         found, ended = waiting.find(), 0
         if found.without_remote_control and not (found.total or is_json):
@@ -97,20 +98,6 @@ def discard(
     on_workers = found.silent_workers or found.earlier_workers or found.without_remote_control
     if found.total or found.polling or on_workers:
         ctx.exit(EXIT_FAILURE)
-
-
-def _key(app: Any, typed: str) -> str:
-    """What ``pause`` takes the text for, unless that has the calls of other tasks than it names."""
-    key = key_or_wildcard(app, typed)
-    name = name_and_digest(key)[0]
-    if is_in_queue(key):
-        raise click.UsageError(describe_reservation(key))
-    if is_wildcard(key) and ":*" not in typed and name not in matching_names(app, typed, [name]):
-        try:
-            refuse_if_shared(app, name)
-        except ConfigurationError as error:
-            raise command_error(str(error)) from error
-    return key
 
 
 def _out_of_reach(app: Any, found: Found) -> Iterator[str]:

@@ -21,16 +21,8 @@ from ..worker.diagnostics import PACKAGES
 from ..worker.pools import Pool
 from ..worker.startup_warnings import on_missing_time_limits, on_setup, tasks_that_lock
 from .common import EXIT_FAILURE, Subcommand, as_json, timeout
-from .fleet import (
-    Fleet,
-    Setup,
-    ask_fleet,
-    concerns_of_workers,
-    differences,
-    fetch_pools,
-    unread_queues,
-    warn_if_ignored,
-)
+from .fleet import Fleet, Setup, ask_fleet, fetch_pools
+from .fleet_warnings import concerns_of_workers, differences, unread_queues, warn_if_ignored
 from .layout import (
     INDENT,
     escaped,

@@ -1,16 +1,12 @@
-"""What the workers of a fleet really have, and where they differ from each other and from here."""
+"""Asks the workers which tasks, queues and settings they really have."""
 
 from __future__ import annotations
 
 import re
 import secrets
-import threading
-from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from typing import Any, NamedTuple
-
-from celery.exceptions import CeleryCommandException
 
 from ..app.locks import AppLocks
 from ..app.task_pauses import TaskPause
@@ -21,11 +17,9 @@ from ..views import LockSnapshot, survey, with_seats
 from ..worker.diagnostics import describe_setup
 from ..worker.pools import Pool, pool_name, pool_named
 from ..worker.remote_command import COMMAND, why_no_remote_control
-from .common import ask_workers
-from .layout import by_workers, celery_command, plural, remedy, with_details
+from .common import ask_workers, call_with_timeout
+from .layout import with_details
 
-#: Seconds by which two clocks may differ without a warning.
-CLOCKS_DIFFER = 1.0
 #: Attributes that say which lock a call of a task has. Plain tasks have none of them.
 _WHICH_LOCK = ("lock_name", "lock_args", "lock_scope")
 _ADDRESS = re.compile(r" at 0x[0-9a-fA-F]+")
@@ -33,18 +27,6 @@ _ADDRESS = re.compile(r" at 0x[0-9a-fA-F]+")
 _PROBE_LIVES = 60.0
 #: Seconds that a verb allows for connecting to the broker, beside those for the workers' answers.
 CONNECTS_IN = 1.0
-
-_RESTART = "Restart the workers that are running older code"
-_NOT_CONFIRMED = "Could not confirm that the workers use this lock store"
-#: Settings that all workers must share: name, format of its value, warning.
-_SHARED_SETTINGS = (
-    (
-        "visibility_timeout",
-        "{:g} s",
-        "The visibility_timeout differs between workers, and the shortest applies to all",
-    ),
-    ("result_backend", "{}", "Workers store results in different places, so callers may hang"),
-)
 
 Setup = Mapping[str, Any]
 
@@ -143,17 +125,11 @@ def setups_unless_down(app: Any, name: str, seconds: float) -> dict[str, Setup] 
     """The settings of the workers that take locks of this name; ``None`` if none can be asked."""
     if why_no_remote_control(app):
         return None
-    answers: list[dict[str, Setup]] = []
-
-    def ask() -> None:
-        with suppress(CeleryCommandException):
-            answers.append(ask_setups(app, find_workers(app, name, seconds), seconds))
-
-    # People pause and limit tasks during incidents, and kombu waits for ever for a hung broker.
-    thread = threading.Thread(target=ask, daemon=True)
-    thread.start()
-    thread.join(2 * seconds + CONNECTS_IN)
-    return answers[0] if answers else None
+    answer = call_with_timeout(  # people pause and limit tasks during incidents
+        lambda: ask_setups(app, find_workers(app, name, seconds), seconds),
+        2 * seconds + CONNECTS_IN,
+    )
+    return answer.result() if answer.done() and not answer.exception() else None
 
 
 def no_worker_checked(app: Any, what: str) -> str:
@@ -212,243 +188,3 @@ def _involved_workers(locks: Locks, found: Sequence[LockSnapshot]) -> set[str]:
     waited_for = [status.key for status in found if status.waiting][:500]
     lines = locks.lines(waited_for) if waited_for else []
     return workers | {waiter.worker for line in lines for waiter in line if waiter.task_id}
-
-
-def why_locks_may_be_elsewhere(app: Any, seconds: float) -> list[str]:
-    """Why a lock that is not found here may be held all the same.
-
-    Nothing if a worker answers, and stores its locks where this process looks. Nor without remote
-    control, where the command names this among what it has not checked.
-    """
-    if why_no_remote_control(app):
-        return []
-    try:
-        fleet = ask_fleet(app, seconds)
-    except CeleryCommandException as error:
-        return [with_details(_NOT_CONFIRMED, str(error))]
-    if not fleet.tasks:
-        return [f"{_NOT_CONFIRMED}, because none of them responded"]
-    return list(_on_stores(fleet))
-
-
-def differences(fleet: Fleet) -> Iterator[str]:
-    """What may let two runs of one lock overlap, or keep one from running."""
-    yield from _on_stores(fleet)
-    if off := [worker for worker, setup in fleet.setups.items() if not setup["is_enabled"]]:
-        yield f"singleton_enabled is False on {', '.join(off)}, so tasks run there without locks"
-    yield from _on_releases(fleet)
-    yield from _on_tasks(fleet)
-    yield from _on_workflows(fleet)
-    yield from _on_clocks(fleet)
-    for setting, shown, *warning in _SHARED_SETTINGS:
-        values = {worker: setup.get(setting) for worker, setup in fleet.setups.items()}
-        yield from _if_different(
-            {worker: shown.format(value) for worker, value in values.items() if value is not None},
-            *warning,
-            "Set the same value on all of them",
-        )
-    if fleet.was_asked:
-        yield from _on_silence(fleet)
-
-
-def _if_different(values: Mapping[str, object], headline: str, *advice: str) -> Iterator[str]:
-    """Yield a warning unless all workers have the same value."""
-    groups = defaultdict(list)
-    for worker, value in values.items():
-        groups[value].append(worker)
-    if len(groups) > 1:
-        yield with_details(headline, *by_workers(groups.items()), *advice)
-
-
-def warn_if_ignored(workers: Sequence[str], what: str) -> Iterator[str]:
-    """Yield a warning that these workers are too old for ``what``, unless there are none."""
-    if workers:
-        yield with_details(
-            f"Workers running an earlier release ignore {what}: {', '.join(workers)}",
-            "Upgrade or stop these workers",
-        )
-
-
-def _on_stores(fleet: Fleet) -> Iterator[str]:
-    """Warn of workers that cannot reach their store, or differ in store or key prefix.
-
-    They are compared with each other and with this process. ``sees_us`` says whether a worker has
-    seen the probe lock that this process held.
-    """
-    workers_by_store = defaultdict(list)
-    for worker, setup in fleet.setups.items():
-        if setup.get("store_error"):
-            yield f"{worker} cannot reach its lock store: {setup['store_error']}"
-        elif setup["is_enabled"]:
-            workers_by_store[setup["sees_us"], setup["locks"], setup["key_prefix"]].append(worker)
-    stores = _merged(workers_by_store)
-    here = f"{fleet.here['locks']} with the prefix {fleet.here['key_prefix']}"
-    where = [(f"{locks} with the prefix {prefix}", w) for (_, locks, prefix), w in stores.items()]
-    if len(stores) > 1:
-        yield with_details(
-            "Workers store their locks in different places, so tasks that share a lock can overlap",
-            *by_workers(where),
-            "Set the same singleton_store_url and singleton_key_prefix on all of them",
-        )
-    elif stores and not next(iter(stores))[0]:  # the workers agree, but sees_us is false
-        yield with_details(
-            "This command and the workers use different lock stores",
-            f"This command: {here}",
-            f"The workers: {where[0][0]}",
-            "Run the command with the same settings as the workers",
-        )
-
-
-def _merged(stores: Mapping[tuple[bool, str, str], list[str]]) -> dict[Any, list[str]]:
-    """Merge the groups of workers that see our probe lock: they share a store, whatever its URL.
-
-    ``stores`` maps (sees the probe, address of the store, key prefix) to workers.
-    """
-    merged: dict[Any, list[str]] = {}
-    for store, workers in stores.items():
-        same = next((seen for seen in merged if seen[0] and store[0]), store)
-        merged.setdefault(same, []).extend(workers)
-    return merged
-
-
-def _on_releases(fleet: Fleet) -> Iterator[str]:
-    """Warn of workers that have singleton tasks, but did not report their settings."""
-    older = [worker for worker in fleet.with_locks if worker not in fleet.setups]
-    if older:
-        yield with_details(
-            f"Workers did not report their settings: {', '.join(older)}",
-            "They are either running an earlier release or busy",
-            "Finish the deploy, or try again with a longer --timeout",
-        )
-
-
-def _on_tasks(fleet: Fleet) -> Iterator[str]:
-    """Warn of tasks whose options differ between workers, as in the middle of a deploy."""
-    everywhere = fleet.here, *fleet.setups.values()
-    for name in sorted({name for tasks in fleet.tasks.values() for name in tasks}):
-        locks = {worker: tasks[name] for worker, tasks in fleet.tasks.items() if name in tasks}
-        setups = {
-            w: setup for w, setup in fleet.setups.items() if locks.get(w) and setup["is_enabled"]
-        }
-        yield from _if_different(
-            {worker: lock or "none" for worker, lock in locks.items()},
-            f"Runs of {name} can overlap, because its lock options differ between workers",
-            _RESTART,
-        )
-        yield from _if_different(
-            {worker: setup.get("lock_limits", {}).get(name, 1) for worker, setup in setups.items()},
-            f"The lock_limit of {name} differs between workers",
-            "The smallest limit among the holders of a lock applies",
-            _RESTART,
-        )
-        later = {w: e["later_options"].get(name, {}) for w, e in setups.items() if "knows" in e}
-        yield from _if_different(
-            {worker: options.get("lock_rate", "none") for worker, options in later.items()},
-            f"The lock_rate of {name} differs between workers, and each applies its own",
-            _RESTART,
-        )
-        used = {one for setup in everywhere for one in setup.get("later_options", {}).get(name, ())}
-        for option in sorted(used):
-            older = [worker for worker in fleet.workers_lacking(option) if worker in locks]
-            yield from warn_if_ignored(older, f"the {option} of {name}")
-        answered = sorted(locks.keys() & {*fleet.setups, *fleet.without_setup})
-        lacking = [w for w in answered if not _interrupts(fleet.setups.get(w, {}), name)]
-        if lacking and any(_interrupts(setup, name) for setup in everywhere):
-            yield with_details(
-                f"A newer call does not interrupt {name} on {', '.join(lacking)}", _RESTART
-            )
-
-
-def _interrupts(setup: Setup, task_name: str) -> bool:
-    return task_name in setup.get("interrupting_tasks", ())
-
-
-def _on_workflows(fleet: Fleet) -> Iterator[str]:
-    """Warn of workers without a workflow task. Any one will do: it makes them check all steps."""
-    modules = {
-        name: module
-        for setup in (fleet.here, *fleet.setups.values())
-        for name, module in setup.get("workflow_tasks", {}).items()
-    }
-    # An earlier release refuses that scope, so it cannot have such a task.
-    unaware = [w for w, by_task in fleet.tasks.items() if "lock_scope=workflow" not in str(by_task)]
-    if modules and unaware:
-        yield with_details(
-            f"Workers may run steps of {', '.join(sorted(modules))} without knowing that it is a "
-            f"workflow: {', '.join(unaware)}",
-            "Those steps don't check the lock or report that they have finished",
-            "The lock then stays held until lock_reservation_ttl has passed",
-            "Upgrade these workers if they are running older code, and start them with "
-            f"--include {','.join(sorted({*modules.values()}))}",
-        )
-
-
-def _on_clocks(fleet: Fleet) -> Iterator[str]:
-    """Warn of each machine whose clock is too far from the lock store's."""
-    for name, setup in [("this machine", fleet.here), *fleet.setups.items()]:
-        ahead = setup.get("clock_ahead")
-        if ahead is not None and abs(ahead) > CLOCKS_DIFFER:
-            yield with_details(
-                f"The lock store's clock differs by {ahead:+.1f} s from that of {name}",
-                "on_conflict='rerun' relies on these clocks to decide which call is the newest",
-                "Synchronise the clocks, for example with NTP",
-            )
-
-
-def _on_silence(fleet: Fleet) -> Iterator[str]:
-    """Warn if no worker answers, and of silent workers that have locks or waiting runs."""
-    if not fleet.tasks:
-        yield "No worker responded. Start one, or try again with a longer --timeout"
-    if fleet.silent:
-        yield with_details(
-            f"Workers with locks or waiting tasks are not responding: {', '.join(fleet.silent)}",
-            "They have either crashed or are busy: a solo worker cannot respond during a task",
-        )
-
-
-def concerns_of_workers(fleet: Fleet) -> Iterator[str]:
-    """The warnings of all workers, each once, and which workers have it unless all do."""
-    found = defaultdict(list)
-    for worker, setup in fleet.setups.items():
-        for line in (*setup.get("concerns", ()), *setup.get("store_concerns", ())):
-            found[line].append(worker)
-    for line, workers in found.items():
-        everybody = len(workers) == len(fleet.setups)
-        yield line if everybody else f"{', '.join(workers)}: {line}"
-
-
-def unread_queues(
-    fleet: Fleet, routes: Mapping[str, str], counts: Mapping[str, int]
-) -> Iterator[str]:
-    """Warn of queues that no worker consumes, and of workers that would throw a task away.
-
-    Args:
-        fleet: What all workers have answered.
-        routes: Task → its queue.
-        counts: Queue that no worker reads → how many messages wait there.
-    """
-    if not fleet.queues:
-        return
-    consumed = {name for names in fleet.queues.values() for name in names}
-    tasks = defaultdict(list)
-    for task, queue in routes.items():
-        tasks[queue].append(task)
-    for queue, count in counts.items():
-        of_tasks = f"Tasks routed to it: {', '.join(tasks[queue])}" if queue in tasks else ""
-        if queue not in consumed and (of_tasks or count):
-            yield with_details(
-                f"No worker consumes the queue {queue} ({plural(count, 'message')} waiting)",
-                of_tasks,
-                remedy("To start one", celery_command("worker", "--queues", queue)),
-            )
-    for worker, queues in fleet.queues.items():
-        registered = fleet.tasks.get(worker, {})
-        unknown = [
-            task for task, queue in routes.items() if queue in queues and task not in registered
-        ]
-        if unknown:
-            yield with_details(
-                f"{worker} consumes the queue of {', '.join(unknown)} but has not registered that "
-                "task, so it discards its messages",
-                "Import the task on that worker, or route it to a queue of its own",
-            )

@@ -7,9 +7,8 @@ from typing import Any
 import click
 
 from ..views import LockSnapshot
-from .calls import call_options, find_call, similar_lock_hints
 from .common import EXIT_FAILURE, Subcommand, as_json, timeout
-from .fleet import why_locks_may_be_elsewhere
+from .fleet_warnings import why_locks_may_be_elsewhere
 from .layout import with_details
 from .liveness import BY_RENEWALS, RunStates
 from .output import (
@@ -22,6 +21,7 @@ from .output import (
     seats_taken,
     span,
 )
+from .targets import call_options, find_call, similar_lock_hints
 from .waiters import describe_waiters, list_waiters
 from .waits import describe_last
 

@@ -79,6 +79,12 @@ def singleton_command(*words: str) -> str:
     return celery_command("singleton", *words)
 
 
+def suggest(purpose: str, subcommand: str, subject: str, *options: str) -> Lines:
+    """A :func:`remedy` that acts on a task id or a lock, whose name may look like an option."""
+    words = (*options, "--", subject) if subject.startswith("-") else (subject, *options)
+    return remedy(purpose, singleton_command(subcommand, *words))
+
+
 def escaped(text: str) -> str:
     """The text as it is safe to print."""
     return text if isinstance(text, Lines) else escape(text)

@@ -22,21 +22,19 @@ from ..options.limits import parse_limit, parse_rates
 from ..options.lock_options import LockOptions
 from ..options.signatures import first_name
 from ..views import LockSnapshot, lock_snapshot, with_limits
-from .calls import call_options, key_of_call
-from .common import Subcommand, command_error, timeout
-from .fleet import no_worker_checked, setups_unless_down, warn_if_ignored
-from .layout import remedy, singleton_command, with_details
-from .lookup import MOST_NAMED, describe_sharing, key_or_wildcard
+from .common import Subcommand, command_error, refusal_as_error, timeout
+from .fleet import no_worker_checked, setups_unless_down
+from .fleet_warnings import warn_if_ignored
+from .layout import remedy, singleton_command, suggest, with_details
+from .lookup import MOST_NAMED, describe_sharing
 from .output import (
     amount,
     confirm,
     describe_overrides,
-    describe_reservation,
-    is_in_queue,
-    short,
     until,
 )
 from .parsing import duration, parse_value
+from .targets import Target, call_options, parse_target
 
 
 @click.command(cls=Subcommand, short_help="Temporarily change a concurrency limit or a rate limit.")
@@ -106,18 +104,14 @@ def limit(
         raise click.UsageError(escape(message)) from error
     if not (reset or seconds):
         raise click.UsageError("Overrides are temporary, so pass a duration, such as --for 2h")
-    key = key_of_call(ctx, lock, arguments) or key_or_wildcard(ctx.obj.app, lock)
-    if number and rates and is_wildcard(key) and not is_wildcard(lock):
-        _check_is_no_argument(ctx.obj.app, name_and_digest(key)[0], words[-1])
-    if is_in_queue(key):
-        raise click.UsageError(describe_reservation(key))
-    try:
+    target = parse_target(ctx, lock, arguments)
+    if number and rates and target.is_task and not is_wildcard(lock):
+        _check_is_no_argument(ctx.obj.app, target.lock_name, words[-1])
+    with refusal_as_error():
         if seconds:
-            _set(ctx, key, seconds, number, rates, given)
+            _set(ctx, target, seconds, number, rates, given)
         else:
-            _reset(ctx, key)
-    except ConfigurationError as error:  # the task or the store allows no such override
-        raise command_error(str(error)) from error
+            _reset(ctx, target)
 
 
 def _arguments_and_limit(words: Sequence[str]) -> tuple[Sequence[str], float | None]:
@@ -154,16 +148,16 @@ def _check_is_no_argument(app: Any, lock_name: str, word: str) -> None:
 
 def _set(
     ctx: click.Context,
-    key: str,
+    target: Target,
     seconds: float,
     number: float | None,
     rates: tuple[Rate, ...],
     given: dict[str, Any],
 ) -> None:
     """Set the overrides, and say what they change."""
-    app, locks, name = ctx.obj.app, Locks(ctx.obj.app), name_and_digest(key)[0]
+    app, locks, key, name = ctx.obj.app, Locks(ctx.obj.app), target.key, target.lock_name
     before = lock_snapshot(locks, key)
-    is_ceiling = is_wildcard(key) and not given["may_raise"]
+    is_ceiling = target.is_task and not given["may_raise"]
     locks.set_limit(
         key,
         seconds=seconds,
@@ -175,7 +169,7 @@ def _set(
     seats = parse_limit(number, "The new limit", may_be_infinite=True) if number else 0
     values: list[int | tuple[Rate, ...]] = [seats, rates]
     new = [Override(value, is_ceiling, "", seconds) for value in values if value]
-    what = f"each lock of {name}" if is_wildcard(key) else short(key)
+    what = target.describe("each lock")
     for override in new:
         confirm(
             ctx,
@@ -186,7 +180,7 @@ def _set(
         return
     if is_ceiling:
         confirm(ctx, *(line for override in new for line in _on_ceiling(before.tasks, override)))
-    if is_wildcard(key):
+    if target.is_task:
         confirm(ctx, *describe_sharing(app, name), *_of_single_locks(locks, name, new))
     elif not before.is_in_use:
         hint = 'If you expected it to be, check the arguments: 7 and "7" are different locks'
@@ -288,18 +282,16 @@ def _on_workers(app: Any, name: str, seconds: float) -> Iterator[str]:
         yield from warn_if_ignored(sorted(older), "this override")
 
 
-def _reset(ctx: click.Context, key: str) -> None:
+def _reset(ctx: click.Context, target: Target) -> None:
     """End the overrides, and say which others stay."""
-    locks, name = Locks(ctx.obj.app), name_and_digest(key)[0]
-    is_reset = locks.reset_limit(key)
-    if is_wildcard(key):
-        what, staying = f"all locks of {name}", _of_single_locks(locks, name)
+    locks, name, what = Locks(ctx.obj.app), target.lock_name, target.describe()
+    is_reset = locks.reset_limit(target.key)
+    if target.is_task:
+        staying = _of_single_locks(locks, name)
     else:
-        what, staying = short(key), describe_overrides([lock_snapshot(locks, key)])
+        staying = describe_overrides([lock_snapshot(locks, target.key)])
         if staying:
-            staying.append(
-                remedy("To remove that override", singleton_command("limit", name, "--reset"))
-            )
+            staying.append(suggest("To remove that override", "limit", name, "--reset"))
     if not is_reset:
         raise command_error(f"There is no override for {what}", *staying)
     confirm(ctx, f"Removed the override for {what}", *staying)

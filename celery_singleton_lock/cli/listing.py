@@ -11,13 +11,12 @@ from ..inspection import Locks
 from ..locking.keys import is_wildcard, name_and_digest
 from ..views import LockSnapshot
 from .common import Subcommand, as_json, fetch_arguments, more_queues, timeout
-from .fleet import why_locks_may_be_elsewhere
+from .fleet_warnings import why_locks_may_be_elsewhere
 from .layout import escaped, plural
 from .liveness import BY_RENEWALS, RunStates, is_alive
 from .lookup import matching_names
 from .output import (
     age,
-    amount,
     describe_overrides,
     describe_task,
     echo,
@@ -25,7 +24,16 @@ from .output import (
     echo_json,
 )
 from .parsing import duration, names_like
-from .rows import all_locks, oldest_first, rate_cells, row_cells, row_colour, troubled_first
+from .rows import (
+    all_locks,
+    oldest_first,
+    rate_cells,
+    row_cells,
+    row_colour,
+    seats_cell,
+    steps_cell,
+    troubled_first,
+)
 from .tables import Column, cut_middle, cut_start, echo_table
 
 #: The states from the store, and "dead", derived from workers' answers and missed renewals.
@@ -172,14 +180,11 @@ def _echo_rows(
     cells, colours = [], []
     for rows in by_lock:
         first = rows[0]
-        seats = f"{len(first.seats)} of {amount(first.limit)}" if first.seats else "-"
         # The one row of a lock with a rate shows a holder that needs attention, or else the oldest.
         for row in troubled_first(rows, states)[:1] if first.rates else rows:
-            more = [seats] if has_seats else []
+            more = [seats_cell(row)] if has_seats else []
             more += rate_cells(row) if has_rates else ()
-            if has_steps:
-                flow = row.workflow
-                more.append(f"{flow.running} running, {flow.queued} queued" if flow else "-")
+            more += [steps_cell(row)] if has_steps else []
             if arguments is not None:
                 more.append(_arguments(row, arguments) or "-")
             cells.append((*row_cells(row, states), *more))

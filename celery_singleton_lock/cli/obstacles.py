@@ -13,7 +13,7 @@ from ..locking.stores.base import Waiter
 from ..views import LockSnapshot
 from ..worker.remote_command import COMMAND
 from .common import ask_workers
-from .layout import lines, plural, remedy, singleton_command, with_details
+from .layout import lines, plural, remedy, singleton_command, suggest, with_details
 from .liveness import RunStates, is_alive
 from .lookup import MOST_NAMED
 from .output import (
@@ -119,13 +119,13 @@ def how_to_unblock(status: LockSnapshot, run_states: RunStates | None = None) ->
         parts.append(_how_to_resume(name_and_digest(status.key)[0] if is_whole_task else lock))
     dead = (e for e in status.per_holder() if run_states and is_alive(run_states.of(e)) is False)
     if holder := next((e.holder for e in dead if e.holder and e.holder.task_id), None):
-        command = singleton_command("release", lock, "--holder", holder.task_id)
-        parts.append(remedy("If you are sure that the holder has stopped", command))
+        purpose = "If you are sure that the holder has stopped"
+        parts.append(suggest(purpose, "release", lock, "--holder", holder.task_id))
     return lines(*parts)
 
 
 def _how_to_resume(name: str) -> str:
-    return remedy("To end the pause early", singleton_command("resume", name))
+    return suggest("To end the pause early", "resume", name)
 
 
 def why_no_seat(app: Any, status: LockSnapshot, first: Waiter, task_id: str, seconds: float) -> str:

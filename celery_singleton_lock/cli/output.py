@@ -19,7 +19,7 @@ from ..locking.stores.limits import Override, kind_of
 from ..locking.stores.terms import UNLIMITED, Rate
 from ..locking.stores.workflows import Step, WorkflowStatus
 from ..views import LockSnapshot
-from .layout import escaped, in_one_line, plural, remedy, singleton_command, with_details
+from .layout import escaped, in_one_line, plural, suggest, with_details
 
 #: Characters of a digest that are shown: enough to distinguish ten thousand locks, as a rule.
 SHOWN = 8
@@ -33,14 +33,6 @@ _UNITS = {"d": 86400, "h": 3600, "m": 60, "s": 1}
 def is_in_queue(key: str) -> bool:
     """Whether this is the key of a queued run's reservation, and not of the lock beside it."""
     return "}:queued:" in key
-
-
-def describe_reservation(key: str) -> str:
-    """The error message for a queued call's reservation, where a command needs a lock."""
-    lock = short(key).removeprefix("queued:")
-    return escape(
-        f"{short(key)} is the reservation of a queued call. Pass its lock instead: {lock}"
-    )
 
 
 def short(key: str) -> str:
@@ -134,8 +126,8 @@ def describe_task(paused: TaskPause) -> str:
     return with_details(
         f"{name} is only partly paused, because a pause or resume command did not finish",
         f"Some of its locks are {describe_pause(paused.pause)}",
-        remedy("To pause all of them", singleton_command("pause", name)),
-        remedy("To end the pause", singleton_command("resume", name)),
+        suggest("To pause all of them", "pause", name),
+        suggest("To end the pause", "resume", name),
     )
 
 

@@ -8,24 +8,23 @@ from typing import Any
 import click
 
 from ..app.task_pauses import TaskPauses
-from ..errors import ConfigurationError, Holder
+from ..errors import Holder
 from ..inspection import Locks
-from ..locking.keys import is_wildcard, name_and_digest
+from ..locking.keys import name_and_digest
 from ..views import with_seats
-from .common import Subcommand, command_error, timeout
+from .common import Subcommand, command_error, refusal_as_error, timeout
 from .fleet import Setup, no_worker_checked, setups_unless_down
-from .layout import remedy, singleton_command, with_details
-from .lookup import describe_sharing, key_or_wildcard
+from .layout import suggest, with_details
+from .lookup import describe_sharing
 from .output import (
     confirm,
     describe_ownership,
     describe_pause,
-    describe_reservation,
-    is_in_queue,
     short,
     span,
 )
 from .parsing import duration
+from .targets import parse_target
 
 
 @click.command(cls=Subcommand, short_help="Pause a task or a single lock.")
@@ -53,28 +52,23 @@ def pause(
     their on_conflict says, but duplicates of a waiting call are still dropped.
     """
     app = ctx.obj.app
-    locks, key = Locks(app), key_or_wildcard(app, lock)
-    if is_in_queue(key):
-        raise click.UsageError(describe_reservation(key))
-    try:
+    locks, target = Locks(app), parse_target(ctx, lock)
+    key, name = target.key, target.lock_name
+    with refusal_as_error():
         locks.pause(key, seconds, reason)
-    except ConfigurationError as error:  # the store cannot pause a whole task
-        raise command_error(str(error)) from error
-    if is_wildcard(key):
-        name = name_and_digest(key)[0]
-        confirm(ctx, f"Paused all locks of {name} for {span(seconds)}")
+    confirm(ctx, f"Paused {target.describe()} for {span(seconds)}")
+    if target.is_task:
         confirm(ctx, *describe_sharing(app, name))
         if not ctx.obj.quiet:
             confirm(ctx, *_not_stopped(app, name, timeout))
         return
-    confirm(ctx, f"Paused {short(key)} for {span(seconds)}")
     whole = TaskPauses(app).over(key)
     if whole and (whole.ttl_left or 0.0) > seconds:
         confirm(ctx, f"It is also {describe_pause(whole)}")
     (status,) = with_seats(locks, [locks.status(key)])
     holders = status.holders
     is_handed_over = any(holder.state == "handed_over" for holder in holders)
-    setups = setups_unless_down(app, name_and_digest(key)[0], timeout) if is_handed_over else None
+    setups = setups_unless_down(app, name, timeout) if is_handed_over else None
     for holder in holders:
         if _may_run(holder, setups):
             flow = status.about(holder).workflow
@@ -93,23 +87,18 @@ def resume(ctx: click.Context, /, lock: str, **_: Any) -> None:
     Exits with 1 if it was not paused, or if the lock stays paused because its whole task is.
     """
     app = ctx.obj.app
-    locks, key = Locks(app), key_or_wildcard(app, lock)
-    name, is_resumed = name_and_digest(key)[0], locks.resume(key)
-    if is_wildcard(key):
-        if not is_resumed:
-            raise command_error(f"{name} has no task-wide pause", *_still_paused(locks, name))
-        confirm(
-            ctx,
-            f"Resumed all locks of {name}",
-            *describe_sharing(app, name),
-            *_still_paused(locks, name),
-        )
-    elif is_resumed:
-        confirm(ctx, f"Resumed {short(key)}")
+    locks, target = Locks(app), parse_target(ctx, lock)
+    key, name = target.key, target.lock_name
+    if locks.resume(key):
+        confirm(ctx, f"Resumed {target.describe()}")
+        if target.is_task:
+            confirm(ctx, *describe_sharing(app, name), *_still_paused(locks, name))
+    elif target.is_task:
+        raise command_error(f"{name} has no task-wide pause", *_still_paused(locks, name))
     elif whole := TaskPauses(app).over(key):
         raise command_error(
             f"{short(key)} stays {describe_pause(whole)}",
-            remedy("To resume the whole task", singleton_command("resume", name)),
+            suggest("To resume the whole task", "resume", name),
         )
     else:
         raise command_error(f"{short(key)} is not paused")

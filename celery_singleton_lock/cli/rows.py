@@ -9,7 +9,7 @@ from ..inspection import Locks
 from ..locking.keys import is_wildcard, wildcard_keys
 from ..views import LockSnapshot, survey, with_limits, with_seats
 from .liveness import DEAD, GONE, SILENT, RunStates
-from .output import age, precise_span, short, span
+from .output import age, amount, precise_span, short, span
 from .workflows import FETCHED
 
 #: What became of the holder's run → the state in the table, and the colour of a row that needs
@@ -58,6 +58,17 @@ def row_cells(status: LockSnapshot, states: RunStates) -> tuple[str, ...]:
             span(holder.ttl_left or 0.0),
         )
     return (short(status.key), _state_label(status, states), *holder_cells, waiting)
+
+
+def seats_cell(status: LockSnapshot) -> str:
+    """How many of the lock's seats are taken: ``2 of 3``."""
+    return f"{len(status.seats)} of {amount(status.limit)}" if status.seats else "-"
+
+
+def steps_cell(status: LockSnapshot) -> str:
+    """How many steps the holder has, if it is a workflow: ``2 running, 5 queued``."""
+    flow = status.workflow
+    return f"{flow.running} running, {flow.queued} queued" if flow else "-"
 
 
 def rate_cells(status: LockSnapshot) -> tuple[str, str]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from ..app.task_pauses import is_of_task
-from ..cli.layout import Lines, remedy, singleton_command
+from ..cli.layout import Lines, suggest
 from ..cli.lookup import holder_name
 from ..cli.output import amount, short
 from ..locking.keys import is_wildcard, name_and_digest
@@ -14,7 +14,7 @@ from ..views import LockSnapshot
 
 def for_task(task_id: str) -> Lines:
     """The command that looks for a task."""
-    return _offer("To ask again from a shell", "why", task_id)
+    return suggest("To ask again from a shell", "why", task_id)
 
 
 def for_holder(lock: LockSnapshot) -> Iterator[Lines]:
@@ -24,13 +24,13 @@ def for_holder(lock: LockSnapshot) -> Iterator[Lines]:
     """
     if lock.holder:
         option = f"--holder={holder_name(lock.holder)}"
-        yield _offer("To release it if it is stuck", "release", short(lock.key), option)
+        yield suggest("To release it if it is stuck", "release", short(lock.key), option)
 
 
 def for_line(lock: LockSnapshot) -> Iterator[Lines]:
     """The command that revokes the tasks that wait for a lock."""
     if lock.waiting:
-        yield _offer("To revoke all waiting tasks", "discard", _subject(lock))
+        yield suggest("To revoke all waiting tasks", "discard", _subject(lock))
 
 
 def for_limits(lock: LockSnapshot) -> Iterator[Lines]:
@@ -41,28 +41,22 @@ def for_limits(lock: LockSnapshot) -> Iterator[Lines]:
     subject, duration = _subject(lock), ("--for", "1h")
     if lock.is_shared:
         limit = amount(lock.limit)
-        yield _offer(
+        yield suggest(
             "To change the limit (edit the number first)", "limit", subject, limit, *duration
         )
     if rates := [f"--rate={use.rate.starts}/{use.rate.period:.10g}s" for use in lock.rates]:
-        yield _offer(
+        yield suggest(
             "To change the rate (edit the numbers first)", "limit", subject, *rates, *duration
         )
     for target in dict.fromkeys(_subject(lock, override.is_of_task) for override in lock.overrides):
-        yield _offer("To end the override", "limit", target, "--reset")
+        yield suggest("To end the override", "limit", target, "--reset")
 
 
 def for_pause(lock: LockSnapshot) -> Lines:
     """The command that ends the pause of a lock or a whole task, or else one that pauses it."""
     if lock.pause:
-        return _offer("To end the pause", "resume", _subject(lock, is_of_task(lock.pause)))
-    return _offer("To pause it", "pause", _subject(lock), "--for", "10m")
-
-
-def _offer(purpose: str, verb: str, subject: str, *options: str) -> Lines:
-    """Users choose task ids and lock names, so the ``subject`` may look like an option."""
-    words = (*options, "--", subject) if subject.startswith("-") else (subject, *options)
-    return remedy(purpose, singleton_command(verb, *words))
+        return suggest("To end the pause", "resume", _subject(lock, is_of_task(lock.pause)))
+    return suggest("To pause it", "pause", _subject(lock), "--for", "10m")
 
 
 def _subject(lock: LockSnapshot, is_whole_task: bool = False) -> str:

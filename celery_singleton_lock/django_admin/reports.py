@@ -5,9 +5,7 @@ All texts here are plain text. The templates escape them.
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import Future
 from contextlib import suppress
 from contextvars import copy_context
 from typing import Any, NamedTuple, TypeVar
@@ -17,11 +15,10 @@ from celery.exceptions import CeleryCommandException
 from django.db import connections
 
 from ..app.locks import AppLocks
-from ..cli.common import IS_BROKER_DOWN, fetch_arguments
+from ..cli.common import IS_BROKER_DOWN, call_with_timeout, fetch_arguments
 from ..cli.layout import Lines, lines, plural
 from ..cli.liveness import RENEWS, RUNS, RunStates, is_alive
 from ..cli.output import (
-    amount,
     describe_overrides,
     describe_pause,
     describe_rate,
@@ -32,7 +29,15 @@ from ..cli.output import (
     seats_taken,
 )
 from ..cli.parsing import task_ids
-from ..cli.rows import all_locks, oldest_first, rate_cells, row_cells, troubled_first
+from ..cli.rows import (
+    all_locks,
+    oldest_first,
+    rate_cells,
+    row_cells,
+    seats_cell,
+    steps_cell,
+    troubled_first,
+)
 from ..cli.waiters import describe_waiters, list_waiters
 from ..cli.waits import describe_last
 from ..cli.why.search import Search
@@ -221,27 +226,22 @@ class Reports:
     def _ask(self, question: Callable[[], T], needs_results: bool = False) -> T:
         """The answer to a question that uses the broker, or else its answer without the broker.
 
-        kombu waits for ever for a broker that hangs, and that would use up the web server's
-        workers during an incident. So a thread asks. If it gets stuck, the broker is left alone
-        for a while, so that reloading the page does not pile up threads. With ``needs_results``,
-        the result backend may be what hangs, so the broker is not blamed.
+        A broker that hangs must not use up the web server's workers during an incident. So after a
+        timeout it is left alone for a while, or reloading the page would pile up threads. With
+        ``needs_results``, the result backend may be what hangs, so the broker is not blamed.
         """
-        answer, cause = Future[T](), "The broker is not responding"
+        cause = "The broker is not responding"
 
-        def ask() -> None:
+        def ask() -> T:
             try:
-                answer.set_result(question())
-            except Exception as error:  # noqa: BLE001 - raised again below
-                answer.set_exception(error)
+                return question()
             finally:
                 connections.close_all()  # of this thread, if results are stored in the database
 
         if not has_broker(self._app):
             cause = "This app has no broker, or runs its tasks eagerly"
         elif not is_broker_spared(self._app):
-            thread = threading.Thread(target=copy_context().run, args=[ask], daemon=True)
-            thread.start()
-            thread.join(BROKER_ANSWERS_IN + _ROUNDS * self._seconds)
+            answer = call_with_timeout(ask, BROKER_ANSWERS_IN + _ROUNDS * self._seconds)
             if answer.done():
                 return answer.result()
             if needs_results:
@@ -264,12 +264,12 @@ def _make_row(lock: LockSnapshot, states: RunStates, arguments: dict[str, str]) 
     details = []
     if lock.is_shared and lock.seats:
         one_of_several = ", one holder shown" if len(lock.seats) > 1 else ""
-        details.append(f"{len(lock.seats)} of {amount(lock.limit)} seats{one_of_several}")
+        details.append(f"{seats_cell(lock)} seats{one_of_several}")
     if lock.rates:
         used, next_start = rate_cells(lock)
         details.append(f"used {used}" + ("" if next_start == "-" else f", next {next_start}"))
-    if flow := shown.workflow:
-        details.append(f"steps: {flow.running} running, {flow.queued} queued")
+    if shown.workflow:
+        details.append(f"steps: {steps_cell(shown)}")
     if lock.overrides:
         details.append("overridden")
     its_arguments = arguments.get(shown.holder.task_id, "") if shown.holder else ""

@@ -29,9 +29,9 @@ from ..locking.keys import sibling_key
 from ..locking.stores.base import NEWEST_LIVES, Acquisition, Claimant, DelayedCall
 from ..locking.stores.operations import Operation, Record, RunsOperations, store_method
 from ..messages.headers import GENERATION, Waiting, read_generation
-from ..options.lock_options import DEDUPLICATING_SCOPES, LONGEST, SCOPES, LockOptions
+from ..options.lock_options import LONGEST, LockOptions
 from ..options.names import declared_option
-from ..options.policies import POLICIES, Superseded
+from ..options.policies import Superseded
 from ..options.registry import Feature
 from ..options.signatures import first_name
 from ..publishing.reservations import Call, seconds_to_expiry
@@ -72,10 +72,8 @@ class Debounce(Rerun, ReceiveHooks):
     remark_on_delay = "It is debounced, so a newer call may replace it"
 
     def defaults(self, task_class: Any) -> Mapping[str, Any]:
-        if declared_option(task_class, "lock_debounce") is None:
-            return {}
-        _check_combination(task_class)  # before the core blames an on_conflict that nobody wrote
-        return {"on_conflict": self.name}
+        is_debounced = declared_option(task_class, "lock_debounce") is not None
+        return {"on_conflict": self.name} if is_debounced else {}
 
     def for_task(self, task_class: Any, options: LockOptions) -> Feature | None:
         _check_lock_args(options)
@@ -142,30 +140,6 @@ def _log_once(task: Any, why: str) -> None:
     if why not in logged:
         logged.add(why)
         logger.warning("A call of task %s is not debounced, because %s", task.name, why)
-
-
-def _check_combination(task_class: Any) -> None:
-    """Raise if a task with ``lock_debounce`` has an option that contradicts it."""
-    policies = [name for name, policy in POLICIES.items() if policy.may_be_debounced]
-    others = {
-        "on_conflict": policies,
-        "lock_scope": [scope for scope in SCOPES if scope not in DEDUPLICATING_SCOPES],
-    }
-    for option, fitting, why in (
-        ("on_conflict", Debounce.name, "lock_debounce already decides what happens on a conflict"),
-        ("lock_scope", "one_running", "the newest call must be published, or it cannot run"),
-        ("lock_rate", None, "lock_rate is meant for tasks where every call has to run"),
-        ("lock_limit", 1, Debounce.exclusive_reason),
-    ):
-        value = declared_option(task_class, option)
-        if value not in (None, fitting, *others.get(option, ())):
-            fact = f"a callable as {option}" if callable(value) else f"{option}={value!r}"
-            # An option of a base class cannot be left out.
-            instead = f", or set {option}={fitting!r}" if fitting else ""
-            raise ConfigurationError(
-                f"Task {task_class.name} has lock_debounce, which cannot be combined with {fact}, "
-                f"because {why}. Remove one of the two{instead}"
-            )
 
 
 def _check_lock_args(options: LockOptions) -> None:

@@ -27,7 +27,7 @@ from ..body.run import Run
 from ..body.store_access import call_store
 from ..callers.canvas import end_as_skipped
 from ..callers.results import DuplicateTaskError, Interrupted
-from ..errors import ConfigurationError, Holder, LockHeldError
+from ..errors import Holder, LockHeldError
 from ..escaping import escape, get_logger, task_id_str
 from ..locking.keys import sibling_key
 from ..locking.polling import Poller
@@ -37,7 +37,6 @@ from ..locking.stores.workflows import KeepsWorkflows
 from ..messages.headers import AFTER, GENERATION, read_generation
 from ..options.lock_options import LockOptions
 from ..options.policies import SHORTEST_DELAY, Conflict, Outcome, Requeue, Superseded
-from ..options.registry import Feature
 from ..options.signatures import first_name
 from ..publishing.reservations import Call, seconds_until
 from ..worker.request import ReceiveHooks, SingletonRequest
@@ -67,17 +66,6 @@ class Interrupt(Rerun, ReceiveHooks, ConflictHooks):
     key_kinds = ("newest", "called")
     store_flags = ("knows_operations",)
     interrupts = may_be_debounced = True
-
-    def for_task(self, task_class: Any, options: LockOptions) -> Feature | None:
-        if options.on_conflict != self.name:
-            return None
-        if options.lock_min_hold_from_start:
-            raise ConfigurationError(
-                f"Task {options.task_name} has on_conflict='interrupt', but its "
-                "lock_min_hold_from_start would prevent the newest call from starting. Remove "
-                "lock_min_hold_from_start. To run the task less often, use lock_debounce"
-            )
-        return self
 
     def warnings(self, task_class: Any, options: LockOptions) -> list[str]:
         found = super().warnings(task_class, options)

@@ -60,7 +60,6 @@ class Join(Feature, Policy, ConflictHooks, RunHooks):
     name = "join"
     shares_result = True
     key_kinds = ("instead",)
-    exclusive_reason = "a duplicate shares the result of the one task that is running"
 
     def why_unusable(self, task_class: Any, app: Any) -> str:
         if app.conf.task_always_eager:  # no run is requeued to wait for an outcome

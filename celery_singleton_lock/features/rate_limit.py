@@ -29,12 +29,6 @@ class RateLimit(Feature):
         if options.lock_rate is None:
             return None
         _check_required_options(task_class, options)
-        if options.lock_min_hold_from_start:
-            raise ConfigurationError(
-                f"Task {options.task_name} has both lock_rate and lock_min_hold_from_start, but "
-                "only one of them can limit how often it starts. Remove lock_min_hold_from_start. "
-                'To combine two rates, use lock_rate=("10/s", "1000/h")'
-            )
         return self
 
 

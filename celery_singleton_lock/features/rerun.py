@@ -36,7 +36,6 @@ class Rerun(Feature, Policy, PublishHooks, RunHooks):
     name = "rerun"
     key_kinds: tuple[str, ...] = ("newest",)
     latest_wins = True
-    exclusive_reason = "an older call could finish after the newest one"
 
     def warnings(self, task_class: Any, options: LockOptions) -> list[str]:
         if task_class.acks_late and task_class.reject_on_worker_lost:

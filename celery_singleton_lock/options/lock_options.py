@@ -18,18 +18,15 @@ from ..errors import ConfigurationError, KeyDerivationError
 from ..locking.binding import Parameters
 from ..locking.keys import LockArgs, call_digest, call_key, key_digest
 from ..locking.stores.base import UNSTORED, UNSURE
-from ..locking.stores.terms import PLAIN, UNLIMITED, Terms
+from ..locking.stores.terms import UNLIMITED, Terms
+from .combinations import describe_contradiction
 from .limits import LONGEST as LONGEST
 from .limits import parse_rates
-from .names import SETTINGS, setting_name
+from .names import DEDUPLICATING_SCOPES, SETTINGS, setting_name
 from .policies import POLICIES, OnConflict, Policy, names_for_callables
 
-#: What there is at most one of, in this order: a run that runs; a run in its queue, and another one
-#: that runs; a run from its publish to its end.
-#: ``registry.register`` adds those of the features.
+#: The values of ``lock_scope``. ``registry.register`` adds those of the features.
 SCOPES = ["one_running", "one_queued_one_running", "one_in_total"]
-#: The scopes that begin when a call is published.
-DEDUPLICATING_SCOPES = ("one_queued_one_running", "one_in_total")
 #: Where an app remembers the settings that :func:`setting` has read.
 _KNOWN = "_singleton_settings"
 
@@ -116,8 +113,11 @@ class LockOptions:
         """The policies that the task may choose: one, unless ``on_conflict`` is a callable."""
         if not callable(self.on_conflict):
             return [self.on_conflict]
-        is_alone = self.terms == PLAIN
-        return [n for n in names_for_callables() if is_alone or not POLICIES[n].exclusive_reason]
+        return [name for name in names_for_callables() if not self.contradiction_with(name)]
+
+    def contradiction_with(self, policy: str) -> str:
+        """Why an ``on_conflict`` callable must not return this policy; empty if it may."""
+        return describe_contradiction({**vars(self), "on_conflict": policy}, {})
 
     @cached_property
     def shares_result(self) -> bool:

@@ -35,7 +35,6 @@ _ALIASES = {
     **dict.fromkeys(("on_duplicate", "on_locked"), "on_conflict"),
     **dict.fromkeys(("timeout", "wait"), "lock_wait_timeout"),
     **dict.fromkeys(("retry", "hold_on_retry"), "lock_on_retry"),
-    **dict.fromkeys(("rate", "rate_limit"), "lock_rate"),
     **dict.fromkeys(("hold", "min_hold"), "lock_min_hold_from_start"),
     "lease_lost": "on_lease_lost",
     "debounce_seconds": "lock_debounce",

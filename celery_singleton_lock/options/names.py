@@ -36,6 +36,10 @@ ATTRIBUTES: Mapping[str, str | None] = {
 }
 
 
+#: The values of ``lock_scope`` under which a duplicate is not even published.
+DEDUPLICATING_SCOPES = ("one_queued_one_running", "one_in_total")
+
+
 #: Options that earlier releases lack. A task may well have had an attribute that looks like one of
 #: them, such as ``lock_date``. So that is never an error, and a worker only warns of it.
 LATER_OPTIONS = ("lock_rate", "lock_debounce", "lock_debounce_max_wait")

@@ -10,6 +10,7 @@ import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
+from dataclasses import replace
 from functools import lru_cache
 from inspect import Parameter
 from typing import Any
@@ -17,9 +18,9 @@ from typing import Any
 from ..errors import ConfigurationError
 from ..locking.keys import LockArgs, check_key_prefix
 from ..locking.stores.terms import UNLIMITED
+from .combinations import describe_contradiction
 from .limits import parse_limit, parse_rates
 from .lock_options import (
-    DEDUPLICATING_SCOPES,
     SCOPES,
     LockOptions,
     changed_settings,
@@ -107,7 +108,11 @@ def _lock_options(task_class: Any, app: Any) -> LockOptions:
     reader = _Reader(task_class, app)
     signature = body_signature(task_class)
     lock_args, lock_scope = reader.lock_args(signature), reader.one_of("lock_scope", *SCOPES)
-    on_conflict = reader.on_conflict(lock_scope)
+    on_conflict = reader.on_conflict()
+    if on_conflict is None and lock_scope == "one_queued_one_running":
+        on_conflict = (
+            "wait"  # later calls are not published, because the queued one does their work
+        )
     if on_conflict is None:
         _check_every_argument_counts(task_class.name, lock_args, signature)
     lock_name = reader.lock_name() or task_class.name
@@ -115,16 +120,20 @@ def _lock_options(task_class: Any, app: Any) -> LockOptions:
         _check_can_be_sent(lock_name, f"The lock name of task {task_class.name!r}")
     values: dict[str, Any] = {
         **{name: reader.seconds(name, may_be_zero) for name, may_be_zero in _DURATIONS.items()},
-        "lock_rate": reader.lock_rate(lock_scope, on_conflict),
-        "lock_limit": reader.lock_limit(lock_scope, on_conflict),
-        "unusable_policies": _unusable_policies(task_class, app, on_conflict or "skip"),
+        "lock_rate": reader.lock_rate(),
+        "lock_limit": reader.lock_limit(),
         "lock_on_retry": reader.one_of("lock_on_retry", "release", "hold"),
         "on_lease_lost": reader.one_of("on_lease_lost", "warn", "abort"),
         "on_conflict": on_conflict,
     }
     values = {name: value for name, value in values.items() if value is not None}
-    return LockOptions(
+    options = LockOptions(
         task_class.name, lock_name, signature, lock_args, lock_scope=lock_scope, **values
+    )
+    if contradiction := describe_contradiction(vars(options), reader.settings):
+        raise ConfigurationError(f"Task {task_class.name}: {contradiction}")
+    return replace(
+        options, unusable_policies=_unusable_policies(task_class, app, options.on_conflict)
     )
 
 
@@ -252,6 +261,8 @@ class _Reader:
         self._task_class = task_class
         self._app = app
         self._defaults = feature_defaults(task_class)
+        #: Option that the task does not set → the setting that was read instead.
+        self.settings: dict[str, str] = {}
 
     def read(self, attribute: str) -> tuple[Any, str]:
         """The option's value, and a phrase that names its origin for error messages.
@@ -263,7 +274,8 @@ class _Reader:
         value = self._defaults.get(attribute) if value is None else value
         if value is not None:
             return value, f"{attribute} of task {self._task_class.name}"
-        setting = ATTRIBUTES[attribute]
+        if setting := ATTRIBUTES[attribute]:
+            self.settings[attribute] = setting
         return (self._app.conf.get(setting) if setting else None), f"The setting {setting}"
 
     def lock_name(self) -> str | None:
@@ -297,31 +309,11 @@ class _Reader:
                 )
         return names
 
-    def on_conflict(self, lock_scope: str) -> OnConflict | None:
-        """The task's policy, checked against its scope; ``None`` if neither sets one.
-
-        With "one_queued_one_running", later calls are not published because the queued run will do
-        their work. So that run must wait for the lock, and no policy may drop it.
-        """
+    def on_conflict(self) -> OnConflict | None:
         value, origin = self.read("on_conflict")
-        if lock_scope == "one_queued_one_running" and value not in (None, "wait"):
-            raise ConfigurationError(
-                f"{origin} is {value!r}, but lock_scope='one_queued_one_running' only works with "
-                "'wait'. Any other policy could drop the queued task, which later calls rely on. "
-                "Set on_conflict='wait' on the task"
-            )
-        if lock_scope == "one_queued_one_running":
-            return value or "wait"
-        policy = POLICIES.get(value) if isinstance(value, str) else None
-        if lock_scope == "one_in_total" and policy and policy.latest_wins:
-            raise ConfigurationError(
-                f"{origin} is {value!r}, which needs every call to be published, but "
-                "lock_scope='one_in_total' does not publish duplicates. Remove one of the two "
-                "options"
-            )
         if callable(value):
             check_takes_no_self(value, origin, "the conflict")
-        if value is None or callable(value) or policy:
+        if value is None or callable(value) or (isinstance(value, str) and value in POLICIES):
             return value  # type: ignore[no-any-return]
         raise ConfigurationError(
             f"{origin} must be one of {listed_policies()}, or a callable that returns one of "
@@ -329,46 +321,20 @@ class _Reader:
             + hint(str(value), POLICIES)
         )
 
-    def lock_limit(
-        self, lock_scope: str, on_conflict: OnConflict | None
-    ) -> float | Callable[..., float]:
-        """The task's limit, checked against the options that promise one run."""
+    def lock_limit(self) -> float | Callable[..., float]:
         value, origin = self.read("lock_limit")
         limit = value if callable(value) else parse_limit(value, origin, may_be_infinite=True)
-        if limit == 1:
-            return 1
         if limit == UNLIMITED and self.read("lock_rate")[0] is None:
             raise ConfigurationError(
                 f"{origin} is math.inf, which leaves only the rate as a limit, but the task has "
                 'no lock_rate. Add one, such as lock_rate="100/m", or set lock_limit to a number'
             )
-        fact = f"{origin} is {'a callable' if callable(value) else value}"
-        if lock_scope in DEDUPLICATING_SCOPES:
-            raise ConfigurationError(
-                f"{fact}, but lock_scope={lock_scope!r} allows only one instance at a time. "
-                "Remove one of the two options"
-            )
-        if why := _why_one_holder(on_conflict):
-            raise ConfigurationError(
-                f"{fact}, but on_conflict={on_conflict!r} only works with one instance at a time: "
-                f"{why}. Remove lock_limit, or set on_conflict to 'wait', 'skip' or 'fail'"
-            )
         return value if limit == UNLIMITED else limit
 
-    def lock_rate(self, lock_scope: str, on_conflict: OnConflict | None) -> Any:
-        """The task's rate, checked against the options that keep the lock for a certain run."""
+    def lock_rate(self) -> Any:
         value, origin = self.read("lock_rate")
-        if value is None:
-            return None
-        if not callable(value):
+        if value is not None and not callable(value):
             parse_rates(value, origin)
-        is_scope = lock_scope in DEDUPLICATING_SCOPES
-        if is_scope or _why_one_holder(on_conflict):
-            other = f"lock_scope={lock_scope!r}" if is_scope else f"on_conflict={on_conflict!r}"
-            raise ConfigurationError(
-                f"{origin} cannot be combined with {other}, where one run does the work of "
-                "several calls. To space those runs out, use lock_min_hold_from_start instead"
-            )
         return value
 
     def one_of(self, attribute: str, default: str, *others: str) -> str:
@@ -385,10 +351,6 @@ class _Reader:
 
     def seconds(self, attribute: str, may_be_zero: bool = False) -> float | None:
         return parse_seconds(*self.read(attribute), may_be_zero)
-
-
-def _why_one_holder(on_conflict: OnConflict | None) -> str:
-    return POLICIES[on_conflict].exclusive_reason if isinstance(on_conflict, str) else ""
 
 
 def _several_names(text: str, signature: inspect.Signature) -> str:

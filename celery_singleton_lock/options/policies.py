@@ -181,8 +181,6 @@ class Policy:
     #: Whether a run may wait for the outcome of the holder, and not for the lock. The store then
     #: compares calls, and ``Waiting.joined`` names that holder.
     shares_result = False
-    #: Why it takes no ``lock_limit`` above 1, for the error message; empty if it does.
-    exclusive_reason = ""
     #: Whether it works only if a worker receives each delayed call before that is due.
     needs_delayed_calls = False
     #: Whether a newer call stops the running one, and its workflow.

@@ -36,12 +36,12 @@ from ..locking.stores.base import Claimant, Reservation
 from ..messages.delivery import new_message_id
 from ..messages.headers import RESERVED
 from ..options.lock_options import (
-    DEDUPLICATING_SCOPES,
     LONGEST,
     LockOptions,
     ignores_result,
     setting,
 )
+from ..options.names import DEDUPLICATING_SCOPES
 from ..signals import lock_refused
 
 logger = get_logger(__name__)

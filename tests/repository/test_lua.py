@@ -128,7 +128,7 @@ def test_a_file_names_exactly_what_it_uses(name):
             "local now = now_in_us()\n-- USES  clock\nnow_in_us()",
             "uses now_in_us without naming it",
         ),
-        ("-- USES  line\nreturn place_of(now_in_us())", "uses now_in_us without naming it"),
+        ("-- USES  line\nreturn read_place(now_in_us())", "uses now_in_us without naming it"),
         ("return {count = SWEPT}", "uses SWEPT without naming it"),
         ("local function f(heir) end\nreturn heir", "uses heir without naming it"),
         ("for i = 1, 2 do local heir end\nheir = 1", "uses heir without naming it"),

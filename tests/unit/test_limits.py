@@ -127,7 +127,7 @@ def test_a_callable_cannot_join_one_of_several_holders(new_task, another_takes):
     task = new_task(lock_limit=2, on_conflict=lambda conflict: "join")
     assert all(another_takes(task.lock()) for _ in range(2))
 
-    with pytest.raises(ConfigurationError, match=r"returned 'join', but .* lock_limit is 2"):
+    with pytest.raises(ConfigurationError, match=r"returned 'join', but lock_limit=2 cannot"):
         task.apply().get()
 
 

@@ -14,7 +14,7 @@ from ...locking.stores.base import Waiter
 from ...locking.stores.workflows import Step
 from ...options.policies import POLICIES
 from ...views import LockSnapshot
-from ..layout import celery_command, lines, plural, remedy, singleton_command, with_details
+from ..layout import celery_command, lines, plural, remedy, suggest, with_details
 from ..liveness import GONE, SILENT, UNKNOWN
 from ..lookup import MOST_NAMED
 from ..output import (
@@ -147,9 +147,8 @@ def message_is_lost(status: LockSnapshot) -> str:
     """About a run for which a lock is reserved, and whose message is nowhere."""
     return lines(
         "Its message is lost: it is not in any queue or on any worker",
-        remedy(
-            "To release the lock so that you can call the task again",
-            singleton_command("release", short(status.key)),
+        suggest(
+            "To release the lock so that you can call the task again", "release", short(status.key)
         ),
     )
 

@@ -6,7 +6,8 @@ import re
 
 import pytest
 
-from celery_singleton_lock.cli.fleet import Fleet, concerns_of_workers, differences, unread_queues
+from celery_singleton_lock.cli.fleet import Fleet
+from celery_singleton_lock.cli.fleet_warnings import concerns_of_workers, differences, unread_queues
 
 ONE, TWO = "one@shop", "two@shop"
 LOCK = "lock_name=shop.buy lock_scope=one_running"

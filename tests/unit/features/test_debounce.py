@@ -330,7 +330,7 @@ def test_lock_debounce_overrides_the_apps_conflict_policy(app):
 def test_the_error_for_an_option_that_contradicts_lock_debounce_names_what_the_user_wrote(
     app, other
 ):
-    with pytest.raises(ConfigurationError, match=r"has lock_debounce, .*Remove one") as caught:
+    with pytest.raises(ConfigurationError, match=r"lock_debounce=5 cannot .*Remove one") as caught:
         bound(app, lock_args="doc_id", lock_debounce=5, **other)
 
     assert next(iter(other)) in str(caught.value)

@@ -135,7 +135,7 @@ def test_a_rate_waits_by_default_even_if_the_app_skips(app, new_task):
     ids=["rate", "callable rate", "callable limit"],
 )
 def test_options_incompatible_with_a_rate_or_a_callable_limit_are_refused(new_task, own, other):
-    with pytest.raises(ConfigurationError, match=f"{min(own)} of task call .*{min(other)}="):
+    with pytest.raises(ConfigurationError, match=f"Task call: .*{min(own)}.* with {min(other)}="):
         new_task(**{"lock_args": (), "lock_limit": 1, "on_conflict": "wait", **own, **other})
 
 

@@ -103,10 +103,10 @@ def test_a_workflow_runs_under_its_lock_with_each_compatible_option(app, step, o
         ("skip", {"lock_args": None}, r'(?s)needs lock_args.*two dates.*With lock_args="day"'),
         ("skip", {"lock_scope": "workflows"}, "(?i)did you mean '?workflow"),
         (None, {}, "on_conflict"),
-        ("rerun", {"lock_limit": 2}, "only works with one instance at a time"),
-        ("interrupt", {"lock_limit": 2}, "only works with one instance at a time"),
+        ("rerun", {"lock_limit": 2}, "older call could finish"),
+        ("interrupt", {"lock_limit": 2}, "older call could finish"),
         ("interrupt", {"lock_rate": "1/h", "lock_limit": 1}, "cannot be combined"),
-        ("interrupt", {"lock_min_hold_from_start": 1}, "prevent the newest call"),
+        ("interrupt", {"lock_min_hold_from_start": 1}, "newest call could not start"),
     ],
 )
 def test_options_that_cannot_work_are_refused(app, policy, options, error):

@@ -1,4 +1,4 @@
-"""Finds the lock of a call that a user has typed as a task and its arguments."""
+"""Finds what a command is about: a whole task, one lock, or the lock of a call."""
 
 from __future__ import annotations
 
@@ -13,14 +13,45 @@ from ..app.task_pauses import TaskPauses
 from ..errors import KeyDerivationError
 from ..escaping import escape
 from ..inspection import Locks
-from ..locking.keys import name_and_digest
+from ..locking.keys import is_wildcard, name_and_digest
 from ..manual_lock import lock
 from ..views import LockSnapshot, lock_snapshot
 from ..worker.startup_warnings import tasks_that_lock
 from .layout import lines, plural, remedy, singleton_command, with_details
-from .lookup import matching_names, only_lock_name
-from .output import describe_ownership, echo_guess, short
+from .lookup import key_or_wildcard, matching_names, only_lock_name
+from .output import describe_ownership, echo_guess, is_in_queue, short
 from .parsing import other_spellings, parse_args, parse_call, parse_kwargs, parse_value
+
+
+class Target(NamedTuple):
+    """One lock, or all locks of a task. Then ``key`` has the digest ``*``."""
+
+    key: str
+
+    @property
+    def lock_name(self) -> str:
+        """The name that the locks of its task have."""
+        return name_and_digest(self.key)[0]
+
+    @property
+    def is_task(self) -> bool:
+        """Whether it stands for all locks of a task."""
+        return is_wildcard(self.key)
+
+    def describe(self, which: str = "all locks") -> str:
+        """As part of a sentence: ``all locks of shop.report``, or ``shop.report:0d5f8a21``."""
+        return f"{which} of {self.lock_name}" if self.is_task else short(self.key)
+
+
+def parse_target(ctx: click.Context, typed: str, arguments: Sequence[str] | None = None) -> Target:
+    """The task or lock that the user has named. A command with ``arguments`` also takes a call."""
+    key = None if arguments is None else _call_key(ctx, typed, arguments)
+    key = key or key_or_wildcard(ctx.obj.app, typed)
+    if is_in_queue(key) and ctx.command.name != "resume":  # a program may have paused such a key
+        its_lock = short(key).removeprefix("queued:")
+        fact = f"{short(key)} is the reservation of a queued call"
+        raise click.UsageError(escape(f"{fact}. Pass its lock instead: {its_lock}"))
+    return Target(key)
 
 
 class _Call(NamedTuple):
@@ -61,8 +92,8 @@ def find_call(
     return _pick_call(_calls(ctx, typed, arguments, any_part=True))
 
 
-def key_of_call(ctx: click.Context, typed: str, arguments: Sequence[str]) -> str | None:
-    """For verbs that change something: the lock of a call; ``None`` if no arguments were given."""
+def _call_key(ctx: click.Context, typed: str, arguments: Sequence[str]) -> str | None:
+    """The lock key of a call, for a command that changes something; ``None`` without arguments."""
     sources = {ctx.get_parameter_source(option) for option in ("args", "kwargs")}
     if not (arguments or ParameterSource.COMMANDLINE in sources):
         name = parse_call(typed)[0]  # a pasted log line may end in parentheses too
