@@ -26,8 +26,9 @@ from .locking.keys import covers, name_and_digest
 from .locking.stores.base import Place
 from .messages.headers import read_reserved_key
 from .worker.backlog import open_broker
-from .worker.backlog.broker import MOVED_AT_ONCE, Backlog, Broker, Call
-from .worker.backlog.survey import count_backlogs, default_queues
+from .worker.backlog.survey import count_backlogs
+from .worker.brokers.access import default_queues
+from .worker.brokers.base import MOVED_AT_ONCE, Backlog, Broker, Call
 from .worker.remote_command import COMMAND, broadcast, may_use_broker, why_no_remote_control
 
 #: How often backlogs and workers are emptied at most. A call that is on its way from one to the

@@ -6,6 +6,7 @@ from typing import Any
 
 from celery.contrib.django.task import DjangoTask
 
+from .publishing.calls import check_options, make_call
 from .task import SingletonTask
 
 
@@ -29,7 +30,7 @@ class DjangoSingletonTask(SingletonTask, DjangoTask):
             KeyDerivationError: An argument cannot be part of a lock key, so nothing is published.
         """
         # Derive the lock key now, so that a bad argument raises here and not after the commit.
-        self._singleton_call(args, kwargs)
+        make_call(self, args, kwargs)
         super().delay_on_commit(*args, **kwargs)
 
     def apply_async_on_commit(
@@ -42,6 +43,6 @@ class DjangoSingletonTask(SingletonTask, DjangoTask):
             KeyDerivationError: An argument cannot be part of a lock key, so nothing is published.
         """
         # Check the options and derive the lock key now, to raise here and not after the commit.
-        options = self._singleton_checked_call(options)
-        self._singleton_call(args, kwargs, **options)
+        options = check_options(self, options)
+        make_call(self, args, kwargs, **options)
         super().apply_async_on_commit(args, kwargs, *rest, **options)

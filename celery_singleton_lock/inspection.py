@@ -26,7 +26,8 @@ from .locking.stores.terms import Rate
 from .locking.stores.workflows import KeepsWorkflows, WorkflowStatus
 from .options.limits import parse_limit, parse_rates
 from .options.lock_options import parse_seconds
-from .worker.backlog.survey import has_broker, impatient_connection, waiting_in_backlogs
+from .worker.backlog.survey import waiting_in_backlogs
+from .worker.brokers.access import has_broker, impatient_connection
 from .worker.remote_command import may_use_broker
 
 logger = get_logger(__name__)

@@ -1,7 +1,8 @@
-"""What we use of Celery, kombu and redis-py although it is private: here, and nowhere else.
+"""Access to the attributes of Celery, kombu and redis-py whose names begin with an underscore.
 
-Each docstring says why nothing public will do. :data:`PRIVATE` names all of it, and a test looks
-for these names in the installed releases, so that it says which one a new release has changed.
+Each docstring says why nothing public will do. :data:`PRIVATE` lists the names, and a test looks
+for them in the installed releases. This is not all that depends on Celery's internals: modules in
+``worker/`` and ``features/workflow/`` also override or wrap methods of Celery and kombu.
 """
 
 from __future__ import annotations

@@ -47,7 +47,7 @@ class _ManualLease(LeaseView):
         origin = lock.app, lock._options, ""
         self._hold = Hold(locks, lease, self, origin, "hand", lambda: _report_loss(lease))
         locks.start_renewing(self._hold)
-        self._hold.begin(waited)
+        self._hold.announce(waited)
 
     def release(self) -> bool:
         """Release the lock. In a child that was forked since, do nothing: it is the parent's lock.

@@ -21,6 +21,7 @@ from celery import Task, current_task
 
 from ..escaping import get_logger
 from ..locking.lease import Lease, NullLease, UncertainLease
+from ..state import task_state
 
 logger = get_logger(__name__)
 
@@ -226,8 +227,8 @@ def _next_call(task_class: Any) -> Callable[..., Any] | None:
 def _warn_if_mapped(task: Any) -> None:
     """Warn once if Celery calls a task with a rate directly, which its user may not expect."""
     is_mapped = getattr(task.app.current_task, "name", "") in ("celery.map", "celery.starmap")
-    if is_mapped and not vars(task).get("_singleton_was_mapped"):
-        vars(task)["_singleton_was_mapped"] = True
+    if is_mapped and "mapped" not in task_state(task).warned:
+        task_state(task).warned.add("mapped")
         logger.warning(
             "Task %s ignores its lock_rate in chunks, map and starmap, because they call the "
             "task's function directly. Use a group instead",

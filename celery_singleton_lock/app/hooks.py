@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
-_HOOKS = "_singleton_app_hooks"
+from ..state import app_state
 
 
 class AppHooks:
@@ -33,14 +33,14 @@ class AppHooks:
 
 
 def add_hooks(app: Any, hooks: AppHooks) -> None:
-    """Have ``hooks`` called for all tasks of the app, unless they are already."""
-    if hooks not in app_hooks(app):
-        vars(app)[_HOOKS] = *app_hooks(app), hooks
+    """Have ``hooks`` called for all tasks of the app, unless it has hooks of that class already."""
+    if not any(type(known) is type(hooks) for known in app_hooks(app)):
+        app_state(app).hooks += (hooks,)
 
 
 def app_hooks(app: Any) -> Sequence[AppHooks]:
     """The hooks that features have added to the app."""
-    return vars(app).get(_HOOKS, ())  # type: ignore[no-any-return]
+    return app_state(app).hooks
 
 
 def local_key(app: Any, key: str) -> str:

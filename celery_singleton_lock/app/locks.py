@@ -1,4 +1,4 @@
-"""The locks of one app in one process: its store, its renewal, and what it holds right now."""
+"""The locks of one app in one process: its store, its renewal thread, and the locks it holds."""
 
 from __future__ import annotations
 
@@ -28,6 +28,7 @@ from ..locking.stores.workflows import KeepsWorkflows
 from ..options.lock_options import LockOptions
 from ..options.registry import Feature
 from ..signals import lease_lost, lock_acquired, lock_released
+from ..state import app_state
 from .address import StoreAddress, find_store
 from .background import BackgroundJobs
 from .context import ExecutionId, owner_here
@@ -36,10 +37,6 @@ from .outages import Outages
 from .shared_memory import ChildKeys, StopFlag
 
 logger = get_logger(__name__)
-
-
-#: Where an app keeps its address, and what is its own in each process.
-_ADDRESS, _LOCKS_OF = "_singleton_address", "_singleton_locks_of_"
 
 Part = TypeVar("Part")
 
@@ -75,35 +72,32 @@ class AppLocks:
 
     @classmethod
     def of(cls, app: Any) -> AppLocks:
-        """The locks of ``app``; made at first use, and made anew in a forked child.
+        """The locks of ``app``; made at first use, and made again in a forked child.
 
         Raises:
             ConfigurationError: The app has no store.
         """
-        # By process: a child must not share its parent's connections. By setdefault, which is
-        # atomic: a mutex could be held by another thread at the moment of a fork.
-        name = f"{_LOCKS_OF}{os.getpid()}"
-        found = vars(app).get(name)
-        if found is None:
-            # Children inherit the main process's address, so they need no broker to find it.
-            address = vars(app).get(_ADDRESS) or find_store(app)
-            vars(app)[_ADDRESS] = address
-            stop_flag = vars(app).setdefault("_singleton_stop_flag", StopFlag())
-            child_keys = vars(app).setdefault("_singleton_told_keys", ChildKeys())
-            found = vars(app).setdefault(name, cls(address, stop_flag, child_keys))
-        return found  # type: ignore[no-any-return]
+        state, pid = app_state(app), os.getpid()
+        if found := state.locks.get(pid):
+            return found
+        state.address = address = state.address or find_store(app)
+        if not state.shared_memory:
+            state.shared_memory.append((StopFlag(), ChildKeys()))
+        # setdefault() is atomic. A mutex could be held by another thread at the moment of a fork.
+        return state.locks.setdefault(pid, cls(address, *state.shared_memory[0]))
 
     @staticmethod
     @contextmanager
     def uncached(app: Any) -> Iterator[None]:
         """For tests: in this block, set the app's cached store aside, so new settings apply."""
-        names = _ADDRESS, f"{_LOCKS_OF}{os.getpid()}"
-        before = {name: vars(app).pop(name) for name in names if name in vars(app)}
+        state = app_state(app)
+        before = state.address, state.locks
+        state.address, state.locks = None, {}
         try:
             yield
         finally:
-            _, found = (vars(app).pop(name, None) for name in names)
-            vars(app).update(before)
+            found = state.locks.get(os.getpid())
+            state.address, state.locks = before
             if found:
                 found.store.close()
 
@@ -268,16 +262,16 @@ def _key_kinds(options: LockOptions) -> list[str]:
 
 
 class Hold:
-    """A lock that this process has, from :meth:`AppLocks.start_renewing` to :meth:`end`.
+    """A lock that this process holds, from :meth:`AppLocks.start_renewing` to :meth:`end`.
 
     It sends ``lock_acquired`` once, and then either ``lock_released`` or ``lease_lost`` once.
 
     Args:
-        locks: The app's.
+        locks: The locks of the app.
         lease: It was acquired just now.
-        owner: The run, or what a caller got for a manual lock. If it is gone without a word, the
-            renewal thread releases the lock.
-        about: Of the signals: who sends them, the options of the task, and the run's task id.
+        owner: The run, or the lease object of a manual lock. If it is garbage-collected without
+            a release, the renewal thread releases the lock.
+        about: For the signals: their sender, the options of the task, and the run's task id.
         at: Where the lock was acquired: "start", or "hand" for a manual lock.
         on_lost: Called once if the lease is lost before its end.
     """
@@ -308,7 +302,7 @@ class Hold:
         self._locks.forget(self)
         return True
 
-    def begin(self, waited: float = 0.0, requeues: int = 0) -> None:
+    def announce(self, waited: float = 0.0, requeues: int = 0) -> None:
         """Send ``lock_acquired``, and have the lease send ``lock_released`` when it is freed."""
         self.lease.on_freed = self._emit_end
         if lock_acquired.receivers:

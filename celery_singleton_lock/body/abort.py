@@ -11,8 +11,8 @@ a greenlet                thrown where the body waits: it does so whenever anoth
 (gevent, eventlet)
 ========================= ======================================================================
 
-A call that holds the GIL is stopped by none of them. A body that catches the error goes on. One
-that has returned, and whose result is being stored, is left alone.
+None of them stops a call that holds the GIL. A body that catches the error keeps running. A body
+that has already returned is left alone while its result is stored.
 
 The error waits while the body is in a call that would swallow it: see ``_would_swallow``. An
 interruption is routine, and the body still has its lock, so it also waits during calls that must
@@ -38,7 +38,7 @@ from ..errors import LeaseLostError
 from ..mutexes import new_mutex
 
 _SIGNAL = getattr(signal, "SIGUSR1", None)  # Windows has none
-#: So often, and after so many seconds each, an interruption is tried again before its caller does.
+#: How many times an interruption is retried here, and the seconds between two attempts.
 _TRIES, _PAUSE = 100, 0.01
 _PACKAGES = {"celery", __name__.partition(".")[0]}
 #: Functions of these packages that publish, store states or run tasks.
@@ -46,11 +46,11 @@ _UNSAFE_TO_ABORT = {"apply", "apply_async", "replace", "retry", "send_task", "up
 
 
 class Abort(ABC):
-    """Raises a ``LeaseLostError``, once, in the body that runs where this was made.
+    """Raises a ``LeaseLostError``, once, in the thread or greenlet that created this object.
 
     Args:
-        body: Its code, to distinguish it from what Celery runs before and after it; ``None`` if it
-            has none that could be seen.
+        body: Its code, to distinguish it from what Celery runs before and after it; ``None`` if
+            its code is unknown.
     """
 
     def __init__(self, body: CodeType | None) -> None:
@@ -95,7 +95,7 @@ class Abort(ABC):
     def _retry_abort(self, error: type[LeaseLostError]) -> None:
         """Try often, because a body that logs or publishes in a loop is rarely between two calls.
 
-        The loss of a lease may be reported only once, so that is tried until the body is over.
+        The loss of a lease may be reported only once, so that is retried until the body is over.
         """
         for _ in count() if error is LeaseLostError else range(_TRIES):
             time.sleep(_PAUSE)
@@ -240,7 +240,7 @@ def _thread_frame(thread: int) -> FrameType | None:
 
 
 def _would_swallow(frame: FrameType) -> bool:
-    """Whether this is a finalizer, or logs, or sends a Celery signal: the body would go on."""
+    """Whether this is a finalizer, or logs, or sends a Celery signal: each swallows errors."""
     name, package = frame.f_code.co_name, _frame_package(frame)
     return name == "__del__" or package == "logging" or (name == "send" and package in _PACKAGES)
 

@@ -1,4 +1,4 @@
-"""A partner has answered 429: no run of the lock starts until the time that it names."""
+"""``back_off()``: after an HTTP 429, pause the lock for as long as ``Retry-After`` says."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def _pause(run: Run, seconds: float) -> None:
     key = outer_key(run.task.app, run.key)  # the retry of a first run has an inner lock
     try:
         store.back_off(key, paused_by, os.getpid(), seconds)
-    except StoreError as error:  # the retry goes ahead, or the call would be lost
+    except StoreError as error:  # retry anyway, or the call would be lost
         logger.warning(
             "%s. Could not pause %s, so other tasks that use this lock will not back off",
             error,
@@ -86,7 +86,7 @@ def _pause(run: Run, seconds: float) -> None:
 def _retry_after_seconds(retry_after: Any) -> float | None:
     """Seconds from now; ``None`` for a header that is missing or makes no sense.
 
-    The partner wrote that header, so it is no reason to fail the run.
+    The remote server wrote that header, so it is no reason to fail the run.
     """
     if isinstance(retry_after, (str, bytes)):
         retry_after = _parsed(retry_after)
@@ -111,7 +111,7 @@ def _parsed(header: str | bytes) -> float | datetime | None:
     # HTTP clients join a header that was sent twice with a comma.
     if re.fullmatch(r"-?[0-9]+(\.[0-9]*)?(\s*,\s+[0-9]+)*", text):
         return max(map(float, text.split(",")))
-    # Some partners name a duration in a header of their own, such as "1m30s" or "250ms".
+    # Some APIs send a duration in a custom header, such as "1m30s" or "250ms".
     if re.fullmatch(f"(?:{_DURATION})+", text):
         return sum(float(n) * _UNITS[unit] for n, unit in re.findall(_DURATION, text))
     with suppress(ValueError, OverflowError):

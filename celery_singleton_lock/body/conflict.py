@@ -1,6 +1,8 @@
-"""A run finds its lock held: it waits, is requeued, or ends, as its policy says.
+"""What happens to a run whose lock is held: it is skipped, fails, or waits.
 
-The policies themselves are in :mod:`..options.policies`. This module acts on what they decide.
+``ConflictHandler.resolve`` is the entry point. The task's policy, from :mod:`..options.policies`,
+decides on an outcome, and this module carries it out. With the default policy, the path is
+``resolve``, ``_apply_policy``, ``_end``.
 """
 
 from __future__ import annotations
@@ -32,23 +34,18 @@ from ..options.policies import (
     policy_name,
     requeue_delay,
 )
+from ..state import task_state
 from .conflict_log import log_conflict
 from .paused import first_equal_call
 from .requeue import requeue
 from .run import Run
 from .store_access import acquire, call_store, is_holder_over, is_with_itself
 
-#: Seconds that a run waits in its slot although its policy does not say so: because the body of the
-#: holder is over, or because it was the run's turn when its worker had no free slot.
+#: Seconds that a run may block its worker process, whatever its policy, when the lock is about to
+#: be free: the holder's body has finished, or the run is first in line.
 MAX_BLOCKING_WAIT = 1.0
-#: Of how many holders a refused run reads the result at most, to see whether one is about to leave.
+#: With ``lock_limit``, how many holders' results are read to see whether one has finished.
 MAX_HOLDERS_CHECKED = 100
-#: Where a task remembers its last run that waited in vain for a holder to end: the task id of that
-#: run's parent, and when it was published.
-_LAST_TIMED_OUT_WAIT = "_singleton_waited_in_vain"
-#: Where it remembers the fencing token of that holder. A workflow has its lock long after the
-#: result of its first run is stored, and each duplicate would wait for it.
-_STAYS = "_singleton_staying_holder"
 
 
 class ConflictHooks:
@@ -59,21 +56,21 @@ class ConflictHooks:
     """
 
     def has_to_wait(self, run: Run, conflict: Conflict) -> bool:
-        """Whether the run follows "wait", whatever its task says. Each feature is asked this."""
+        """Whether the run must wait, whatever its ``on_conflict``. Called for every feature."""
         return False
 
     def before_wait(self, run: Run, conflict: Conflict) -> None:
-        """The run is about to wait in its slot, because it is eager or cannot be requeued."""
+        """Called before the run waits in its slot, because it is eager or cannot be requeued."""
 
     def on_outcome(self, run: Run, conflict: Conflict, outcome: Outcome) -> bool:
-        """The run is about to be skipped, failed or requeued, as ``outcome`` says.
+        """Called before the run is skipped, failed or requeued, as ``outcome`` says.
 
-        That may differ from what the policy has answered: a retry, for one, is never skipped. A
-        duplicate that is not even published has no run, so it does not get here.
+        The outcome may differ from the policy's decision. For example, a retry is never skipped.
+        The hook is not called for a duplicate that was never published.
 
         Returns:
-            False, as a rule: the core goes on to do that. True if the hook has tried to requeue the
-            run in its own way, and no queue took it. Then the policy is asked again.
+            Normally False, and the outcome is carried out. True if the hook has tried to requeue
+            the run itself and has failed. Then the policy decides again.
         """
         return False
 
@@ -91,7 +88,7 @@ def _has_left(holder: Holder, answer: Acquisition) -> bool:
 
 
 class ConflictHandler:
-    """A run that was refused its lock."""
+    """Applies ``on_conflict`` to a run that could not acquire its lock."""
 
     def __init__(self, run: Run) -> None:
         self._run = run
@@ -99,18 +96,18 @@ class ConflictHandler:
         self._policy = run.options.policy
 
     def resolve(self, answer: Acquisition) -> None:
-        """Return once the run has its lock, or end the run.
+        """Return once the run has its lock. Otherwise raise, so that its body is not called.
 
         Args:
-            answer: How the store has refused the lock.
+            answer: The store's answer to the failed attempt, which names the holder.
 
         Raises:
-            Ignore: The run was skipped, and its callers get REVOKED; or it was requeued.
+            Ignore: The run was requeued, or it was skipped and its state is REVOKED.
             LockHeldError: The run fails, because its policy says so.
         """
         if answer.is_paused and (first := first_equal_call(self._run, answer.holder)):
             self.end_as_duplicate_of(first)
-        answer = self._await_leaving_holder(answer)
+        answer = self._wait_for_finished_holder(answer)
         while not answer.is_acquired:  # more than once if the run cannot be requeued
             answer = self._apply_policy(answer)
 
@@ -119,22 +116,22 @@ class ConflictHandler:
         self._end(self._conflict(answer), outcome)
 
     def end_as_duplicate_of(self, first: Holder) -> NoReturn:
-        """Skip or fail a run, because an equal call waits for the end of a pause in its stead."""
+        """Skip or fail a run, because an equal call is already waiting for the pause to end."""
         run = self._run
-        if run.waiting.place:  # a free lock must not wait for this run, nor stay handed to it
+        if run.waiting.place:  # leave the line, and pass the lock on if it was handed to this run
             run.locks.cancel(run.key, run.id, place=Place(run.waiting.place))
             call_store(
                 run, partial(run.locks.store.decline, run.key, run.own_lease.request.owner_token)
             )
         conflict = self._conflict(Acquisition(False, first, is_same_call=True))
-        if not self._policy.drops_duplicates:  # the task has another policy by now
+        if not self._policy.drops_duplicates:  # a deploy has changed on_conflict
             self._policy = POLICIES["skip"]
         outcome = self._policy.decide(conflict)
         self._call_outcome_hook(conflict, outcome)  # never True for an outcome that ends the run
         self._end(conflict, outcome)
 
     def _apply_policy(self, answer: Acquisition) -> Acquisition:
-        """Apply the policy to one refusal: wait in the slot, requeue the run, or end it.
+        """Apply the policy once: wait in the slot, requeue the run, or end it.
 
         Returns:
             The store's last answer, if the run got the lock or could not be requeued. A run that is
@@ -150,20 +147,21 @@ class ConflictHandler:
         if not isinstance(outcome, Requeue):
             self._end(conflict, outcome)
         if self._run.delivery.was_woken:
-            # The run is first in line, and the lock changes hands, so a short wait in the slot is
-            # likely to get it. No other run may wait here: a backlog would fill all slots.
+            # The run is first in line and the lock is changing hands, so a short wait will probably
+            # get it. Only this run may block here, or a long line would occupy every slot.
             answer = self._block_briefly(answer, self._should_stop_waiting)
         return answer if answer.is_acquired else self._requeue(answer, outcome)
 
-    # --- how it waits in its slot ---
+    # --- waiting in the worker process ---
 
-    def _await_leaving_holder(self, answer: Acquisition) -> Acquisition:
-        """While a holder is about to release the lock, wait briefly before the policy applies.
+    def _wait_for_finished_holder(self, answer: Acquisition) -> Acquisition:
+        """If the holder has finished but not yet released the lock, wait briefly for it (R5).
 
-        A run that needs the whole lock may have to wait for several holders, one after the other.
+        Otherwise the second call in ``task.delay().get(); task.delay()`` could be skipped. With
+        several holders, the run may have to wait for one after the other.
         """
         if answer.place and self._run.can_requeue and not self._policy.shares_result:
-            return answer  # it waits anyway, and needs no slot for that
+            return answer  # it will wait in line anyway, without blocking this process
         give_up_at = time.monotonic() + MAX_BLOCKING_WAIT
         while not answer.is_acquired and time.monotonic() < give_up_at:
             if self._run.options.terms.seats:
@@ -176,17 +174,14 @@ class ConflictHandler:
             else:
                 break
         if not answer.is_acquired and time.monotonic() >= give_up_at:
-            vars(self._run.task)[_LAST_TIMED_OUT_WAIT] = (
-                self._run.parents[0],
-                self._run.delivery.published_at,
-            )
-            vars(self._run.task)[_STAYS] = answer.holder.fencing_token
+            call = self._run.parents[0], self._run.delivery.published_at
+            task_state(self._run.task).timed_out_wait = *call, answer.holder.fencing_token
         return answer
 
     def _check_all_holders(self, answer: Acquisition) -> tuple[Acquisition, bool]:
         """For a run with a limit: the store's last answer, and whether a holder's body is over.
 
-        A refusal names only one holder, so this costs a round trip. Under "wait", it is saved.
+        ``answer`` names only one holder, so this costs a round trip. "wait" does not need it.
         """
         run = self._run
         if (
@@ -197,12 +192,12 @@ class ConflictHandler:
         ):
             return answer, False
         if is_holder_over(answer):
-            return answer, False  # its minimum hold has outlasted a body, as it will the others
+            return answer, False  # the minimum hold time keeps seats taken after their bodies end
         (seats,) = call_store(run, partial(run.locks.store.seats, [run.key]))
         held = [seat.holder for seat in seats if seat.holder.state == "held"]
         if any(map(self._is_body_over, held[-MAX_HOLDERS_CHECKED:])):
             return answer, True
-        # A holder may have left since the refusal. Then its seat is free, or was handed to us.
+        # A holder may have left in the meantime. Then its seat is free, or was handed to us.
         taken = sum(seat.holder.task_id != run.id for seat in seats)
         if taken < limit_in(run.own_lease.request.owner_token):
             answer = acquire(run, answer.place)
@@ -216,8 +211,8 @@ class ConflictHandler:
     def _poll(self, answer: Acquisition) -> Acquisition:
         """Sleep with a growing delay, then ask for the lock again, without a place in line.
 
-        A run polls like this if its own copy or retry holds the lock. So do all runs of a policy
-        under which the newest run is next.
+        A run polls like this if its own copy or retry holds the lock, and under the policies
+        in which the latest call wins.
         """
         time.sleep(self._poll_delay(answer, self._run.delay))
         self._attempts += 1
@@ -258,10 +253,10 @@ class ConflictHandler:
                 return answer, conflict, next_outcome
             outcome = next_outcome
 
-    # --- what is decided ---
+    # --- deciding ---
 
     def _conflict(self, answer: Acquisition) -> Conflict:
-        """Describe the store's refusal for the policy. Also updates ``run.waiting``."""
+        """Describe the situation for the policy. Also updates ``run.waiting``."""
         run = self._run
         waiting = run.waiting = self._waiting(answer)
         return Conflict(
@@ -289,7 +284,7 @@ class ConflictHandler:
         )
 
     def _waiting(self, answer: Acquisition) -> Waiting:
-        """The run's waiting state after this refusal: since when it waits, and its place in line.
+        """The run's updated waiting state: since when it waits, and its place in line.
 
         The clock for ``lock_wait_timeout`` is reset if the run's own copy or retry holds the lock.
         A paused lock resets it too, unless the run is eager.
@@ -333,7 +328,7 @@ class ConflictHandler:
         return Requeue(run.delay) if has_to_leave else outcome
 
     def _is_about_to_release(self, answer: Acquisition) -> bool:
-        """Whether the holder that the store has named releases the lock in a moment."""
+        """Whether the holder in ``answer`` will release the lock in a moment."""
         if self._run.options.policy.latest_wins or answer.is_kept:
             return False
         return not is_with_itself(self._run, answer) and self._is_body_over(answer.holder)
@@ -350,15 +345,18 @@ class ConflictHandler:
         if holder.task_id == run.waiting.joined:
             return False  # this run waits for the holder's outcome, and not for the lock
         parent_id, _ = run.parents
+        last_parent_id, last_published_at, last_token = task_state(run.task).timed_out_wait
         if parent_id is not None and holder.task_id == str(parent_id):
-            # A parent may publish thousands of calls, and go on. If one of them has waited for it
-            # in vain, it was not about to end when it published the others of that moment either.
-            of_parent, published_at = vars(run.task).get(_LAST_TIMED_OUT_WAIT, (None, 0.0))
-            is_with_it = 0 < run.delivery.published_at < published_at + MAX_BLOCKING_WAIT / 2
-            if not (of_parent == parent_id and is_with_it):
+            # A parent that sends a call is usually about to end, as in a chain. But it may also
+            # send thousands of calls and keep running. Once one of them has timed out waiting for
+            # it, those that it sent at the same moment don't wait.
+            is_same_burst = (
+                0 < run.delivery.published_at < last_published_at + MAX_BLOCKING_WAIT / 2
+            )
+            if not (last_parent_id == parent_id and is_same_burst):
                 return True
-        if run.options.is_workflow and vars(run.task).get(_STAYS) == holder.fencing_token:
-            return False
+        if run.options.is_workflow and last_token == holder.fencing_token:
+            return False  # a workflow holds its lock long after its first task has stored a result
         return policy != "wait" and is_finished(run.task, holder.task_id)
 
     def _should_stop_waiting(self, answer: Acquisition) -> bool:
@@ -369,10 +367,10 @@ class ConflictHandler:
         return is_long_wait or is_with_itself(self._run, answer) or is_stopping
 
     def _is_kept_for_a_queued_run(self, answer: Acquisition) -> bool:
-        """Whether this run has to wait for one in its queue. With a limit, any seat will do."""
+        """Whether the lock is reserved for a queued run. With a limit, other seats may be free."""
         return answer.is_holder_queued and not self._run.options.terms.seats
 
-    # --- what is done ---
+    # --- carrying out the decision ---
 
     def _log(self, conflict: Conflict, outcome: Outcome) -> str:
         return log_conflict(self._run, self._policy, conflict, outcome)
@@ -384,20 +382,20 @@ class ConflictHandler:
             The store's answer, if the run got the lock after all, or could not be requeued.
         """
         run, conflict = self._run, self._conflict(answer)
-        stands_in_line = not run.options.policy.latest_wins and not conflict.is_with_itself
-        # A parked run needs no countdown: the main process has it until its turn.
-        # But no release would wake a retry for which the lock is kept, so that one has to poll.
+        waits_in_line = not run.options.policy.latest_wins and not conflict.is_with_itself
+        # A parked run needs no countdown, because the main process wakes it when its turn comes.
+        # But a retry for which the lock is kept has to poll, because no release would wake it.
         is_kept_for_it = answer.is_rate_limited and run.retries and run.options.may_be_kept
-        is_parked = stands_in_line and run.delivery.can_be_parked and not is_kept_for_it
+        is_parked = waits_in_line and run.delivery.can_be_parked and not is_kept_for_it
         countdown = 0.0 if is_parked else self._poll_delay(answer, outcome.countdown)
         due_in, late_by = countdown, self._seconds_overdue() if answer.is_first else 0.0
         if late_by > DUE_FOR and not is_parked:
-            due_in += min(late_by, run.waiting.grace)  # or its place lapses before it has a slot
+            due_in += min(late_by, run.waiting.grace)  # or its place expires before it gets a slot
         if (run.delivery.was_woken or late_by > DUE_FOR) and not answer.is_paused:
             run.waiting = replace(run.waiting, missed_turns=run.waiting.missed_turns + 1)
         is_place_recorded = answer.place is not None and answer.place.due_in == due_in
         waiting = run.waiting
-        if stands_in_line and not is_place_recorded:
+        if waits_in_line and not is_place_recorded:
             answer = acquire(run, Place(waiting.place, waiting.served, due_in))
             if answer.is_acquired:
                 return answer
@@ -416,7 +414,7 @@ class ConflictHandler:
         return time.time() - due.timestamp()
 
     def _poll_delay(self, answer: Acquisition, delay: float) -> float:
-        """Shorten the delay of a run that polls, so that it is there when it may start."""
+        """Shorten the delay of a polling run, so that it tries again as soon as it may start."""
         if answer.is_rate_limited:
             return min(delay, max(SHORTEST_DELAY, answer.look_in + 0.001))
         options = self._run.options
@@ -432,9 +430,9 @@ class ConflictHandler:
         return isinstance(policy, ConflictHooks) and policy.on_outcome(self._run, conflict, outcome)
 
     def _end(self, conflict: Conflict, outcome: Outcome) -> NoReturn:
-        """End the run without its body: raise ``LockHeldError`` for ``Fail``, else ``Skipped``.
+        """Skip or fail the run: raise ``Skipped`` (Celery's ``Ignore``) or ``LockHeldError``.
 
-        First release its reservation, and store the outcomes that Celery would not store.
+        Celery stores no result for an ignored task, so this does, or its callers would hang (R6).
         """
         run, message = self._run, self._log(conflict, outcome)
         if RESERVED in run.headers:

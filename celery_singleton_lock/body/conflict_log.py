@@ -1,4 +1,4 @@
-"""Logs what becomes of a run that finds its lock held, and sends ``lock_refused``."""
+"""Logs what happens to a run that finds its lock held, and sends ``lock_refused``."""
 
 from __future__ import annotations
 

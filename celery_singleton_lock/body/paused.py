@@ -1,10 +1,10 @@
-"""Equal calls that pile up in a pause, under "skip" and "fail": one of them waits for all.
+"""Deduplicates the calls that arrive while a lock is paused, under "skip" and "fail".
 
 Otherwise, a periodic task that was paused for ten ticks would run ten times in a row afterwards.
 
-The first call reserves a key beside the lock, and later equal calls find that reservation. Its key
-travels in the same header as a reservation made by ``delay()``. So it ends in the same ways, on
-workers of earlier releases too: when the run starts, is revoked, or expires.
+The first call reserves an extra key, and later equal calls find that reservation. It uses the same
+header as a reservation made by ``delay()``. So it is cancelled in the same ways, on workers of
+earlier releases too: when the run starts, is revoked, or expires.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ from .store_access import call_store
 
 
 def first_equal_call(run: Run, pause: Holder) -> Holder | None:
-    """The equal call that waits already, if this run is its duplicate. Else this run waits for all.
+    """The equal call that is already waiting. If there is none, this run becomes that call.
 
-    If the earlier call expires before both this one and the pause do, it may never run. Then this
-    run replaces it, and the earlier one finds that out in :func:`find_successor`.
+    If the earlier call would expire before both this one and the pause, it may never run. Then this
+    run replaces it, which the earlier one finds out in :func:`find_successor`.
     """
     if run.is_eager or not run.options.policy.drops_duplicates:
         return None

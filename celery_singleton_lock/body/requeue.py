@@ -1,7 +1,7 @@
-"""A run leaves its slot without its lock: it is requeued, and not lost (R7).
+"""Requeues a run that cannot have its lock yet, which frees its worker process (R7).
 
-If its queue does not take it, the worker's main process redelivers it, or it waits in its slot.
-The message itself is published again in :mod:`..messages.requeueing`.
+If the queue rejects the message, the worker's main process redelivers it. If that is not possible
+either, the run waits in its slot. :mod:`..messages.requeueing` does the publishing.
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ logger = get_logger(__name__)
 
 
 def requeue(run: Run, countdown: float, waiting: Waiting, reason: LockHeldError) -> None:
-    """Requeue the run, to come again after ``countdown`` seconds.
+    """Requeue the run, to be delivered again after ``countdown`` seconds.
 
     Returns only if neither the queue nor the worker's main process takes the run. It then has to
     wait in its slot.
 
     Raises:
         Requeued: The run is in its queue, or with the worker's main process.
-        Reject, LockHeldError: Nothing takes it, and the worker stops; see :func:`end_at_shutdown`.
+        Reject, LockHeldError: That failed, and the worker is stopping; see :func:`end_at_shutdown`.
     """
     try_requeue(run, countdown, waiting, reason)
     if run.locks.is_stopping():
@@ -47,8 +47,8 @@ def requeue(run: Run, countdown: float, waiting: Waiting, reason: LockHeldError)
 def try_requeue(run: Run, delay: float, waiting: Waiting, reason: SingletonError) -> None:
     """Requeue the run and raise ``Requeued``, or raise ``RedeliverLocally`` for the main process.
 
-    Returns if neither is possible: the run stays in its slot. After a failed try, it makes no other
-    for :data:`UNTRIED_FOR` seconds, unless the worker stops.
+    Returns if neither is possible: the run stays in its slot. After a failure, it does not try
+    again for :data:`UNTRIED_FOR` seconds, unless the worker stops.
     """
     is_last_try = run.locks.is_stopping()
     if not (run.can_requeue or is_last_try):
@@ -57,7 +57,7 @@ def try_requeue(run: Run, delay: float, waiting: Waiting, reason: SingletonError
     new_headers = next_message_headers(run.headers, delay, waiting)
     if waiting.place and not run.delivery.key:  # the main process needs it to park the run
         new_headers[PINNED_KEY] = run.key.removeprefix(run.locks.address.key_prefix)
-    # A new message would reset the queue's delivery count for a run that has died.
+    # A new message would reset the queue's delivery count for a run that has crashed.
     if not (may_redeliver_locally and _is_counted_by_queue(run, reason)):
         try:
             send(run.task.app, run.delivery, new_headers, is_last_try)
@@ -95,11 +95,11 @@ def end_at_shutdown(run: Run, reason: SingletonError) -> NoReturn:
 
 
 def _is_counted_by_queue(run: Run, reason: SingletonError) -> bool:
-    """Whether a run that seems to have died should keep its message, and not publish a new one.
+    """Whether a run that seems to have crashed should keep its message, and not publish a new one.
 
     A new message would reset the queue's delivery count, and a broker policy may have set a limit
-    that no worker knows. This holds only for ``counted_for`` seconds: a dead run's lock expires,
-    but a living holder may outlast RabbitMQ's acknowledgement timeout.
+    that no worker knows. This holds only for ``counted_for`` seconds: a crashed run's lock
+    expires, but a live holder may outlast RabbitMQ's acknowledgement timeout.
     """
     delivery, holder = run.delivery, getattr(reason, "holder", None)
     if not (run.task.acks_late and delivery.counted_returns):

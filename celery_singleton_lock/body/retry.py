@@ -1,4 +1,4 @@
-"""What becomes of the lock between a run and its retry, and of what is reserved for the run."""
+"""Keeps the lock or the reservation of a run for its retry, if the options ask for that."""
 
 from __future__ import annotations
 
@@ -10,12 +10,30 @@ from celery.exceptions import Retry
 
 from ..errors import KeyDerivationError, StoreError
 from ..escaping import get_logger
+from ..locking.store_lease import StoreLease
 from ..messages.headers import PINNED_KEY, RESERVED
 from ..options.lock_options import LONGEST
+from ..publishing.calls import make_call
 from ..publishing.reservations import Call, reserved_key, seconds_until
 from .run import Run
 
 logger = get_logger(__name__)
+
+
+def retry_call(run: Run, args: Any, kwargs: Any) -> Call | None:
+    """The call of a retry with these arguments; ``None`` if the run has no lock of its own."""
+    task = run.task
+    if not isinstance(run.lease, StoreLease):
+        return None
+    if args is None and kwargs is None:
+        # The body may have changed the arguments in place, but this is still the same call. So
+        # keep its key.
+        key = run.key.removeprefix(run.locks.address.key_prefix)
+        call = task.request.args or (), task.request.kwargs or {}
+        return Call(run.options, key, *call, is_key_pinned=True)
+    args = task.request.args if args is None else args
+    kwargs = task.request.kwargs if kwargs is None else kwargs
+    return make_call(task, args, kwargs)
 
 
 @contextmanager
@@ -23,7 +41,7 @@ def keeping_for_retry(run: Run, call: Call, eta: Any, countdown: float | None) -
     """While a retry is published, keep this run's lock or reservation for it.
 
     With ``lock_on_retry="hold"`` the lock is kept for the countdown and one ttl more. A later retry
-    waits for it like any run. With a scope that begins at the publish, the retry is reserved for
+    waits for it like any run. With a deduplicating ``lock_scope``, it is reserved for
     longer. If no retry is published, all of that is undone.
 
     Args:
@@ -64,12 +82,12 @@ def _is_key_derivable(call: Call) -> bool:
 
 @contextmanager
 def _keeping_lock(run: Run, seconds: float) -> Iterator[None]:
-    """Promise the lock to the retry for ``seconds``. Cancel that if the block fails."""
+    """Keep the lock for the retry for ``seconds``. Cancel that if the block fails."""
     _keep_lock(run, seconds)
     try:
         yield
     except Retry:
-        raise  # Celery's sign that the retry goes ahead: the promise stands
+        raise  # Celery raises this once the retry has been published
     except BaseException:
         _keep_lock(run, 0.0)
         raise
@@ -80,7 +98,7 @@ def _keep_lock(run: Run, seconds: float) -> None:
     try:
         run.own_lease.hold(seconds)
     except StoreError as error:
-        # Publish the retry all the same: it then waits for the lock like any run.
+        # Publish the retry anyway: it then waits for the lock like any run.
         logger.warning(
             "%s. Could not keep %s locked for the retry, so another task may acquire it first",
             error,
@@ -113,7 +131,7 @@ def _reserving(run: Run, call: Call, seconds: float) -> Iterator[None]:
         with run.with_header(RESERVED, key):
             yield
     except Retry:
-        raise  # Celery's sign that the retry goes ahead
+        raise  # Celery raises this once the retry has been published
     except BaseException:
         if is_other_key:
             run.locks.cancel(key, run.id)

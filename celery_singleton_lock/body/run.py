@@ -1,4 +1,4 @@
-"""One execution of a task, in the process that runs its body: its state, renewal and release."""
+"""One execution of a task: its state, and how its lock is renewed and released."""
 
 from __future__ import annotations
 
@@ -42,39 +42,39 @@ logger = get_logger(__name__)
 
 
 class Run:
-    """One execution of a task: what Celery and the message say of it, and what it has of its lock.
+    """One execution of a task. :mod:`.start` acquires its lock, and :meth:`end` releases it.
 
-    :mod:`.start` takes its lock. The run is an attribute of Celery's request, and must not refer to
-    it, so that both are gone at the same time. A signal such as a soft time limit can stop Celery
-    from calling the hooks that end a run. Then the renewal thread finds the run gone, and releases
-    its lock.
+    The run is an attribute of Celery's request and must not refer back to it, so that both are
+    garbage-collected together. That is a safety net: if a signal such as a soft time limit keeps
+    Celery from calling its hooks, the renewal thread sees that the run is gone and releases the
+    lock.
 
     Attributes:
         task: The task.
         id: The task id; empty if there is none.
         args: The positional arguments of the call.
         kwargs: The keyword arguments of the call.
-        parents: The task ids of the run that has published this one, and of the first of its tree.
+        parents: Celery's ``parent_id`` and ``root_id``.
         is_eager: Whether it runs in the process of its caller.
-        expires: When its message expires, as Celery has it; ``None`` if it does not.
-        may_expire: Whether its message may expire, and so may the message of its retry.
-        retries: How many of its retries it has used.
-        headers: The headers of its message, as its next message will have them too.
-        delivery: How its message was delivered.
-        waiting: Its wait for the lock: since when, its place in line, the run that it has joined.
+        expires: Celery's ``expires``; ``None`` if the message does not expire.
+        may_expire: Whether its message may expire. Then so may the message of its retry.
+        retries: How many times it has been retried.
+        headers: The headers of its message. A requeue or a retry sends them again.
+        delivery: What the worker's main process has passed on: the lock key, the owner token, and
+            what is needed to requeue the message.
+        waiting: Since when it has waited, its place in line, and the run that it has joined.
         options: The lock options of the task.
-        locks: The locks of the app.
+        locks: The app's lock store and renewal thread.
         key: The lock key.
-        is_key_pinned: Whether the message carries the key of an earlier attempt, which may have had
-            other arguments.
+        is_key_pinned: Whether the key is that of an earlier attempt, whose arguments may have
+            differed.
         lease: What the body sees as ``self.lease``.
-        own_lease: The lease that the run has asked for. There is none if its caller has the lock.
-        shared: Empty, or one value that a feature has the run return without calling its body.
-        is_started: Whether the run has gone to take its lock.
-        is_in_body: Whether its body runs now.
-        state: STARTED until it ends, then how it has ended; ``None`` if Celery does not say.
-        blocks_until: Until when the run waits in its slot, by the monotonic clock, because no queue
-            takes it.
+        own_lease: The lease that the run has requested. Not set if its caller holds the lock.
+        shared: Empty, or the one value to return instead of calling the body, as under "join".
+        is_started: Whether ``before_start`` has been called for it.
+        is_in_body: Whether its body is running now.
+        state: STARTED, and then its final state; ``None`` if Celery does not report one.
+        blocks_until: After a failed requeue, the monotonic time until which it waits in its slot.
     """
 
     options: LockOptions
@@ -92,7 +92,7 @@ class Run:
     _hold: Hold | None = None
     _abort: Abort | None = None
     _is_released = False
-    _has_left = False
+    _has_ended = False
 
     def __init__(self, task: Any) -> None:
         request = task.request
@@ -101,8 +101,9 @@ class Run:
         self.args, self.kwargs = request.args or (), request.kwargs or {}
         self.parents = request.parent_id, request.root_id
         self.expires, self.may_expire = request.expires, request.expires is not None
-        # Celery makes an attribute of each header. A header that is named "headers" hides all
-        # others. And if there are no headers, Celery takes our attribute for one, so set them.
+        # Celery copies each header to an attribute of the request, so a header named "headers"
+        # hides the others. Always set request.headers, or Celery would mistake our attribute for a
+        # header.
         sent, attributes = request.headers, vars(request)
         self.headers: dict[str, Any] = dict(sent) if sent and isinstance(sent, Mapping) else {}
         for name in OWN:
@@ -119,7 +120,7 @@ class Run:
 
     @classmethod
     def of(cls, task: Any, request: Any = None) -> Run:
-        """The run of the task's current ``request``; made by the first hook that asks."""
+        """The run of the task's current ``request``. It is created on first use."""
         run = getattr(request or task.request, RUN, None)  # Celery makes attributes of any headers
         return run if isinstance(run, cls) else cls(task)
 
@@ -141,7 +142,7 @@ class Run:
 
     @property
     def fields(self) -> dict[str, Any]:
-        """What a log record says of the run, for structured logging."""
+        """The ``extra`` fields of its log records, for structured logging."""
         return {"task_name": self.task.name, "task_id": self.id, "lock_key": self.key}
 
     @property
@@ -164,10 +165,10 @@ class Run:
         """Whether the run can be requeued now."""
         return self.delivery.can_requeue and self.blocks_until <= time.monotonic()
 
-    # --- from the grant to the release ---
+    # --- renewal and release ---
 
     def start_renewal(self) -> Hold:
-        """Renew the lease while the body runs. On a loss, warn, and abort if the task says so."""
+        """Have a thread renew the lock, and apply ``on_lease_lost`` if the lock is lost."""
         task, task_id, key = self.task, self.id, self.key  # on_lost() must not keep the run alive
         token, abort = self.own_lease.fencing_token, None
         if self.options.on_lease_lost == "abort":
@@ -192,16 +193,16 @@ class Run:
         return hold
 
     def end(self, state: str | None, retval: Any) -> None:
-        """Release what the run has. Does nothing the second time, or without a lock.
+        """Release the run's lock. It is safe to call this twice, or for a run without a lock.
 
         Args:
-            state: How it has ended; ``None`` if Celery does not say.
+            state: Its final state; ``None`` if Celery does not report one.
             retval: What the body has returned or raised.
         """
-        if self._has_left and RESERVED not in self.headers:
-            return  # after_return has ended the run, and this is task_postrun
+        if self._has_ended and RESERVED not in self.headers:
+            return  # the second call: after_return came first, and this is task_postrun
         self.state = state
-        has_succeeded = state == states.SUCCESS  # then no copy of the message may run
+        has_succeeded = state == states.SUCCESS  # if so, a redelivered copy must not run
         try:
             self.release(has_succeeded)
         except BaseException:
@@ -210,15 +211,15 @@ class Run:
             raise
         finally:
             leave(self)
-        self._has_left = True
+        self._has_ended = True
         if RESERVED in self.headers:  # the run has never started
             will_return = isinstance(retval, Requeued) or getattr(retval, "requeue", False)
-            # If Celery does not say how it has ended, the worker's main process knows.
+            # Without a state, leave the reservation to the main process, which knows the outcome.
             if not (will_return or state in (None, states.RETRY)):
                 self.cancel_reservation()
 
     def cancel_reservation(self) -> None:
-        """Free what was reserved for the run when it was published, because it will not start."""
+        """Cancel the reservation that ``delay()`` made for this run, because it will not start."""
         reserved = read_reserved_key(self.headers)
         del self.headers[RESERVED]
         if reserved:

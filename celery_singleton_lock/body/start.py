@@ -1,4 +1,4 @@
-"""The way of a run to its lock, from Celery's ``before_start`` to the body."""
+"""How a run gets its lock. ``SingletonTask.before_start`` calls :func:`start`."""
 
 from __future__ import annotations
 
@@ -28,70 +28,62 @@ from .store_access import acquire, with_eager_advice
 logger = get_logger(__name__)
 
 
-class RunHooks:
-    """How a feature takes part in a run, in the process of the body.
+def start(run: Run, options: LockOptions, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+    """Acquire the run's lock and start renewing it. If this raises, the task does not run.
 
-    ``before_acquire`` and ``after_acquire`` may requeue the run, or fail it with an exception after
-    ``fail_downstream`` (R6). If they set ``run.shared``, the run returns that value, and neither
-    later hooks nor its body are called. No hook is called for a run whose caller has the lock.
+    Raises:
+        Ignore: The run was skipped or requeued, or it is a redelivery of one that has succeeded.
+        LockHeldError: The lock is held, and ``on_conflict`` or ``lock_wait_timeout`` says to fail.
+        Exception: A feature has failed the run.
+    """
+    _prepare(run, options)
+
+    # 1. Derive the lock key from the task's name and arguments.
+    _set_key(run, args, kwargs)
+    if _needs_no_lock(run):
+        return
+
+    # 2. Try to acquire the lock, in one round trip.
+    _create_lease(run, args, kwargs)
+    answer = acquire(run, _place_in_line(run))
+
+    # 3. If it is held, apply on_conflict. That returns only if the run gets the lock after all.
+    if not answer.is_acquired:
+        ConflictHandler(run).resolve(answer)
+    waited = _finish_waiting(run)
+
+    # 4. Renew the lock in the background, until Run.end() releases it.
+    hold = run.start_renewal()
+    if _may_run_body(run):
+        hold.announce(waited, run.waiting.requeues)
+
+
+class RunHooks:
+    """How a feature takes part in :func:`start`. A task with the default options needs none.
+
+    ``before_acquire`` and ``after_acquire`` may requeue the run, or call ``fail_downstream`` and
+    raise (R6). If they set ``run.shared``, the run returns that value, and later hooks and the body
+    are not called. No hook is called for a nested run, whose caller already holds the lock.
     """
 
     def before_acquire(self, run: Run) -> None:
-        """The run knows its lock key, and has not asked the store yet."""
+        """Called when the run has its lock key, before it tries to acquire the lock."""
 
     def lock_request(self, run: Run, request: LockRequest) -> LockRequest:
-        """What the run asks the store for: ``request``, or a changed copy."""
+        """Return what to send to the store: ``request``, or a changed copy."""
         return request
 
     def after_acquire(self, run: Run) -> None:
-        """The run has its lock, which is released however it ends."""
+        """Called when the run holds its lock. The lock is released even if this raises."""
 
 
-def start(run: Run, options: LockOptions, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
-    """Take the run's lock, or end the run here.
-
-    Returns if the body may run, or if a feature has set ``run.shared``.
-
-    Raises:
-        Ignore: The run was skipped, and its callers get REVOKED; or it was requeued; or a copy of
-            its message has succeeded already.
-        LockHeldError: The run fails, because its policy says so.
-        Exception: A feature fails the run.
-    """
+def _prepare(run: Run, options: LockOptions) -> None:
+    """Give the run its options and the app's store. End it if it has been run before."""
     run.options, run.locks, run.is_started = options, _find_locks(run), True
-    if run.waiting.joined and not options.shares_result:  # the task has another policy by now
+    if run.waiting.joined and not options.shares_result:  # a deploy has changed on_conflict
         run.waiting = replace(run.waiting, joined="")
     if run.waiting.is_redelivered:
         _end_if_a_copy_has_succeeded(run, has_lock=False)
-    _find_key(run, args, kwargs)
-    enclosing = run.locks.enclosing_lease(run.key, options.lock_limit)
-    if run.is_eager and not enclosing and (key := local_key(run.task.app, run.key)) != run.key:
-        run.key, run.is_key_pinned, enclosing = key, True, run.locks.enclosing_lease(key)
-    if enclosing:  # the code that has called this run has its lock already
-        run.lease = NestedLease(enclosing)
-        enter(run)
-        return
-    features = options.hooks(RunHooks)
-    for feature in features:
-        feature.before_acquire(run)
-        if run.shared:
-            return
-    request = _lock_request(run, args, kwargs)
-    for feature in features:
-        request = feature.lock_request(run, request)
-    # Before the store is asked: whatever ends this run from here on, Run.end() finds the lease.
-    lease = StoreLease(run.locks.store, request, options.lock_min_hold_from_start)
-    run.lease = run.own_lease = lease
-    enter(run)
-    waited = _take(run)
-    hold = run.start_renewal()
-    if run.waiting.is_redelivered:
-        _end_if_a_copy_has_succeeded(run, has_lock=True)  # the last holder has stored its result
-    for feature in features:
-        feature.after_acquire(run)
-        if run.shared:
-            return
-    hold.begin(waited, run.waiting.requeues)
 
 
 def _find_locks(run: Run) -> AppLocks:
@@ -103,18 +95,19 @@ def _find_locks(run: Run) -> AppLocks:
         raise with_eager_advice(error) from error
 
 
-def _find_key(run: Run, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
-    """Set the run's lock key. As a rule, the main process has derived it from the message.
+def _set_key(run: Run, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+    """Set ``run.key``. Every key is derived by ``LockOptions.key``, here or earlier.
 
-    Otherwise use the key that is pinned in a header, or derive one, and pass it to the main
-    process. That header is removed in any case.
+    Usually the worker's main process has already done so, when it received the message. A retry may
+    carry ("pin") the key of its first attempt in a header. Otherwise this process derives the key,
+    and passes it to the main process.
     """
     delivery, options, prefix = run.delivery, run.options, run.locks.address.key_prefix
     pinned = read_pinned_key(run.headers, options.lock_name) if PINNED_KEY in run.headers else None
-    run.headers.pop(PINNED_KEY, None)  # a retry may have other arguments
+    run.headers.pop(PINNED_KEY, None)  # the next retry may have other arguments
     run.is_key_pinned = bool(pinned)
     # Prefer the main process's key, even if a base class has changed the arguments since. That
-    # process frees the lock of a killed child, so both must use the same key.
+    # process releases the lock if this one is killed, so both must use the same key.
     if delivery.key:
         run.key = delivery.key
         return
@@ -124,13 +117,42 @@ def _find_key(run: Run, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         run.locks.child_keys.write(delivery.owner_token, run.key)
 
 
+def _needs_no_lock(run: Run) -> bool:
+    """Whether the run's caller already holds the lock, or a feature has a result for the run."""
+    enclosing = run.locks.enclosing_lease(run.key, run.options.lock_limit)
+    if run.is_eager and not enclosing and (key := local_key(run.task.app, run.key)) != run.key:
+        # Its own workflow holds the lock, so it takes an inner lock of that workflow.
+        run.key, run.is_key_pinned, enclosing = key, True, run.locks.enclosing_lease(key)
+    if enclosing:  # an eager call inside a task or a `with` block that has the same lock
+        run.lease = NestedLease(enclosing)
+        enter(run)
+        return True
+    for feature in run.options.hooks(RunHooks):
+        feature.before_acquire(run)
+        if run.shared:
+            return True
+    return False
+
+
+def _create_lease(run: Run, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+    """Give the run its lease before it calls the store, so that ``Run.end()`` always finds it."""
+    request = _lock_request(run, args, kwargs)
+    for feature in run.options.hooks(RunHooks):
+        request = feature.lock_request(run, request)
+    lease = StoreLease(run.locks.store, request, run.options.lock_min_hold_from_start)
+    run.lease = run.own_lease = lease
+    enter(run)
+    if RESERVED in run.headers and (successor := find_successor(run)):
+        ConflictHandler(run).end_as_duplicate_of(successor)  # it was replaced during a pause
+
+
 def _lock_request(run: Run, args: Sequence[Any], kwargs: Mapping[str, Any]) -> LockRequest:
-    """What the run asks the store for, before features have their say."""
+    """The request to the store: the key, the owner token, the TTL, and who is asking."""
     options, key = run.options, run.key
     derived_key = "" if run.is_key_pinned else key
     call = options.call_fingerprint(derived_key, args, kwargs, run.is_ignored, run.may_expire)
     claimant, owner_token = run.claimant(call), run.delivery.owner_token
-    if not owner_token:  # an eager run. A worker has checked the store when it started
+    if not owner_token:  # an eager run: no worker has made a token or checked the store
         run.locks.check_store(options)
         terms = options.message_terms(run.headers) or PLAIN
         is_inner = run.is_key_pinned and outer_key(run.task.app, key) != key
@@ -148,7 +170,7 @@ def _lock_request(run: Run, args: Sequence[Any], kwargs: Mapping[str, Any]) -> L
 
 
 def _message_id(run: Run) -> str:
-    """What distinguishes this call from others with its task id; empty if nothing does."""
+    """An id that distinguishes this call from others with the same task id; empty if unknown."""
     message_id = run.delivery.message_id
     is_continued = run.retries or run.task.request.get("replaced_task_nesting")
     if is_continued or (run.waiting.is_redelivered and not message_id):
@@ -156,55 +178,56 @@ def _message_id(run: Run) -> str:
     return message_id and run.delivery.message_digest(run.id)
 
 
-def _take(run: Run) -> float:
-    """Acquire the lock, or raise as the policy decides. Returns the seconds that the run waited."""
-    if RESERVED in run.headers and (successor := find_successor(run)):
-        ConflictHandler(run).end_as_duplicate_of(successor)
-    answer = acquire(run, _place(run))
-    if not answer.is_acquired:
-        ConflictHandler(run).resolve(answer)
+def _finish_waiting(run: Run) -> float:
+    """Clear the headers of a run that now has its lock. Returns how many seconds it has waited."""
     waited = run.waiting.seconds()
     if run.waiting.logged:  # the start of the wait was logged, so log its end
-        log_args, fields = (
-            (run.task.name, run.id, waited, run.key),
-            {**run.fields, "waited": waited},
-        )
-        logger.info(
-            "Task %s[%s] acquired its lock after waiting %.1f s: %s", *log_args, extra=fields
-        )
-    run.headers.pop(HEADER, None)  # this wait is over: a later retry begins its own
+        line = "Task %s[%s] acquired its lock after waiting %.1f s: %s"
+        fields = {**run.fields, "waited": waited}
+        logger.info(line, run.task.name, run.id, waited, run.key, extra=fields)
+    run.headers.pop(HEADER, None)  # so that a retry does not inherit this place in line
     if RESERVED in run.headers:
         reserved = read_reserved_key(run.headers)
         del run.headers[RESERVED]
         if reserved and reserved not in (run.key, queued_key(run.key)):
-            # It was reserved in a pause, or by a version of the app that derives another key.
+            # It was reserved during a pause, or by another version of the app with another key.
             run.locks.cancel(reserved, run.id)
     return waited
 
 
-def _place(run: Run) -> Place | None:
-    """The place in line to ask for in case the lock is held; ``None`` to stay out of line.
+def _may_run_body(run: Run) -> bool:
+    """The last checks, with the lock held. False if a feature has a result for the run."""
+    if run.waiting.is_redelivered:  # again, because the previous holder may have been its copy
+        _end_if_a_copy_has_succeeded(run, has_lock=True)
+    for feature in run.options.hooks(RunHooks):
+        feature.after_acquire(run)
+        if run.shared:
+            return False
+    return True
 
-    An ``on_conflict`` callable has not been asked yet at this point.
+
+def _place_in_line(run: Run) -> Place | None:
+    """The place to take if the lock is held; ``None`` if the run will not wait, as under "skip".
+
+    Asking for it now saves a round trip. An ``on_conflict`` callable has not been called yet.
     """
     policy, waiting = run.options.policy, run.waiting
     if policy.latest_wins:
-        return None  # the lock is kept for the newest run, and no other has to come again
+        return None  # there is no line: the store keeps the lock for the newest run
     if policy.shares_result or waiting.joined:
         wants_place = waiting.place > 0  # it must not lose the place that it has
     else:
         # A retried, redelivered or requeued run is not skipped (R5), so it waits in line too.
-        wants_place = run.options.on_conflict == "wait" or (
-            run.must_not_be_skipped and not run.is_eager
-        )
+        is_exempt = run.must_not_be_skipped and not run.is_eager
+        wants_place = run.options.on_conflict == "wait" or is_exempt
     if not wants_place:
         return None
-    # None: it waits in its slot. 0.0: in the main process. Else: seconds in its queue.
+    # Where it waits. None: in its slot. 0.0: in the main process. Otherwise: so long in its queue.
     due_in, can_be_parked = None, run.delivery.can_be_parked
     if run.can_requeue:
         due_in = 0.0 if can_be_parked else run.delay
-    # The store numbers a run that will poll. With a number of its own it would not look new, and
-    # each run that was ever served would count as one that has passed it.
+    # A run that will poll lets the store number it. Otherwise the store would take it for an old
+    # run, and count every run that it has ever served as one that has overtaken it.
     number = waiting.place or (run.delivery.number if can_be_parked else 0)
     return Place(number, waiting.served, due_in)
 
@@ -212,7 +235,7 @@ def _place(run: Run) -> Place | None:
 def _end_if_a_copy_has_succeeded(run: Run, has_lock: bool) -> None:
     """Raise ``Ignore`` if the result backend says that a copy of this message has succeeded.
 
-    That copy may have died before it could record its success in the lock store.
+    That copy's process may have crashed before it could record its success in the lock store.
     """
     delivery = run.delivery
     if not has_a_copy_succeeded(run.task, run.id, delivery):

@@ -1,8 +1,8 @@
 """With ``track_started``, a run is STARTED when its body begins, and not while it waits.
 
 Celery stores that state before it calls ``before_start``, so before the run has asked for its lock.
-To undo that afterwards would lose the state before it, such as RETRY, and callers could still
-see it in between. So Celery's tracer does not get to see the option, and the run stores the state.
+Undoing that would lose the previous state, such as RETRY, and callers could see it in the meantime.
+So the option is hidden from Celery's tracer, and the run stores the state itself.
 """
 
 from __future__ import annotations

@@ -18,16 +18,16 @@ from .run import Run
 
 Answer = TypeVar("Answer")
 
-#: Seconds between two checks whether the worker stops.
+#: Seconds between two checks for a worker shutdown.
 POLL_INTERVAL = 0.05
-#: With ``task_always_eager``, a store that was down is not asked again for so many times as long as
-#: it took to find that out, and so many seconds at most. That makes a test suite fail fast.
+#: With ``task_always_eager``, a store error is cached so that a test suite fails fast: for this
+#: many times as long as the failed call took, up to this many seconds.
 OUTAGE_CACHE_FACTOR = 5
 MAX_OUTAGE_CACHE = 10.0
 
 
 def acquire(run: Run, place: Place | None = None, seconds: float | None = None) -> Acquisition:
-    """Ask for the run's lock, and stand in line at ``place`` if it is refused.
+    """Try to acquire the run's lock. If it is held, take ``place`` in its line.
 
     With ``seconds``, first wait in line for up to that long; ``place`` is not used then.
 
@@ -35,13 +35,13 @@ def acquire(run: Run, place: Place | None = None, seconds: float | None = None) 
         Ignore: A copy of the message has succeeded, or the store is down and the run was requeued.
     """
     lease = run.own_lease
-    question = partial(lease.acquire, place) if seconds is None else partial(lease.wait, seconds)
-    answer = call_store(run, question)
+    operation = partial(lease.acquire, place) if seconds is None else partial(lease.wait, seconds)
+    answer = call_store(run, operation)
     if answer.is_done:
         end_succeeded_copy(run.task)
     if answer.generation:  # its requeues and retries must not count as newer calls
         run.headers[GENERATION] = answer.generation
-    if answer.kept_since:  # after a restart of Redis, it may be kept for a run that has ended
+    if answer.kept_since:  # a restarted Redis may still keep the lock for a finished run
         kept = KeptLock(run.key, answer.holder, answer.kept_since, answer.is_stored)
         if call_store(run, partial(release_if_orphaned, run.locks, run.task, run.options, kept)):
             return acquire(run, place, seconds)
@@ -49,7 +49,7 @@ def acquire(run: Run, place: Place | None = None, seconds: float | None = None) 
 
 
 def is_holder_over(answer: Acquisition) -> bool:
-    """Whether the holder in a refusal has ended, and only its minimum hold keeps the lock."""
+    """Whether the holder has finished, and the lock is only kept for its minimum hold time."""
     return answer.is_kept and not answer.is_holder_queued
 
 
@@ -59,10 +59,9 @@ def is_with_itself(run: Run, answer: Acquisition) -> bool:
 
 
 def _with_pause_first(run: Run, answer: Acquisition) -> Acquisition:
-    """A refusal of a lock that is both held and paused, as if it was only paused.
+    """Treat a lock that is both held and paused as only paused, so that the call waits.
 
-    So a call waits although the last run has not ended yet. The holder still counts for a run that
-    has its task id or waits for its outcome.
+    The exceptions are a run that has the holder's task id, or is waiting for the holder's result.
     """
     is_awaited = answer.holder.task_id == run.waiting.joined != ""
     if not answer.pause or answer.is_superseded or is_awaited or is_with_itself(run, answer):
@@ -76,10 +75,10 @@ def _with_pause_first(run: Run, answer: Acquisition) -> Acquisition:
     )
 
 
-def call_store(run: Run, question: Callable[[], Answer]) -> Answer:
-    """Return what ``question`` gets from the store. If that fails, requeue the run.
+def call_store(run: Run, operation: Callable[[], Answer]) -> Answer:
+    """Return the result of ``operation``, a call to the store. If that fails, requeue the run.
 
-    An eager run has no queue, and asks once.
+    An eager run has no queue, so it fails instead.
 
     Raises:
         StoreError: The run is eager, and the store did not answer.
@@ -91,11 +90,11 @@ def call_store(run: Run, question: Callable[[], Answer]) -> Answer:
         outages.raise_remembered()
     failure = None
     try:
-        answer = question()
+        answer = operation()
     except StoreError as error:
         failure = error
     if failure:  # outside the except block, or the error that ends the run would chain it
-        answer = _requeue_or_retry(run, question, failure, asked_at)
+        answer = _requeue_or_retry(run, operation, failure, asked_at)
     if outages.unanswered:
         outages.record_success(run.key)
     if run.waiting.away_since is not None:
@@ -104,9 +103,9 @@ def call_store(run: Run, question: Callable[[], Answer]) -> Answer:
 
 
 def _requeue_or_retry(
-    run: Run, question: Callable[[], Answer], error: StoreError, asked_at: float
+    run: Run, operation: Callable[[], Answer], error: StoreError, asked_at: float
 ) -> Answer:
-    """Requeue the run after ``error``. For as long as that fails too, repeat the question."""
+    """Requeue the run after ``error``. While the broker is down too, keep retrying the store."""
     if run.is_eager:
         _fail_eager_run(run, error, time.time() - asked_at)
     tries = 0
@@ -118,7 +117,7 @@ def _requeue_or_retry(
         _sleep(run, delay, error)
         tries += 1
         try:
-            return question()
+            return operation()
         except StoreError as again:
             error = again
 

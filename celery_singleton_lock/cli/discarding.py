@@ -10,8 +10,8 @@ from typing import Any
 import click
 
 from ..discarding import Discard, Found, broker_for_commands, describe_unreachable, refuse_if_shared
-from ..worker.backlog.broker import MOVED_AT_ONCE, Backlog, Broker
 from ..worker.backlog.survey import count_backlogs
+from ..worker.brokers.base import MOVED_AT_ONCE, Backlog, Broker
 from ..worker.remote_command import COMMAND, why_no_remote_control
 from .common import (
     EXIT_FAILURE,

@@ -15,8 +15,8 @@ from ..inspection import Locks
 from ..locking.keys import is_wildcard, name_and_digest
 from ..options.names import add_namespace
 from ..views import LockSnapshot, with_limits
-from ..worker.backlog import sqs
-from ..worker.backlog.survey import default_queue, known_queues
+from ..worker.brokers import sqs
+from ..worker.brokers.access import default_queue, known_queues
 from ..worker.diagnostics import PACKAGES
 from ..worker.pools import Pool
 from ..worker.startup_warnings import on_missing_time_limits, on_setup, tasks_that_lock

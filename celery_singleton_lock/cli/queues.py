@@ -16,7 +16,7 @@ from kombu.utils.encoding import bytes_to_str
 from ..internals import priority_lists
 from ..messages.broker import redis_client
 from ..worker.backlog.redis import Redis
-from ..worker.backlog.survey import known_queues
+from ..worker.brokers.access import known_queues
 from ..worker.brokers.redis_restore import RETURNS_AFTER, waiting_set_key
 from ..worker.remote_command import may_use_broker
 from .common import connected
@@ -123,7 +123,7 @@ def _bound(channel: Any) -> Iterator[str]:
 
     That is every queue to which a task was sent, also by a call with ``queue=``.
     """
-    from ..locking.stores.redis_listing import LISTED, as_pattern
+    from ..locking.stores.redis.admin import LISTED, as_pattern
 
     client, prefix = redis_client(channel), channel.global_keyprefix
     tables = prefix + channel.keyprefix_queue % "*"

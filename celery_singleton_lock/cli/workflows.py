@@ -13,7 +13,8 @@ from ..inspection import Locks
 from ..locking.stores.workflows import Step
 from ..messages.broker import has_quorum_queues
 from ..views import LockSnapshot, with_limits
-from ..worker.backlog.survey import default_queues, waiting_in_backlogs
+from ..worker.backlog.survey import waiting_in_backlogs
+from ..worker.brokers.access import default_queues
 from ..worker.remote_command import COMMAND, why_no_remote_control
 from .common import ask_workers
 from .layout import lines

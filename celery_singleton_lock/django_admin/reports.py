@@ -48,7 +48,7 @@ from ..inspection import Locks
 from ..locking.keys import is_wildcard, lock_told_by
 from ..options.names import add_namespace
 from ..views import LockSnapshot, lock_snapshot
-from ..worker.backlog.survey import has_broker, is_broker_spared, spare_broker
+from ..worker.brokers.access import has_broker, is_broker_spared, spare_broker
 from ..worker.remote_command import why_no_remote_control
 from ..worker.startup_warnings import tasks_that_lock
 from . import commands

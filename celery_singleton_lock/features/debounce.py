@@ -35,6 +35,7 @@ from ..options.policies import Superseded
 from ..options.registry import Feature
 from ..options.signatures import first_name
 from ..publishing.reservations import Call, seconds_to_expiry
+from ..state import task_state
 from ..worker.request import ReceiveHooks, SingletonRequest
 from .rerun import Rerun, key_in_main_process, send_callers_key
 
@@ -52,8 +53,6 @@ _SENT_BY_NAME = (
 _EXPIRES = (
     "it could expire after replacing older calls, and then none of them would run. Remove expires"
 )
-#: Where a task remembers which of these this process has logged.
-_LOGGED = "_singleton_not_debounced"
 
 
 class Debounced(Superseded):
@@ -136,7 +135,7 @@ class Debounce(Rerun, ReceiveHooks):
 
 
 def _log_once(task: Any, why: str) -> None:
-    logged = vars(task).setdefault(_LOGGED, set())
+    logged = task_state(task).warned
     if why not in logged:
         logged.add(why)
         logger.warning("A call of task %s is not debounced, because %s", task.name, why)

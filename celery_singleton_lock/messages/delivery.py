@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 
 from kombu.serialization import dumps, loads
 
+from ..state import app_state
 from .broker import MOST_RETURNS, RETURNS
 from .routing import message_source, source_queue
 
@@ -31,8 +32,6 @@ _OWN_ID = re.compile("([0-9a-f]{14})[0-9a-f]{18}")
 #: :func:`note_queue`. If the main process receives it once more, its consumer tag may not lead to
 #: the queue any more.
 _FIRST = "singleton_first"
-#: The attribute of an app that has its worker's consumer.
-_CONSUMER = "_singleton_consumer"
 
 
 class Delivery(NamedTuple):
@@ -208,12 +207,12 @@ def noted_fields(message: Any) -> dict[str, Any]:
 
 def note_consumer(app: Any, consumer: Any) -> None:
     """Remember the worker's consumer, which knows its queues, without keeping it alive."""
-    vars(app)[_CONSUMER] = weakref.ref(consumer)
+    app_state(app).consumer = weakref.ref(consumer)
 
 
 def running_consumer(app: Any) -> Any:
     """The consumer of the worker that runs in this process, if one does."""
-    found = vars(app).get(_CONSUMER)
+    found = app_state(app).consumer
     return found() if found else None
 
 

@@ -28,6 +28,7 @@ from kombu.serialization import registry
 
 from ..app.events import log_fields
 from ..escaping import get_logger, task_id_str
+from ..state import app_state
 from . import other_brokers
 from .broker import RETURNS, written_together
 from .delivery import Delivery
@@ -39,8 +40,6 @@ logger = get_logger(__name__)
 LONGEST_PUBLISH = 5.0
 #: Seconds for which a queue that has not taken a message is not tried again.
 UNTRIED_FOR = 30.0
-#: Where an app remembers the queues that are not tried now: until when, and why.
-_UNTRIED = "_singleton_untried"
 
 #: How the names of 64d00bf's delay queues begin. When a message there expires, it goes to the
 #: run's own queue.
@@ -119,8 +118,7 @@ def send(app: Any, delivery: Delivery, new_headers: dict[str, Any], is_last: boo
     """
     if not delivery.can_requeue:
         raise RequeueError("the broker cannot deliver a message to this task's queue alone")
-    # Queue that has just refused a message → until when it is not tried, and what to raise.
-    untried = vars(app).setdefault(_UNTRIED, {})
+    untried = app_state(app).refusing_queues
     until, error_class = untried.get(delivery.queue, (0.0, RequeueError))
     if until > time.monotonic() and not is_last:
         raise error_class(f"a recent attempt to requeue to queue {delivery.queue} failed")

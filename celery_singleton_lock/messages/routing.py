@@ -11,13 +11,12 @@ from typing import Any, NamedTuple
 from kombu.common import Broadcast
 
 from ..internals import consumer_tags
+from ..state import consumer_state
 from .broker import delivery_limit, has_one_active_consumer
 from .other_brokers import can_address_one_queue
 
 #: Exchanges that send each message to one of their queues.
 _TO_ONE = frozenset(("x-consistent-hash", "x-modulus-hash", "x-random"))
-#: Where a consumer remembers the answers of :func:`message_source`.
-_SOURCES = "singleton_sources"
 
 
 class Source(NamedTuple):
@@ -43,7 +42,7 @@ def source_queue(consumer: Any, info: Mapping[str, Any]) -> Any:
         return None
     tag = info.get("consumer_tag")
     if tag is not None:
-        tags, old = consumer_tags(task_consumer), old_consumer_tags(task_consumer)
+        tags, old = consumer_tags(task_consumer), old_consumer_tags(consumer)
         queues = task_consumer.queues
         found = [
             candidate
@@ -58,10 +57,12 @@ def source_queue(consumer: Any, info: Mapping[str, Any]) -> Any:
     return found[0] if len(found) == 1 else None
 
 
-def old_consumer_tags(task_consumer: Any) -> dict[str, str]:
+def old_consumer_tags(consumer: Any) -> dict[str, str]:
     """Queue name → the consumer tag that it had before. Messages may be on their way to that."""
-    tags: dict[str, str] = vars(task_consumer).setdefault("singleton_old_tags", {})
-    return tags
+    state = consumer_state(consumer)
+    if state.old_tags is None or state.old_tags[0] is not consumer.task_consumer:
+        state.old_tags = consumer.task_consumer, {}
+    return state.old_tags[1]
 
 
 def _may_bring(queue: Any, info: Mapping[str, Any]) -> bool:
@@ -91,7 +92,7 @@ def message_source(consumer: Any, queue: Any, is_amqp: bool) -> Source:
     """
     if queue is None or not queue.name:
         return Source()
-    cache: dict[str, tuple[Any, Any, int, Source]] = vars(consumer).setdefault(_SOURCES, {})
+    cache = consumer_state(consumer).sources
     if queue.name in cache:
         known, queues, count, source = cache[queue.name]
         if known is queue and len(queues) == count:

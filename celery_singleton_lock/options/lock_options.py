@@ -19,6 +19,7 @@ from ..locking.binding import Parameters
 from ..locking.keys import LockArgs, call_digest, call_key, key_digest
 from ..locking.stores.base import UNSTORED, UNSURE
 from ..locking.stores.terms import UNLIMITED, Terms
+from ..state import app_state
 from .combinations import describe_contradiction
 from .limits import LONGEST as LONGEST
 from .limits import parse_rates
@@ -27,8 +28,6 @@ from .policies import POLICIES, OnConflict, Policy, names_for_callables
 
 #: The values of ``lock_scope``. ``registry.register`` adds those of the features.
 SCOPES = ["one_running", "one_queued_one_running", "one_in_total"]
-#: Where an app remembers the settings that :func:`setting` has read.
-_KNOWN = "_singleton_settings"
 
 Hooks = TypeVar("Hooks")
 
@@ -235,9 +234,10 @@ def setting(app: Any, name: str) -> Any:
         return own_setting(app, name) if name in SETTINGS else app.conf.get(name)
     changes = changes_of_settings(app)
     version = changes.get(name), id(changes), len(changes)
-    known = getattr(app, _KNOWN, {}).get(name)
+    cache = app_state(app).settings
+    known = cache.get(name)
     if known is None or known[0] != version:
-        known = vars(app).setdefault(_KNOWN, {})[name] = version, app.conf.get(name)
+        known = cache[name] = version, app.conf.get(name)
     return known[1]
 
 

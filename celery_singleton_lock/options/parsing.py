@@ -18,6 +18,7 @@ from typing import Any
 from ..errors import ConfigurationError
 from ..locking.keys import LockArgs, check_key_prefix
 from ..locking.stores.terms import UNLIMITED
+from ..state import app_state
 from .combinations import describe_contradiction
 from .limits import parse_limit, parse_rates
 from .lock_options import (
@@ -59,8 +60,6 @@ _DURATIONS = {
 }
 #: Manual locks whose options are remembered, before all are forgotten.
 MOST_NAMES = 1000
-#: Where an app keeps these options, with the state of the settings that they were read from.
-_NAMED = "_singleton_named_options"
 
 _are_errors_deferred: ContextVar[bool] = ContextVar("are_errors_deferred", default=False)
 
@@ -187,12 +186,12 @@ def named_lock_options(app: Any, lock_name: str, count: int, limit: int = 1) -> 
         ConfigurationError: A setting makes no sense.
     """
     settings = changed_settings(app, "singleton_lock_ttl", "singleton_lock_wait_timeout")
-    checked_settings, cache = vars(app).get(_NAMED, (None, {}))
+    checked_settings, cache = app_state(app).manual_locks or (None, {})
     if settings != checked_settings or len(cache) >= MOST_NAMES:
         with namespaced_errors(app):
             _check_settings(app)  # it looks at all settings, which is too slow for each new name
         cache = {}
-        vars(app)[_NAMED] = settings, cache
+        app_state(app).manual_locks = settings, cache
     if not isinstance(lock_name, str) or not lock_name:
         raise ConfigurationError(
             f"The name of a lock must be a non-empty string, not {lock_name!r}"

@@ -167,7 +167,7 @@ OnConflict = Union[str, Callable[[Conflict], str]]
 class Policy:
     """One value of ``on_conflict``. What a subclass does not override is as under ``"wait"``.
 
-    The core never compares the name of a feature's policy. It reads these attributes.
+    The core has branches for the features' policies, which depend on these attributes.
     """
 
     name: str

@@ -1,4 +1,4 @@
-"""How the core gets to know the modules of ``features/``, without importing any of them."""
+"""The list of the modules of ``features/``, which the core calls without importing them."""
 
 from __future__ import annotations
 

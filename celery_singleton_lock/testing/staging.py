@@ -22,7 +22,8 @@ from ..locking.stores.memory import MemoryStore
 from ..manual_lock import Lock, acquire_as_run
 from ..options.lock_options import changes_of_settings, is_enabled
 from ..options.names import ATTRIBUTES, SETTINGS, hint, setting_name
-from .timetable import TIMETABLE, Timetable
+from ..state import app_state
+from .timetable import Timetable
 
 #: The settings that say which store an app has.
 _ADDRESS = ("singleton_store_url", "singleton_store_confirm", "singleton_key_prefix")
@@ -51,7 +52,7 @@ def fresh_locks(app: Any, longest_wait: float | timedelta = 5.0) -> Iterator[Non
         # new one.
         store = cast(MemoryStore, AppLocks.of(app).store)
         store.lose_data()
-        with patch.object(app, TIMETABLE, Timetable(store), create=True) as timetable:
+        with patch.object(app_state(app), "timetable", Timetable(store)) as timetable:
             try:
                 yield
             finally:
@@ -188,7 +189,7 @@ def let_time_pass(app: Any, seconds: float | timedelta) -> None:
             f"let_time_pass() only works with locks in memory, not in {store}. Use the "
             "singleton_locks fixture or fresh_locks()"
         )
-    timetable = getattr(app, TIMETABLE, None)
+    timetable = app_state(app).timetable
     let_pass = timetable.let_pass if timetable and timetable.store is store else store.grow_older
     let_pass(seconds.total_seconds() if isinstance(seconds, timedelta) else seconds)
 

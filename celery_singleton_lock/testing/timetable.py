@@ -28,8 +28,6 @@ from ..locking.stores.memory import MemoryStore
 from ..publishing.reservations import seconds_until
 from ..signals import lock_refused
 
-#: The attribute of an app in which ``SingletonTask.apply`` finds its timetable.
-TIMETABLE = "_singleton_timetable"
 #: How often a call may be put off during one ``get()``, which would otherwise never return.
 MOST_RETRIES = 100
 

@@ -22,6 +22,7 @@ from ..app.locks import AppLocks
 from ..escaping import get_logger
 from ..messages.requeueing import RequeueError, log_lost_run, send
 from ..options.lock_options import is_enabled
+from ..state import consumer_state
 from .waiting.parking import MOST_PARKED
 from .waiting.step import ParkingStep
 
@@ -158,7 +159,7 @@ class LocalRedeliveryStep(bootsteps.StartStopStep):
         """At each connection, redeliver the runs that could not be requeued."""
         redelivery = get_redelivery(consumer)
         if redelivery is None:
-            redelivery = consumer.singleton_redelivery = LocalRedelivery(consumer)
+            redelivery = consumer_state(consumer).redelivery = LocalRedelivery(consumer)
         redelivery.connect()
 
     def shutdown(self, consumer: Any) -> None:
@@ -179,4 +180,4 @@ def is_connected(message: Any, consumer: Any) -> bool:
 
 def get_redelivery(consumer: Any) -> LocalRedelivery | None:
     """The :class:`LocalRedelivery` of this consumer; ``None`` if it has none."""
-    return getattr(consumer, "singleton_redelivery", None)
+    return consumer_state(consumer).redelivery if consumer else None

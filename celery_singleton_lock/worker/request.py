@@ -35,8 +35,8 @@ from ..messages.headers import (
     read_reserved_key,
 )
 from ..options.lock_options import LockOptions, ignores_result
-from .backlog.broker import fetched_from
 from .brokers.ack_timeout import known_ack_timeout
+from .brokers.base import fetched_from
 from .brokers.redis_restore import get_early_return
 from .dead_child import is_process_gone, release_lock, release_lock_when_gone, will_return_after
 from .forks import without_forks

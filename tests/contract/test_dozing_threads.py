@@ -114,7 +114,7 @@ def test_the_listener_renews_its_doze_over_its_one_connection(
     own_store, dozing, doze, client, monkeypatch, is_repeated
 ):
     doze.ms = 1100
-    monkeypatch.setattr(redis_store, "FIRST_DOZE", 1.1 if is_repeated else HOUR)
+    monkeypatch.setattr(redis_store.line, "FIRST_DOZE", 1.1 if is_repeated else HOUR)
     before = client.info("stats")["total_connections_received"]
 
     dozing(own_store)

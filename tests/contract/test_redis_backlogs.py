@@ -12,7 +12,7 @@ from kombu import Connection, Producer, Queue
 
 from celery_singleton_lock.messages.headers import Waiting
 from celery_singleton_lock.worker.backlog import open_broker
-from celery_singleton_lock.worker.backlog.broker import Backlog, Call
+from celery_singleton_lock.worker.brokers.base import Backlog, Call
 
 ANN, BOB = Backlog("celery", "singleton:{1}:1:ann"), Backlog("celery", "singleton:{2}:1:bob")
 

@@ -246,7 +246,8 @@ def test_a_limit_of_one_costs_about_as_many_commands_as_in_the_earlier_release(
 
 
 def test_a_hundred_seats_serve_a_long_line_in_order(room, client, given, monkeypatch):
-    monkeypatch.setattr(redis_store, "PLACE_LIVES", 3600.0)
+    for module in (redis_store, redis_store.line):
+        monkeypatch.setattr(module, "PLACE_LIVES", 3600.0)
     crowd = [f"100.{number}" for number in range(given.parked_at_once)]
     room.enter("alone", ttl=3600.0)
     room.wait(" ".join(crowd))

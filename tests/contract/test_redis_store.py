@@ -17,7 +17,7 @@ from celery_singleton_lock.errors import ConfigurationError, Holder, StoreError
 from celery_singleton_lock.locking import stores
 from celery_singleton_lock.locking.keys import sibling_key
 from celery_singleton_lock.locking.stores import redis as redis_store
-from celery_singleton_lock.locking.stores import redis_listing, store_from_url
+from celery_singleton_lock.locking.stores import store_from_url
 from celery_singleton_lock.locking.stores.base import (
     Attempt,
     Claim,
@@ -267,32 +267,32 @@ ASKED = {
     ),
     redis_store.RENEW: lambda store: store.renew(KEY, "a", 60.0),
     redis_store.RENEW_SEAT: lambda store: store.renew(KEY, "2.a", 60.0),
-    redis_listing.HOLDERS: lambda store: store.seats([KEY]),
+    redis_store.admin.HOLDERS: lambda store: store.seats([KEY]),
     redis_store.RELEASE: lambda store: store.release(KEY, "a", 1.0, True, MARK),
-    redis_store.DECLINE: lambda store: store.decline(KEY, "a"),
+    redis_store.line.DECLINE: lambda store: store.decline(KEY, "a"),
     redis_store.HOLD: lambda store: store.hold(KEY, "a", 60.0),
     redis_store.RESERVE: lambda store: store.reserve(KEY, ME, 60.0),
-    redis_store.AGREE: lambda store: store.agree([KEY]),
-    redis_store.PARK: lambda store: store.park_and_doze(
+    redis_store.checks.AGREE: lambda store: store.agree([KEY]),
+    redis_store.line.PARK: lambda store: store.park_and_doze(
         [Parked(KEY, "m", "w", 7, [ParkedRun(1, "a", "task")])]
     ),
-    redis_store.DOZE: lambda store: store.doze(KEY, "a", 60.0),
-    redis_store.DOZE_ON: lambda store: store.doze_on("m", {KEY: Doze(LONGEST_DOZE)}),
-    redis_store.ROUSE: lambda store: store.rouse(KEY),
+    redis_store.line.DOZE: lambda store: store.doze(KEY, "a", 60.0),
+    redis_store.line.DOZE_ON: lambda store: store.doze_on("m", {KEY: Doze(LONGEST_DOZE)}),
+    redis_store.line.ROUSE: lambda store: store.rouse(KEY),
     redis_store.CANCEL: lambda store: store.cancel(KEY, "a", 1.0, PLACE),
     redis_store.RESTORE: lambda store: store.restore(KEY, "a", 60.0, HOLDER, "4"),
-    redis_listing.STATUS: lambda store: store.status(KEY),
-    redis_listing.PLACES: lambda store: store.lines([KEY]),
-    redis_store.FORCE_RELEASE: lambda store: store.force_release(KEY, HOLDER),
-    redis_store.PAUSE: lambda store: store.back_off(KEY, "w", 7, 60.0),
-    redis_store.OVERRIDE: lambda store: store.set_override(KEY, Override(2, True, "w", 60.0)),
-    redis_listing.LIMITS: lambda store: store.limits([KEY]),
-    redis_store.RESUME: lambda store: store.resume(KEY),
-    redis_store.STEP: lambda store: store.report_steps(
+    redis_store.admin.STATUS: lambda store: store.status(KEY),
+    redis_store.admin.PLACES: lambda store: store.lines([KEY]),
+    redis_store.admin.FORCE_RELEASE: lambda store: store.force_release(KEY, HOLDER),
+    redis_store.admin.PAUSE: lambda store: store.back_off(KEY, "w", 7, 60.0),
+    redis_store.admin.OVERRIDE: lambda store: store.set_override(KEY, Override(2, True, "w", 60.0)),
+    redis_store.admin.LIMITS: lambda store: store.limits([KEY]),
+    redis_store.admin.RESUME: lambda store: store.resume(KEY),
+    redis_store.features.STEP: lambda store: store.report_steps(
         [Report(FLOW, "leave", published=[("b", 0.0)], mark=MARK)]
     ),
-    redis_store.STOP_STEPS: lambda store: store.stop_steps(KEY, "shop.buy", 8, 60.0),
-    redis_listing.SHOW_STEPS: lambda store: store.workflows([KEY]),
+    redis_store.features.STOP_STEPS: lambda store: store.stop_steps(KEY, "shop.buy", 8, 60.0),
+    redis_store.features.SHOW_STEPS: lambda store: store.workflows([KEY]),
 }
 
 
@@ -577,12 +577,12 @@ def test_all_keys_of_a_line_expire(store, client, monkeypatch):
 
 def test_a_worker_refuses_to_work_with_a_newer_release(store, client):
     store.agree([KEY, PROBE])
-    client.hset("singleton:{7}:fencing", "protocol", redis_store.PROTOCOL + 1)
+    client.hset("singleton:{7}:fencing", "protocol", redis_store.checks.PROTOCOL + 1)
 
     with pytest.raises(ConfigurationError, match="Upgrade this worker"):
         store.agree([KEY, PROBE])
 
-    assert client.hget("singleton:{7}:fencing", "protocol") == str(redis_store.PROTOCOL + 1)
+    assert client.hget("singleton:{7}:fencing", "protocol") == str(redis_store.checks.PROTOCOL + 1)
 
 
 def test_expired_places_do_not_pile_up_behind_a_live_waiter(store, client):

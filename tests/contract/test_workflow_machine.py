@@ -125,10 +125,12 @@ def test_the_state_machine_finds_a_bug_planted_in_the_script(
         return WorkflowMachine(store, clock, clock.client.flushdb)
 
     right, wrong, complaint = MUTANTS[fault]
-    assert redis_store.STEP.source.count(right) == 1
-    source = redis_store.STEP.source.replace(right, wrong)
-    mutant = redis_store.STEP._replace(source=source, sha=sha1(source.encode()).hexdigest())
-    monkeypatch.setattr(redis_store, "STEP", mutant)
+    assert redis_store.features.STEP.source.count(right) == 1
+    source = redis_store.features.STEP.source.replace(right, wrong)
+    mutant = redis_store.features.STEP._replace(
+        source=source, sha=sha1(source.encode()).hexdigest()
+    )
+    monkeypatch.setattr(redis_store.features, "STEP", mutant)
     once = {"derandomize": True, "phases": [Phase.generate], "report_multiple_bugs": False}
 
     with pytest.raises(AssertionError, match=complaint):

@@ -20,10 +20,8 @@ def change_script_calls(
     module: Any = redis_store,
 ) -> None:
     """Have the ``RedisStore`` of this module, perhaps of another release, send other scripts."""
-    has_client = hasattr(module, "ScriptClient")
-    owner, name = (
-        (module.ScriptClient, "script_call") if has_client else (module.RedisStore, "_call")
-    )
+    client = getattr(getattr(module, "server", module), "ScriptClient", None)
+    owner, name = (client, "script_call") if client else (module.RedisStore, "_call")
     make = getattr(owner, name)
     set_attribute(owner, name, lambda *args, **kwargs: change(make(*args, **kwargs)))
 
@@ -39,6 +37,7 @@ def have_the_line_live_long(
         lambda call: call._replace(script=_for_long(call.script)), set_attribute, module
     )
     set_attribute(module, "PLACE_LIVES", LONG)
+    set_attribute(getattr(module, "line", module), "PLACE_LIVES", LONG)
     set_attribute(module, "DUE_FOR", LONG)
 
 

@@ -30,6 +30,7 @@ from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.locking import renewal
 from celery_singleton_lock.options import parsing
 from celery_singleton_lock.options.lock_options import is_enabled
+from celery_singleton_lock.state import app_state
 from waiting import DEADLINE, wait_until
 
 
@@ -453,7 +454,7 @@ def test_the_cache_of_lock_names_is_bounded(app, monkeypatch):
     for number in range(23):
         lock(app, f"order {number}")
 
-    _, remembered = app._singleton_named_options
+    _, remembered = app_state(app).manual_locks
     assert len(remembered) <= 5
 
 

@@ -37,7 +37,7 @@ from celery_singleton_lock.locking.stores.workflows import Workflow
 from celery_singleton_lock.messages.headers import Waiting
 from celery_singleton_lock.mutexes import SignalSafeEvent
 from celery_singleton_lock.worker import forks
-from celery_singleton_lock.worker.backlog.sqs import SQS, Attributes
+from celery_singleton_lock.worker.brokers.sqs import SQS, Attributes
 from celery_singleton_lock.worker.waiting.dozes import Dozes
 from celery_singleton_lock.worker.waiting.reporter import WaitReporter
 from fake_clock import FakeClock
@@ -293,7 +293,7 @@ OPERATIONS = {
     ("locking/stores/refusals.py", "_mutex"): logging_refusals,
     ("prometheus.py", "_counting"): counting,
     ("body/abort.py", "_mutex"): aborting,
-    ("worker/backlog/sqs.py", "_mutex"): handing_back,
+    ("worker/brokers/sqs.py", "_mutex"): handing_back,
     ("worker/waiting/dozes.py", "_mutex"): dozing,
     ("worker/waiting/reporter.py", "_mutex"): reporting,
     ("worker/waiting/parking.py", "_mutex"): parking,

@@ -18,10 +18,10 @@ from asking import command
 from celery_singleton_lock import locks
 from celery_singleton_lock.locking.stores.base import Place
 from celery_singleton_lock.messages.headers import HEADER, Waiting
-from celery_singleton_lock.worker.backlog.broker import Backlog
 from celery_singleton_lock.worker.backlog.fetcher import FETCHED_PER_SLOT
 from celery_singleton_lock.worker.backlog.mover import POLL_INTERVAL
 from celery_singleton_lock.worker.backlog.rabbitmq import backlog_queue_name
+from celery_singleton_lock.worker.brokers.base import Backlog
 from celery_singleton_lock.worker.waiting.overflow import LONGEST_LINE
 from line_tasks import one, six
 from long_lines import most_passed, parked_on, runs_other_tasks, starts, wait_until_all_wait

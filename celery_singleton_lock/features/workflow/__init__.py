@@ -92,7 +92,7 @@ class WorkflowScope(Feature, RunHooks, ConflictHooks):
     def on_bound(self, task_class: Any, app: Any) -> None:
         wrap(task_class)
         task_class.on_replace = _joining_if_eager(task_class.on_replace)
-        add_hooks(app, vars(app).setdefault("_singleton_step_hooks", _StepHooks(app)))
+        add_hooks(app, _StepHooks(app))
         app.steps["worker"].add(WrappingStep)
         watch_publishes()
         task_postrun.connect(end_step)

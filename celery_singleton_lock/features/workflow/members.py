@@ -93,6 +93,8 @@ class Member:
         self.published: list[tuple[str, float]] = []
         self.is_over, self.began_outside = False, is_outside_workflow()
         self.abort: Abort | None = None
+        #: The tasks that it has sent with so long a countdown that a warning was logged.
+        self.long_countdowns: set[str] = set()
         self._report = Report(workflow, "renew", execution, step, worker=worker)
         self._store = cast(KeepsWorkflows, self.locks.store)
         self._is_gone: Callable[[], bool] = lambda: False

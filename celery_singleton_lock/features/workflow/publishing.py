@@ -18,14 +18,12 @@ from ...messages.delivery import new_message_id
 from ...messages.headers import AFTER, PINNED_KEY
 from ...options.limits import LONGEST
 from ...options.lock_options import LockOptions
+from ...publishing.calls import make_call
 from ...publishing.reservations import seconds_until
 from .header import CHORD_UNLOCK, HEADER, MOST_NESTED, Sent, inner_key
 from .members import Member, current_members
 
 logger = get_logger(__name__)
-
-#: Where a member remembers the tasks whose long countdown it has warned of.
-_WARNED = "warned"
 
 
 def watch_publishes() -> None:
@@ -92,7 +90,7 @@ def _with_same_lock(
     named = [flow for flow in workflows if name_and_digest(flow.key)[0] == options.lock_name]
     args, kwargs = (body["args"], body["kwargs"]) if isinstance(body, Mapping) else body[:2]
     with suppress(SingletonError):  # its run gets the same error
-        if named and (call := task._singleton_call(args, kwargs, headers=headers)):
+        if named and (call := make_call(task, args, kwargs, headers=headers)):
             return [flow for flow in named if flow.key.endswith(call.key)]
     return []
 
@@ -113,7 +111,7 @@ def _count(sender: str, body: Any, headers: Mapping[str, Any], **_: Any) -> None
 
 
 def _warn_of_countdown(member: Member, task_name: str, due_in: float) -> None:
-    warned, flow = vars(member).setdefault(_WARNED, set()), member.workflow
+    warned, flow = member.long_countdowns, member.workflow
     if task_name not in warned:
         warned.add(task_name)
         logger.warning(

@@ -23,7 +23,7 @@ from ...locking.polling import Poller
 from ...locking.stores.operations import Operation, Record, RunsOperations
 from ...locking.stores.workflows import KeepsWorkflows, Report, Workflow
 from ...messages.delivery import publish_time
-from ...worker.backlog.broker import fetched_from
+from ...worker.brokers.base import fetched_from
 from ...worker.received import all_received
 from .header import Sent, parse_workflow
 

@@ -5,9 +5,7 @@ others to the backlog, each with its place in line. Every worker of the queue th
 a time. The broker also has the list of backlogs, so neither a worker nor the lock store has to
 survive. If no worker looks after a backlog, as after a rollback, its calls return to their queue.
 
-- ``broker``: what all brokers can do. One that has no module here has no backlogs.
-- ``redis``, ``rabbitmq``: how these two store a backlog.
-- ``sqs``: has no backlogs, but rules of its own for the messages that wait in a worker.
+- ``redis``, ``rabbitmq``: how these two store a backlog. Other brokers have no backlogs.
 - ``mover``, ``fetcher``: how calls leave a worker, and come back. ``waiting.overflow`` decides
   which runs leave. ``jobs`` keeps their calls to the broker from blocking the main loop.
 - ``stopping``: what becomes of them in a warm shutdown, and when a worker leaves a queue.
@@ -18,10 +16,10 @@ from __future__ import annotations
 
 from typing import Any
 
-from .broker import Broker
+from ..brokers.base import Broker
+from ..brokers.sqs import SQS
 from .rabbitmq import RabbitMQ
 from .redis import Redis
-from .sqs import SQS
 
 
 def open_broker(app: Any, connection: Any) -> Broker:

@@ -9,9 +9,9 @@ from typing import Any
 
 from ...locking.keys import name_and_digest
 from ...locking.stores.terms import UNLIMITED
+from ..brokers.base import Backlog
 from ..brokers.prefetch import pool_size
 from ..startup_warnings import tasks_that_lock
-from .broker import Backlog
 from .jobs import BLOCKS_FOR, BrokerJobs
 
 #: Seconds from the start of a run to the fetch of another, which must not delay that start.

@@ -12,6 +12,7 @@ from typing import Any
 from ...app.background import BackgroundJobs, job_name
 from ...locking.stores.refusals import Refusals, is_denied_by_amqp
 from ...mutexes import new_mutex
+from ...state import consumer_state
 from ..forks import without_forks
 from . import open_broker
 
@@ -48,8 +49,8 @@ class BrokerJobs:
         self.undisturbed: AbstractContextManager[Any] = (
             nullcontext() if self.broker.needs_thread else new_mutex()
         )
-        #: The thread outlasts the connection.
-        self._thread = vars(consumer).setdefault("singleton_broker_jobs", BackgroundJobs())
+        state = consumer_state(consumer)  # the thread outlasts the connection
+        self._thread = state.broker_jobs = state.broker_jobs or BackgroundJobs()
         #: What the main loop has to do because a job has ended.
         self._results: deque[Callable[[], None]] = deque()
         self._stop_by: float | None = None

@@ -14,7 +14,8 @@ from typing import Any, Literal
 
 from ...escaping import get_logger
 from ...messages.requeueing import UNTRIED_FOR
-from .broker import MOVED_AT_ONCE, Backlog, Call
+from ...state import consumer_state
+from ..brokers.base import MOVED_AT_ONCE, Backlog, Call
 from .fetcher import Fetcher
 from .jobs import BLOCKS_FOR, BrokerJobs
 
@@ -63,7 +64,7 @@ class Mover:
         self._not_before: dict[Way, float] = dict.fromkeys(self._leaving, 0.0)
         self._refusal = ""
         #: The queues that the worker has warned of. That outlasts the connection.
-        self._warned: set[str] = vars(consumer).setdefault("singleton_without_backlog", set())
+        self._warned = consumer_state(consumer).warned
         self._is_moving = self._is_sweeping = False
         self._look_every = POLL_INTERVAL
         self.fetcher = Fetcher(consumer, self.jobs, most_fetched, self._fetchable)

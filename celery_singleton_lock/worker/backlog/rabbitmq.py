@@ -31,8 +31,8 @@ from ...messages.delivery import Delivery, note_queue
 from ...messages.headers import Waiting
 from ...messages.requeueing import LONGEST_PUBLISH, RequeueError, publish_together, raise_blocked
 from ..brokers.ack_timeout import BACKLOG
+from ..brokers.base import FETCHED_FROM, MOVED_AT_ONCE, Backlog, Broker, Call
 from ..brokers.prefetch import FLOOD_QUOTA, set_quota
-from .broker import FETCHED_FROM, MOVED_AT_ONCE, Backlog, Broker, Call
 
 #: Seconds after which a call that nobody has fetched returns to its queue.
 RETURNS_AFTER = LONGEST_IN_BACKLOG

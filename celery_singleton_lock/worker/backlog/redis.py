@@ -43,9 +43,9 @@ from ...messages.broker import redis_client
 from ...messages.delivery import note_queue
 from ...messages.headers import NEVER, Waiting
 from ...messages.routing import source_queue
+from ..brokers.base import FETCHED_FROM, MOVED_AT_ONCE, Backlog, Broker, Call, fetched_from
 from ..brokers.prefetch import raise_prefetch_count
 from ..brokers.redis_restore import get_early_return, waiting_set_key
-from .broker import FETCHED_FROM, MOVED_AT_ONCE, Backlog, Broker, Call, fetched_from
 
 dumps: Callable[[Any], str] = kombu_json.dumps
 loads: Callable[[bytes], Any] = kombu_json.loads

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
 
-from .broker import MOVED_AT_ONCE, Broker, Call, fetched_from
+from ..brokers.base import MOVED_AT_ONCE, Broker, Call, fetched_from
 from .mover import Mover
 
 #: A worker that stops puts backlogs of up to so many calls in all back into their queue.

@@ -12,6 +12,8 @@ from collections.abc import Callable
 from functools import wraps
 from typing import Any
 
+from ...state import consumer_state
+
 #: Seconds; RabbitMQ's own default.
 DEFAULT = 1800.0
 #: The texts of RabbitMQ's error, one for each way in which it counts. A long name in the text may
@@ -31,7 +33,7 @@ def reconnect_after_timeouts(consumer: Any) -> None:
 
 def known_ack_timeout(consumer: Any) -> float:
     """Seconds for which a message may stay unacknowledged, as far as is known."""
-    return float(getattr(consumer, "singleton_ack_timeout", DEFAULT))
+    return consumer_state(consumer).ack_timeout or DEFAULT
 
 
 def _connecting_again(consumer: Any, loop: Callable[..., Any]) -> Callable[..., Any]:
@@ -48,7 +50,8 @@ def _connecting_again(consumer: Any, loop: Callable[..., Any]) -> Callable[..., 
         except consumer.channel_errors as error:
             if _ABOUT_IT.search(str(error)):
                 match, assumed = _MILLISECONDS.search(str(error)), known_ack_timeout(consumer)
-                consumer.singleton_ack_timeout = int(match[1]) / 1000 if match else assumed / 2
+                seconds = int(match[1]) / 1000 if match else assumed / 2
+                consumer_state(consumer).ack_timeout = seconds
             elif BACKLOG not in str(error):
                 raise
             raise ConnectionResetError(str(error)) from error  # Celery connects again after these

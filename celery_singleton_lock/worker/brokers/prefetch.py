@@ -76,7 +76,7 @@ class PrefetchRotation:
         #: Consumer tags that were made for a flood, and how many messages in a row have passed.
         self._wide: set[str] = set()
         self._passed = 0
-        self._old_tags = old_consumer_tags(consumer.task_consumer)
+        self._old_tags = old_consumer_tags(consumer)
         #: Whether the next look is scheduled. Only used without an event loop.
         self._is_looking = False
         #: The quota of the next consumer tag.

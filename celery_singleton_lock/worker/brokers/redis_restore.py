@@ -38,6 +38,7 @@ from ...locking.stores.refusals import Refusals
 from ...messages.broker import redis_client
 from ...mutexes import SignalSafeEvent, new_mutex
 from ...options.lock_options import is_enabled
+from ...state import consumer_state
 from ..forks import without_forks
 
 #: Seconds after which an entry that was not renewed counts as that of a dead worker. By then, the
@@ -334,7 +335,7 @@ class EarlyReturnStep(bootsteps.StartStopStep):
         if early_return := get_early_return(consumer):
             early_return.connect()
         elif EarlyReturn.is_needed(consumer):
-            consumer.singleton_early_return = EarlyReturn(consumer)
+            consumer_state(consumer).early_return = EarlyReturn(consumer)
 
     def stop(self, consumer: Any) -> None:
         """The connection is lost, or the worker stops and waits for its bodies next."""
@@ -353,7 +354,7 @@ class EarlyReturnStep(bootsteps.StartStopStep):
 
 def get_early_return(consumer: Any) -> EarlyReturn | None:
     """The :class:`EarlyReturn` of this consumer; ``None`` if it has none."""
-    return getattr(consumer, "singleton_early_return", None)
+    return consumer_state(consumer).early_return if consumer else None
 
 
 def _disown(message: Any) -> None:

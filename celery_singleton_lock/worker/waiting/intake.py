@@ -18,7 +18,7 @@ from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from typing import Any
 
-from ..backlog.broker import fetched_from
+from ..brokers.base import fetched_from
 from ..brokers.prefetch import counts_per_consumer, raise_prefetch_count
 from .in_pool import InPool
 from .parked_runs import Waiter

@@ -26,8 +26,8 @@ from ...escaping import get_logger
 from ...locking.stores.base import Place
 from ...messages.delivery import Delivery, publish_time, read_message_id
 from ...messages.headers import RESERVED, Waiting, read_pinned_key
-from ..backlog.broker import Backlog, Call, fetched_from
 from ..backlog.mover import Mover, Way
+from ..brokers.base import Backlog, Call, fetched_from
 from .intake import Intake
 from .parked_runs import ParkedRuns, Waiter
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from ...escaping import task_id_str
-from ..backlog.broker import fetched_from
+from ..brokers.base import fetched_from
 
 
 class Waiter(NamedTuple):

@@ -34,10 +34,11 @@ from ...locking.stores.base import ParkedRun, Place
 from ...locking.stores.terms import Terms
 from ...messages.delivery import publish_time, read_message_id
 from ...mutexes import new_mutex
-from ..backlog.broker import fetched_from
+from ...state import consumer_state
 from ..backlog.fetcher import MOST_FETCHED
 from ..backlog.mover import Mover
 from ..backlog.stopping import hand_back_all, leave_queue
+from ..brokers.base import fetched_from
 from ..brokers.prefetch import PrefetchRotation, counts_per_consumer
 from ..brokers.tls_buffer import TlsBuffer
 from .contention import ContendedLocks
@@ -449,4 +450,4 @@ class Parking:
 
 def get_parking(consumer: Any) -> Parking | None:
     """The :class:`Parking` of this consumer; ``None`` if it has none."""
-    return getattr(consumer, "singleton_parking", None)
+    return consumer_state(consumer).parking if consumer else None

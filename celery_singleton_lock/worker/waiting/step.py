@@ -10,8 +10,9 @@ from celery import bootsteps
 
 from ...app.locks import AppLocks
 from ...options.lock_options import is_enabled
-from ..backlog.broker import fetched_from
+from ...state import consumer_state
 from ..brokers.ack_timeout import reconnect_after_timeouts
+from ..brokers.base import fetched_from
 from ..brokers.redis_restore import EarlyReturnStep
 from .parking import Parking, get_parking
 
@@ -31,7 +32,7 @@ class ParkingStep(bootsteps.StartStopStep):
         # then raise it again to a number that leaves out the messages that are parked, or wait for
         # their eta.
         consumer.app.conf.worker_enable_prefetch_count_reduction = False
-        consumer.singleton_parking = Parking(consumer, AppLocks.of(consumer.app))
+        consumer_state(consumer).parking = Parking(consumer, AppLocks.of(consumer.app))
         reconnect_after_timeouts(consumer)
         consumer.cancel_task_queue = partial(_cancel_task_queue, consumer)
         consumer.add_task_queue = partial(_add_task_queue, consumer)
@@ -41,13 +42,14 @@ class ParkingStep(bootsteps.StartStopStep):
         if (parking := get_parking(consumer)) and consumer.blueprint.state != bootsteps.RUN:
             consumer.perform_pending_operations()  # with gevent, Celery 5.4 would drop its acks
             parking.stop()
-        parking, consumer.singleton_parking = get_parking(consumer), None
+        parking, consumer_state(consumer).parking = get_parking(consumer), None
         if parking:
             parking.close()
 
     def register_with_event_loop(self, consumer: Any, hub: Any) -> None:
         """Celery's hook for each connection: have its loop start the runs that get their lock."""
-        consumer.singleton_parking.attach_to_loop(hub)
+        if parking := get_parking(consumer):
+            parking.attach_to_loop(hub)
 
 
 def _add_task_queue(consumer: Any, *args: Any, **kwargs: Any) -> None:

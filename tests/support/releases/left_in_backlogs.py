@@ -22,7 +22,7 @@ import released
 from celery_singleton_lock.messages.headers import Waiting
 from celery_singleton_lock.worker import backlog as backlogs
 from celery_singleton_lock.worker.backlog import rabbitmq
-from celery_singleton_lock.worker.backlog.broker import Backlog, Call
+from celery_singleton_lock.worker.brokers.base import Backlog, Call
 from left_in_redis import LOCK, read_keys
 from steady import S, steady
 

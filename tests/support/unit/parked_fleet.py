@@ -27,7 +27,7 @@ from celery_singleton_lock.locking.stores.base import (
 from celery_singleton_lock.locking.stores.terms import Terms
 from celery_singleton_lock.messages.delivery import Delivery
 from celery_singleton_lock.messages.headers import Waiting
-from celery_singleton_lock.worker.backlog.broker import Broker
+from celery_singleton_lock.worker.brokers.base import Broker
 from celery_singleton_lock.worker.brokers.prefetch import pool_size
 from celery_singleton_lock.worker.waiting import in_pool, parking
 from celery_singleton_lock.worker.waiting.dozes import Dozes

@@ -22,6 +22,7 @@ from celery_singleton_lock import SingletonTask
 from celery_singleton_lock.messages import requeueing
 from celery_singleton_lock.messages.headers import HEADER, Waiting
 from celery_singleton_lock.messages.requeueing import BrokerDownError, RequeueError
+from celery_singleton_lock.state import app_state
 from messages import OPTIONS, Hands, parts
 
 #: What is said to the publisher, and not sent.
@@ -206,7 +207,7 @@ def test_a_message_whose_queue_is_not_certain_is_not_requeued(app, task, kind):
     task.apply_async(exchange=exchange, routing_key="a.b")
     message = hands.receive()
     if kind == "nobody's":
-        vars(app).pop("_singleton_consumer")
+        app_state(app).consumer = None
 
     with pytest.raises(RequeueError):
         hands.requeue(message)

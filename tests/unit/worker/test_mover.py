@@ -7,8 +7,8 @@ from unittest.mock import Mock
 from celery import Celery
 
 from celery_singleton_lock.messages.headers import Waiting
-from celery_singleton_lock.worker.backlog.broker import Backlog, Call
 from celery_singleton_lock.worker.backlog.mover import Mover
+from celery_singleton_lock.worker.brokers.base import Backlog, Call
 from waiting import DEADLINE
 
 
@@ -20,7 +20,7 @@ def test_only_calls_that_the_broker_has_not_taken_are_received_again(monkeypatch
     mover.jobs.stop_within(DEADLINE)  # so that each move is over when ``move`` returns
     monkeypatch.setattr(Call, "delivery", Mock())
     send = Mock(side_effect=[None, OSError("refused")])
-    monkeypatch.setattr("celery_singleton_lock.worker.backlog.broker.send", send)
+    monkeypatch.setattr("celery_singleton_lock.worker.brokers.base.send", send)
     messages = [Mock(headers={}) for _ in range(3)]
 
     mover.move(

@@ -7,8 +7,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from ...errors import Holder
-from .base import (
+from ....errors import Holder
+from ..base import (
     NO_HOLDER,
     UNSTORED,
     UNSURE,
@@ -20,9 +20,9 @@ from .base import (
     Reservation,
     Waiter,
 )
-from .limits import Limits, Override, RateUse, rate_limit
-from .terms import Rate, rates_in
-from .workflows import WorkflowStatus, step_in
+from ..limits import Limits, Override, RateUse, rate_limit
+from ..terms import Rate, rates_in
+from ..workflows import WorkflowStatus, step_in
 
 
 def parse_acquisition(answer: str, request: LockRequest) -> Acquisition:

@@ -34,9 +34,10 @@ from ...messages.delivery import note_queue, noted_fields
 from ...messages.headers import HEADER, NEVER
 from ...messages.requeueing import RequeueError
 from ...mutexes import new_mutex
-from ..brokers.prefetch import pool_size
+from ...state import consumer_state
 from ..forks import without_forks
-from .broker import Backlog, Broker, Call
+from .base import Backlog, Broker, Call
+from .prefetch import pool_size
 
 logger = get_logger(__name__)
 
@@ -177,7 +178,7 @@ class SQS(Broker):
         qos.can_consume_max_estimate = estimate
 
     def _warn_once(self, line: str) -> None:
-        warned = vars(self._consumer).setdefault("singleton_sqs_warnings", set())
+        warned = consumer_state(self._consumer).warned
         if line not in warned:
             warned.add(line)
             logger.warning(line)

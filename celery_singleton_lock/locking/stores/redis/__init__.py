@@ -1,0 +1,213 @@
+"""Locks in Redis, 6.2 or newer: acquire, renew and release, each as one Lua script.
+
+The scripts are in ``../scripts/commands/``, and ``../scripts/README.md`` lists their keys. The
+other methods of the store are in :mod:`.line`, :mod:`.admin`, :mod:`.features` and :mod:`.checks`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from ....errors import Holder, StoreError
+from ...keys import sibling_key
+from ..base import (
+    DUE_FOR,
+    NEWEST_LIVES,
+    PLACE_LIVES,
+    Acquisition,
+    Attempt,
+    Claim,
+    Claimant,
+    LockRequest,
+    Mark,
+    Place,
+    Reservation,
+)
+from ..client.resp import Value
+from ..client.script_client import is_wrong_type
+from ..scripts import load_script
+from ..terms import seats_in
+from .admin import RedisAdmin
+from .checks import RedisChecks
+from .features import RedisFeatures
+from .line import RedisLine
+from .replies import parse_acquisition, parse_reservation
+from .server import to_ms, to_ms_or_0
+
+ACQUIRE = load_script("acquire")
+CANCEL = load_script("cancel")
+HOLD = load_script("hold")
+RELEASE = load_script("release")
+RENEW = load_script("renew")
+RENEW_SEAT = load_script("renew_seat")
+RESERVE = load_script("reserve")
+RESTORE = load_script("restore")
+
+
+class RedisStore(RedisLine, RedisAdmin, RedisFeatures, RedisChecks):
+    """A store for a fleet: one Redis server, the one that Sentinel names, or a cluster.
+
+    Each method takes one round trip, unless its docstring says otherwise.
+    """
+
+    is_shared_between_processes = True
+    knows_limits = True
+    knows_wildcards = True
+    knows_rates = True
+
+    def acquire(self, request: LockRequest) -> Acquisition:
+        call = self._client.script_call(ACQUIRE, request.key, _acquire_values(request))
+        answer, _ = self._client.ask(self._connections.run, call)
+        return parse_acquisition(answer, request)
+
+    def renew_many(self, claims: Sequence[Claim]) -> list[bool]:
+        """Renew locks in one pipelined round trip. False for each that its owner no longer has."""
+        if not claims:
+            return []
+        calls = [
+            self._client.script_call(
+                RENEW_SEAT if seats_in(owner_token) else RENEW,
+                key,
+                {"own_token": owner_token, "ttl_ms": to_ms(ttl)},
+            )
+            for key, owner_token, ttl in claims
+        ]
+
+        def renew_all() -> list[bool]:
+            return [_is_renewed(answer) for answer in self._connections.run_many(calls)]
+
+        return self._client.ask(renew_all)
+
+    def release(
+        self,
+        key: str,
+        owner_token: str,
+        at_least_for: float = 0.0,
+        may_wait: bool = False,
+        mark: Mark | None = None,
+    ) -> bool:
+        """Release the lock and leave its line. False if the lock was not this owner's any more."""
+        named: dict[str, Value] = {"own_token": owner_token}
+        if mark:
+            named["mark"], named["mark_ms"] = mark.key, to_ms(mark.seconds)
+            if mark.is_needed:
+                named["is_marked"] = "1"
+        if at_least_for:
+            named["at_least_ms"] = to_ms(at_least_for)
+        if may_wait:
+            named["may_wait"] = "1"
+        call = self._client.script_call(RELEASE, key, named)
+        is_ours, is_asked_twice = self._client.ask(self._connections.run, call)
+        if mark and isinstance(is_ours, str):  # the lock is released, so this is not raised
+            reason = f"The lock store {self} refused to SET {mark.key}: {is_ours.rstrip('.')}"
+            self._refused_marks.log(StoreError(reason, is_refused=True))
+        # If the call was sent twice, the first one may have released the lock, but its answer was
+        # lost. Then the second one finds the lock gone.
+        return bool(is_ours or is_asked_twice)
+
+    def hold(self, key: str, owner_token: str, seconds: float) -> bool:
+        """Have the lock kept for a retry, ``seconds`` from its release. False if it was lost."""
+        hold_ms = to_ms_or_0(seconds)
+        return bool(self._client.run(HOLD, key, own_token=owner_token, hold_ms=hold_ms))
+
+    def reserve(self, key: str, claimant: Claimant, seconds: float) -> Reservation:
+        """Reserve a free lock for a run that is about to be published, for ``seconds``.
+
+        The header of reserve.lua lists the fields of the answer.
+        """
+        task_id, worker, pid, call = claimant
+        answer = self._client.run(
+            RESERVE,
+            key,
+            own_task_id=task_id,
+            own_worker=worker,
+            own_pid=f"{pid:d}",
+            own_call=call,
+            keep_ms=to_ms(seconds),
+        )
+        return parse_reservation(answer)
+
+    def cancel(
+        self, key: str, task_id: str, at_least_for: float = 0.0, place: Place | None = None
+    ) -> bool:
+        """Free a lock that is kept, or is to be kept, for this task id; False if there is none."""
+        answer = self._client.run(
+            CANCEL,
+            key,
+            own_task_id=task_id,
+            at_least_ms=to_ms_or_0(at_least_for),
+            place_number=place.number if place else "",  # "": no place in line to leave
+        )
+        return bool(answer)
+
+    def restore(
+        self, key: str, owner_token: str, ttl: float, holder: Holder, epoch: str, server: str = ""
+    ) -> str | None:
+        """Restore a lock that Redis has lost although its run goes on.
+
+        ``server`` is the one that last confirmed the lock. If another answers now, there was a
+        failover or a restart. Returns the epoch, which identifies the store's data, or ``None`` if
+        the lock was not restored.
+        """
+        server_now = self.server_of(key)
+        try:
+            return self._client.run(  # type: ignore[no-any-return]
+                RESTORE,
+                key,
+                own_token=owner_token,
+                ttl_ms=to_ms(ttl),
+                own_epoch=epoch,
+                own_task_id=holder.task_id,
+                own_worker=holder.worker,
+                own_pid=holder.pid,
+                own_since_us=round(holder.since * 1_000_000),
+                own_fencing_token=holder.fencing_token,
+                has_moved=int(bool(server and server_now and server != server_now)),
+            )
+        except StoreError as error:
+            if is_wrong_type(error.__cause__):
+                return None
+            raise
+
+
+def _acquire_values(request: LockRequest) -> dict[str, Value]:
+    """The values of acquire.lua for a request, by name."""
+    key, owner_token, ttl, claimant, place, reserved, generation, mark = request
+    task_id, worker, pid, call = claimant
+    named: dict[str, Value] = {
+        "own_token": owner_token,
+        "ttl_ms": to_ms(ttl),
+        "own_task_id": task_id,
+        "own_worker": worker,
+        "own_pid": f"{pid:d}",
+        "own_call": call,
+    }
+    if mark:
+        named["mark"] = mark.key
+    if place:
+        number, served, due_in = place
+        named["asked_place"], named["asked_served"] = str(number), str(served)
+        # due_in is None for a run that waits awake. With 0.0, the run only gets a number in line.
+        named["due_in_ms"] = to_ms_or_0(due_in or 0.0)
+        named["place_ms"] = to_ms_or_0(
+            PLACE_LIVES if due_in is None else due_in and due_in + DUE_FOR
+        )
+    if isinstance(claimant, Attempt):
+        named["own_message"], named["period_ms"] = claimant.message, to_ms_or_0(claimant.period)
+    if reserved:
+        named["reserved"], named["keep_ms"] = reserved.key, to_ms(reserved.seconds)
+    if generation:
+        named["update_of"], named["asked_generation"] = generation.task_name, str(generation.number)
+        named["newest"], named["newest_ms"] = sibling_key(key, "newest"), to_ms(NEWEST_LIVES)
+        if generation.may_expire:
+            named["may_expire"] = "1"
+    return named
+
+
+def _is_renewed(answer: Any) -> bool:
+    if is_wrong_type(answer):
+        return False  # this lease is lost, but the others of the same trip are renewed
+    if isinstance(answer, Exception):
+        raise answer
+    return bool(answer)

@@ -1,0 +1,147 @@
+"""What operators do with the locks in Redis: list, release, pause and limit them."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator, Sequence
+
+from ....errors import Holder
+from ...keys import lock_told_by
+from ..base import (
+    LockStatus,
+    Seat,
+    Waiter,
+)
+from ..limits import ChangesLimits, Kind, Limits, Override, kind_of
+from ..scripts import load_script
+from ..scripts.constants import SWEPT
+from ..terms import rates_text
+from .replies import (
+    parse_limits,
+    parse_shown_holder,
+    parse_status,
+    parse_waiters,
+)
+from .server import RedisServer, to_ms
+
+#: A listing looks at so many keys of the database in one step. Between two steps, Redis can serve
+#: other clients.
+LISTED = 1000
+
+FORCE_RELEASE = load_script("force_release")
+HOLDERS = load_script("holders")
+LIMITS = load_script("limits")
+OVERRIDE = load_script("override")
+PAUSE = load_script("pause")
+PLACES = load_script("places")
+RESUME = load_script("resume")
+STATUS = load_script("status")
+
+
+class RedisAdmin(RedisServer, ChangesLimits):
+    """The methods behind ``locks(app)`` and ``celery singleton``."""
+
+    def status(self, key: str) -> LockStatus:
+        """One lock, in one round trip."""
+        return parse_status(key, self._client.run(STATUS, key, most=SWEPT))
+
+    def seats(self, keys: Sequence[str]) -> list[list[Seat]]:
+        """All holders of each of these locks. One round trip for ``ASKED_AT_ONCE`` locks."""
+        answers = dict(self._client.run_each(HOLDERS, keys))
+        return [
+            [Seat(parse_shown_holder(shown), int(limit)) for *shown, limit in answers.get(key, ())]
+            for key in keys
+        ]
+
+    def limits(self, keys: Sequence[str]) -> list[Limits]:
+        """The rates and overrides of these locks. One round trip for ``ASKED_AT_ONCE`` locks."""
+        answers = dict(self._client.run_each(LIMITS, keys))
+        return [parse_limits(answers.get(key, "{}")) for key in keys]
+
+    def statuses(self, prefix: str) -> Iterator[LockStatus]:
+        """Find all locks that are in use, or have recent starts or an override, with SCAN.
+
+        One round trip for ``ASKED_AT_ONCE`` locks, and one for :data:`LISTED` keys. All keys of
+        the database count, also those of other programs.
+        """
+        seen: set[str] = set()
+        for keys in self._keys(prefix):
+            lock_keys = {lock_told_by(key, prefix) for key in keys}
+            new = [key for key in lock_keys if key and key not in seen]
+            seen.update(new)
+            for key, answer in self._client.run_each(STATUS, new, most=SWEPT):
+                found = parse_status(key, answer)
+                if found.holder or found.waiting or found.pause or answer[-1]:
+                    yield found
+
+    def _keys(self, prefix: str) -> Iterator[list[str]]:
+        """All keys with this prefix and a hash tag, from each server, some at a time."""
+        pattern = as_pattern(prefix) + "{*}:*"
+        for server in self._client.ask(self._client.endpoint.route.to_each_server):
+            cursor = "0"
+            while True:
+                words = (cursor, "MATCH", pattern, "COUNT", LISTED)
+                cursor, keys = self._client.ask(server.command, "SCAN", *words)
+                yield keys
+                if str(cursor) == "0":
+                    break
+
+    def lines(self, keys: Sequence[str]) -> list[list[Waiter]]:
+        """The runs that wait for each of these locks, in the order in which they came.
+
+        Two round trips for ``ASKED_AT_ONCE`` locks; more if over ``SWEPT`` runs wait.
+        """
+        found: dict[str, list[Waiter]] = {key: [] for key in keys}
+        for which in ("", ":queue"):  # key suffixes: runs that are awake, runs in their queue
+            first, left = 0, list(found)
+            while left:
+                answers = self._client.run_each(PLACES, left, which=which, first=first, count=SWEPT)
+                left, first = [], first + SWEPT
+                for key, (count, *places) in answers:
+                    for number, packed in zip(places[::2], places[1::2], strict=True):
+                        found[key] += parse_waiters(float(number), json.loads(packed), bool(which))
+                    if count == SWEPT:  # a full page, so there may be more
+                        left.append(key)
+        return [sorted(found[key], key=lambda waiter: waiter.since) for key in keys]
+
+    def force_release(self, key: str, holder: Holder) -> bool:
+        answer = self._client.run(
+            FORCE_RELEASE,
+            key,
+            their_task_id=holder.task_id,
+            their_since_us=round(holder.since * 1_000_000),
+            their_fencing_token=holder.fencing_token,
+        )
+        return bool(answer)
+
+    def pause(self, key: str, worker: str, pid: int, seconds: float) -> None:
+        self._client.run(PAUSE, key, own_worker=worker, own_pid=pid, pause_ms=to_ms(seconds))
+
+    def resume(self, key: str) -> bool:
+        return bool(self._client.run(RESUME, key))
+
+    def back_off(self, key: str, worker: str, pid: int, seconds: float) -> None:
+        self._client.run(
+            PAUSE, key, own_worker=worker, own_pid=pid, pause_ms=to_ms(seconds), may_not_shorten="1"
+        )
+
+    def set_override(self, key: str, override: Override) -> None:
+        value = override.value
+        self._client.run(
+            OVERRIDE,
+            key,
+            kind=kind_of(override),
+            value=value if isinstance(value, int) else rates_text(value),
+            is_ceiling="1" if override.is_ceiling else "",
+            own_worker=override.set_by,
+            lives_ms=to_ms(override.seconds_left),
+        )
+
+    def end_override(self, key: str, kind: Kind) -> bool:
+        return bool(self._client.run(OVERRIDE, key, kind=kind))
+
+
+def as_pattern(text: str) -> str:
+    """The pattern that matches exactly this text in Redis."""
+    return re.sub(r"[*?\[\]^\\]", r"\\\g<0>", text)

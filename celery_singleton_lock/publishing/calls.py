@@ -1,0 +1,84 @@
+"""Checks a call before it is published, so that the caller gets the error, and derives its key."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from ..errors import ConfigurationError, KeyDerivationError
+from ..escaping import get_logger
+from ..internals import (
+    plain_arguments,
+)
+from ..messages.delivery import as_received
+from ..messages.headers import read_pinned_key
+from ..options.names import check_call_options, option_meant
+from .reservations import Call
+
+logger = get_logger(__name__)
+
+
+def check_options(
+    task: Any, options: dict[str, Any], is_canvas_step: bool = False
+) -> dict[str, Any]:
+    """The options of one call, checked: it cannot have lock options of its own."""
+    if task._singleton_own_options is None or not any(map(option_meant, options)):
+        return options
+    try:
+        check_call_options(task.name, options)
+    except ConfigurationError as error:
+        if not is_canvas_step:
+            raise
+        # A run that has ended publishes this call. If it was not published, its callers would
+        # wait for ever.
+        logger.error("%s. The call was published without that option", error)
+    return {name: value for name, value in options.items() if not option_meant(name)}
+
+
+def make_call(
+    task: Any,
+    args: Any,
+    kwargs: Any,
+    serializer: str | None = None,
+    headers: Any = None,
+    is_canvas_step: bool = False,
+    **_: Any,
+) -> Call | None:
+    """One call of the task; ``None`` if it takes no lock.
+
+    ``is_canvas_step`` says that the run which has just ended publishes it, such as the next
+    step of a chain. The other arguments are those of ``apply_async``.
+    """
+    options, args, kwargs = task._singleton_options, args or (), kwargs or {}
+    if options is None:
+        return None
+    pinned = read_pinned_key(headers, options.lock_name)
+    if pinned:  # a retry, whose arguments may have no key by now
+        return Call(options, pinned, args, kwargs, is_key_pinned=True)
+    try:
+        check_arguments(task, args, kwargs)
+        return Call.of(options, *arguments_as_sent(task, args, kwargs, serializer))
+    except TypeError:
+        return None  # Celery raises the same error before it publishes
+    except KeyDerivationError as error:
+        if not is_canvas_step:
+            raise
+        # A run that has just succeeded publishes this call, and would fail with an error here.
+        logger.error("%s. The call is published anyway, and will fail in the worker", error)
+        return None
+
+
+def check_arguments(task: Any, args: Any, kwargs: Any) -> None:
+    """Raise TypeError, as Celery does, if the arguments do not fit the task's function."""
+    if task.typing and hasattr(task, "__header__"):
+        task.__header__(*args, **kwargs)
+
+
+def arguments_as_sent(task: Any, args: Any, kwargs: Any, serializer: str | None = None) -> Any:
+    """The arguments of a call as its worker gets them, as far as the lock key needs that."""
+    serializer = serializer or task.serializer or task.app.conf.task_serializer
+    if serializer != "pickle":
+        args, kwargs = plain_arguments(task, args, kwargs)
+    options = task._singleton_own_options
+    if options is None or not (callable(options.lock_args) or options.terms_per_call):
+        return args, kwargs  # they have the same lock key before and after they are sent
+    return as_received(args, kwargs, serializer)

@@ -1,0 +1,101 @@
+"""What this package remembers about Celery's objects: an app, a task, and a worker's consumer.
+
+Each has one attribute for that, so the state ends with its object and none is a module global. A
+forked child starts with a copy. The imports are only for the annotations.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, TypeVar
+
+if TYPE_CHECKING:
+    from .app.address import StoreAddress
+    from .app.background import BackgroundJobs
+    from .app.hooks import AppHooks
+    from .app.locks import AppLocks
+    from .app.shared_memory import ChildKeys, StopFlag
+    from .messages.requeueing import RequeueError
+    from .messages.routing import Source
+    from .options.lock_options import LockOptions
+    from .testing.timetable import Timetable
+    from .worker.brokers.redis_restore import EarlyReturn
+    from .worker.local_redelivery import LocalRedelivery
+    from .worker.waiting.parking import Parking
+
+State = TypeVar("State")
+
+
+@dataclass
+class AppState:
+    """The state of a Celery app. Times are by the monotonic clock."""
+
+    #: Where its lock store is. Children inherit this, so they need no broker to find it.
+    address: StoreAddress | None = None
+    #: Process id → the store and the renewal thread. A child must not use those of its parent.
+    locks: dict[int, AppLocks] = field(default_factory=dict)
+    #: What a worker shares with its children. If threads race to add this, the first entry counts.
+    shared_memory: list[tuple[StopFlag, ChildKeys]] = field(default_factory=list)
+    #: What features have added for all its tasks.
+    hooks: tuple[AppHooks, ...] = ()
+    #: Setting → a fingerprint of the changed settings, and its value at that time.
+    settings: dict[str, tuple[object, Any]] = field(default_factory=dict)
+    #: Likewise a fingerprint, and the options of the manual locks that were used since.
+    manual_locks: tuple[object, dict[object, LockOptions]] | None = None
+    #: A weak reference to the consumer of the worker that runs in this process.
+    consumer: Callable[[], Any] | None = None
+    #: Queue that has just refused a message → until when it is not tried, and what to raise.
+    refusing_queues: dict[str, tuple[float, type[RequeueError]]] = field(default_factory=dict)
+    #: Until when commands, metrics and the admin do not ask a broker that has failed.
+    broker_spared_until: float = 0.0
+    #: In a user's tests: the eager calls that wait for ``let_time_pass()``.
+    timetable: Timetable | None = None
+
+
+@dataclass
+class TaskState:
+    """The state of a task, in one process."""
+
+    #: The warnings that were logged, because each is logged only once.
+    warned: set[str] = field(default_factory=set)
+    #: The last call that waited for a holder to end and timed out: its parent's task id, when it
+    #: was published, and the holder's fencing token. Similar calls then save themselves that wait.
+    timed_out_wait: tuple[str | None, float, int | None] = None, 0.0, None
+
+
+@dataclass
+class ConsumerState:
+    """The state of a worker's consumer, which outlasts its connections to the broker."""
+
+    #: The runs that wait in this worker. Each connection has its own.
+    parking: Parking | None = None
+    #: With Redis as the broker: returns the waiting messages of a worker that has crashed.
+    early_return: EarlyReturn | None = None
+    #: Takes the runs that their queue has refused.
+    redelivery: LocalRedelivery | None = None
+    #: The thread that calls the broker about backlogs.
+    broker_jobs: BackgroundJobs | None = None
+    #: RabbitMQ's ``consumer_timeout`` in seconds, once an error has named it.
+    ack_timeout: float | None = None
+    #: Queue name → the queue, the app's queues, their number, and what follows from these.
+    sources: dict[str, tuple[Any, Any, int, Source]] = field(default_factory=dict)
+    #: kombu's consumer for the current connection, and queue name → the tag that it had before.
+    old_tags: tuple[Any, dict[str, str]] | None = None
+    #: The warnings that were logged, because each is logged only once.
+    warned: set[str] = field(default_factory=set)
+
+
+def _accessor(new_state: type[State]) -> Callable[[Any], State]:
+    def get_state(owner: Any) -> State:
+        # setdefault() is atomic. A mutex could be held by another thread at the moment of a fork.
+        attributes = vars(owner)
+        found = attributes.get("_singleton_state")
+        return found or attributes.setdefault("_singleton_state", new_state())  # type: ignore[no-any-return]
+
+    return get_state
+
+
+app_state = _accessor(AppState)
+task_state = _accessor(TaskState)
+consumer_state = _accessor(ConsumerState)

@@ -1,0 +1,122 @@
+"""What happens once: when Celery binds a task to its app, and when a worker begins to consume."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable
+from typing import Any, NoReturn
+
+from .app.context import wrap_task_call
+from .body.run import Run
+from .body.started import defer_started
+from .callers.results import (
+    combine_results,
+)
+from .errors import ConfigurationError, LockHeldError
+from .internals import (
+    is_asked_by_decorator,
+    is_made_by_decorator,
+    is_of_package,
+)
+from .messages.delivery import note_consumer
+from .options.names import ATTRIBUTES, DECLARED
+from .options.parsing import UnsupportedByAppError, are_errors_deferred, lock_options
+from .options.registry import Feature
+from .worker.brokers.redis_restore import EarlyReturnStep
+from .worker.dead_child import DeadChildrenStep
+from .worker.local_redelivery import LocalRedeliveryStep
+from .worker.monitoring import Monitoring
+from .worker.other_brokers import HandBackStep
+from .worker.remote_command import add_remote_command
+from .worker.request import combined_request
+from .worker.revokes import install_revoke_hooks
+from .worker.waiting.step import ParkingStep, parking_strategy
+from .worker.worker_check import StoreCheck
+
+
+def set_up_task(cls: Any, app: Any) -> None:
+    """Check and store the task's lock options, and add our steps to the app's workers."""
+    if is_of_package(cls, "celery"):
+        # This is one of Celery's own tasks, such as chord_unlock, and our class is the app's
+        # task_cls. If that is bound, the task must not inherit its options.
+        cls._singleton_checked = None
+        return
+    _warn_if_task_cls_is_replaced(cls, app)
+    try:
+        options = lock_options(cls, app)
+    except ConfigurationError as error:
+        cls._singleton_checked = error
+        if are_errors_deferred() or isinstance(error, UnsupportedByAppError):
+            app.steps["worker"].add(StoreCheck)  # a worker refuses to start all the same
+            return
+        raise
+    if cls.name is None:  # app.register_task() will give only the instance a name: this one
+        options = options.named(app.gen_task_name(cls.__name__, cls.__module__))
+    if DECLARED not in vars(cls):
+        setattr(cls, DECLARED, {name: vars(cls).get(name) for name in ATTRIBUTES})
+    cls._singleton_checked = options
+    cls._singleton_runs = set()
+    wrap_task_call(cls, Run.of)
+    combine_results(cls)
+    defer_started(cls)
+    for name in ATTRIBUTES:  # effective values, for people to see
+        setattr(cls, name, _unbound(getattr(options, name)))
+    for feature in options.hooks(Feature):
+        feature.on_bound(cls, app)
+        for warning in feature.warnings(cls, options):
+            warnings.warn(warning, stacklevel=2)
+    throws = cls.throws if isinstance(cls.throws, (tuple, list)) else (cls.throws,)
+    cls.throws = (
+        *(error_class for error_class in throws if error_class is not LockHeldError),
+        LockHeldError,
+    )
+    app.steps["worker"].update((StoreCheck, Monitoring, DeadChildrenStep))
+    app.steps["consumer"].update((EarlyReturnStep, ParkingStep, LocalRedeliveryStep, HandBackStep))
+
+
+def set_up_consumer(task: Any, app: Any, consumer: Any, make_strategy: Callable[[], Any]) -> Any:
+    """Prepare a worker for the task. Returns Celery's strategy, which receives its messages."""
+    # Not earlier: a request class that is named by a string may not be importable before.
+    task.Request = combined_request(type(task))
+    note_consumer(app, consumer)
+    install_revoke_hooks()
+    add_remote_command()
+    return parking_strategy(consumer, make_strategy)
+
+
+class NotABase:
+    """Explains the mistake ``base=SingletonTask()``, an instance in place of the class.
+
+    Celery derives a class from ``base``. With an instance, Python would only say "metaclass
+    conflict", but it reads ``__mro_entries__`` first. Mocks and introspection read that, too, and
+    get an ``AttributeError``, as if it was not there.
+    """
+
+    def __get__(self, instance: Any, owner: type) -> NoReturn:
+        if is_asked_by_decorator():
+            name = owner.__name__
+            raise ConfigurationError(
+                f"base must be a class, but {name}() is an instance. Use base={name}"
+            )
+        raise AttributeError("__mro_entries__")
+
+
+def _warn_if_task_cls_is_replaced(task_class: Any, app: Any) -> None:
+    """Warn if ``base=`` takes the place of the app's own task class, which Celery does not say."""
+    theirs = app.Task.__base__  # Celery derives from it for each app
+    if issubclass(task_class, theirs) or is_of_package(theirs, "celery"):
+        return  # of Celery's classes, only delay_on_commit() can be missing, and that is an error
+    # The text does not name the task. Python shows each text only once, and an app may have many
+    # tasks with the same mistake.
+    ours = task_class.__base__ if is_made_by_decorator(task_class) else task_class
+    warnings.warn(
+        f"Tasks of class {ours.__qualname__} do not inherit from the app's task_cls "
+        f"{theirs.__qualname__}, because base= replaces it. To get both, define class "
+        f"Both({ours.__name__}, {theirs.__name__}) and use base=Both",
+        stacklevel=2,
+    )
+
+
+def _unbound(value: Any) -> Any:
+    """The value for a class attribute, where a callable must not become a method."""
+    return staticmethod(value) if callable(value) else value

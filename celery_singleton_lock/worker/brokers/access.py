@@ -1,0 +1,70 @@
+"""How a process that need not be a worker finds the queues of an app, and asks their broker."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Any
+
+from ...state import app_state
+from ..startup_warnings import tasks_that_lock
+
+#: Seconds that the broker has for each answer.
+ANSWERS_IN = 2.0
+#: Seconds for which a broker that has failed is not asked again, so that only one call waits.
+SPARED_FOR = 10.0
+#: The brokers that have backlogs → the transport options for their timeouts.
+TIMEOUT_OPTIONS = {
+    "redis": ("socket_timeout", "socket_connect_timeout"),
+    "py-amqp": ("read_timeout", "write_timeout"),
+}
+
+
+def default_queue(app: Any, task_name: str) -> str:
+    """The queue to which calls of a task go by default; empty if that is no single queue."""
+    own = getattr(app.tasks.get(task_name), "queue", None)
+    route = app.amqp.router.route({"queue": own} if own else {}, task_name)
+    queue = route.get("queue")
+    if queue is not None:
+        return str(getattr(queue, "name", queue))
+    return "" if route.get("exchange") else str(app.conf.task_default_queue)
+
+
+def default_queues(app: Any, task_names: Iterable[str]) -> Iterator[str]:
+    """The default queues of those tasks that have one."""
+    for name in task_names:
+        with suppress(Exception):  # the app's router may need the arguments of a call
+            yield from filter(None, [default_queue(app, name)])
+
+
+def known_queues(app: Any) -> list[str]:
+    """The queues in the app's settings, and those of its singleton tasks."""
+    routed = list(default_queues(app, (task.name for task in tasks_that_lock(app))))
+    return list(dict.fromkeys((*app.amqp.queues, *routed)))
+
+
+def has_broker(app: Any) -> bool:
+    """Whether the app sends its calls to a broker that its settings name."""
+    return bool(app.conf.broker_write_url) and not app.conf.task_always_eager
+
+
+@contextmanager
+def impatient_connection(app: Any) -> Iterator[Any]:
+    """A connection that is not open yet. kombu's own waits for ever if the broker hangs."""
+    with app.connection_for_write(connect_timeout=ANSWERS_IN) as connection:
+        timeouts = dict.fromkeys(
+            TIMEOUT_OPTIONS.get(connection.transport.driver_name, ()), ANSWERS_IN
+        )
+        connection.transport_options = {**connection.transport_options, **timeouts}
+        yield connection
+
+
+def spare_broker(app: Any) -> None:
+    """Note that the broker has failed, so that it is not asked again for a while."""
+    app_state(app).broker_spared_until = time.monotonic() + SPARED_FOR
+
+
+def is_broker_spared(app: Any) -> bool:
+    """Whether the broker has failed a moment ago."""
+    return time.monotonic() < app_state(app).broker_spared_until
