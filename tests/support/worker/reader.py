@@ -83,6 +83,7 @@ class Reader:
             "console": self._console,
             "python": self._python,
             "redis": self._redis,
+            "requirements": self._requirements,
             "sh": self._sh,
             "sql": self._sql,
             "text": self._text,
@@ -200,6 +201,9 @@ class Reader:
         with self._server.client() as client:
             for line in text.splitlines():
                 client.execute_command(*line.split())
+
+    def _requirements(self, text: str, name: str) -> None:
+        assert all(version(Requirement(line).name) for line in text.splitlines())
 
     def _sql(self, text: str, name: str) -> None:
         with closing(sqlite3.connect(":memory:")) as database:
