@@ -18,7 +18,7 @@ from kombu.serialization import prepare_accept_content
 from .app.hooks import app_hooks
 from .app.locks import AppLocks
 from .app.task_pauses import TaskPauses
-from .callers.canvas import DISCARDED, fail_after_discarded
+from .callers.outcomes import DISCARDED, fail_after_discarded
 from .errors import ConfigurationError, StoreError
 from .escaping import escape
 from .internals import request_context

@@ -256,7 +256,9 @@ class Lock:
         locks.check_store(options)
         # Only tests pass a task id, to pose as a run. Otherwise a manual lock belongs to no run,
         # even if the body of a run takes it.
-        call = task_id and options.call_fingerprint(self._call_key, *self._call, is_ignored=False)
+        call = task_id and options.call_fingerprint(
+            self._call_key, *self._call, is_result_ignored=False
+        )
         claimant = Claimant(task_id, socket.gethostname(), os.getpid(), call)
         per_call = options.terms_per_call
         terms = per_call.call_terms(options, *self._call) if per_call else options.terms

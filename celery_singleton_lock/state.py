@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from .messages.routing import Source
     from .options.lock_options import LockOptions
     from .testing.timetable import Timetable
-    from .worker.brokers.redis_restore import EarlyReturn
+    from .worker.brokers.redis_restore import EarlyRestore
     from .worker.local_redelivery import LocalRedelivery
     from .worker.waiting.parking import Parking
 
@@ -71,7 +71,7 @@ class ConsumerState:
     #: The runs that wait in this worker. Each connection has its own.
     parking: Parking | None = None
     #: With Redis as the broker: returns the waiting messages of a worker that has crashed.
-    early_return: EarlyReturn | None = None
+    early_restore: EarlyRestore | None = None
     #: Takes the runs that their queue has refused.
     redelivery: LocalRedelivery | None = None
     #: The thread that calls the broker about backlogs.

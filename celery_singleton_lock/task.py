@@ -22,7 +22,7 @@ from .body.retry import keeping_for_retry, retry_call
 from .body.run import Run
 from .body.start import start
 from .body.started import store_started
-from .callers.canvas import is_published_by_canvas
+from .callers.outcomes import is_published_by_canvas
 from .callers.results import (
     Interrupted,
     SingletonEagerResult,

@@ -22,7 +22,7 @@ from .messages.delivery import note_consumer
 from .options.names import ATTRIBUTES, DECLARED
 from .options.parsing import UnsupportedByAppError, are_errors_deferred, lock_options
 from .options.registry import Feature
-from .worker.brokers.redis_restore import EarlyReturnStep
+from .worker.brokers.redis_restore import EarlyRestoreStep
 from .worker.dead_child import DeadChildrenStep
 from .worker.local_redelivery import LocalRedeliveryStep
 from .worker.monitoring import Monitoring
@@ -71,7 +71,7 @@ def set_up_task(cls: Any, app: Any) -> None:
         LockHeldError,
     )
     app.steps["worker"].update((StoreCheck, Monitoring, DeadChildrenStep))
-    app.steps["consumer"].update((EarlyReturnStep, ParkingStep, LocalRedeliveryStep, HandBackStep))
+    app.steps["consumer"].update((EarlyRestoreStep, ParkingStep, LocalRedeliveryStep, HandBackStep))
 
 
 def set_up_consumer(task: Any, app: Any, consumer: Any, make_strategy: Callable[[], Any]) -> Any:

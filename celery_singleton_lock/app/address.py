@@ -101,9 +101,9 @@ def _for_eager_runs(app: Any) -> StoreAddress:
 def _from_celery(app: Any) -> StoreAddress | None:
     """The store in the Redis of the result backend or broker; ``None`` if neither is a Redis."""
     from ..locking.stores.client.urls import parse_confirm
-    from .celery_redis import redis_of_celery
+    from .celery_redis import find_celery_redis
 
-    found = redis_of_celery(app)
+    found = find_celery_redis(app)
     if found is None:
         return None
     address = found.address

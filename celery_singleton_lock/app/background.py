@@ -35,7 +35,7 @@ class BackgroundJobs:
         self._jobs: queue.SimpleQueue[tuple[Job, SignalSafeEvent]] = queue.SimpleQueue()
         self._starting = new_mutex()
         self._pid: int | None = None
-        self._is_prompt = True  # whether jobs end fast enough for run_first() to wait
+        self._is_prompt = True  # whether jobs end fast enough for run_and_wait_briefly() to wait
         self._refusals = Refusals(
             "the lock of a revoked or crashed task may stay locked until it expires"
         )
@@ -53,7 +53,7 @@ class BackgroundJobs:
                 atexit.register(self.finish)
         return done
 
-    def run_first(self, job: Job) -> None:
+    def run_and_wait_briefly(self, job: Job) -> None:
         """Have ``job`` run, and wait until it has, for :data:`LONGEST_WAIT` seconds at most.
 
         After one wait that timed out, later calls do not wait until the store answers in time
@@ -69,7 +69,7 @@ class BackgroundJobs:
             self.run(lambda: None).wait(LONGEST_WAIT_AT_EXIT)
 
     def _run_all(self) -> None:
-        """The thread's loop. After a fast job, :meth:`run_first` waits for jobs again."""
+        """The thread's loop. After a fast job, callers are willing to wait for jobs again."""
         while True:
             job, done = self._jobs.get()
             began = time.monotonic()

@@ -36,7 +36,7 @@ class CeleryRedis(NamedTuple):
     setting: str
 
 
-def redis_of_celery(app: Any) -> CeleryRedis | None:
+def find_celery_redis(app: Any) -> CeleryRedis | None:
     """The Redis of the result backend, else of the broker; ``None`` if neither is a Redis.
 
     Raises:

@@ -202,7 +202,7 @@ def wrap_task_call(task_class: Any, run_of: Callable[[Any, Any], Any]) -> None:
         if run.shared:  # it has joined another run: return that run's value, and skip the body
             return run.shared[0]
         if not run.is_started and self._singleton_options is not None:
-            _warn_of_a_body_without_its_lock(self)
+            _warn_of_missing_lock(self)
         run.is_in_body = True
         try:
             # Celery's own would cost 9 µs more, and give the body a copy of its request.
@@ -236,7 +236,7 @@ def _warn_if_mapped(task: Any) -> None:
         )
 
 
-def _warn_of_a_body_without_its_lock(task: Any) -> None:
+def _warn_of_missing_lock(task: Any) -> None:
     warnings.warn(
         f"{task.name} runs without its lock, because before_start() in its class or in one of its "
         "base classes does not call super(). Add super().before_start(task_id, args, kwargs) to "

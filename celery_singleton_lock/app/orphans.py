@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Any, NamedTuple
 
-from ..callers.result_backend import is_finished, readers_of_results, run_id_with_snapshots
+from ..callers.result_backend import is_finished, result_readers, run_id_with_snapshots
 from ..errors import Holder
 from ..escaping import get_logger
 from ..options.lock_options import LockOptions
@@ -47,7 +47,7 @@ def is_orphaned(locks: AppLocks, task: Any, options: LockOptions, kept: KeptLock
     since_restart = locks.store.outlived(kept.key, kept.since)
     if since_restart is None:  # no restart is known since the lock was kept
         return False
-    if kept.is_stored and readers_of_results(type(task), task.app) == "all":
+    if kept.is_stored and result_readers(type(task), task.app) == "all":
         if is_finished(task, kept.holder.task_id):
             return True
         if since_restart <= options.lock_ttl or not _are_results_lost_too(locks, task, kept.key):

@@ -1,8 +1,8 @@
 """What happens to a run whose lock is held: it is skipped, fails, or waits.
 
 ``ConflictHandler.resolve`` is the entry point. The task's policy, from :mod:`..options.policies`,
-decides on an outcome, and this module carries it out. With the default policy, the path is
-``resolve``, ``_apply_policy``, ``_end``.
+decides on an outcome, and this module carries it out. With the default policy, ``resolve`` calls
+``_wait_for_finished_holder``, and then ``_apply_policy`` and ``_end``, which skips the run.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from datetime import datetime
 from functools import partial
 from typing import NoReturn
 
-from ..callers.canvas import end_as_skipped, fail_downstream
+from ..callers.outcomes import fail_downstream, record_skip
 from ..callers.result_backend import is_finished
 from ..callers.results import DuplicateTaskError, Skipped
 from ..errors import ConfigurationError, Holder, LockHeldError
@@ -39,7 +39,7 @@ from .conflict_log import log_conflict
 from .paused import first_equal_call
 from .requeue import requeue
 from .run import Run
-from .store_access import acquire, call_store, is_holder_over, is_with_itself
+from .store_access import acquire, call_store, is_kept_for_min_hold, is_with_itself
 
 #: Seconds that a run may block its worker process, whatever its policy, when the lock is about to
 #: be free: the holder's body has finished, or the run is first in line.
@@ -191,11 +191,11 @@ class ConflictHandler:
             or is_with_itself(self._run, answer)
         ):
             return answer, False
-        if is_holder_over(answer):
+        if is_kept_for_min_hold(answer):
             return answer, False  # the minimum hold time keeps seats taken after their bodies end
         (seats,) = call_store(run, partial(run.locks.store.seats, [run.key]))
         held = [seat.holder for seat in seats if seat.holder.state == "held"]
-        if any(map(self._is_body_over, held[-MAX_HOLDERS_CHECKED:])):
+        if any(map(self._has_holder_finished, held[-MAX_HOLDERS_CHECKED:])):
             return answer, True
         # A holder may have left in the meantime. Then its seat is free, or was handed to us.
         taken = sum(seat.holder.task_id != run.id for seat in seats)
@@ -280,7 +280,7 @@ class ConflictHandler:
             longest_wait=longest_wait(run.task.app),
             args=run.args,
             kwargs=run.kwargs,
-            is_holder_over=is_holder_over(answer),
+            is_holder_over=is_kept_for_min_hold(answer),
         )
 
     def _waiting(self, answer: Acquisition) -> Waiting:
@@ -331,9 +331,9 @@ class ConflictHandler:
         """Whether the holder in ``answer`` will release the lock in a moment."""
         if self._run.options.policy.latest_wins or answer.is_kept:
             return False
-        return not is_with_itself(self._run, answer) and self._is_body_over(answer.holder)
+        return not is_with_itself(self._run, answer) and self._has_holder_finished(answer.holder)
 
-    def _is_body_over(self, holder: Holder) -> bool:
+    def _has_holder_finished(self, holder: Holder) -> bool:
         """Whether a holder's body is over, although it has not released the lock yet (R5).
 
         Celery stores the result, and publishes the next steps, before it calls the hook that
@@ -419,7 +419,7 @@ class ConflictHandler:
             return min(delay, max(SHORTEST_DELAY, answer.look_in + 0.001))
         options = self._run.options
         hold, left = options.lock_min_hold_from_start, 0.0
-        if is_holder_over(answer):
+        if is_kept_for_min_hold(answer):
             left = answer.look_in + 0.001
         elif hold and answer.holder.fencing_token:  # the holder may be done by then
             left = answer.holder.since + hold - time.time()
@@ -442,5 +442,5 @@ class ConflictHandler:
             if not run.is_eager:
                 fail_downstream(run.task, held)
             raise held
-        error = DuplicateTaskError(message, conflict.holder)
-        raise end_as_skipped(run.task, Skipped(message), error, run.is_ignored)
+        error = DuplicateTaskError(message, conflict.holder)  # what the caller's .get() raises
+        raise record_skip(run.task, Skipped(message), error, run.is_result_ignored)

@@ -11,7 +11,7 @@ from typing import NoReturn
 
 from celery.exceptions import Reject
 
-from ..callers.canvas import store_skipped
+from ..callers.outcomes import store_skipped
 from ..callers.results import DuplicateTaskError, RedeliverLocally, Requeued, Skipped
 from ..errors import LockHeldError, SingletonError
 from ..escaping import get_logger
@@ -90,7 +90,7 @@ def end_at_shutdown(run: Run, reason: SingletonError) -> NoReturn:
         raise reason
     holder = reason.holder
     if holder is None or holder.task_id != run.id:  # else the holder, a copy, stores the outcome
-        store_skipped(task, DuplicateTaskError(str(reason), holder), run.is_ignored)
+        store_skipped(task, DuplicateTaskError(str(reason), holder), run.is_result_ignored)
     raise Skipped(str(reason))
 
 
@@ -98,12 +98,12 @@ def _is_counted_by_queue(run: Run, reason: SingletonError) -> bool:
     """Whether a run that seems to have crashed should keep its message, and not publish a new one.
 
     A new message would reset the queue's delivery count, and a broker policy may have set a limit
-    that no worker knows. This holds only for ``counted_for`` seconds: a crashed run's lock
+    that no worker knows. This holds only for ``same_message_for`` seconds: a crashed run's lock
     expires, but a live holder may outlast RabbitMQ's acknowledgement timeout.
     """
     delivery, holder = run.delivery, getattr(reason, "holder", None)
-    if not (run.task.acks_late and delivery.counted_returns):
+    if not (run.task.acks_late and delivery.delivery_count):
         return False
     is_with_itself = holder is not None and holder.task_id == run.id
-    is_recent = time.monotonic() - delivery.received_at < delivery.counted_for
-    return is_recent and (delivery.has_died or is_with_itself)
+    is_recent = time.monotonic() - delivery.received_at < delivery.same_message_for
+    return is_recent and (delivery.has_crashed or is_with_itself)

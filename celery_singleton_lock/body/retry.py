@@ -117,7 +117,7 @@ def _reserving(run: Run, call: Call, seconds: float) -> Iterator[None]:
     key = reserved_key(options, run.locks.address.key_prefix + call.key)
     is_other_key = key != run.key
     if is_other_key:
-        claimant = call.claimant(run.id, run.is_ignored, run.may_expire)
+        claimant = call.claimant(run.id, run.is_result_ignored, run.may_expire)
         ttl = min(seconds + options.lock_reservation_ttl, LONGEST)
         try:
             run.locks.store.reserve(key, claimant, ttl)

@@ -146,7 +146,7 @@ class Run:
         return {"task_name": self.task.name, "task_id": self.id, "lock_key": self.key}
 
     @property
-    def is_ignored(self) -> bool:
+    def is_result_ignored(self) -> bool:
         """Whether the run's result is not stored, as with ``ignore_result``."""
         return ignores_result(self.task, vars(self.task.request))
 
@@ -213,9 +213,9 @@ class Run:
             leave(self)
         self._has_ended = True
         if RESERVED in self.headers:  # the run has never started
-            will_return = isinstance(retval, Requeued) or getattr(retval, "requeue", False)
+            will_run_again = isinstance(retval, Requeued) or getattr(retval, "requeue", False)
             # Without a state, leave the reservation to the main process, which knows the outcome.
-            if not (will_return or state in (None, states.RETRY)):
+            if not (will_run_again or state in (None, states.RETRY)):
                 self.cancel_reservation()
 
     def cancel_reservation(self) -> None:

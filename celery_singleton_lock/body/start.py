@@ -38,7 +38,7 @@ def start(run: Run, options: LockOptions, args: Sequence[Any], kwargs: Mapping[s
     """
     _prepare(run, options)
 
-    # 1. Derive the lock key from the task's name and arguments.
+    # 1. Get the lock key, which is derived from the task's name and arguments.
     _set_key(run, args, kwargs)
     if _needs_no_lock(run):
         return
@@ -150,7 +150,9 @@ def _lock_request(run: Run, args: Sequence[Any], kwargs: Mapping[str, Any]) -> L
     """The request to the store: the key, the owner token, the TTL, and who is asking."""
     options, key = run.options, run.key
     derived_key = "" if run.is_key_pinned else key
-    call = options.call_fingerprint(derived_key, args, kwargs, run.is_ignored, run.may_expire)
+    call = options.call_fingerprint(
+        derived_key, args, kwargs, run.is_result_ignored, run.may_expire
+    )
     claimant, owner_token = run.claimant(call), run.delivery.owner_token
     if not owner_token:  # an eager run: no worker has made a token or checked the store
         run.locks.check_store(options)

@@ -48,14 +48,14 @@ def acquire(run: Run, place: Place | None = None, seconds: float | None = None) 
     return _with_pause_first(run, answer) if answer.pause else answer
 
 
-def is_holder_over(answer: Acquisition) -> bool:
+def is_kept_for_min_hold(answer: Acquisition) -> bool:
     """Whether the holder has finished, and the lock is only kept for its minimum hold time."""
     return answer.is_kept and not answer.is_holder_queued
 
 
 def is_with_itself(run: Run, answer: Acquisition) -> bool:
     """Whether the lock is held under the run's own task id, by a copy of it or a retry."""
-    return answer.holder.task_id == run.id != "" and not is_holder_over(answer)
+    return answer.holder.task_id == run.id != "" and not is_kept_for_min_hold(answer)
 
 
 def _with_pause_first(run: Run, answer: Acquisition) -> Acquisition:

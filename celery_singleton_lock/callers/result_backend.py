@@ -74,11 +74,11 @@ def _result_timestamp(task: Any, task_id: str, default: float) -> float:
     if moment is None:
         return default
     if moment.tzinfo is None:
-        moment = moment.replace(tzinfo=_zone_of_dates(task))
+        moment = moment.replace(tzinfo=_backend_timezone(task))
     return float(moment.timestamp())
 
 
-def _zone_of_dates(task: Any) -> tzinfo:
+def _backend_timezone(task: Any) -> tzinfo:
     """The time zone of stored dates that name none.
 
     Since 5.5, Celery gives a database the app's local time. PostgreSQL makes that UTC. All other
@@ -113,7 +113,7 @@ def stored_outcome(task: Any, task_id: str) -> StoredOutcome:
         return StoredOutcome(None, None)  # no backend answers, or the error cannot be rebuilt here
 
 
-def readers_of_results(task_class: Any, app: Any) -> str:
+def result_readers(task_class: Any, app: Any) -> str:
     """Who can read the result of a run: ``"all"``, its ``"caller"`` alone, or ``"nobody"``.
 
     Connects to nothing.

@@ -112,9 +112,9 @@ class SingletonEagerResult(EagerResult):
 
 
 class Skipped(Ignore):
-    """Strictly private: notifies the worker's main process that this run was skipped.
+    """Raised in the worker to skip a run. Users never see it: they get ``DuplicateTaskError``.
 
-    Of an eager run, it notifies ``apply()``, which makes the caller's result out of ``error``.
+    The main process recognises it, and so does ``apply()``, which makes a result out of ``error``.
     """
 
     error: DuplicateTaskError | None = None

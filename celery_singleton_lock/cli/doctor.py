@@ -22,7 +22,7 @@ from ..worker.pools import Pool
 from ..worker.startup_warnings import on_missing_time_limits, on_setup, tasks_that_lock
 from .common import EXIT_FAILURE, Subcommand, as_json, timeout
 from .fleet import Fleet, Setup, ask_fleet, fetch_pools
-from .fleet_warnings import concerns_of_workers, differences, unread_queues, warn_if_ignored
+from .fleet_warnings import differences, unread_queues, warn_if_ignored, worker_warnings
 from .layout import (
     INDENT,
     escaped,
@@ -150,7 +150,7 @@ def _concerns(app: Any, fleet: Fleet) -> Iterator[str]:
     queues = Queues(app)
     unread = {queue: queues.count(queue) for queue in queues.names() if queue not in consumed}
     yield from unread_queues(fleet, routes, unread)
-    yield from concerns_of_workers(fleet)
+    yield from worker_warnings(fleet)
     if not fleet.setups:  # no worker has sent its warnings, so run its checks in this process
         yield from on_setup(_NoWorker(app))
         yield from AppLocks.of(app).store.concerns()

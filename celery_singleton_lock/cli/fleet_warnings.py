@@ -219,7 +219,7 @@ def _on_silence(fleet: Fleet) -> Iterator[str]:
         )
 
 
-def concerns_of_workers(fleet: Fleet) -> Iterator[str]:
+def worker_warnings(fleet: Fleet) -> Iterator[str]:
     """The warnings of all workers, each once, and which workers have it unless all do."""
     found = defaultdict(list)
     for worker, setup in fleet.setups.items():

@@ -181,7 +181,7 @@ def _set(
     if is_ceiling:
         confirm(ctx, *(line for override in new for line in _on_ceiling(before.tasks, override)))
     if target.is_task:
-        confirm(ctx, *describe_sharing(app, name), *_of_single_locks(locks, name, new))
+        confirm(ctx, *describe_sharing(app, name), *_describe_lock_overrides(locks, name, new))
     elif not before.is_in_use:
         hint = 'If you expected it to be, check the arguments: 7 and "7" are different locks'
         confirm(ctx, with_details("This lock is not in use at the moment", hint))
@@ -236,7 +236,7 @@ def _pace(value: int | tuple[Rate, ...]) -> float:
     return value if isinstance(value, int) else min(rate.starts / rate.period for rate in value)
 
 
-def _of_single_locks(locks: Locks, name: str, like: Sequence[Override] = ()) -> list[str]:
+def _describe_lock_overrides(locks: Locks, name: str, like: Sequence[Override] = ()) -> list[str]:
     """Lines on the overrides of single locks of this name; with ``like``, only of those kinds."""
     keys = (status.key for status in locks._statuses() if name_and_digest(status.key)[0] == name)
     found = with_limits(locks, [LockSnapshot(key, None) for key in keys if not is_wildcard(key)])
@@ -287,7 +287,7 @@ def _reset(ctx: click.Context, target: Target) -> None:
     locks, name, what = Locks(ctx.obj.app), target.lock_name, target.describe()
     is_reset = locks.reset_limit(target.key)
     if target.is_task:
-        staying = _of_single_locks(locks, name)
+        staying = _describe_lock_overrides(locks, name)
     else:
         staying = describe_overrides([lock_snapshot(locks, target.key)])
         if staying:

@@ -77,9 +77,9 @@ class RunStates:
         if idle := [
             status for status in found if status.workflow and self.of(status) in (DEAD, GONE)
         ]:
-            self._look_for_steps(idle, seconds, began_at)
+            self._find_steps(idle, seconds, began_at)
 
-    def _look_for_steps(self, idle: list[LockSnapshot], seconds: float, began_at: float) -> None:
+    def _find_steps(self, idle: list[LockSnapshot], seconds: float, began_at: float) -> None:
         """Look for signs of life of the workflows in which nothing runs."""
         queued = [status for status in idle if status.workflow and status.workflow.queued]
         try:

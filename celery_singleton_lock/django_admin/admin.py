@@ -155,7 +155,7 @@ class LockAdmin(admin.ModelAdmin):
         def guarded(request: Any) -> Any:
             if not self.has_view_permission(request):
                 raise PermissionDenied
-            token = APP_NAME.set(self.celery_app_name or _name_of_app(self._app()))
+            token = APP_NAME.set(self.celery_app_name or _app_name(self._app()))
             try:
                 return view(request)
             except (StoreError, ConfigurationError) as error:
@@ -241,7 +241,7 @@ def _import_tasks_once(app: Any) -> str:
 
 
 @cache
-def _name_of_app(app: Any) -> str:
+def _app_name(app: Any) -> str:
     """What to pass to ``celery -A``: the package of the settings, or else the app's own name."""
     project = os.environ.get("DJANGO_SETTINGS_MODULE", "").partition(".")[0]
     for name in filter(None, (project, app.main)):

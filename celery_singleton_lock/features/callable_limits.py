@@ -16,7 +16,7 @@ from celery import current_task
 
 from ..body.run import Run
 from ..body.start import RunHooks
-from ..callers.canvas import fail_downstream
+from ..callers.outcomes import fail_downstream
 from ..errors import ConfigurationError
 from ..locking.stores.base import LockRequest
 from ..locking.stores.terms import PLAIN, Terms, terms_in

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from ..body.run import Run
 from ..body.start import RunHooks
-from ..callers.canvas import fail_downstream
+from ..callers.outcomes import fail_downstream
 from ..errors import DeliveryLimitError
 from ..locking.keys import message_key
 from ..locking.stores.operations import Operation, Record, RunsOperations, store_method

@@ -25,7 +25,7 @@ from ..body.abort import Abort
 from ..body.conflict import ConflictHandler, ConflictHooks
 from ..body.run import Run
 from ..body.store_access import call_store
-from ..callers.canvas import end_as_skipped
+from ..callers.outcomes import record_skip
 from ..callers.results import DuplicateTaskError, Interrupted
 from ..errors import Holder, LockHeldError
 from ..escaping import escape, get_logger, task_id_str
@@ -44,7 +44,7 @@ from .rerun import Rerun, key_in_main_process, send_callers_key
 
 logger = get_logger(__name__)
 
-#: Seconds between two looks of a running body's process at the note.
+#: Seconds between two checks for a newer call while a body runs.
 POLL_INTERVAL = 1.0
 #: µs by which a call's time may be ahead before a worker takes the time of arrival instead. It
 #: knows the store's clock only roughly, so without this, it could swap two calls.
@@ -105,14 +105,14 @@ class Interrupt(Rerun, ReceiveHooks, ConflictHooks):
             note()
 
     def on_discard(self, request: SingletonRequest) -> None:
-        if call := _call_of_request(request):
+        if call := _request_as_call(request):
             AppLocks.of(request.app).background.run(partial(call.ask, "revoked"))
 
     # --- in the process of the body ---
 
     def before_acquire(self, run: Run) -> None:
         run.headers[GENERATION] = read_generation(run.headers) or time.time_ns() // 1000
-        call = _call_of_run(run)
+        call = _run_as_call(run)
         noted = call_store(run, partial(call.ask, "asked" if run.may_expire else "received"))
         if newer := call.newer_call(noted):
             if run.waiting.requeues:  # it was the newest once, so the lock may be kept for it
@@ -134,7 +134,7 @@ class Interrupt(Rerun, ReceiveHooks, ConflictHooks):
 
     def after_acquire(self, run: Run) -> None:
         abort = Abort.for_current_thread(getattr(run.task.run, "__code__", None))
-        watch = vars(run)[_WATCH] = _Watch(_call_of_run(run), abort, weakref.ref(run))
+        watch = vars(run)[_WATCH] = _Watch(_run_as_call(run), abort, weakref.ref(run))
         run.locks.part(_watching_thread).add(watch, run.key, POLL_INTERVAL)
 
     def explain_ending(self, error: LockHeldError) -> str:
@@ -193,12 +193,12 @@ class _Call:
             store.stop_steps(self.key, options.task_name, self.generation, options.lock_ttl)
 
 
-def _call_of_run(run: Run) -> _Call:
+def _run_as_call(run: Run) -> _Call:
     generation, after = read_generation(run.headers), _read_after_header(run.headers)
     return _Call(run.locks, run.options, run.key, generation, run.claimant(), after)
 
 
-def _call_of_request(request: Any) -> _Call | None:
+def _request_as_call(request: Any) -> _Call | None:
     key, generation = key_in_main_process(request), read_generation(request.request_dict)
     claimant = Claimant(task_id_str(request.id), request.hostname, os.getpid())
     locks, after = AppLocks.of(request.app), _read_after_header(request.request_dict)
@@ -225,7 +225,7 @@ def _note_if_due(its_request: weakref.ref[Any]) -> None:
         call = (
             None
             if any(feature.is_superseded(request) for feature in hooks)
-            else _call_of_request(request)
+            else _request_as_call(request)
         )
         noted = call and call.ask("received")
         # A workflow's own call must not stop it, and only its run sees who has the lock.
@@ -238,7 +238,7 @@ def _stop_older_calls(run: Run, conflict: Conflict) -> None:
     holder = conflict.holder
     if not conflict.is_newest or conflict.is_paused or run.may_expire or not holder.fencing_token:
         return
-    call = _call_of_run(run)
+    call = _run_as_call(run)
     if holder.task_id == call.after:
         return
     if not conflict.is_holder_queued:
@@ -258,7 +258,7 @@ class _Watch:
 
 
 def _watching_thread(locks: AppLocks) -> Poller[_Watch]:
-    def look(watches: list[_Watch]) -> None:
+    def poll(watches: list[_Watch]) -> None:
         keys, store = [watch.call.note_key for watch in watches], cast(RunsOperations, locks.store)
         answers = store.run_operations(NEWEST_CALL, keys, **_ONLY_ASKING)
         for watch, noted in zip(watches, answers, strict=True):
@@ -270,7 +270,7 @@ def _watching_thread(locks: AppLocks) -> Poller[_Watch]:
                 watch.newer = newer
                 watch.abort.fire(Interrupted)
 
-    thread = Poller(locks.store, look, "newer calls do not interrupt tasks running in this worker")
+    thread = Poller(locks.store, poll, "newer calls do not interrupt tasks running in this worker")
     return thread
 
 
@@ -287,7 +287,7 @@ def _end_watch(task: Any, retval: Any, **_: Any) -> None:
         log_args = task.name, run.id, escape(watch.newer.task_id)
         logger.info(line, *log_args, extra=run.fields)
         error = DuplicateTaskError(line % log_args, watch.newer)
-        end_as_skipped(task, retval, error, run.is_ignored)
+        record_skip(task, retval, error, run.is_result_ignored)
 
 
 # --- in the store ---

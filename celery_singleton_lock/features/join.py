@@ -28,8 +28,8 @@ from ..body.requeue import requeue
 from ..body.run import Run
 from ..body.start import RunHooks
 from ..body.store_access import call_store
-from ..callers.canvas import fail_downstream
-from ..callers.result_backend import StoredOutcome, readers_of_results, stored_outcome
+from ..callers.outcomes import fail_downstream
+from ..callers.result_backend import StoredOutcome, result_readers, stored_outcome
 from ..errors import LockHeldError
 from ..escaping import get_logger
 from ..locking.keys import sibling_key
@@ -69,7 +69,7 @@ class Join(Feature, Policy, ConflictHooks, RunHooks):
                 "the task ignores its results. Set ignore_result=False on the task, or choose "
                 "another policy"
             )
-        readers = readers_of_results(task_class, app)
+        readers = result_readers(task_class, app)
         if readers == "nobody":
             return "there is no result backend. Set result_backend, or choose another policy"
         if readers == "caller":

@@ -15,7 +15,7 @@ from .stores.base import (
 class RunInChild(Protocol):
     """What the main process knows of a run."""
 
-    def key_of_child(self, pid: int) -> tuple[str, str] | None:
+    def child_key(self, pid: int) -> tuple[str, str] | None:
         """The lock key and the owner token that the child ``pid`` has derived, if it has."""
 
     def has_body_ended(self, pid: int) -> bool:
@@ -48,7 +48,7 @@ class ChildLease:
     def claim(self) -> Claim:
         """What the store needs to renew the lease. The child may have reported its key by now."""
         run = self._run()
-        of_child = run.key_of_child(self._pid) if run else None
+        of_child = run.child_key(self._pid) if run else None
         return Claim(*of_child, self.ttl) if of_child else self._claim
 
     @property

@@ -3,8 +3,9 @@
 All leases that are due soon are renewed in one pipelined round trip. So a thousand held leases cost
 one round trip per third of their ttl. A lost lease is reported through a callback.
 
-The thread cannot renew while the body holds the GIL in a C call. With gevent and eventlet, it also
-cannot while the body does not yield. Neither may take longer than two thirds of the ttl.
+The thread cannot renew while the body holds the GIL in a C call. So on the prefork pool, the main
+process renews its children's locks too: see :mod:`.child_lease`. On other pools, a body may not
+hold the GIL, or fail to yield to gevent or eventlet, for longer than two thirds of the ttl.
 """
 
 from __future__ import annotations
@@ -32,8 +33,8 @@ RENEW_AFTER = 1 / 3
 #: When any lease is due, others are renewed in the same trip, up to this part of their interval
 #: early. From then on they are due at the same time.
 RENEW_EARLY = 1 / 2
-#: Maximum seconds between two looks at a lease, however long its ttl is. So a lease that has ended
-#: is soon forgotten.
+#: Maximum seconds between two renewals of a lease, however long its ttl is. So a lease that has
+#: ended is soon forgotten.
 LONGEST_INTERVAL = 60.0
 #: If the store does not answer, a lease is tried again after this part of its ttl.
 RETRY_AFTER = 1 / 10
@@ -122,7 +123,7 @@ class LeaseRenewer:
             self.start()
 
     def forget(self, lease: RenewableLease) -> None:
-        """Renew ``lease`` no more."""
+        """Stop renewing ``lease``."""
         with self._mutex:
             for queue in self._queues.values():
                 queue.pop(lease, None)

@@ -15,14 +15,14 @@ VISIBILITY_TIMEOUT = 3600.0
 #: Seconds after which a call that nobody has fetched leaves its backlog in RabbitMQ.
 LONGEST_IN_BACKLOG = 86400
 #: Headers in which a quorum queue notes how often a message has come back to it.
-RETURNS = ("x-delivery-count", "x-acquired-count")
+DELIVERY_COUNT_HEADERS = ("x-delivery-count", "x-acquired-count")
 #: The default delivery limit of a quorum queue, since RabbitMQ 4.0. The queue drops a message that
 #: has come back more often.
 DEFAULT_LIMIT = 20
 #: When a worker dies, all messages that it had parked return to their queue, and each return
 #: counts. So a message is sent anew after half of its queue's delivery limit, and after so many
 #: returns at the latest, because a policy of the broker may have set a lower limit.
-MOST_RETURNS = 3
+MAX_REDELIVERIES = 3
 
 
 def read_visibility_timeout(options: Mapping[str, Any] | None) -> float:

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 from kombu.serialization import dumps, loads
 
 from ..state import app_state
-from .broker import MOST_RETURNS, RETURNS
+from .broker import DELIVERY_COUNT_HEADERS, MAX_REDELIVERIES
 from .routing import message_source, source_queue
 
 #: Message property in which the main process passes the :class:`Delivery` to a child. It is no
@@ -57,9 +57,9 @@ class Delivery(NamedTuple):
             because no slot was free in time.
         limit: How often the message may return to its queue before that drops it; ``None`` for no
             limit.
-        counted_for: Seconds after ``received_at`` for which a run that died may stay the same,
+        same_message_for: Seconds after ``received_at`` for which a run that died may stay the same,
             unacknowledged message, so that its queue continues to count how often it comes back.
-        has_died: Whether the run's process has died on this worker, and the run comes again for
+        has_crashed: Whether the run's process has died on this worker, and the run comes again for
             that.
         visibility_timeout: Seconds after which its queue delivers it again, if the queue has said
             so; else 0.
@@ -84,8 +84,8 @@ class Delivery(NamedTuple):
     can_redeliver_locally: bool = False
     was_woken: bool = False
     limit: int | None = None
-    counted_for: float = 0.0
-    has_died: bool = False
+    same_message_for: float = 0.0
+    has_crashed: bool = False
     visibility_timeout: float = 0.0
     body: Any = None
     content_type: str | None = None
@@ -119,7 +119,7 @@ class Delivery(NamedTuple):
         name, can_requeue, is_alone, lets_park, limit = message_source(consumer, queue, is_amqp)
         message_id = read_message_id(properties) if name else ""
         can_be_parked = can_be_parked and lets_park
-        was_woken, counted_for, has_died, visibility_timeout = False, 0.0, False, 0.0
+        was_woken, same_message_for, has_crashed, visibility_timeout = False, 0.0, False, 0.0
         # By position, because Python is slow to match so many keywords.
         origin = name, is_amqp, can_requeue, is_alone, message_id, received_at
         waiting = (
@@ -128,24 +128,28 @@ class Delivery(NamedTuple):
             can_redeliver_locally,
             was_woken,
             limit,
-            counted_for,
-            has_died,
+            same_message_for,
+            has_crashed,
             visibility_timeout,
         )
         delivery = cls._make((owner_token, key, *origin, *waiting, *sent, properties))
         return delivery._replace(**noted) if noted else delivery
 
     @property
-    def counted_returns(self) -> int:
+    def delivery_count(self) -> int:
         """How often the message has come back, if its queue counts that; else 0."""
-        count = self.headers.get(RETURNS[0])  # x-delivery-count, of a quorum queue
+        count = self.headers.get(DELIVERY_COUNT_HEADERS[0])  # x-delivery-count, of a quorum queue
         return count if isinstance(count, int) and count > 0 else 0
 
     @property
     def is_near_delivery_limit(self) -> bool:
         """Whether the message has come back so often that its queue may soon drop it."""
-        counts = (self.headers.get(header) for header in RETURNS)
-        most = MOST_RETURNS if self.limit is None else min(MOST_RETURNS, max(1, self.limit // 2))
+        counts = (self.headers.get(header) for header in DELIVERY_COUNT_HEADERS)
+        most = (
+            MAX_REDELIVERIES
+            if self.limit is None
+            else min(MAX_REDELIVERIES, max(1, self.limit // 2))
+        )
         return any(isinstance(count, int) and count >= most for count in counts)
 
     @property

@@ -30,7 +30,7 @@ from ..app.events import log_fields
 from ..escaping import get_logger, task_id_str
 from ..state import app_state
 from . import other_brokers
-from .broker import RETURNS, written_together
+from .broker import DELIVERY_COUNT_HEADERS, written_together
 from .delivery import Delivery
 from .headers import HEADER, Waiting, next_headers
 
@@ -59,7 +59,7 @@ _NOT_REPEATED = frozenset(
 )
 #: Headers that kombu and RabbitMQ write anew: how the body is compressed, and how often the message
 #: has come back.
-_SET_PER_PUBLISH = frozenset(("compression", *RETURNS))
+_SET_PER_PUBLISH = frozenset(("compression", *DELIVERY_COUNT_HEADERS))
 #: For a message of protocol 1, also the parts of its body that are no headers in protocol 2. Celery
 #: gives the worker the whole body as headers.
 _NO_HEADERS = _SET_PER_PUBLISH | frozenset(

@@ -152,7 +152,7 @@ class LockOptions:
         key: str,
         args: Sequence[Any],
         kwargs: Mapping[str, Any],
-        is_ignored: bool,
+        is_result_ignored: bool,
         may_expire: bool = False,
     ) -> str:
         """The text that describes a call to the store: flags, then a digest, as in "-~<digest>".
@@ -164,7 +164,7 @@ class LockOptions:
         ``key`` is the lock key if it was derived from these arguments, else empty. It may contain
         the digest already, which saves time.
         """
-        flags = UNSTORED * is_ignored + UNSURE * may_expire
+        flags = UNSTORED * is_result_ignored + UNSURE * may_expire
         if self.policy.interrupts:  # a newer call replaces any call of its task, but of no other
             return flags + blake2b(self.task_name.encode(), digest_size=20).hexdigest()
         if not self.compares_calls:
@@ -214,13 +214,13 @@ def changed_settings(app: Any, *names: str) -> tuple[Any, ...]:
     It holds what this process has changed since Celery has read its settings; all others stay as
     they are. That is much cheaper than to read a setting through all layers of ``app.conf``.
     """
-    changes = changes_of_settings(app)
+    changes = settings_changes(app)
     if app.namespace:  # each has a second name, such as CELERY_SINGLETON_LOCK_TTL
         names += tuple(setting_name(app, name) for name in names)
     return (*map(changes.get, names), id(changes), len(changes))
 
 
-def changes_of_settings(app: Any) -> dict[str, Any]:
+def settings_changes(app: Any) -> dict[str, Any]:
     """The settings that this process has changed: the dict in which Celery keeps them."""
     changes = app.conf.changes
     while not isinstance(changes, dict):
@@ -232,7 +232,7 @@ def setting(app: Any, name: str) -> Any:
     """One setting, remembered until a setting changes, because each run asks for it."""
     if app.namespace:  # not cached: it can be changed under two names, with and without namespace
         return own_setting(app, name) if name in SETTINGS else app.conf.get(name)
-    changes = changes_of_settings(app)
+    changes = settings_changes(app)
     version = changes.get(name), id(changes), len(changes)
     cache = app_state(app).settings
     known = cache.get(name)
@@ -246,7 +246,7 @@ def own_setting(app: Any, name: str) -> Any:
 
     Most are not set, and ``app.conf.get()`` catches a dozen errors before it knows that.
     """
-    changes_of_settings(app)  # loads settings that are pending
+    settings_changes(app)  # loads settings that are pending
     long_name = app.namespace and setting_name(app, name)
     if long_name and not long_name.isupper():
         long_name = long_name.lower()  # as Celery spells it

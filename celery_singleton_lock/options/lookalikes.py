@@ -46,7 +46,7 @@ _UNPREFIXED = re.compile("on_(?!retry).*|conflict.*|policy|lease_lost|concurrenc
 _ABOUT_LOCKS = {"lock", "conflict", "lease"}
 
 
-def warnings_of_idle_options(
+def warn_of_lookalikes(
     app: Any, tasks: Sequence[Any], join_names: Callable[[Sequence[Any]], str]
 ) -> Iterator[str]:
     """One warning for each attribute or setting that looks like a lock option but does nothing.

@@ -25,7 +25,7 @@ from ..app.locks import AppLocks
 from ..app.orphans import KeptLock, release_if_orphaned
 from ..callers.result_backend import (
     is_finished,
-    readers_of_results,
+    result_readers,
 )
 from ..callers.results import SingletonResult
 from ..errors import Holder, LockHeldError, StoreError
@@ -89,7 +89,7 @@ class Call(NamedTuple):
         """Whether the task's ``lock_scope`` excludes duplicates from the publish on."""
         return self.options.lock_scope in DEDUPLICATING_SCOPES
 
-    def claimant(self, task_id: str, is_ignored: bool, may_expire: bool) -> Claimant:
+    def claimant(self, task_id: str, is_result_ignored: bool, may_expire: bool) -> Claimant:
         """How this call identifies itself to the store when it is reserved.
 
         That includes whether its result is ignored, and whether its message may expire.
@@ -97,7 +97,9 @@ class Call(NamedTuple):
         # The fingerprint may reuse the digest of the arguments that is in the key. So pass no
         # pinned key: the first attempt may have had other arguments.
         key = "" if self.is_key_pinned else self.key
-        summary = self.options.call_fingerprint(key, self.args, self.kwargs, is_ignored, may_expire)
+        summary = self.options.call_fingerprint(
+            key, self.args, self.kwargs, is_result_ignored, may_expire
+        )
         return Claimant(task_id_str(task_id), socket.gethostname(), os.getpid(), summary)
 
 
@@ -335,7 +337,7 @@ def _has_an_answer(task: Any, message: Mapping[str, Any], reservation: Reservati
     """Whether this caller will be able to get the holder's result, if it wants one at all."""
     if ignores_result(task, message):
         return True
-    readers = readers_of_results(type(task), task.app)
+    readers = result_readers(type(task), task.app)
     if readers == "nobody":  # no result backend: a new run would give no result either
         return True
     # "caller" is the rpc backend, where only the holder's own caller gets its result.

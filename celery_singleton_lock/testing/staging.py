@@ -20,7 +20,7 @@ from ..errors import ConfigurationError, Holder, StoreError
 from ..locking.stores.base import LockStore
 from ..locking.stores.memory import MemoryStore
 from ..manual_lock import Lock, acquire_as_run
-from ..options.lock_options import changes_of_settings, is_enabled
+from ..options.lock_options import is_enabled, settings_changes
 from ..options.names import ATTRIBUTES, SETTINGS, hint, setting_name
 from ..state import app_state
 from .timetable import Timetable
@@ -77,7 +77,7 @@ def settings(app: Any, **values: Any) -> Iterator[None]:
     is_other_store = any(app.conf.get(name) != values[name] for name in _ADDRESS if name in values)
     if app.namespace:  # before 5.7, Celery reads a name with the namespace before one without it
         values |= {setting_name(app, name): value for name, value in values.items()}
-    changes = changes_of_settings(app)  # the dict to which app.conf writes
+    changes = settings_changes(app)  # the dict to which app.conf writes
     before = {name: changes[name] for name in values if name in changes}
     with ExitStack() as stack:
         changes.update(values)

@@ -1,7 +1,8 @@
 """The worker's main process notices a killed child within a second, and frees its lock.
 
-``request`` is the run's ``SingletonRequest``. It has made the owner token, and its ``lock_claim``
-finds the lock key.
+:class:`DeadChildrenStep` makes the pool notice in time. Celery then calls ``on_failure`` of the
+run's ``SingletonRequest``, which knows the lock key and the owner token, and calls
+:func:`release_lock`.
 """
 
 from __future__ import annotations
@@ -28,9 +29,9 @@ from .forks import without_forks
 
 logger = get_logger(__name__)
 
-#: Seconds between two looks at the pool's processes.
+#: Seconds between two checks of the pool's processes.
 POLL_INTERVAL = 0.5
-#: Seconds between two looks at a process that the pool is killing.
+#: Seconds between two checks of a process that the pool is killing.
 DYING_POLL_INTERVAL = 0.02
 
 
@@ -41,7 +42,7 @@ class DeadChildrenStep(bootsteps.StartStopStep):
     early, it finds nothing, and looks again up to 5 s later.
     """
 
-    _looks: Any = None
+    _poll_timer: Any = None
     requires = ("celery.worker.components:Pool",)
 
     def include_if(self, worker: Any) -> bool:
@@ -49,38 +50,38 @@ class DeadChildrenStep(bootsteps.StartStopStep):
         return is_enabled(worker.app)
 
     def register_with_event_loop(self, worker: Any, hub: Any) -> None:
-        """Celery's hook, called for each new connection to the broker: start the timer anew."""
-        if self._looks:
-            self._looks.cancel()
-        self._looks = hub.call_repeatedly(POLL_INTERVAL, worker.pool.maintain_pool)
+        """Celery's hook, called for each new connection to the broker: restart the timer."""
+        if self._poll_timer:
+            self._poll_timer.cancel()
+        self._poll_timer = hub.call_repeatedly(POLL_INTERVAL, worker.pool.maintain_pool)
 
 
-def release_lock(request: Any, will_return: bool) -> None:
+def release_lock(request: Any, will_run_again: bool) -> None:
     """Release the lock of a run whose child is dead. This blocks, so call it in a thread.
 
-    ``will_return`` says that the run will be redelivered or retried. With ``"one_in_total"``, the
-    lock is then kept for it.
+    ``will_run_again`` says that the run will be redelivered or retried. With ``"one_in_total"``,
+    the lock is then kept for it.
     """
     task, delivery, locks = request.task, request.delivery, AppLocks.of(request.app)
     claim = request.lock_claim(locks)
     if claim is None:
         return
     key, mark = claim.key, None
-    # If the child has stored SUCCESS before it died, no copy of the message has to run. Since
-    # 5.7, Celery acknowledges the message then. A copy that comes all the same finds the mark.
-    with without_forks():
+    # If the child stored SUCCESS before it died, leave a success marker in Redis, so that the task
+    # does not run again if its message is redelivered.
+    with without_forks():  # a child that is forked during this query could inherit a locked mutex
         is_done = has_a_copy_succeeded(task, request.id, delivery)
         if is_done:
             mark = done_mark(task, task_id_str(request.id), delivery, request.waiting, key)
     mark = mark and mark._replace(is_needed=True)
     try:
-        if will_return and not is_done and request.lock_options.lock_scope == "one_in_total":
-            request.keep_lock_for_copy()
+        if will_run_again and not is_done and request.lock_options.lock_scope == "one_in_total":
+            request.keep_lock_for_redelivery()
         # Ask before the release: the signal has the fencing token, which only the child knew.
         holder = _request_holder(request, locks, key) if lock_released.receivers else None
         if request.release_in_store(claim, mark):
             _announce_release(request, locks, key, holder)
-        elif not will_return:
+        elif not will_run_again:
             request.free_kept_locks()  # it died before it had its lock
     except StoreError as error:
         logger.warning(
@@ -100,10 +101,10 @@ def _request_holder(request: Any, locks: AppLocks, key: str) -> Holder | None:
     return next((holder for holder in holders if holder.task_id == task_id_str(request.id)), None)
 
 
-def release_lock_when_gone(request: Any, will_return: bool, may_survive: bool = False) -> None:
+def release_lock_when_gone(request: Any, will_run_again: bool, may_survive: bool = False) -> None:
     """Release the run's lock once its child, which is being killed, is dead: see ``when_gone``."""
     if request.lock_options:
-        when_gone(request, partial(release_lock, request, will_return), may_survive)
+        when_gone(request, partial(release_lock, request, will_run_again), may_survive)
 
 
 def when_gone(request: Any, then: Callable[[], object], may_survive: bool) -> None:
@@ -144,7 +145,7 @@ def _announce_release(request: Any, locks: AppLocks, key: str, holder: Holder | 
             emit(lock_released, task, options, task_id, key, fencing_token=token, held=held)
 
 
-def will_return_after(request: Any, error: BaseException) -> bool:
+def will_run_again_after(request: Any, error: BaseException) -> bool:
     """Whether Celery has the run redelivered or retried after its child died with this error."""
     task = request.task
     if isinstance(error, WorkerLostError):

@@ -11,7 +11,7 @@ import time
 from collections.abc import Iterable
 from typing import Any
 
-from ..callers.canvas import DISCARDED, fail_after_discarded
+from ..callers.outcomes import DISCARDED, fail_after_discarded
 from ..escaping import task_id_str
 from ..internals import request_context, send_inspect_command
 from ..locking.keys import covers

@@ -1,4 +1,8 @@
-"""The worker's main process receives a run, and learns from Celery how it goes on and ends."""
+"""A run as the worker's main process sees it, from the arrival of its message to its end.
+
+For the basic lock, three methods matter: ``__init__`` derives the lock key, ``on_accepted`` renews
+the lock beside the child, and ``on_failure`` releases it if the child was killed.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,6 @@ from ..locking.child_lease import ChildLease
 from ..locking.store_lease import new_owner_token
 from ..locking.stores.base import Claim, Mark, Place
 from ..locking.stores.terms import PLAIN
-from ..messages.broker import RETURNS
 from ..messages.delivery import DELIVERY, Delivery, running_consumer
 from ..messages.headers import (
     HEADER,
@@ -37,20 +40,19 @@ from ..messages.headers import (
 from ..options.lock_options import LockOptions, ignores_result
 from .brokers.ack_timeout import known_ack_timeout
 from .brokers.base import fetched_from
-from .brokers.redis_restore import get_early_return
-from .dead_child import is_process_gone, release_lock, release_lock_when_gone, will_return_after
+from .brokers.redis_restore import get_early_restore
+from .dead_child import is_process_gone, release_lock, release_lock_when_gone, will_run_again_after
 from .forks import without_forks
 from .local_redelivery import get_redelivery, is_connected
 from .received import note_received
 from .waiting.parking import get_parking
 
-#: Seconds for which a redelivered run may wait here for the lock that its dead process had. Its
-#: message stays the same meanwhile, so that its queue counts the returns. Then the run is
-#: requeued as a new message, because the process may still be alive after all.
-COUNTED_FOR = 30.0
-#: Task ids of runs whose child has died, and whose message comes again for that. Their queue may
-#: count how often it does.
-_have_died = LimitedSet(maxlen=10_000)
+#: Seconds for which a redelivered run may wait here, with its original message, for the lock that
+#: its crashed process held. That preserves the queue's delivery count. After that the run is
+#: requeued as a new message, because the process may be alive after all.
+MAX_SAME_MESSAGE_WAIT = 30.0
+#: Task ids of the runs that are redelivered because their child was killed.
+_crashed_task_ids = LimitedSet(maxlen=10_000)
 
 
 class ReceiveHooks:
@@ -84,10 +86,10 @@ class SingletonRequest(Request):
     #: The locks of the app; ``None`` if the run takes no lock.
     _locks: AppLocks | None = None
     #: Whether the worker has cancelled the run, and keeps its lock for the message's next delivery.
-    _is_for_copy = False
-    #: How long the run has waited for its lock. The parking updates it.
+    _keeps_lock_for_redelivery = False
+    #: How long the run has waited for its lock. ``Parking`` updates it.
     waiting = Waiting()
-    #: When the parking first saw the run in the pool, by the monotonic clock; else 0.0.
+    #: When ``Parking`` first saw the run in the pool, by the monotonic clock; else 0.0.
     seen_in_pool_at = 0.0
     #: The options of the run's task; ``None`` if that takes no lock.
     lock_options: LockOptions | None = None
@@ -106,7 +108,7 @@ class SingletonRequest(Request):
     def __init_subclass__(cls, **kwargs: Any) -> None:
         """Wrap two methods of a class that Celery derives from this one.
 
-        Celery does so for each task, and these methods do not call the next ones.
+        Celery does so for each task, and these methods do not call ``super()``.
         """
         super().__init_subclass__(**kwargs)
         if "on_success" in vars(cls):
@@ -117,18 +119,29 @@ class SingletonRequest(Request):
     def __init__(self, message: Any, *args: Any, **kwargs: Any) -> None:
         super().__init__(message, *args, **kwargs)
         note_received(self)
-        headers = kwargs.get("headers")
-        headers = message.headers if headers is None else headers
-        key = self._key_of_message()
         consumer = self._its_consumer = running_consumer(self.app)
+        # Derive the lock key, make an owner token, and pass both to the process that runs the body.
+        key = self._message_key()
         self._owner_token = self._new_owner_token()
+        self._delivery = self._new_delivery(message, kwargs.get("headers"), key)
+        self._pass_to_child()
+        self._early_restore = None if self.acknowledged else get_early_restore(consumer)
+        if self._early_restore:
+            self._early_restore.note_received(self, is_listed=bool(fetched_from(message)))
+        for feature in self._hooks:
+            feature.on_receive(self)
+
+    def _new_delivery(self, message: Any, headers: Any, key: str | None) -> Delivery:
+        """The lock key and the owner token, with all that the run needs if it has to wait."""
+        headers = message.headers if headers is None else headers
+        consumer = self._its_consumer
         redelivery = self._redelivery = get_redelivery(consumer)
         parking = get_parking(consumer)
         self.acknowledged = redelivery is not None and redelivery.has_no_broker_copy(self)
         if HEADER in headers:
             self.waiting = Waiting.from_headers(headers)
         number, can_be_parked = parking.on_arrival(self, key) if parking else (0, False)
-        self._delivery = Delivery.from_message(
+        delivery = Delivery.from_message(
             consumer,
             message,
             self._owner_token,
@@ -139,17 +152,12 @@ class SingletonRequest(Request):
             # Celery sends the same objects to the child, so pickle writes each of them only once.
             sent=(self.body, message.content_type, message.content_encoding, headers),
         )
-        if RETURNS[0] in headers:  # its queue counts how often it was redelivered
-            self._delivery = self._delivery._replace(
-                counted_for=min(COUNTED_FOR, known_ack_timeout(consumer) / 3),
-                has_died=task_id_str(self.id) in _have_died,
-            )
-        self._pass_to_child()
-        self._early_return = None if self.acknowledged else get_early_return(consumer)
-        if self._early_return:
-            self._early_return.note_received(self, is_listed=bool(fetched_from(message)))
-        for feature in self._hooks:
-            feature.on_receive(self)
+        if "x-delivery-count" not in headers:  # only a quorum queue counts redeliveries
+            return delivery
+        return delivery._replace(
+            same_message_for=min(MAX_SAME_MESSAGE_WAIT, known_ack_timeout(consumer) / 3),
+            has_crashed=task_id_str(self.id) in _crashed_task_ids,
+        )
 
     def _new_owner_token(self) -> str:
         return new_owner_token(self.terms)
@@ -189,9 +197,11 @@ class SingletonRequest(Request):
             return ""
         try:
             with without_forks():
-                is_ignored = ignores_result(self.task, vars(request_context(self)))
+                is_result_ignored = ignores_result(self.task, vars(request_context(self)))
             may_expire = self.expires is not None
-            return options.call_fingerprint("", self.args, self.kwargs, is_ignored, may_expire)
+            return options.call_fingerprint(
+                "", self.args, self.kwargs, is_result_ignored, may_expire
+            )
         except Exception:  # arguments from the wire can be anything, and must not end the worker
             return ""
 
@@ -226,7 +236,7 @@ class SingletonRequest(Request):
         if claim is not None:
             self._child_lease = locks.renew_for_child(claim, self, pid)
 
-    def key_of_child(self, pid: int) -> tuple[str, str] | None:
+    def child_key(self, pid: int) -> tuple[str, str] | None:
         """The lock key and the owner token that the child ``pid`` has derived, if it has."""
         return self._locks.child_keys.read(pid, self._owner_token) if self._locks else None
 
@@ -241,18 +251,20 @@ class SingletonRequest(Request):
         the lock is kept for that delivery.
         """
         options, locks = self.lock_options, self._locks
-        will_return = self.task.acks_late and not self.acknowledged
-        if options and locks and will_return and options.lock_scope == "one_in_total":
-            self._is_for_copy = True
-            locks.background.run_first(self.keep_lock_for_copy)
+        will_run_again = self.task.acks_late and not self.acknowledged
+        if options and locks and will_run_again and options.lock_scope == "one_in_total":
+            self._keeps_lock_for_redelivery = True
+            locks.background.run_and_wait_briefly(self.keep_lock_for_redelivery)
         return super().cancel(*args, **kwargs)
 
     def on_timeout(self, soft: bool, timeout: float) -> None:
         """Celery's hook for time limits. At the hard limit, the pool kills the child after this."""
         super().on_timeout(soft, timeout)
         if not soft:
-            will_return = self._is_for_copy or will_return_after(self, TimeLimitExceeded())
-            release_lock_when_gone(self, will_return)
+            will_run_again = self._keeps_lock_for_redelivery or will_run_again_after(
+                self, TimeLimitExceeded()
+            )
+            release_lock_when_gone(self, will_run_again)
             self._leave_pool()  # gevent's pool reports no other ending
 
     def on_failure(self, exc_info: Any, *args: Any, **kwargs: Any) -> Any:
@@ -268,15 +280,18 @@ class SingletonRequest(Request):
             return redelivery.accept(self, error.new_headers)
         if isinstance(error, DeliveryLimitError):
             self.reject()  # not acknowledged: its queue may have a dead-letter exchange
-        if isinstance(error, (WorkerLostError, Terminated)):
-            locks, will_return = self._locks, self._is_for_copy or will_return_after(self, error)
-            if will_return and not self._is_for_copy:
-                _have_died.add(task_id_str(self.id))
+        if isinstance(error, (WorkerLostError, Terminated)):  # the child was killed
+            locks, will_run_again = (
+                self._locks,
+                self._keeps_lock_for_redelivery or will_run_again_after(self, error),
+            )
+            if will_run_again and not self._keeps_lock_for_redelivery:
+                _crashed_task_ids.add(task_id_str(self.id))
             if locks is not None:
                 # Release before Celery requeues the message, because its next delivery may start at
                 # once. If the store takes too long, that delivery finds the lock held under its own
                 # task id, and waits.
-                locks.background.run_first(partial(release_lock, self, will_return))
+                locks.background.run_and_wait_briefly(partial(release_lock, self, will_run_again))
         if isinstance(error, Retry) and self.id in worker_state.revoked:
             locks = self._locks
             if locks is not None:  # the lock is kept for a retry that will not run
@@ -301,7 +316,7 @@ class SingletonRequest(Request):
         super()._announce_revoked(reason, terminated, signum, expired)
         self.stop_waiting()
         if terminated:  # the child may survive, and the pool may notice its death seconds later
-            release_lock_when_gone(self, will_return=False, may_survive=True)
+            release_lock_when_gone(self, will_run_again=False, may_survive=True)
         else:
             self.give_up()
             self._note_end()
@@ -321,22 +336,22 @@ class SingletonRequest(Request):
         return result is None or result.ready()
 
     def stop_waiting(self) -> None:
-        """The run starts, is revoked or is moved, so it needs no redelivery or early return."""
+        """The run starts, is revoked or is moved, so it needs no redelivery or early restore."""
         if self._redelivery:
             self._redelivery.forget(self)
-        if self._early_return:
-            self._early_return.forget(self)
+        if self._early_restore:
+            self._early_restore.forget(self)
 
-    def _note_end(self, will_return: bool = False, is_refused: bool = False) -> None:
-        """Clean up after any ending of the run, and report it to the parking."""
-        if self._is_for_copy and self.acknowledged and not will_return:
+    def _note_end(self, will_run_again: bool = False, is_refused: bool = False) -> None:
+        """Clean up after any ending of the run, and report it to ``Parking``."""
+        if self._keeps_lock_for_redelivery and self.acknowledged and not will_run_again:
             # The worker has cancelled the run, but the body went on to its end. So its message is
             # not delivered again, and the lock must not be kept for that.
             AppLocks.of(self.app).background.run(self.free_kept_locks)
         self._leave_pool(is_refused)
 
     def _leave_pool(self, is_refused: bool = False) -> None:
-        """Notify the parking that the run has left its slot. A second call does no harm."""
+        """Notify ``Parking`` that the run has left its slot. A second call does no harm."""
         self.has_left_pool = True
         parking = get_parking(self._its_consumer)
         if parking and (is_refused or parking.is_in_use) and self._delivery.key:
@@ -350,8 +365,8 @@ class SingletonRequest(Request):
         if lease and self._locks:
             self._locks.stop_renewing(lease)
 
-    def _key_of_message(self) -> str | None:
-        """The lock key, which the run uses, too; ``None`` if only the run can derive it.
+    def _message_key(self) -> str | None:
+        """The lock key, which the child uses too; ``None`` if only the run can derive it.
 
         If ``lock_args`` is a callable, it may use something that is only known while the run is set
         up, such as a tenant. A run whose terms are not known gets no key either, so that it is not
@@ -394,7 +409,7 @@ class SingletonRequest(Request):
         key, options = self._delivery.key, self.lock_options
         if options is None:
             return None
-        if not key and self.worker_pid and (of_child := self.key_of_child(self.worker_pid)):
+        if not key and self.worker_pid and (of_child := self.child_key(self.worker_pid)):
             return Claim(*of_child, options.lock_ttl)
         key = key or self._derived_key(options, locks.address.key_prefix)
         return Claim(key, self._owner_token, options.lock_ttl) if key else None
@@ -425,7 +440,7 @@ class SingletonRequest(Request):
             place = Place(waiting.place) if waiting.place else None
             locks.cancel(claim.key, self.id, options.lock_min_hold_from_start, place)
 
-    def keep_lock_for_copy(self) -> None:
+    def keep_lock_for_redelivery(self) -> None:
         """Have the store keep the lock for the next delivery of the message."""
         options, locks = self.lock_options, self._locks
         claim = self.lock_claim(locks) if locks else None
@@ -442,13 +457,13 @@ def _noting_the_end(on_success: Callable[..., Any]) -> Callable[..., Any]:
     ) -> Any:
         self._stop_renewing()
         _, _, seconds = outcome
-        will_return = False
+        will_run_again = False
         if seconds is None:  # a greenlet that was killed, which gevent's pool takes for a success
-            will_return = not is_connected(self.message, self._its_consumer)
+            will_run_again = not is_connected(self.message, self._its_consumer)
         try:
             return on_success(self, outcome, *args, **kwargs)
         finally:
-            self._note_end(will_return)
+            self._note_end(will_run_again)
 
     return on_success_and_note
 
@@ -461,7 +476,7 @@ def _unless_requeued(execute_using_pool: Callable[..., Any]) -> Callable[..., An
 
     @wraps(execute_using_pool)
     def execute(self: SingletonRequest, pool: Any, **kwargs: Any) -> Any:
-        if self._early_return and self._early_return.is_stopping:
+        if self._early_restore and self._early_restore.is_stopping:
             raise TaskRevokedError(self.id)  # Celery frees the slot, and reports nothing
         self.is_in_pool = True
         return execute_using_pool(self, pool, **kwargs)
@@ -472,7 +487,7 @@ def _unless_requeued(execute_using_pool: Callable[..., Any]) -> Callable[..., An
 def combined_request(task_class: type) -> type[Request]:
     """The request class of a task: ours, combined with those that the task or its bases name.
 
-    Ours comes first. Otherwise, a method of another class that does not call the next one would
+    Ours comes first. Otherwise, a method of another class that does not call ``super()`` would
     keep our method from releasing the lock.
     """
     found: list[type] = []

@@ -13,7 +13,7 @@ from ..internals import is_of_package
 from ..messages.broker import has_one_active_consumer, has_quorum_queues, read_visibility_timeout
 from ..messages.other_brokers import is_untested
 from ..options.lock_options import LockOptions
-from ..options.lookalikes import warnings_of_idle_options
+from ..options.lookalikes import warn_of_lookalikes
 from ..options.names import add_namespace
 from ..options.policies import POLICIES
 from .pools import Pool, pool_name, pool_named
@@ -63,7 +63,7 @@ def _on_tasks(worker: Any, names: Names) -> Iterator[str]:
         yield from _on_visibility(worker, tasks, visibility, names)
     yield from _on_shared_rates(tasks, names)
     yield from _on_interrupts(worker, pool, tasks, names)
-    yield from warnings_of_idle_options(app, tasks, names)
+    yield from warn_of_lookalikes(app, tasks, names)
 
 
 def _on_untested_broker(connection: Any) -> Iterator[str]:

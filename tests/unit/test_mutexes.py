@@ -170,7 +170,7 @@ def running_in_background():
     background.run(int)
 
     def operation():
-        background.run_first(int)
+        background.run_and_wait_briefly(int)
         background.finish()
 
     return lambda: (operation, background)

@@ -64,12 +64,12 @@ class Search:
     def answer(self) -> Answer | None:
         """What became of the run; ``None`` if it is nowhere to be found."""
         self._messages = None
-        answer = self._look()
+        answer = self._search()
         if self._has_left_its_queue():
             # It may have done so only after the workers and the store were asked. The broker is not
             # read again, so that all other answers are newer than its answer.
             time.sleep(RECHECK_AFTER)
-            answer = self._look()
+            answer = self._search()
         return self._with_workflows(answer)
 
     def _with_workflows(self, answer: Answer | None) -> Answer | None:
@@ -83,7 +83,7 @@ class Search:
         run_states = RunStates(self._app, [status for status, _ in steps], self._run.seconds)
         return as_step(answer, [(status, run_states.describe(status)) for status, _ in steps])
 
-    def _look(self) -> Answer | None:
+    def _search(self) -> Answer | None:
         return self.in_store() or self.in_results() or self.at_workers() or self.in_queue()
 
     def _has_left_its_queue(self) -> bool:

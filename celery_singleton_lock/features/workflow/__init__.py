@@ -44,7 +44,7 @@ from ...options.signatures import first_name
 from .header import HEADER, inner_key, read_step_header
 from .members import ENDS_EARLY, ENDS_LATE, Member, acting_as, all_members, set_current
 from .publishing import watch_publishes
-from .request import as_first_run, may_publish_later, new_workflow, placeholder
+from .request import first_run_token, may_publish_later, new_workflow, placeholder
 from .steps import end_step
 from .waiting import Waits
 from .wrapping import WrappingStep, wrap, wrap_in_spawned_child
@@ -102,7 +102,7 @@ class WorkflowScope(Feature, RunHooks, ConflictHooks):
     def lock_request(self, run: Run, request: LockRequest) -> LockRequest:
         if run.delivery.owner_token or _is_inner(run.key):
             return request  # the worker's main process has made the token
-        return request._replace(owner_token=as_first_run(request.owner_token))
+        return request._replace(owner_token=first_run_token(request.owner_token))
 
     def has_to_wait(self, run: Run, conflict: Conflict) -> bool:
         """A workflow may schedule its successor, which must not count as its duplicate."""

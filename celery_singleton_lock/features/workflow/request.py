@@ -46,7 +46,7 @@ def new_workflow(
     )
 
 
-def as_first_run(owner_token: str) -> str:
+def first_run_token(owner_token: str) -> str:
     """The owner token with the mark of a first run before its secret."""
     limit, dot, secret = owner_token.rpartition(".")
     return f"{limit}{dot}{OF_WORKFLOW}{secret}"
@@ -84,8 +84,8 @@ class StepRequest(SingletonRequest):
             return None
         return read_step_header(headers, AppLocks.of(self.app).address.key_prefix)
 
-    def _key_of_message(self) -> str | None:
-        key = super()._key_of_message()
+    def _message_key(self) -> str | None:
+        key = super()._message_key()
         if not (key and self.sent):
             return key
         key = self.sent.message_lock_key(key)
@@ -96,7 +96,7 @@ class StepRequest(SingletonRequest):
     def _new_owner_token(self) -> str:
         options, owner_token = self.lock_options, super()._new_owner_token()
         is_first_run = options and options.is_workflow and not self._is_inner
-        return as_first_run(owner_token) if is_first_run else owner_token
+        return first_run_token(owner_token) if is_first_run else owner_token
 
     def _members(self, has_execution: bool) -> list[Member]:
         """The run's part in each workflow that it is a step of."""
@@ -156,10 +156,10 @@ class StepRequest(SingletonRequest):
         with self._ending(is_killed=terminated, may_survive=True):
             super()._announce_revoked(reason, terminated, signum, expired)
 
-    def _note_end(self, will_return: bool = False, is_refused: bool = False) -> None:
-        super()._note_end(will_return, is_refused)
+    def _note_end(self, will_run_again: bool = False, is_refused: bool = False) -> None:
+        super()._note_end(will_run_again, is_refused)
         # With worker_deduplicate_successful_tasks, Celery ends a copy without calling any hook.
-        if self.sent and self.delivery_info.get("redelivered") and not will_return:
+        if self.sent and self.delivery_info.get("redelivered") and not will_run_again:
             is_deduplicated = self.app.conf.worker_deduplicate_successful_tasks
             if is_deduplicated and self.acknowledged and not self._was_ended:
                 with self._ending(is_killed=False):
@@ -184,16 +184,16 @@ class StepRequest(SingletonRequest):
                 yield
         finally:
             self._is_ending = False
-            will_return = self._was_requeued or not self.acknowledged
-            locks.background.run(partial(self._end, [*members, *own], will_return))
+            will_run_again = self._was_requeued or not self.acknowledged
+            locks.background.run(partial(self._end, [*members, *own], will_run_again))
             if self.sent and is_dying and not is_dead:
                 end = partial(locks.background.run, self._end_execution)
                 when_gone(self, end, may_survive)
 
-    def _end(self, members: list[Member], will_return: bool) -> None:
+    def _end(self, members: list[Member], will_run_again: bool) -> None:
         for member in members:
             again_for = max(member.workflow.patience, redelivered_within(self.app, self.delivery))
-            member.end_or_log("put_off" if will_return else "end", again_for)
+            member.end_or_log("put_off" if will_run_again else "end", again_for)
 
     def _end_execution(self) -> None:
         """The child is dead now, so its body cannot overlap with the next workflow."""
@@ -226,7 +226,7 @@ class StepRequest(SingletonRequest):
                 _, fencing_token, since_us = member.start()
                 member.workflow = flow._replace(fencing_token=fencing_token, since_us=since_us)
 
-        locks.background.run_first(join)
+        locks.background.run_and_wait_briefly(join)
         return [member, Member(self.app, flow, execution=placeholder(flow, "child"))]
 
     def release_in_store(self, claim: Claim, mark: Mark | None) -> bool:

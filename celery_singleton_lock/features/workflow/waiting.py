@@ -43,7 +43,7 @@ class Waits:
     def __init__(self, locks: AppLocks) -> None:
         self._locks = locks
         meanwhile = "workflows may lose their locks while their steps are waiting"
-        self._thread = Poller[None](locks.store, lambda _: self.look(), meanwhile)
+        self._thread = Poller[None](locks.store, lambda _: self.poll(), meanwhile)
         #: Seconds between two reads of a backlog's list.
         self._every = math.inf
         #: Seconds that a list outlives its last reader: the longest ``lock_reservation_ttl``.
@@ -78,7 +78,7 @@ class Waits:
         with suppress(StoreError):  # the next look tries again, and logs it
             self._list_moved()
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Report the workflows that are due."""
         now, fronts = time.monotonic(), dict[str, int]()
         self._not_before = {item: at for item, at in self._not_before.items() if at > now}

@@ -25,7 +25,7 @@ logger = get_logger(__name__)
 Way = Literal["backlog", "queue", "round"]
 
 #: Seconds between two looks at the broker's backlogs, and how many backlogs add one more second.
-POLL_INTERVAL, LOOKED_AT_PER_SECOND = 2.0, 200
+POLL_INTERVAL, POLLED_PER_SECOND = 2.0, 200
 #: Seconds between two looks at most, if the broker refuses them.
 LONGEST_BACKOFF = 300.0
 #: How many calls go round their queue per second, and in one step. More would keep a core busy.
@@ -77,7 +77,7 @@ class Mover:
                 self._begin_with(self.broker.look_after(self.queues(), float("inf")))
             except Exception as error:
                 self._note_refusal("backlog", error)
-            self.jobs.later(POLL_INTERVAL, self._look)
+            self.jobs.later(POLL_INTERVAL, self._poll)
 
     def queues(self) -> list[str]:
         """The queues that this worker consumes, and that can have backlogs."""
@@ -244,14 +244,14 @@ class Mover:
 
     # --- which backlogs there are ---
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         """Celery's timer: learn which backlogs there are, and keep their calls there."""
 
         def then(found: dict[Backlog, bool]) -> None:
             if self._look_every > POLL_INTERVAL:  # the last look has failed
                 self._look_every, self._not_before["backlog"] = POLL_INTERVAL, 0.0
             self._fetch_from(found)
-            self.jobs.later(POLL_INTERVAL + len(found) / LOOKED_AT_PER_SECOND, self._look)
+            self.jobs.later(POLL_INTERVAL + len(found) / POLLED_PER_SECOND, self._poll)
 
         def else_(error: Exception) -> None:
             if not isinstance(error, TimeoutError):  # many workers may want to read the list
@@ -259,7 +259,7 @@ class Mover:
             # Known backlogs are renewed only by a look. Otherwise, spare the broker's log.
             longest = UNTRIED_FOR / 3 if self.backlogs else LONGEST_BACKOFF
             self._look_every = min(2 * self._look_every, longest)
-            self.jobs.later(self._look_every, self._look)
+            self.jobs.later(self._look_every, self._poll)
 
         self.jobs.run(partial(self.broker.look_after, self.queues(), BLOCKS_FOR), then, else_)
 

@@ -45,7 +45,7 @@ from ...messages.headers import NEVER, Waiting
 from ...messages.routing import source_queue
 from ..brokers.base import FETCHED_FROM, MOVED_AT_ONCE, Backlog, Broker, Call, fetched_from
 from ..brokers.prefetch import raise_prefetch_count
-from ..brokers.redis_restore import get_early_return, waiting_set_key
+from ..brokers.redis_restore import get_early_restore, waiting_set_key
 
 dumps: Callable[[Any], str] = kombu_json.dumps
 loads: Callable[[bytes], Any] = kombu_json.loads
@@ -390,7 +390,7 @@ class Redis(Broker):
         if len(fetched) > 0.75 * window:  # save round trips
             return False
         # If this worker dies, the calls come again as soon as those that it has received itself.
-        is_held_back = get_early_return(self._consumer) is not None
+        is_held_back = get_early_restore(self._consumer) is not None
         count = min(window - len(fetched), MOVED_AT_ONCE)
         args = tag_prefix(backlog), count, time.time(), int(is_held_back)
         entries, has_more = self._run(_TAKE, args)

@@ -91,13 +91,13 @@ class PrefetchRotation:
         consumer.qos.callback = lambda prefetch_count: self._set_prefetch()  # noqa: ARG005
         signals.task_received.connect(self._note, sender=consumer)
         if consumer.hub:
-            consumer.hub.on_tick.add(self._look)
+            consumer.hub.on_tick.add(self._poll)
 
     def close(self) -> None:
         """Stop counting messages, because the connection is gone or the worker stops."""
         signals.task_received.disconnect(self._note, sender=self._consumer)
         if self._consumer.hub:
-            self._consumer.hub.on_tick.discard(self._look)
+            self._consumer.hub.on_tick.discard(self._poll)
         self._full.clear()
 
     def _set_prefetch(self) -> None:
@@ -114,7 +114,7 @@ class PrefetchRotation:
     def _note(self, request: Any, **_: Any) -> None:
         """On ``task_received``: count the message against its consumer tag's prefetch quota.
 
-        If the quota may be used up, note the tag as full, for :meth:`_look` to replace.
+        If the quota may be used up, note the tag as full, for :meth:`_poll` to replace.
         """
         tag = request.message.delivery_info["consumer_tag"]
         if tag not in self._messages:
@@ -133,10 +133,10 @@ class PrefetchRotation:
             self._full.add(tag)
             if len(messages) > 2 * quota:
                 self._count(tag)  # forgets what is acknowledged, which piles up without a free slot
-            # Without an event loop, nothing calls _look in each round, so schedule it.
+            # Without an event loop, nothing calls _poll in each round, so schedule it.
             if not self._consumer.hub and not self._is_looking:
                 self._is_looking = True
-                self._consumer.call_soon(self._look)
+                self._consumer.call_soon(self._poll)
 
     def note_passing(self, message: Any) -> None:
         """Note a message that only passes through, and widen the quota for a flood of them.
@@ -153,7 +153,7 @@ class PrefetchRotation:
         self._messages[tag] = messages
         return len(messages)
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         """Replace the consumer tags whose prefetch quota is used up, if the worker wants messages.
 
         Called at each round of Celery's event loop, and costs nothing until a quota is used up.
@@ -161,7 +161,7 @@ class PrefetchRotation:
         """
         if self._full and not self._wants_more():
             if not self._consumer.hub:
-                look = self._consumer.call_soon, (self._look,)
+                look = self._consumer.call_soon, (self._poll,)
                 self._consumer.timer.call_after(POLL_INTERVAL, *look)
             return
         self._is_looking = False

@@ -83,7 +83,7 @@ def waiting_set_key(channel: Any) -> str:
     return f"{channel.global_keyprefix}{channel.unacked_index_key}:held-back"
 
 
-class EarlyReturn:
+class EarlyRestore:
     """Renews this worker's entries, and restores the messages of dead workers.
 
     It lasts as long as the worker, because runs still start after a lost connection and during a
@@ -180,14 +180,14 @@ class EarlyReturn:
             is_last = self._is_over
             try:
                 with without_forks():
-                    self._look(renews_all=looks % RENEW_ALL_EVERY == 0 and not is_last)
+                    self._poll(renews_all=looks % RENEW_ALL_EVERY == 0 and not is_last)
                 looks += 1
             except Exception as error:  # whatever the broker's client raises
                 self._refusals.log(error, "list")
             if not is_last:
                 self._end.wait(POLL_INTERVAL)
 
-    def _look(self, renews_all: bool) -> None:
+    def _poll(self, renews_all: bool) -> None:
         """Update the broker's list with the messages that have come and gone here.
 
         With ``renews_all``, also renew all entries of this worker, and have the main loop requeue
@@ -321,8 +321,8 @@ class EarlyReturn:
         self._thread.join(2 * POLL_INTERVAL)
 
 
-class EarlyReturnStep(bootsteps.StartStopStep):
-    """Gives Celery's consumer an :class:`EarlyReturn`, if its broker needs one."""
+class EarlyRestoreStep(bootsteps.StartStopStep):
+    """Gives Celery's consumer an :class:`EarlyRestore`, if its broker needs one."""
 
     requires = ("celery.worker.consumer.tasks:Tasks",)
 
@@ -332,29 +332,29 @@ class EarlyReturnStep(bootsteps.StartStopStep):
 
     def start(self, consumer: Any) -> None:
         """The consumer has a new connection."""
-        if early_return := get_early_return(consumer):
-            early_return.connect()
-        elif EarlyReturn.is_needed(consumer):
-            consumer_state(consumer).early_return = EarlyReturn(consumer)
+        if early_restore := get_early_restore(consumer):
+            early_restore.connect()
+        elif EarlyRestore.is_needed(consumer):
+            consumer_state(consumer).early_restore = EarlyRestore(consumer)
 
     def stop(self, consumer: Any) -> None:
         """The connection is lost, or the worker stops and waits for its bodies next."""
-        early_return = get_early_return(consumer)
-        if early_return and consumer.blueprint.state != bootsteps.RUN:
-            early_return.requeue(has_pool_stopped=False)
-        elif early_return:
-            early_return.disconnect()
+        early_restore = get_early_restore(consumer)
+        if early_restore and consumer.blueprint.state != bootsteps.RUN:
+            early_restore.requeue(has_pool_stopped=False)
+        elif early_restore:
+            early_restore.disconnect()
 
     def shutdown(self, consumer: Any) -> None:
         """All bodies have ended, and the connection is closed next."""
-        if early_return := get_early_return(consumer):
-            early_return.requeue(has_pool_stopped=True)
-            early_return.close()
+        if early_restore := get_early_restore(consumer):
+            early_restore.requeue(has_pool_stopped=True)
+            early_restore.close()
 
 
-def get_early_return(consumer: Any) -> EarlyReturn | None:
-    """The :class:`EarlyReturn` of this consumer; ``None`` if it has none."""
-    return consumer_state(consumer).early_return if consumer else None
+def get_early_restore(consumer: Any) -> EarlyRestore | None:
+    """The :class:`EarlyRestore` of this consumer; ``None`` if it has none."""
+    return consumer_state(consumer).early_restore if consumer else None
 
 
 def _disown(message: Any) -> None:

@@ -66,7 +66,7 @@ class Heartbeat:
             self._overflow.share(without_slots)
         self._reporter.heartbeat()  # also once after the last run has left, to end the listeners
         if self._stall_check.is_due:
-            self._stall_check.look(self._long_waits())
+            self._stall_check.check(self._long_waits())
         with self._mutex:
             self._is_set = False
             if parked.lines or in_pool.turns:

@@ -71,7 +71,7 @@ class Intake:
         self.counted.add(token)
         if not self._is_looking:
             self._is_looking = True
-            self._consumer.timer.call_after(POLL_INTERVAL, self._look)
+            self._consumer.timer.call_after(POLL_INTERVAL, self._poll)
 
     def takes_for_flood(self, key: str) -> bool:
         """Whether the lock of the run that was just parked has a flood. Then the count restarts."""
@@ -111,13 +111,13 @@ class Intake:
             return True
         return time.monotonic() - in_pool.lacked_slot_at < BUSY_FOR
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         """Celery's timer: other tasks free their slots without a word to this package."""
         with self._mutex:
             self.review()
             self._is_looking = bool(self.counted)
         if self._is_looking:
-            self._consumer.timer.call_after(POLL_INTERVAL, self._look)
+            self._consumer.timer.call_after(POLL_INTERVAL, self._poll)
 
     @property
     def is_full(self) -> bool:

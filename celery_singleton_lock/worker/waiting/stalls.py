@@ -46,7 +46,7 @@ class StallCheck:
         self._locks, self._dozes = locks, dozes
         self._look_again = look_again
         self._due = time.monotonic() + LONG_WAIT
-        self._is_looking = False
+        self._is_checking = False
         #: Lock key → when it was looked at last.
         self._seen: dict[str, float] = {}
         #: Lock key → the holder that seemed to have ended, so that a waiting run was sent to ask
@@ -61,7 +61,7 @@ class StallCheck:
         """Whether it is time to check again the locks for which runs have waited for long."""
         return time.monotonic() >= self._due
 
-    def look(self, waiting: Mapping[str, Sequence[Any]]) -> None:
+    def check(self, waiting: Mapping[str, Sequence[Any]]) -> None:
         """Have a thread check whether runs wait for these locks in vain.
 
         It checks :data:`MOST` locks at a time, those first that were checked longest ago.
@@ -73,12 +73,12 @@ class StallCheck:
         self._due = now + LONG_WAIT
         self._seen = {key: self._seen.get(key, 0.0) for key in waiting}
         self._doubted = {key: doubt for key, doubt in self._doubted.items() if key in waiting}
-        if self._is_looking:
+        if self._is_checking:
             return  # the last look still waits for a server, and another would delay more jobs
         keys = sorted(waiting, key=self._seen.__getitem__)[:MOST]
         self._seen.update(dict.fromkeys(keys, now))
         if keys:
-            self._is_looking = True
+            self._is_checking = True
             self._locks.background.run(
                 partial(self._check_holders, {key: waiting[key] for key in keys})
             )
@@ -101,7 +101,7 @@ class StallCheck:
         except StoreError as error:
             self._refusals.log(error, key)
         finally:
-            self._is_looking = False
+            self._is_checking = False
 
     def _judge(self, key: str, holder: Holder, requests: Sequence[Any]) -> None:
         """Act if ``requests`` may wait for ever for this holder's lock.

@@ -13,14 +13,14 @@ from ...options.lock_options import is_enabled
 from ...state import consumer_state
 from ..brokers.ack_timeout import reconnect_after_timeouts
 from ..brokers.base import fetched_from
-from ..brokers.redis_restore import EarlyReturnStep
+from ..brokers.redis_restore import EarlyRestoreStep
 from .parking import Parking, get_parking
 
 
 class ParkingStep(bootsteps.StartStopStep):
     """Celery's consumer gets a new :class:`Parking` with each connection to the broker."""
 
-    requires = (EarlyReturnStep,)  # so runs leave their lines before their messages are requeued
+    requires = (EarlyRestoreStep,)  # so runs leave their lines before their messages are requeued
 
     def include_if(self, consumer: Any) -> bool:
         """Leave this step out if ``singleton_enabled`` is False."""

@@ -113,7 +113,7 @@ app = add_tasks(new_app("workflow_app", set_as_current=False))
 if app.conf.get("never_looks"):
     from celery_singleton_lock.features.workflow.waiting import Waits
 
-    Waits.look = lambda _: None
+    Waits.poll = lambda _: None
 
 
 @app.task(name="report_wrapping", shared=False)

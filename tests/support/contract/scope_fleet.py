@@ -214,7 +214,7 @@ class Fleet:
         # Time is not real here: leases are renewed with each tick.
         self.locks._renewer.add = lambda *args: None
         self.locks.store.outlived = lambda *args: None
-        self.locks.background.run = self.locks.background.run_first = lambda job: job()
+        self.locks.background.run = self.locks.background.run_and_wait_briefly = lambda job: job()
         self._connection = self.app.connection_for_read()
         self._queue = Queue(self.app.conf.task_default_queue, channel=self._connection)
         self._queue.declare()

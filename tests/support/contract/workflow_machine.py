@@ -134,13 +134,13 @@ class WorkflowMachine(RuleBasedStateMachine):
             self.runs.append(run)
 
     @with_runs
-    @rule(which=anybody, due=countdowns, is_late=flags, will_return=flags)
-    def end(self, which, due=(), is_late=False, will_return=False):
+    @rule(which=anybody, due=countdowns, is_late=flags, will_run_again=flags)
+    def end(self, which, due=(), is_late=False, will_run_again=False):
         self.publish(which, due)
         run = self.runs.pop(which % len(self.runs))
-        if run.step and will_return:
+        if run.step and will_run_again:
             self.broker.append((run.flow, run.step))
-        event = "leave" if not run.step else "put_off" if will_return else "end"
+        event = "leave" if not run.step else "put_off" if will_run_again else "end"
         (self.on_the_way.append if is_late else self.send)(run.report(event))
         if run.step and not is_late:  # its end has overtaken a renewal
             renewal = run.report("renew")._replace(published=())

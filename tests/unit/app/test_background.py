@@ -59,7 +59,7 @@ def test_run_first_waits_for_its_job(runner, monkeypatch):
     monkeypatch.setattr(background, "LONGEST_WAIT", LONG)
     done = []
 
-    runner.run_first(lambda: done.append(1))
+    runner.run_and_wait_briefly(lambda: done.append(1))
 
     assert done == [1]
 
@@ -75,21 +75,21 @@ def test_a_store_that_hangs_is_waited_for_once(runner, hang, monkeypatch):
     monkeypatch.setattr(SignalSafeEvent, "wait", count)
 
     for _ in range(100):
-        runner.run_first(hang)
+        runner.run_and_wait_briefly(hang)
 
     assert len(waits) == 1
 
 
 def test_a_store_that_recovers_is_waited_for_again(runner, monkeypatch):
     answers = threading.Event()
-    runner.run_first(lambda: answers.wait(LONG))
+    runner.run_and_wait_briefly(lambda: answers.wait(LONG))
     assert not runner._is_prompt
 
     monkeypatch.setattr(background, "LONGEST_WAIT", LONG)
     answers.set()
 
     assert runner.run(lambda: None).wait(LONG)
-    runner.run_first(lambda: None)
+    runner.run_and_wait_briefly(lambda: None)
     assert runner._is_prompt
 
 

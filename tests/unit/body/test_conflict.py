@@ -16,7 +16,7 @@ from celery.backends.cache import DummyClient
 from celery_singleton_lock import SingletonTask, lock_refused
 from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.body import conflict as conflict_module
-from celery_singleton_lock.callers import canvas as followers
+from celery_singleton_lock.callers import outcomes as followers
 from celery_singleton_lock.locking.stores.base import (
     MOST_PASSES,
     PLACE_LIVES,

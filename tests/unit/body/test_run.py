@@ -21,7 +21,7 @@ from celery_singleton_lock.body.run import Run
 from celery_singleton_lock.callers.results import RedeliverLocally, Requeued
 from celery_singleton_lock.locking import renewal
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest, Parked, ParkedRun
-from celery_singleton_lock.messages.broker import RETURNS
+from celery_singleton_lock.messages.broker import DELIVERY_COUNT_HEADERS
 from celery_singleton_lock.messages.headers import HEADER, Waiting
 from delivered import delivered
 from hearing import hearing
@@ -90,7 +90,10 @@ def test_a_run_that_keeps_dying_with_its_lock_stops_at_the_delivery_limit(
         store.acquire(LockRequest(key_of(task), "dead", 60.0, dead))
         request = {"id": "mine", "headers": {**headers}, "delivery_info": {"redelivered": True}}
         told = {"message_id": "the same", "owner_token": f"owner {n}", "limit": limit}
-        deliver(task, **delivered(app, request, headers={**headers, RETURNS[0]: 1}, **told))
+        deliver(
+            task,
+            **delivered(app, request, headers={**headers, DELIVERY_COUNT_HEADERS[0]: 1}, **told),
+        )
 
         # When that is over
         store.release(key_of(task), "dead")
@@ -105,7 +108,7 @@ def test_a_run_that_keeps_dying_with_its_lock_stops_at_the_delivery_limit(
 
 
 @pytest.mark.parametrize(
-    ("holder", "has_died", "returns", "acks_late", "age", "outcome"),
+    ("holder", "has_crashed", "returns", "acks_late", "age", "outcome"),
     [
         ("mine", False, 2, True, 1, RedeliverLocally),
         ("other", True, 2, True, 1, RedeliverLocally),
@@ -116,7 +119,7 @@ def test_a_run_that_keeps_dying_with_its_lock_stops_at_the_delivery_limit(
     ],
 )
 def test_waiting_does_not_reset_the_queues_delivery_count_of_a_run_that_died(
-    app, store, holder, has_died, returns, acks_late, age, outcome
+    app, store, holder, has_crashed, returns, acks_late, age, outcome
 ):
     def body(self):
         pass
@@ -126,8 +129,12 @@ def test_waiting_does_not_reset_the_queues_delivery_count_of_a_run_that_died(
     store.acquire(LockRequest(key_of(task), "dead", 60.0, Claimant(holder, "celery@there", 12)))
     request = {"id": "mine", "delivery_info": {"redelivered": True}}
 
-    told = {"headers": {RETURNS[0]: returns}, "can_redeliver_locally": True, "has_died": has_died}
-    told.update(received_at=time.monotonic() - age, counted_for=30)
+    told = {
+        "headers": {DELIVERY_COUNT_HEADERS[0]: returns},
+        "can_redeliver_locally": True,
+        "has_crashed": has_crashed,
+    }
+    told.update(received_at=time.monotonic() - age, same_message_for=30)
     traced = deliver(task, **delivered(app, request, **told))
 
     assert isinstance(traced.retval.exception.exc, outcome)

@@ -7,7 +7,7 @@ import re
 import pytest
 
 from celery_singleton_lock.cli.fleet import Fleet
-from celery_singleton_lock.cli.fleet_warnings import concerns_of_workers, differences, unread_queues
+from celery_singleton_lock.cli.fleet_warnings import differences, unread_queues, worker_warnings
 
 ONE, TWO = "one@shop", "two@shop"
 LOCK = "lock_name=shop.buy lock_scope=one_running"
@@ -87,7 +87,7 @@ def test_a_command_that_uses_a_different_store_than_the_workers_gets_a_warning()
 def test_a_concern_shared_by_all_workers_is_reported_once_without_their_names():
     both, one = {"concerns": ["No time limit"]}, {"concerns": ["No time limit", "Alone"]}
 
-    assert list(concerns_of_workers(fleet(setups={ONE: both, TWO: one}))) == [
+    assert list(worker_warnings(fleet(setups={ONE: both, TWO: one}))) == [
         "No time limit",
         f"{TWO}: Alone",
     ]

@@ -166,7 +166,7 @@ def dozing_and_reporting(store, fail):
 
 def looking_for_stalls(store, fail):
     store.status, stalls = fail, StallCheck(_locks(store), print, Dozes())
-    return lambda: stalls.look({KEY: []})
+    return lambda: stalls.check({KEY: []})
 
 
 @pytest.mark.parametrize(

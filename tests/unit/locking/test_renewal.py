@@ -484,7 +484,7 @@ def test_the_lock_of_a_child_process_is_renewed_until_its_body_has_ended(
     # Given a child that takes the lock only after the main process has renewed once in vain
     has_ended = False
     claim = Claim("report", "childs", 30.0)
-    run = Mock(key_of_child=lambda _: None, has_body_ended=lambda _: has_ended)
+    run = Mock(child_key=lambda _: None, has_body_ended=lambda _: has_ended)
     renewer.add(ChildLease(store, claim, run, 1), lost.append)
     clock.advance(10)
     renewer.renew_due()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from celery_singleton_lock.messages.broker import RETURNS
+from celery_singleton_lock.messages.broker import DELIVERY_COUNT_HEADERS
 from celery_singleton_lock.messages.delivery import Delivery
 
 
@@ -15,6 +15,6 @@ from celery_singleton_lock.messages.delivery import Delivery
 def test_a_waiting_message_is_republished_before_it_reaches_the_delivery_limit(
     limit, returns, expected
 ):
-    delivery = Delivery("token", headers={RETURNS[0]: returns}, limit=limit)
+    delivery = Delivery("token", headers={DELIVERY_COUNT_HEADERS[0]: returns}, limit=limit)
 
     assert delivery.is_near_delivery_limit is expected

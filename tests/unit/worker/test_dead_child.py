@@ -4,7 +4,7 @@ from unittest.mock import Mock
 import pytest
 from billiard.exceptions import WorkerLostError
 
-from celery_singleton_lock.worker.dead_child import DeadChildrenStep, will_return_after
+from celery_singleton_lock.worker.dead_child import DeadChildrenStep, will_run_again_after
 
 
 def test_the_pool_is_checked_for_dead_children_twice_a_second():
@@ -42,4 +42,4 @@ def _comes_again(retries, max_retries):
         reject_on_worker_lost=True,
     )
     context = SimpleNamespace(retries=retries)
-    return will_return_after(SimpleNamespace(task=task, _context=context), WorkerLostError())
+    return will_run_again_after(SimpleNamespace(task=task, _context=context), WorkerLostError())

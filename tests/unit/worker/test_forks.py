@@ -27,7 +27,7 @@ def release(request):
         delivery.key, delivery.owner_token, 30.0, Claimant(request.id, "celery@here", 7)
     )
     AppLocks.of(request.app).store.acquire(asked)
-    release_lock(request, will_return=False)
+    release_lock(request, will_run_again=False)
 
 
 def notify_monitors(request):

@@ -130,7 +130,7 @@ def test_the_hold_time_of_a_retry_that_died_counts_from_its_own_start(receive, m
     retry.time_start = now - 2
 
     with hearing(retry.app, lock_released) as emitted:
-        release_lock(retry, will_return=False)
+        release_lock(retry, will_run_again=False)
 
     (released,) = emitted
     assert 2 <= released.event.held <= 2 + time.time() - now

@@ -72,13 +72,13 @@ def test_stall_checks_do_not_pile_up_while_a_server_hangs(monkeypatch, family, c
 
     store.status = hang
     for _ in range(3):
-        waits.look({KEY: [family[1]], "other": [family[2]]})
+        waits.check({KEY: [family[1]], "other": [family[2]]})
     assert len(background) == 1
     background.pop()()
     store.status = status
-    waits.look({KEY: [family[1]]})
+    waits.check({KEY: [family[1]]})
     background.pop()()
-    waits.look({KEY: [family[1]]})
+    waits.check({KEY: [family[1]]})
     background.pop()()
 
     (warning,) = (record.message for record in caplog.records if record.levelname == "WARNING")
@@ -100,7 +100,7 @@ def test_a_dozing_process_queries_the_store_only_if_the_holder_may_be_an_ancesto
     store.status = Mock(wraps=store.status)
     locks = SimpleNamespace(store=store, background=SimpleNamespace(run=lambda job: job()))
 
-    StallCheck(locks, Mock(), dozes).look({KEY: [family[1]]})
+    StallCheck(locks, Mock(), dozes).check({KEY: [family[1]]})
 
     assert (store.status.call_count, caplog.text.count("Possible deadlock")) == (
         questions,

@@ -63,7 +63,7 @@ class ClusterRoute(Route):
         answers = self._ask(_first_key(calls[0]), lambda node, _: node.run_many(calls))
         # Some slots may have moved since the calls were grouped by node.
         return [
-            self._again(call) if refusal_of_cluster(answer) else answer
+            self._again(call) if cluster_refusal(answer) else answer
             for call, answer in zip(calls, answers, strict=True)
         ]
 
@@ -137,7 +137,7 @@ class ClusterRoute(Route):
             try:
                 return ask(self._node(address), is_moving)
             except ResponseError as error:
-                kind = refusal_of_cluster(error)
+                kind = cluster_refusal(error)
                 give_up_at = give_up_at or time.monotonic() + FOUND_WITHIN
                 if not kind or time.monotonic() > give_up_at:
                     raise
@@ -220,7 +220,7 @@ def _address(node: Sequence[Any], asked: Address) -> Address:
     return str(host or asked[0]), int(port)  # an empty host stands for the node that was asked
 
 
-def refusal_of_cluster(answer: Any) -> str:
+def cluster_refusal(answer: Any) -> str:
     """Why a node does not answer for a slot: MOVED, ASK, TRYAGAIN or CLUSTERDOWN; else empty.
 
     On a connection to a single server, redis-py before 6 has no error types for these words, so

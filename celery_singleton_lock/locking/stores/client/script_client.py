@@ -11,7 +11,7 @@ from redis.exceptions import AuthenticationError, RedisError, ResponseError
 from ....errors import NO_ANSWER, StoreError
 from ..base import ANNOUNCED_WITHIN
 from ..scripts import Arrange, Script
-from .cluster import refusal_of_cluster
+from .cluster import cluster_refusal
 from .connections import UNFIT, NotConfirmedError, NotConnectedError, ScriptCall, UnfitServerError
 from .credentials import NoCredentialsError
 from .endpoint import Endpoint
@@ -127,7 +127,7 @@ class ScriptClient:
         """
         hide_arguments(error)
         reason = str(error).rstrip(".")
-        kind = refusal_of_cluster(error)
+        kind = cluster_refusal(error)
         is_refused = isinstance(error, (ResponseError, AuthenticationError))
         if kind in ("MOVED", "ASK") and not self.endpoint.is_cluster:
             # The check at connecting has missed this: our user may not be allowed to send HELLO.

@@ -54,7 +54,9 @@
 --            is_newest      no newer run of the task waits for the lock
 --            is_superseded  a newer run of the task has had the lock; it is given as the holder
 
--- The fast path: the lock is free and no other run wants it.
+-- The fast path: the lock key does not exist, and no run is in line. grant() writes the hash, whose
+-- fields entry.lua lists, and sets its ttl. It returns nil unless that fails. If the lock is held,
+-- the script goes on to the numbered steps below, and step 6 refuses it.
 -- USES  admission_fast fencing
 if not update_of
   and may_grant_at_once(own_token, lock, line, line .. ":queue", mark or lock, reserved or lock)

@@ -29,7 +29,7 @@ if not (at_least_ms or may_wait) then
     return 1
   end
 -- USES  leave_at_once
-  if owner_token == "*" and (packed_next or "") == "" and leave_at_once() then
+  if owner_token == "*" and (packed_next or "") == "" and leave_at_once() then  -- "*": it has seats
     if mark then
       return redis.pcall("SET", mark, 1, "PX", mark_ms).err or 1  -- always for a seat: see the end
     end

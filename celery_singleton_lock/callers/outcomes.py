@@ -1,4 +1,4 @@
-"""Gives an outcome to all tasks downstream of a run that does not run, in any kind of canvas."""
+"""Stores an outcome for a run that is skipped, and for the rest of its chain, group or chord."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ CHORD_CLAIM_TTL = 60
 DISCARDED = "discarded"
 
 
-def store_skipped(task: Any, error: DuplicateTaskError, is_ignored: bool) -> None:
+def store_skipped(task: Any, error: DuplicateTaskError, is_result_ignored: bool) -> None:
     """Store REVOKED for the current run, and end its chord and the tasks downstream of it.
 
     Celery's ``mark_as_revoked`` would store its own exception, without a holder.
@@ -36,18 +36,18 @@ def store_skipped(task: Any, error: DuplicateTaskError, is_ignored: bool) -> Non
         request.id,
         error,
         request=request,
-        store_result=not is_ignored or task.store_errors_even_if_ignored,
+        store_result=not is_result_ignored or task.store_errors_even_if_ignored,
         call_errbacks=False,
         state=states.REVOKED,
     )
 
 
-def end_as_skipped(
-    task: Any, ending: Skipped, error: DuplicateTaskError, is_ignored: bool
+def record_skip(
+    task: Any, ending: Skipped, error: DuplicateTaskError, is_result_ignored: bool
 ) -> Skipped:
-    """Give the callers of the current run ``error``, and return ``ending``, which ends the run."""
+    """Store REVOKED, so that ``.get()`` raises ``error``. Returns ``ending``, for raising it."""
     if not task.request.is_eager or task.app.conf.task_store_eager_result:
-        store_skipped(task, error, is_ignored)
+        store_skipped(task, error, is_result_ignored)
     ending.error = error
     return ending
 

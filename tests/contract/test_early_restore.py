@@ -11,8 +11,8 @@ import pytest
 from kombu import Connection, Consumer, Queue
 from redis.exceptions import NoPermissionError
 
-from celery_singleton_lock.worker.brokers import redis_restore as early_return
-from celery_singleton_lock.worker.brokers.redis_restore import EarlyReturn
+from celery_singleton_lock.worker.brokers import redis_restore as early_restore
+from celery_singleton_lock.worker.brokers.redis_restore import EarlyRestore
 from lapsing import let_entries_lapse
 from waiting import DEADLINE, wait_until
 
@@ -28,7 +28,7 @@ def request_of(message, info):
 @pytest.fixture
 def new_worker(private_server, monkeypatch):
     """What Celery's consumer has of one connection, and the messages that it has fetched."""
-    monkeypatch.setattr(early_return, "POLL_INTERVAL", 0.01)
+    monkeypatch.setattr(early_restore, "POLL_INTERVAL", 0.01)
     workers = []
 
     def new_worker(prefix=""):
@@ -59,7 +59,7 @@ def new_worker(private_server, monkeypatch):
                 call(*args)
 
         worker.loop = loop
-        worker.early = EarlyReturn(worker)
+        worker.early = EarlyRestore(worker)
         workers.append(worker)
         return worker
 
@@ -97,13 +97,13 @@ def test_the_messages_of_a_dead_worker_are_requeued_by_another_worker(
     private_server, new_worker, deliver, monkeypatch, prefix
 ):
     dead, other = new_worker(prefix), new_worker(prefix)
-    assert EarlyReturn.is_needed(dead)
+    assert EarlyRestore.is_needed(dead)
     deliver(dead, 250)
     with private_server.client() as client:
         wait_until(lambda: len(noted(client, prefix)) == 250, "all are noted")
 
         dead.early.close()
-        monkeypatch.setattr(early_return, "RETURNS_AFTER", 0.1)
+        monkeypatch.setattr(early_restore, "RETURNS_AFTER", 0.1)
 
         queue = prefix + QUEUE
         wait_until(lambda: other.loop() or client.llen(queue) == 250, "all have come back")
@@ -173,20 +173,20 @@ def test_the_thread_ends_with_its_worker(new_worker):
     wait_until(lambda: not thread.is_alive(), "it has ended")
 
 
-def test_early_return_is_off_for_other_brokers_and_short_visibility_timeouts(new_worker):
+def test_early_restore_is_off_for_other_brokers_and_short_visibility_timeouts(new_worker):
     worker = new_worker()
     worker.task_consumer.channel.visibility_timeout = 60
-    assert not EarlyReturn.is_needed(worker)
+    assert not EarlyRestore.is_needed(worker)
 
     with Connection("memory://") as connection:
         in_memory = SimpleNamespace(connection=connection)
-        assert not EarlyReturn.is_needed(in_memory)
+        assert not EarlyRestore.is_needed(in_memory)
 
 
 @pytest.fixture
 def without_thread(monkeypatch):
     """Workers look only when a test says so."""
-    monkeypatch.setattr(EarlyReturn, "_run", lambda _: None)
+    monkeypatch.setattr(EarlyRestore, "_run", lambda _: None)
 
 
 @pytest.mark.usefixtures("without_thread")
@@ -196,13 +196,13 @@ def test_a_worker_renews_its_entries_and_checks_for_dead_workers_in_one_round_tr
 ):
     worker = new_worker()
     deliver(worker, count)
-    worker.early._look(renews_all=True)
+    worker.early._poll(renews_all=True)
     for request in worker.fetched[::2]:
         worker.early.forget(request)
     with private_server.client() as client:
         before = client.info("stats")["total_reads_processed"]
 
-        worker.early._look(renews_all=True)
+        worker.early._poll(renews_all=True)
 
         assert client.info("stats")["total_reads_processed"] - before == 1 + 1  # INFO itself
         assert noted(client).keys() == {
@@ -227,7 +227,7 @@ def test_thousands_of_entries_come_and_go_in_the_form_that_earlier_releases_read
             client.script_flush()  # as a restart does
             began, _ = client.time()
 
-            worker.early._look(renews_all=True)
+            worker.early._poll(renews_all=True)
 
             entries = noted(client)
             assert entries.keys() == set(map(str, numbers))
@@ -237,7 +237,7 @@ def test_thousands_of_entries_come_and_go_in_the_form_that_earlier_releases_read
 
 def sweep(worker):
     """Have a worker look for the messages of dead workers, and put them back."""
-    worker.early._look(renews_all=True)
+    worker.early._poll(renews_all=True)
     worker.loop()
 
 
@@ -251,7 +251,7 @@ def test_a_run_that_starts_before_the_next_poll_costs_the_broker_nothing(
     with private_server.client() as client:
         before = client.info("stats")["total_reads_processed"]
 
-        worker.early._look(renews_all=False)
+        worker.early._poll(renews_all=False)
 
         assert client.info("stats")["total_reads_processed"] - before == 1  # INFO itself
 
@@ -275,12 +275,12 @@ def test_a_run_that_has_started_leaves_no_entry(
 
     with monkeypatch.context() as patch, suppress(ConnectionError):
         patch.setattr(early, "_update", update_with_accidents)
-        early._look(renews_all=False)
+        early._poll(renews_all=False)
     if moment == "after a lost connection":
         early.disconnect()
     if moment != "during a look":
         early.forget(request)
-    early._look(renews_all=False)
+    early._poll(renews_all=False)
 
     with private_server.client() as client:
         assert noted(client) == {}
@@ -293,7 +293,7 @@ def test_an_entry_from_a_lost_connection_does_not_take_the_message_from_the_next
 ):
     first = new_worker()
     deliver(first, 1)
-    first.early._look(renews_all=True)
+    first.early._poll(renews_all=True)
     first.connection.close()  # kombu requeues the message
     first.early.disconnect()
     second = new_worker()
@@ -302,7 +302,7 @@ def test_an_entry_from_a_lost_connection_does_not_take_the_message_from_the_next
     with private_server.client() as client:
         let_entries_lapse(client, are_deliveries_old=has_looked)
         if has_looked:
-            second.early._look(renews_all=False)
+            second.early._poll(renews_all=False)
 
         sweep(new_worker())
 
@@ -316,7 +316,7 @@ def test_messages_that_a_worker_could_not_requeue_are_restored_from_their_entrie
 ):
     worker = new_worker()
     deliver(worker, 2)
-    worker.early._look(renews_all=True)
+    worker.early._poll(renews_all=True)
     with private_server.client() as client:
         if is_stopping:
             client.execute_command("ACL", "SETUSER", "default", "-watch")
@@ -325,7 +325,7 @@ def test_messages_that_a_worker_could_not_requeue_are_restored_from_their_entrie
         else:
             worker.early.disconnect()
         let_entries_lapse(client)
-        worker.early._look(renews_all=True)
+        worker.early._poll(renews_all=True)
 
         sweep(new_worker())
 
@@ -379,7 +379,7 @@ def test_a_reconnected_worker_takes_no_message_from_another_worker(
 ):
     worker, other = new_worker(), new_worker()
     deliver(worker, 1)
-    worker.early._look(renews_all=True)
+    worker.early._poll(renews_all=True)
     with private_server.client() as client:
         lose_connection(worker, client, can_restore=restored_by == "kombu")
         let_entries_lapse(client)
@@ -421,10 +421,10 @@ def test_a_reconnected_worker_retries_a_refused_restore_and_leaves_plain_tasks_a
 def test_after_an_outage_of_the_broker_living_workers_get_time_to_renew_their_entries(
     private_server, new_worker, deliver, monkeypatch
 ):
-    monkeypatch.setattr(early_return, "POLL_INTERVAL", DEADLINE)
+    monkeypatch.setattr(early_restore, "POLL_INTERVAL", DEADLINE)
     late, first = new_worker(), new_worker()
     deliver(late, 1)
-    late.early._look(renews_all=True)
+    late.early._poll(renews_all=True)
     first.early._renewed_at = time.monotonic() - 100 * DEADLINE
     with private_server.client() as client:
         let_entries_lapse(client)
