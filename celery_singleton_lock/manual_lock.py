@@ -25,7 +25,7 @@ from .mutexes import new_mutex
 from .options.limits import parse_limit
 from .options.lock_options import LockOptions, is_enabled, longest_wait
 from .options.parsing import named_lock_options
-from .options.policies import CUT_SHORT, LONGEST_WAIT
+from .options.policies import CUT_SHORT, DEFAULT_BLOCKING_TIMEOUT
 from .signals import lock_refused
 
 logger = get_logger(__name__)
@@ -154,7 +154,7 @@ class Lock:
             StoreError: The store did not answer.
         """
         timeout = self._options.lock_wait_timeout
-        seconds = LONGEST_WAIT if timeout is None else timeout
+        seconds = DEFAULT_BLOCKING_TIMEOUT if timeout is None else timeout
         lease, holder = self._acquire(seconds)
         if lease is None:
             # The setting singleton_longest_wait, which is for tests, may have cut the wait short.

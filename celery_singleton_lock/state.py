@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 if TYPE_CHECKING:
     from .app.address import StoreAddress
@@ -53,15 +53,22 @@ class AppState:
     timetable: Timetable | None = None
 
 
+class TimedOutWait(NamedTuple):
+    """A call that waited briefly for a holder to release its lock, which the holder did not do."""
+
+    parent_id: str | None = None
+    published_at: float = 0.0
+    holder_fencing_token: int | None = None
+
+
 @dataclass
 class TaskState:
     """The state of a task, in one process."""
 
     #: The warnings that were logged, because each is logged only once.
     warned: set[str] = field(default_factory=set)
-    #: The last call that waited for a holder to end and timed out: its parent's task id, when it
-    #: was published, and the holder's fencing token. Similar calls then save themselves that wait.
-    timed_out_wait: tuple[str | None, float, int | None] = None, 0.0, None
+    #: The last wait that timed out. Similar calls then do not wait.
+    timed_out_wait: TimedOutWait = field(default_factory=TimedOutWait)
 
 
 @dataclass

@@ -18,7 +18,7 @@ logger = get_logger(__name__)
 
 #: Seconds that the main process waits at most for a job that has to be done first. For example,
 #: it releases a dead run's lock before the run's message is requeued.
-LONGEST_WAIT = 0.1
+BRIEF_WAIT = 0.1
 #: Seconds that a process waits at its end for the jobs that are left.
 LONGEST_WAIT_AT_EXIT = 2.0
 
@@ -54,14 +54,14 @@ class BackgroundJobs:
         return done
 
     def run_and_wait_briefly(self, job: Job) -> None:
-        """Have ``job`` run, and wait until it has, for :data:`LONGEST_WAIT` seconds at most.
+        """Have ``job`` run, and wait until it has, for :data:`BRIEF_WAIT` seconds at most.
 
         After one wait that timed out, later calls do not wait until the store answers in time
         again. While it hangs, many such waits would add up and block the main loop.
         """
         done = self.run(job)
         if self._is_prompt:
-            self._is_prompt = done.wait(LONGEST_WAIT)
+            self._is_prompt = done.wait(BRIEF_WAIT)
 
     def finish(self) -> None:
         """Wait until all jobs are done, for :data:`LONGEST_WAIT_AT_EXIT` seconds at most."""
@@ -86,7 +86,7 @@ class BackgroundJobs:
             except Exception:
                 logger.exception("Could not record the task's outcome in the lock store")
             done.set()
-            if time.monotonic() - began < LONGEST_WAIT:
+            if time.monotonic() - began < BRIEF_WAIT:
                 self._is_prompt = True
 
 

@@ -2,7 +2,8 @@
 
 ``ConflictHandler.resolve`` is the entry point. The task's policy, from :mod:`..options.policies`,
 decides on an outcome, and this module carries it out. With the default policy, ``resolve`` calls
-``_wait_for_finished_holder``, and then ``_apply_policy`` and ``_end``, which skips the run.
+``_wait_for_finished_holder``, and then ``_apply_policy`` and ``_skip_or_fail``, which skips the
+run.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from datetime import datetime
 from functools import partial
 from typing import NoReturn
 
-from ..callers.outcomes import fail_downstream, record_skip
+from ..callers.outcomes import fail_downstream, prepare_skip
 from ..callers.result_backend import is_finished
 from ..callers.results import DuplicateTaskError, Skipped
 from ..errors import ConfigurationError, Holder, LockHeldError
@@ -24,17 +25,17 @@ from ..options.lock_options import longest_wait
 from ..options.policies import (
     POLICIES,
     SHORTEST_DELAY,
+    Block,
     Conflict,
     Fail,
     Outcome,
     Policy,
     Requeue,
-    Wait,
     decide,
     policy_name,
     requeue_delay,
 )
-from ..state import task_state
+from ..state import TimedOutWait, task_state
 from .conflict_log import log_conflict
 from .paused import first_equal_call
 from .requeue import requeue
@@ -111,9 +112,9 @@ class ConflictHandler:
         while not answer.is_acquired:  # more than once if the run cannot be requeued
             answer = self._apply_policy(answer)
 
-    def end(self, answer: Acquisition, outcome: Outcome) -> NoReturn:
+    def end_with(self, answer: Acquisition, outcome: Outcome) -> NoReturn:
         """Skip or fail the run, as if the store had given ``answer``, and without its policy."""
-        self._end(self._conflict(answer), outcome)
+        self._skip_or_fail(self._conflict(answer), outcome)
 
     def end_as_duplicate_of(self, first: Holder) -> NoReturn:
         """Skip or fail a run, because an equal call is already waiting for the pause to end."""
@@ -128,7 +129,7 @@ class ConflictHandler:
             self._policy = POLICIES["skip"]
         outcome = self._policy.decide(conflict)
         self._call_outcome_hook(conflict, outcome)  # never True for an outcome that ends the run
-        self._end(conflict, outcome)
+        self._skip_or_fail(conflict, outcome)
 
     def _apply_policy(self, answer: Acquisition) -> Acquisition:
         """Apply the policy once: wait in the slot, requeue the run, or end it.
@@ -140,12 +141,12 @@ class ConflictHandler:
         conflict = self._conflict(answer)
         self._policy = self._choose_policy(conflict)
         outcome = self._decide(conflict)
-        if isinstance(outcome, Wait):
+        if isinstance(outcome, Block):
             answer, conflict, outcome = self._wait_in_slot(answer, conflict, outcome)
         if answer.is_acquired or self._call_outcome_hook(conflict, outcome):
             return answer
         if not isinstance(outcome, Requeue):
-            self._end(conflict, outcome)
+            self._skip_or_fail(conflict, outcome)
         if self._run.delivery.was_woken:
             # The run is first in line and the lock is changing hands, so a short wait will probably
             # get it. Only this run may block here, or a long line would occupy every slot.
@@ -174,8 +175,10 @@ class ConflictHandler:
             else:
                 break
         if not answer.is_acquired and time.monotonic() >= give_up_at:
-            call = self._run.parents[0], self._run.delivery.published_at
-            task_state(self._run.task).timed_out_wait = *call, answer.holder.fencing_token
+            run = self._run
+            task_state(run.task).timed_out_wait = TimedOutWait(
+                run.parents[0], run.delivery.published_at, answer.holder.fencing_token
+            )
         return answer
 
     def _check_all_holders(self, answer: Acquisition) -> tuple[Acquisition, bool]:
@@ -195,7 +198,7 @@ class ConflictHandler:
             return answer, False  # the minimum hold time keeps seats taken after their bodies end
         (seats,) = call_store(run, partial(run.locks.store.seats, [run.key]))
         held = [seat.holder for seat in seats if seat.holder.state == "held"]
-        if any(map(self._has_holder_finished, held[-MAX_HOLDERS_CHECKED:])):
+        if any(map(self._may_release_soon, held[-MAX_HOLDERS_CHECKED:])):
             return answer, True
         # A holder may have left in the meantime. Then its seat is free, or was handed to us.
         taken = sum(seat.holder.task_id != run.id for seat in seats)
@@ -231,9 +234,9 @@ class ConflictHandler:
         return answer
 
     def _wait_in_slot(
-        self, answer: Acquisition, conflict: Conflict, outcome: Wait
+        self, answer: Acquisition, conflict: Conflict, outcome: Block
     ) -> tuple[Acquisition, Conflict, Outcome]:
-        """Block until the run has the lock, or the policy no longer answers ``Wait``.
+        """Block until the run has the lock, or the policy no longer answers ``Block``.
 
         Returns the store's last answer, the last conflict, and the policy's decision on it.
         """
@@ -249,7 +252,7 @@ class ConflictHandler:
                 return answer, conflict, outcome
             conflict = self._conflict(answer)
             next_outcome = self._decide(conflict)
-            if not isinstance(next_outcome, Wait):
+            if not isinstance(next_outcome, Block):
                 return answer, conflict, next_outcome
             outcome = next_outcome
 
@@ -324,17 +327,17 @@ class ConflictHandler:
     def _decide(self, conflict: Conflict) -> Outcome:
         """The decision of the policy. A stopping worker requeues instead of waiting."""
         run, outcome = self._run, decide(self._policy, conflict)
-        has_to_leave = isinstance(outcome, Wait) and not run.is_eager and run.locks.is_stopping()
+        has_to_leave = isinstance(outcome, Block) and not run.is_eager and run.locks.is_stopping()
         return Requeue(run.delay) if has_to_leave else outcome
 
     def _is_about_to_release(self, answer: Acquisition) -> bool:
         """Whether the holder in ``answer`` will release the lock in a moment."""
         if self._run.options.policy.latest_wins or answer.is_kept:
             return False
-        return not is_with_itself(self._run, answer) and self._has_holder_finished(answer.holder)
+        return not is_with_itself(self._run, answer) and self._may_release_soon(answer.holder)
 
-    def _has_holder_finished(self, holder: Holder) -> bool:
-        """Whether a holder's body is over, although it has not released the lock yet (R5).
+    def _may_release_soon(self, holder: Holder) -> bool:
+        """Whether a holder has stored its result, or is this run's parent and may be ending (R5).
 
         Celery stores the result, and publishes the next steps, before it calls the hook that
         releases the lock. This reads the result backend, unless the run waits anyway.
@@ -429,7 +432,7 @@ class ConflictHandler:
         policy = self._policy
         return isinstance(policy, ConflictHooks) and policy.on_outcome(self._run, conflict, outcome)
 
-    def _end(self, conflict: Conflict, outcome: Outcome) -> NoReturn:
+    def _skip_or_fail(self, conflict: Conflict, outcome: Outcome) -> NoReturn:
         """Skip or fail the run: raise ``Skipped`` (Celery's ``Ignore``) or ``LockHeldError``.
 
         Celery stores no result for an ignored task, so this does, or its callers would hang (R6).
@@ -443,4 +446,4 @@ class ConflictHandler:
                 fail_downstream(run.task, held)
             raise held
         error = DuplicateTaskError(message, conflict.holder)  # what the caller's .get() raises
-        raise record_skip(run.task, Skipped(message), error, run.is_result_ignored)
+        raise prepare_skip(run.task, Skipped(message), error, run.is_result_ignored)

@@ -54,8 +54,9 @@ def start(run: Run, options: LockOptions, args: Sequence[Any], kwargs: Mapping[s
 
     # 4. Renew the lock in the background, until Run.end() releases it.
     hold = run.start_renewal()
-    if _may_run_body(run):
-        hold.announce(waited, run.waiting.requeues)
+    _after_acquire(run)
+    if not run.shared:  # otherwise the task returns a feature's result instead of calling its body
+        hold.announce(waited, run.waiting.requeues)  # sends the signal lock_acquired
 
 
 class RunHooks:
@@ -168,7 +169,7 @@ def _lock_request(run: Run, args: Sequence[Any], kwargs: Mapping[str, Any]) -> L
     if run.delivery.message_id:
         # After a success, this mark stops other copies of the message from running.
         mark = done_mark(run.task, run.id, run.delivery, run.waiting, key)
-    return LockRequest(key, owner_token, options.lock_ttl, claimant, None, reserved, None, mark)
+    return LockRequest(key, owner_token, options.lock_ttl, claimant, reserved=reserved, mark=mark)
 
 
 def _message_id(run: Run) -> str:
@@ -197,15 +198,14 @@ def _finish_waiting(run: Run) -> float:
     return waited
 
 
-def _may_run_body(run: Run) -> bool:
-    """The last checks, with the lock held. False if a feature has a result for the run."""
+def _after_acquire(run: Run) -> None:
+    """The last checks, now that the run holds its lock."""
     if run.waiting.is_redelivered:  # again, because the previous holder may have been its copy
         _end_if_a_copy_has_succeeded(run, has_lock=True)
     for feature in run.options.hooks(RunHooks):
         feature.after_acquire(run)
         if run.shared:
-            return False
-    return True
+            return
 
 
 def _place_in_line(run: Run) -> Place | None:

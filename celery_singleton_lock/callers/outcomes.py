@@ -42,7 +42,7 @@ def store_skipped(task: Any, error: DuplicateTaskError, is_result_ignored: bool)
     )
 
 
-def record_skip(
+def prepare_skip(
     task: Any, ending: Skipped, error: DuplicateTaskError, is_result_ignored: bool
 ) -> Skipped:
     """Store REVOKED, so that ``.get()`` raises ``error``. Returns ``ending``, for raising it."""

@@ -126,7 +126,9 @@ class Debounce(Rerun, ReceiveHooks):
     def before_acquire(self, run: Run) -> None:
         call = _delayed_call(run.task, run.key, run.claimant(), run.delivery.headers)
         if call and (newer := call_store(run, partial(run.locks.store.newer_delayed, call))):
-            ConflictHandler(run).end(Acquisition(False, newer, is_superseded=True), Debounced())
+            ConflictHandler(run).end_with(
+                Acquisition(False, newer, is_superseded=True), Debounced()
+            )
 
     def explain_ending(self, error: LockHeldError) -> str:
         if error.holder and " is left to the newer " in error.message:  # see Debounced

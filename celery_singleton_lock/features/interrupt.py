@@ -25,7 +25,7 @@ from ..body.abort import Abort
 from ..body.conflict import ConflictHandler, ConflictHooks
 from ..body.run import Run
 from ..body.store_access import call_store
-from ..callers.outcomes import record_skip
+from ..callers.outcomes import prepare_skip
 from ..callers.results import DuplicateTaskError, Interrupted
 from ..errors import Holder, LockHeldError
 from ..escaping import escape, get_logger, task_id_str
@@ -117,7 +117,7 @@ class Interrupt(Rerun, ReceiveHooks, ConflictHooks):
         if newer := call.newer_call(noted):
             if run.waiting.requeues:  # it was the newest once, so the lock may be kept for it
                 run.locks.cancel(run.key, run.id)
-            ConflictHandler(run).end(Acquisition(False, newer, is_superseded=True), Outdated())
+            ConflictHandler(run).end_with(Acquisition(False, newer, is_superseded=True), Outdated())
 
     def decide(self, conflict: Conflict) -> Outcome:
         outcome = super().decide(conflict)
@@ -287,7 +287,7 @@ def _end_watch(task: Any, retval: Any, **_: Any) -> None:
         log_args = task.name, run.id, escape(watch.newer.task_id)
         logger.info(line, *log_args, extra=run.fields)
         error = DuplicateTaskError(line % log_args, watch.newer)
-        record_skip(task, retval, error, run.is_result_ignored)
+        prepare_skip(task, retval, error, run.is_result_ignored)
 
 
 # --- in the store ---

@@ -23,7 +23,7 @@ from ..errors import ConfigurationError, Holder, LockHeldError
 SHORTEST_DELAY = 0.1
 LONGEST_DELAY = 5.0
 #: Seconds that an eager run or a manual lock waits if there is no ``lock_wait_timeout``.
-LONGEST_WAIT = 60.0
+DEFAULT_BLOCKING_TIMEOUT = 60.0
 #: Why a run or a manual lock has waited for less than its ``lock_wait_timeout``.
 CUT_SHORT = "singleton_longest_wait, a setting for tests, does not allow a longer wait"
 
@@ -152,7 +152,7 @@ class Requeue(Outcome):
 
 
 @dataclass(frozen=True)
-class Wait(Outcome):
+class Block(Outcome):
     """The run waits in line in its slot, for so many seconds at most."""
 
     seconds: float
@@ -268,7 +268,7 @@ def policy_name(on_conflict: OnConflict, conflict: Conflict) -> str:
 
 
 def decide(policy: Policy, conflict: Conflict) -> Outcome:
-    """What becomes of the run under that policy.
+    """What happens to the run under that policy.
 
     In these cases, the run is requeued although the policy would skip or fail it (R5):
 
@@ -278,8 +278,8 @@ def decide(policy: Policy, conflict: Conflict) -> Outcome:
     - The run was requeued before, and the policy drops duplicates.
 
     ``expires`` bounds that waiting, and ``lock_wait_timeout`` does not. A run that cannot be
-    requeued waits in its slot. An update that a newer one has overtaken is always skipped: it
-    would undo what the newer one did.
+    requeued waits in its slot. Under "rerun", a call that a newer one has overtaken is always
+    skipped, because it would undo what the newer one did.
     """
     if conflict.is_superseded:
         return Superseded()
@@ -291,7 +291,7 @@ def decide(policy: Policy, conflict: Conflict) -> Outcome:
     if isinstance(outcome, (Skip, Fail)) and must_not_end:
         outcome = Requeue(conflict.delay)
     if conflict.waited >= conflict.longest_wait and not has_to_wait:
-        # For tests. It also ends a retry and an update, whose waiting has no other limit.
+        # For tests. It also ends a retry and a "rerun" call, whose waiting has no other limit.
         return _waited_too_long(conflict) if isinstance(outcome, Requeue) else outcome
     if not isinstance(outcome, Requeue) or (conflict.can_requeue and not conflict.is_eager):
         return outcome
@@ -299,11 +299,11 @@ def decide(policy: Policy, conflict: Conflict) -> Outcome:
         # The release wakes the run, so it need not look again soon. Only a lock_wait_timeout that
         # is nearly over makes the wait shorter.
         is_short = outcome.countdown < conflict.delay
-        return Wait(outcome.countdown if is_short else LONGEST_DELAY)
+        return Block(outcome.countdown if is_short else LONGEST_DELAY)
     if conflict.is_with_itself or conflict.is_holder_queued:
         return Fail("an eager task cannot be requeued to wait for the lock")
-    left = conflict.left(LONGEST_WAIT)
-    return Wait(left) if left > 0 else _waited_too_long(conflict)
+    left = conflict.left(DEFAULT_BLOCKING_TIMEOUT)
+    return Block(left) if left > 0 else _waited_too_long(conflict)
 
 
 def _waited_too_long(conflict: Conflict) -> Fail:

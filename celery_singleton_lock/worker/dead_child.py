@@ -73,7 +73,8 @@ def release_lock(request: Any, will_run_again: bool) -> None:
         is_done = has_a_copy_succeeded(task, request.id, delivery)
         if is_done:
             mark = done_mark(task, task_id_str(request.id), delivery, request.waiting, key)
-    mark = mark and mark._replace(is_needed=True)
+    if mark:
+        mark = mark._replace(is_needed=True)
     try:
         if will_run_again and not is_done and request.lock_options.lock_scope == "one_in_total":
             request.keep_lock_for_redelivery()

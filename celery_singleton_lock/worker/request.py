@@ -369,7 +369,7 @@ class SingletonRequest(Request):
         """The lock key, which the child uses too; ``None`` if only the run can derive it.
 
         If ``lock_args`` is a callable, it may use something that is only known while the run is set
-        up, such as a tenant. A run whose terms are not known gets no key either, so that it is not
+        up, such as a tenant. A run with an unknown limit gets no key either, so that it is not
         parked: the store would hand the lock over without its limit.
         """
         try:
@@ -415,7 +415,7 @@ class SingletonRequest(Request):
         return Claim(key, self._owner_token, options.lock_ttl) if key else None
 
     def release_in_store(self, claim: Claim, mark: Mark | None) -> bool:
-        """Release the lock of a run whose child is dead. It may have died while it was in line."""
+        """Release the lock of a run whose child is dead. ``may_wait``: it may still be in line."""
         store = AppLocks.of(self.app).store
         return store.release(claim.key, claim.owner_token, may_wait=True, mark=mark)
 

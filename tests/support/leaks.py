@@ -104,7 +104,7 @@ def _dismiss_background(jobs: Any, thread: threading.Thread, _: pytest.MonkeyPat
             atexit.unregister(jobs.finish)
             raise _Dismissed
 
-    jobs._jobs.put((last_job, SimpleNamespace(ring=lambda: None)))
+    jobs._jobs.put((last_job, SimpleNamespace(set=lambda: None)))
 
 
 def _dismiss_renewer(renewer: Any, _: threading.Thread, patch: pytest.MonkeyPatch) -> None:

@@ -18,7 +18,7 @@ from broker_tasks import tasks_of
 from celery_singleton_lock import ConfigurationError, StoreError, locks, prometheus
 from celery_singleton_lock.cli import discarding
 from celery_singleton_lock.discarding import Discard
-from celery_singleton_lock.worker.backlog import survey
+from celery_singleton_lock.worker.brokers import access
 from celery_singleton_lock.worker.waiting.overflow import LONGEST_LINE
 from fault_proxy import FaultProxy
 from long_lines import most_passed
@@ -44,7 +44,7 @@ def fleet(request, new_fleet, settings, monkeypatch):
     """A queue without workers. Its app is both their caller and the operator's."""
     # Otherwise, what a command prints would depend on how busy the machine is.
     monkeypatch.setattr(discarding, "PROGRESS_EVERY", math.inf)
-    monkeypatch.setattr(survey, "ANSWERS_IN", DEADLINE)
+    monkeypatch.setattr(access, "ANSWERS_IN", DEADLINE)
     name, kind = uuid4().hex, getattr(request, "param", "redis")
     own = {"task_default_queue": name, "singleton_key_prefix": f"{name}:", "control_exchange": name}
     if kind == "redis":
@@ -399,7 +399,7 @@ def test_discard_names_a_worker_of_an_earlier_release(fleet, tasks, run, history
 def test_locks_are_listed_while_the_broker_is_down(
     fleet, tasks, new_app, monkeypatch, caplog, fault
 ):
-    monkeypatch.setattr(survey, "ANSWERS_IN", 0.2)
+    monkeypatch.setattr(access, "ANSWERS_IN", 0.2)
     key = tasks.export.lock("paused").key
     fleet.locks.pause(key, 60)
     port = int(fleet.app.connection().port)

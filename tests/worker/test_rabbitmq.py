@@ -40,7 +40,7 @@ def own_fleet(new_fleet):
 def shared_fleet(open_fleet):
     # By default, the worker requeues the message of a dead run after a tenth of a second, even if
     # its lock is not released yet.
-    unhurried = {"app.background.LONGEST_WAIT": DEADLINE}
+    unhurried = {"app.background.BRIEF_WAIT": DEADLINE}
     with open_fleet("direct", patched=unhurried, **SETTINGS) as fleet:
         fleet.start(concurrency=4, worker_prefetch_multiplier=2)
         yield fleet

@@ -16,7 +16,7 @@ from ...app.locks import AppLocks
 from ...body.abort import Abort
 from ...body.run import Run
 from ...body.store_access import call_store
-from ...callers.outcomes import fail_downstream, record_skip
+from ...callers.outcomes import fail_downstream, prepare_skip
 from ...callers.result_backend import has_succeeded
 from ...callers.results import (
     DuplicateTaskError,
@@ -162,7 +162,7 @@ class _Step:
         log_args = run.task.name, run.id, flow.task_name, flow.task_id
         logger.info(line, *log_args, extra=log_fields(run.task.name, run.id, flow.key))
         error = DuplicateTaskError(line % log_args)
-        return record_skip(run.task, ending, error, run.is_result_ignored)
+        return prepare_skip(run.task, ending, error, run.is_result_ignored)
 
     def end(self, state: str | None, retval: Any) -> None:
         """Report the end. After ``Reject`` or a signal, the worker's main process has to finish it.

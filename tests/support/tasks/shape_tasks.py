@@ -27,7 +27,7 @@ from workflow_app import app
 IS_WORKER = ENVIRONMENT_VARIABLE in os.environ
 if IS_WORKER:
     # The errbacks of a killed first run are steps only if the store answers within this time.
-    background.LONGEST_WAIT = DEADLINE
+    background.BRIEF_WAIT = DEADLINE
 
 #: The name of the lock that these tasks have for each label.
 LOCK = "shape_tasks"

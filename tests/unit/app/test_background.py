@@ -16,7 +16,7 @@ LONG = 10.0
 
 @pytest.fixture(autouse=True)
 def short_wait(monkeypatch):
-    monkeypatch.setattr(background, "LONGEST_WAIT", 0.02)
+    monkeypatch.setattr(background, "BRIEF_WAIT", 0.02)
 
 
 @pytest.fixture
@@ -56,7 +56,7 @@ def test_a_job_that_fails_is_logged_and_the_next_one_runs(runner, caplog):
 
 
 def test_run_first_waits_for_its_job(runner, monkeypatch):
-    monkeypatch.setattr(background, "LONGEST_WAIT", LONG)
+    monkeypatch.setattr(background, "BRIEF_WAIT", LONG)
     done = []
 
     runner.run_and_wait_briefly(lambda: done.append(1))
@@ -85,7 +85,7 @@ def test_a_store_that_recovers_is_waited_for_again(runner, monkeypatch):
     runner.run_and_wait_briefly(lambda: answers.wait(LONG))
     assert not runner._is_prompt
 
-    monkeypatch.setattr(background, "LONGEST_WAIT", LONG)
+    monkeypatch.setattr(background, "BRIEF_WAIT", LONG)
     answers.set()
 
     assert runner.run(lambda: None).wait(LONG)

@@ -25,7 +25,7 @@ from celery_singleton_lock.features.join import JOIN_GRACE, AwaitOutcome, Join
 from celery_singleton_lock.locking.lease import NullLease
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest, Place
 from celery_singleton_lock.messages.headers import HEADER, Waiting
-from celery_singleton_lock.options.policies import Fail, Requeue, Wait, decide
+from celery_singleton_lock.options.policies import Block, Fail, Requeue, decide
 from delivered import delivered
 from hearing import hearing
 
@@ -743,4 +743,4 @@ def test_a_joined_run_fails_when_its_wait_timeout_expires_and_not_before():
 
 
 def test_an_eager_run_waits_in_place_instead_of_joining():
-    assert decide(Join(), replace(SAME_CALL, is_eager=True)) == Wait(60.0)
+    assert decide(Join(), replace(SAME_CALL, is_eager=True)) == Block(60.0)

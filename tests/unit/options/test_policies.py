@@ -12,11 +12,11 @@ from celery_singleton_lock.options.policies import (
     LONGEST_DELAY,
     POLICIES,
     SHORTEST_DELAY,
+    Block,
     Conflict,
     Fail,
     Requeue,
     Skip,
-    Wait,
     policy_name,
     requeue_delay,
 )
@@ -86,7 +86,7 @@ def test_runs_without_a_task_id_are_not_taken_for_one_another():
 
 @pytest.mark.parametrize("change", [{}, {"retries": 1}])
 def test_an_eager_run_waits_in_place(change):
-    assert decide("wait", replace(MET, is_eager=True, **change)) == Wait(60.0)
+    assert decide("wait", replace(MET, is_eager=True, **change)) == Block(60.0)
 
 
 @pytest.mark.parametrize("change", [{"task_id": "theirs"}, {"is_holder_queued": True}])
@@ -100,7 +100,7 @@ def test_an_eager_run_fails_if_the_holder_is_itself_or_still_queued(change):
 def test_an_eager_run_waits_for_what_is_left_of_its_wait_timeout():
     eager = replace(MET, is_eager=True, lock_wait_timeout=10.0)
 
-    assert decide("wait", replace(eager, waited=4.0)) == Wait(6.0)
+    assert decide("wait", replace(eager, waited=4.0)) == Block(6.0)
     assert isinstance(decide("wait", replace(eager, waited=10.0)), Fail)
 
 

@@ -8,6 +8,8 @@
 -- If the lock has seats, the script chooses one: the run's own, a free one, or one that is in the
 -- way. It then treats that seat as it treats a lock.
 --
+-- A line that begins with USES includes files from ../includes: see ../README.md.
+--
 -- KEYS  lock                lock key
 -- KEYS  bucket              the lock's bucket
 -- KEYS  line                the lock's line
