@@ -131,7 +131,7 @@ class SingletonTask(Task):
         run, options = Run(self), self._singleton_options
         try:
             if options is not None:
-                start(run, options, args, kwargs)  # derives the key, and acquires the lock
+                start(run, options, args, kwargs)  # key, acquire, conflict, renew
         except (Ignore, LockHeldError) as ending:  # the task was skipped, requeued or refused
             # Drop the traceback, which Celery would send to the main process: 64 kB on Python 3.14.
             # A stopping worker of Celery 5.7 may not read it, and then this process would hang.
@@ -330,9 +330,9 @@ class SingletonTask(Task):
 
     Request: str | type = "celery_singleton_lock.worker.request:SingletonRequest"
 
-    #: The checked options of the class; ``None`` for Celery's own tasks. If they
-    #: are wrong, this is the error, and each use of the task raises it again. Celery registers a
-    #: task before it binds it, so a program that catches the error could still call the task.
+    #: The checked options of the class; ``None`` for Celery's own tasks. If they are wrong, this is
+    #: the error, and each use of the task raises it again. Celery registers a task before it binds
+    #: it, so a program that catches the error could still call the task.
     _singleton_checked: ClassVar[LockOptions | ConfigurationError | None] = None
     #: Weak references to the runs of this task that are in progress in this process.
     _singleton_runs: ClassVar[set[Any]] = set()

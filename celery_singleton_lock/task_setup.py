@@ -9,15 +9,9 @@ from typing import Any, NoReturn
 from .app.context import wrap_task_call
 from .body.run import Run
 from .body.started import defer_started
-from .callers.results import (
-    combine_results,
-)
+from .callers.results import combine_results
 from .errors import ConfigurationError, LockHeldError
-from .internals import (
-    is_asked_by_decorator,
-    is_made_by_decorator,
-    is_of_package,
-)
+from .internals import is_asked_by_decorator, is_made_by_decorator, is_of_package
 from .messages.delivery import note_consumer
 from .options.names import ATTRIBUTES, DECLARED
 from .options.parsing import UnsupportedByAppError, are_errors_deferred, lock_options
@@ -47,7 +41,7 @@ def set_up_task(cls: Any, app: Any) -> None:
     except ConfigurationError as error:
         cls._singleton_checked = error
         if are_errors_deferred() or isinstance(error, UnsupportedByAppError):
-            app.steps["worker"].add(StoreCheck)  # a worker refuses to start all the same
+            app.steps["worker"].add(StoreCheck)  # a worker still refuses to start
             return
         raise
     if cls.name is None:  # app.register_task() will give only the instance a name: this one
@@ -66,10 +60,7 @@ def set_up_task(cls: Any, app: Any) -> None:
         for warning in feature.warnings(cls, options):
             warnings.warn(warning, stacklevel=2)
     throws = cls.throws if isinstance(cls.throws, (tuple, list)) else (cls.throws,)
-    cls.throws = (
-        *(error_class for error_class in throws if error_class is not LockHeldError),
-        LockHeldError,
-    )
+    cls.throws = (*(error for error in throws if error is not LockHeldError), LockHeldError)
     app.steps["worker"].update((StoreCheck, Monitoring, DeadChildrenStep))
     app.steps["consumer"].update((EarlyRestoreStep, ParkingStep, LocalRedeliveryStep, HandBackStep))
 

@@ -22,18 +22,9 @@ from ..errors import StoreError
 from ..escaping import get_logger, task_id_str
 from ..locking.lease import Lease
 from ..locking.store_lease import StoreLease
-from ..locking.stores.base import (
-    Claimant,
-)
+from ..locking.stores.base import Claimant
 from ..messages.delivery import DELIVERY, UNSEEN, Delivery
-from ..messages.headers import (
-    HEADER,
-    NEVER,
-    OWN,
-    RESERVED,
-    Waiting,
-    read_reserved_key,
-)
+from ..messages.headers import HEADER, NEVER, OWN, RESERVED, Waiting, read_reserved_key
 from ..options.lock_options import LockOptions, ignores_result
 from ..options.policies import requeue_delay
 from .abort import Abort

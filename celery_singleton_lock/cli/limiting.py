@@ -27,12 +27,7 @@ from .fleet import no_worker_checked, setups_unless_down
 from .fleet_warnings import warn_if_ignored
 from .layout import remedy, singleton_command, suggest, with_details
 from .lookup import MOST_NAMED, describe_sharing
-from .output import (
-    amount,
-    confirm,
-    describe_overrides,
-    until,
-)
+from .output import amount, confirm, describe_overrides, until
 from .parsing import duration, parse_value
 from .targets import Target, call_options, parse_target
 

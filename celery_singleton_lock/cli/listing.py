@@ -15,14 +15,7 @@ from .fleet_warnings import why_locks_may_be_elsewhere
 from .layout import escaped, plural
 from .liveness import BY_RENEWALS, RunStates, is_alive
 from .lookup import matching_names
-from .output import (
-    age,
-    describe_overrides,
-    describe_task,
-    echo,
-    echo_guess,
-    echo_json,
-)
+from .output import age, describe_overrides, describe_task, echo, echo_guess, echo_json
 from .parsing import duration, names_like
 from .rows import (
     all_locks,

@@ -16,13 +16,7 @@ from .common import Subcommand, command_error, refusal_as_error, timeout
 from .fleet import Setup, no_worker_checked, setups_unless_down
 from .layout import suggest, with_details
 from .lookup import describe_sharing
-from .output import (
-    confirm,
-    describe_ownership,
-    describe_pause,
-    short,
-    span,
-)
+from .output import confirm, describe_ownership, describe_pause, short, span
 from .parsing import duration
 from .targets import parse_target
 

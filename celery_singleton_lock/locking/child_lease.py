@@ -6,10 +6,7 @@ import math
 import weakref
 from typing import Protocol
 
-from .stores.base import (
-    Claim,
-    LockStore,
-)
+from .stores.base import Claim, LockStore
 
 
 class RunInChild(Protocol):

@@ -39,12 +39,7 @@ from .names import (
     namespaced_errors,
     setting_name,
 )
-from .policies import (
-    POLICIES,
-    OnConflict,
-    listed_policies,
-    names_for_callables,
-)
+from .policies import POLICIES, OnConflict, listed_policies, names_for_callables
 from .registry import feature_defaults, with_features
 from .signatures import body_signature, check_takes_no_self
 

@@ -6,9 +6,7 @@ from typing import Any
 
 from ..errors import ConfigurationError, KeyDerivationError
 from ..escaping import get_logger
-from ..internals import (
-    plain_arguments,
-)
+from ..internals import plain_arguments
 from ..messages.delivery import as_received
 from ..messages.headers import read_pinned_key
 from ..options.names import check_call_options, option_meant
@@ -36,6 +34,7 @@ def check_options(
 
 def make_call(
     task: Any,
+    /,
     args: Any,
     kwargs: Any,
     serializer: str | None = None,

@@ -23,10 +23,7 @@ from ..app.events import emit, log_fields
 from ..app.hooks import local_key
 from ..app.locks import AppLocks
 from ..app.orphans import KeptLock, release_if_orphaned
-from ..callers.result_backend import (
-    is_finished,
-    result_readers,
-)
+from ..callers.result_backend import is_finished, result_readers
 from ..callers.results import SingletonResult
 from ..errors import Holder, LockHeldError, StoreError
 from ..escaping import get_logger, task_id_str
@@ -35,12 +32,7 @@ from ..locking.keys import queued_key
 from ..locking.stores.base import Claimant, Reservation
 from ..messages.delivery import new_message_id
 from ..messages.headers import RESERVED
-from ..options.lock_options import (
-    LONGEST,
-    LockOptions,
-    ignores_result,
-    setting,
-)
+from ..options.lock_options import LONGEST, LockOptions, ignores_result, setting
 from ..options.names import DEDUPLICATING_SCOPES
 from ..signals import lock_refused
 

@@ -6,14 +6,7 @@ import pytest
 
 from ...errors import Holder
 from ...locking.keys import named_lock_key, queued_key
-from ...locking.stores.base import (
-    HANDED_OVER_FOR,
-    Claimant,
-    LockRequest,
-    Parked,
-    ParkedRun,
-    Place,
-)
+from ...locking.stores.base import HANDED_OVER_FOR, Claimant, LockRequest, Parked, ParkedRun, Place
 
 PREFIX = "singleton:shop[1]:"
 KEY, OTHER, THIRD = (named_lock_key(PREFIX, "report:*", digit * 40) for digit in "7ab")

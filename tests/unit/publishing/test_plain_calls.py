@@ -55,3 +55,9 @@ def test_plain_arguments_are_still_given_to_lock_args(app):
 def test_keywords_that_json_takes_for_a_typed_value_are_refused(app):
     with pytest.raises(KeyDerivationError):
         task_of(app).delay(7, __type__="x", __value__=1)
+
+
+def test_an_option_named_task_is_passed_on_like_any_other(app):
+    task_of(app).apply_async(([7],), task="of another library")
+
+    assert app.send_task.call_args.kwargs["task"] == "of another library"

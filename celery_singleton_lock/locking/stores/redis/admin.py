@@ -8,21 +8,12 @@ from collections.abc import Iterator, Sequence
 
 from ....errors import Holder
 from ...keys import lock_told_by
-from ..base import (
-    LockStatus,
-    Seat,
-    Waiter,
-)
+from ..base import LockStatus, Seat, Waiter
 from ..limits import ChangesLimits, Kind, Limits, Override, kind_of
 from ..scripts import load_script
 from ..scripts.constants import SWEPT
 from ..terms import rates_text
-from .replies import (
-    parse_limits,
-    parse_shown_holder,
-    parse_status,
-    parse_waiters,
-)
+from .replies import parse_limits, parse_shown_holder, parse_status, parse_waiters
 from .server import RedisServer, to_ms
 
 #: A listing looks at so many keys of the database in one step. Between two steps, Redis can serve

@@ -7,10 +7,7 @@ from collections.abc import Sequence
 from redis.exceptions import NoPermissionError, RedisError
 
 from ....errors import ConfigurationError, StoreError
-from ..base import (
-    ALL_REPLICAS,
-    Parked,
-)
+from ..base import ALL_REPLICAS, Parked
 from ..client.connections import as_fields
 from ..client.endpoint import Endpoint
 from ..client.script_client import ScriptClient

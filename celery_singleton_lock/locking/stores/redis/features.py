@@ -12,9 +12,7 @@ from ..client.resp import Value
 from ..operations import Operation, RunsOperations
 from ..scripts import build_script, load_script
 from ..workflows import Answer, KeepsWorkflows, Report, WorkflowStatus
-from .replies import (
-    parse_workflow,
-)
+from .replies import parse_workflow
 from .server import RedisServer, to_ms, to_ms_or_0
 
 SHOW_STEPS = load_script("show_steps")

@@ -8,11 +8,7 @@ from collections.abc import Collection, Mapping, Sequence
 
 from ....errors import StoreError
 from ...keys import wake_key, wakeups_key
-from ..base import (
-    PLACE_LIVES,
-    Doze,
-    Parked,
-)
+from ..base import PLACE_LIVES, Doze, Parked
 from ..client.connections import ScriptCall
 from ..client.resp import Value
 from ..scripts import load_script

@@ -6,9 +6,7 @@ from functools import lru_cache
 
 from redis.exceptions import RedisError
 
-from ..base import (
-    LockStore,
-)
+from ..base import LockStore
 from ..client.endpoint import Endpoint
 from ..client.script_client import ScriptClient
 from ..client.urls import RedisAddress, read_url
