@@ -21,7 +21,7 @@ EXAMPLES = 40
 #: What step.lua has, what a faulty script has instead, and how the machine notices.
 MUTANTS = {
     "a slow publisher counts a step that has ended": (
-        'not redis.call("ZSCORE", flow.seen, each[1])',
+        'not redis.call("ZSCORE", flow.seen, sent[1])',
         "true",
         "the lock stays",
     ),
