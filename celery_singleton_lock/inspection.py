@@ -38,8 +38,8 @@ class Locks:
 
     ::
 
-        for each in locks(app):
-            print(each.key, each.holder, each.waiting)
+        for status in locks(app):
+            print(status.key, status.holder, status.waiting)
 
     Each iteration scans the lock store in small steps, so that it does not block workers. It raises
     :class:`~celery_singleton_lock.errors.StoreError` if the lock store is unreachable. Calls in

@@ -58,10 +58,10 @@ reader = InMemoryMetricReader()
 metrics.set_meter_provider(MeterProvider([reader]))
 """
     report = """
-for each in reader.get_metrics_data().resource_metrics[0].scope_metrics[0].metrics:
-    for point in each.data.data_points:
+for metric in reader.get_metrics_data().resource_metrics[0].scope_metrics[0].metrics:
+    for point in metric.data.data_points:
         count = point.value if hasattr(point, "value") else point.count
-        print(each.name, dict(point.attributes), count)
+        print(metric.name, dict(point.attributes), count)
 """
     printed = run(reader + block_of("OpenTelemetry") + TWO_RUNS + report)
 
