@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from .testing.timetable import Timetable
     from .worker.brokers.redis_restore import EarlyRestore
     from .worker.local_redelivery import LocalRedelivery
+    from .worker.revoke_record import RevokeRecord
     from .worker.waiting.parking import Parking
 
 State = TypeVar("State")
@@ -81,6 +82,8 @@ class ConsumerState:
     early_restore: EarlyRestore | None = None
     #: Takes the runs that their queue has refused.
     redelivery: LocalRedelivery | None = None
+    #: The task ids that were revoked; ``None`` if the lock store cannot record them.
+    revoke_record: RevokeRecord | None = None
     #: The thread that calls the broker about backlogs.
     broker_jobs: BackgroundJobs | None = None
     #: RabbitMQ's ``consumer_timeout`` in seconds, once an error has named it.

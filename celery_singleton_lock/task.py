@@ -33,7 +33,7 @@ from .callers.results import (
 from .errors import ConfigurationError, Holder, LockHeldError
 from .locking.lease import Lease
 from .manual_lock import Lock
-from .messages.headers import next_headers
+from .messages.headers import HEADER, next_headers
 from .options.lock_options import LockOptions, is_enabled
 from .options.policies import OnConflict
 from .publishing.calls import arguments_as_sent, check_arguments, check_options, make_call
@@ -126,9 +126,10 @@ class SingletonTask(Task):
 
     def before_start(self, task_id: str, args: Any, kwargs: Any) -> None:
         """Acquire the lock, or keep the task from running. Celery calls this before it starts."""
-        super().before_start(task_id, args, kwargs)
         # Always a new Run: celery-aio-pool reuses one request, which still has the previous one.
         run, options = Run(self), self._singleton_options
+        run.clean_request()
+        super().before_start(task_id, args, kwargs)
         try:
             if options is not None:
                 start(run, options, args, kwargs)  # key, acquire, conflict, renew
@@ -139,10 +140,12 @@ class SingletonTask(Task):
         if self.track_started:
             store_started(self)
 
-    def after_return(self, status: Any, retval: Any, *args: Any) -> None:
+    def after_return(
+        self, status: Any, retval: Any, task_id: str, args: Any, kwargs: Any, einfo: Any
+    ) -> None:
         """Release the lock. Celery calls this after the task has returned or failed."""
         try:
-            super().after_return(status, retval, *args)
+            super().after_return(status, retval, task_id, args, kwargs, einfo)
         finally:
             Run.of(self).end(status, retval)
 
@@ -211,14 +214,14 @@ class SingletonTask(Task):
         is_canvas_step = is_published_by_canvas(task_id, options)
         options = check_options(self, options, is_canvas_step)
         send = partial(super().apply_async, args, kwargs)
-        message = {
-            "task_id": task_id,
-            "producer": producer,
-            "link": link,
-            "link_error": link_error,
-            "shadow": shadow,
-            **options,
-        }
+        message = _given(
+            options,
+            task_id=task_id,
+            producer=producer,
+            link=link,
+            link_error=link_error,
+            shadow=shadow,
+        )
         own = self._singleton_own_options
         if own and needs_no_key(own, args or (), kwargs or {}) and is_enabled(self.app):
             return send(**signed(message))
@@ -236,7 +239,9 @@ class SingletonTask(Task):
         task_id: str | None = None,
         retries: int | None = None,
         throw: bool | None = None,
-        *rest: Any,
+        logfile: str | None = None,
+        loglevel: int | None = None,
+        headers: Any = None,
         **options: Any,
     ) -> Any:
         """Run the task in this process, with its lock. If it is skipped, its state is REVOKED.
@@ -244,17 +249,18 @@ class SingletonTask(Task):
         Raises:
             ConfigurationError: You passed a lock option, which cannot be set for a single call.
         """
+        options = _given(options, logfile=logfile, loglevel=loglevel, headers=headers)
+        call = _given(
+            {}, link=link, link_error=link_error, task_id=task_id, retries=retries, throw=throw
+        )
         # Reading the property raises if the task's own options are wrong, so it comes first.
         if self._singleton_own_options and options:
             options = check_options(self, options)
             if timetable := app_state(self.app).timetable:  # only in a user's tests
-                run = partial(SingletonTask.apply, self, args, kwargs, link, link_error)
-                message = {**options, "task_id": task_id, "retries": retries, "throw": throw}
+                run, message = partial(SingletonTask.apply, self, args, kwargs), {**options, **call}
                 if later := timetable.put_off(self, args or (), kwargs or {}, message, run):
                     return later
-        result = super().apply(
-            args, kwargs, link, link_error, task_id, retries, throw, *rest, **options
-        )
+        result = super().apply(args, kwargs, **call, **options)
         if isinstance(result.result, Interrupted) and result.result.error is None:
             raise result.result  # it is meant for the body that has made this call
         if isinstance(result.result, Skipped):
@@ -274,7 +280,7 @@ class SingletonTask(Task):
         throw: bool = True,
         eta: datetime | None = None,
         countdown: float | None = None,
-        *rest: Any,
+        max_retries: int | None = None,
         **options: Any,
     ) -> Any:
         """Retry the task. With ``lock_on_retry="hold"``, it stays locked until the retry.
@@ -282,18 +288,29 @@ class SingletonTask(Task):
         Raises:
             ConfigurationError: You passed a lock option, which cannot be set for a single retry.
         """
-        options = check_options(self, options)
+        options = _given(
+            check_options(self, options),
+            args=args,
+            kwargs=kwargs,
+            exc=exc,
+            throw=None if throw else False,
+            eta=eta,
+            countdown=countdown,
+            max_retries=max_retries,
+        )
         if self.request.called_directly:  # Celery raises an error, and retries nothing
-            return super().retry(args, kwargs, exc, throw, eta, countdown, *rest, **options)
+            return super().retry(**options)
         run = Run.of(self)
         call = retry_call(run, args, kwargs)
         if options.get("task_id") not in (None, self.request.id):
             call = None  # the store keeps a lock for this run's task id, and for no new one
-        with keeping_for_retry(run, call, eta, countdown) if call else nullcontext():
+        keeping = keeping_for_retry(run, call, eta, countdown) if call else nullcontext()
+        inherited = {name: value for name, value in run.headers.items() if name != HEADER}
+        with run.with_headers(inherited), keeping:
             if options.get("headers") is not None:
                 ours = next_headers(self.request.headers or {})
                 options["headers"] = {**ours, **options["headers"]}
-            return super().retry(args, kwargs, exc, throw, eta, countdown, *rest, **options)
+            return super().retry(**options)
 
     def back_off(
         self,
@@ -370,6 +387,15 @@ class SingletonTask(Task):
         if options is None or options.task_name == self.name:
             return options
         return options.named(self.name)
+
+
+def _given(options: dict[str, Any], **named: Any) -> dict[str, Any]:
+    """``options``, with those of the named arguments that are not ``None``.
+
+    We pass on only what the caller has given, and by keyword. The next base class may have fewer
+    parameters than Celery, or fill in defaults of its own with ``options.setdefault()``.
+    """
+    return {**{name: value for name, value in named.items() if value is not None}, **options}
 
 
 @task_postrun.connect

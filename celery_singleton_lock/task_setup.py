@@ -22,7 +22,8 @@ from .worker.local_redelivery import LocalRedeliveryStep
 from .worker.monitoring import Monitoring
 from .worker.other_brokers import HandBackStep
 from .worker.remote_command import add_remote_command
-from .worker.request import combined_request
+from .worker.request_class import combined_request
+from .worker.revoke_record import RevokeRecordStep
 from .worker.revokes import install_revoke_hooks
 from .worker.waiting.step import ParkingStep, parking_strategy
 from .worker.worker_check import StoreCheck
@@ -62,7 +63,9 @@ def set_up_task(cls: Any, app: Any) -> None:
     throws = cls.throws if isinstance(cls.throws, (tuple, list)) else (cls.throws,)
     cls.throws = (*(error for error in throws if error is not LockHeldError), LockHeldError)
     app.steps["worker"].update((StoreCheck, Monitoring, DeadChildrenStep))
-    app.steps["consumer"].update((EarlyRestoreStep, ParkingStep, LocalRedeliveryStep, HandBackStep))
+    app.steps["consumer"].update(
+        (EarlyRestoreStep, ParkingStep, LocalRedeliveryStep, HandBackStep, RevokeRecordStep)
+    )
 
 
 def set_up_consumer(task: Any, app: Any, consumer: Any, make_strategy: Callable[[], Any]) -> Any:

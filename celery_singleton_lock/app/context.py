@@ -205,8 +205,12 @@ def wrap_task_call(task_class: Any, run_of: Callable[[Any, Any], Any]) -> None:
             _warn_of_missing_lock(self)
         run.is_in_body = True
         try:
-            # Celery's own would cost 9 µs more, and give the body a copy of its request.
-            return user_call(self, *args, **kwargs) if user_call else self.run(*args, **kwargs)
+            if user_call:
+                return user_call(self, *args, **kwargs)
+            # Celery's own __call__ would cost 9 µs more, and give the body a copy of its request.
+            # It also sets this, so that a direct call from the body gets a request of its own.
+            request._protected = 1
+            return self.run(*args, **kwargs)
         finally:
             run.is_in_body = False
 

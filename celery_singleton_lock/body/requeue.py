@@ -54,6 +54,7 @@ def try_requeue(run: Run, delay: float, waiting: Waiting, reason: SingletonError
     if not (run.can_requeue or is_last_try):
         return
     may_redeliver_locally = run.delivery.can_redeliver_locally and not is_last_try
+    waiting = waiting.with_original(run.delivery.headers, run.task.request.delivery_info)
     new_headers = next_message_headers(run.headers, delay, waiting)
     if waiting.place and not run.delivery.key:  # the main process needs it to park the run
         new_headers[PINNED_KEY] = run.key.removeprefix(run.locks.address.key_prefix)

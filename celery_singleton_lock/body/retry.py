@@ -62,7 +62,7 @@ def keeping_for_retry(run: Run, call: Call, eta: Any, countdown: float | None) -
             held_for = seconds + options.lock_ttl
     with ExitStack() as stack:
         if not _is_key_derivable(call):
-            stack.enter_context(run.with_header(PINNED_KEY, call.key))
+            stack.enter_context(run.with_headers({PINNED_KEY: call.key}))
         if held_for:
             stack.enter_context(_keeping_lock(run, held_for))
         # The message names the key kept for it, so that a worker which drops it can release that.
@@ -128,7 +128,7 @@ def _reserving(run: Run, call: Call, seconds: float) -> Iterator[None]:
                 error,
             )
     try:
-        with run.with_header(RESERVED, key):
+        with run.with_headers({RESERVED: key}):
             yield
     except Retry:
         raise  # Celery raises this once the retry has been published

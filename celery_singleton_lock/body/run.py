@@ -50,7 +50,7 @@ class Run:
         expires: Celery's ``expires``; ``None`` if the message does not expire.
         may_expire: Whether its message may expire. Then so may the message of its retry.
         retries: How many times it has been retried.
-        headers: The headers of its message. A requeue or a retry sends them again.
+        headers: This package's headers of its message. A requeue or a retry sends them again.
         delivery: What the worker's main process has passed on: the lock key, the owner token, and
             what is needed to requeue the message.
         waiting: Since when it has waited, its place in line, and the run that it has joined.
@@ -92,15 +92,13 @@ class Run:
         self.args, self.kwargs = request.args or (), request.kwargs or {}
         self.parents = request.parent_id, request.root_id
         self.expires, self.may_expire = request.expires, request.expires is not None
-        # Celery copies each header to an attribute of the request, so a header named "headers"
-        # hides the others. Always set request.headers, or Celery would mistake our attribute for a
-        # header.
+        # Always set request.headers, or Celery would mistake our attribute for a header.
         sent, attributes = request.headers, vars(request)
-        self.headers: dict[str, Any] = dict(sent) if sent and isinstance(sent, Mapping) else {}
-        for name in OWN:
-            if name in attributes:
-                self.headers[name] = attributes[name]
-        request.headers = self.headers
+        request.headers = headers = dict(sent) if sent and isinstance(sent, Mapping) else {}
+        # Celery copies each header to an attribute, and one named "headers" hides the others.
+        self.headers: dict[str, Any] = {name: headers[name] for name in OWN.intersection(headers)}
+        for name in attributes.keys() & OWN:
+            self.headers[name] = attributes[name]
         delivery = (request.properties or {}).get(DELIVERY)
         # Trust only a tuple, which the main process has made. A value from the wire is a list.
         self.delivery = Delivery._make(delivery) if isinstance(delivery, tuple) else UNSEEN
@@ -115,17 +113,30 @@ class Run:
         run = getattr(request or task.request, RUN, None)  # Celery makes attributes of any headers
         return run if isinstance(run, cls) else cls(task)
 
+    def clean_request(self) -> None:
+        """Remove from the request what only the lock needs, so it is that of a plain task (R13).
+
+        Otherwise a task that passes its headers on to other calls would pass on its place in line,
+        and one that logs its request would log its owner token.
+        """
+        request = self.task.request
+        for name in self.headers:
+            request.headers.pop(name, None)
+            vars(request).pop(name, None)
+        if self.delivery is not UNSEEN:
+            request.properties = self.delivery.properties
+
     def claimant(self, call: str = "") -> Claimant:
         """How the run identifies itself to the store. ``call`` is its call's fingerprint."""
         worker = self.task.request.hostname or socket.gethostname()
         return Claimant(self.id, worker, os.getpid(), call)
 
     @contextmanager
-    def with_header(self, header: str, value: str) -> Iterator[None]:
-        """Add a header to the request in this block, so that a retry's message carries it."""
+    def with_headers(self, headers: Mapping[str, Any]) -> Iterator[None]:
+        """Add headers to the request in this block, so that a retry's message carries them."""
         request = self.task.request
         before = request.headers
-        request.headers = {**(before or {}), header: value}  # a body may have cleared them
+        request.headers = {**(before or {}), **headers}  # a body may have cleared them
         try:
             yield
         finally:

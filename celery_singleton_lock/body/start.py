@@ -18,7 +18,7 @@ from ..locking.store_lease import StoreLease, new_owner_token
 from ..locking.stores.base import CONTINUED, Attempt, LockRequest, Place, Reserved
 from ..locking.stores.terms import PLAIN
 from ..messages.copies import done_mark, has_a_copy_succeeded
-from ..messages.headers import HEADER, PINNED_KEY, RESERVED, read_pinned_key, read_reserved_key
+from ..messages.headers import PINNED_KEY, RESERVED, read_pinned_key, read_reserved_key
 from ..options.lock_options import LockOptions
 from .conflict import ConflictHandler
 from .paused import find_successor
@@ -182,13 +182,12 @@ def _message_id(run: Run) -> str:
 
 
 def _finish_waiting(run: Run) -> float:
-    """Clear the headers of a run that now has its lock. Returns how many seconds it has waited."""
+    """End the wait and the reservation of a run that has its lock. Returns the seconds waited."""
     waited = run.waiting.seconds()
     if run.waiting.logged:  # the start of the wait was logged, so log its end
         line = "Task %s[%s] acquired its lock after waiting %.1f s: %s"
         fields = {**run.fields, "waited": waited}
         logger.info(line, run.task.name, run.id, waited, run.key, extra=fields)
-    run.headers.pop(HEADER, None)  # so that a retry does not inherit this place in line
     if RESERVED in run.headers:
         reserved = read_reserved_key(run.headers)
         del run.headers[RESERVED]

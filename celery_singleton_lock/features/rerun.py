@@ -19,15 +19,11 @@ from ..app.locks import AppLocks
 from ..body.run import Run
 from ..body.start import RunHooks
 from ..locking.stores.base import Generation, LockRequest
-from ..messages.headers import GENERATION, read_generation, read_lock_key
+from ..messages.headers import CALLERS_KEY, GENERATION, read_generation, read_lock_key
 from ..options.lock_options import LockOptions
 from ..options.policies import SHORTEST_DELAY, Conflict, Outcome, Policy, Requeue, Skip
 from ..options.registry import Feature
 from ..publishing.reservations import Call, PublishHooks
-
-#: Message header, if ``lock_args`` is a callable: the lock key as the caller has derived it,
-#: without the app's prefix. The main process needs the key, and cannot call that callable.
-CALLERS_KEY = "singleton_callers_key"
 
 
 class Rerun(Feature, Policy, PublishHooks, RunHooks):

@@ -75,6 +75,11 @@ def bucket_keys(prefix: str) -> list[str]:
     return [f"{prefix}{{{bucket}}}:" for bucket in range(BUCKETS)]
 
 
+def revoked_key(prefix: str) -> str:
+    """The key under which workers record the task ids that were revoked."""
+    return f"{prefix}{{0}}:revoked"
+
+
 def lock_key(prefix: str, lock_name: str, canonical_values: Any) -> str:
     """The lock key for values in their canonical form."""
     text = encode([lock_name, canonical_values])

@@ -23,7 +23,7 @@ from ..options.limits import LONGEST, MOST_RATES
 logger = get_logger(__name__)
 
 #: Message header of a run that was requeued: the fields of :class:`Waiting`, as a list.
-#: Dropped once the run has its lock, so that a later retry starts afresh.
+#: A retry does not inherit it.
 HEADER = "singleton_waiting"
 #: Message header under "rerun": when the call was published, in µs since the epoch. A retry is as
 #: new as its first attempt.
@@ -43,6 +43,13 @@ TERMS = "singleton_terms"
 #: Message header of a call that a workflow of the same lock has published: that one's task id.
 AFTER = "singleton_after"
 
+#: Message header of a step of a workflow: see ``features/workflow/header``.
+STEP = "singleton_workflow"
+
+#: Message header, if ``lock_args`` is a callable: the lock key as the caller has derived it,
+#: without the app's prefix. The main process needs the key, and cannot call that callable.
+CALLERS_KEY = "singleton_callers_key"
+
 #: Seconds for which a free lock waits for a run that has missed one turn.
 FIRST_GRACE = 15.0
 
@@ -53,8 +60,8 @@ _LONGEST_ID = 1024
 _LONGEST_TERMS = 200
 
 
-#: The headers of this package that a run reads.
-OWN = (HEADER, GENERATION, RESERVED, PINNED_KEY, TERMS, AFTER)
+#: The headers of this package. A run takes them out of its request, so its task does not see them.
+OWN = frozenset((HEADER, GENERATION, RESERVED, PINNED_KEY, TERMS, AFTER, STEP, CALLERS_KEY))
 
 
 def _is_count(value: Any) -> bool:
@@ -79,7 +86,13 @@ def _is_id(value: Any) -> bool:
     return isinstance(value, str) and len(value) <= _LONGEST_ID
 
 
-#: What each field of a waiting header has to be, in their order.
+def _is_original(value: Any) -> bool:
+    is_list = isinstance(value, (list, tuple)) and len(value) == 3
+    return is_list and all(part is None or _is_id(part) for part in value)
+
+
+#: What each field of a waiting header has to be, in their order. Without ``original``, a run
+#: can still keep its place, so that is checked separately.
 _CHECKS: tuple[Callable[[Any], bool], ...] = (
     _is_moment,
     _is_count,
@@ -99,7 +112,7 @@ class Waiting:
     """How long a run has gone without its lock.
 
     The order of the fields is a wire format: they travel as a list in a message header, which other
-    releases read too. Add a field only at the end, with a default and an entry in ``_CHECKS``.
+    releases read too. Add a field only at the end, with a default and a check.
 
     Attributes:
         since: Its first conflict, in seconds since the epoch by the clock of the worker that
@@ -116,6 +129,8 @@ class Waiting:
         logged: The outcome that was last logged and sent as a signal: "wait" or "join"; empty if
             none was. More text follows if a warning was logged, too.
         missed_turns: How often it was first in line, but got a slot too late to take the lock.
+        original: The eta, the exchange and the routing key that its caller sent, because a requeue
+            changes all three; empty before the first requeue.
     """
 
     since: float | None = None
@@ -128,6 +143,7 @@ class Waiting:
     free_for: float = 0.0
     logged: str = ""
     missed_turns: int = 0
+    original: tuple[str | None, ...] = ()
 
     @property
     def grace(self) -> float:
@@ -151,7 +167,8 @@ class Waiting:
         # A newer release may have added fields.
         values = header[: len(fields(cls))] if isinstance(header, (list, tuple)) else None
         if values and all(check(value) for check, value in zip(_CHECKS, values, strict=False)):
-            return cls(*values)
+            known, last = values[: len(_CHECKS)], values[-1]
+            return cls(*known, tuple(last)) if _is_original(last) else cls(*known)
         _log_unreadable(HEADER)
         return cls(requeues=1)
 
@@ -192,9 +209,24 @@ class Waiting:
         """
         return self if self.logged.startswith(outcome) else replace(self, logged=outcome)
 
+    def with_original(self, headers: Mapping[str, Any], delivery_info: Any) -> Waiting:
+        """A copy that records how this message was sent, unless an earlier one is recorded."""
+        info = delivery_info or {}
+        original = headers.get("eta"), info.get("exchange"), info.get("routing_key")
+        is_new = not self.original and _is_original(original)
+        return replace(self, original=original) if is_new else self
+
+    def restore_request(self, request: dict[str, Any]) -> None:
+        """Give the fields of ``task.request`` the values that they had before the run waited."""
+        info = request["delivery_info"] = dict(request["delivery_info"])
+        if self.original:
+            request["eta"], info["exchange"], info["routing_key"] = self.original
+        if self.is_redelivered:
+            info["redelivered"] = True
+
     def as_header(self) -> list[Any]:
         """The header value: all fields, in their order."""
-        return list(vars(self).values())
+        return [*list(vars(self).values())[:-1], list(self.original)]
 
     def next_header(self) -> list[Any]:
         """The header value for the run's next message, which counts one more requeue."""

@@ -265,6 +265,7 @@ def _publish_once(
 ) -> None:
     """Pass a received message to kombu as it came, with these headers and kombu's ``options``."""
     properties = {n: v for n, v in delivery.properties.items() if n not in _NOT_REPEATED}
+    properties.setdefault("priority", None)  # kombu's default is 0, which is not the same
     # Keep the message id, by which copies of a message are known. If the queue gets this message
     # although it seemed to refuse it, there are two copies.
     properties["message_id"] = delivery.message_id or delivery.owner_token

@@ -81,7 +81,7 @@ class Timetable:
         options = task._singleton_options
         if not options or AppLocks.of(task.app).store is not self.store:
             return None
-        task_id, is_retry = message["task_id"] or uuid(), bool(message["retries"])
+        task_id, is_retry = message.get("task_id") or uuid(), bool(message.get("retries"))
         # Not for on_conflict="debounce" alone: tests rely on such calls running at once.
         is_debounced = options.lock_debounce or options.lock_debounce_max_wait
         if not (self._has_backed_off(task, task_id) if is_retry else is_debounced):

@@ -25,6 +25,7 @@ from ..internals import request_context
 from ..messages.copies import done_mark, has_a_copy_succeeded
 from ..options.lock_options import is_enabled
 from ..signals import lock_released
+from .databases import reopen_dropped_connections
 from .forks import without_forks
 
 logger = get_logger(__name__)
@@ -70,6 +71,7 @@ def release_lock(request: Any, will_run_again: bool) -> None:
     # If the child stored SUCCESS before it died, leave a success marker in Redis, so that the task
     # does not run again if its message is redelivered.
     with without_forks():  # a child that is forked during this query could inherit a locked mutex
+        reopen_dropped_connections()
         is_done = has_a_copy_succeeded(task, request.id, delivery)
         if is_done:
             mark = done_mark(task, task_id_str(request.id), delivery, request.waiting, key)

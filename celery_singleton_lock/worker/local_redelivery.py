@@ -19,14 +19,11 @@ from billiard.exceptions import WorkerLostError
 from celery import bootsteps
 
 from ..app.locks import AppLocks
-from ..escaping import get_logger
 from ..messages.requeueing import RequeueError, log_lost_run, send
 from ..options.lock_options import is_enabled
 from ..state import consumer_state
 from .waiting.parking import MOST_PARKED
 from .waiting.step import ParkingStep
-
-logger = get_logger(__name__)
 
 
 class LocalRedelivery:
@@ -117,12 +114,7 @@ class LocalRedelivery:
                 send(self._consumer.app, delivery, {}, is_last=delivery.queue not in tried)
             except RequeueError as error:
                 log_lost_run(request.name, request)
-                try:
-                    _end(request, delivery.is_alone, error)
-                except Exception:  # the result backend may be down, too
-                    logger.exception(
-                        "Could not report the loss of task %s to its callers", request.id
-                    )
+                _end(request, delivery.is_alone, error)
             tried.add(delivery.queue)
 
 

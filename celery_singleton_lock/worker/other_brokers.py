@@ -93,6 +93,7 @@ class HandBack:
         delivery = Delivery.from_message(self._consumer, message, new_message_id(), None, sent=sent)
         # As on the supported brokers, no policy skips a run that was handed back.
         waiting = replace(Waiting.from_headers(headers), is_redelivered=True)
+        waiting = waiting.with_original(headers, message.delivery_info)
         tries_anyway = delivery.queue not in self._refusing
         try:
             send(self._consumer.app, delivery, {HEADER: waiting.as_header()}, tries_anyway)

@@ -7,27 +7,31 @@ the lock beside the child, and ``on_failure`` releases it if the child was kille
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
+from copy import deepcopy
 from functools import cached_property, partial, wraps
 from typing import Any
 
 from billiard.einfo import ExceptionWithTraceback
 from billiard.exceptions import Terminated, TimeLimitExceeded, WorkerLostError
-from celery.exceptions import Retry, TaskRevokedError
-from celery.signals import task_unknown
+from celery.exceptions import Ignore, Reject, Retry, TaskRevokedError
+from celery.signals import task_revoked
 from celery.utils.collections import LimitedSet
 from celery.worker import state as worker_state
 from celery.worker.request import Request
-from kombu.utils.imports import symbol_by_name
 
+from ..app.events import log_fields
 from ..app.locks import AppLocks
+from ..callers.outcomes import DISCARDED
 from ..callers.results import RedeliverLocally, Requeued, Skipped
 from ..errors import DeliveryLimitError, SingletonError
-from ..escaping import task_id_str
+from ..escaping import get_logger, task_id_str
 from ..internals import pool_result, request_context
 from ..locking.child_lease import ChildLease
 from ..locking.store_lease import new_owner_token
 from ..locking.stores.base import Claim, Mark, Place
 from ..locking.stores.terms import PLAIN
+from ..messages.broker import DELIVERY_COUNT_HEADERS
 from ..messages.delivery import DELIVERY, Delivery, running_consumer
 from ..messages.headers import (
     HEADER,
@@ -41,11 +45,15 @@ from ..options.lock_options import LockOptions, ignores_result
 from .brokers.ack_timeout import known_ack_timeout
 from .brokers.base import fetched_from
 from .brokers.redis_restore import get_early_restore
+from .databases import reopen_dropped_connections
 from .dead_child import is_process_gone, release_lock, release_lock_when_gone, will_run_again_after
 from .forks import without_forks
 from .local_redelivery import get_redelivery, is_connected
 from .received import note_received
+from .revoke_record import apply_recorded_revoke
 from .waiting.parking import get_parking
+
+logger = get_logger(__name__)
 
 #: Seconds for which a redelivered run may wait here, with its original message, for the lock that
 #: its crashed process held. That preserves the queue's delivery count. After that the run is
@@ -125,6 +133,7 @@ class SingletonRequest(Request):
         self._owner_token = self._new_owner_token()
         self._delivery = self._new_delivery(message, kwargs.get("headers"), key)
         self._pass_to_child()
+        apply_recorded_revoke(consumer, self)
         self._early_restore = None if self.acknowledged else get_early_restore(consumer)
         if self._early_restore:
             self._early_restore.note_received(self, is_listed=bool(fetched_from(message)))
@@ -133,13 +142,17 @@ class SingletonRequest(Request):
 
     def _new_delivery(self, message: Any, headers: Any, key: str | None) -> Delivery:
         """The lock key and the owner token, with all that the run needs if it has to wait."""
-        headers = message.headers if headers is None else headers
+        headers, body = message.headers if headers is None else headers, self.body
         consumer = self._its_consumer
         redelivery = self._redelivery = get_redelivery(consumer)
         parking = get_parking(consumer)
         self.acknowledged = redelivery is not None and redelivery.has_no_broker_copy(self)
         if HEADER in headers:
             self.waiting = Waiting.from_headers(headers)
+            self.waiting.restore_request(self.request_dict)  # ``self.eta`` is still our own timer
+        if isinstance(body, tuple):  # protocol 1: hooks may change the arguments in place
+            with suppress(Exception):  # arguments from the wire can be anything
+                body = deepcopy(body)
         number, can_be_parked = parking.on_arrival(self, key) if parking else (0, False)
         delivery = Delivery.from_message(
             consumer,
@@ -150,9 +163,9 @@ class SingletonRequest(Request):
             can_be_parked,
             can_redeliver_locally=redelivery is not None and redelivery.has_room,
             # Celery sends the same objects to the child, so pickle writes each of them only once.
-            sent=(self.body, message.content_type, message.content_encoding, headers),
+            sent=(body, message.content_type, message.content_encoding, headers),
         )
-        if "x-delivery-count" not in headers:  # only a quorum queue counts redeliveries
+        if DELIVERY_COUNT_HEADERS[0] not in headers:  # only a quorum queue counts redeliveries
             return delivery
         return delivery._replace(
             same_message_for=min(MAX_SAME_MESSAGE_WAIT, known_ack_timeout(consumer) / 3),
@@ -255,19 +268,30 @@ class SingletonRequest(Request):
         if options and locks and will_run_again and options.lock_scope == "one_in_total":
             self._keeps_lock_for_redelivery = True
             locks.background.run_and_wait_briefly(self.keep_lock_for_redelivery)
+        reopen_dropped_connections()  # Celery stores RETRY
         return super().cancel(*args, **kwargs)
 
     def on_timeout(self, soft: bool, timeout: float) -> None:
         """Celery's hook for time limits. At the hard limit, the pool kills the child after this."""
-        super().on_timeout(soft, timeout)
-        if not soft:
-            will_run_again = self._keeps_lock_for_redelivery or will_run_again_after(
-                self, TimeLimitExceeded()
-            )
+        if soft:
+            super().on_timeout(soft, timeout)
+            return
+        will_run_again = self._keeps_lock_for_redelivery or will_run_again_after(
+            self, TimeLimitExceeded()
+        )
+        reopen_dropped_connections()
+        try:
+            super().on_timeout(soft, timeout)
+        except Exception:  # whatever the result backend raises
+            self._log_backend_error()
+            if will_run_again:
+                self.reject(requeue=True)
+            self.acknowledge()  # does nothing after a rejection
+        finally:
             release_lock_when_gone(self, will_run_again)
             self._leave_pool()  # gevent's pool reports no other ending
 
-    def on_failure(self, exc_info: Any, *args: Any, **kwargs: Any) -> Any:
+    def on_failure(self, exc_info: Any, *args: Any, **kwargs: Any) -> None:
         """Celery's hook for every ending that is not a return, ``Ignore`` included."""
         self._stop_renewing()
         error = exc_info.exception
@@ -277,10 +301,13 @@ class SingletonRequest(Request):
         if isinstance(error, RedeliverLocally) and redelivery:
             worker_state.task_ready(self)
             self._note_end()
-            return redelivery.accept(self, error.new_headers)
+            redelivery.accept(self, error.new_headers)
+            return
         if isinstance(error, DeliveryLimitError):
             self.reject()  # not acknowledged: its queue may have a dead-letter exchange
         if isinstance(error, (WorkerLostError, Terminated)):  # the child was killed
+            # With retry_on_worker_lost, the retry must not inherit this run's wait, and its eta.
+            (request_context(self).headers or {}).pop(HEADER, None)
             locks, will_run_again = (
                 self._locks,
                 self._keeps_lock_for_redelivery or will_run_again_after(self, error),
@@ -297,8 +324,17 @@ class SingletonRequest(Request):
             if locks is not None:  # the lock is kept for a retry that will not run
                 locks.background.run(partial(self.free_kept_locks, is_retried=True))
         known = worker_state.requests.get(self.id)
+        if not isinstance(error, (Ignore, Retry)):  # Celery may store a result
+            reopen_dropped_connections()
         try:
-            result = super().on_failure(exc_info, *args, **kwargs)
+            super().on_failure(exc_info, *args, **kwargs)
+        except MemoryError:
+            raise  # Celery's way to end the worker
+        except Exception:  # whatever the result backend raises
+            self._log_backend_error()
+            if isinstance(error, Reject):
+                self.reject()
+            self.acknowledge()
         finally:
             if known is not None and known is not self:
                 # This run was requeued, and its next delivery is here already. Celery has
@@ -306,14 +342,38 @@ class SingletonRequest(Request):
                 # would not find the body of the next one.
                 worker_state.requests[self.id] = known
             self._note_end(isinstance(error, (Retry, Requeued)), isinstance(error, Requeued))
-        if isinstance(error, Skipped):
-            # After Ignore, Flower would show STARTED for ever: it reads events only.
+        if isinstance(error, Skipped) and not self._already_revoked:
+            # After Ignore, monitors would show STARTED for ever. Not by _announce_revoked(), which
+            # would overwrite the stored error, and report the run to its chord a second time.
             self.send_event("task-revoked", terminated=False, signum=None, expired=False)
-        return result
+            self._send_revoked_signal(terminated=False, signum=None, expired=False)
+
+    def _send_revoked_signal(self, **how: Any) -> None:
+        self._already_revoked = True  # so that Celery does not send it again
+        if task_revoked.receivers:
+            reopen_dropped_connections()
+            task_revoked.send(self.task, request=request_context(self), **how)
+
+    def _log_backend_error(self) -> None:
+        """Log that Celery could not store the result. The caller has to end the run in its place.
+
+        Celery stops at such an error, so the run would keep its message and its slot for ever.
+        """
+        log_args = self.name, task_id_str(self.id)
+        line = "Could not store the result of task %s[%s], so its callers may keep waiting for it"
+        logger.exception(line, *log_args, extra=log_fields(*log_args))
 
     def _announce_revoked(self, reason: Any, terminated: bool, signum: Any, expired: bool) -> None:
         """Celery's hook for a revoked, terminated or expired run."""
-        super()._announce_revoked(reason, terminated, signum, expired)
+        reopen_dropped_connections()
+        try:
+            super()._announce_revoked(reason, terminated, signum, expired)
+        except Exception:  # whatever the result backend raises
+            if reason == DISCARDED:
+                raise  # the command shows the error, and the run continues to wait
+            self._log_backend_error()
+            self.acknowledge()
+            self._send_revoked_signal(terminated=terminated, signum=signum, expired=expired)
         self.stop_waiting()
         if terminated:  # the child may survive, and the pool may notice its death seconds later
             release_lock_when_gone(self, will_run_again=False, may_survive=True)
@@ -453,15 +513,15 @@ def _noting_the_end(on_success: Callable[..., Any]) -> Callable[..., Any]:
 
     @wraps(on_success)
     def on_success_and_note(
-        self: SingletonRequest, outcome: tuple[Any, ...], *args: Any, **kwargs: Any
+        self: SingletonRequest, failed__retval__runtime: tuple[Any, ...], **kwargs: Any
     ) -> Any:
         self._stop_renewing()
-        _, _, seconds = outcome
+        _, _, seconds = failed__retval__runtime
         will_run_again = False
         if seconds is None:  # a greenlet that was killed, which gevent's pool takes for a success
             will_run_again = not is_connected(self.message, self._its_consumer)
         try:
-            return on_success(self, outcome, *args, **kwargs)
+            return on_success(self, failed__retval__runtime, **kwargs)
         finally:
             self._note_end(will_run_again)
 
@@ -478,42 +538,8 @@ def _unless_requeued(execute_using_pool: Callable[..., Any]) -> Callable[..., An
     def execute(self: SingletonRequest, pool: Any, **kwargs: Any) -> Any:
         if self._early_restore and self._early_restore.is_stopping:
             raise TaskRevokedError(self.id)  # Celery frees the slot, and reports nothing
+        apply_recorded_revoke(self._its_consumer, self)  # Celery may have forgotten it by now
         self.is_in_pool = True
         return execute_using_pool(self, pool, **kwargs)
 
     return execute
-
-
-def combined_request(task_class: type) -> type[Request]:
-    """The request class of a task: ours, combined with those that the task or its bases name.
-
-    Ours comes first. Otherwise, a method of another class that does not call ``super()`` would
-    keep our method from releasing the lock.
-    """
-    found: list[type] = []
-    for owner in task_class.__mro__:
-        if "Request" in vars(owner):
-            request_class = symbol_by_name(vars(owner)["Request"])  # type: ignore[no-untyped-call]
-            if not any(issubclass(other, request_class) for other in found):
-                # Leave out the classes that this one extends. It includes them, and Python refuses
-                # a base class that is listed before its subclass.
-                found = [
-                    candidate for candidate in found if not issubclass(request_class, candidate)
-                ]
-                found.append(request_class)
-    if len(found) == 1:
-        return found[0]
-    bases = sorted(found, key=lambda base: not issubclass(base, SingletonRequest))
-    return type("+".join(base.__name__ for base in bases), tuple(bases), {})
-
-
-@task_unknown.connect
-def _on_task_unknown(sender: Any, message: Any, **sent: Any) -> None:
-    """Free the reservation of a message that Celery drops: this worker does not know its task.
-
-    This happens while workers run two releases of the app.
-    """
-    reserved = read_reserved_key(message.headers)
-    if reserved and isinstance(sent["id"], str):
-        locks = AppLocks.of(sender.app)
-        locks.background.run(lambda: locks.cancel(reserved, sent["id"]))

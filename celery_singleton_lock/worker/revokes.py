@@ -1,4 +1,4 @@
-"""Releases what is kept for a run as soon as the run is revoked.
+"""Releases what is kept for a run as soon as it is revoked, or Celery drops its message.
 
 Celery itself ends a revoked run only when the run is due.
 """
@@ -9,10 +9,15 @@ from collections.abc import Callable
 from functools import wraps
 from typing import Any
 
+from celery.signals import task_unknown
 from celery.utils.functional import maybe_list
 from celery.worker import state as worker_state
 
+from ..app.locks import AppLocks
 from ..messages.delivery import running_consumer
+from ..messages.headers import read_reserved_key
+from ..state import consumer_state
+from .databases import reopen_dropped_connections
 from .received import all_received, received
 from .waiting.parking import get_parking
 
@@ -60,7 +65,10 @@ def _with_cleanup(
 
     @wraps(command)
     def command_with_hook(state: Any, *args: Any, **kwargs: Any) -> Any:
+        reopen_dropped_connections()  # Celery stores REVOKED
         answer = command(state, *args, **kwargs)
+        if revoked is _revoked_by_id and (record := consumer_state(state.consumer).revoke_record):
+            record.add(maybe_list(kwargs.get("task_id")) or ())
         for request in revoked(**kwargs):
             request.give_up()
             if parking := get_parking(running_consumer(request.app)):
@@ -70,3 +78,15 @@ def _with_cleanup(
 
     command_with_hook.singleton_own = command  # type: ignore[attr-defined]
     return command_with_hook
+
+
+@task_unknown.connect
+def _on_task_unknown(sender: Any, message: Any, **sent: Any) -> None:
+    """Free the reservation of a message that Celery drops: this worker does not know its task.
+
+    This happens while workers run two releases of the app.
+    """
+    reserved = read_reserved_key(message.headers)
+    if reserved and isinstance(sent["id"], str):
+        locks = AppLocks.of(sender.app)
+        locks.background.run(lambda: locks.cancel(reserved, sent["id"]))

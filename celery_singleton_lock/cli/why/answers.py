@@ -206,6 +206,31 @@ def ended(state: str, value: Any) -> Answer:
     )
 
 
+def unfinished(state: str, value: Any, workers: list[str] | None, can_read_queues: bool) -> Answer:
+    """The answer for a run with a stored state that is not final, which was found nowhere else.
+
+    ``workers`` are those that have answered; ``None`` if none can be asked.
+    """
+    where = value if state == states.STARTED and isinstance(value, dict) else {}
+    worker, pid = where.get("hostname"), where.get("pid")
+    more = {"result": state, "worker": worker, "pid": pid}
+    started = f"The task started on {worker} (pid {pid})" if worker else "The task has started"
+    stored = f"Its stored state is {state}, and it holds no lock"
+    elsewhere = "" if can_read_queues else "Its message may be waiting in the broker"
+    if workers is None:
+        doubt = "It may be running without a lock, or waiting on a worker, or have crashed"
+        return Answer("started", with_details(started, stored, doubt, elsewhere), more)
+    if worker and worker not in workers:
+        head = f"The task has crashed: it started on {worker} (pid {pid}), and that worker is gone"
+        doubt = "If the worker is only too busy to respond, try again with a longer --timeout"
+        return Answer("crashed", with_details(head, stored, elsewhere, doubt), more)
+    cause = "It has probably crashed. Celery also leaves that state if a task raises Ignore"
+    if state == states.RETRY:
+        started, cause = "The task was retried", "Its retry may have been lost in a crash"
+    head = f"{started}, but no worker that responds has it now"
+    return Answer("started", with_details(head, stored, elsewhere, cause), more)
+
+
 def queued(message: Message, read_by: list[str] | None) -> Answer:
     """The answer for a run whose message is in the broker.
 

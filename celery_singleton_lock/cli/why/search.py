@@ -38,6 +38,7 @@ from .answers import (
     not_in_store,
     queued,
     step_not_found,
+    unfinished,
     with_outlook,
 )
 from .in_line import LineSearch
@@ -60,6 +61,8 @@ class Search:
         self._messages: list[Message] | None = None
         #: The locks that the last look at the store has found.
         self._found: list[LockSnapshot] = []
+        #: The task id, the state and the value of a stored result that is not final.
+        self._unfinished: tuple[str, str, Any] | None = None
 
     def answer(self) -> Answer | None:
         """What became of the run; ``None`` if it is nowhere to be found."""
@@ -70,7 +73,16 @@ class Search:
             # read again, so that all other answers are newer than its answer.
             time.sleep(RECHECK_AFTER)
             answer = self._search()
-        return self._with_workflows(answer)
+        return self._with_workflows(answer or self._as_unfinished())
+
+    def _as_unfinished(self) -> Answer | None:
+        """The answer for a run that has started, by the result backend, and is nowhere now."""
+        if self._unfinished is None:
+            return None
+        if ending := self.in_results():  # it has ended while the workers were asked
+            return ending
+        self._run.task_id, state, value = self._unfinished
+        return unfinished(state, value, self._run.workers, self._can_read_queues())
 
     def _with_workflows(self, answer: Answer | None) -> Answer | None:
         """Add the workflows that the run is a step of. The store also knows a step that is lost."""
@@ -221,6 +233,8 @@ class Search:
         except Exception as error:
             message = f"Could not read from the result backend: {error}"
             raise CeleryCommandException(message, exit_code=UNAVAILABLE) from error
+        if state not in (states.PENDING, states.RECEIVED):
+            self._unfinished = task_id, state, value
         return ended(state, value) if state in states.READY_STATES else None
 
     # --- at the workers ---

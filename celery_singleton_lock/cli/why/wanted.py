@@ -27,8 +27,8 @@ class WantedRun:
         self.task_id = ids[-1]
         #: The task ids of holders and waiting runs that the last look at the store came across.
         self.ids_in_store: list[str] = []
-        #: The workers that have answered; ``None`` before all were asked.
-        self._workers: list[str] | None = None
+        #: The workers that have answered; ``None`` before all were asked, or if none can be.
+        self.workers: list[str] | None = None
 
     def is_meant(self, task_id: str) -> bool:
         """Whether this is one of the ids searched for. If so, also store it in ``self.task_id``."""
@@ -43,9 +43,9 @@ class WantedRun:
         The first command waits for the whole timeout and remembers which workers have answered.
         Later ones ask only those, and return as soon as all have answered.
         """
-        answers = ask_workers(self._app, command, self.seconds, self._workers, **arguments)
-        if self._workers is None:
-            self._workers = list(answers)
+        answers = ask_workers(self._app, command, self.seconds, self.workers, **arguments)
+        if self.workers is None and self.can_ask:
+            self.workers = list(answers)
         return answers
 
     def ask(self, workers: list[str] | None, **question: Any) -> dict[str, Any]:

@@ -41,11 +41,11 @@ from ...options.names import declared_option
 from ...options.policies import Conflict
 from ...options.registry import Feature
 from ...options.signatures import first_name
-from .header import HEADER, inner_key, read_step_header
+from .header import inner_key, read_step_header
 from .members import ENDS_EARLY, ENDS_LATE, Member, acting_as, all_members, set_current
 from .publishing import watch_publishes
 from .request import first_run_token, may_publish_later, new_workflow, placeholder
-from .steps import end_step
+from .steps import end_on_arrival, end_step, message_members
 from .waiting import Waits
 from .wrapping import WrappingStep, wrap, wrap_in_spawned_child
 
@@ -132,9 +132,9 @@ def _joining_if_eager(on_replace: Callable[..., Any]) -> Callable[..., Any]:
     """Celery runs an eager replacement in place, and would forbid its own ``get()`` for that."""
 
     @wraps(on_replace)
-    def replace(task: Any, signature: Any) -> Any:
-        with allow_join_result() if task.request.is_eager else nullcontext():
-            return on_replace(task, signature)
+    def replace(self: Any, sig: Any) -> Any:
+        with allow_join_result() if self.request.is_eager else nullcontext():
+            return on_replace(self, sig)
 
     return replace
 
@@ -202,7 +202,7 @@ class _StepHooks(AppHooks):
 
     @contextmanager
     def discarding(self, message: Any) -> Iterator[None]:
-        members = _message_members(self._app, message)
+        members = message_members(self._app, message)
         with acting_as(members):
             yield
         for member in members:
@@ -210,14 +210,7 @@ class _StepHooks(AppHooks):
                 member.end("end")
 
 
-def _message_members(app: Any, message: Any) -> list[Member]:
-    """The part that a message has in each of its workflows."""
-    sent = read_step_header(message.headers, AppLocks.of(app).address.key_prefix)
-    return [Member(app, flow, sent.step) for flow in sent.workflows] if sent else []
-
-
 def _end_unknown_step(sender: Any, message: Any, **_: Any) -> None:
     """Celery's ``task_unknown``: it drops a message, because this worker does not know its task."""
-    if message.headers and HEADER in message.headers and is_enabled(sender.app):
-        for member in _message_members(sender.app, message):
-            member.locks.background.run(partial(member.end_or_log, "end"))
+    if is_enabled(sender.app):
+        end_on_arrival(sender.app, message)

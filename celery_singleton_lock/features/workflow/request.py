@@ -159,7 +159,7 @@ class StepRequest(SingletonRequest):
     def _note_end(self, will_run_again: bool = False, is_refused: bool = False) -> None:
         super()._note_end(will_run_again, is_refused)
         # With worker_deduplicate_successful_tasks, Celery ends a copy without calling any hook.
-        if self.sent and self.delivery_info.get("redelivered") and not will_run_again:
+        if self.sent and self.request_dict["delivery_info"]["redelivered"] and not will_run_again:
             is_deduplicated = self.app.conf.worker_deduplicate_successful_tasks
             if is_deduplicated and self.acknowledged and not self._was_ended:
                 with self._ending(is_killed=False):

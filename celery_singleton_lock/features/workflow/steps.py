@@ -29,7 +29,6 @@ from ...errors import LeaseLostError, StoreError
 from ...escaping import get_logger
 from ...locking.stores.base import Place
 from ...locking.stores.workflows import Answer, Workflow, execution_name
-from ...messages import headers as our_headers
 from ...messages.copies import redelivered_within
 from ...messages.delivery import publish_time
 from ...options.lock_options import is_enabled
@@ -62,6 +61,19 @@ def end_step(task: Any, state: str | None, retval: Any, **_: Any) -> None:
     step = vars(task.request).get(_STEP)
     if isinstance(step, _Step):
         step.end(state, retval)
+
+
+def message_members(app: Any, message: Any) -> list[Member]:
+    """The part that a message has in each of its workflows."""
+    sent = read_step_header(message.headers, AppLocks.of(app).address.key_prefix)
+    return [Member(app, flow, sent.step) for flow in sent.workflows] if sent else []
+
+
+def end_on_arrival(app: Any, message: Any) -> None:
+    """In the main process: if a message is a step, end that, because no run of it will."""
+    if message.headers and HEADER in message.headers:
+        for member in message_members(app, message):
+            member.locks.background.run(partial(member.end_or_log, "end"))
 
 
 class _Step:
@@ -99,14 +111,14 @@ class _Step:
         set_current(members)
         if self._is_poll:
             return  # it does nothing that needs the lock, and the chord's body is checked
+        if not hasattr(run.task, "_singleton_options"):  # a singleton task still needs its headers
+            run.clean_request()
         refusals = {}
         for member in members:
             run.key = member.workflow.key
             answer = call_store(run, partial(self._ask_to_start, member))
             if answer.state != "held":
                 refusals[member] = answer.state
-        if not getattr(run.task, "_singleton_options", None):
-            run.headers.pop(our_headers.HEADER, None)  # a retry has not waited for the store
         if refusals:
             self._refuse(refusals)
         if any(flow.generation or flow.aborts for flow in self._sent.workflows):

@@ -18,11 +18,12 @@ from kombu.utils.imports import symbol_by_name
 from ...app.locks import AppLocks
 from ...errors import LeaseLostError
 from ...options.lock_options import is_enabled
-from ...worker.request import combined_request
+from ...worker.request_class import combined_request
 from ...worker.waiting.parking import get_parking
 from .header import HEADER
+from .publishing import can_be_step, warn_of_own_strategy
 from .request import StepRequest
-from .steps import start_step
+from .steps import end_on_arrival, start_step
 from .waiting import Waits
 
 _IS_WRAPPED = "_singleton_is_wrapped"
@@ -99,13 +100,14 @@ def _receiving_steps(task_class: Any, start_strategy: Callable[..., Any]) -> Cal
         if type(task) is not task_class or not is_enabled(app):
             return make()  # the wrapper of its own class has called this one
         if not hasattr(task_class, "_singleton_options"):
-            return _by_header(task, consumer, make)
+            is_step = can_be_step(task)
+            return _by_header(task, consumer, make) if is_step else _without_steps(task, make())
         task_class.Request = _with_steps(combined_request(task_class))
         if (options := task._singleton_options) and options.is_workflow:
             AppLocks.of(app).part(Waits).start(options.lock_reservation_ttl)
             if _wrap_all(app):  # tests add tasks to a worker that runs already
                 consumer.update_strategies()
-        return make()
+        return make() if can_be_step(task) else _without_steps(task, make())
 
     return start
 
@@ -126,6 +128,19 @@ def _by_header(task: Any, consumer: Any, make: Callable[[], Any]) -> Callable[..
         if parking := get_parking(consumer):
             parking.broker.on_message(message)
         return for_steps(message, *args, **kwargs)
+
+    return receive
+
+
+def _without_steps(task: Any, strategy: Callable[..., Any]) -> Callable[..., Any]:
+    """For a task's own strategy: a publisher that does not know it still makes its calls steps."""
+
+    def receive(message: Any, *args: Any, **kwargs: Any) -> Any:
+        if message.headers and message.headers.get(HEADER):
+            warn_of_own_strategy(task)
+            end_on_arrival(task.app, message)
+            del message.headers[HEADER]
+        return strategy(message, *args, **kwargs)
 
     return receive
 

@@ -57,16 +57,16 @@ def backlog_queue_name(backlog: Backlog) -> str:
 def _in_backlog(call: Call) -> tuple[Delivery, dict[str, Any]]:
     """The message that stands for a call in its backlog, and its new headers."""
     delivery, headers = call.delivery(backlog_queue_name(call.backlog)), call.new_headers
-    if priority := delivery.properties.get("priority"):
-        delivery = delivery._replace(properties={**delivery.properties, "priority": 0})
-        headers[PRIORITY] = priority
-    return delivery, headers
+    headers[PRIORITY] = delivery.properties.get("priority")
+    return delivery._replace(properties={**delivery.properties, "priority": 0}), headers
 
 
 def _with_priority(message: Any) -> Any:
     """Give a message from a backlog its priority again, which a retry keeps."""
-    priority = message.headers.pop(PRIORITY, None)
-    if isinstance(priority, int) and 0 <= priority <= 255:
+    priority = message.headers.pop(PRIORITY, 0)
+    if priority is None:
+        message.properties.pop("priority", None)
+    elif isinstance(priority, int) and 0 <= priority <= 255:
         message.properties["priority"] = priority
     return message
 

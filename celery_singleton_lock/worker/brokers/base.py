@@ -51,7 +51,8 @@ class Call(NamedTuple):
         """The headers that change when the call is moved."""
         if self.waiting is NEVER:
             return {}
-        return {**({"eta": None} if self.is_due else {}), HEADER: self.waiting.as_header()}
+        waiting = self.waiting.with_original(self.message.headers, self.message.delivery_info)
+        return {**({"eta": None} if self.is_due else {}), HEADER: waiting.as_header()}
 
     def as_redelivered(self) -> Call:
         """The call with a header that says that there may be a copy of its message."""

@@ -97,9 +97,12 @@ def parking_strategy(consumer: Any, make_strategy: Callable[[], Any]) -> Callabl
         parking = get_parking(consumer)
         if parking and parking.diverts(message):
             return None
-        if fetched_from(message) and getattr(consumer.pool, "is_green", False):
-            # Before 5.7, Celery would wait for the next message, which only this ack can bring.
-            ack, reject = message.ack_log_error, message.reject_log_error
+        if fetched_from(message):
+            if record := consumer_state(consumer).revoke_record:
+                record.on_fetch()
+            if getattr(consumer.pool, "is_green", False):
+                # Before 5.7, Celery would wait for the next message, which only this ack can bring.
+                ack, reject = message.ack_log_error, message.reject_log_error
         return strategy(message, body, ack, reject, *args, **kwargs)
 
     return receive

@@ -93,6 +93,8 @@ def _refused(before: list[Parameter], now: list[Parameter]) -> Iterator[str]:
     for param in before:
         found = named.get(param.name)
         is_any = param.kind in (param.VAR_POSITIONAL, param.VAR_KEYWORD)
+        if param.name == "rest" and len(now) >= len(before):
+            continue  # it stood for the last parameters of Celery's method, which now have names
         if is_any and param.kind not in kinds:
             yield f"takes no {'*' if param.kind == param.VAR_POSITIONAL else '**'}{param.name}"
         elif is_any or (found is None and param.VAR_KEYWORD in kinds):

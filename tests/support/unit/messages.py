@@ -14,7 +14,7 @@ from celery_singleton_lock.body.run import Run
 from celery_singleton_lock.messages.delivery import note_consumer
 from celery_singleton_lock.messages.headers import HEADER
 from celery_singleton_lock.messages.requeueing import next_message_headers, send
-from celery_singleton_lock.worker.request import combined_request
+from celery_singleton_lock.worker.request_class import combined_request
 
 LATER = datetime.now(timezone.utc) + timedelta(hours=1)
 

@@ -26,7 +26,7 @@ from celery_singleton_lock.messages.headers import (
     read_generation,
     read_reserved_key,
 )
-from celery_singleton_lock.worker.request import combined_request
+from celery_singleton_lock.worker.request_class import combined_request
 
 OURS = (HEADER, GENERATION, RESERVED, DELIVERY)
 #: Where a run keeps its state: Celery makes attributes of headers, so they may be there already.

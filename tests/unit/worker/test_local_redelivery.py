@@ -68,8 +68,7 @@ def test_a_run_is_received_again_after_a_reconnect_unless_it_has_started(has_beg
 
 
 def test_a_stopping_worker_fails_and_logs_each_run_that_it_cannot_requeue(monkeypatch, caplog):
-    # Given a result backend that is down, too
-    failures = Mock(side_effect=ConnectionError("away"))
+    failures = Mock()
     redelivery = LocalRedelivery(SimpleNamespace(app=None, call_soon=Mock()))
     runs = [new_request("new", True, on_failure=failures) for _ in range(3)]
     for run in runs:

@@ -21,7 +21,8 @@ from celery_singleton_lock.locking.stores.base import Claimant, LockRequest
 from celery_singleton_lock.locking.stores.constants import UNSURE
 from celery_singleton_lock.messages.headers import RESERVED
 from celery_singleton_lock.worker.dead_child import release_lock
-from celery_singleton_lock.worker.request import SingletonRequest, combined_request
+from celery_singleton_lock.worker.request import SingletonRequest
+from celery_singleton_lock.worker.request_class import combined_request
 from hearing import hearing
 
 

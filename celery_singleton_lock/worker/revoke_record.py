@@ -1,0 +1,195 @@
+"""Records revoked task ids in the lock store, so that a cancellation outlasts a long wait.
+
+Celery keeps them only in the workers' memory, for three hours. But a call may wait for days, in a
+backlog where no worker sees it. So each worker adds the ids that it receives to one sorted set, and
+keeps a copy of that set. A run is checked against the copy, which costs no round trip.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import OrderedDict, deque
+from collections.abc import Iterable
+from typing import Any, cast
+
+from celery import bootsteps
+from celery.worker import state as worker_state
+
+from ..app.locks import AppLocks
+from ..escaping import task_id_str
+from ..locking.keys import revoked_key
+from ..locking.stores.operations import Operation, Record, RunsOperations
+from ..options.lock_options import is_enabled
+from ..state import consumer_state
+
+#: Seconds for which a revoke is remembered, and how many are at most. That many take about 30 MB,
+#: in Redis and in each worker.
+REMEMBERED_FOR, MOST_REMEMBERED = 30 * 86_400, 200_000
+#: How many ids are written and read in one round trip.
+AT_ONCE = 1000
+#: Seconds between two reads at least, and until the next try if the store has not answered.
+READ_INTERVAL, RETRY_AFTER = 1.0, 2.0
+#: Seconds for which a worker waits for the record before it consumes.
+LONGEST_WAIT = 30.0
+#: Seconds by which a caller's clock may be ahead of the store's.
+CLOCK_TOLERANCE = 2.0
+_LONGEST_ID = 1024
+
+
+class RevokeRecord:
+    """One worker's copy of the record. Only the main loop may call its public methods."""
+
+    def __init__(self, consumer: Any) -> None:
+        self._consumer, self._locks = consumer, AppLocks.of(consumer.app)
+        #: Task id → when it was last revoked, in µs by the store's clock; the oldest first.
+        self._revoked_at: OrderedDict[str, int] = OrderedDict()
+        self._unsent: deque[str] = deque()
+        self._read_until_us, self._next_read_at = 0, 0.0
+        self._is_behind = self._is_exchanging = self._is_retry_due = False
+
+    def add(self, task_ids: Iterable[Any]) -> None:
+        """Record the ids of a revoke command."""
+        texts = map(task_id_str, task_ids)
+        self._unsent += (text for text in texts if text.isprintable() and len(text) <= _LONGEST_ID)
+        self._update()
+
+    def on_connection(self) -> None:
+        """Read what was revoked while this worker was not connected."""
+        self._is_retry_due = False  # Celery has dropped the timers of the last connection
+        self._update(LONGEST_WAIT)
+
+    def on_fetch(self) -> None:
+        """Calls come from a backlog. Read the revokes that only other workers have received."""
+        if time.monotonic() >= self._next_read_at:
+            self._update()
+
+    def covers(self, request: Any) -> bool:
+        """Whether a call is revoked. A new call is not, although it reuses a revoked task id."""
+        revoked_at = self._revoked_at.get(task_id_str(request.id), 0) / 1_000_000
+        if not revoked_at or revoked_at < time.time() - REMEMBERED_FOR:
+            return False
+        # A retry, or the next step of a chain, belongs to what was revoked before its publish.
+        is_continued = request.parent_id or request.request_dict.get("retries")
+        return bool(is_continued or request.delivery.published_at < revoked_at + CLOCK_TOLERANCE)
+
+    def _update(self, wait_for: float = 0.0) -> None:
+        """Exchange ids with the store in a thread, and again later until that has worked."""
+        self._is_behind, background = True, self._locks.background
+        was_exchanging, self._is_exchanging = self._is_exchanging, True
+        if wait_for:
+            background.run(self._exchange).wait(wait_for)
+        elif not was_exchanging:  # or jobs would pile up while the store hangs
+            background.run_and_wait_briefly(self._exchange)
+        self._next_read_at = time.monotonic() + READ_INTERVAL
+        if (self._is_behind or self._unsent) and not self._is_retry_due:
+            self._is_retry_due = True
+            self._consumer.timer.call_after(RETRY_AFTER, self._retry)
+
+    def _retry(self) -> None:
+        self._is_retry_due = False
+        if self._is_behind or self._unsent:
+            self._update()
+
+    def _exchange(self) -> None:
+        """In the thread: write the ids that the store lacks, and read those that are new here."""
+        store, key = (
+            cast(RunsOperations, self._locks.store),
+            revoked_key(self._locks.address.key_prefix),
+        )
+        with self._locks.refusals("a revoked call in a backlog may run after a restart").logged():
+            while self._is_behind or self._unsent:
+                sent = [self._unsent[index] for index in range(min(AT_ONCE, len(self._unsent)))]
+                found = store.run_operation(
+                    EXCHANGE,
+                    key,
+                    task_ids="\n".join(sent),
+                    after_us=self._read_until_us,
+                    count=AT_ONCE,
+                    most=MOST_REMEMBERED,
+                    lives_ms=REMEMBERED_FOR * 1000,
+                )
+                for _ in sent:
+                    self._unsent.popleft()
+                for task_id, at_us in zip(found[::2], found[1::2], strict=True):
+                    self._revoked_at[task_id] = self._read_until_us = int(float(at_us))
+                    self._revoked_at.move_to_end(task_id)
+                while len(self._revoked_at) > MOST_REMEMBERED:
+                    self._revoked_at.popitem(last=False)
+                self._is_behind = len(found) == 2 * AT_ONCE
+        self._is_exchanging = False
+
+
+def apply_recorded_revoke(consumer: Any, request: Any) -> None:
+    """If the record covers a call, tell Celery, which then drops the call as it does any other."""
+    record = consumer and consumer_state(consumer).revoke_record
+    if record and record.covers(request):
+        worker_state.revoked.add(request.id)
+
+
+class RevokeRecordStep(bootsteps.StartStopStep):
+    """Gives Celery's consumer a :class:`RevokeRecord`, unless the lock store is a user's own."""
+
+    # So that each revoke is either in the record already, or comes as a command.
+    requires = ("celery.worker.consumer.control:Control",)
+
+    def include_if(self, consumer: Any) -> bool:
+        """Leave this step out if ``singleton_enabled`` is False."""
+        return is_enabled(consumer.app)
+
+    def start(self, consumer: Any) -> None:
+        """Read the record at each connection, before the first message comes."""
+        state = consumer_state(consumer)
+        if isinstance(AppLocks.of(consumer.app).store, RunsOperations):
+            state.revoke_record = state.revoke_record or RevokeRecord(consumer)
+            state.revoke_record.on_connection()
+
+
+# --- in the store ---
+
+_LUA = """
+-- Record revoked task ids, forget the oldest, and read those that a worker does not have yet.
+--
+-- USES  clock
+-- KEYS  revoked   sorted set: task id → when it was last revoked, in µs. No two scores are equal
+-- ARGV  task_ids  the ids to record, one in each line
+-- ARGV  after_us  the last score that the worker has read
+-- ARGV  count     how many ids to return at most
+-- ARGV  most      how many ids are remembered at most
+-- ARGV  lives_ms  ms that an id is remembered
+-- Returns  {task id, score, task id, score, ...}, the oldest first
+if task_ids ~= "" then
+  local now_us, last = now_in_us(), redis.call("ZRANGE", revoked, -1, -1, "WITHSCORES")
+  local at_us = math.max(now_us, tonumber(last[2] or 0))
+  for task_id in string.gmatch(task_ids, "[^\\n]+") do
+    at_us = at_us + 1
+    redis.call("ZADD", revoked, string.format("%.0f", at_us), task_id)
+  end
+  redis.call("PEXPIRE", revoked, lives_ms)
+  local oldest_us = string.format("%.0f", now_us - lives_ms * 1000)
+  local old = redis.call("ZRANGE", revoked, 0, oldest_us, "BYSCORE", "LIMIT", 0, count)
+  local too_many = redis.call("ZCARD", revoked) - most
+  if too_many > #old then
+    old = redis.call("ZRANGE", revoked, 0, too_many - 1)
+  end
+  for _, task_id in ipairs(old) do
+    redis.call("ZREM", revoked, task_id)
+  end
+end
+return redis.call("ZRANGE", revoked, "(" .. after_us, "+inf", "BYSCORE", "LIMIT", 0, count,
+  "WITHSCORES")
+"""
+
+
+def _in_memory(record: Record, now_ms: int, task_ids: str, after_us: int, **args: int) -> list[Any]:
+    revoked: dict[str, int] = record.value or {}
+    if task_ids:
+        first_us = max((now_ms * 1000, *revoked.values())) + 1
+        revoked.update((task_id, at) for at, task_id in enumerate(task_ids.split("\n"), first_us))
+        newest = sorted(revoked.items(), key=lambda entry: entry[1])[-args["most"] :]
+        revoked = {task_id: at for task_id, at in newest if at > (now_ms - args["lives_ms"]) * 1000}
+        record.value, record.expires_at_ms = revoked, now_ms + args["lives_ms"]
+    found = [entry for entry in revoked.items() if entry[1] > after_us][: args["count"]]
+    return [part for entry in found for part in entry]
+
+
+EXCHANGE = Operation(_LUA, _in_memory)
