@@ -43,9 +43,6 @@ TERMS = "singleton_terms"
 #: Message header of a call that a workflow of the same lock has published: that one's task id.
 AFTER = "singleton_after"
 
-#: Message header of a step of a workflow: see ``features/workflow/header``.
-STEP = "singleton_workflow"
-
 #: Message header, if ``lock_args`` is a callable: the lock key as the caller has derived it,
 #: without the app's prefix. The main process needs the key, and cannot call that callable.
 CALLERS_KEY = "singleton_callers_key"
@@ -60,8 +57,8 @@ _LONGEST_ID = 1024
 _LONGEST_TERMS = 200
 
 
-#: The headers of this package. A run takes them out of its request, so its task does not see them.
-OWN = frozenset((HEADER, GENERATION, RESERVED, PINNED_KEY, TERMS, AFTER, STEP, CALLERS_KEY))
+#: The headers that a run takes out of its request, so that its task does not see them.
+OWN = frozenset((HEADER, GENERATION, RESERVED, PINNED_KEY, TERMS, AFTER, CALLERS_KEY))
 
 
 def _is_count(value: Any) -> bool:
@@ -167,8 +164,8 @@ class Waiting:
         # A newer release may have added fields.
         values = header[: len(fields(cls))] if isinstance(header, (list, tuple)) else None
         if values and all(check(value) for check, value in zip(_CHECKS, values, strict=False)):
-            known, last = values[: len(_CHECKS)], values[-1]
-            return cls(*known, tuple(last)) if _is_original(last) else cls(*known)
+            waiting, last = cls(*values[: len(_CHECKS)]), values[-1]
+            return replace(waiting, original=tuple(last)) if _is_original(last) else waiting
         _log_unreadable(HEADER)
         return cls(requeues=1)
 
@@ -226,7 +223,7 @@ class Waiting:
 
     def as_header(self) -> list[Any]:
         """The header value: all fields, in their order."""
-        return [*list(vars(self).values())[:-1], list(self.original)]
+        return list(vars(self).values())
 
     def next_header(self) -> list[Any]:
         """The header value for the run's next message, which counts one more requeue."""

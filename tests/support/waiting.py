@@ -10,7 +10,7 @@ T = TypeVar("T")
 
 #: Seconds until a wait gives up. Only a fault takes them. A RabbitMQ that starts in 5 s has taken
 #: 43 s on a machine with eight times the work.
-DEADLINE = 15.0
+DEADLINE = 120.0
 #: Seconds that a lock lives in these tests if its task says nothing: no wait can see it go only
 #: because it ran out, not even if it was not renewed for a third of that time.
 LOCK_TTL = 3 * DEADLINE

@@ -11,6 +11,7 @@ from uuid import uuid4
 
 import celery
 import pytest
+import redis
 from kombu import Queue
 
 import line_tasks
@@ -188,6 +189,44 @@ def test_another_worker_finds_a_backlog_and_takes_its_share(fleet, label, histor
 
     pids = [run.pid for run in history.runs(label)[LONGEST_LINE:]]
     assert pids.count(second.container.process.pid) / len(pids) >= 0.8 * 4 / 6
+
+
+@on(redis=QUICK, direct=IN_CI)
+def test_a_revoked_call_does_not_run_after_all_workers_have_restarted(fleet, label):
+    (first,) = fleet.start()
+    with held(label):
+        sent = fleet.publish(one, label, count=MOST_HELD + 20)
+        (in_queue,) = fleet.publish(one, label, queue=(unread := uuid4().hex))
+        wait_until_all_wait(fleet, len(sent))
+        revoke(fleet, [sent.pop(), in_queue], first)
+        fleet.stop(first)
+        fleet.start(task_default_queue=f"{fleet.queue},{unread}", broker_kind=None)
+        fleet.wait_for_log(f"Discarding revoked task: line_tasks.one[{in_queue}]")
+
+    fleet.wait_for_log("Discarding revoked task", count=2)
+    assert sorted(starts(label, len(sent))) == sorted(sent)
+
+
+@on(redis=IN_CI, direct=SLOW)
+def test_a_worker_drops_a_call_from_a_backlog_whose_revoke_only_another_worker_has_received(
+    fleet, label
+):
+    (other,) = fleet.start(task_default_queue=uuid4().hex, broker_kind=None)
+    (worker,) = fleet.start(name="second", patched={"worker.revoke_record.READ_INTERVAL": 0})
+    with held(label):
+        sent = fleet.publish(one, label, count=MOST_HELD + 20)
+        wait_until_all_wait(fleet, len(sent))
+        revoke(fleet, [revoked := sent.pop()], other)
+
+    wait_until(lambda: f"revoked task: line_tasks.one[{revoked}]" in worker.logs(), "it is dropped")
+    assert sorted(starts(label, len(sent))) == sorted(sent)
+
+
+def revoke(fleet, task_ids, worker):
+    """Revoke calls on one worker, and wait until that has recorded them."""
+    fleet.app.control.revoke(task_ids, destination=[worker.hostname()])
+    with redis.Redis.from_url(fleet.settings["singleton_store_url"].partition("?")[0]) as client:
+        wait_until(lambda: client.zscore("singleton:{0}:revoked", task_ids[-1]), "it is recorded")
 
 
 @on_shared(redis=IN_CI, direct=SLOW, quorum=SLOW)

@@ -11,12 +11,14 @@ from itertools import product
 from pathlib import Path
 from uuid import uuid4
 
+import celery
 import pytest
 
 import twin_tasks as tasks
+from celery_singleton_lock import DuplicateTaskError
 from tiers import IN_CI, QUICK, SLOW, row
 from twin_tasks import seen
-from waiting import wait_until
+from waiting import DEADLINE, wait_until
 
 pytestmark = pytest.mark.by_version
 
@@ -25,7 +27,7 @@ PAGE = Path(__file__).parents[2] / "docs/reference/differences-from-a-plain-task
 LISTED = {
     r"\w+\.request\.singleton_run:": "request.singleton_run",
     r"\w+\.request\.headers\.is None:": "request.headers",
-    r"\w+\.request\.properties\.(message_id|delivery_info|application_headers)": "request.properties",
+    r"\w+\.request\.properties\.(message_id|delivery_info|application_h)": "request.properties",
     r"\w+\.request\._children:": "request.children",
     # These signals come before our hook, or from the main process.
     r"task_(received|prerun|failure|revoked)\.request\.(\w+\.)?singleton_": "singleton_",
@@ -270,6 +272,51 @@ def test_the_main_process_reports_a_killed_task_as_it_does_a_plain_one(fleet_on,
 @pytest.mark.parametrize("way", ["free", "line", "polling"])
 def test_a_task_sees_the_same_with_message_protocol_1(fleet_on, way):
     assert unlisted_differences(fleet_on("redis", 1), way, ENDINGS) == []
+
+
+def skip(fleet, label):
+    with in_fleet(fleet, tasks.skipping).lock(label, ""):
+        call = send(fleet, tasks.skipping, label, "return", {})
+        fleet.final_state(call)
+    return call
+
+
+def supersede(task, fleet, label):
+    with in_fleet(fleet, task).lock(label, ""):
+        older, newer = (send(fleet, task, label, "return", {}) for _ in range(2))
+        fleet.final_state(older)
+    fleet.final_state(newer)
+    return older
+
+
+def interrupt(fleet, label):
+    older = send(fleet, tasks.interrupting, label, "never", {})
+    wait_until(lambda: "body" in names(seen(older)), "the older call runs")
+    fleet.final_state(send(fleet, tasks.interrupting, label, "return", {}))
+    return older
+
+
+@pytest.mark.parametrize(
+    "end",
+    [
+        row(QUICK, skip, id="skipped"),
+        row(IN_CI, partial(supersede, tasks.rerun), id="superseded"),
+        row(IN_CI, partial(supersede, tasks.debounced), id="debounced"),
+        row(IN_CI, interrupt, id="interrupted"),
+    ],
+)
+def test_a_call_that_ends_as_revoked_sends_task_revoked_once_and_keeps_its_error(fleet_on, end):
+    fleet, label = fleet_on("redis"), uuid4().hex
+
+    call = end(fleet, label)
+
+    wait_until(lambda: "task_revoked" in names(seen(call)), "the signal is sent")
+    fleet.app.control.revoke(call, terminate=True, reply=True, limit=1, timeout=DEADLINE)
+    (sent,) = [event for event in seen(call) if event["event"] == "task_revoked"]
+    assert (sent["terminated"], sent["signum"], sent["expired"]) == (False, None, False)
+    assert sent["request"]["args"][0] == label
+    if celery.VERSION >= (5, 7):  # before, the revoke above overwrites any result
+        assert isinstance(fleet.app.AsyncResult(call).result, DuplicateTaskError)
 
 
 @pytest.mark.quick

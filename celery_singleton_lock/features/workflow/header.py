@@ -12,14 +12,13 @@ from typing import Any, NamedTuple
 from ...escaping import get_logger
 from ...locking.keys import matches_lock_name, name_and_digest, named_lock_key
 from ...locking.stores.workflows import OF_WORKFLOW, Workflow
-from ...messages.headers import STEP
 from ...options.limits import LONGEST
 
 logger = get_logger(__name__)
 
 #: A list: the name of the step, then the fields of each of its workflows, the outermost first.
 #: A caller sets it to ``None`` to leave a call out.
-HEADER = STEP
+HEADER = "singleton_workflow"
 #: How many workflows a step can be in. Each costs it two round trips, and makes its header longer.
 MOST_NESTED = 16
 #: Celery's task that polls for the parts of a chord, if the result backend cannot count them.

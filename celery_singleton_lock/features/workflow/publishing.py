@@ -7,9 +7,8 @@ from collections.abc import Mapping, MutableMapping
 from contextlib import suppress
 from typing import Any
 
-from celery import Task, current_task
+from celery import current_task
 from celery.signals import after_task_publish, before_task_publish
-from celery.worker.strategy import default as default_strategy
 
 from ...errors import SingletonError
 from ...escaping import get_logger, task_id_str
@@ -21,7 +20,6 @@ from ...options.limits import LONGEST
 from ...options.lock_options import LockOptions
 from ...publishing.calls import make_call
 from ...publishing.reservations import seconds_until
-from ...state import task_state
 from .header import CHORD_UNLOCK, HEADER, MOST_NESTED, Sent, inner_key
 from .members import Member, current_members
 
@@ -47,9 +45,6 @@ def _mark_as_step(
         return
     app, workflows = members[0].app, [member.workflow for member in members]
     task = app.tasks.get(sender)
-    if task and not can_be_step(task):
-        warn_of_own_strategy(task)
-        return
     for flow in _with_same_lock(task, workflows, body, headers):
         is_own_retry = call.get("retries") and task_id_str(call["id"]) == flow.task_id
         if is_own_retry or not task._singleton_checked.is_workflow:
@@ -74,23 +69,6 @@ def _mark_as_step(
         # For ``expires``. RabbitMQ would drop the message unseen, so the workflow would wait for it
         # until lock_reservation_ttl. A worker drops it too, and ends the step.
         properties.pop("expiration", None)
-
-
-def can_be_step(task: Any) -> bool:
-    """Whether Celery runs the task's calls itself. Otherwise, nothing would report their end."""
-    return task.Strategy in (Task.Strategy, default_strategy)
-
-
-def warn_of_own_strategy(task: Any) -> None:
-    """Log once that workflows do not wait for this task."""
-    if "strategy" not in task_state(task).warned:
-        task_state(task).warned.add("strategy")
-        logger.warning(
-            "Calls of task %s are not counted as steps of a workflow, because the task has its "
-            "own Strategy, as in celery-batches. The workflow's lock may be released before they "
-            "run. If that is fine, send them inside `with outside_workflow():`",
-            task.name,
-        )
 
 
 def _is_next_poll(sender: str, call: Mapping[str, Any]) -> bool:

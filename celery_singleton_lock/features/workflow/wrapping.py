@@ -6,25 +6,29 @@ only a request sees the endings in the main process. Without the header, the wra
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable
-from functools import wraps
+from functools import partial, wraps
 from typing import Any
 
-from celery import bootsteps, current_app
+from celery import Task, bootsteps, current_app
 from celery.app.trace import build_tracer
 from celery.exceptions import Ignore
 from kombu.utils.imports import symbol_by_name
 
 from ...app.locks import AppLocks
 from ...errors import LeaseLostError
+from ...escaping import get_logger
 from ...options.lock_options import is_enabled
+from ...state import task_state
 from ...worker.request_class import combined_request
 from ...worker.waiting.parking import get_parking
 from .header import HEADER
-from .publishing import can_be_step, warn_of_own_strategy
 from .request import StepRequest
 from .steps import end_on_arrival, start_step
 from .waiting import Waits
+
+logger = get_logger(__name__)
 
 _IS_WRAPPED = "_singleton_is_wrapped"
 
@@ -99,15 +103,16 @@ def _receiving_steps(task_class: Any, start_strategy: Callable[..., Any]) -> Cal
 
         if type(task) is not task_class or not is_enabled(app):
             return make()  # the wrapper of its own class has called this one
+        if not _can_be_step(task, app, consumer):
+            return _without_steps(task, make())
         if not hasattr(task_class, "_singleton_options"):
-            is_step = can_be_step(task)
-            return _by_header(task, consumer, make) if is_step else _without_steps(task, make())
+            return _by_header(task, consumer, make)
         task_class.Request = _with_steps(combined_request(task_class))
         if (options := task._singleton_options) and options.is_workflow:
             AppLocks.of(app).part(Waits).start(options.lock_reservation_ttl)
             if _wrap_all(app):  # tests add tasks to a worker that runs already
                 consumer.update_strategies()
-        return make() if can_be_step(task) else _without_steps(task, make())
+        return make()
 
     return start
 
@@ -132,14 +137,39 @@ def _by_header(task: Any, consumer: Any, make: Callable[[], Any]) -> Callable[..
     return receive
 
 
+def _can_be_step(task: Any, app: Any, consumer: Any) -> bool:
+    """Whether Celery runs the task's calls. Otherwise no hook is called that could end a step.
+
+    A task's own ``Strategy`` may wrap Celery's, or replace it, as in celery-batches. Only one of
+    the first kind holds on to the consumer's handler, which sends a request to the pool.
+    """
+    if task.Strategy == Task.Strategy:
+        return True
+    to_pool = consumer.on_task_request
+    consumer.on_task_request = partial(to_pool)
+    handler = weakref.ref(consumer.on_task_request)
+    try:
+        strategy = Task.start_strategy(task, app, consumer)
+    finally:
+        consumer.on_task_request = to_pool
+    return bool(strategy and handler())
+
+
 def _without_steps(task: Any, strategy: Callable[..., Any]) -> Callable[..., Any]:
-    """For a task's own strategy: a publisher that does not know it still makes its calls steps."""
+    """A strategy under which a step ends when its message arrives."""
 
     def receive(message: Any, *args: Any, **kwargs: Any) -> Any:
         if message.headers and message.headers.get(HEADER):
-            warn_of_own_strategy(task)
             end_on_arrival(task.app, message)
             del message.headers[HEADER]
+            if "strategy" not in task_state(task).warned:
+                task_state(task).warned.add("strategy")
+                logger.warning(
+                    "Task %s cannot be a step of a workflow, because its own Strategy runs its "
+                    "calls, as in celery-batches. The workflow may release its lock before they "
+                    "run. If that is fine, send them inside `with outside_workflow():`",
+                    task.name,
+                )
         return strategy(message, *args, **kwargs)
 
     return receive

@@ -200,6 +200,20 @@ def _own_strategy(task, *args, **kwargs):
     return receive
 
 
+def _batching_strategy(task, app, consumer):
+    """As that of celery-batches: Celery never runs the call."""
+
+    def receive(message, body, ack, *args, **kwargs):
+        _say(
+            task.name,
+            message.headers["id"],
+            f"as a step: {'singleton_workflow' in message.headers}",
+        )
+        message.ack()
+
+    return receive
+
+
 class _Mixin(Task):
     def before_start(self, task_id, args, kwargs):
         _say(self.name, task_id)
@@ -227,6 +241,8 @@ CUSTOMIZED = [*_HOOKS, _Derived.name]
 if IS_WORKER:
     for _name, _options in _HOOKS.items():
         task(name=_name, **_options)(_Registered.run)
+    task(name="batched", Strategy=f"{__name__}:_batching_strategy")(_step)
+    locked(name="batched_and_locked", Strategy=f"{__name__}:_batching_strategy")(_step)
     app.register_task(_Registered)
     app.register_task(_Derived)
 

@@ -113,8 +113,9 @@ def _end(self, label, ending):
         kill_own_process()
     if ending == "terminated":
         self.app.control.revoke(self.request.id, terminate=True, signal="KILL")
-    if ending in ("soft time limit", "hard time limit", "terminated"):
-        time.sleep(DEADLINE)
+    if ending in ("soft time limit", "hard time limit", "terminated", "never"):
+        for _ in range(int(DEADLINE * 100)):
+            time.sleep(0.01)  # an interrupt cannot end a sleep
     return "done"
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from uuid import uuid4
 
 import pytest
 from celery import states
@@ -129,6 +130,39 @@ def test_why_shows_where_a_run_is(singleton_says, take, store, app, task_id, sta
 
     assert text in said
     assert code == (state == "unknown")
+    assert json.loads(singleton_says("why", task_id, "--json")[1])["state"] == state
+
+
+@pytest.mark.parametrize(
+    ("stored", "worker", "can_ask", "state", "text"),
+    [
+        (
+            "STARTED",
+            THERE,
+            True,
+            "crashed",
+            f"has crashed: it started on {THERE} (pid 7), and that",
+        ),
+        ("STARTED", HERE, True, "started", "It has probably crashed"),  # it was restarted
+        ("STARTED", THERE, False, "started", "It may be running without a lock"),
+        ("PROGRESS", None, True, "started", "Its stored state is PROGRESS"),
+        ("RETRY", None, True, "started", "Its retry may have been lost"),
+    ],
+)
+def test_why_knows_from_the_result_backend_that_a_task_has_started(
+    singleton_says, app, stored, worker, can_ask, state, text
+):
+    task_id = str(uuid4())
+    app.conf.worker_enable_remote_control = can_ask
+    app.control.say["query_task"] = {HERE: {}}
+    value = ValueError() if stored == "RETRY" else {"hostname": worker, "pid": 7}
+    app.backend.store_result(task_id, value, stored)
+
+    code, said = singleton_says("why", task_id)
+
+    assert code == 0
+    assert text in " ".join(said.split())
+    assert "never published" not in said
     assert json.loads(singleton_says("why", task_id, "--json")[1])["state"] == state
 
 

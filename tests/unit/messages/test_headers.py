@@ -157,7 +157,7 @@ def test_an_unreadable_header_is_logged_without_its_value(app, caplog, name, val
     assert "xxx" not in caplog.text
 
 
-@pytest.mark.parametrize("field", range(len(Waiting().next_header())))
+@pytest.mark.parametrize("field", range(len(Waiting().next_header()) - 1))  # not the original
 @pytest.mark.parametrize(
     "number", [10**400, -(10**400), float("inf"), float("nan")], ids=["huge", "-huge", "inf", "nan"]
 )
@@ -245,3 +245,10 @@ def test_a_run_that_is_discarded_in_its_queue_leaves_the_line(app):
 
     # Then the lock is not left for it
     assert store.acquire(LockRequest(key, "new", 60.0, Claimant("new", "here", 7))).is_acquired
+
+
+@pytest.mark.parametrize("original", [7, "abc", [None], [None, "", 7], [None, "", "x" * 10**6]])
+def test_a_run_keeps_its_place_although_its_original_eta_and_route_are_unreadable(original):
+    header = [*Waiting(place=7).as_header()[:-1], original]
+
+    assert Waiting.from_headers({HEADER: header}) == Waiting(place=7)

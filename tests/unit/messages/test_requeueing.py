@@ -137,7 +137,7 @@ def test_a_requeue_preserves_every_publish_option(app, task, hands, option):
     third = hands.receive()
     assert parts(third) == parts(first)
     assert third.headers["eta"] is None
-    assert third.headers[HEADER] == list(vars(Waiting(requeues=2)).values())
+    assert Waiting.from_headers(third.headers) == Waiting(requeues=2)
     assert third.delivery_info["routing_key"] == app.conf.task_default_queue
 
 
@@ -291,3 +291,24 @@ def test_a_soft_time_limit_during_a_requeue_is_not_turned_into_a_requeue_error(
 
     with pytest.raises(SoftTimeLimitExceeded):
         hands.requeue(hands.receive())
+
+
+def test_a_run_that_was_requeued_still_knows_that_it_was_redelivered(task, hands):
+    task.apply_async((1,), headers={HEADER: Waiting(is_redelivered=True).next_header()})
+
+    request = hands.request(hands.receive())
+
+    assert request.request_dict["delivery_info"]["redelivered"] is True
+    assert not request.delivery_info["redelivered"]  # this delivery is a first one
+
+
+def test_with_protocol_1_a_hook_that_changes_the_arguments_does_not_change_the_requeue(
+    app, task, hands
+):
+    app.conf.task_protocol = 1
+    task.apply_async((1,), {"sku": ["anvil"]})
+    request = hands.request(hands.receive())
+
+    request.kwargs["sku"].clear()
+
+    assert request.delivery.body[1] == {"sku": ["anvil"]}

@@ -1,0 +1,131 @@
+"""What workers remember of revokes, on both stores."""
+
+from __future__ import annotations
+
+import time
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+from celery import Celery
+
+from celery_singleton_lock import StoreError
+from celery_singleton_lock.app.locks import AppLocks
+from celery_singleton_lock.worker import revoke_record
+from celery_singleton_lock.worker.revoke_record import REMEMBERED_FOR, RevokeRecord
+
+pytestmark = pytest.mark.quick
+
+
+@pytest.fixture
+def stopped(new_stopped_store):
+    return new_stopped_store()
+
+
+@pytest.fixture
+def start_worker(stopped):
+    def start_worker():
+        app = Celery(set_as_current=False, changes={"singleton_store_url": "memory://"})
+        AppLocks.of(app).store = stopped[0]
+        record = RevokeRecord(SimpleNamespace(app=app, timer=Mock()))
+        record.on_connection()
+        return record
+
+    return start_worker
+
+
+@pytest.fixture(autouse=True)
+def same_clock(monkeypatch, stopped):
+    monkeypatch.setattr(
+        revoke_record, "time", SimpleNamespace(time=stopped[1], monotonic=time.monotonic)
+    )
+
+
+def revoke(record, *task_ids):
+    record.add(task_ids)
+    record._locks.background.run(lambda: None).wait(60)
+
+
+def call(task_id, published_at=0.0, parent_id=None, retries=0):
+    delivery = SimpleNamespace(published_at=published_at)
+    return SimpleNamespace(
+        id=task_id, parent_id=parent_id, request_dict={"retries": retries}, delivery=delivery
+    )
+
+
+def test_a_new_worker_knows_all_revokes_and_reads_a_thousand_in_a_round_trip(
+    start_worker, stopped, monkeypatch
+):
+    task_ids = [f"call {number}" for number in range(2500)]
+    revoke(start_worker(), *task_ids, 7, "two\nlines", "\ud800", "x" * 10**6)
+    monkeypatch.setattr(stopped[0], "run_operation", asked := Mock(wraps=stopped[0].run_operation))
+
+    record = start_worker()
+
+    assert all(record.covers(call(task_id)) for task_id in [*task_ids, 7])
+    assert not any(record.covers(call(task_id)) for task_id in ("call 2500", "two", "lines"))
+    assert asked.call_count == 3
+
+
+def test_a_revoke_is_remembered_for_30_days_from_when_it_was_last_sent(start_worker, stopped):
+    record, (_, clock) = start_worker(), stopped
+    revoke(record, "once", "twice")
+    clock.advance(REMEMBERED_FOR - 60)
+    revoke(record, "twice")
+    assert start_worker().covers(call("once"))
+
+    clock.advance(120)
+    revoke(record, "another")
+
+    for worker in (record, start_worker()):
+        assert [worker.covers(call(name)) for name in ("once", "twice")] == [False, True]
+    assert list(worker._revoked_at) == ["twice", "another"]
+
+
+def test_only_the_newest_revokes_are_remembered(start_worker, monkeypatch):
+    monkeypatch.setattr(revoke_record, "MOST_REMEMBERED", 3)
+    record = start_worker()
+
+    for task_ids in ("abc", "a", "de"):
+        revoke(record, *task_ids)
+
+    assert list(record._revoked_at) == list(start_worker()._revoked_at) == ["a", "d", "e"]
+
+
+def test_a_new_call_may_reuse_a_revoked_id_but_a_retry_or_a_later_step_stays_revoked(
+    start_worker, stopped
+):
+    revoke(start_worker(), "export")
+    record, now = start_worker(), stopped[1]()
+
+    assert record.covers(call("export", now - 60))
+    assert record.covers(call("export", now + 1))  # the caller's clock is a little ahead
+    assert not record.covers(call("export", now + 60))
+    assert record.covers(call("export", now + 60, retries=1))
+    assert record.covers(call("export", now + 60, parent_id="the step before"))
+
+
+def test_a_revoke_that_comes_while_the_store_is_down_is_recorded_afterwards(start_worker, stopped):
+    record = start_worker()
+    with pytest.MonkeyPatch.context() as outage:
+        outage.setattr(stopped[0], "run_operation", Mock(side_effect=StoreError("down")))
+        revoke(record, "export")
+    _, try_again = record._consumer.timer.call_after.call_args.args
+
+    try_again()
+
+    record._locks.background.run(lambda: None).wait(60)
+    assert start_worker().covers(call("export"))
+
+
+def test_calls_that_are_fetched_together_cost_one_read(start_worker, stopped, monkeypatch):
+    monkeypatch.setattr(revoke_record, "READ_INTERVAL", 600.0)
+    record = start_worker()
+    record._next_read_at = 0.0
+    monkeypatch.setattr(stopped[0], "run_operation", asked := Mock(return_value=[]))
+
+    for _ in range(100):
+        record.on_fetch()
+
+    record._locks.background.run(lambda: None).wait(60)
+    assert asked.call_count == 1
