@@ -19,7 +19,7 @@ from dataclasses import asdict, dataclass, field
 from datetime import datetime, timezone
 from typing import Any
 
-from .escaping import escape
+from .escaping import LONGEST_TEXT, escape, shorten
 
 #: In the text of a ``StoreError`` if the server could not be reached. The check at a worker's start
 #: chooses its advice by these words.
@@ -79,6 +79,9 @@ class Holder:
 class SingletonError(Exception):
     """The base class of all errors of this package."""
 
+    def __str__(self) -> str:
+        return shorten(super().__str__(), LONGEST_TEXT)
+
 
 class ConfigurationError(SingletonError):
     """A setting or a lock option is invalid. The message says how to fix it."""
@@ -99,7 +102,8 @@ class KeyDerivationError(SingletonError):
         self.reason = reason
 
     def __str__(self) -> str:
-        return f"No lock key for {self.task_name}: argument {self.argument!r} {self.reason}"
+        name, argument = shorten(self.task_name), shorten(repr(self.argument))
+        return f"No lock key for {name}: argument {argument} {self.reason}"
 
 
 class LockHeldError(SingletonError):
@@ -114,6 +118,7 @@ class LockHeldError(SingletonError):
         # Celery's result serializers rebuild an error from its args, so these are plain data.
         if isinstance(holder, Mapping):
             holder = Holder(**holder)
+        message = shorten(message, LONGEST_TEXT)
         super().__init__(message, None if holder is None else asdict(holder))
         self.message = message
         self.holder = holder

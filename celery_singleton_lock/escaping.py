@@ -7,7 +7,11 @@ up a line, and some characters hide others or turn them round.
 from __future__ import annotations
 
 import logging
+from hashlib import blake2b
 from typing import Any
+
+#: How many characters are shown of a name, a key or a value, and of a sentence that may quote one.
+LONGEST_NAME, LONGEST_TEXT = 200, 2000
 
 
 def escape(text: object) -> str:
@@ -21,9 +25,37 @@ def escape(text: object) -> str:
     )
 
 
+def shorten(text: str, most: int = LONGEST_NAME) -> str:
+    """The text in at most ``most`` characters.
+
+    A digest replaces the middle of a longer one, so that two different texts still look different.
+    """
+    if len(text) <= most:
+        return text
+    digest = blake2b(text.encode("utf-8", "surrogatepass"), digest_size=8).hexdigest()
+    kept = (most - len(digest) - 2) // 2
+    return f"{text[:kept]}\u2026{digest}\u2026{text[-kept:]}"
+
+
+def short_repr(value: object) -> str:
+    """A user's value of any size, for an error message."""
+    try:
+        return shorten(repr(value))
+    except (ValueError, RecursionError):  # too many digits, or nested too deeply
+        return f"a huge {type(value).__name__}"
+
+
 #: What people copy along with a word: spaces, quotes of all kinds, and what ends a sentence.
 _QUOTES = " \t\r\n'\"`\u2018\u2019\u201c\u201d\u00ab\u00bb"
 _ENDS = ".,;:\u2026"
+
+
+def as_choice(value: Any) -> Any:
+    """One of several fixed words as the code spells it: ``"wait"`` for ``"WAIT "``.
+
+    Any value but a plain string, such as a member of an enum, stays as it is.
+    """
+    return strip_quotes(value).lower() if type(value) is str else value
 
 
 def task_id_str(task_id: Any) -> str:
@@ -54,17 +86,20 @@ class _PlainArguments(logging.Filter):
 
 
 def _plain_argument(value: Any) -> Any:
-    """A log argument as it is, or as escaped text if it has unprintable characters."""
+    """A log argument as it is, or as text if it has to be escaped or shortened."""
     if isinstance(value, (int, float, tuple, list, dict)):  # shown by repr(), which escapes
         return value
-    return value if str(value).isprintable() else escape(value)
+    text = str(value)
+    is_key = "}:" in text and len(text.rpartition(":")[2]) == 40  # it ends with a digest
+    shown = escape(shorten(text, LONGEST_NAME if is_key else LONGEST_TEXT))
+    return value if shown == text else shown
 
 
 _PLAIN_ARGUMENTS = _PlainArguments()
 
 
 def get_logger(module: str) -> logging.Logger:
-    """The logger of one of our modules. It escapes unprintable characters in log arguments."""
+    """The logger of one of our modules. It escapes and shortens the arguments of log lines."""
     logger = logging.getLogger(module)
     logger.addFilter(_PLAIN_ARGUMENTS)
     return logger

@@ -18,7 +18,7 @@ from .app.overrides import Overrides, check_can_override, check_lifts_no_rate
 from .app.task_pauses import MARKER, TaskPauses, find_task_pauses, is_lock
 from .discarding import Discard, describe_unreachable, refuse_if_shared
 from .errors import ConfigurationError, Holder
-from .escaping import escape, get_logger, strip_quotes
+from .escaping import escape, get_logger, short_repr, shorten, strip_quotes
 from .locking.keys import is_wildcard, name_and_digest, wildcard_keys
 from .locking.stores.base import LockStatus, Seat, Waiter
 from .locking.stores.limits import Limits, Override
@@ -132,7 +132,7 @@ class Locks:
         """
         return self._locks.store.force_release(key, holder)
 
-    def pause(self, key: str | Task, seconds: float | timedelta, reason: str = "") -> None:
+    def pause(self, key: str | Task, seconds: float | timedelta | str, reason: str = "") -> None:
         """Keep tasks from acquiring the lock for a while. Running tasks are not stopped.
 
         Tasks that find the lock paused wait, whatever their ``on_conflict`` is. A new pause
@@ -148,22 +148,21 @@ class Locks:
         Raises:
             ConfigurationError: The name is unknown, or the lock store cannot pause a whole task.
         """
-        if isinstance(seconds, timedelta):
-            seconds = seconds.total_seconds()
-        if not seconds > 0:
-            raise ConfigurationError(f"A pause must last more than 0 seconds, not {seconds}")
+        left = parse_seconds(seconds, "seconds of pause()", may_be_zero=False)
+        if left is None:
+            raise ConfigurationError("pause() needs seconds. To end a pause, call resume()")
         operator, why = _operator(), f": {reason}" if reason else ""
         if _is_one_lock(key):
-            self._locks.store.pause(key, operator + why, os.getpid(), seconds)
+            self._locks.store.pause(key, operator + why, os.getpid(), left)
         elif name := self._task_pauses.resolve_lock_name(key):
-            self._task_pauses.pause(name, f"{operator}{MARKER}{name}{why}", seconds)
+            self._task_pauses.pause(name, f"{operator}{MARKER}{shorten(name)}{why}", left)
         else:
             raise self._unknown(key, "paused")
 
     def _unknown(self, key: str | Task, done: str) -> ConfigurationError:
         return ConfigurationError(
-            f"Nothing was {done}: {key!r} is not a lock key, the name of an imported task with a "
-            f"lock, or a lock name in use{escape(self._task_pauses.hint(str(key)))}"
+            f"Nothing was {done}: {short_repr(key)} is not a lock key, the name of an imported "
+            f"task with a lock, or a lock name in use{escape(self._task_pauses.hint(str(key)))}"
         )
 
     def resume(self, key: str | Task) -> bool:
@@ -189,8 +188,8 @@ class Locks:
         self,
         key: str | Task,
         *,
-        seconds: float | timedelta,
-        limit: float | None = None,
+        seconds: float | timedelta | str,
+        limit: float | str | None = None,
         rate: str | Sequence[str] | None = None,
         reason: str = "",
         may_raise: bool = False,

@@ -17,13 +17,13 @@ from .app.hooks import local_key
 from .app.locks import AppLocks, Hold
 from .app.orphans import KeptLock, release_if_orphaned
 from .errors import ConfigurationError, Holder, LockHeldError, StoreError
-from .escaping import get_logger
+from .escaping import get_logger, shorten
 from .locking.lease import Lease, LeaseView, NestedLease, NullLease
 from .locking.store_lease import StoreLease, new_owner_token
 from .locking.stores.base import Claimant, LockRequest, Place
 from .mutexes import new_mutex
 from .options.limits import parse_limit
-from .options.lock_options import LockOptions, is_enabled, longest_wait
+from .options.lock_options import LockOptions, is_enabled, longest_wait, parse_seconds
 from .options.parsing import named_lock_options
 from .options.policies import CUT_SHORT, DEFAULT_BLOCKING_TIMEOUT
 from .signals import lock_refused
@@ -111,7 +111,7 @@ class Lock:
         """
         return AppLocks.of(self.app).address.key_prefix + self._call_key
 
-    def acquire(self, wait_timeout: float | timedelta = 0.0) -> Lease | None:
+    def acquire(self, wait_timeout: float | timedelta | str = 0.0) -> Lease | None:
         """Acquire the lock, waiting for up to ``wait_timeout`` seconds.
 
         Returns:
@@ -120,7 +120,9 @@ class Lock:
         Raises:
             StoreError: The lock store is unreachable.
         """
-        if isinstance(wait_timeout, timedelta):
+        if isinstance(wait_timeout, str):
+            wait_timeout = parse_seconds(wait_timeout, "wait_timeout", may_be_zero=True) or 0.0
+        elif isinstance(wait_timeout, timedelta):
             wait_timeout = wait_timeout.total_seconds()
         return self._acquire(wait_timeout)[0]
 
@@ -162,7 +164,7 @@ class Lock:
             why = f". {CUT_SHORT}" if longest < seconds else ""
             seconds = min(seconds, longest)
             how = holder.how_held() if holder else "held"
-            message = f"Timed out after {seconds:g} s: {self.key} is {how}{why}"
+            message = f"Timed out after {seconds:g} s: {shorten(self.key)} is {how}{why}"
             raise LockHeldError(message, holder)
         self._entered.append((current_execution(), lease))
         return lease
@@ -280,11 +282,11 @@ def acquire_as_run(lock: Lock, task_id: str) -> Lease:
     """
     lease, holder = lock._acquire(0.0, task_id)
     if lease is None:
-        raise LockHeldError(f"{lock.key} is already held by {holder}", holder)
+        raise LockHeldError(f"{shorten(lock.key)} is already held by {holder}", holder)
     return lease
 
 
-def lock(app: Any, lock_name: str, *args: Any, lock_limit: int = 1) -> Lock:
+def lock(app: Any, lock_name: str, *args: Any, lock_limit: int | str = 1) -> Lock:
     """Return a manual lock with this name and these arguments, for use outside tasks.
 
     It is the same lock as that of a task with this ``lock_name`` whose ``lock_args`` name the same

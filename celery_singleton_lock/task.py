@@ -82,7 +82,7 @@ class SingletonTask(Task):
     #: How many tasks may hold the same lock at once. If tasks with different limits share a lock,
     #: the smallest limit among them applies. Use ``math.inf`` to be limited only by ``lock_rate``.
     #: A callable receives the task's arguments and returns the limit. Default: 1.
-    lock_limit: ClassVar[float | Callable[..., float] | None] = None
+    lock_limit: ClassVar[float | str | Callable[..., float] | None] = None
     #: How many tasks with the same lock may start in any period, across all workers: ``"100/m"``,
     #: ``("10/s", "1000/h")``, or a callable as for ``lock_limit``. Retries count as starts. It
     #: requires ``lock_args`` and ``lock_limit``, and makes ``"wait"`` the default policy. Default:
@@ -90,14 +90,14 @@ class SingletonTask(Task):
     lock_rate: ClassVar[str | Sequence[str] | Callable[..., str | Sequence[str]] | None] = None
     #: Seconds by which each call without its own countdown is delayed. A newer call in that time
     #: replaces it. Makes ``"debounce"`` the default policy. Default: no debouncing.
-    lock_debounce: ClassVar[float | timedelta | None] = None
+    lock_debounce: ClassVar[float | timedelta | str | None] = None
     #: Seconds after the first call of a burst at which the task runs, even if calls keep arriving.
     #: Default: ten times the countdown.
-    lock_debounce_max_wait: ClassVar[float | timedelta | None] = None
+    lock_debounce_max_wait: ClassVar[float | timedelta | str | None] = None
     #: Seconds that a task waits for its lock before it fails with ``LockHeldError``. Retries and
     #: redelivered messages keep waiting. Default: ``singleton_lock_wait_timeout``, or no limit (60
     #: s for manual locks and eager tasks).
-    lock_wait_timeout: ClassVar[float | timedelta | None] = None
+    lock_wait_timeout: ClassVar[float | timedelta | str | None] = None
 
     # Advanced options, which most tasks do not need.
 
@@ -105,17 +105,17 @@ class SingletonTask(Task):
     lock_name: ClassVar[str | None] = None
     #: Seconds until the lock expires if it is not renewed. The worker renews it while the task is
     #: running. Default: ``singleton_lock_ttl``, or 30.
-    lock_ttl: ClassVar[float | timedelta | None] = None
+    lock_ttl: ClassVar[float | timedelta | str | None] = None
     #: The lock stays locked for at least this many seconds after the task first started, even if
     #: the task fails, but not if its process is killed. The task's own retry is let through.
     #: Default: 0.
-    lock_min_hold_from_start: ClassVar[float | timedelta | None] = None
+    lock_min_hold_from_start: ClassVar[float | timedelta | str | None] = None
     #: ``"hold"`` keeps the lock between a run and its retry. Default: ``singleton_lock_on_retry``,
     #: ``"release"``.
     lock_on_retry: ClassVar[str | None] = None
     #: Seconds after a message is due at which it is considered lost, so that its lock stops waiting
     #: for it. Default: ``singleton_lock_reservation_ttl``, or 3600.
-    lock_reservation_ttl: ClassVar[float | timedelta | None] = None
+    lock_reservation_ttl: ClassVar[float | timedelta | str | None] = None
     #: What happens to a running task that has lost its lock. ``"warn"``: it continues with a
     #: warning, and ``self.lease.check()`` raises. ``"abort"``: it is stopped with
     #: ``LeaseLostError``, as far as the pool allows. Default: ``singleton_on_lease_lost``, or
@@ -299,7 +299,7 @@ class SingletonTask(Task):
         self,
         retry_after: RetryAfter,
         *,
-        max_wait: float | timedelta = LONGEST_BACK_OFF,
+        max_wait: float | timedelta | str = LONGEST_BACK_OFF,
         **options: Any,
     ) -> Any:
         """Pause this task's lock and retry the task when the pause is over, as after an HTTP 429.
@@ -313,8 +313,9 @@ class SingletonTask(Task):
         ``max_retries`` applies. The lock is paused even if this task has no retries left.
 
         Args:
-            retry_after: Seconds, a point in time, or the value of a ``Retry-After`` header. If it
-                is missing or cannot be parsed, ``default_retry_delay`` is used.
+            retry_after: Seconds, a point in time (also as a Unix time), or the value of a
+                ``Retry-After`` header. If it is missing or cannot be parsed,
+                ``default_retry_delay`` is used.
             max_wait: The longest pause, whatever the header says. Default: an hour.
             options: Passed on to :meth:`retry`, for example ``exc`` and ``max_retries``.
         """

@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, cast
 
 from ..errors import ConfigurationError, StoreError
-from ..escaping import get_logger
+from ..escaping import get_logger, short_repr
 from ..locking.keys import probe_key
 from ..locking.stores import store_from_url, tidied
 from ..locking.stores.base import LockStore, WrongSpellingError
 from ..locking.stores.memory import MemoryStore
-from ..options.names import add_namespace, namespaced_errors
+from ..options.limits import as_count
+from ..options.lock_options import own_setting
+from ..options.names import add_namespace, namespaced_errors, setting_name
 from ..options.parsing import key_prefix
 
 logger = get_logger(__name__)
@@ -55,7 +57,13 @@ def find_store(app: Any) -> StoreAddress:
 
 
 def _find_store(app: Any) -> StoreAddress:
-    url = app.conf.get("singleton_store_url")
+    url = own_setting(app, "singleton_store_url")
+    if isinstance(url, Mapping):  # the first URL in its text is used
+        logger.warning(
+            "%s is a dict, probably from Django's CACHES. If the locks are in the database of a "
+            "cache, cache.clear() releases all of them. Use the URL of another Redis database",
+            setting_name(app, "singleton_store_url"),
+        )
     if url:
         url = _with_confirmation(app, tidied(url, "The setting singleton_store_url"))
         new_store = partial(store_from_url, url, "The setting singleton_store_url")
@@ -124,12 +132,13 @@ def _open_store(address: Any, setting: str) -> LockStore:
 
 def _confirmation(app: Any) -> int | str | None:
     """How many replicas have to confirm a lock: a number, "all", or ``None`` if it is not set."""
-    value = app.conf.get("singleton_store_confirm")
-    is_number = isinstance(value, int) and not isinstance(value, bool) and value >= 0
+    value = as_count(own_setting(app, "singleton_store_confirm"))
+    is_number = isinstance(value, int) and not isinstance(value, bool) and 0 <= value < 2**63
     if value in (None, "all") or is_number:
         return cast("int | str | None", value)
     raise ConfigurationError(
-        f"The setting singleton_store_confirm must be a number of replicas or 'all', not {value!r}"
+        f"The setting singleton_store_confirm must be a number of replicas or 'all', "
+        f"not {short_repr(value)}"
     )
 
 

@@ -15,7 +15,7 @@ from celery.utils.dispatch import Signal
 from celery.worker import state as worker_state
 
 from ..errors import NO_ANSWER, ConfigurationError, StoreError
-from ..escaping import get_logger, task_id_str
+from ..escaping import get_logger, shorten, task_id_str
 from ..locking.child_lease import ChildLease, RunInChild
 from ..locking.polling import Poller
 from ..locking.renewal import LeaseRenewer
@@ -125,9 +125,9 @@ class AppLocks:
         outer = "math.inf" if allowed == UNLIMITED else allowed
         if not callable(limit) and limit < allowed:
             raise ConfigurationError(
-                f"This code already holds {key} with lock_limit={outer} and is acquiring it again "
-                f"with lock_limit={limit}. Two tasks doing that would deadlock. Release the lock "
-                f"first, or use lock_limit={outer} in both places"
+                f"This code already holds {shorten(key)} with lock_limit={outer} and is acquiring "
+                f"it again with lock_limit={limit}. Two tasks doing that would deadlock. Release "
+                f"the lock first, or use lock_limit={outer} in both places"
             )
         return hold.lease
 

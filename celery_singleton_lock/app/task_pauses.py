@@ -15,7 +15,7 @@ from difflib import get_close_matches
 from typing import Any, NamedTuple
 
 from ..errors import ConfigurationError, Holder, StoreError
-from ..escaping import strip_quotes
+from ..escaping import shorten, strip_quotes
 from ..locking.keys import (
     BUCKETS,
     is_wildcard,
@@ -93,8 +93,8 @@ class TaskPauses:
         if is_wildcard(text := spellings[-1]):
             is_key = text.startswith(f"{self._prefix}{{")
             spellings.append(name_and_digest(text)[0] if is_key else text.removesuffix(":*"))
-        known = self.lock_names()
-        return next((spelling for spelling in spellings if spelling in known), None)
+        known = {shown: name for name in self.lock_names() for shown in (name, shorten(name))}
+        return next((known[spelling] for spelling in spellings if spelling in known), None)
 
     def lock_names(self) -> set[str]:
         """The lock names of all tasks, and all others that the store has now."""
@@ -103,8 +103,9 @@ class TaskPauses:
 
     def hint(self, typed: str) -> str:
         """A question that names what a misspelt name may mean; empty if nothing is like it."""
-        text = strip_quotes(typed)
-        known = sorted(self.lock_names() | {options.task_name for options in self._options()})
+        text = shorten(strip_quotes(typed))
+        names = self.lock_names() | {options.task_name for options in self._options()}
+        known = sorted(map(shorten, names))
         meant = [name for name in known if name.endswith(f".{text}")]
         meant = meant or get_close_matches(text, known)
         return f". Did you mean {' or '.join(meant)}?" if meant else ""

@@ -6,8 +6,10 @@ import math
 import os
 import re
 import time
+from collections.abc import Sequence
 from contextlib import suppress
 from datetime import datetime, timedelta, timezone
+from decimal import Decimal
 from email.utils import parsedate_to_datetime
 from numbers import Real
 from typing import Any
@@ -16,6 +18,7 @@ from ..app.hooks import outer_key
 from ..errors import ConfigurationError, StoreError
 from ..escaping import get_logger
 from ..locking.stores.limits import ChangesLimits
+from ..options.limits import read_duration
 from ..options.lock_options import parse_seconds
 from .run import Run
 
@@ -24,12 +27,17 @@ logger = get_logger(__name__)
 #: Seconds that a back-off takes at most, by default. A wrong header must not stop a task for days.
 LONGEST_BACK_OFF = 3600.0
 
-_DURATION, _UNITS = r"([0-9]+(?:\.[0-9]+)?)(ms|s|m|h)", {"ms": 0.001, "s": 1, "m": 60, "h": 3600}
+#: Larger numbers are Unix times, in seconds and in milliseconds. Both are a day in 2001.
+_UNIX_SECONDS, _UNIX_MS = 1e9, 1e12
+_WEEKDAY = re.compile(r"\b(?:mon|tue|wed|thu|fri|sat|sun)[a-z]*,", re.IGNORECASE)
+#: "3,600" is rather one number than two headers.
+_THOUSANDS = re.compile(r"\d{1,3}(?:,\d{3})+")
 
-RetryAfter = float | str | bytes | timedelta | datetime | None
+_Value = float | Decimal | str | bytes | timedelta | datetime | None
+RetryAfter = _Value | Sequence[_Value]
 
 
-def back_off(task: Any, retry_after: RetryAfter, max_wait: float | timedelta) -> float:
+def back_off(task: Any, retry_after: RetryAfter, max_wait: float | timedelta | str) -> float:
     """Pause the lock of the task's current run. Returns the seconds until its retry."""
     longest = parse_seconds(max_wait, "max_wait of back_off()", may_be_zero=True) or 0.0
     asked, log_args = _retry_after_seconds(retry_after), (task.name, task.request.id)
@@ -86,10 +94,20 @@ def _pause(run: Run, seconds: float) -> None:
 def _retry_after_seconds(retry_after: Any) -> float | None:
     """Seconds from now; ``None`` for a header that is missing or makes no sense.
 
-    The remote server wrote that header, so it is no reason to fail the run.
+    The remote server wrote that header, so it is no reason to fail the run. If it has sent several,
+    the longest wait counts.
     """
-    if isinstance(retry_after, (str, bytes)):
-        retry_after = _parsed(retry_after)
+    values = retry_after if isinstance(retry_after, (list, tuple)) else [retry_after]
+    parsed = (
+        part
+        for value in values
+        for part in (_parsed(value) if isinstance(value, (str, bytes)) else [value])
+    )
+    return max((seconds for seconds in map(_seconds, parsed) if seconds is not None), default=None)
+
+
+def _seconds(retry_after: Any) -> float | None:
+    """Seconds from now for a number, a duration or a date."""
     if retry_after is None:
         return None
     if isinstance(retry_after, timedelta):
@@ -97,23 +115,35 @@ def _retry_after_seconds(retry_after: Any) -> float | None:
     if isinstance(retry_after, datetime):  # as for Celery's eta, a naive one is in UTC
         aware = retry_after.replace(tzinfo=retry_after.tzinfo or timezone.utc)
         return aware.timestamp() - time.time()
-    if isinstance(retry_after, Real) and not isinstance(retry_after, bool):
-        return None if math.isnan(seconds := float(retry_after)) else seconds
+    if isinstance(retry_after, (Real, Decimal)) and not isinstance(retry_after, bool):
+        try:
+            number = float(retry_after)
+        except (OverflowError, ValueError):  # a huge int, or a signalling NaN
+            return None
+        if number > _UNIX_SECONDS:
+            return (number / 1000 if number > _UNIX_MS else number) - time.time()
+        return None if math.isnan(number) else number
     raise ConfigurationError(
         "back_off() takes a number of seconds or the value of a Retry-After header, not a "
         f'{type(retry_after).__name__}. Use self.back_off(response.headers.get("Retry-After"))'
     )
 
 
-def _parsed(header: str | bytes) -> float | datetime | None:
-    """The seconds or the date in a header. RFC 9110 has whole seconds and HTTP dates."""
+def _parsed(header: str | bytes) -> list[float | datetime | None]:
+    """The numbers or dates in a header. HTTP clients join repeated headers with commas."""
     text = (header.decode("latin-1") if isinstance(header, bytes) else header).strip()
-    # HTTP clients join a header that was sent twice with a comma.
-    if re.fullmatch(r"-?[0-9]+(\.[0-9]*)?(\s*,\s+[0-9]+)*", text):
-        return max(map(float, text.split(",")))
-    # Some APIs send a duration in a custom header, such as "1m30s" or "250ms".
-    if re.fullmatch(f"(?:{_DURATION})+", text):
-        return sum(float(n) * _UNITS[unit] for n, unit in re.findall(_DURATION, text))
+    parts = {part.strip() for part in _WEEKDAY.sub("", text).split(",")}
+    if len(parts) == 1 or not _THOUSANDS.fullmatch(text):
+        values = [_number_or_date(part) for part in parts]
+        if None not in values:
+            return values
+    return [_number_or_date(text)]  # some formats of dates have more commas
+
+
+def _number_or_date(text: str) -> float | datetime | None:
+    """RFC 9110 has whole seconds and HTTP dates. Some APIs send "1m30s", or ISO 8601."""
+    if (seconds := read_duration(text.removeprefix("-"))) is not None:
+        return -seconds if text.startswith("-") else seconds
     with suppress(ValueError, OverflowError):
         return parsedate_to_datetime(text)
     with suppress(ValueError):

@@ -13,12 +13,12 @@ import click
 from ..app.overrides import keeps_within
 from ..app.task_pauses import TaskPauses
 from ..errors import ConfigurationError
-from ..escaping import escape
+from ..escaping import escape, shorten
 from ..inspection import Locks
 from ..locking.keys import is_wildcard, name_and_digest
 from ..locking.stores.limits import Override, kind_of
 from ..locking.stores.terms import Rate
-from ..options.limits import parse_limit, parse_rates
+from ..options.limits import INFINITE, parse_limit, parse_rates
 from ..options.lock_options import LockOptions
 from ..options.signatures import first_name
 from ..views import LockSnapshot, lock_snapshot, with_limits
@@ -114,7 +114,7 @@ def _arguments_and_limit(words: Sequence[str]) -> tuple[Sequence[str], float | N
     word = words[-1] if words else ""
     if re.fullmatch(r"[0-9.]+/[0-9.]*(s|m|h|d|sec|min|hour|day)", word):
         raise click.UsageError(f"{word} is a rate. Pass it as --rate {word}")
-    number = math.inf if word.lower() in ("unlimited", "inf", "math.inf") else parse_value(word)
+    number = math.inf if word.lower() in INFINITE else parse_value(word)
     if not isinstance(number, (int, float)):
         return words, None
     try:
@@ -247,7 +247,9 @@ def _describe_lock_overrides(locks: Locks, name: str, like: Sequence[Override] =
         return []
     lines = describe_overrides(own[:MOST_NAMED], of_task=False)
     if len(own) > MOST_NAMED:
-        lines.append(remedy("To see the others", singleton_command("list", "--task", name)))
+        lines.append(
+            remedy("To see the others", singleton_command("list", "--task", shorten(name)))
+        )
     count = "1 lock keeps its" if len(own) == 1 else f"{len(own)} locks keep their"
     return [with_details(f"{count} own override, which takes precedence over the task's:", *lines)]
 
@@ -286,7 +288,7 @@ def _reset(ctx: click.Context, target: Target) -> None:
     else:
         staying = describe_overrides([lock_snapshot(locks, target.key)])
         if staying:
-            staying.append(suggest("To remove that override", "limit", name, "--reset"))
+            staying.append(suggest("To remove that override", "limit", shorten(name), "--reset"))
     if not is_reset:
         raise command_error(f"There is no override for {what}", *staying)
     confirm(ctx, f"Removed the override for {what}", *staying)

@@ -18,21 +18,11 @@ from uuid import UUID
 
 import click
 
-from ..escaping import strip_quotes
-from ..options.lock_options import LONGEST
+from ..escaping import short_repr, shorten, strip_quotes
+from ..options.limits import LONGEST, read_duration
 
 #: How many arguments of a call are tried in other spellings.
 MOST_SPELLED = 4
-#: Seconds in a unit of time → how people write that unit.
-_UNITS = {
-    1: ("", "s", "sec", "secs", "second", "seconds"),
-    60: ("m", "min", "mins", "minute", "minutes"),
-    3600: ("h", "hr", "hrs", "hour", "hours"),
-    86400: ("d", "day", "days"),
-    604800: ("w", "wk", "week", "weeks"),
-}
-_SECONDS = {name: seconds for seconds, names in _UNITS.items() for name in names}
-_SPAN = re.compile(r"(\d+(?:\.\d+)?)\s*([a-z]*)[\s,]*")
 #: How a text names a run, the surest first: in a log line, in a result, in Flower's address.
 _NAMING_RUNS = (
     re.compile(r"\[([^][\s'\"]+)(?:\]|$)"),
@@ -49,19 +39,17 @@ _CURLY = str.maketrans("\u2018\u2019\u201c\u201d", "''\"\"")
 
 def duration(text: str) -> float:
     """Parse a duration into seconds: ``90``, ``10m``, ``1h 30m``, ``2 weeks``."""
-    typed = strip_quotes(text).lower()
-    parts = _SPAN.findall(typed)
-    units = [unit for _, unit in parts]
-    is_valid = parts and not _SPAN.sub("", typed) and all(unit in _SECONDS for unit in units)
-    if not is_valid or (len(parts) > 1 and "" in units):
+    seconds = read_duration(text.lower())
+    if seconds is None:
         raise click.BadParameter(
-            f"{text!r} is not a duration. Use a value such as 90s, 10m, 2h or 1d"
+            f"{short_repr(text)} is not a duration. Use a value such as 90s, 10m, 2h or 1d"
         )
-    seconds = sum(float(number) * _SECONDS[unit] for number, unit in parts)
     if not seconds:
-        raise click.BadParameter(f"{text!r} is too short. Use a duration above zero, such as 90s")
+        raise click.BadParameter(
+            f"{short_repr(text)} is too short. Use a duration above zero, such as 90s"
+        )
     if seconds > LONGEST:
-        raise click.BadParameter(f"{text!r} is too long. The maximum is 366d")
+        raise click.BadParameter(f"{short_repr(text)} is too long. The maximum is 366d")
     return seconds
 
 
@@ -89,12 +77,14 @@ def task_ids(text: str) -> list[str]:
 def names_like(text: str, known: Iterable[str]) -> list[str]:
     """The names in ``known`` that the text may mean, by the first of these rules that applies.
 
-    The name itself; a name that a terminal has cut in the middle; the name in other case; the last
-    part, as ``report`` of ``shop.report``; any part.
+    The name itself, whole or shortened; a name that a terminal has cut in the middle; the name in
+    other case; the last part, as ``report`` of ``shop.report``; any part.
     """
     known, wanted = list(known), strip_quotes(text, has_end=True)
     if text in known:
         return [text]
+    if shortened := [name for name in known if name != shorten(name) == wanted]:
+        return shortened
     start, is_cut, end = wanted.replace("...", "\u2026").partition("\u2026")
     if is_cut and start and end:  # as a narrow terminal shows it
         return [name for name in known if name.startswith(start) and name.endswith(end)]
@@ -102,7 +92,7 @@ def names_like(text: str, known: Iterable[str]) -> list[str]:
     part = wanted.replace("\u2026", "...").strip(".").casefold()  # a terminal may have cut an end
     if same or not part:
         return same
-    ends = [name for name in known if re.search(rf"(^|[.@]){re.escape(part)}$", name.casefold())]
+    ends = [name for name in known if f".{name.casefold()}".endswith((f".{part}", f"@{part}"))]
     return ends or [name for name in known if part in name.casefold()]
 
 
@@ -112,7 +102,7 @@ def parse_value(text: str) -> Any:
     for spelled in dict.fromkeys((text, straight)):
         try:
             return json.loads(spelled)
-        except ValueError:
+        except (ValueError, RecursionError):
             pass
         try:
             return _evaluated(ast.parse(spelled.strip(), mode="eval").body)
@@ -151,6 +141,7 @@ def _evaluated(node: ast.expr) -> Any:
             return _TYPES[name](*map(_evaluated, node.args))
     value = ast.literal_eval(node)
     if value is None or isinstance(value, (str, int, float)):
+        str(value)  # raises for 0xfff… if that has too many digits to be shown or sent
         return value
     raise ValueError("no plain data")
 
@@ -179,19 +170,22 @@ def parse_kwargs(text: str) -> dict[str, Any]:
     pairs = [re.split(r"[:=]", part, maxsplit=1) for part in inner.split(",") if part.strip()]
     if not all(len(pair) == 2 and strip_quotes(pair[0]).isidentifier() for pair in pairs):
         example = """'{"month": "May"}'"""
-        raise click.BadParameter(f"{text!r} is not a JSON object. Use a value such as {example}")
+        raise click.BadParameter(
+            f"{short_repr(text)} is not a JSON object. Use a value such as {example}"
+        )
     return {strip_quotes(name): parse_value(strip_quotes(given)) for name, given in pairs}
 
 
 def parse_call(text: str) -> tuple[str, list[Any], dict[str, Any]]:
     """The name, arguments and keywords of ``shop.report(7, year=2026)``; other text is all name."""
-    call = re.fullmatch(r"([^(]+?)(?:\.(?:delay|si?))?\s*\((.*)\)", strip_quotes(text), re.DOTALL)
+    call = re.fullmatch(r"([^(]+)\((.*)\)", strip_quotes(text), re.DOTALL)
     if not call:
         return text, [], {}
-    name, source = call[1], f"f({call[2].translate(_CURLY)})"
+    name = re.sub(r"(?<=.)\.(?:delay|si?)$", "", call[1].rstrip())
+    source = f"f({call[2].translate(_CURLY)})"
     try:
         node = ast.parse(source, mode="eval").body
-    except (SyntaxError, ValueError):
+    except (SyntaxError, ValueError, RecursionError, MemoryError):
         node = None
     if not isinstance(node, ast.Call):  # a shell has eaten the quotes
         return (
@@ -200,8 +194,14 @@ def parse_call(text: str) -> tuple[str, list[Any], dict[str, Any]]:
             {},
         )
 
-    def value(argument: ast.expr) -> Any:
-        return parse_value(ast.get_source_segment(source, argument) or "")
+    # Not ast.get_source_segment(), which splits the source again for each argument.
+    data = source.encode()
+    starts = [0, 0, *itertools.accumulate(map(len, data.splitlines(keepends=True)))]
+
+    def value(argument: Any) -> Any:
+        begin = starts[argument.lineno] + argument.col_offset
+        end = starts[argument.end_lineno] + argument.end_col_offset
+        return parse_value(data[begin:end].decode())
 
     keywords = {keyword.arg or "**": value(keyword.value) for keyword in node.keywords}
     return name, [value(argument) for argument in node.args], keywords

@@ -22,7 +22,7 @@ from ..locking.stores.base import LockRequest
 from ..locking.stores.terms import PLAIN, Terms, terms_in
 from ..messages.headers import TERMS, read_terms
 from ..options.limits import parse_limit, parse_rates
-from ..options.lock_options import LockOptions, TermsHooks
+from ..options.lock_options import LockOptions, TermsHooks, own_setting
 from ..options.names import declared_option, setting_name
 from ..options.registry import Feature
 from ..options.signatures import check_takes_arguments, first_name
@@ -44,7 +44,7 @@ class CallableLimits(Feature, TermsHooks, PublishHooks, RunHooks):
             check_takes_arguments(getattr(options, name), origin, options.signature)
         app = task_class.app
         if names and not (
-            declared_option(task_class, "on_conflict") or app.conf.get(_POLICY_SETTING)
+            declared_option(task_class, "on_conflict") or own_setting(app, _POLICY_SETTING)
         ):
             raise ConfigurationError(
                 f"Task {options.task_name} has a callable as its {names[0]}, so it needs "

@@ -1,4 +1,4 @@
-"""Reads the values of ``lock_limit`` and ``lock_rate``, as users write them."""
+"""Reads the values of ``lock_limit`` and ``lock_rate``, and durations, as users write them."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import re
 from typing import Any
 
 from ..errors import ConfigurationError
+from ..escaping import as_choice, short_repr, strip_quotes
 from ..locking.stores.terms import MOST_STARTS, UNLIMITED, Rate
 
 #: The longest time in seconds that an option can say. Longer ones are mistakes, and break the
@@ -16,6 +17,8 @@ LONGEST = 366 * 24 * 3600.0
 HIGHEST_LIMIT = 10_000
 #: How many rates one task can have. Each costs a command at each start.
 MOST_RATES = 8
+#: The ways to say that there is no limit.
+INFINITE = (math.inf, "inf", "infinity", "math.inf", "unlimited")
 
 _UNITS = {
     "ms": 0.001,
@@ -23,30 +26,54 @@ _UNITS = {
     **dict.fromkeys(("m", "min", "mins", "minute", "minutes"), 60.0),
     **dict.fromkeys(("h", "hr", "hrs", "hour", "hours"), 3600.0),
     **dict.fromkeys(("d", "day", "days"), 86_400.0),
+    **dict.fromkeys(("w", "wk", "week", "weeks"), 604_800.0),
 }
-_NUMBER = r"[0-9]+(?:\.[0-9]*)?|\.[0-9]+"
-_RATE = re.compile(rf"\s*({_NUMBER})\s*(?:(?:/|\sper\s)\s*({_NUMBER})?\s*([A-Za-z]+))?\s*")
+_NUMBER = r"\d+(?:\.\d*)?|\.\d+"
+_SPAN = re.compile(rf"({_NUMBER})\s*([A-Za-z]*)[\s,]*")
+_RATE = re.compile(rf"({_NUMBER})(?:(?:\s*/|\s+per\s)\s*(?:({_NUMBER})\s*)?([A-Za-z]+))?")
 _SPELLINGS = 'such as "100/m", "10/6s" or "5000/d", or a tuple of them'
+
+
+def read_duration(text: str) -> float | None:
+    """The seconds in ``90``, ``1.5m``, ``1h 30m`` or ``2 weeks``; ``None`` for any other text."""
+    text = strip_quotes(text)
+    parts = _SPAN.findall(text)
+    if not parts or _SPAN.sub("", text):
+        return None
+    # A number without a unit has to stand alone, because "1,000" and "1h 30" are ambiguous.
+    spans = [float(n) * _unit(unit or ("s" if len(parts) == 1 else "")) for n, unit in parts]
+    return None if math.isnan(seconds := sum(spans)) else seconds
+
+
+def _unit(name: str) -> float:
+    """The seconds in a unit of time; NaN if it is unknown, or is "M", which may mean a month."""
+    return math.nan if name == "M" else _UNITS.get(name.lower(), math.nan)
+
+
+def as_count(value: Any) -> Any:
+    """The whole number in a text such as ``" 3"``, or else what :func:`as_choice` makes of it."""
+    word = as_choice(value)
+    return int(word) if isinstance(word, str) and word.isdecimal() and len(word) < 20 else word
 
 
 def parse_limit(value: Any, origin: str, may_be_infinite: bool = False) -> int:
     """A user's ``lock_limit``, checked; 1 if it is not set. ``origin`` names it in an error."""
     if value is None:
         return 1
-    is_number = isinstance(value, int) and not isinstance(value, bool)
-    if is_number and 1 <= value <= HIGHEST_LIMIT:
-        return int(value)
-    if may_be_infinite and isinstance(value, float) and value == math.inf:
+    number = as_count(value)
+    is_number = isinstance(number, int) and not isinstance(number, bool)
+    if is_number and 1 <= number <= HIGHEST_LIMIT:
+        return int(number)
+    if may_be_infinite and isinstance(number, (float, str)) and number in INFINITE:
         return UNLIMITED
     advice = ""
     if isinstance(value, str) and "/" in value:
-        advice = f". That looks like a rate: use lock_rate={value!r}"
-    elif isinstance(value, str) and value.strip().isdecimal():
-        advice = f". Use lock_limit={value.strip()}, or convert the string with int()"
-    elif is_number and value == 0:
+        advice = f". That looks like a rate: use lock_rate={short_repr(value)}"
+    elif is_number and number == 0:
         advice = ". To stop the task from starting for a while, run `celery singleton pause`"
     raise ConfigurationError(
-        f"{origin} must be a whole number from 1 to {HIGHEST_LIMIT}, not {value!r}{advice}"
+        f"{origin} must be a whole number from 1 to {HIGHEST_LIMIT}, "
+        f"not {short_repr(value)}{advice}"
     )
 
 
@@ -58,7 +85,7 @@ def parse_rates(value: Any, origin: str, may_be_empty: bool = False) -> tuple[Ra
         raise ConfigurationError(f"{origin} must have 1 to {MOST_RATES} rates, not {len(several)}")
     if len(several) > 1 and not all(isinstance(item, (str, Rate)) for item in several):
         # (100, 60) surely does not mean 100 a second and 60 a second.
-        raise ConfigurationError(f"{origin} must be a string {_SPELLINGS}, not {value!r}")
+        raise ConfigurationError(f"{origin} must be a string {_SPELLINGS}, not {short_repr(value)}")
     rates = {_parse_rate(item, origin) for item in several}
     return tuple(sorted(rates, key=lambda rate: (rate.period, rate.starts)))
 
@@ -66,11 +93,11 @@ def parse_rates(value: Any, origin: str, may_be_empty: bool = False) -> tuple[Ra
 def _parse_rate(value: Any, origin: str) -> Rate:
     """One rate. As in Celery's ``rate_limit``, a number without a period is for one second."""
     text = f"{value.starts}/{value.period:f}s" if isinstance(value, Rate) else value
+    text = short_repr(text) if type(text) is int else text  # str() refuses a huge one
     text = str(text) if isinstance(text, (int, float)) else text
-    found = _RATE.fullmatch(text) if isinstance(text, str) else None
-    unit = _UNITS.get((found[3] or "s").lower()) if found else None
-    if not (found and unit) or found[3] == "M":  # that may well mean a month
-        raise ConfigurationError(f"{origin} must be a string {_SPELLINGS}, not {value!r}")
+    found = _RATE.fullmatch(text.strip()) if isinstance(text, str) else None
+    if not found or math.isnan(unit := _unit(found[3] or "s")):
+        raise ConfigurationError(f"{origin} must be a string {_SPELLINGS}, not {short_repr(value)}")
     starts, period = float(found[1]), float(found[2] or 1) * unit
     if 0 < starts < 1:  # "0.5/s" is a start every two seconds
         starts, period = 1.0, period / starts
@@ -89,5 +116,5 @@ def _parse_rate(value: Any, origin: str) -> Rate:
     elif not 0.001 <= period <= LONGEST:
         advice = "The period must be between a millisecond and a year"
     if advice:
-        raise ConfigurationError(f"{origin} is {value!r}. {advice}")
+        raise ConfigurationError(f"{origin} is {short_repr(value)}. {advice}")
     return Rate(int(starts), math.ceil(round(period * 1000, 6)) / 1000)

@@ -15,6 +15,7 @@ from hashlib import blake2b
 from typing import Any, TypeVar
 
 from ..errors import ConfigurationError, KeyDerivationError
+from ..escaping import short_repr
 from ..locking.binding import Parameters
 from ..locking.keys import LockArgs, call_digest, call_key, key_digest
 from ..locking.stores.base import UNSTORED, UNSURE
@@ -22,12 +23,15 @@ from ..locking.stores.terms import UNLIMITED, Terms
 from ..state import app_state
 from .combinations import describe_contradiction
 from .limits import LONGEST as LONGEST
-from .limits import parse_rates
-from .names import DEDUPLICATING_SCOPES, SETTINGS, setting_name
+from .limits import as_count, parse_rates, read_duration
+from .names import DEDUPLICATING_SCOPES, SETTINGS, second_name, setting_name
 from .policies import POLICIES, OnConflict, Policy, names_for_callables
 
 #: The values of ``lock_scope``. ``registry.register`` adds those of the features.
 SCOPES = ["one_running", "one_queued_one_running", "one_in_total"]
+
+#: What a setting that is on or off can be. ``True`` and ``False`` equal 1 and 0.
+_ON, _OFF = (1, "true", "yes", "on"), (0, "false", "no", "off")
 
 Hooks = TypeVar("Hooks")
 
@@ -204,8 +208,10 @@ def is_enabled(app: Any) -> bool:
     value = setting(app, "singleton_enabled")
     if value is None or isinstance(value, bool):
         return value is not False
+    if (word := as_count(value)) in (*_ON, *_OFF):
+        return word in _ON
     name = setting_name(app, "singleton_enabled")
-    raise ConfigurationError(f"The setting {name} must be True or False, not {value!r}")
+    raise ConfigurationError(f"The setting {name} must be True or False, not {short_repr(value)}")
 
 
 def changed_settings(app: Any, *names: str) -> tuple[Any, ...]:
@@ -215,8 +221,7 @@ def changed_settings(app: Any, *names: str) -> tuple[Any, ...]:
     they are. That is much cheaper than to read a setting through all layers of ``app.conf``.
     """
     changes = settings_changes(app)
-    if app.namespace:  # each has a second name, such as CELERY_SINGLETON_LOCK_TTL
-        names += tuple(setting_name(app, name) for name in names)
+    names += tuple(second_name(app, name) for name in names)
     return (*map(changes.get, names), id(changes), len(changes))
 
 
@@ -233,11 +238,12 @@ def setting(app: Any, name: str) -> Any:
     if app.namespace:  # not cached: it can be changed under two names, with and without namespace
         return own_setting(app, name) if name in SETTINGS else app.conf.get(name)
     changes = settings_changes(app)
-    version = changes.get(name), id(changes), len(changes)
+    version = changes.get(name), changes.get(name.upper()), id(changes), len(changes)
     cache = app_state(app).settings
     known = cache.get(name)
     if known is None or known[0] != version:
-        known = cache[name] = version, app.conf.get(name)
+        value = own_setting(app, name) if name in SETTINGS else app.conf.get(name)
+        known = cache[name] = version, value
     return known[1]
 
 
@@ -245,15 +251,27 @@ def own_setting(app: Any, name: str) -> Any:
     """A setting of this package as it is now; ``None`` if it is not set.
 
     Most are not set, and ``app.conf.get()`` catches a dozen errors before it knows that.
+
+    Raises:
+        ConfigurationError: It has one value in lower case, and another one in upper case.
     """
     settings_changes(app)  # loads settings that are pending
-    long_name = app.namespace and setting_name(app, name)
-    if long_name and not long_name.isupper():
-        long_name = long_name.lower()  # as Celery spells it
+    second = second_name(app, name)
+    if not second.isupper():
+        second = second.lower()  # as Celery spells it
     for layer in app.conf.maps:
-        if name in layer or (long_name and long_name in layer):
-            return app.conf.get(name)
-    return None
+        if name in layer or second in layer:
+            break
+    else:
+        return None
+    value = app.conf.get(name)  # Celery knows the name with a namespace
+    if app.namespace or (upper := app.conf.get(second)) is None:
+        return value
+    if value is not None and value != upper:
+        raise ConfigurationError(
+            f"The setting {second} is also set in lower case, to another value. Remove one of them"
+        )
+    return upper
 
 
 def longest_wait(app: Any) -> float:
@@ -264,30 +282,39 @@ def longest_wait(app: Any) -> float:
     Raises:
         ConfigurationError: The setting is not a number of seconds.
     """
-    name = "singleton_longest_wait"
-    value = app.conf.get(name)
+    seconds = duration_setting(app, "singleton_longest_wait", may_be_zero=True)
+    return math.inf if seconds is None else seconds
+
+
+def duration_setting(app: Any, name: str, may_be_zero: bool = False) -> float | None:
+    """The setting of that name as seconds, checked; ``None`` if it is not set."""
+    value = own_setting(app, name)
     if value is None:
-        return math.inf
-    return parse_seconds(value, f"The setting {name}", may_be_zero=True) or 0.0
+        return None
+    return parse_seconds(value, f"The setting {setting_name(app, name)}", may_be_zero)
 
 
 def parse_seconds(value: Any, origin: str, may_be_zero: bool) -> float | None:
-    """A user's number or timedelta as seconds, checked; ``None`` if it is not set.
+    """A user's number, timedelta or text as seconds, checked; ``None`` if it is not set.
 
     ``origin`` names the option or setting in the error message.
     """
     if value is None:
         return None
-    number = value.total_seconds() if isinstance(value, timedelta) else value
+    number: Any = value.total_seconds() if isinstance(value, timedelta) else value
+    number = read_duration(number) if isinstance(number, str) else number
     is_number = isinstance(number, (int, float)) and not isinstance(number, bool)
     is_in_range = is_number and 0 <= number < math.inf
     if not is_in_range or (number == 0 and not may_be_zero):
         least = "(0 or more)" if may_be_zero else "greater than 0"
         raise ConfigurationError(
-            f"{origin} must be a number of seconds {least}, or a timedelta, not {value!r}"
+            f"{origin} must be a number of seconds {least}, a timedelta, or a duration such as "
+            f'"90s" or "5m", not {short_repr(value)}'
         )
     if number > LONGEST:
-        raise ConfigurationError(f"{origin} must not be longer than a year, but it is {value!r}")
+        raise ConfigurationError(
+            f"{origin} must not be longer than a year, but it is {short_repr(value)}"
+        )
     return float(number)
 
 

@@ -16,7 +16,7 @@ from types import FunctionType
 from typing import Any
 
 from ..internals import is_of_package
-from .names import ATTRIBUTES, DECLARED, SETTINGS, setting_name
+from .names import ATTRIBUTES, DECLARED, SETTINGS, second_name, setting_name
 
 #: Option of another package → that package, and what does the same here.
 _FOREIGN_OPTIONS: Mapping[str, tuple[str, str]] = {
@@ -110,7 +110,7 @@ def option_like(name: str) -> str | None:
 
 
 def _on_settings(app: Any) -> Iterator[str]:
-    """Warnings for settings spelled so that they are not read: SINGLETON_LOCK_TTL, lock_ttl."""
+    """Warnings for settings spelled so that they are not read, such as ``lock_ttl``."""
     full_names = {name.removeprefix("singleton_"): name for name in SETTINGS}
     about_locks = {
         name: full_names[name] for name in full_names if set(name.split("_")) & _ABOUT_LOCKS
@@ -126,6 +126,6 @@ def _on_settings(app: Any) -> Iterator[str]:
         )
         if not meant:
             continue
-        spelled = setting_name(app, meant)
-        if key not in (spelled, meant) and spelled not in keys:
+        spelled = second_name(app, meant) if key.isupper() else setting_name(app, meant)
+        if key not in (spelled, meant) and not {spelled, setting_name(app, meant)} & {*keys}:
             yield f"The setting {key} has no effect. Rename it to {spelled}"

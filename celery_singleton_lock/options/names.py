@@ -10,6 +10,7 @@ from functools import lru_cache
 from typing import Any
 
 from ..errors import ConfigurationError, SingletonError
+from ..escaping import short_repr, shorten
 from ..internals import is_of_package
 
 #: Where a bound task class keeps the options that its user has set. Its attributes show effective
@@ -159,8 +160,17 @@ def check_attribute_names(task_class: Any) -> None:
 
 def setting_name(app: Any, name: str) -> str:
     """A setting as this app's user writes it: with Django, ``CELERY_SINGLETON_LOCK_TTL``."""
+    is_in_upper_case = not app.namespace and name in SETTINGS and name.upper() in app.conf
+    return second_name(app, name) if app.namespace or is_in_upper_case else name
+
+
+def second_name(app: Any, name: str) -> str:
+    """The other name under which one of our settings is read: with the app's namespace.
+
+    Without a namespace, it is the name in upper case, because Flask loads no others.
+    """
     if not app.namespace:
-        return name
+        return name.upper()
     name = f"{app.namespace.rstrip('_')}_{name}"
     return name.upper() if app.namespace.isupper() else name
 
@@ -179,12 +189,13 @@ def namespaced_errors(app: Any) -> Iterator[None]:
     try:
         yield
     except SingletonError as error:
-        if app.namespace and error.args:
-            error.args = (add_namespace(app, str(error)), *error.args[1:])
+        if error.args and (text := add_namespace(app, str(error))) != str(error):
+            error.args = (text, *error.args[1:])
         raise
 
 
-def hint(name: str, known: Iterable[str]) -> str:
+def hint(name: object, known: Iterable[str]) -> str:
     """The name that is probably meant, as the end of an error message; else empty."""
-    near = get_close_matches(name.lower(), list(known), n=1)
+    text = shorten(name) if isinstance(name, str) else short_repr(name)
+    near = get_close_matches(text.lower(), list(known), n=1)
     return f". Did you mean {near[0]}?" if near else ""

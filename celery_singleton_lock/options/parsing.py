@@ -6,6 +6,7 @@ Read once, when Celery binds the task to its app, into one frozen object.
 from __future__ import annotations
 
 import inspect
+import math
 import re
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -16,6 +17,7 @@ from inspect import Parameter
 from typing import Any
 
 from ..errors import ConfigurationError
+from ..escaping import as_choice, short_repr
 from ..locking.keys import LockArgs, check_key_prefix
 from ..locking.stores.terms import UNLIMITED
 from ..state import app_state
@@ -25,6 +27,7 @@ from .lock_options import (
     SCOPES,
     LockOptions,
     changed_settings,
+    duration_setting,
     is_enabled,
     longest_wait,
     own_setting,
@@ -189,26 +192,18 @@ def named_lock_options(app: Any, lock_name: str, count: int, limit: int = 1) -> 
         app_state(app).manual_locks = settings, cache
     if not isinstance(lock_name, str) or not lock_name:
         raise ConfigurationError(
-            f"The name of a lock must be a non-empty string, not {lock_name!r}"
+            f"The name of a lock must be a non-empty string, not {short_repr(lock_name)}"
         )
     # A member of an enum equals its value, but may be spelt differently in the lock key.
     cache_key = lock_name, type(lock_name), count, limit
     options: LockOptions | None = cache.get(cache_key)
     if options is None:
         _check_can_be_sent(lock_name, "The name of a lock")
-        ttl = _duration_setting(app, "singleton_lock_ttl") or LockOptions.lock_ttl
-        wait_timeout = _duration_setting(app, "singleton_lock_wait_timeout")
+        ttl = duration_setting(app, "singleton_lock_ttl") or LockOptions.lock_ttl
+        wait_timeout = duration_setting(app, "singleton_lock_wait_timeout")
         options = _nameless_options(count, limit, ttl, wait_timeout).named(lock_name)
         cache[cache_key] = options
     return options
-
-
-def _duration_setting(app: Any, name: str) -> float | None:
-    """The setting of that name as seconds, checked; ``None`` if it is not set."""
-    value = own_setting(app, name)
-    if value is None:
-        return None
-    return parse_seconds(value, f"The setting {setting_name(app, name)}", may_be_zero=False)
 
 
 @lru_cache(maxsize=64)
@@ -236,12 +231,12 @@ def key_prefix(app: Any, outer_prefix: str, outer_origin: str) -> str:
     ``outer_prefix`` is the ``global_keyprefix`` of the Redis that Celery uses, and ``outer_origin``
     names it in error messages. Both are empty if the locks live elsewhere.
     """
-    prefix = app.conf.get("singleton_key_prefix")
+    prefix = own_setting(app, "singleton_key_prefix")
     if prefix is None:
         prefix = DEFAULT_KEY_PREFIX
     if not isinstance(prefix, str):
         raise ConfigurationError(
-            f"The setting singleton_key_prefix must be a string, not {prefix!r}"
+            f"The setting singleton_key_prefix must be a string, not {short_repr(prefix)}"
         )
     _check_can_be_sent(prefix, "The setting singleton_key_prefix")
     check_key_prefix(outer_prefix, outer_origin)
@@ -270,13 +265,13 @@ class _Reader:
             return value, f"{attribute} of task {self._task_class.name}"
         if setting := ATTRIBUTES[attribute]:
             self.settings[attribute] = setting
-        return (self._app.conf.get(setting) if setting else None), f"The setting {setting}"
+        return (own_setting(self._app, setting) if setting else None), f"The setting {setting}"
 
     def lock_name(self) -> str | None:
         value, origin = self.read("lock_name")
         if value is None or (isinstance(value, str) and value):
             return value
-        raise ConfigurationError(f"{origin} must be a non-empty string, not {value!r}")
+        raise ConfigurationError(f"{origin} must be a non-empty string, not {short_repr(value)}")
 
     def lock_args(self, signature: inspect.Signature) -> LockArgs:
         value, origin = self.read("lock_args")
@@ -290,14 +285,14 @@ class _Reader:
         if not (isinstance(names, (list, tuple)) and all(isinstance(n, str) for n in names)):
             raise ConfigurationError(
                 f"{origin} must be an argument name, a tuple or list of names, or a callable that "
-                f"takes the call's arguments, not {value!r}"
+                f"takes the call's arguments, not {short_repr(value)}"
             )
         names = tuple(names)
         takes_any = any(p.kind is p.VAR_KEYWORD for p in signature.parameters.values())
         for name in names:
             if name not in signature.parameters and not takes_any:
                 raise ConfigurationError(
-                    f"{origin} names {name!r}, but the task takes "
+                    f"{origin} names {short_repr(name)}, but the task takes "
                     f"{', '.join(signature.parameters) or 'no arguments'}"
                     + _several_names(name, signature)
                 )
@@ -307,12 +302,13 @@ class _Reader:
         value, origin = self.read("on_conflict")
         if callable(value):
             check_takes_no_self(value, origin, "the conflict")
-        if value is None or callable(value) or (isinstance(value, str) and value in POLICIES):
-            return value  # type: ignore[no-any-return]
+        name = as_choice(value)
+        if name is None or callable(name) or (isinstance(name, str) and name in POLICIES):
+            return name  # type: ignore[no-any-return]
         raise ConfigurationError(
             f"{origin} must be one of {listed_policies()}, or a callable that returns one of "
-            f"{', '.join(map(repr, names_for_callables()))}, not {value!r}"
-            + hint(str(value), POLICIES)
+            f"{', '.join(map(repr, names_for_callables()))}, not {short_repr(value)}"
+            + hint(value, POLICIES)
         )
 
     def lock_limit(self) -> float | Callable[..., float]:
@@ -323,7 +319,7 @@ class _Reader:
                 f"{origin} is math.inf, which leaves only the rate as a limit, but the task has "
                 'no lock_rate. Add one, such as lock_rate="100/m", or set lock_limit to a number'
             )
-        return value if limit == UNLIMITED else limit
+        return math.inf if limit == UNLIMITED else limit
 
     def lock_rate(self) -> Any:
         value, origin = self.read("lock_rate")
@@ -335,12 +331,12 @@ class _Reader:
         value, origin = self.read(attribute)
         if value is None:
             return default
-        if value in (default, *others):
-            return value  # type: ignore[no-any-return]
+        if (name := as_choice(value)) in (default, *others):
+            return name  # type: ignore[no-any-return]
         *first, last = map(repr, (default, *others))
         raise ConfigurationError(
-            f"{origin} must be {', '.join(first)} or {last}, not {value!r}"
-            + hint(str(value), (default, *others))
+            f"{origin} must be {', '.join(first)} or {last}, not {short_repr(value)}"
+            + hint(value, (default, *others))
         )
 
     def seconds(self, attribute: str, may_be_zero: bool = False) -> float | None:
@@ -365,8 +361,8 @@ def _check_can_be_sent(text: str, origin: str) -> None:
         text.encode()
     except UnicodeEncodeError:
         raise ConfigurationError(
-            f"{origin} is {text!r}, which cannot be encoded as UTF-8 because it contains a lone "
-            "surrogate. Choose another value"
+            f"{origin} is {short_repr(text)}, which cannot be encoded as UTF-8 because it "
+            "contains a lone surrogate. Choose another value"
         ) from None
 
 

@@ -20,7 +20,7 @@ from ..errors import ConfigurationError, Holder, StoreError
 from ..locking.stores.base import LockStore
 from ..locking.stores.memory import MemoryStore
 from ..manual_lock import Lock, acquire_as_run
-from ..options.lock_options import is_enabled, settings_changes
+from ..options.lock_options import is_enabled, own_setting, settings_changes
 from ..options.names import ATTRIBUTES, SETTINGS, hint, setting_name
 from ..state import app_state
 from .timetable import Timetable
@@ -74,9 +74,12 @@ def settings(app: Any, **values: Any) -> Iterator[None]:
         ConfigurationError: There is no such setting, or tasks read it only once.
     """
     _check_names(values)
-    is_other_store = any(app.conf.get(name) != values[name] for name in _ADDRESS if name in values)
-    if app.namespace:  # before 5.7, Celery reads a name with the namespace before one without it
-        values |= {setting_name(app, name): value for name, value in values.items()}
+    is_other_store = any(
+        own_setting(app, name) != values[name] for name in _ADDRESS if name in values
+    )
+    # Also as the user has spelt them: in upper case, or with the namespace, which Celery before 5.7
+    # reads first.
+    values |= {setting_name(app, name): value for name, value in values.items()}
     changes = settings_changes(app)  # the dict to which app.conf writes
     before = {name: changes[name] for name in values if name in changes}
     with ExitStack() as stack:

@@ -9,6 +9,7 @@ from typing import Any
 from celery import Task
 from celery.app import routes
 
+from ..escaping import shorten
 from ..internals import is_of_package
 from ..messages.broker import has_one_active_consumer, has_quorum_queues, read_visibility_timeout
 from ..messages.other_brokers import is_untested
@@ -47,6 +48,8 @@ def on_setup(worker: Any) -> Iterator[str]:
 
 def _on_tasks(worker: Any, names: Names) -> Iterator[str]:
     """The warnings that both the worker's log and ``doctor`` show. ``names`` formats task names."""
+    from ..app.django_cache import warn_of_shared_caches  # it imports redis-py
+
     app = worker.app
     tasks = tasks_that_lock(app)
     yield from _on_bodies_without_lock(worker, tasks, names)
@@ -64,6 +67,7 @@ def _on_tasks(worker: Any, names: Names) -> Iterator[str]:
     yield from _on_shared_rates(tasks, names)
     yield from _on_interrupts(worker, pool, tasks, names)
     yield from warn_of_lookalikes(app, tasks, names)
+    yield from warn_of_shared_caches(app)
 
 
 def _on_untested_broker(connection: Any) -> Iterator[str]:
@@ -114,9 +118,9 @@ def _on_shared_rates(tasks: Sequence[Any], names: Names) -> Iterator[str]:
         if len(by_rate) > 1:
             each_has = (f"{names(group)}: {_task_rate(group[0])}" for group in by_rate.values())
             yield (
-                f"The tasks that share the lock_name {lock_name} have different values for "
-                f"lock_rate ({'; '.join(each_has)}). Each task is checked against its own rate, "
-                "and tasks without a rate are not counted. Give them all the same lock_rate"
+                f"The tasks that share the lock_name {shorten(lock_name)} have different values "
+                f"for lock_rate ({'; '.join(each_has)}). Each task is checked against its own "
+                "rate, and tasks without a rate are not counted. Give them all the same lock_rate"
             )
 
 

@@ -53,7 +53,7 @@ def another_takes():
     [
         *((limit, "from 1 to 10000") for limit in (-1, 2.5, True, 10**30, [3], "three")),
         (0, "singleton pause"),
-        (" 3", "Use lock_limit=3"),
+        ("0", "singleton pause"),
         ("10/m", "lock_rate='10/m'"),
     ],
 )

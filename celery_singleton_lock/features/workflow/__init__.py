@@ -31,6 +31,7 @@ from ...body.run import Run
 from ...body.start import RunHooks
 from ...body.store_access import call_store
 from ...errors import ConfigurationError
+from ...escaping import as_choice
 from ...internals import is_of_package
 from ...locking.store_lease import StoreLease
 from ...locking.stores.base import LockRequest, Mark
@@ -61,7 +62,7 @@ class WorkflowScope(Feature, RunHooks, ConflictHooks):
         # The retry of a first run is a step. That of an eager one is not, and needs this.
         return (
             {"lock_on_retry": "hold"}
-            if declared_option(task_class, "lock_scope") == self.scope
+            if as_choice(declared_option(task_class, "lock_scope")) == self.scope
             else {}
         )
 

@@ -209,13 +209,15 @@ def test_a_sentinel_url_without_master_name_is_an_error_that_names_the_option(se
         ({"result_backend": "redis://results", "singleton_store_confirm": 1}, 1),
         ({"result_backend": "redis://results", "singleton_store_confirm": "all"}, ALL_REPLICAS),
         ({"singleton_store_url": "redis://locks", "singleton_store_confirm": "all"}, ALL_REPLICAS),
+        ({"singleton_store_url": "redis://locks", "singleton_store_confirm": "ALL "}, ALL_REPLICAS),
+        ({"result_backend": "redis://results", "SINGLETON_STORE_CONFIRM": " 2"}, 2),
     ],
 )
 def test_the_settings_decide_how_many_replicas_confirm_a_lock(settings, confirmed_by):
     assert find_store(an_app(**settings)).new_store()._endpoint.confirmed_by == confirmed_by
 
 
-@pytest.mark.parametrize("value", [-1, True, "1", 1.5])
+@pytest.mark.parametrize("value", [-1, True, "one", "", 1.5])
 def test_the_error_for_a_wrong_number_of_replicas_names_the_setting(value):
     with pytest.raises(ConfigurationError, match="The setting singleton_store_confirm"):
         find_store(an_app(singleton_store_url="redis://locks", singleton_store_confirm=value))

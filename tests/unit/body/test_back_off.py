@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import time
 from datetime import datetime, timedelta, timezone
+from decimal import Decimal
 from email.utils import formatdate
 
 import pytest
@@ -69,7 +70,11 @@ def backs_off(app, monkeypatch):
         ("2027-01-15T08:02:00Z", 120),
         (datetime.fromtimestamp(NOW + 120, timezone.utc), 120),
         *((value, 0) for value in (0, "0", -5, "-5", formatdate(NOW - 5, usegmt=True))),
-        *((value, 3600) for value in (86400, math.inf, "9" * 400, str(round(NOW)))),
+        *((value, 3600) for value in (86400, math.inf, "9" * 400, "30000")),
+        *((value, 120) for value in (NOW + 120, f"{NOW + 120:.3f}", f"{(NOW + 120) * 1000:.0f}")),
+        *((value, 120) for value in ("120,120", "120,60", "2m, 2m", ["60", b"120"], Decimal(120))),
+        (f"{formatdate(NOW + 60, usegmt=True)}, {formatdate(NOW + 120, usegmt=True)}", 120),
+        *((value, 42) for value in ("3,600", "30, soon", [], Decimal("sNaN"))),
         *(
             (value, 42)
             for value in (None, "", "soon", "nan", math.nan, "Fri, 99 Jan 2027 08:02:00")

@@ -267,7 +267,7 @@ def test_durations_are_parsed_in_the_forms_that_people_type(typed, seconds):
     assert duration(typed) == seconds
 
 
-@pytest.mark.parametrize("typed", ["500ms", "1 month", "1mo", "soon", "0", "1h30", "-5", "2 years"])
+@pytest.mark.parametrize("typed", ["1,000", "1 month", "1mo", "soon", "0", "1h30", "-5", "2 years"])
 def test_an_invalid_duration_is_refused(typed):
     with pytest.raises(click.BadParameter):
         duration(typed)
@@ -395,11 +395,14 @@ def test_a_setting_that_does_nothing_is_reported_with_its_namespaced_name(name, 
     assert warnings(app) == expected
 
 
-@pytest.mark.parametrize("name", ["lock_ttl", "SINGLETON_LOCK_TTL", "CELERY_SINGLETON_LOCK_TTL"])
-def test_a_setting_without_a_namespace_is_reported_too(name):
+@pytest.mark.parametrize(
+    ("name", "right"),
+    [("lock_ttl", "singleton_lock_ttl"), ("CELERY_SINGLETON_LOCK_TTL", "SINGLETON_LOCK_TTL")],
+)
+def test_a_setting_without_a_namespace_is_reported_in_its_own_case(name, right):
     (line,) = warnings(app_with(**{name: 60}))
 
-    assert line == f"The setting {name} has no effect. Rename it to singleton_lock_ttl"
+    assert line == f"The setting {name} has no effect. Rename it to {right}"
 
 
 def test_errors_name_settings_as_the_framework_spells_them():
@@ -429,9 +432,9 @@ def test_a_per_task_option_is_refused_as_an_app_setting():
         ({"on_conflict": ["wait"]}, "not ['wait']. Did you mean wait?"),
         ({"on_conflict": {"wait": 1}}, "must be one of"),
         ({"on_conflict": "x"}, "returns one of 'skip', 'fail', 'wait', 'join', not 'x'"),
-        ({"on_conflict": "WAIT"}, "Did you mean wait?"),
+        ({"on_conflict": "WAITS"}, "Did you mean wait?"),
         ({"lock_scope": ["one_in_total"]}, "Did you mean one_in_total?"),
-        ({"lock_ttl": "60"}, "must be a number of seconds"),
+        ({"lock_ttl": "sixty"}, "must be a number of seconds"),
         ({"lock_on_retry": True}, "must be 'release' or 'hold'"),
     ],
 )

@@ -359,7 +359,7 @@ def test_lock_debounce_requires_lock_args_and_the_error_suggests_a_working_line(
     ("options", "text"),
     [
         ({"lock_debounce": 0}, "lock_debounce .* greater than 0"),
-        ({"lock_debounce": "5"}, "lock_debounce .* number of seconds"),
+        ({"lock_debounce": "soon"}, "lock_debounce .* number of seconds"),
         ({"lock_debounce": 5, "lock_debounce_max_wait": 0}, "max_wait .* greater than 0"),
         ({"lock_debounce": 5, "lock_debounce_max_wait": 3}, "set lock_debounce_max_wait=20"),
         ({"lock_debounce": 5, "lock_debounce_max_wait": 9.9}, "at least twice"),

@@ -66,7 +66,7 @@ def test_a_task_with_a_wrong_option_raises_on_every_call(app):
             getattr(task, call)()
 
 
-@pytest.mark.parametrize("value", ["false", 0])
+@pytest.mark.parametrize("value", ["maybe", "", "None", 2])
 def test_singleton_enabled_must_be_a_boolean(app, value):
     app.conf.singleton_enabled = value
 
@@ -329,7 +329,7 @@ def test_a_user_task_whose_name_starts_with_celery_still_has_a_lock():
 
 WRONG_OPTIONS = [
     ({"lock_ttl": 0}, r"lock_ttl of task shop\.buy must be a number of seconds greater than 0"),
-    ({"lock_ttl": "30"}, "lock_ttl"),
+    ({"lock_ttl": "30 ticks"}, "lock_ttl"),
     ({"lock_ttl": 1e11}, "lock_ttl of task shop.buy must not be longer than a year"),
     ({"lock_ttl": 10**400}, "lock_ttl of task shop.buy must not be longer than a year"),
     ({"lock_args": {"sku", "order_id"}}, "lock_args"),

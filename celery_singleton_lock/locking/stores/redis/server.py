@@ -17,6 +17,7 @@ class RedisServer(LockStore):
     """One Redis server, the one that Sentinel names, or a cluster."""
 
     def __init__(self, address: RedisAddress) -> None:
+        self.address = address
         self._endpoint = Endpoint(address)
         self._client, self._connections = ScriptClient(self._endpoint), self._endpoint.route
         #: Whether all keys of a script have to lie in one slot; see ``check()``.
