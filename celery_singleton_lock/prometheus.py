@@ -19,7 +19,7 @@ from prometheus_client.multiprocess import MultiProcessCollector
 from prometheus_client.registry import Collector
 
 from .app.locks import AppLocks
-from .escaping import escape, get_logger
+from .escaping import escape, get_logger, shorten
 from .inspection import Locks
 from .locking.keys import name_and_digest
 from .locking.stores.terms import UNLIMITED
@@ -57,8 +57,22 @@ def _process_id() -> str:
     return _pool_slots.get(os.getpid(), f"{os.getpid()}-main")
 
 
+def _new_value(kind: str, *args: Any, **kwargs: Any) -> Any:
+    """Where a metric keeps a number. It replaces ``ValueClass`` of prometheus_client.
+
+    The files of gauges keep their pids, by which ``mark_process_dead()`` finds them. None is ours.
+    """
+    return (_by_pid if kind == "gauge" else _by_slot)(kind, *args, **kwargs)
+
+
 if _DIRECTORY in os.environ:  # if files had process ids for names, each dead child would leave one
-    prometheus_values.ValueClass = prometheus_values.MultiProcessValue(_process_id)
+    _by_pid, _by_slot = (
+        prometheus_values.ValueClass,
+        prometheus_values.MultiProcessValue(_process_id),
+    )
+    if _by_pid is prometheus_values.MutexValue:  # the directory was set after that was imported
+        _by_pid = prometheus_values.MultiProcessValue()
+    prometheus_values.ValueClass = _new_value
 
 _SECONDS = (0.1, 0.5, 1, 5, 15, 60, 300, 900, 3600)
 _acquired = Counter("celery_singleton_acquired", "Locks acquired", ["task"])
@@ -128,7 +142,7 @@ def _start_at_zero(sender: Any, **_: Any) -> None:
     Prometheus's rate() and increase() ignore the first value of a series. Without a 0 to start
     from, they would miss a task's first conflict, wait or lost lock after each restart.
     """
-    names = [escape(task.name) for task in tasks_that_lock(sender.app)]
+    names = [_label(task.name) for task in tasks_that_lock(sender.app)]
     # A policy that waits for the holder's result reports its own name as the outcome.
     sharing = [name for name, policy in POLICIES.items() if policy.shares_result]
     with _counting:
@@ -145,8 +159,8 @@ def _count(signal: Any, event: Any, **_: Any) -> None:
         if signal is outage_began:
             _store_errors.inc()
             return
-        if not event.task_name.isprintable():  # a manual lock may be named by a user
-            event = replace(event, task_name=escape(event.task_name))
+        if (label := _label(event.task_name)) != event.task_name:
+            event = replace(event, task_name=label)
         if signal is lock_acquired:
             _acquired.labels(event.task_name).inc()
             _lost.labels(event.task_name)  # alerts on its increase need to have seen a 0
@@ -165,6 +179,11 @@ def _count(signal: Any, event: Any, **_: Any) -> None:
                 _rate_limited.labels(event.task_name).inc()
             if event.outcome in ("skip", "fail"):
                 _count_wait(event)
+
+
+def _label(name: str) -> str:
+    """The name of a task or a lock as a label. That of a manual lock may come from a user."""
+    return escape(shorten(name))
 
 
 def _count_wait(event: Any) -> None:
@@ -227,7 +246,7 @@ class _Watch(Collector):
         # Rates and overrides matter only to a line.
         waited_for = with_limits(locks, (status for status in found if status.waiting))
         for lock in (*waited_for, *(status for status in found if not status.waiting)):
-            by_name[escape(name_and_digest(lock.key)[0])].append(lock)
+            by_name[_label(name_and_digest(lock.key)[0])].append(lock)
         for name, its_locks in by_name.items():
             running = [[one for one in lock.holders if one.state == "held"] for lock in its_locks]
             since = [holder.since for runner in running for holder in runner]

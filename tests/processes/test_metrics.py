@@ -127,3 +127,33 @@ def test_the_documented_prometheus_example_counts_locks():
     )
 
     assert 'celery_singleton_acquired_total{task="shop.report"} 1.0' in printed.splitlines()
+
+
+def test_mark_process_dead_removes_the_apps_live_gauges_and_keeps_our_counts(tmp_path):
+    script = """
+import os
+
+from billiard.process import current_process
+from celery.signals import worker_process_init
+from celery_singleton_lock import LockEvent, lock_acquired, prometheus
+from prometheus_client import CollectorRegistry, Gauge, multiprocess
+
+prometheus.count_locks()
+busy, registry = Gauge("busy", "", multiprocess_mode="livesum"), CollectorRegistry()
+multiprocess.MultiProcessCollector(registry)
+for is_in_pool in (False, True, True):
+    if not (pid := os.fork()):
+        if is_in_pool:
+            current_process().index = 0
+            worker_process_init.send(sender=None)
+        busy.inc()
+        lock_acquired.send(sender=None, event=LockEvent("buy", "id", "key"))
+        os._exit(0)
+    os.waitpid(pid, 0)
+    print(registry.get_sample_value("busy"), end=" ")
+    multiprocess.mark_process_dead(pid)
+print(registry.get_sample_value("busy"), end=" ")
+print(registry.get_sample_value("celery_singleton_acquired_total", {"task": "buy"}))
+"""
+    assert run(script, PROMETHEUS_MULTIPROC_DIR=str(tmp_path)) == "1.0 1.0 1.0 0.0 3.0\n"
+    assert len(list(tmp_path.glob("counter_*-0.db"))) == 1  # both pool processes have used it

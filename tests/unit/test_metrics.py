@@ -28,6 +28,7 @@ from celery_singleton_lock import (
     prometheus,
 )
 from celery_singleton_lock.app.locks import AppLocks
+from celery_singleton_lock.escaping import shorten
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest, Place
 from celery_singleton_lock.locking.stores.limits import rate_limit
 from celery_singleton_lock.locking.stores.terms import Rate
@@ -245,3 +246,11 @@ def test_the_refusal_event_names_the_rate():
 
     fields = {"outcome": "skip", "holder": None, "limit": None, "rate": "5 per 1 s"}
     assert step._send.call_args.kwargs == fields
+
+
+def test_very_long_lock_names_become_short_labels_that_differ(counted):
+    names = [f"{'x' * 5000}{middle}{'x' * 5000}" for middle in "ab"]
+    for name in names:
+        lock_acquired.send(sender=None, event=LockEvent(name, "id", "key"))
+
+    assert [counted("acquired_total", task=shorten(name)) for name in names] == [1, 1]
