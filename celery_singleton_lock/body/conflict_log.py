@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from ..app.events import LONG_WAIT, emit, warn_of_deadlock
-from ..escaping import escape, get_logger, task_id_str
+from ..escaping import escape, get_logger, shorten, task_id_str
 from ..messages.headers import AFTER
 from ..options.policies import Conflict, Outcome, Policy
 from ..signals import lock_refused
@@ -21,7 +21,7 @@ def log_conflict(run: Run, policy: Policy, conflict: Conflict, outcome: Outcome)
     """
     line, holder = outcome.log_line, conflict.holder
     whom = escape(f"task {holder.task_id}") if conflict.is_superseded else holder.how_held()
-    log_args, last_logged = (run.task.name, run.id, run.key, whom), run.waiting.logged
+    log_args, last_logged = (run.task.name, run.id, shorten(run.key), whom), run.waiting.logged
     if last_logged.startswith(outcome.name):
         logger.debug(line, *log_args, extra=run.fields)
         is_first_long_wait = last_logged == outcome.name and conflict.waited > LONG_WAIT

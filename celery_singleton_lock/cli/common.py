@@ -17,7 +17,7 @@ from kombu.exceptions import OperationalError
 
 from ..app.locks import AppLocks
 from ..errors import ConfigurationError, Holder, StoreError
-from ..escaping import escape
+from ..escaping import LONGEST_TEXT, escape, shorten
 from ..options.names import add_namespace
 from ..worker.remote_command import broadcast, may_use_broker, why_no_remote_control
 from .layout import escaped, with_details
@@ -93,6 +93,10 @@ class Subcommand(CeleryCommand):
                     f"Set {add_namespace(app, 'singleton_store_url')} to the URL of a Redis server",
                 )
             return self._invoke_and_name_gaps(ctx)
+        except click.ClickException as error:  # it may quote whatever was pasted
+            lines = (shorten(line, LONGEST_TEXT) for line in error.message.split("\n"))
+            error.message = "\n".join(lines)  # type: ignore[misc]
+            raise
         except StoreError as error:
             message = add_namespace(app, str(error))
             raise CeleryCommandException(message, exit_code=UNAVAILABLE) from error

@@ -11,6 +11,7 @@ import click
 
 from ..app.locks import AppLocks
 from ..app.task_pauses import TaskPauses
+from ..escaping import shorten
 from ..inspection import Locks
 from ..locking.keys import is_wildcard, name_and_digest
 from ..options.names import add_namespace
@@ -208,7 +209,9 @@ def _on_pauses(app: Any, fleet: Fleet) -> Iterator[str]:
             task.task_name for task in TaskPauses(app).tasks_with_lock_name(task_pause.lock_name)
         }
         workers = [worker for worker in older if tasks & fleet.tasks[worker].keys()]
-        yield from warn_if_ignored(workers, f"the pause of {task_pause.lock_name} for new locks")
+        yield from warn_if_ignored(
+            workers, f"the pause of {shorten(task_pause.lock_name)} for new locks"
+        )
 
 
 def _on_overrides(fleet: Fleet, overridden: Sequence[LockSnapshot]) -> Iterator[str]:
@@ -218,7 +221,7 @@ def _on_overrides(fleet: Fleet, overridden: Sequence[LockSnapshot]) -> Iterator[
         names = {task.task_name for task in tasks}
         older = fleet.workers_lacking("overrides")
         workers = [worker for worker in older if not names or names & fleet.tasks[worker].keys()]
-        yield from warn_if_ignored(workers, f"the override for {name}")
+        yield from warn_if_ignored(workers, f"the override for {shorten(name)}")
 
 
 class _NoWorker:

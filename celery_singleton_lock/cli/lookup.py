@@ -11,7 +11,7 @@ import click
 
 from ..app.task_pauses import TaskPauses
 from ..errors import Holder
-from ..escaping import escape, strip_quotes
+from ..escaping import escape, shorten, strip_quotes
 from ..inspection import Locks
 from ..locking.keys import (
     is_wildcard,
@@ -55,9 +55,11 @@ def matching_names(
     by_task = {task.name: task._singleton_options.lock_name for task in tasks_that_lock(app)}
     known = {name: name for name in sorted({*in_use, *by_task.values()})} | by_task
     text = typed if typed in known else strip_quotes(typed).removesuffix(".")
-    ending = re.compile(rf"(^|\.){re.escape(text)}$", re.IGNORECASE)
-    meant = names_like(text, known)
-    return {name: known[name] for name in sorted(meant) if any_part or ending.search(name)}
+    return {
+        name: known[name]
+        for name in sorted(names_like(text, known))
+        if any_part or shorten(name) == text or f".{name}".lower().endswith(f".{text}".lower())
+    }
 
 
 def only_lock_name(typed: str, meant: dict[str, str]) -> str | None:
@@ -73,7 +75,7 @@ def only_lock_name(typed: str, meant: dict[str, str]) -> str | None:
 
 def describe_several(typed: str, meant: Iterable[str]) -> str:
     """The error message for a name that fits several tasks or locks."""
-    return f"{typed} matches several names: {', '.join(meant)}. Pass the full name"
+    return f"{typed} matches several names: {', '.join(map(shorten, meant))}. Pass the full name"
 
 
 def find_held_lock(app: Any, typed: str) -> tuple[str, str | None]:
@@ -176,7 +178,7 @@ def find_key(locks: Locks, typed: str) -> str:
 def find_lock_name(app: Any, typed: str) -> str | None:
     """The lock name, if a text names a whole task: by a name, or as ``list`` shows its pause."""
     pauses = TaskPauses(app)
-    in_row = re.match(r"(\u2026|\.\.\.)?(.+):\*(?: .*)?$", strip_quotes(typed))
+    in_row = re.match(r"(\u2026|\.\.\.)?(.+):\*(?: .*)?$", strip_quotes(typed), re.DOTALL)
     if not in_row:
         return pauses.resolve_lock_name(typed)
     is_cut, name = in_row.groups()
@@ -259,23 +261,29 @@ def _is_named(status: LockStatus, text: str, prefix: str) -> bool:
     digest, so it matches only with ``queued:`` and the whole name.
     """
     name, digest = name_and_digest(status.key)
+    if shorten(status.key) in text and shorten(status.key) != status.key:  # as a log shows it
+        return True
+    longest = len(escape(status.key))  # of what can stand before a digest, and belong to it
     for token in _DIGEST.finditer(text):
-        before = text[: token.start()]
         if not digest.startswith(token[0]):
             continue
+        before = text[max(0, token.start() - longest) : token.start()]
         if not before.endswith(":"):
             return not is_in_queue(status.key)
         before = before[:-1]
-        for shown in {name, escape(name)}:
+        for shown in {name, escape(name), escape(shorten(name))}:
             if before.endswith(shown) and _fits_key_start(
                 before[: -len(shown)], status.key, prefix
             ):
                 return True
-        last = re.search(r"[^\s'\":]*$", before)  # perhaps the last part of a dotted name
-        if last and last[0] and name.endswith(f".{last[0]}") and not is_in_queue(status.key):
+        last = re.split(r"[\s'\":]", before)[-1]  # perhaps the last part of a dotted name
+        if last and name.endswith(f".{last}") and not is_in_queue(status.key):
             return True
-        cut = re.search("(?:\u2026|\\.\\.\\.)([^\u2026\\s]+)$", before)  # cut by a narrow terminal
-        if cut and escape(name).endswith(cut[1]) and not is_in_queue(status.key):
+        _, is_cut, end = before.rpartition(
+            "\u2026" if "\u2026" in before else "..."
+        )  # by a terminal
+        is_of_queue = is_in_queue(status.key) or "queued:" in before
+        if is_cut and end and escape(name).endswith(end) and not is_of_queue:
             return True
     return False
 
@@ -287,7 +295,7 @@ def _fits_key_start(before: str, key: str, prefix: str) -> bool:
     Otherwise it must end in ``queued:`` exactly if the key has that, and must not make the name a
     longer one, as ``daily_`` does to ``report``.
     """
-    in_key = re.search(r"([^\s'\"{]*)(\{\d+}:(?:queued:)?1:)$", before)
+    in_key = re.search(r"(?<![^\s'\"{])([^\s'\"{]*)(\{\d+}:(?:queued:)?1:)$", before)
     if in_key:
         its_prefix, rest = in_key.groups()
         return key.startswith(f"{prefix}{rest}") and its_prefix in ("", prefix)
@@ -352,7 +360,7 @@ def _candidates(typed: str, found: Sequence[LockStatus | LockSnapshot]) -> str:
         )
     named = [short(status.key) for status in found[:MOST_NAMED]]
     if len(set(named)) < len(named):  # two short forms are equal, so show whole keys
-        named = [status.key for status in found[:MOST_NAMED]]
+        named = [shorten(status.key) for status in found[:MOST_NAMED]]
     if len(named) == 1:
         return escape(f"{typed} does not identify a lock that is in use. Did you mean {named[0]}?")
     more = f" and {len(found) - MOST_NAMED} more" if len(found) > MOST_NAMED else ""

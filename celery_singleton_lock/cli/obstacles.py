@@ -8,6 +8,7 @@ from typing import Any
 import click
 
 from ..app.task_pauses import TaskPause, is_of_task
+from ..escaping import shorten
 from ..locking.keys import is_wildcard, name_and_digest
 from ..locking.stores.base import Waiter
 from ..views import LockSnapshot
@@ -57,7 +58,7 @@ def print_locks(
         )
         return
     if paused:
-        resume = _how_to_resume(paused.lock_name) if paused.is_complete else ""
+        resume = _how_to_resume(shorten(paused.lock_name)) if paused.is_complete else ""
         echo(ctx, lines(describe_task(paused), resume))
         found = [
             status._replace(pause=None) if is_of_task(status.pause) else status for status in found
@@ -81,7 +82,7 @@ def print_locks(
     if len(found) > MOST_NAMED:
         name = name_and_digest(found[0].key)[0]
         more = plural(len(found) - MOST_NAMED, "more lock")
-        echo(ctx, remedy(f"To see {more}", singleton_command("list", "--task", name)))
+        echo(ctx, remedy(f"To see {more}", singleton_command("list", "--task", shorten(name))))
 
 
 def describe_holders(status: LockSnapshot, run_states: RunStates | None = None) -> str:
@@ -116,7 +117,8 @@ def how_to_unblock(status: LockSnapshot, run_states: RunStates | None = None) ->
     lock, parts = short(status.key), []
     if status.pause:
         is_whole_task = is_of_task(status.pause)
-        parts.append(_how_to_resume(name_and_digest(status.key)[0] if is_whole_task else lock))
+        name = shorten(name_and_digest(status.key)[0])
+        parts.append(_how_to_resume(name if is_whole_task else lock))
     dead = (e for e in status.per_holder() if run_states and is_alive(run_states.of(e)) is False)
     if holder := next((e.holder for e in dead if e.holder and e.holder.task_id), None):
         purpose = "If you are sure that the holder has stopped"

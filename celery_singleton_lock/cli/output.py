@@ -13,7 +13,7 @@ import click
 
 from ..app.task_pauses import TaskPause
 from ..errors import Holder
-from ..escaping import escape
+from ..escaping import escape, shorten
 from ..locking.keys import name_and_digest
 from ..locking.stores.limits import Override, kind_of
 from ..locking.stores.terms import UNLIMITED, Rate
@@ -38,7 +38,7 @@ def is_in_queue(key: str) -> bool:
 def short(key: str) -> str:
     """A lock as people see and type it: the lock name, and the first characters of the digest."""
     name, digest = name_and_digest(key)
-    return f"{'queued:' if is_in_queue(key) else ''}{name}:{digest[:SHOWN]}"
+    return f"{'queued:' if is_in_queue(key) else ''}{shorten(name)}:{digest[:SHOWN]}"
 
 
 def span(seconds: float) -> str:
@@ -120,7 +120,7 @@ def describe_pause(pause: Holder) -> str:
 
 def describe_task(paused: TaskPause) -> str:
     """The pause of a whole task, and what to do if the command that set it was interrupted."""
-    name = paused.lock_name
+    name = shorten(paused.lock_name)
     if paused.is_complete:
         return f"{name} is {describe_pause(paused.pause)}"
     return with_details(
@@ -171,7 +171,7 @@ def describe_overrides(found: Iterable[LockSnapshot], of_task: bool = True) -> l
     lines = {}
     for status in found:
         for override in status.overrides:
-            what = f"all locks of {name_and_digest(status.key)[0]}"
+            what = f"all locks of {shorten(name_and_digest(status.key)[0])}"
             what = what if override.is_of_task else short(status.key)
             if of_task or not override.is_of_task:
                 lines[what, kind_of(override)] = (
@@ -243,8 +243,8 @@ def confirm(ctx: click.Context, *lines: str) -> None:
 
 def echo_guess(ctx: click.Context, typed: str, meant: str) -> None:
     """Print to stderr what was understood, if that is not what the user has typed."""
-    if meant != typed and not ctx.obj.quiet:
-        ctx.obj.error(escape(f"Matched {meant}"))
+    if typed not in (meant, shorten(meant)) and not ctx.obj.quiet:
+        ctx.obj.error(escape(f"Matched {shorten(meant)}"))
 
 
 def echo_json(ctx: click.Context, found: Any) -> None:

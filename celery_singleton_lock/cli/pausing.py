@@ -9,6 +9,7 @@ import click
 
 from ..app.task_pauses import TaskPauses
 from ..errors import Holder
+from ..escaping import shorten
 from ..inspection import Locks
 from ..locking.keys import name_and_digest
 from ..views import with_seats
@@ -88,11 +89,11 @@ def resume(ctx: click.Context, /, lock: str, **_: Any) -> None:
         if target.is_task:
             confirm(ctx, *describe_sharing(app, name), *_still_paused(locks, name))
     elif target.is_task:
-        raise command_error(f"{name} has no task-wide pause", *_still_paused(locks, name))
+        raise command_error(f"{shorten(name)} has no task-wide pause", *_still_paused(locks, name))
     elif whole := TaskPauses(app).over(key):
         raise command_error(
             f"{short(key)} stays {describe_pause(whole)}",
-            suggest("To resume the whole task", "resume", name),
+            suggest("To resume the whole task", "resume", shorten(name)),
         )
     else:
         raise command_error(f"{short(key)} is not paused")

@@ -11,7 +11,7 @@ from click.core import ParameterSource
 
 from ..app.task_pauses import TaskPauses
 from ..errors import KeyDerivationError
-from ..escaping import escape
+from ..escaping import escape, shorten
 from ..inspection import Locks
 from ..locking.keys import is_wildcard, name_and_digest
 from ..manual_lock import lock
@@ -40,7 +40,7 @@ class Target(NamedTuple):
 
     def describe(self, which: str = "all locks") -> str:
         """As part of a sentence: ``all locks of shop.report``, or ``shop.report:0d5f8a21``."""
-        return f"{which} of {self.lock_name}" if self.is_task else short(self.key)
+        return f"{which} of {shorten(self.lock_name)}" if self.is_task else short(self.key)
 
 
 def parse_target(ctx: click.Context, typed: str, arguments: Sequence[str] | None = None) -> Target:
@@ -217,7 +217,9 @@ def similar_lock_hints(call: _Call) -> Iterator[str]:
         if candidate.holder and name_and_digest(candidate.key)[0] == name
     ]
     if held:
-        count = f"{plural(len(held), 'lock')} of {name} {'is' if len(held) == 1 else 'are'}"
+        count = (
+            f"{plural(len(held), 'lock')} of {shorten(name)} {'is' if len(held) == 1 else 'are'}"
+        )
         show = singleton_command("list", "--args", "--task", name)
         yield lines(f"{count} held for other arguments", remedy("To see the arguments", show))
 

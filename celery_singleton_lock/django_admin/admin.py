@@ -23,7 +23,7 @@ from ..apps import import_tasks
 from ..cli.layout import APP_NAME
 from ..cli.output import short
 from ..errors import ConfigurationError, StoreError
-from ..escaping import escape
+from ..escaping import escape, shorten
 from ..options.names import add_namespace
 from .models import Lock
 from .reports import Entry, Reports, Row
@@ -102,7 +102,7 @@ class LockAdmin(admin.ModelAdmin):
     @admin.display(description="Lock")
     def lock(self, lock: Lock) -> Any:
         """The lock's name, as a link to its page."""
-        return self.link("lock", lock.row.lock, key=lock.key)
+        return self.link("lock", lock.row.lock, key=shorten(lock.key))
 
     @admin.display(description="Task id")
     def task(self, lock: Lock) -> Any:
@@ -184,7 +184,8 @@ class LockAdmin(admin.ModelAdmin):
         return self.changelist_view(request, {"title": "Locks"})
 
     def _lock_view(self, request: Any) -> Any:
-        key, reports = request.GET.get("key", ""), self.reports(request)
+        reports = self.reports(request)
+        key = reports.whole_key(request.GET.get("key", ""))
         sections = reports.lock(key)
         if sections is None:
             raise Http404("That is not a lock key of this app")
@@ -197,7 +198,7 @@ class LockAdmin(admin.ModelAdmin):
             raise Http404("No task id was given")
         sections = {"Where it is": [reports.task(typed)]}
         _show_warnings(request, reports)
-        return self._page(request, f"Task {escape(typed)}", sections)
+        return self._page(request, f"Task {escape(shorten(typed))}", sections)
 
     def _page(
         self, request: Any, title: str, sections: dict[str, list[Entry]], problem: str = ""

@@ -8,6 +8,7 @@ from ..app.task_pauses import is_of_task
 from ..cli.layout import Lines, suggest
 from ..cli.lookup import holder_name
 from ..cli.output import amount, short
+from ..escaping import shorten
 from ..locking.keys import is_wildcard, name_and_digest
 from ..views import LockSnapshot
 
@@ -62,5 +63,5 @@ def for_pause(lock: LockSnapshot) -> Lines:
 def _subject(lock: LockSnapshot, is_whole_task: bool = False) -> str:
     """What to type for this lock, or for all locks of its task."""
     if is_whole_task or is_wildcard(lock.key):
-        return f"{name_and_digest(lock.key)[0]}:*"
+        return f"{shorten(name_and_digest(lock.key)[0])}:*"
     return short(lock.key) if lock.is_in_use else lock.key  # nobody could look up a free one

@@ -43,7 +43,7 @@ from ..cli.waits import describe_last
 from ..cli.why.search import Search
 from ..cli.why.wanted import WantedRun
 from ..errors import ConfigurationError
-from ..escaping import escape, strip_quotes
+from ..escaping import escape, shorten, strip_quotes
 from ..inspection import Locks
 from ..locking.keys import is_wildcard, lock_told_by
 from ..options.names import add_namespace
@@ -135,6 +135,11 @@ class Reports:
             if all(word in text for word in words):
                 rows.append(row)
         return rows, len(found)
+
+    def whole_key(self, shown: str) -> str:
+        """The key in a link. A long one is shortened there, because web servers limit URLs."""
+        keys = (lock.key for lock in all_locks(self._locks)[0]) if "\u2026" in shown else ()
+        return next((key for key in keys if shorten(key) == shown), shown)
 
     def lock(self, key: str) -> dict[str, list[Entry]] | None:
         """The sections of the page of one lock; ``None`` if that is no lock key of this app."""

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from enum import Enum, auto
 
 from ..errors import Holder, LeaseLostError, StoreError
+from ..escaping import shorten
 from ..mutexes import new_mutex
 from .lease import Lease
 from .stores.base import PLACE_LIVES, Acquisition, Claim, LockRequest, LockStore, Place
@@ -336,7 +337,9 @@ class StoreLease(Lease):
             how = "was not acquired"
         else:
             return
-        raise LeaseLostError(f"The lease on {self.key} {how}; another run may have the lock now")
+        raise LeaseLostError(
+            f"The lease on {shorten(self.key)} {how}; another run may have the lock now"
+        )
 
     def hold(self, seconds: float) -> bool:
         """Promise the lock to the run's next attempt: keep it for ``seconds`` after its release.

@@ -249,13 +249,19 @@ def read_terms(headers: Mapping[str, Any]) -> Terms | None:
     if text is None:
         return None
     is_short = isinstance(text, str) and len(text) <= _LONGEST_TERMS
-    if is_short and (terms := terms_in(text)).token("") == text:
-        rates = terms.rates or ()
-        are_sane = all(0 < n <= MOST_STARTS and 0 < period <= LONGEST for n, period in rates)
-        if are_sane and len(rates) <= MOST_RATES and terms.seats <= UNLIMITED:
-            return terms
+    if is_short and has_valid_terms(text, secret=""):
+        return terms_in(text)
     _log_unreadable(TERMS)
     return None
+
+
+def has_valid_terms(owner_token: str, secret: str) -> bool:
+    """Whether a token from a message has only that secret, and terms that a task can have."""
+    terms = terms_in(owner_token)
+    rates = terms.rates or ()
+    are_sane = all(0 < n <= MOST_STARTS and 0 < period <= LONGEST for n, period in rates)
+    are_sane = are_sane and len(rates) <= MOST_RATES and terms.seats <= UNLIMITED
+    return are_sane and terms.token(secret) == owner_token
 
 
 def next_headers(headers: Mapping[str, Any]) -> dict[str, Any]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping
-from functools import lru_cache
 from itertools import product
 from typing import Any, NamedTuple
 
@@ -150,12 +149,16 @@ def _words(pattern: str, is_amqp: bool) -> tuple[str, ...]:
     return tuple(pattern.split("."))
 
 
-@lru_cache(maxsize=1024)
 def _overlap(one: tuple[str, ...], other: tuple[str, ...]) -> bool:
     """Whether some routing key fits both patterns: * is any word, # any number of them."""
-    if not one or not other:
-        return all(word == "#" for word in (*one, *other))
-    if one[0] == "#" or other[0] == "#":
-        return _overlap(one[1:], other) or _overlap(one, other[1:])
-    is_same_word = one[0] == other[0] or "*" in (one[0], other[0])
-    return is_same_word and _overlap(one[1:], other[1:])
+    one, other = (*one, "."), (*other, ".")  # the end, because no word has a dot
+    # How many words of each pattern the beginning of some routing key can use up.
+    reached = {(0, 0)}
+    for (here, word), (there, other_word) in product(enumerate(one), enumerate(other)):
+        if (here, there) not in reached:
+            continue
+        if "#" in (word, other_word):
+            reached |= {(here + 1, there), (here, there + 1)}
+        elif word == other_word or "*" in (word, other_word):
+            reached.add((here + 1, there + 1))
+    return (len(one) - 1, len(other) - 1) in reached

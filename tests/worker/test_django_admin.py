@@ -9,6 +9,7 @@ from statistics import median
 import pytest
 
 from browser import browser_or_skip
+from celery_singleton_lock import lock
 from django_site import LOCKS, Site, frozen
 from waiting import wait_until
 
@@ -191,6 +192,12 @@ def test_the_commands_work_and_are_safe_whatever_the_task_id_and_the_name(site, 
     assert site.paste(visitor.get(of_lock).commands[-1]).returncode == 0  # pauses a free lock
     assert "Not paused" in paste("-odd", " resume ")
     assert not (tmp_path / "attacked").exists()
+
+
+def test_a_very_long_lock_name_is_shortened_in_pages_and_links(site, paste):
+    with lock(site.locks._app, "long" * 50_000):
+        assert len(site.visitor("viewer").get(LOCKS).source) < 50_000
+        assert "It is paused" in paste("longlong", " pause ")
 
 
 def test_the_pages_stay_up_and_show_which_service_is_down(tmp_path, stack):

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 from ...escaping import get_logger
 from ...locking.keys import matches_lock_name, name_and_digest, named_lock_key
 from ...locking.stores.workflows import OF_WORKFLOW, Workflow
+from ...messages.headers import has_valid_terms
 from ...options.limits import LONGEST
 
 logger = get_logger(__name__)
@@ -72,7 +73,9 @@ def parse_workflow(values: Any, prefix: str) -> Workflow | None:
     flow = Workflow._make(values[: len(_CHECKS)])
     lock_name, _ = name_and_digest(flow.key)
     is_ours = flow.key.startswith(prefix) and matches_lock_name(flow.key[len(prefix) :], lock_name)
-    return flow if is_ours and OF_WORKFLOW in flow.owner_token and flow.ttl > 0 else None
+    secret = flow.owner_token.rpartition(".")[2].partition("/")[0]
+    is_token = OF_WORKFLOW in secret and has_valid_terms(flow.owner_token, secret)
+    return flow if is_ours and is_token and flow.ttl > 0 else None
 
 
 def inner_key(flow: Workflow) -> str:

@@ -26,7 +26,7 @@ from ...callers.results import (
     end_succeeded_copy,
 )
 from ...errors import LeaseLostError, StoreError
-from ...escaping import get_logger
+from ...escaping import get_logger, shorten
 from ...locking.stores.base import Place
 from ...locking.stores.workflows import Answer, Workflow, execution_name
 from ...messages import headers as our_headers
@@ -150,7 +150,8 @@ class _Step:
             raise self._interrupted(flow, Skipped("Its workflow was interrupted"))
         error = LeaseLostError(
             f"Task {task.name}[{run.id}] did not start, because its workflow "
-            f"{flow.task_name}[{flow.task_id}] has lost the lock {flow.key}. Either the lock was "
+            f"{flow.task_name}[{flow.task_id}] has lost the lock {shorten(flow.key)}. "
+            "Either the lock was "
             "force-released, no step ran within lock_reservation_ttl, or a process was killed"
         )
         fail_downstream(task, error)

@@ -44,7 +44,7 @@ NEWEST_LIVES = 3600.0
 #: By default, a debounced call runs at the latest so many countdowns after the first of its burst.
 MOST_COUNTDOWNS = 10
 
-_WITH_LIMIT = re.compile(r"([1-9][0-9]*)\.[^.]*")
+_WITH_LIMIT = re.compile(r"([1-9][0-9]{0,14})\.[^.]*")
 
 
 def limit_in(owner_token: str) -> int:

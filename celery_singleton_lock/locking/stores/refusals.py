@@ -32,7 +32,7 @@ ACCESS_REFUSED = 403
 REMEDY = "Fix the cause of the error, such as a missing permission or a lack of memory"
 
 #: What differs between two errors with one cause: a script's digest and line, keys and numbers.
-_DETAILS = re.compile(r" ?\S*[\d{]\S*")
+_DETAILS = re.compile(r" ?(?<!\S)\S*[\d{]\S*")
 #: Where redis-py and Redis quote a command's arguments, which may be those of a task.
 _ARGUMENTS = re.compile(r"^Command # .* caused error: |, with args beginning with.*", re.DOTALL)
 

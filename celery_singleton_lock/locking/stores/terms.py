@@ -16,7 +16,8 @@ UNLIMITED = 1_000_000_000
 #: The most starts that a rate can allow in its period, and that a store remembers of one lock.
 MOST_STARTS = 100_000
 
-_TOKEN = re.compile(r"(?:([1-9][0-9]*)\.)?[^./]*(?:/((?:[0-9]+/[0-9]+/?)*))?")
+#: Numbers have at most 15 digits, because Lua holds no longer ones exactly.
+_TOKEN = re.compile(r"(?:([1-9][0-9]{0,14})\.)?[^./]*(?:/((?:[0-9]{1,15}/[0-9]{1,15}(?:/|\Z))*))?")
 
 
 class Rate(NamedTuple):
@@ -86,5 +87,5 @@ def rates_text(rates: tuple[Rate, ...]) -> str:
 @lru_cache(maxsize=256)
 def rates_in(text: str) -> tuple[Rate, ...]:
     """The reverse of :func:`rates_text`."""
-    pairs = re.findall(r"([0-9]+)/([0-9]+)", text)
-    return tuple(Rate(int(starts), int(ms) / 1000) for starts, ms in pairs)
+    numbers = map(int, filter(None, text.split("/")))
+    return tuple(Rate(starts, ms / 1000) for starts, ms in zip(numbers, numbers, strict=False))

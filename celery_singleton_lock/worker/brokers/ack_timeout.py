@@ -18,7 +18,9 @@ from ...state import consumer_state
 DEFAULT = 1800.0
 #: The texts of RabbitMQ's error, one for each way in which it counts. A long name in the text may
 #: cut off its end, and the number with it.
-_ABOUT_IT = re.compile("acknowledgement.* timed out|timed out waiting for .*acknowledgement")
+_ABOUT_IT = re.compile(
+    "acknowledgement.{0,255} timed out|timed out waiting for .{0,255}acknowledgement"
+)
 #: Is in the name of each queue that is a backlog. If somebody deletes one just as this worker
 #: begins to consume it, RabbitMQ closes that channel too.
 BACKLOG = ".singleton-backlog"

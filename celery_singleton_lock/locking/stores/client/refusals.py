@@ -61,7 +61,7 @@ def advice_on_refusal(error: BaseException, scripts: Iterable[Script]) -> str:
             ". The lock scripts use keys that they cannot declare in advance. Start Dragonfly "
             "with --default_lua_flags=allow-undeclared-keys, or store the locks in another Redis"
         )
-    if re.search(r"(permissions to|can't) access .*key", text):
+    if re.search(r"(permissions to|can't) access .{0,200}key", text):
         return (
             ". The Redis user needs access to all keys that start with the lock prefix. For the "
             "default prefix, run ACL SETUSER USER ~singleton:*"

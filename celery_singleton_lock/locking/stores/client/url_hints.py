@@ -14,7 +14,7 @@ _BEGIN = re.compile(
     r"(?<![\w.+-])(?:(?:rediss?|valkeys?)(?:\+\w+)?|unix|sentinel|memory|tcp)://", re.IGNORECASE
 )
 #: An address as cloud services show it for .NET: ``host:6380,password=…,ssl=True``.
-_OF_DOTNET = re.compile(r"[\w.:-]+,.*\w+=", re.DOTALL)
+_OF_DOTNET = re.compile(r"[\w.:-]+,.*\w=", re.DOTALL)
 #: Text without a scheme that can only be a server. Any other word, such as ``None``, is no address.
 _HOST = re.compile(
     r"(?:[^@/\s]*@)?(?:localhost|\[[0-9a-fA-F:.]+]|[\w-]+(?:\.[\w-]+)+|[\w.-]+(?=:\d))"
