@@ -124,6 +124,8 @@ def _on_settings(app: Any) -> Iterator[str]:
             (spelling for spelling in (name, short) if spelling in SETTINGS),
             about_locks.get(short, ""),
         )
+        if not meant and key.startswith("SINGLETON_"):  # no error: it may be another package's
+            meant = "".join(get_close_matches(name, SETTINGS, n=1, cutoff=0.9))
         if not meant:
             continue
         spelled = second_name(app, meant) if key.isupper() else setting_name(app, meant)

@@ -397,7 +397,11 @@ def test_a_setting_that_does_nothing_is_reported_with_its_namespaced_name(name, 
 
 @pytest.mark.parametrize(
     ("name", "right"),
-    [("lock_ttl", "singleton_lock_ttl"), ("CELERY_SINGLETON_LOCK_TTL", "SINGLETON_LOCK_TTL")],
+    [
+        ("lock_ttl", "singleton_lock_ttl"),
+        ("CELERY_SINGLETON_LOCK_TTL", "SINGLETON_LOCK_TTL"),
+        ("SINGLETON_LOCK_TLL", "SINGLETON_LOCK_TTL"),
+    ],
 )
 def test_a_setting_without_a_namespace_is_reported_in_its_own_case(name, right):
     (line,) = warnings(app_with(**{name: 60}))
