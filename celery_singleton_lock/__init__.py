@@ -36,6 +36,7 @@ The errors, which all inherit from ``SingletonError``:
 - ``KeyDerivationError``: an argument cannot be part of a lock key.
 """
 
+from . import compatibility as _compatibility  # noqa: F401 -- first, to explain a failing import
 from . import features as _features  # noqa: F401 -- registers them with the core
 from .app.context import outside_workflow
 from .callers.results import DuplicateTaskError, SingletonEagerResult, SingletonResult

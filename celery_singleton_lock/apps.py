@@ -15,6 +15,7 @@ from celery import current_app
 from django.apps import AppConfig
 from django.core import checks
 
+from .compatibility import explain, missing
 from .errors import ConfigurationError
 from .internals import django_fixups
 from .options.parsing import errors_deferred
@@ -43,6 +44,8 @@ def check_options(**_: Any) -> list[checks.CheckMessage]:
                 id="celery_singleton_lock.W001",
             )
         ]
+    if absent := missing("django"):  # to import the tasks would run this check again, without end
+        return [checks.Warning(explain(absent), id="celery_singleton_lock.W002")]
     import_tasks(current_app)
     # Under errors_deferred(), binding stores a task's error here and does not raise it.
     found = (getattr(task, "_singleton_checked", None) for task in current_app.tasks.values())

@@ -1,8 +1,7 @@
 """Access to the attributes of Celery, kombu and redis-py whose names begin with an underscore.
 
-Each docstring says why nothing public will do. :data:`PRIVATE` lists the names, and a test looks
-for them in the installed releases. This is not all that depends on Celery's internals: modules in
-``worker/`` and ``features/workflow/`` also override or wrap methods of Celery and kombu.
+Each docstring says why nothing public will do. :mod:`.compatibility` lists these names, and all
+others that a new release could take from us.
 """
 
 from __future__ import annotations
@@ -11,27 +10,6 @@ import sys
 from contextlib import suppress
 from queue import Empty
 from typing import Any
-
-#: Where a name is defined → the names.
-PRIVATE: dict[str, tuple[str, ...]] = {
-    "celery.app.base:Celery": ("_fixups", "_task_from_fun"),
-    "celery.app.base": ("_decorated",),
-    "celery.app.control:Inspect": ("_request",),
-    "celery.app.task:Task": ("_dump_pydantic_arguments",),
-    "celery.backends.redis:SentinelBackend": ("_get_pool",),
-    "celery.worker.request:Request": ("_announce_revoked", "_apply_result", "_context"),
-    "celery.worker.strategy": ("_eta_timer_entry",),
-    "kombu.messaging:Consumer": ("_active_tags", "_basic_consume", "_queues", "_receive_callback"),
-    "kombu.transport.redis:Channel": ("_brpop_read", "_connparams", "_in_poll", "_q_for_pri"),
-    "kombu.transport.SQS:Channel": ("_queue_cache",),
-    "kombu.transport.virtual.base:Channel": ("_get_message_priority",),
-    "kombu.transport.virtual.base:AbstractChannel": ("_put",),
-    "kombu.transport.virtual.base:Message": ("_raw",),
-    "kombu.transport.virtual.base:QoS": ("_delivered",),
-    "redis.connection:AbstractConnection": ("_sock",),
-}
-#: Name that older releases lack → the first release of Celery that has it.
-SINCE: dict[str, tuple[int, int]] = {"_dump_pydantic_arguments": (5, 7), "_eta_timer_entry": (5, 7)}
 
 
 def is_of_package(thing: Any, *names: str) -> bool:
@@ -47,12 +25,13 @@ def is_of_package(thing: Any, *names: str) -> bool:
 
 def django_fixups(app: Any) -> list[Any]:
     """The objects with which the app sets Django up for a worker. It has no public list of them."""
-    return [fixup.worker_fixup for fixup in app._fixups if hasattr(fixup, "worker_fixup")]
+    fixups = getattr(app, "_fixups", ())
+    return [fixup.worker_fixup for fixup in fixups if hasattr(fixup, "worker_fixup")]
 
 
 def request_context(request: Any) -> Any:
     """The ``Context`` (``task.request``) of a worker's ``Request``: result backends need that."""
-    return request._context
+    return getattr(request, "_context", None) or type(request.task.request)(request.request_dict)
 
 
 def pool_result(request: Any) -> Any:
@@ -117,10 +96,7 @@ PUT = "_put"
 
 
 def open_pulls(transport: Any) -> list[Any]:
-    """The futures of a Pub/Sub transport's requests for messages, which outlive its consumer.
-
-    Not in :data:`PRIVATE`, because the tests do not install Google's libraries.
-    """
+    """The futures of a Pub/Sub transport's requests for messages, which outlive its consumer."""
     return list(getattr(transport, "_get_bulk_future_to_queue", ()))
 
 

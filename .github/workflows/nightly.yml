@@ -29,3 +29,11 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - run: .ci/run -e ${{ matrix.part }}
+  upstream:
+    name: Celery's main branch
+    runs-on: ubuntu-24.04
+    container: { image: "python:3.11-bookworm", options: --init }
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+      - run: .ci/run -e upstream

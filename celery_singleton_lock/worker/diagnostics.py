@@ -6,7 +6,7 @@ import platform
 from importlib import import_module
 from typing import Any
 
-from billiard.common import TERM_SIGNAME
+import billiard.common
 
 from ..app.locks import AppLocks
 from ..errors import SingletonError
@@ -82,7 +82,7 @@ def _on_worker(app: Any, worker: Any) -> dict[str, Any]:
         "pool": worker.pool_cls.__module__.rpartition(".")[2],
         "base_pool": base_pool,
         # With REMAP_SIGTERM, the children of a worker ignore SIGTERM.
-        "terminate_signal": TERM_SIGNAME,
+        "terminate_signal": billiard.common.TERM_SIGNAME,
         "slots": worker.concurrency,
         "prefetched": worker.concurrency * worker.prefetch_multiplier,
         "time_limit": pool_named(base_pool).enforced(worker.time_limit, worker.soft_time_limit),

@@ -15,7 +15,7 @@ from typing import Any
 from weakref import WeakValueDictionary
 
 from celery import bootsteps
-from celery.worker.strategy import hybrid_to_proto2
+from celery.worker import strategy
 from kombu.transport import virtual
 
 from ..app.events import log_fields
@@ -87,7 +87,7 @@ class HandBack:
         """Publish a message again. If its queue does not take it, log the run and return False."""
         body, headers, parts = message.body, message.headers, message.payload
         if isinstance(parts, dict):  # protocol 1
-            parts, headers, *_ = hybrid_to_proto2(message, parts)
+            parts, headers, *_ = strategy.hybrid_to_proto2(message, parts)
             body = parts
         sent = body, message.content_type, message.content_encoding, headers
         delivery = Delivery.from_message(self._consumer, message, new_message_id(), None, sent=sent)

@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
+import sys
+from collections.abc import Iterator
+from contextlib import suppress
 from typing import Any
 
 from celery import bootsteps
 from celery.exceptions import CeleryCommandException
 
 from ..app.locks import AppLocks
+from ..compatibility import explain, missing
 from ..errors import ConfigurationError, SingletonError
 from ..escaping import get_logger
+from ..messages.other_brokers import is_untested
 from ..options.lock_options import is_enabled
 from . import startup_warnings
+from .pools import pool_name
 
 logger = get_logger(__name__)
 
@@ -24,6 +30,13 @@ class StoreCheck(bootsteps.StartStopStep):
     """
 
     requires = ("celery.worker.components:Pool",)
+
+    def __init__(self, worker: Any, **kwargs: Any) -> None:
+        """Look for the names of Celery that this worker needs, before any step uses one."""
+        super().__init__(worker, **kwargs)
+        with suppress(ConfigurationError):  # a wrong singleton_enabled, which include_if reports
+            for condition in _conditions(worker):
+                _check_names(condition)
 
     def include_if(self, worker: Any) -> bool:
         """Whether locks are enabled. Even if not, a task with wrong options stops the worker."""
@@ -60,6 +73,9 @@ class StoreCheck(bootsteps.StartStopStep):
             concerns = locks.store.concerns()
         except SingletonError as error:
             raise _refusal(error) from error
+        except AttributeError:
+            _check_names("address")
+            raise
         locks.stop_flag.set(False)
         locks.store.close()  # the first children that are forked need not inherit a connection
         logger.info("Singleton locks are stored in %s", locks)
@@ -73,7 +89,35 @@ class StoreCheck(bootsteps.StartStopStep):
     terminate = stop
 
 
-def _refusal(error: SingletonError) -> CeleryCommandException:
+def _conditions(worker: Any) -> Iterator[str]:
+    """The conditions of ``compatibility.TABLE`` that hold. Check each before taking the next."""
+    yield "always"
+    if not is_enabled(worker.app):
+        return
+    yield "locks"
+    yield pool_name(worker.pool_cls)
+    with worker.app.connection_for_read() as connection:  # does not connect
+        yield connection.transport.driver_type
+        if is_untested(connection):
+            yield "other broker"
+    checked = (getattr(task, "_singleton_checked", None) for task in worker.app.tasks.values())
+    if any(getattr(options, "is_workflow", False) for options in checked):
+        yield "workflow"
+        yield f"workflow, {worker.app.conf.get('worker_pool_start_method')}"
+    if "celery_singleton_lock.apps" in sys.modules:
+        yield "django"
+
+
+def _check_names(condition: str) -> None:
+    """Refuse to start if a name is missing that the worker cannot do without. Warn of others."""
+    absent = missing(condition)
+    if needed := [row for row in absent if not row.harm]:
+        raise _refusal(explain(needed))
+    for row in absent:
+        logger.warning("Starting anyway, although %s", explain([row]))
+
+
+def _refusal(error: SingletonError | str) -> CeleryCommandException:
     """The exception that makes ``celery worker`` print this error and exit."""
     return CeleryCommandException(f"celery-singleton-lock: {error}", exit_code=1)
 

@@ -16,7 +16,7 @@ from celery_singleton_lock.worker.worker_check import StoreCheck
 def test_runs_that_wait_are_notified_of_each_kind_of_shutdown(kind):
     app = Celery("shop", set_as_current=False)
     app.conf.task_always_eager = True
-    worker = SimpleNamespace(app=app)
+    worker = SimpleNamespace(app=app, pool_cls="solo")
     assert not AppLocks.of(app).is_stopping()
 
     getattr(StoreCheck(worker), kind)(worker)
