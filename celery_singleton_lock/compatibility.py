@@ -34,8 +34,8 @@ class Row(NamedTuple):
     Attributes:
         owner: The module or class that has them. Or else the class or function that assigns them.
         names: Separated by spaces.
-        harm: Ends the warning's "…, so". If empty, the worker would crash, leave tasks
-            hanging or let locked tasks overlap, so it refuses to start.
+        harm: Ends the warning's "…, so". If empty, the worker would crash, lose tasks or
+            let locked tasks overlap, so it refuses to start.
         since: The first release of the owner's library that has them, if an older one is supported.
     """
 
@@ -55,6 +55,7 @@ LATE = "the lock of a task that has ended, or was killed or revoked, may be rele
 SLOW = "a task that waits for its lock may start late"
 UNRESTORED = "after a shutdown or a lost connection, waiting tasks may be redelivered late"
 PROTOCOL_1 = "a task of protocol 1 may fail or be lost if it has to wait"
+NO_BACKLOGS = "long lines of waiting tasks cannot be moved to backlogs"
 UNCHECKED = "manage.py check does not check lock options"
 BACKLOGS = [Row(CONSUMER, "controller"), Row("celery.worker.components:Pool", "max_concurrency")]
 
@@ -151,10 +152,11 @@ TABLE: dict[str, list[Row]] = {
         Row("kombu.connection:Connection", "qos_semantics_matches_spec"),
         Row("kombu.transport.pyamqp:Channel", "message_to_python send_method"),
         Row("kombu.utils.limits:TokenBucket", "contents"),
-        Row("amqp.channel:Channel", "callbacks no_ack_consumers"),
-        Row("amqp.connection:Connection", "frame_writer"),
+        Row("amqp.channel:Channel", "callbacks"),
+        Row("amqp.channel:Channel", "no_ack_consumers", "waiting tasks may hold up their queue"),
+        Row("amqp.connection:Connection", "frame_writer", NO_BACKLOGS),
         Row("amqp.connection:Connection", "sock server_properties", SLOW),
-        Row("amqp.method_framing", "frame_writer"),
+        Row("amqp.method_framing", "frame_writer", NO_BACKLOGS),
     ],
     "sqs": [
         Row(SQS, "_queue_cache canonical_queue_name sqs wait_time_seconds closed"),

@@ -29,7 +29,7 @@ app = Celery("shop", broker={url!r})
 
 @app.task(base=SingletonTask, bind=True, time_limit=60)
 def report(self):
-    print("Is locked:", self.holder() is not None)
+    print("Is locked: " + str(self.holder() is not None))
     os.kill(os.getppid(), signal.SIGTERM)
 
 @signals.worker_ready.connect
@@ -49,12 +49,13 @@ def run_worker(tmp_path):
             if count:
                 path.write_text(text, "utf-8")
         paths = filter(None, [str(copy.parent), os.environ.get("PYTHONPATH")])
+        inherited = {name: text for name, text in os.environ.items() if "CELERY_" not in name}
         with redis_or_skip() as server:
             (tmp_path / "shop.py").write_text(APP.format(url=server.url()))
             done = subprocess.run(
                 [sys.executable, "-m", "celery", "-A", "shop", "worker", "-c1", "--without-mingle"],
                 cwd=tmp_path,
-                env={"PYTHONPATH": os.pathsep.join(paths), "C_FORCE_ROOT": "1"},
+                env={**inherited, "PYTHONPATH": os.pathsep.join(paths)},
                 stdout=subprocess.PIPE,
                 stderr=subprocess.STDOUT,
                 text=True,
