@@ -50,6 +50,7 @@ CONSUMER, STATE = "celery.worker.consumer.consumer:Consumer", "celery.worker.sta
 WORKER, POOL = "celery.worker.worker:WorkController", "celery.concurrency.base:BasePool"
 REDIS, SQS = "kombu.transport.redis:Channel", "kombu.transport.SQS:Channel"
 VIRTUAL, KOMBU_CONSUMER = "kombu.transport.virtual.base", "kombu.messaging:Consumer"
+PUB_SUB = "kombu.transport.gcpubsub:Transport"
 
 LATE = "the lock of a task that has ended, or was killed or revoked, may be released late"
 SLOW = "a task that waits for its lock may start late"
@@ -163,7 +164,7 @@ TABLE: dict[str, list[Row]] = {
         Row(f"{VIRTUAL}:QoS", "ack can_consume_max_estimate"),
         Row(POOL, "is_green"),
     ],
-    "gcpubsub": [Row("kombu.transport.gcpubsub:Transport", "_get_bulk_future_to_queue", SLOW)],
+    "gcpubsub": [Row(PUB_SUB, "_get_bulk_future_to_queue", SLOW, (5, 5))],
     "other broker": [
         Row(f"{VIRTUAL}:Channel", "_put basic_reject"),
         Row(f"{VIRTUAL}:QoS", "append restore_at_shutdown"),

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import ast
 import inspect
+import re
 import sys
 from importlib import import_module
+from importlib.util import find_spec
+from pathlib import Path
 from pkgutil import resolve_name
 from types import CodeType, SimpleNamespace
+from unittest import mock
 
 import pytest
 from celery import Celery, Task
@@ -65,14 +69,26 @@ def remove(monkeypatch, path, name):
             monkeypatch.setattr(function, "__code__", renamed(function.__code__, name))
 
 
+@pytest.fixture
+def mocked_google():
+    """Lets kombu import its transport for Pub/Sub, whose libraries the tests do not install."""
+    source = Path(find_spec("kombu.transport.gcpubsub").origin).read_text("utf-8")
+    modules = re.findall(r"^from (google\S*) import", source, re.MULTILINE)
+    with mock.patch.dict(sys.modules, dict.fromkeys(["google", *modules], mock.MagicMock())):
+        yield
+    del resolve_name("kombu.transport").gcpubsub
+
+
 @pytest.mark.parametrize(("when", "row", "name"), ROWS)
-def test_each_name_is_installed_and_the_check_names_it_once_it_is_deleted(when, row, name):
+def test_each_name_is_installed_and_the_check_names_it_once_it_is_deleted(request, when, row, name):
     library = import_module(row.owner.partition(".")[0])
     if Version(library.__version__).release < row.since:
         assert row._replace(names=name) not in missing(when)
         return
-    if row.owner.startswith(("kombu.transport.SQS", "kombu.transport.gcpubsub")):
-        pytest.importorskip(row.owner.partition(":")[0], exc_type=ImportError)
+    if when == "sqs" and ".SQS" in row.owner:
+        pytest.importorskip("boto3", reason="Only the dependency group sqs has boto3")
+    if when == "gcpubsub":
+        request.getfixturevalue("mocked_google")
     assert row._replace(names=name) not in missing(when)
 
     with pytest.MonkeyPatch.context() as monkeypatch:  # undone before any fixture needs Celery
