@@ -98,6 +98,9 @@ TABLE: dict[str, list[Row]] = {
         Row(REQUEST, "on_success", SLOW),
         Row(REQUEST, "execute_using_pool", "a task may run a second time if its worker stops"),
         Row(REQUEST, "send_event", "monitors may show a skipped task as STARTED"),
+        Row(REQUEST, "_already_revoked", "task_revoked may be sent twice for one task"),
+        Row("celery.app.task:Context", "_protected", "a task that calls itself shares its request"),
+        Row("celery.worker.consumer.control", "Control"),
         Row(REQUEST, "_context", "the rest of a discarded task's chain or chord gets no result"),
         Row(REQUEST, "_eta_timer_entry", "lost connections leave timers in memory", (5, 7)),
         Row(CONSUMER, "loop conninfo channel_errors call_soon initial_prefetch_count task_buckets"),
@@ -172,7 +175,7 @@ TABLE: dict[str, list[Row]] = {
     ],
     # The app has a task with lock_scope="workflow"; and the pool spawns its processes.
     "workflow": [
-        Row(TASK, "on_replace"),
+        Row(TASK, "on_replace", "an eager replace() in a workflow task may fail"),
         Row(REQUEST, "errbacks chord worker_pid"),
         Row(REQUEST, "revoked", LATE),
         Row("billiard.einfo:ExceptionInfo", "internal"),

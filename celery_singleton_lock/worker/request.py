@@ -95,6 +95,8 @@ class SingletonRequest(Request):
     _locks: AppLocks | None = None
     #: Whether the worker has cancelled the run, and keeps its lock for the message's next delivery.
     _keeps_lock_for_redelivery = False
+    #: Celery's flag: whether ``task_revoked`` was sent.
+    _already_revoked = False
     #: How long the run has waited for its lock. ``Parking`` updates it.
     waiting = Waiting()
     #: When ``Parking`` first saw the run in the pool, by the monotonic clock; else 0.0.

@@ -92,7 +92,8 @@ class WorkflowScope(Feature, RunHooks, ConflictHooks):
 
     def on_bound(self, task_class: Any, app: Any) -> None:
         wrap(task_class)
-        task_class.on_replace = _joining_if_eager(task_class.on_replace)
+        if hasattr(task_class, "on_replace"):  # else the worker warns
+            task_class.on_replace = _joining_if_eager(task_class.on_replace)
         add_hooks(app, _StepHooks(app))
         app.steps["worker"].add(WrappingStep)
         watch_publishes()
