@@ -279,9 +279,8 @@ def _is_named(status: LockStatus, text: str, prefix: str) -> bool:
         last = re.split(r"[\s'\":]", before)[-1]  # perhaps the last part of a dotted name
         if last and name.endswith(f".{last}") and not is_in_queue(status.key):
             return True
-        _, is_cut, end = before.rpartition(
-            "\u2026" if "\u2026" in before else "..."
-        )  # by a terminal
+        # A narrow terminal may have cut the name.
+        _, is_cut, end = before.rpartition("\u2026" if "\u2026" in before else "...")
         is_of_queue = is_in_queue(status.key) or "queued:" in before
         if is_cut and end and escape(name).endswith(end) and not is_of_queue:
             return True

@@ -33,6 +33,8 @@ READ_INTERVAL, RETRY_AFTER = 1.0, 2.0
 LONGEST_WAIT = 30.0
 #: Seconds by which a caller's clock may be ahead of the store's.
 CLOCK_TOLERANCE = 2.0
+#: Seconds for which Celery itself drops each message with a revoked id.
+CELERY_REMEMBERS_FOR = 3 * 3600
 _LONGEST_ID = 1024
 
 
@@ -68,9 +70,15 @@ class RevokeRecord:
         revoked_at = self._revoked_at.get(task_id_str(request.id), 0) / 1_000_000
         if not revoked_at or revoked_at < time.time() - REMEMBERED_FOR:
             return False
-        # A retry, or the next step of a chain, belongs to what was revoked before its publish.
-        is_continued = request.parent_id or request.request_dict.get("retries")
-        return bool(is_continued or request.delivery.published_at < revoked_at + CLOCK_TOLERANCE)
+        published_at, sent = request.delivery.published_at, request.request_dict
+        if sent.get("retries") or (sent["delivery_info"]["redelivered"] and not published_at):
+            return True
+        if published_at and not request.parent_id:
+            return bool(published_at < revoked_at + CLOCK_TOLERANCE)
+        # It may be the next step of a chain, or have been queued for long, because send_task() does
+        # not say when it was called. In doubt, do what Celery does as long as its workers run.
+        seen_at = published_at or request.waiting.place / 1_000_000 or time.time()
+        return bool(seen_at < revoked_at + CELERY_REMEMBERS_FOR)
 
     def _update(self, wait_for: float = 0.0) -> None:
         """Exchange ids with the store in a thread, and again later until that has worked."""

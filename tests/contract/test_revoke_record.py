@@ -46,10 +46,13 @@ def revoke(record, *task_ids):
     record._locks.background.run(lambda: None).wait(60)
 
 
-def call(task_id, published_at=0.0, parent_id=None, retries=0):
-    delivery = SimpleNamespace(published_at=published_at)
+def call(task_id, published_at=1.0, parent_id=None, retries=0, redelivered=False, joined_at=0):
     return SimpleNamespace(
-        id=task_id, parent_id=parent_id, request_dict={"retries": retries}, delivery=delivery
+        id=task_id,
+        parent_id=parent_id,
+        request_dict={"retries": retries, "delivery_info": {"redelivered": redelivered}},
+        delivery=SimpleNamespace(published_at=published_at),
+        waiting=SimpleNamespace(place=joined_at * 1_000_000),
     )
 
 
@@ -92,17 +95,36 @@ def test_only_the_newest_revokes_are_remembered(start_worker, monkeypatch):
     assert list(record._revoked_at) == list(start_worker()._revoked_at) == ["a", "d", "e"]
 
 
-def test_a_new_call_may_reuse_a_revoked_id_but_a_retry_or_a_later_step_stays_revoked(
-    start_worker, stopped
+HOUR, DAY = 3600, 86_400
+
+
+@pytest.mark.parametrize(
+    ("published", "arrives", "more", "is_revoked"),
+    [
+        pytest.param(-60, DAY, {}, True, id="it was waiting"),
+        pytest.param(1, DAY, {}, True, id="its caller's clock is a little ahead"),
+        pytest.param(60, 60, {}, False, id="a new call"),
+        pytest.param(DAY, DAY, {"retries": 1}, True, id="a retry"),
+        pytest.param(HOUR, DAY, {"parent_id": "a"}, True, id="the next step of a chain"),
+        pytest.param(DAY, DAY, {"parent_id": "a"}, False, id="a new call from a task"),
+        pytest.param(None, HOUR, {}, True, id="send_task, from its queue"),
+        pytest.param(None, DAY, {"joined_at": -60}, True, id="send_task, from a backlog"),
+        pytest.param(None, DAY, {"redelivered": True}, True, id="send_task, from a worker"),
+        pytest.param(None, DAY, {}, False, id="a new call of send_task"),
+    ],
+)
+def test_a_revoke_holds_for_its_call_but_not_for_a_new_one_with_the_same_id(
+    start_worker, stopped, published, arrives, more, is_revoked
 ):
     revoke(start_worker(), "export")
-    record, now = start_worker(), stopped[1]()
+    now, more = stopped[1](), dict(more)
+    if "joined_at" in more:
+        more["joined_at"] += now
+    stopped[1].advance(arrives)
 
-    assert record.covers(call("export", now - 60))
-    assert record.covers(call("export", now + 1))  # the caller's clock is a little ahead
-    assert not record.covers(call("export", now + 60))
-    assert record.covers(call("export", now + 60, retries=1))
-    assert record.covers(call("export", now + 60, parent_id="the step before"))
+    request = call("export", 0.0 if published is None else now + published, **more)
+
+    assert start_worker().covers(request) is is_revoked
 
 
 def test_a_revoke_that_comes_while_the_store_is_down_is_recorded_afterwards(start_worker, stopped):

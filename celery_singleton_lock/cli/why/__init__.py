@@ -12,7 +12,7 @@ from typing import Any
 import click
 
 from ...app.task_pauses import TaskPause
-from ...escaping import strip_quotes
+from ...escaping import shorten, strip_quotes
 from ...inspection import Locks
 from ...locking.keys import name_and_digest
 from ...views import LockSnapshot, survey, with_limits, with_seats
@@ -79,7 +79,8 @@ def why(ctx: click.Context, /, task_id: str, is_json: bool, timeout: float, **_:
     if answer is None:
         answer = search.nowhere()
         if not re.search(r"\d", typed):  # probably meant as a name
-            remark = f"No singleton task or lock is named {typed}, so it was treated as a task id"
+            remark = f"No singleton task or lock is named {shorten(typed)}, "
+            remark += "so it was treated as a task id"
             answer = answer._replace(text=lines(remark, answer.text))
     if is_json:
         echo_json(ctx, {"task_id": run.task_id, "state": answer.state, **answer.more})

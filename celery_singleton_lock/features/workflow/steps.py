@@ -162,9 +162,9 @@ class _Step:
             raise self._interrupted(flow, Skipped("Its workflow was interrupted"))
         error = LeaseLostError(
             f"Task {task.name}[{run.id}] did not start, because its workflow "
-            f"{flow.task_name}[{flow.task_id}] has lost the lock {shorten(flow.key)}. "
-            "Either the lock was "
-            "force-released, no step ran within lock_reservation_ttl, or a process was killed"
+            f"{flow.task_name}[{flow.task_id}] has lost the lock {shorten(flow.key)}. Either the "
+            "lock was force-released, no step ran within lock_reservation_ttl, or a process was "
+            "killed"
         )
         fail_downstream(task, error)
         raise error
