@@ -41,7 +41,7 @@ ENDINGS = ["return", "error", "retry", "replace", "Ignore", "Reject", "soft time
 #: These cost a process, and the last one takes seconds.
 KILLS = ["killed", "terminated", "hard time limit"]
 NOW = datetime.now(timezone.utc)
-#: What callers send. The time limit is that of the last ending.
+#: What callers send.
 OPTIONS = [
     {},
     {
@@ -169,15 +169,17 @@ WAYS = {
 
 def send(fleet, task, label, ending, options):
     """Through the queue's exchange, which a requeue does not use."""
-    limit = {"time_limit": 3} if ending == "hard time limit" else {}
+    if ending == "hard time limit":  # Celery would wait for the soft limit first
+        options = {**options, "time_limit": 3, "soft_time_limit": None}
     route = {"exchange": fleet.queue, "routing_key": fleet.queue}
-    (call,) = fleet.publish(in_fleet(fleet, task), label, ending, **options, **limit, **route)
+    (call,) = fleet.publish(in_fleet(fleet, task), label, ending, **options, **route)
     return call
 
 
-def has_ended(call, ending):
-    last = {"killed": "task_failure", "terminated": "task_revoked", "hard time limit": "body"}
-    events = seen(call)
+def has_ended(fleet, call, ending):
+    last, events = {"killed": "task_failure", "terminated": "task_revoked"}, seen(call)
+    if ending == "hard time limit":  # before Celery 5.7, that sends no signal
+        return fleet.app.backend.get_state(call) == "FAILURE"
     if ending in last:
         return any(event["event"] == last[ending] for event in events)
     ends = [e for e in events if e["event"] == "task_postrun" and e["retval"] != "<Requeued>"]
@@ -237,7 +239,9 @@ def unlisted_differences(fleet, way, endings):
     found = set()
     for call, its_twin, label, (ending, _) in zip(calls, twins, labels, cases, strict=True):
         for task_id in (call, its_twin):
-            wait_until(partial(has_ended, task_id, ending), f"{task_id} has ended ({ending})")
+            wait_until(
+                partial(has_ended, fleet, task_id, ending), f"{task_id} has ended ({ending})"
+            )
         ours, plain = (
             partial(comparable, call, task, label),
             partial(comparable, its_twin, twin, label),

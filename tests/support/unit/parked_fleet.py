@@ -13,6 +13,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from celery import Celery
 from celery.worker import state
 from kombu.common import QoS
 
@@ -185,7 +186,7 @@ class Worker:
 
     def __init__(self, fleet: Fleet, slots: int) -> None:
         self._fleet = fleet
-        self.app = SimpleNamespace(conf={}, tasks={})
+        self.app = SimpleNamespace(conf=Celery(set_as_current=False).conf, namespace=None, tasks={})
         self.hostname = "celery@here"
         self.pool = SimpleNamespace(limit=slots, uses_semaphore=False)
         self.qos = QoS(None, self.initial_prefetch_count)
