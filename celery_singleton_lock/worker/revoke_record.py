@@ -31,10 +31,9 @@ AT_ONCE = 1000
 READ_INTERVAL, RETRY_AFTER = 1.0, 2.0
 #: Seconds for which a worker waits for the record before it consumes.
 LONGEST_WAIT = 30.0
-#: Seconds by which a caller's clock may be ahead of the store's.
-CLOCK_TOLERANCE = 2.0
-#: Seconds for which Celery itself drops each message with a revoked id.
-CELERY_REMEMBERS_FOR = 3 * 3600
+#: Seconds after a revoke from which a call with that id is a new one, as in Celery. Until then it
+#: may be a retry, or a later step of a chain.
+REUSABLE_AFTER = 3 * 3600
 _LONGEST_ID = 1024
 
 
@@ -66,19 +65,15 @@ class RevokeRecord:
             self._update()
 
     def covers(self, request: Any) -> bool:
-        """Whether a call is revoked. A new call is not, although it reuses a revoked task id."""
+        """Whether a call is revoked. A much later call that reuses its task id is not."""
         revoked_at = self._revoked_at.get(task_id_str(request.id), 0) / 1_000_000
         if not revoked_at or revoked_at < time.time() - REMEMBERED_FOR:
             return False
-        published_at, sent = request.delivery.published_at, request.request_dict
-        if sent.get("retries") or (sent["delivery_info"]["redelivered"] and not published_at):
+        published_at = request.delivery.published_at  # unknown after send_task()
+        if not published_at and request.request_dict["delivery_info"]["redelivered"]:
             return True
-        if published_at and not request.parent_id:
-            return bool(published_at < revoked_at + CLOCK_TOLERANCE)
-        # It may be the next step of a chain, or have been queued for long, because send_task() does
-        # not say when it was called. In doubt, do what Celery does as long as its workers run.
-        seen_at = published_at or request.waiting.place / 1_000_000 or time.time()
-        return bool(seen_at < revoked_at + CELERY_REMEMBERS_FOR)
+        known_since = (published_at, request.waiting.place / 1_000_000, time.time())
+        return bool(min(filter(None, known_since)) < revoked_at + REUSABLE_AFTER)
 
     def _update(self, wait_for: float = 0.0) -> None:
         """Exchange ids with the store in a thread, and again later until that has worked."""

@@ -46,11 +46,10 @@ def revoke(record, *task_ids):
     record._locks.background.run(lambda: None).wait(60)
 
 
-def call(task_id, published_at=1.0, parent_id=None, retries=0, redelivered=False, joined_at=0):
+def call(task_id, published_at=1.0, redelivered=False, joined_at=0):
     return SimpleNamespace(
         id=task_id,
-        parent_id=parent_id,
-        request_dict={"retries": retries, "delivery_info": {"redelivered": redelivered}},
+        request_dict={"delivery_info": {"redelivered": redelivered}},
         delivery=SimpleNamespace(published_at=published_at),
         waiting=SimpleNamespace(place=joined_at * 1_000_000),
     )
@@ -102,11 +101,10 @@ HOUR, DAY = 3600, 86_400
     ("published", "arrives", "more", "is_revoked"),
     [
         pytest.param(-60, DAY, {}, True, id="it was waiting"),
-        pytest.param(1, DAY, {}, True, id="its caller's clock is a little ahead"),
-        pytest.param(60, 60, {}, False, id="a new call"),
-        pytest.param(DAY, DAY, {"retries": 1}, True, id="a retry"),
-        pytest.param(HOUR, DAY, {"parent_id": "a"}, True, id="the next step of a chain"),
-        pytest.param(DAY, DAY, {"parent_id": "a"}, False, id="a new call from a task"),
+        pytest.param(HOUR, DAY, {}, True, id="its retry, or a later step of a chain"),
+        pytest.param(DAY, DAY, {}, False, id="a new call"),
+        pytest.param(DAY, DAY, {"redelivered": True}, False, id="a new call, redelivered"),
+        pytest.param(DAY, DAY, {"joined_at": -60}, True, id="its caller's clock is wrong"),
         pytest.param(None, HOUR, {}, True, id="send_task, from its queue"),
         pytest.param(None, DAY, {"joined_at": -60}, True, id="send_task, from a backlog"),
         pytest.param(None, DAY, {"redelivered": True}, True, id="send_task, from a worker"),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sqlite3
 from contextlib import closing, contextmanager
+from dataclasses import replace
 from types import SimpleNamespace
 from unittest.mock import patch
 
@@ -152,7 +153,8 @@ def test_a_run_is_handed_back_once_with_its_eta_and_as_redelivered(new_scene, br
 
     assert scene.count("orders") == 1
     again = scene.hands.request(scene.hands.receive())
-    assert (again.eta, again.waiting) == (eta, Waiting(is_redelivered=True))
+    assert (again.eta, replace(again.waiting, original=())) == (eta, Waiting(is_redelivered=True))
+    assert again.request_dict["delivery_info"]["routing_key"] == "order.new"
 
 
 @pytest.mark.parametrize("broker", BROKERS)

@@ -318,7 +318,7 @@ def test_only_an_app_with_a_workflow_task_has_wrapped_tasks_and_receivers(new_fl
     assert outcome(report) == {"is_wrapped": is_used, "has_receivers": is_used}
 
 
-@pytest.mark.parametrize("name", ["batched", "batched_and_locked"])
+@pytest.mark.parametrize("name", ["batched", "batched_by_method", "batched_and_locked"])
 def test_a_call_that_a_tasks_own_strategy_runs_does_not_keep_the_workflow_locked(
     fleet, label, name
 ):
@@ -326,6 +326,6 @@ def test_a_call_that_a_tasks_own_strategy_runs_does_not_keep_the_workflow_locked
 
     send(fleet, first.si(label, "first", call, "delay"))
 
-    fleet.wait_for_log(f"{name} has seen {label} as a step: False")
+    fleet.wait_for_log(f"{name} has seen {label}")
     wait_until_free(fleet, label)
-    assert f"Task {name} cannot be a step" in fleet.logs()
+    fleet.wait_for_log(f"Task {name} cannot be a step")

@@ -21,6 +21,7 @@ from ...errors import LeaseLostError
 from ...escaping import get_logger
 from ...options.lock_options import is_enabled
 from ...state import task_state
+from ...worker.received import received
 from ...worker.request_class import combined_request
 from ...worker.waiting.parking import get_parking
 from .header import HEADER
@@ -103,16 +104,16 @@ def _receiving_steps(task_class: Any, start_strategy: Callable[..., Any]) -> Cal
 
         if type(task) is not task_class or not is_enabled(app):
             return make()  # the wrapper of its own class has called this one
-        if not _can_be_step(task, app, consumer):
-            return _without_steps(task, make())
         if not hasattr(task_class, "_singleton_options"):
-            return _by_header(task, consumer, make)
+            return _unless_batched(task, consumer, _by_header(task, consumer, make), make)
         task_class.Request = _with_steps(combined_request(task_class))
         if (options := task._singleton_options) and options.is_workflow:
             AppLocks.of(app).part(Waits).start(options.lock_reservation_ttl)
             if _wrap_all(app):  # tests add tasks to a worker that runs already
                 consumer.update_strategies()
-        return make()
+        return _unless_batched(
+            task, consumer, make(), partial(Task.start_strategy, task, app, consumer)
+        )
 
     return start
 
@@ -137,31 +138,27 @@ def _by_header(task: Any, consumer: Any, make: Callable[[], Any]) -> Callable[..
     return receive
 
 
-def _can_be_step(task: Any, app: Any, consumer: Any) -> bool:
-    """Whether Celery runs the task's calls. Otherwise no hook is called that could end a step.
+def _unless_batched(
+    task: Any, consumer: Any, strategy: Callable[..., Any], make_another: Callable[[], Any]
+) -> Callable[..., Any]:
+    """End a step on arrival if the task's own strategy runs it, as that of celery-batches does.
 
-    A task's own ``Strategy`` may wrap Celery's, or replace it, as in celery-batches. Only one of
-    the first kind holds on to the consumer's handler, which sends a request to the pool.
+    Celery then calls no hook that could end it. But most strategies still use Celery's pool.
     """
-    if task.Strategy == Task.Strategy:
-        return True
-    to_pool = consumer.on_task_request
-    consumer.on_task_request = partial(to_pool)
-    handler = weakref.ref(consumer.on_task_request)
-    try:
-        strategy = Task.start_strategy(task, app, consumer)
-    finally:
-        consumer.on_task_request = to_pool
-    return bool(strategy and handler())
-
-
-def _without_steps(task: Any, strategy: Callable[..., Any]) -> Callable[..., Any]:
-    """A strategy under which a step ends when its message arrives."""
+    _, uses_pool = _watching_handler(consumer, make_another)
+    if uses_pool:
+        return strategy
 
     def receive(message: Any, *args: Any, **kwargs: Any) -> Any:
-        if message.headers and message.headers.get(HEADER):
+        nonlocal uses_pool
+        result, has_used_it = _watching_handler(
+            consumer, partial(strategy, message, *args, **kwargs)
+        )
+        uses_pool |= has_used_it
+        if not uses_pool and message.headers and message.headers.get(HEADER):
+            if request := received(message.headers.get("id")):
+                request.stop_waiting()
             end_on_arrival(task.app, message)
-            del message.headers[HEADER]
             if "strategy" not in task_state(task).warned:
                 task_state(task).warned.add("strategy")
                 logger.warning(
@@ -170,9 +167,27 @@ def _without_steps(task: Any, strategy: Callable[..., Any]) -> Callable[..., Any
                     "run. If that is fine, send them inside `with outside_workflow():`",
                     task.name,
                 )
-        return strategy(message, *args, **kwargs)
+        return result
 
     return receive
+
+
+def _watching_handler(consumer: Any, action: Callable[[], Any]) -> tuple[Any, bool]:
+    """What ``action`` returns, and whether it has called or kept the way to Celery's pool."""
+    to_pool, was_called = consumer.on_task_request, False
+
+    def handle(request: Any) -> Any:
+        nonlocal was_called
+        was_called = True
+        return to_pool(request)
+
+    consumer.on_task_request, handler = handle, weakref.ref(handle)
+    del handle
+    try:
+        result = action()
+    finally:
+        consumer.on_task_request = to_pool
+    return result, was_called or handler() is not None
 
 
 def _with_steps(request_class: type) -> type:

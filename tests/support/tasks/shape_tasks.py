@@ -7,7 +7,7 @@ import logging
 import os
 import sys
 import time
-from functools import partial
+from functools import cache, partial
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
@@ -200,15 +200,16 @@ def _own_strategy(task, *args, **kwargs):
     return receive
 
 
+def _lazy_strategy(task, *args, **kwargs):
+    make = cache(partial(_own_strategy, task, *args, **kwargs))
+    return lambda *args, **kwargs: make()(*args, **kwargs)
+
+
 def _batching_strategy(task, app, consumer):
     """As that of celery-batches: Celery never runs the call."""
 
     def receive(message, body, ack, *args, **kwargs):
-        _say(
-            task.name,
-            message.headers["id"],
-            f"as a step: {'singleton_workflow' in message.headers}",
-        )
+        _say(task.name, message.headers["id"])
         message.ack()
 
     return receive
@@ -236,12 +237,14 @@ _HOOKS = {
     "own_static": {"before_start": staticmethod(lambda task_id, *_: _say("own_static", task_id))},
     "own_request": {"Request": _OwnRequest},
     "own_strategy": {"Strategy": f"{__name__}:_own_strategy"},
+    "own_lazy_strategy": {"Strategy": f"{__name__}:_lazy_strategy"},
 }
 CUSTOMIZED = [*_HOOKS, _Derived.name]
 if IS_WORKER:
     for _name, _options in _HOOKS.items():
         task(name=_name, **_options)(_Registered.run)
     task(name="batched", Strategy=f"{__name__}:_batching_strategy")(_step)
+    task(name="batched_by_method", start_strategy=_batching_strategy)(_step)
     locked(name="batched_and_locked", Strategy=f"{__name__}:_batching_strategy")(_step)
     app.register_task(_Registered)
     app.register_task(_Derived)
