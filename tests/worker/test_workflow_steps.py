@@ -305,6 +305,7 @@ def test_a_plain_task_keeps_its_own_hooks(fleet, label, name, is_step):
     assert ("StepRequest" in fleet.logs().partition(f"{name} has seen {label}")[2][:200]) == (
         is_step and name == "own_request"
     )
+    assert f"Task {name} cannot be a step" not in fleet.logs()
     wait_until_free(fleet, label)
 
 
