@@ -96,9 +96,10 @@ class Run:
         sent, attributes = request.headers, vars(request)
         request.headers = headers = dict(sent) if sent and isinstance(sent, Mapping) else {}
         # Celery copies each header to an attribute, and one named "headers" hides the others.
-        self.headers: dict[str, Any] = {name: headers[name] for name in OWN.intersection(headers)}
-        for name in attributes.keys() & OWN:
-            self.headers[name] = attributes[name]
+        self.headers: dict[str, Any] = {}
+        for source in (headers, attributes):
+            if not OWN.isdisjoint(source):
+                self.headers.update((name, source[name]) for name in OWN if name in source)
         delivery = (request.properties or {}).get(DELIVERY)
         # Trust only a tuple, which the main process has made. A value from the wire is a list.
         self.delivery = Delivery._make(delivery) if isinstance(delivery, tuple) else UNSEEN

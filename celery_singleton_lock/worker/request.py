@@ -42,6 +42,7 @@ from ..messages.headers import (
     read_reserved_key,
 )
 from ..options.lock_options import LockOptions, ignores_result
+from ..state import consumer_state
 from .brokers.ack_timeout import known_ack_timeout
 from .brokers.base import fetched_from
 from .brokers.redis_restore import get_early_restore
@@ -50,7 +51,6 @@ from .dead_child import is_process_gone, release_lock, release_lock_when_gone, w
 from .forks import without_forks
 from .local_redelivery import get_redelivery, is_connected
 from .received import note_received
-from .revoke_record import apply_recorded_revoke
 from .waiting.parking import get_parking
 
 logger = get_logger(__name__)
@@ -135,7 +135,9 @@ class SingletonRequest(Request):
         self._owner_token = self._new_owner_token()
         self._delivery = self._new_delivery(message, kwargs.get("headers"), key)
         self._pass_to_child()
-        apply_recorded_revoke(consumer, self)
+        self._revoke_record = consumer and consumer_state(consumer).revoke_record
+        if self._revoke_record:
+            self._revoke_record.apply(self)
         self._early_restore = None if self.acknowledged else get_early_restore(consumer)
         if self._early_restore:
             self._early_restore.note_received(self, is_listed=bool(fetched_from(message)))
@@ -540,7 +542,8 @@ def _unless_requeued(execute_using_pool: Callable[..., Any]) -> Callable[..., An
     def execute(self: SingletonRequest, pool: Any, **kwargs: Any) -> Any:
         if self._early_restore and self._early_restore.is_stopping:
             raise TaskRevokedError(self.id)  # Celery frees the slot, and reports nothing
-        apply_recorded_revoke(self._its_consumer, self)  # Celery may have forgotten it by now
+        if self._revoke_record:  # again, because Celery may have forgotten the revoke by now
+            self._revoke_record.apply(self)
         self.is_in_pool = True
         return execute_using_pool(self, pool, **kwargs)
 

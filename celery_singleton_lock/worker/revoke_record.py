@@ -64,6 +64,11 @@ class RevokeRecord:
         if time.monotonic() >= self._next_read_at:
             self._update()
 
+    def apply(self, request: Any) -> None:
+        """If a call is revoked, tell Celery, which then drops it as it does any other."""
+        if self._revoked_at and self.covers(request):
+            worker_state.revoked.add(request.id)
+
     def covers(self, request: Any) -> bool:
         """Whether a call is revoked. A much later call that reuses its task id is not."""
         revoked_at = self._revoked_at.get(task_id_str(request.id), 0) / 1_000_000
@@ -120,13 +125,6 @@ class RevokeRecord:
                     self._revoked_at.popitem(last=False)
                 self._is_behind = len(found) == 2 * AT_ONCE
         self._is_exchanging = False
-
-
-def apply_recorded_revoke(consumer: Any, request: Any) -> None:
-    """If the record covers a call, tell Celery, which then drops the call as it does any other."""
-    record = consumer and consumer_state(consumer).revoke_record
-    if record and record.covers(request):
-        worker_state.revoked.add(request.id)
 
 
 class RevokeRecordStep(bootsteps.StartStopStep):

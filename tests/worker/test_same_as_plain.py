@@ -275,7 +275,10 @@ def test_the_main_process_reports_a_killed_task_as_it_does_a_plain_one(fleet_on,
 
 @pytest.mark.parametrize("way", ["free", "line", "polling"])
 def test_a_task_sees_the_same_with_message_protocol_1(fleet_on, way):
-    assert unlisted_differences(fleet_on("redis", 1), way, ENDINGS) == []
+    # Before 5.7, Celery cannot retry a call of protocol 1 that expires.
+    endings = [ending for ending in ENDINGS if ending != "retry" or celery.VERSION >= (5, 7)]
+
+    assert unlisted_differences(fleet_on("redis", 1), way, endings) == []
 
 
 def skip(fleet, label):

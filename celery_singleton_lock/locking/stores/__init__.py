@@ -82,7 +82,7 @@ def store_from_url(url: str, origin: str) -> LockStore:
         return store_class.from_url(url)
     except WrongSpellingError as error:
         raise ConfigurationError(f"{origin} {error}") from None
-    except (ValueError, TypeError):
+    except (ValueError, TypeError, UnboundLocalError):  # the last from redis-py 5, for ?protocol=x
         # The messages of these errors can quote the password, and so can a chained traceback.
         raise ConfigurationError(
             f"{origin} is not a valid {scheme}:// URL. Check the port, the database number and "
