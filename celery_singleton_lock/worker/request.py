@@ -12,20 +12,15 @@ from copy import deepcopy
 from functools import cached_property, partial, wraps
 from typing import Any
 
-from billiard.einfo import ExceptionWithTraceback
 from billiard.exceptions import Terminated, TimeLimitExceeded, WorkerLostError
-from celery.exceptions import Ignore, Reject, Retry, TaskRevokedError
-from celery.signals import task_revoked
+from celery.exceptions import Retry, TaskRevokedError
 from celery.utils.collections import LimitedSet
 from celery.worker import state as worker_state
-from celery.worker.request import Request
 
-from ..app.events import log_fields
 from ..app.locks import AppLocks
-from ..callers.outcomes import DISCARDED
-from ..callers.results import RedeliverLocally, Requeued, Skipped
+from ..callers.results import RedeliverLocally, Requeued
 from ..errors import DeliveryLimitError, SingletonError
-from ..escaping import get_logger, task_id_str
+from ..escaping import task_id_str
 from ..internals import pool_result, request_context
 from ..locking.child_lease import ChildLease
 from ..locking.store_lease import new_owner_token
@@ -46,14 +41,12 @@ from ..state import consumer_state
 from .brokers.ack_timeout import known_ack_timeout
 from .brokers.base import fetched_from
 from .brokers.redis_restore import get_early_restore
-from .databases import reopen_dropped_connections
 from .dead_child import is_process_gone, release_lock, release_lock_when_gone, will_run_again_after
 from .forks import without_forks
 from .local_redelivery import get_redelivery, is_connected
 from .received import note_received
+from .reporting import ReportingRequest, raised_error
 from .waiting.parking import get_parking
-
-logger = get_logger(__name__)
 
 #: Seconds for which a redelivered run may wait here, with its original message, for the lock that
 #: its crashed process held. That preserves the queue's delivery count. After that the run is
@@ -81,7 +74,7 @@ class ReceiveHooks:
         return False
 
 
-class SingletonRequest(Request):
+class SingletonRequest(ReportingRequest):
     """Celery's request, which also knows the owner token and the lock key of its run.
 
     Each delivery of a message has a request of its own, and so an owner token of its own. The main
@@ -95,8 +88,6 @@ class SingletonRequest(Request):
     _locks: AppLocks | None = None
     #: Whether the worker has cancelled the run, and keeps its lock for the message's next delivery.
     _keeps_lock_for_redelivery = False
-    #: Celery's flag: whether ``task_revoked`` was sent.
-    _already_revoked = False
     #: How long the run has waited for its lock. ``Parking`` updates it.
     waiting = Waiting()
     #: When ``Parking`` first saw the run in the pool, by the monotonic clock; else 0.0.
@@ -272,36 +263,22 @@ class SingletonRequest(Request):
         if options and locks and will_run_again and options.lock_scope == "one_in_total":
             self._keeps_lock_for_redelivery = True
             locks.background.run_and_wait_briefly(self.keep_lock_for_redelivery)
-        reopen_dropped_connections()  # Celery stores RETRY
         return super().cancel(*args, **kwargs)
 
     def on_timeout(self, soft: bool, timeout: float) -> None:
         """Celery's hook for time limits. At the hard limit, the pool kills the child after this."""
-        if soft:
-            super().on_timeout(soft, timeout)
-            return
-        will_run_again = self._keeps_lock_for_redelivery or will_run_again_after(
-            self, TimeLimitExceeded()
-        )
-        reopen_dropped_connections()
-        try:
-            super().on_timeout(soft, timeout)
-        except Exception:  # whatever the result backend raises
-            self._log_backend_error()
-            if will_run_again:
-                self.reject(requeue=True)
-            self.acknowledge()  # does nothing after a rejection
-        finally:
+        super().on_timeout(soft, timeout)
+        if not soft:
+            will_run_again = self._keeps_lock_for_redelivery or will_run_again_after(
+                self, TimeLimitExceeded()
+            )
             release_lock_when_gone(self, will_run_again)
             self._leave_pool()  # gevent's pool reports no other ending
 
     def on_failure(self, exc_info: Any, *args: Any, **kwargs: Any) -> None:
         """Celery's hook for every ending that is not a return, ``Ignore`` included."""
         self._stop_renewing()
-        error = exc_info.exception
-        if isinstance(error, ExceptionWithTraceback):
-            error = error.exc
-        redelivery = get_redelivery(self._its_consumer)
+        error, redelivery = raised_error(exc_info), get_redelivery(self._its_consumer)
         if isinstance(error, RedeliverLocally) and redelivery:
             worker_state.task_ready(self)
             self._note_end()
@@ -328,17 +305,8 @@ class SingletonRequest(Request):
             if locks is not None:  # the lock is kept for a retry that will not run
                 locks.background.run(partial(self.free_kept_locks, is_retried=True))
         known = worker_state.requests.get(self.id)
-        if not isinstance(error, (Ignore, Retry)):  # Celery may store a result
-            reopen_dropped_connections()
         try:
             super().on_failure(exc_info, *args, **kwargs)
-        except MemoryError:
-            raise  # Celery's way to end the worker
-        except Exception:  # whatever the result backend raises
-            self._log_backend_error()
-            if isinstance(error, Reject):
-                self.reject()
-            self.acknowledge()
         finally:
             if known is not None and known is not self:
                 # This run was requeued, and its next delivery is here already. Celery has
@@ -346,38 +314,10 @@ class SingletonRequest(Request):
                 # would not find the body of the next one.
                 worker_state.requests[self.id] = known
             self._note_end(isinstance(error, (Retry, Requeued)), isinstance(error, Requeued))
-        if isinstance(error, Skipped) and not self._already_revoked:
-            # After Ignore, monitors would show STARTED for ever. Not by _announce_revoked(), which
-            # would overwrite the stored error, and report the run to its chord a second time.
-            self.send_event("task-revoked", terminated=False, signum=None, expired=False)
-            self._send_revoked_signal(terminated=False, signum=None, expired=False)
-
-    def _send_revoked_signal(self, **how: Any) -> None:
-        self._already_revoked = True  # so that Celery does not send it again
-        if task_revoked.receivers:
-            reopen_dropped_connections()
-            task_revoked.send(self.task, request=request_context(self), **how)
-
-    def _log_backend_error(self) -> None:
-        """Log that Celery could not store the result. The caller has to end the run in its place.
-
-        Celery stops at such an error, so the run would keep its message and its slot for ever.
-        """
-        log_args = self.name, task_id_str(self.id)
-        line = "Could not store the result of task %s[%s], so its callers may keep waiting for it"
-        logger.exception(line, *log_args, extra=log_fields(*log_args))
 
     def _announce_revoked(self, reason: Any, terminated: bool, signum: Any, expired: bool) -> None:
         """Celery's hook for a revoked, terminated or expired run."""
-        reopen_dropped_connections()
-        try:
-            super()._announce_revoked(reason, terminated, signum, expired)
-        except Exception:  # whatever the result backend raises
-            if reason == DISCARDED:
-                raise  # the command shows the error, and the run continues to wait
-            self._log_backend_error()
-            self.acknowledge()
-            self._send_revoked_signal(terminated=terminated, signum=signum, expired=expired)
+        super()._announce_revoked(reason, terminated, signum, expired)
         self.stop_waiting()
         if terminated:  # the child may survive, and the pool may notice its death seconds later
             release_lock_when_gone(self, will_run_again=False, may_survive=True)

@@ -22,8 +22,8 @@ from ..locking.stores.operations import Operation, Record, RunsOperations
 from ..options.lock_options import is_enabled
 from ..state import consumer_state
 
-#: Seconds for which a revoke is remembered, and how many are at most. That many take about 30 MB,
-#: in Redis and in each worker.
+#: Seconds for which a revoke is remembered, and how many are at most. That many take about 25 MB
+#: in Redis, and 40 MB in each worker.
 REMEMBERED_FOR, MOST_REMEMBERED = 30 * 86_400, 200_000
 #: How many ids are written and read in one round trip.
 AT_ONCE = 1000
@@ -100,10 +100,8 @@ class RevokeRecord:
 
     def _exchange(self) -> None:
         """In the thread: write the ids that the store lacks, and read those that are new here."""
-        store, key = (
-            cast(RunsOperations, self._locks.store),
-            revoked_key(self._locks.address.key_prefix),
-        )
+        store = cast(RunsOperations, self._locks.store)
+        key = revoked_key(self._locks.address.key_prefix)
         with self._locks.refusals("a revoked call in a backlog may run after a restart").logged():
             while self._is_behind or self._unsent:
                 sent = [self._unsent[index] for index in range(min(AT_ONCE, len(self._unsent)))]

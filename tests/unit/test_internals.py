@@ -25,6 +25,7 @@ from packaging.version import Version
 from celery_singleton_lock import SingletonTask
 from celery_singleton_lock.compatibility import CONSUMER, REQUEST, TABLE, TASK, TESTED, missing
 from celery_singleton_lock.features.workflow.request import StepRequest
+from celery_singleton_lock.worker.reporting import ReportingRequest
 from celery_singleton_lock.worker.request import SingletonRequest
 from celery_singleton_lock.worker.worker_check import StoreCheck
 from pages import ROOT
@@ -124,6 +125,7 @@ def test_the_table_has_each_private_name_that_the_internals_module_uses():
     [
         (SingletonTask, Task, {"apply", "apply_async", "retry", "AsyncResult", "Request"}),
         (SingletonRequest, Request, set()),
+        (ReportingRequest, Request, set()),
         (StepRequest, Request, set()),
     ],
 )

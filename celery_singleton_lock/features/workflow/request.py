@@ -10,7 +10,6 @@ from contextlib import contextmanager
 from functools import cached_property, partial
 from typing import Any
 
-from billiard.einfo import ExceptionWithTraceback
 from celery.exceptions import Ignore, Reject, Retry
 
 from ...app.locks import AppLocks
@@ -21,6 +20,7 @@ from ...messages.copies import redelivered_within
 from ...messages.headers import read_generation
 from ...options.lock_options import LockOptions, is_enabled
 from ...worker.dead_child import is_process_gone, when_gone
+from ...worker.reporting import raised_error
 from ...worker.request import SingletonRequest
 from .header import CHORD_UNLOCK, HEADER, Sent, inner_key, read_step_header
 from .members import ENDS_EARLY, Member, acting_as
@@ -143,9 +143,7 @@ class StepRequest(SingletonRequest):
             return super().on_timeout(soft, timeout)
 
     def on_failure(self, exc_info: Any, *args: Any, **kwargs: Any) -> Any:
-        error = exc_info.exception
-        error = error.exc if isinstance(error, ExceptionWithTraceback) else error
-        is_from_child = bool(kwargs.get("return_ok"))
+        error, is_from_child = raised_error(exc_info), bool(kwargs.get("return_ok"))
         is_of_body = is_from_child and not (exc_info.internal or isinstance(error, Reject))
         if is_of_body or isinstance(error, (Ignore, Retry)):  # its process has ended the step
             return super().on_failure(exc_info, *args, **kwargs)

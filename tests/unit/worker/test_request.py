@@ -58,7 +58,7 @@ def test_singleton_request_comes_before_the_tasks_request_class():
     class Both(CountingTask, SingletonTask):
         pass
 
-    assert combined_request(Both).__mro__[1:3] == (SingletonRequest, Counting)
+    assert combined_request(Both).__bases__ == (SingletonRequest, Counting)
 
 
 def test_a_request_class_that_extends_that_of_another_base_replaces_it():
