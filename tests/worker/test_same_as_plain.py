@@ -270,7 +270,10 @@ def test_a_task_sees_what_a_plain_task_sees_however_it_got_its_lock(fleet_on, ki
 
 @pytest.mark.parametrize(("kind", "way"), [*rows("redis", SLOW, line=IN_CI), *rows("direct", SLOW)])
 def test_the_main_process_reports_a_killed_task_as_it_does_a_plain_one(fleet_on, kind, way):
-    assert unlisted_differences(fleet_on(kind), way, KILLS) == []
+    # With reject_on_worker_lost, a task that kills its process would be redelivered for ever.
+    endings = KILLS[1:] if WAYS[way][1].reject_on_worker_lost else KILLS
+
+    assert unlisted_differences(fleet_on(kind), way, endings) == []
 
 
 @pytest.mark.parametrize("way", ["free", "line", "polling"])
