@@ -125,7 +125,7 @@ class Run:
             request.headers.pop(name, None)
             vars(request).pop(name, None)
         if self.delivery is not UNSEEN:
-            request.properties = self.delivery.properties
+            request.properties.pop(DELIVERY, None)  # the main process has copied this dict
 
     def claimant(self, call: str = "") -> Claimant:
         """How the run identifies itself to the store. ``call`` is its call's fingerprint."""
