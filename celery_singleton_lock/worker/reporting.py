@@ -38,6 +38,9 @@ class ReportingRequest(Request):
 
     def on_timeout(self, soft: bool, timeout: float) -> None:
         """Celery's hook for time limits. At the hard limit, it stores FAILURE."""
+        if soft:  # the task runs on, so its message has to stay as it is
+            super().on_timeout(soft, timeout)
+            return
         reopen_dropped_connections()
         try:
             super().on_timeout(soft, timeout)

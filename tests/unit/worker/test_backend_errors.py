@@ -13,6 +13,7 @@ from billiard.exceptions import WorkerLostError
 from celery.exceptions import Reject, TaskRevokedError
 from celery.signals import task_revoked
 from celery.worker import state
+from celery.worker.request import Request
 from django.db import ConnectionHandler
 
 import django_settings
@@ -90,6 +91,17 @@ def test_a_run_that_has_started_frees_its_lock_and_its_message(
     request_._stop_renewing()
     assert request_.acknowledged
     assert released.called is is_killed  # else the child has released it
+
+
+def test_an_error_at_the_soft_time_limit_leaves_the_message_of_the_running_task_alone(
+    request_, monkeypatch
+):
+    monkeypatch.setattr(Request, "on_timeout", Mock(side_effect=KeyError("in a user's hook")))
+
+    with pytest.raises(KeyError):
+        request_.on_timeout(soft=True, timeout=1)
+
+    assert not request_.acknowledged
 
 
 def test_a_dropped_django_connection_is_opened_again_and_a_working_one_is_kept(
