@@ -8,6 +8,8 @@ from collections.abc import Iterable, Iterator, Mapping
 from inspect import Parameter
 from typing import NamedTuple
 
+from celery import Task
+
 _CALLABLE = re.compile(r"([\w.]+)(\(.*\))")
 _VALUE = re.compile(r"(.+?): (.*)")
 
@@ -86,6 +88,10 @@ def _parameters(call: str) -> list[Parameter]:
     return [*inspect.signature(function).parameters.values()]
 
 
+#: The parameters of the two methods that once ended in ``*rest``, as Celery has them.
+_OF_CELERY = [list(inspect.signature(method).parameters)[1:] for method in (Task.apply, Task.retry)]
+
+
 def _refused(before: list[Parameter], now: list[Parameter]) -> Iterator[str]:
     """Why calls that the first parameters take are refused by the others, or mean another thing."""
     kinds = {param.kind for param in before} & {param.kind for param in now}
@@ -93,8 +99,8 @@ def _refused(before: list[Parameter], now: list[Parameter]) -> Iterator[str]:
     for param in before:
         found = named.get(param.name)
         is_any = param.kind in (param.VAR_POSITIONAL, param.VAR_KEYWORD)
-        if param.name == "rest" and len(now) >= len(before):
-            continue  # it stood for the last parameters of Celery's method, which now have names
+        if param.name == "rest" and list(named) in _OF_CELERY:
+            continue  # it was passed on to Celery's method, whose parameters now all have names
         if is_any and param.kind not in kinds:
             yield f"takes no {'*' if param.kind == param.VAR_POSITIONAL else '**'}{param.name}"
         elif is_any or (found is None and param.VAR_KEYWORD in kinds):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from functools import partial
+from types import SimpleNamespace
 from unittest.mock import Mock
 
 import django
@@ -17,8 +18,11 @@ from celery.worker.request import Request
 from django.db import ConnectionHandler
 
 import django_settings
+from celery_singleton_lock.messages.requeueing import RequeueError
+from celery_singleton_lock.worker import local_redelivery
 from celery_singleton_lock.worker import request as request_module
 from celery_singleton_lock.worker.databases import reopen_dropped_connections
+from celery_singleton_lock.worker.local_redelivery import LocalRedelivery
 
 
 @pytest.fixture
@@ -91,6 +95,25 @@ def test_a_run_that_has_started_frees_its_lock_and_its_message(
     request_._stop_renewing()
     assert request_.acknowledged
     assert released.called is is_killed  # else the child has released it
+
+
+@pytest.mark.parametrize("is_alone", [True, False], ids=["failed", "revoked"])
+def test_a_stopping_worker_reports_each_run_that_it_cannot_requeue(
+    request_, receive, monkeypatch, caplog, is_alone
+):
+    monkeypatch.setattr(local_redelivery, "send", Mock(side_effect=RequeueError))
+    monkeypatch.setattr(request_module, "release_lock", Mock())
+    redelivery = LocalRedelivery(SimpleNamespace(app=None, call_soon=Mock()))
+    for request in (request_, receive(), receive()):
+        request.acknowledged = True
+        request._delivery = request.delivery._replace(is_alone=is_alone)
+        redelivery.accept(request, {})
+
+    redelivery.close()
+
+    finish_jobs(request_)
+    assert sum("is lost" in record.message for record in caplog.records) == 3
+    assert sum("Could not store the result" in record.message for record in caplog.records) == 3
 
 
 def test_an_error_at_the_soft_time_limit_leaves_the_message_of_the_running_task_alone(
