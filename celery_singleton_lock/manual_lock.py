@@ -13,11 +13,12 @@ from typing import Any
 
 from .app.context import current_execution
 from .app.events import emit, log_fields
-from .app.hooks import local_key
+from .app.hooks import LockKeys, lock_keys
 from .app.locks import AppLocks, Hold
 from .app.orphans import KeptLock, release_if_orphaned
 from .errors import ConfigurationError, Holder, LockHeldError, StoreError
 from .escaping import get_logger, shorten
+from .locking.inner_lease import InnerLease
 from .locking.lease import Lease, LeaseView, NestedLease, NullLease
 from .locking.store_lease import StoreLease, new_owner_token
 from .locking.stores.base import Claimant, LockRequest, Place
@@ -219,13 +220,11 @@ class Lock:
         if not is_enabled(self.app):
             return NullLease(), None
         locks = AppLocks.of(self.app)
-        key = locks.address.key_prefix + self._call_key
-        own_key, enclosing = key, locks.enclosing_lease(key, self._options.lock_limit)
-        if enclosing is None and (key := local_key(self.app, key)) != own_key:
-            enclosing = locks.enclosing_lease(key)
+        keys = lock_keys(self.app, locks.address.key_prefix + self._call_key)
+        key, enclosing = keys.taken, locks.enclosing_lease(keys, self._options.lock_limit)
         if enclosing is not None:
             return NestedLease(enclosing), None
-        lease = self._new_lease(locks, key, task_id, is_alone=key != own_key)
+        lease = self._new_lease(locks, keys, task_id)
         try:
             asked_at, waited = time.monotonic(), 0.0
             answer = lease.acquire(_END_OF_LINE if seconds > 0 else None)
@@ -252,7 +251,7 @@ class Lock:
             raise
         return held, None
 
-    def _new_lease(self, locks: AppLocks, key: str, task_id: str, is_alone: bool) -> StoreLease:
+    def _new_lease(self, locks: AppLocks, keys: LockKeys, task_id: str) -> StoreLease:
         """Build a lease, with its request to the store. This does not acquire the lock."""
         options = self._options
         locks.check_store(options)
@@ -264,8 +263,9 @@ class Lock:
         claimant = Claimant(task_id, socket.gethostname(), os.getpid(), call)
         per_call = options.terms_per_call
         terms = per_call.call_terms(options, *self._call) if per_call else options.terms
-        terms = terms.alone() if is_alone else terms
-        request = LockRequest(key, new_owner_token(terms), options.lock_ttl, claimant)
+        request = LockRequest(keys.taken, new_owner_token(terms), options.lock_ttl, claimant)
+        if keys.is_inner:
+            return InnerLease(locks.store, request, keys.named, terms)
         return StoreLease(locks.store, request)
 
     def _emit_refusal(self, outcome: str, holder: Holder, waited: float = 0.0) -> None:

@@ -4,25 +4,34 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any
+from typing import Any, NamedTuple
 
 from ..state import app_state
+
+
+class LockKeys(NamedTuple):
+    """The two keys of a lock. They differ only within a workflow that holds this lock.
+
+    Attributes:
+        named: The lock that the user has named, which has the pauses and the rates.
+        taken: The lock to acquire.
+    """
+
+    named: str
+    taken: str
+
+    @property
+    def is_inner(self) -> bool:
+        """Whether an inner lock is taken in place of the named one."""
+        return self.named != self.taken
 
 
 class AppHooks:
     """A feature adds these to an app when the first task that uses it is bound."""
 
-    def local_key(self, key: str) -> str:
-        """The lock to take if the calling code asks for ``key``: that, or an inner lock of it."""
-        return key
-
-    def message_lock_key(self, message: Any, key: str) -> str:  # noqa: ARG002
-        """As :meth:`local_key`, for the run of a message that a worker has received."""
-        return key
-
-    def outer_key(self, key: str) -> str:
-        """The key in whose place :meth:`local_key` returns this one; else ``key`` itself."""
-        return key
+    def lock_keys(self, key: str, message: Any = None) -> LockKeys:  # noqa: ARG002
+        """The keys if the calling code, or else the run of ``message``, asks for ``key``."""
+        return LockKeys(key, key)
 
     def on_move(self, message: Any, key: str) -> None:
         """A call that waits for the lock ``key`` returns to the broker. Must not block."""
@@ -43,22 +52,7 @@ def app_hooks(app: Any) -> Sequence[AppHooks]:
     return app_state(app).hooks
 
 
-def local_key(app: Any, key: str) -> str:
-    """See :meth:`AppHooks.local_key`."""
-    for hooks in app_hooks(app):
-        key = hooks.local_key(key)
-    return key
-
-
-def message_lock_key(app: Any, message: Any, key: str) -> str:
-    """See :meth:`AppHooks.message_lock_key`."""
-    for hooks in app_hooks(app):
-        key = hooks.message_lock_key(message, key)
-    return key
-
-
-def outer_key(app: Any, key: str) -> str:
-    """See :meth:`AppHooks.outer_key`."""
-    for hooks in app_hooks(app):
-        key = hooks.outer_key(key)
-    return key
+def lock_keys(app: Any, key: str, message: Any = None) -> LockKeys:
+    """See :meth:`AppHooks.lock_keys`. ``key`` may be either of the two."""
+    found = (hooks.lock_keys(key, message) for hooks in app_hooks(app))
+    return next((keys for keys in found if keys.is_inner), LockKeys(key, key))

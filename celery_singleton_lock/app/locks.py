@@ -111,15 +111,18 @@ class AppLocks:
         return known.get(meanwhile) or known.setdefault(meanwhile, Refusals(meanwhile))
 
     def enclosing_lease(
-        self, key: str, limit: float | Callable[..., float] = 1
+        self, keys: Iterable[str], limit: float | Callable[..., float] = 1
     ) -> StoreLease | None:
-        """The lease on ``key`` that this thread, greenlet or asyncio task holds, or ``None``.
+        """The lease on one of ``keys`` that this thread, greenlet or asyncio task holds, if any.
 
         Raises:
             ConfigurationError: That lease allows more runs than ``limit``.
         """
-        hold = self._holds.get((owner_here(), key)) if self._holds else None
-        if not (hold and hold.lease.is_held and not hold.is_abandoned()):
+        for key in keys if self._holds else ():
+            hold = self._holds.get((owner_here(), key))
+            if hold and hold.lease.is_held and not hold.is_abandoned():
+                break
+        else:
             return None
         allowed = limit_in(hold.lease.request.owner_token)
         outer = "math.inf" if allowed == UNLIMITED else allowed

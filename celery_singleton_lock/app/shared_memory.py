@@ -5,6 +5,8 @@ from __future__ import annotations
 import mmap
 import os
 
+from ..locking.stores.terms import secret_in
+
 
 class StopFlag:
     """Set in the worker's main process when it stops, and seen in the children that it forked.
@@ -29,6 +31,7 @@ class ChildKeys:
 
     A child derives the key if ``lock_args`` is a callable. It adds terms to the main process's
     owner token if ``lock_limit`` or ``lock_rate`` is one, and the message does not have its answer.
+    For an inner lock, it removes them.
 
     They are in memory that both processes see, with one slot per child. The main process does not
     learn a key that is too long, or that another child with the same slot has overwritten.
@@ -51,7 +54,7 @@ class ChildKeys:
         start = self._slot_offset(pid)
         text, _, _ = self._shared[start : start + self._SIZE].partition(b"\0")
         written_token, _, key = text.decode("utf-8", "replace").partition(" ")
-        return (key, written_token) if owner_token in written_token else None
+        return (key, written_token) if secret_in(written_token) == secret_in(owner_token) else None
 
     def _slot_offset(self, pid: int) -> int:
         """The byte offset of this process's slot in the shared memory."""

@@ -14,7 +14,6 @@ from email.utils import parsedate_to_datetime
 from numbers import Real
 from typing import Any
 
-from ..app.hooks import outer_key
 from ..errors import ConfigurationError, StoreError
 from ..escaping import get_logger
 from ..locking.stores.limits import ChangesLimits
@@ -70,7 +69,7 @@ def _pause(run: Run, seconds: float) -> None:
             "have that. Set singleton_store_url to a Redis URL"
         )
     paused_by = f"{run.claimant().worker}: task {run.id} called back_off()"
-    key = outer_key(run.task.app, run.key)  # the retry of a first run has an inner lock
+    key = run.named_key
     try:
         store.back_off(key, paused_by, os.getpid(), seconds)
     except StoreError as error:  # retry anyway, or the call would be lost

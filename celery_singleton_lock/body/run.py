@@ -57,6 +57,7 @@ class Run:
         options: The lock options of the task.
         locks: The app's lock store and renewal thread.
         key: The lock key.
+        named_key: The same, unless ``key`` is an inner lock of a workflow: see ``LockKeys``.
         is_key_pinned: Whether the key is that of an earlier attempt, whose arguments may have
             differed.
         lease: What the body sees as ``self.lease``.
@@ -70,7 +71,7 @@ class Run:
 
     options: LockOptions
     locks: AppLocks
-    key = ""
+    key = named_key = ""
     is_key_pinned = False
     lease: Lease = NO_LEASE
     own_lease: StoreLease

@@ -7,11 +7,12 @@ from dataclasses import replace
 from typing import Any
 
 from ..app.context import enter
-from ..app.hooks import local_key, outer_key
+from ..app.hooks import app_hooks, lock_keys
 from ..app.locks import AppLocks
 from ..callers.results import end_succeeded_copy
 from ..errors import StoreError
 from ..escaping import get_logger
+from ..locking.inner_lease import InnerLease
 from ..locking.keys import queued_key
 from ..locking.lease import NestedLease
 from ..locking.store_lease import StoreLease, new_owner_token
@@ -100,32 +101,25 @@ def _set_key(run: Run, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
     """Set ``run.key``. Every key is derived by ``LockOptions.key``, here or earlier.
 
     Usually the worker's main process has already done so, when it received the message. A retry may
-    carry ("pin") the key of its first attempt in a header. Otherwise this process derives the key,
-    and passes it to the main process.
+    carry ("pin") the key of its first attempt in a header. Otherwise this process derives the key.
     """
     delivery, options, prefix = run.delivery, run.options, run.locks.address.key_prefix
     pinned = read_pinned_key(run.headers, options.lock_name) if PINNED_KEY in run.headers else None
     run.headers.pop(PINNED_KEY, None)  # the next retry may have other arguments
-    run.is_key_pinned = bool(pinned)
     # Prefer the main process's key, even if a base class has changed the arguments since. That
     # process releases the lock if this one is killed, so both must use the same key.
-    if delivery.key:
-        run.key = delivery.key
-        return
-    run.key = prefix + pinned if pinned else options.key(prefix, args, kwargs)
-    if delivery.owner_token:
-        run.key = local_key(run.task.app, run.key)
-        run.locks.child_keys.write(delivery.owner_token, run.key)
+    key = delivery.key or (prefix + pinned if pinned else options.key(prefix, args, kwargs))
+    # If its own workflow holds that lock, the run takes an inner lock of that workflow.
+    app = run.task.app
+    run.named_key, run.key = lock_keys(app, key) if app_hooks(app) else (key, key)
+    run.is_key_pinned = bool(pinned) or run.key != run.named_key
 
 
 def _needs_no_lock(run: Run) -> bool:
     """Whether the run's caller already holds the lock, or a feature has a result for the run."""
-    enclosing = run.locks.enclosing_lease(run.key, run.options.lock_limit)
-    if run.is_eager and not enclosing and (key := local_key(run.task.app, run.key)) != run.key:
-        # Its own workflow holds the lock, so it takes an inner lock of that workflow.
-        run.key, run.is_key_pinned, enclosing = key, True, run.locks.enclosing_lease(key)
+    enclosing = run.locks.enclosing_lease((run.named_key, run.key), run.options.lock_limit)
     if enclosing:  # an eager call inside a task or a `with` block that has the same lock
-        run.lease = NestedLease(enclosing)
+        run.key, run.lease = enclosing.key, NestedLease(enclosing)
         enter(run)
         return True
     for feature in run.options.hooks(RunHooks):
@@ -140,7 +134,15 @@ def _create_lease(run: Run, args: Sequence[Any], kwargs: Mapping[str, Any]) -> N
     request = _lock_request(run, args, kwargs)
     for feature in run.options.hooks(RunHooks):
         request = feature.lock_request(run, request)
-    lease = StoreLease(run.locks.store, request, run.options.lock_min_hold_from_start)
+    store, min_hold = run.locks.store, run.options.lock_min_hold_from_start
+    if run.key == run.named_key:
+        lease = StoreLease(store, request, min_hold)
+    else:
+        terms = run.options.message_terms(run.headers) or PLAIN
+        lease = InnerLease(store, request, run.named_key, terms, min_hold)
+    if run.delivery.owner_token and not run.delivery.key:
+        # The main process renews the lock, and releases it if this process is killed.
+        run.locks.child_keys.write(lease.request.owner_token, run.key)
     run.lease = run.own_lease = lease
     enter(run)
     if RESERVED in run.headers and (successor := find_successor(run)):
@@ -157,9 +159,7 @@ def _lock_request(run: Run, args: Sequence[Any], kwargs: Mapping[str, Any]) -> L
     claimant, owner_token = run.claimant(call), run.delivery.owner_token
     if not owner_token:  # an eager run: no worker has made a token or checked the store
         run.locks.check_store(options)
-        terms = options.message_terms(run.headers) or PLAIN
-        is_inner = run.is_key_pinned and outer_key(run.task.app, key) != key
-        owner_token = new_owner_token(terms.alone() if is_inner else terms)
+        owner_token = new_owner_token(options.message_terms(run.headers) or PLAIN)
     if options.may_be_kept:
         message = _message_id(run) or owner_token
         claimant = Attempt.of(claimant, message, options.lock_min_hold_from_start)

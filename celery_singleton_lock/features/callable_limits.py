@@ -19,7 +19,7 @@ from ..body.start import RunHooks
 from ..callers.outcomes import fail_downstream
 from ..errors import ConfigurationError
 from ..locking.stores.base import LockRequest
-from ..locking.stores.terms import PLAIN, Terms, terms_in
+from ..locking.stores.terms import Terms, secret_in
 from ..messages.headers import TERMS, read_terms
 from ..options.limits import parse_limit, parse_rates
 from ..options.lock_options import LockOptions, TermsHooks, own_setting
@@ -95,13 +95,11 @@ class CallableLimits(Feature, TermsHooks, PublishHooks, RunHooks):
                 headers[TERMS] = self.call_terms(call.options, call.args, call.kwargs).token("")
 
     def lock_request(self, run: Run, request: LockRequest) -> LockRequest:
-        if terms_in(request.owner_token) != PLAIN:
+        if self.message_terms(run.options, run.headers) is not None:
             return request  # the terms were in the header
         terms = self._terms_or_failure(run)
-        run.headers[TERMS], owner_token = terms.token(""), terms.token(request.owner_token)
-        if run.delivery.owner_token:  # the main process renews the lock, and frees it after a kill
-            run.locks.child_keys.write(owner_token, run.key)
-        return request._replace(owner_token=owner_token)
+        run.headers[TERMS] = terms.token("")
+        return request._replace(owner_token=terms.token(secret_in(request.owner_token)))
 
     def _terms_or_failure(self, run: Run) -> Terms:
         try:

@@ -184,12 +184,15 @@ class StoreLease(Lease):
         asked_at = self._clock()
         before, self._state = self._state, _State.ASKED
         try:
-            answer = self._store.acquire(request)
+            answer = self._ask(request)
         except StoreError as error:
             if error.is_unsent:
                 self._state = before  # nothing was sent, so there may be nothing to release
             raise
         return self._apply_reply(answer, asked_at)
+
+    def _ask(self, request: LockRequest) -> Acquisition:
+        return self._store.acquire(request)
 
     def _apply_reply(self, answer: Acquisition, asked_at: float) -> Acquisition:
         """Update this lease from the store's answer to ``acquire``, and return that answer.

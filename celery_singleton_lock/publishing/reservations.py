@@ -20,7 +20,7 @@ from celery.utils.time import maybe_iso8601, maybe_make_aware
 
 from ..app.context import is_outside_workflow
 from ..app.events import emit, log_fields
-from ..app.hooks import local_key
+from ..app.hooks import lock_keys
 from ..app.locks import AppLocks
 from ..app.orphans import KeptLock, release_if_orphaned
 from ..callers.result_backend import is_finished, result_readers
@@ -194,7 +194,7 @@ def _reserve_and_send(
     if not locks.store.is_shared_between_processes:
         return send()  # a worker in another process could never free the reservation
     key = locks.address.key_prefix + call.key
-    key = reserved_key(options, key if is_outside_workflow() else local_key(task.app, key))
+    key = reserved_key(options, key if is_outside_workflow() else lock_keys(task.app, key).taken)
     claimant = _publisher(task, call, message)
     headers = {**(message.get("headers") or {}), RESERVED: key}
     try:

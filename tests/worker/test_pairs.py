@@ -37,7 +37,7 @@ from pair_tasks import (
 from waiting import wait_until
 from worker_app import open_gate
 
-BROKEN = [("workflow", other) for other in ("rate", "back-off", "pause", "override")]
+BROKEN = []
 BROKEN += [("interrupt", "pause"), ("interrupt", "replace"), ("join", "replace")]
 #: How many scenarios run at once. Each needs up to three worker processes.
 AT_ONCE = 8

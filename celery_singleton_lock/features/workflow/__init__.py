@@ -24,7 +24,7 @@ from celery import states
 from celery.result import allow_join_result
 from celery.signals import task_postrun, task_unknown, worker_process_init
 
-from ...app.hooks import AppHooks, add_hooks
+from ...app.hooks import AppHooks, LockKeys, add_hooks
 from ...app.locks import AppLocks
 from ...body.conflict import ConflictHooks
 from ...body.run import Run
@@ -42,7 +42,7 @@ from ...options.names import declared_option
 from ...options.policies import Conflict
 from ...options.registry import Feature
 from ...options.signatures import first_name
-from .header import inner_key, read_step_header
+from .header import choose_keys, read_step_header
 from .members import ENDS_EARLY, ENDS_LATE, Member, acting_as, all_members, set_current
 from .publishing import watch_publishes
 from .request import first_run_token, may_publish_later, new_workflow, placeholder
@@ -102,7 +102,7 @@ class WorkflowScope(Feature, RunHooks, ConflictHooks):
         worker_process_init.connect(wrap_in_spawned_child)
 
     def lock_request(self, run: Run, request: LockRequest) -> LockRequest:
-        if run.delivery.owner_token or _is_inner(run.key):
+        if run.delivery.owner_token or run.key != run.named_key:
             return request  # the worker's main process has made the token
         return request._replace(owner_token=first_run_token(request.owner_token))
 
@@ -118,7 +118,7 @@ class WorkflowScope(Feature, RunHooks, ConflictHooks):
 
     def after_acquire(self, run: Run) -> None:
         lease = run.own_lease
-        if _is_inner(run.key) or OF_WORKFLOW not in lease.request.owner_token:
+        if run.key != run.named_key or OF_WORKFLOW not in lease.request.owner_token:
             lease.at_least_for = 0.0  # a retry of the first run: the workflow has the minimum hold
             return
         flow = new_workflow(run.options, lease.claim, run.id, {GENERATION: lease.generation})
@@ -175,27 +175,15 @@ def _leave(
     return True
 
 
-def _is_inner(key: str) -> bool:
-    return any(inner_key(member.workflow) == key for member in all_members())
-
-
 class _StepHooks(AppHooks):
     """What steps need of the tasks that they call, and of the worker that moves them."""
 
     def __init__(self, app: Any) -> None:
         self._app = app
 
-    def local_key(self, key: str) -> str:
-        flows = (member.workflow for member in all_members())
-        return next((inner_key(flow) for flow in flows if flow.key == key), key)
-
-    def message_lock_key(self, message: Any, key: str) -> str:
-        sent = read_step_header(message.headers, AppLocks.of(self._app).address.key_prefix)
-        return sent.message_lock_key(key) if sent else key
-
-    def outer_key(self, key: str) -> str:
-        flows = (member.workflow for member in all_members())
-        return next((flow.key for flow in flows if inner_key(flow) == key), key)
+    def lock_keys(self, key: str, message: Any = None) -> LockKeys:
+        members = all_members() if message is None else message_members(self._app, message)
+        return choose_keys((member.workflow for member in members), key)
 
     def on_move(self, message: Any, key: str) -> None:
         locks = AppLocks.of(self._app)

@@ -5,12 +5,14 @@ The header is set when a message is published. Celery's stamps would miss what a
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from hashlib import blake2b
 from typing import Any, NamedTuple
 
+from ...app.hooks import LockKeys
 from ...escaping import get_logger
 from ...locking.keys import matches_lock_name, name_and_digest, named_lock_key
+from ...locking.stores.terms import secret_in
 from ...locking.stores.workflows import OF_WORKFLOW, Workflow
 from ...messages.headers import has_valid_terms
 from ...options.limits import LONGEST
@@ -36,10 +38,6 @@ class Sent(NamedTuple):
 
     step: str
     workflows: tuple[Workflow, ...]
-
-    def message_lock_key(self, key: str) -> str:
-        """The lock that the step takes if it wants ``key``. Its publisher may not know its task."""
-        return next((inner_key(flow) for flow in self.workflows if flow.key == key), key)
 
     def as_header(self) -> list[Any]:
         """The value of the header."""
@@ -73,15 +71,23 @@ def parse_workflow(values: Any, prefix: str) -> Workflow | None:
     flow = Workflow._make(values[: len(_CHECKS)])
     lock_name, _ = name_and_digest(flow.key)
     is_ours = flow.key.startswith(prefix) and matches_lock_name(flow.key[len(prefix) :], lock_name)
-    secret = flow.owner_token.rpartition(".")[2].partition("/")[0]
+    secret = secret_in(flow.owner_token)
     is_token = OF_WORKFLOW in secret and has_valid_terms(flow.owner_token, secret)
     return flow if is_ours and is_token and flow.ttl > 0 else None
 
 
-def inner_key(flow: Workflow) -> str:
-    """What a step takes instead of its workflow's lock, for which it would wait for ever."""
-    digest = blake2b(f"{flow.key} {flow.owner_token}".encode(), digest_size=20).hexdigest()
-    return named_lock_key(flow.key.partition("{")[0], name_and_digest(flow.key)[0], digest)
+def choose_keys(workflows: Iterable[Workflow], key: str) -> LockKeys:
+    """Which lock a step of these workflows takes if it asks for ``key``, named or inner.
+
+    It would wait for ever for the lock of its own workflow, so it takes an inner lock instead.
+    Messages of 0.2.0 name that lock, so its key must not change.
+    """
+    for flow in workflows:
+        digest = blake2b(f"{flow.key} {flow.owner_token}".encode(), digest_size=20).hexdigest()
+        inner = named_lock_key(flow.key.partition("{")[0], name_and_digest(flow.key)[0], digest)
+        if key in (flow.key, inner):
+            return LockKeys(flow.key, inner)
+    return LockKeys(key, key)
 
 
 def _is_text(value: Any) -> bool:

@@ -20,7 +20,7 @@ from ...options.limits import LONGEST
 from ...options.lock_options import LockOptions
 from ...publishing.calls import make_call
 from ...publishing.reservations import seconds_until
-from .header import CHORD_UNLOCK, HEADER, MOST_NESTED, Sent, inner_key
+from .header import CHORD_UNLOCK, HEADER, MOST_NESTED, Sent, choose_keys
 from .members import Member, current_members
 
 logger = get_logger(__name__)
@@ -48,7 +48,9 @@ def _mark_as_step(
     for flow in _with_same_lock(task, workflows, body, headers):
         is_own_retry = call.get("retries") and task_id_str(call["id"]) == flow.task_id
         if is_own_retry or not task._singleton_checked.is_workflow:
-            headers[PINNED_KEY] = inner_key(flow).removeprefix(members[0].locks.address.key_prefix)
+            # For a worker that has not imported the workflow task, and so ignores our header.
+            key = choose_keys(workflows, flow.key).taken
+            headers[PINNED_KEY] = key.removeprefix(members[0].locks.address.key_prefix)
             continue
         workflows.remove(flow)  # this is the next workflow, and no step
         headers[AFTER] = flow.task_id

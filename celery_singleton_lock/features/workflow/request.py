@@ -15,6 +15,7 @@ from celery.exceptions import Ignore, Reject, Retry
 from ...app.locks import AppLocks
 from ...escaping import task_id_str
 from ...locking.stores.base import Claim, Mark
+from ...locking.stores.terms import PLAIN
 from ...locking.stores.workflows import OF_WORKFLOW, Workflow, execution_name, step_name
 from ...messages.copies import redelivered_within
 from ...messages.headers import read_generation
@@ -22,7 +23,7 @@ from ...options.lock_options import LockOptions, is_enabled
 from ...worker.dead_child import is_process_gone, when_gone
 from ...worker.reporting import raised_error
 from ...worker.request import SingletonRequest
-from .header import CHORD_UNLOCK, HEADER, Sent, inner_key, read_step_header
+from .header import CHORD_UNLOCK, HEADER, Sent, choose_keys, read_step_header
 from .members import ENDS_EARLY, Member, acting_as
 from .waiting import Waits
 
@@ -88,10 +89,10 @@ class StepRequest(SingletonRequest):
         key = super()._message_key()
         if not (key and self.sent):
             return key
-        key = self.sent.message_lock_key(key)
-        if key in map(inner_key, self.sent.workflows):
-            self._is_inner, self.terms = True, self.terms.alone()
-        return key
+        keys = choose_keys(self.sent.workflows, key)
+        if keys.is_inner:  # the run asks the named lock about its terms: see InnerLease
+            self._is_inner, self.terms = True, PLAIN
+        return keys.taken
 
     def _new_owner_token(self) -> str:
         options, owner_token = self.lock_options, super()._new_owner_token()

@@ -52,10 +52,6 @@ class Terms(NamedTuple):
         """How many runs it allows at once, itself included."""
         return self.seats or 1
 
-    def alone(self) -> Terms:
-        """The same terms with a limit of 1."""
-        return self._replace(seats=min(self.seats, 1))
-
     def token(self, secret: str) -> str:
         """The owner token with these terms and this secret."""
         token = f"{self.seats}.{secret}" if self.seats else secret
@@ -72,6 +68,11 @@ def terms_in(owner_token: str) -> Terms:
     if not found:
         return PLAIN
     return Terms(int(found[1] or 0), None if found[2] is None else rates_in(found[2]))
+
+
+def secret_in(owner_token: str) -> str:
+    """An owner token without its terms."""
+    return owner_token.rpartition(".")[2].partition("/")[0]
 
 
 def seats_in(owner_token: str) -> int:

@@ -13,6 +13,7 @@ from abc import abstractmethod
 from collections.abc import Sequence
 from typing import Literal, NamedTuple
 
+from ...errors import Holder
 from .base import LockStore, Mark
 
 #: What the secret in the owner token of a first run begins with. By it, the store knows a workflow
@@ -22,6 +23,9 @@ OF_WORKFLOW = "flow-"
 REMEMBERED_FOR = 86_400.0
 #: Seconds for which it remembers that a step has started, in case its publisher reports it later.
 SEEN_FOR = 3600.0
+#: Seconds for which a start is set aside at most for a step that waits for a rate. The step may
+#: never come, and an operator may raise the rate meanwhile.
+LONGEST_ASIDE = 60.0
 #: How many published messages one report may name. That takes Redis a few ms.
 MOST_PUBLISHED = 500
 
@@ -160,6 +164,15 @@ class KeepsWorkflows(LockStore):
     @abstractmethod
     def report_steps(self, reports: Sequence[Report]) -> list[Answer]:
         """The answers to these reports, in their order. One round trip to each server."""
+
+    @abstractmethod
+    def admit(self, key: str, owner_token: str = "", fencing_token: int = 0) -> Holder | None:
+        """The pause or the rate of a lock that keeps a step with an inner lock from starting.
+
+        If there is none, and ``owner_token`` has terms, the start is counted. If it is a rate, the
+        next start is set aside for that token, which is the same for all steps of a workflow.
+        ``fencing_token`` is that of the inner lock.
+        """
 
     @abstractmethod
     def stop_steps(self, key: str, task_name: str, generation: int, ttl: float) -> bool:

@@ -19,7 +19,7 @@ from typing import Any
 
 from celery.worker import state
 
-from ...app.hooks import app_hooks, message_lock_key
+from ...app.hooks import app_hooks, lock_keys
 from ...app.locks import AppLocks
 from ...errors import SingletonError
 from ...escaping import get_logger
@@ -138,7 +138,7 @@ class Overflow:
             elif callable(options.lock_args):
                 return None
             else:
-                key = message_lock_key(consumer.app, message, options.key(prefix, args, kwargs))
+                key = lock_keys(consumer.app, options.key(prefix, args, kwargs), message).taken
         except Exception:  # another task, or an error that Celery or the run is about to report
             return None
         delivery = Delivery.from_message(consumer, message, "", key, can_be_parked=True)

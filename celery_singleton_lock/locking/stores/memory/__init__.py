@@ -224,6 +224,10 @@ class MemoryStore(RunsOperations, ChangesLimits, KeepsWorkflows):
         with self._mutex:
             return list(map(self._workflows.report, reports))
 
+    def admit(self, key: str, owner_token: str = "", fencing_token: int = 0) -> Holder | None:
+        with self._mutex:
+            return self._admission.admit(key, owner_token)
+
     def stop_steps(self, key: str, task_name: str, generation: int, ttl: float) -> bool:
         with self._mutex:
             return self._workflows.interrupt(key, task_name, generation, ttl)

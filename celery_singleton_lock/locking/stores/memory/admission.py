@@ -5,6 +5,7 @@ Each grant asks here first, whether a run takes the lock or is handed it.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import NamedTuple
@@ -14,6 +15,7 @@ from ...keys import is_wildcard, wildcard_of
 from ..base import HANDED_OVER_FOR, Acquisition
 from ..limits import Kind, Limits, Override, RateUse, kind_of, limit_in_force, rate_limit
 from ..terms import PLAIN, Rate, terms_in
+from ..workflows import LONGEST_ASIDE
 from .entries import Entries
 from .starts import Starts, in_us
 
@@ -36,6 +38,8 @@ class Admission:
         #: Lock key and kind → the override; until when.
         self._overrides: dict[tuple[str, Kind], tuple[Override, float]] = {}
         self._starts: dict[str, Starts] = {}
+        #: Lock key → each workflow for whose step a start is set aside; until when.
+        self._aside: dict[str, dict[str, float]] = {}
 
     def refusal(self, key: str, owner_token: str) -> Acquisition | None:
         """Why this run may not get the lock now, and when to ask again; ``None`` if it may."""
@@ -45,6 +49,20 @@ class Admission:
             holder = rate_limit(wait.rate, wait.seconds, self._clock())
             return Acquisition(False, holder, look_in=wait.seconds)
         return None
+
+    def admit(self, key: str, owner_token: str) -> Holder | None:
+        """As admit.lua: why a step with an inner lock may not start. If it may, count that."""
+        if pause := self.find_pause(key):
+            return pause
+        now, aside = self._clock(), self._aside.setdefault(key, {})
+        aside[owner_token] = math.inf  # so that it waits for no other start that is set aside
+        refusal = self.refusal(key, owner_token)
+        del aside[owner_token]
+        if refusal is None:
+            self.count_start(key, owner_token)
+        else:
+            aside[owner_token] = now + min(refusal.look_in, LONGEST_ASIDE) + HANDED_OVER_FOR
+        return refusal.holder if refusal else None
 
     def has_room(self, key: str, limit: int, runs: int = 1) -> bool:
         """Whether so many more seats with this limit fit in. The smallest limit of all counts."""
@@ -72,6 +90,9 @@ class Admission:
             return RateWait((at - now) / 1_000_000, rate, at)
         # A start is set aside for each run that was handed a seat, until that seat expires.
         heirs = [seat.heir for seat in self._entries.of(key) if seat.heir and seat.limit]
+        heirs += [
+            token for token, until in self._aside.get(key, {}).items() if until > self._clock()
+        ]
         heirs = [] if owner_token in heirs else [h for h in heirs if self._effective_rates(key, h)]
         at, rate = last_to_open(len(heirs) + others)
         return RateWait(min((at - now) / 1_000_000, HANDED_OVER_FOR), rate, 0) if at > now else None
@@ -168,12 +189,17 @@ class Admission:
         }
         for starts in self._starts.values():
             starts.grow_older(seconds)
+        for aside in self._aside.values():
+            aside.update({token: until - seconds for token, until in aside.items()})
 
     def sweep(self, now: float) -> int:
         """Delete the pauses, overrides and starts that are over. Returns how many logs remain."""
         self.pauses = {key: pause for key, pause in self.pauses.items() if pause[1] > now}
         self._overrides = {
             key: override for key, override in self._overrides.items() if override[1] > now
+        }
+        self._aside = {
+            key: aside for key, aside in self._aside.items() if max(aside.values(), default=0) > now
         }
         now_us = in_us(now)
         self._starts = {

@@ -7,14 +7,16 @@ import os
 from collections.abc import Sequence
 from typing import Any
 
+from ....errors import Holder
 from ...keys import sibling_key
 from ..client.resp import Value
 from ..operations import Operation, RunsOperations
 from ..scripts import build_script, load_script
 from ..workflows import Answer, KeepsWorkflows, Report, WorkflowStatus
-from .replies import parse_workflow
+from .replies import parse_refusal, parse_workflow
 from .server import RedisServer, to_ms, to_ms_or_0
 
+ADMIT = load_script("admit")
 SHOW_STEPS = load_script("show_steps")
 STEP = load_script("step")
 STOP_STEPS = load_script("stop_steps")
@@ -44,6 +46,10 @@ class RedisFeatures(RedisServer, RunsOperations, KeepsWorkflows):
             return [Answer("ended" if is_released else state, *map(int, numbers))]
         answers = client.run_many(calls)
         return [Answer(state, int(token), int(since_us)) for state, token, since_us in answers]
+
+    def admit(self, key: str, owner_token: str = "", fencing_token: int = 0) -> Holder | None:
+        answer = self._client.run(ADMIT, key, own_token=owner_token, own_fencing=fencing_token)
+        return parse_refusal(answer).holder if answer else None
 
     def stop_steps(self, key: str, task_name: str, generation: int, ttl: float) -> bool:
         named = {"task_name": task_name, "generation": str(generation), "ttl_ms": to_ms(ttl)}

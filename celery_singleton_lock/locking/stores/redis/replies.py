@@ -28,7 +28,7 @@ from ..workflows import WorkflowStatus, step_in
 def parse_acquisition(answer: str, request: LockRequest) -> Acquisition:
     """Parse the answer of acquire.lua, whose header lists its fields."""
     if answer[0] == "{":
-        return _parse_refusal(json.loads(answer), request.place)
+        return parse_refusal(answer, request.place)
     since_us, fencing_token, epoch, generation = answer.split(" ")
     task_id, worker, pid, _ = request.claimant
     holder = Holder(task_id, worker, pid, int(since_us) / 1_000_000, int(fencing_token))
@@ -36,7 +36,9 @@ def parse_acquisition(answer: str, request: LockRequest) -> Acquisition:
     return acquired if generation == "0" else acquired._replace(generation=int(generation))
 
 
-def _parse_refusal(refusal: Mapping[str, Any], place: Place | None) -> Acquisition:
+def parse_refusal(answer: str, place: Place | None = None) -> Acquisition:
+    """Parse a refusal of acquire.lua or admit.lua. ``place`` is what the run has asked for."""
+    refusal = json.loads(answer)
     if "is_done" in refusal:
         return Acquisition(False, NO_HOLDER, is_done=True)
     if place and "number" in refusal:

@@ -12,7 +12,7 @@ from ..base import (
     SERVED_LIVES,
 )
 from ..terms import MOST_STARTS
-from ..workflows import REMEMBERED_FOR, SEEN_FOR
+from ..workflows import LONGEST_ASIDE, REMEMBERED_FOR, SEEN_FOR
 
 #: Seconds that earlier releases let a line live after each request.
 OLD_LINE_LIVES = 10.0
@@ -46,5 +46,6 @@ CONSTANTS = {
     "WATCHERS": WATCHERS,
     "MOST_WATCHERS": MOST_WATCHERS,
     "REMEMBERED_MS": round(REMEMBERED_FOR * 1000),
+    "LONGEST_ASIDE_MS": round(LONGEST_ASIDE * 1000),
     "SEEN_MS": round(SEEN_FOR * 1000),
 }

@@ -2,7 +2,8 @@
 --
 -- <line>:starts:heirs  sorted set: the seats that were handed to a run with a rate, by the time in
 --                      ms of their expiry. Each has a start set aside, which counts only when the
---                      run takes the seat. So a run that declines, or is dead, uses up none
+--                      run takes the seat. So a run that declines, or is dead, uses up none. Also the
+--                      workflows that have a step waiting for a start: see commands/admit.lua
 --
 -- LAZY
 -- USES  clock overrides starts
@@ -59,7 +60,8 @@ end
 local function set_aside(seat, heir, left_ms)
   if effective_rates(heir) ~= "" then
     redis.call("ZADD", HEIRS, string.format("%.0f", now_us / 1000 + left_ms), seat)
-    redis.call("PEXPIRE", HEIRS, HANDED_OVER_MS)
+    local lives_ms = math.max(left_ms, HANDED_OVER_MS, redis.call("PTTL", HEIRS))
+    redis.call("PEXPIRE", HEIRS, string.format("%.0f", lives_ms))
   end
 end
 

@@ -1,0 +1,88 @@
+"""The lease of a step on the inner lock that it takes in place of its workflow's lock.
+
+An inner lock only keeps the steps of one workflow apart. Pauses and rates belong to the lock that
+the user has named. The two keys may be on different servers of a cluster, so no script sees both,
+and this lease asks one after the other.
+
+While the named lock allows no start, the lease closes the inner lock too, for a moment at a time.
+So the steps wait in its line as for any lock, and only the first of them comes to ask again.
+"""
+
+from __future__ import annotations
+
+from typing import cast
+
+from ..errors import Holder, StoreError
+from .keys import key_digest
+from .store_lease import StoreLease
+from .stores.base import Acquisition, Attempt, Claimant, LockRequest, LockStore
+from .stores.limits import ChangesLimits
+from .stores.terms import PLAIN, Terms, secret_in
+from .stores.workflows import KeepsWorkflows
+
+#: Seconds for which an inner lock is closed at most. That late, its steps notice that an operator
+#: has resumed the named lock, or raised its rate.
+CLOSED_FOR = 2.0
+
+
+class InnerLease(StoreLease):
+    """A lease on ``request.key``, whose start counts as one of ``named_key`` on these ``terms``."""
+
+    def __init__(
+        self,
+        store: LockStore,
+        request: LockRequest,
+        named_key: str,
+        terms: Terms,
+        at_least_for: float = 0.0,
+    ) -> None:
+        # Without terms in its token, so that no limit or rate applies to the inner lock.
+        request = request._replace(owner_token=secret_in(request.owner_token))
+        super().__init__(store, request, at_least_for)
+        self._named_key, self._terms = named_key, terms
+
+    def _ask(self, request: LockRequest) -> Acquisition:
+        store = cast(KeepsWorkflows, self.store)
+        if pause := store.admit(self._named_key):
+            cast(ChangesLimits, store).back_off(self.key, pause.worker, pause.pid, _closed(pause))
+        answer = store.acquire(request)
+        if answer.is_paused:  # the copy does not say how long the pause lasts
+            return answer._replace(holder=pause or answer.holder)
+        if answer.pause:
+            return answer._replace(pause=pause or answer.pause)
+        try:
+            return self._count_start(request, answer) if pause or self._terms != PLAIN else answer
+        except StoreError as error:
+            error.is_unsent = False  # the inner lock was acquired, so it has to be released
+            raise
+
+    def _count_start(self, request: LockRequest, answer: Acquisition) -> Acquisition:
+        """Count the start of a run that has the inner lock, or else send it back to the line."""
+        store, token = cast(KeepsWorkflows, self.store), self._terms.token(key_digest(self.key))
+        while answer.is_acquired:
+            reason = store.admit(self._named_key, token, answer.holder.fencing_token)
+            if reason is None:
+                break
+            self._close(reason)
+            answer = store.acquire(request)
+            if not answer.is_acquired:
+                look_in, is_paused = reason.ttl_left or 0.0, reason.state == "paused"
+                return Acquisition(
+                    False, reason, place=answer.place, look_in=look_in, is_paused=is_paused
+                )
+        return answer
+
+    def _close(self, reason: Holder) -> None:
+        """Release the inner lock as after a minimum hold, so that no step gets it meanwhile.
+
+        It goes to nobody first, because a task id could take a lock that is kept under that id.
+        """
+        key, token = self.key, self.request.owner_token
+        nobody = Attempt.of(Claimant("", reason.worker, 0), "", period=0.001)  # counts from now
+        self.store.acquire(LockRequest(key, token, self.ttl, nobody))
+        self.store.release(key, token, at_least_for=_closed(reason))
+
+
+def _closed(reason: Holder) -> float:
+    """Seconds for which to close the inner lock."""
+    return min(max(0.001, reason.ttl_left or 0.0), CLOSED_FOR)
