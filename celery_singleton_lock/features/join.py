@@ -103,10 +103,12 @@ class Join(Feature, Policy, ConflictHooks, RunHooks):
             _adopt_outcome(run, outcome)  # it needs no lock
 
     def after_acquire(self, run: Run) -> None:
-        if run.waiting.joined and (outcome := _outcome_with_lock(run)):
-            _adopt_outcome(
-                run, outcome
-            )  # it holds the lock until its end: others may have joined it
+        if not run.waiting.joined:
+            return
+        if run.can_requeue:  # the holder may have left just now, and its retry is still to come
+            _wait_for_grace(run, stored_outcome(run.task, run.waiting.joined))
+        if outcome := _outcome_with_lock(run):
+            _adopt_outcome(run, outcome)  # with the lock, because others may have joined it
 
 
 def _is_joinable(conflict: Conflict) -> bool:
@@ -145,15 +147,9 @@ def _await_outcome(run: Run) -> StoredOutcome | None:
         stand_in = call_store(run, partial(run.locks.store.holder, _stand_in_key(run.key, task_id)))
         return stand_in.task_id if stand_in else ""
 
-    outcome = _joined_outcome(
-        run, find_stand_in
-    )  # the joined run may have ended since the first read
-    if outcome.is_sharable:
-        return outcome
-    grace_left = JOIN_GRACE - run.waiting.free_for
-    if not (outcome.has_nothing_to_share or run.waiting.place or grace_left <= 0):
-        _wait_with_lock_free(run, grace_left)
-    return None
+    outcome = _joined_outcome(run, find_stand_in)  # again, because it may have ended meanwhile
+    _wait_for_grace(run, outcome)
+    return outcome if outcome.is_sharable else None
 
 
 def _joined_outcome(run: Run, find_stand_in: Callable[[str], str]) -> StoredOutcome:
@@ -178,9 +174,11 @@ def _stand_in_key(key: str, joined: str) -> str:
     return f"{sibling_key(key, 'instead')}:{joined}"
 
 
-def _wait_with_lock_free(run: Run, left: float) -> None:
-    """Requeue the run for up to ``left`` seconds: the joined run's outcome may still come."""
-    waiting = run.waiting
+def _wait_for_grace(run: Run, outcome: StoredOutcome) -> None:
+    """Requeue a run that has found the lock free, if the joined run's outcome may still come."""
+    waiting, left = run.waiting, JOIN_GRACE - run.waiting.free_for
+    if outcome.is_sharable or outcome.has_nothing_to_share or waiting.place or left <= 0:
+        return
     countdown = min(requeue_delay(waiting.requeues), left)
     line = "Task %s[%s] is still waiting for the result of task %s, although the lock is free"
     log_args = run.task.name, run.id, waiting.joined
