@@ -20,7 +20,7 @@ from .app.context import current_lease
 from .body.back_off import LONGEST_BACK_OFF, RetryAfter, back_off
 from .body.retry import keeping_for_retry, retry_call
 from .body.run import Run
-from .body.start import start
+from .body.start import RunHooks, start
 from .body.started import store_started
 from .callers.outcomes import is_published_by_canvas
 from .callers.results import (
@@ -311,6 +311,19 @@ class SingletonTask(Task):
                 ours = next_headers(self.request.headers or {})
                 options["headers"] = {**ours, **options["headers"]}
             return super().retry(**options)
+
+    def replace(self, sig: Any) -> Any:
+        """Replace the task, as in Celery. A redelivered copy of its message then does not run."""
+        if self.request.called_directly:
+            return super().replace(sig)
+        run = Run.of(self)
+        for feature in run.options.hooks(RunHooks) if run.is_started else ():
+            feature.before_replace(run, sig)
+        try:
+            return super().replace(sig)
+        except Ignore:  # how Celery ends a run whose replacement it has published
+            run.is_replaced = True
+            raise
 
     def back_off(
         self,

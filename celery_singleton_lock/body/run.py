@@ -65,6 +65,7 @@ class Run:
         shared: Empty, or the one value to return instead of calling the body, as under "join".
         is_started: Whether ``before_start`` has been called for it.
         is_in_body: Whether its body is running now.
+        is_replaced: Whether its body has called ``replace()``, which has published the replacement.
         state: STARTED, and then its final state; ``None`` if Celery does not report one.
         blocks_until: After a failed requeue, the monotonic time until which it waits in its slot.
     """
@@ -76,7 +77,7 @@ class Run:
     lease: Lease = NO_LEASE
     own_lease: StoreLease
     shared: tuple[Any, ...] = ()
-    is_in_body = False
+    is_in_body = is_replaced = False
     state: str | None = states.STARTED
     blocks_until = 0.0
 
@@ -206,7 +207,7 @@ class Run:
         if self._has_ended and RESERVED not in self.headers:
             return  # the second call: after_return came first, and this is task_postrun
         self.state = state
-        has_succeeded = state == states.SUCCESS  # if so, a redelivered copy must not run
+        has_succeeded = state == states.SUCCESS or self.is_replaced  # then no copy may run
         try:
             self.release(has_succeeded)
         except BaseException:

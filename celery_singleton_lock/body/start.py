@@ -78,6 +78,9 @@ class RunHooks:
     def after_acquire(self, run: Run) -> None:
         """Called when the run holds its lock. The lock is released even if this raises."""
 
+    def before_replace(self, run: Run, signature: Any) -> None:
+        """Called when the body calls ``replace()``, before the replacement is published."""
+
 
 def _prepare(run: Run, options: LockOptions) -> None:
     """Give the run its options and the app's store. End it if it has been run before."""

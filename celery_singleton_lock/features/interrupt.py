@@ -5,6 +5,12 @@ when the call is due, because the running body may have the last free slot. Each
 of that body reads the note, and raises an error in the body if it names a newer call. The old run
 keeps its lock until it has ended, so bodies never overlap. Older calls that are still queued find
 the note, and do not start.
+
+While the lock is paused, the newest call could not start, so it stops nothing.
+
+If a run or its workflow calls its own task for the same lock, that call continues the old one and
+has its generation. Otherwise it would beat a call that has come meanwhile. Only among such calls
+does the time of their publish count.
 """
 
 from __future__ import annotations
@@ -12,12 +18,14 @@ from __future__ import annotations
 import os
 import time
 import weakref
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, cast
 
 from celery.signals import task_postrun
+from celery.utils.functional import maybe_list
 from celery.worker import state as worker_state
 
 from ..app.locks import AppLocks
@@ -34,13 +42,14 @@ from ..locking.polling import Poller
 from ..locking.stores.base import NEWEST_LIVES, Acquisition, Claimant
 from ..locking.stores.operations import Operation, Record, RunsOperations
 from ..locking.stores.workflows import KeepsWorkflows
-from ..messages.headers import AFTER, GENERATION, read_generation
+from ..messages.headers import AFTER, CONTINUED_AT, GENERATION, read_generation
 from ..options.lock_options import LockOptions
 from ..options.policies import SHORTEST_DELAY, Conflict, Outcome, Requeue, Superseded
 from ..options.signatures import first_name
 from ..publishing.reservations import Call, seconds_until
 from ..worker.request import ReceiveHooks, SingletonRequest
 from .rerun import Rerun, key_in_main_process, send_callers_key
+from .workflow.members import all_members
 
 logger = get_logger(__name__)
 
@@ -51,6 +60,12 @@ POLL_INTERVAL = 1.0
 _TOLERANCE_US = 1_000_000
 #: The attribute of a run that has its :class:`_Watch`.
 _WATCH = "interrupt_watch"
+#: A header in the signatures of a replacement, until they are published: the lock key of the run
+#: that has replaced itself, and its generation.
+_REPLACES = "singleton_replaces"
+
+#: The runs that the calling code belongs to, the outermost first.
+_watches: ContextVar[tuple[_Watch, ...]] = ContextVar("watches", default=())
 
 
 class Outdated(Superseded):
@@ -82,6 +97,9 @@ class Interrupt(Rerun, ReceiveHooks, ConflictHooks):
         task_postrun.connect(_end_watch)
 
     def on_publish(self, call: Call, headers: dict[str, Any]) -> None:
+        generation = _continued_generation(call, headers.pop(_REPLACES, None))
+        if generation and GENERATION not in headers:  # a retry has the headers of its first attempt
+            headers.update({GENERATION: generation, CONTINUED_AT: time.time_ns() // 1000})
         super().on_publish(call, headers)
         send_callers_key(call, headers)
 
@@ -135,7 +153,16 @@ class Interrupt(Rerun, ReceiveHooks, ConflictHooks):
     def after_acquire(self, run: Run) -> None:
         abort = Abort.for_current_thread(getattr(run.task.run, "__code__", None))
         watch = vars(run)[_WATCH] = _Watch(_run_as_call(run), abort, weakref.ref(run))
+        _watches.set((*(other for other in _watches.get() if other.run()), watch))
         run.locks.part(_watching_thread).add(watch, run.key, POLL_INTERVAL)
+
+    def before_replace(self, run: Run, signature: Any) -> None:
+        # In a chain or a chord, another task publishes the call, and knows nothing of this run.
+        replaces = {run.named_key: read_generation(run.headers)}
+        for part in _parts(signature):
+            if part["task"] == run.task.name:
+                headers = {**(part["options"].get("headers") or {}), _REPLACES: replaces}
+                part["options"]["headers"] = headers
 
     def explain_ending(self, error: LockHeldError) -> str:
         if error.holder and " was interrupted by " in error.message:
@@ -145,6 +172,27 @@ class Interrupt(Rerun, ReceiveHooks, ConflictHooks):
         return ""
 
 
+def _parts(signature: Any) -> Iterator[Any]:
+    """A signature, and all that are in it if it is a chain, a group or a chord."""
+    yield signature
+    for name in ("tasks", "header", "body") if signature.get("subtask_type") else ():
+        for part in maybe_list(signature["kwargs"].get(name)) or ():
+            yield from _parts(part)
+
+
+def _continued_generation(call: Call, replaces: Any) -> int:
+    """The generation of the call that this one continues; 0 if it is a new call."""
+    name = call.options.task_name
+    runs = (watch.call for watch in _watches.get() if watch.run())
+    flows = (member.workflow for member in all_members())
+    generations = {
+        **{run.key: run.generation for run in runs if run.options.task_name == name},
+        **{flow.key: flow.generation for flow in flows if flow.task_name == name},
+        **(replaces if isinstance(replaces, Mapping) else {}),
+    }
+    return next((number for key, number in generations.items() if key.endswith(call.key)), 0)
+
+
 @dataclass
 class _Call:
     """One call, as the note has it."""
@@ -152,8 +200,10 @@ class _Call:
     locks: AppLocks
     options: LockOptions
     key: str
-    generation: int
     claimant: Claimant
+    generation: int
+    #: When it was published, if it continues another call; else 0.
+    continued_at: int
     #: The task id of the workflow that has published it, which it must not interrupt; else empty.
     after: str
 
@@ -173,6 +223,7 @@ class _Call:
             own_worker=worker,
             own_pid=pid,
             own_after=self.after,
+            own_continued=self.continued_at,
             lives_ms=round(NEWEST_LIVES * 1000),
         )
 
@@ -182,9 +233,16 @@ class _Call:
 
     def newer_call(self, noted: Any) -> Holder | None:
         """The call in an answer of the script, if that is newer than this one."""
-        if not noted or self.matches_note(noted) or int(noted[3]) <= self.generation:
+        if not noted or self.matches_note(noted):
+            return None
+        if (int(noted[3]), int(noted[5] or 0)) <= (self.generation, self.continued_at):
             return None
         return Holder(noted[0], noted[1], int(noted[2]), int(noted[3]) / 1_000_000, 0)
+
+    def stops_for(self, noted: Any) -> bool:
+        """Whether this call's body has to stop for a newer call. A workflow never stops itself."""
+        is_own = noted[4] == self.claimant.task_id or int(noted[3]) == self.generation
+        return not (is_own and self.options.is_workflow)
 
     def stop_workflow(self) -> None:
         """If an older call's workflow has the lock, no step may be there to read the note."""
@@ -194,20 +252,21 @@ class _Call:
 
 
 def _run_as_call(run: Run) -> _Call:
-    generation, after = read_generation(run.headers), _read_after_header(run.headers)
-    return _Call(run.locks, run.options, run.key, generation, run.claimant(), after)
+    return _Call(run.locks, run.options, run.key, run.claimant(), *_read_headers(run.headers))
 
 
 def _request_as_call(request: Any) -> _Call | None:
-    key, generation = key_in_main_process(request), read_generation(request.request_dict)
+    key, locks = key_in_main_process(request), AppLocks.of(request.app)
     claimant = Claimant(task_id_str(request.id), request.hostname, os.getpid())
-    locks, after = AppLocks.of(request.app), _read_after_header(request.request_dict)
-    return _Call(locks, request.lock_options, key, generation, claimant, after) if key else None
+    sent = _read_headers(request.request_dict)
+    return _Call(locks, request.lock_options, key, claimant, *sent) if key else None
 
 
-def _read_after_header(headers: Mapping[str, Any]) -> str:
+def _read_headers(headers: Mapping[str, Any]) -> tuple[int, int, str]:
+    """The last three fields of a :class:`_Call`."""
     after = headers.get(AFTER)
-    return after if isinstance(after, str) and after.isprintable() else ""
+    after = after if isinstance(after, str) and after.isprintable() else ""
+    return read_generation(headers), read_generation(headers, CONTINUED_AT), after
 
 
 _NOT_AT_ONCE = "a newer call cannot interrupt a running task until a worker process is free for it"
@@ -262,11 +321,10 @@ def _watching_thread(locks: AppLocks) -> Poller[_Watch]:
         keys, store = [watch.call.note_key for watch in watches], cast(RunsOperations, locks.store)
         answers = store.run_operations(NEWEST_CALL, keys, **_ONLY_ASKING)
         for watch, noted in zip(watches, answers, strict=True):
-            if watch.run() is None:  # a signal has kept Celery from calling task_postrun
+            run, newer = watch.run(), watch.call.newer_call(noted)
+            if run is None:  # a signal has kept Celery from calling task_postrun
                 thread.remove(watch)
-            elif (newer := watch.call.newer_call(noted)) and noted[
-                4
-            ] != watch.call.claimant.task_id:
+            elif newer and watch.call.stops_for(noted) and not store.status(run.named_key).pause:
                 watch.newer = newer
                 watch.abort.fire(Interrupted)
 
@@ -281,6 +339,7 @@ def _end_watch(task: Any, retval: Any, **_: Any) -> None:
     if not (run and watch):
         return
     watch.abort.disarm()
+    _watches.set(tuple(other for other in _watches.get() if other is not watch))
     run.locks.part(_watching_thread).remove(watch)
     if isinstance(retval, Interrupted) and retval.error is None and watch.newer:
         line = "Task %s[%s] was interrupted by the newer task %s"
@@ -296,7 +355,8 @@ _LUA = """
 -- Note the newest call of a task for one lock, or forget it, or only read it.
 --
 -- USES  clock
--- KEYS  note            hash. task_id, worker, pid, generation, after: of the newest call
+-- KEYS  note            hash. task_id, worker, pid, generation, after, continued: of the newest
+--                       call. 0.2.0 does not write the last one
 -- ARGV  event           what has become of the call: "received", "revoked", or "asked" for nothing
 -- ARGV  own_generation  when the call was published, in µs
 -- ARGV  own_task_id     task id of the call
@@ -304,15 +364,18 @@ _LUA = """
 -- ARGV  own_pid         pid of the asking process
 -- ARGV  own_after       task id of the workflow that has published the call, or ""
 -- ARGV  lives_ms        ms that the call is remembered
--- Returns  {task id, worker, pid, generation, after} of the call that was noted before; else nil
-local noted = redis.call("HMGET", note, "task_id", "worker", "pid", "generation", "after")
+-- ARGV  [own_continued] when the call was published, if it continues another call
+-- Returns  the fields of the call that was noted before, in that order; else nil
+local noted = redis.call("HMGET", note,
+  "task_id", "worker", "pid", "generation", "after", "continued")
 local now_us = now_in_us()
 -- A time that is still to come does not count: the server's clock has stepped back since.
 local newest, own = tonumber(noted[4] or 0), math.min(tonumber(own_generation), now_us)
 newest = newest <= now_us and newest or 0
-if event == "received" and own > newest then
+local is_later = own == newest and tonumber(own_continued or 0) > tonumber(noted[6] or 0)
+if event == "received" and (own > newest or is_later) then
   redis.call("HSET", note, "task_id", own_task_id, "worker", own_worker, "pid", own_pid,
-    "generation", string.format("%.0f", own), "after", own_after)
+    "generation", string.format("%.0f", own), "after", own_after, "continued", own_continued or 0)
   redis.call("PEXPIRE", note, lives_ms)
 elseif event == "revoked" and noted[1] == own_task_id then
   redis.call("DEL", note)
@@ -334,15 +397,10 @@ _ONLY_ASKING: Mapping[str, Any] = {
 def _in_memory(note: Record, now_ms: int, event: str, own_generation: int, **args: Any) -> Any:
     now_us = (now_ms + 1) * 1000  # now_ms is rounded
     noted = note.value if note.value and note.value[3] <= now_us else None
-    own = min(own_generation, now_us)
-    if event == "received" and own > (noted[3] if noted else 0):
-        note.value = (
-            args["own_task_id"],
-            args["own_worker"],
-            args["own_pid"],
-            own,
-            args["own_after"],
-        )
+    own, continued = min(own_generation, now_us), args.get("own_continued", 0)
+    if event == "received" and (own, continued) > ((noted[3], noted[5]) if noted else (0, 0)):
+        claimant = args["own_task_id"], args["own_worker"], args["own_pid"]
+        note.value = *claimant, own, args["own_after"], continued
         note.expires_at_ms = now_ms + args["lives_ms"]
     elif event == "revoked" and noted and noted[0] == args["own_task_id"]:
         note.value = None

@@ -28,6 +28,9 @@ HEADER = "singleton_waiting"
 #: Message header under "rerun": when the call was published, in µs since the epoch. A retry is as
 #: new as its first attempt.
 GENERATION = "singleton_generation"
+#: Message header under "interrupt", of a call that continues another one and so has its generation:
+#: when it was published itself, in µs since the epoch.
+CONTINUED_AT = "singleton_continued_at"
 #: Message header: the key that was reserved for the run. Dropped once the run has its lock.
 RESERVED = "singleton_reserved"
 
@@ -58,7 +61,7 @@ _LONGEST_TERMS = 200
 
 
 #: The headers that a run takes out of its request, so that its task does not see them.
-OWN = frozenset((HEADER, GENERATION, RESERVED, PINNED_KEY, TERMS, AFTER, CALLERS_KEY))
+OWN = frozenset((HEADER, GENERATION, CONTINUED_AT, RESERVED, PINNED_KEY, TERMS, AFTER, CALLERS_KEY))
 
 
 def _is_count(value: Any) -> bool:
@@ -238,12 +241,12 @@ class Waiting:
 NEVER = Waiting()
 
 
-def read_generation(headers: Mapping[str, Any]) -> int:
-    """The generation in these headers: the publish time in µs since the epoch; 0 if unknown."""
-    number = headers.get(GENERATION, 0)
+def read_generation(headers: Mapping[str, Any], header: str = GENERATION) -> int:
+    """The generation in these headers, or another time in µs since the epoch; 0 if unknown."""
+    number = headers.get(header, 0)
     if _is_count(number):
         return int(number)
-    _log_unreadable(GENERATION)
+    _log_unreadable(header)
     return 0
 
 
@@ -295,7 +298,7 @@ def has_valid_terms(owner_token: str, secret: str) -> bool:
 
 def next_headers(headers: Mapping[str, Any]) -> dict[str, Any]:
     """The headers of this package that a retry or a requeued message takes over unchanged."""
-    names = (GENERATION, RESERVED, PINNED_KEY, TERMS)
+    names = (GENERATION, CONTINUED_AT, RESERVED, PINNED_KEY, TERMS)
     return {name: value for name, value in headers.items() if name in names}
 
 

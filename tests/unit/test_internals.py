@@ -123,7 +123,11 @@ def test_the_table_has_each_private_name_that_the_internals_module_uses():
 @pytest.mark.parametrize(
     ("ours", "theirs", "documented"),
     [
-        (SingletonTask, Task, {"apply", "apply_async", "retry", "AsyncResult", "Request"}),
+        (
+            SingletonTask,
+            Task,
+            {"apply", "apply_async", "retry", "replace", "AsyncResult", "Request"},
+        ),
         (SingletonRequest, Request, set()),
         (ReportingRequest, Request, set()),
         (StepRequest, Request, set()),

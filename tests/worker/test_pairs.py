@@ -37,8 +37,6 @@ from pair_tasks import (
 from waiting import wait_until
 from worker_app import open_gate
 
-BROKEN = []
-BROKEN += [("interrupt", "pause"), ("interrupt", "replace"), ("join", "replace")]
 #: How many scenarios run at once. Each needs up to three worker processes.
 AT_ONCE = 8
 
@@ -64,8 +62,6 @@ def test_a_pair_that_cannot_keep_both_promises_is_refused_with_both_options_and_
     + rows(TRIPLES, pytest.mark.nightly(part="slow")),
 )
 def test_any_other_pair_keeps_both_promises(outcomes, pair):
-    if any({*broken} <= {*pair} for broken in BROKEN):
-        pytest.xfail("these two do not hold together yet")
     it = outcomes[pair].result()
 
     promises = [promise for feature in (None, *pair) for promise in PROMISES[feature]]

@@ -176,7 +176,10 @@ class KeepsWorkflows(LockStore):
 
     @abstractmethod
     def stop_steps(self, key: str, task_name: str, generation: int, ttl: float) -> bool:
-        """Interrupt the lock's workflow, if it is of this task and older than ``generation``."""
+        """Interrupt the lock's workflow, if it is of this task and older than ``generation``.
+
+        Not while the lock is paused, because the newer call could not take its place.
+        """
 
     @abstractmethod
     def workflows(

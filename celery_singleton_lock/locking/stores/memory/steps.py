@@ -170,7 +170,7 @@ class Workflows:
     def interrupt(self, key: str, task_name: str, generation: int, ttl: float) -> bool:
         """Interrupt the lock's workflow, if it is of this task and older than ``generation``."""
         entry, newest = self._entries.lock(key), self._history.newest.get((key, task_name))
-        if entry is None or OF_WORKFLOW not in entry.owner_token:
+        if entry is None or OF_WORKFLOW not in entry.owner_token or self._admission.find_pause(key):
             return False
         steps = self._live_steps(entry.made_for)
         call = steps.call

@@ -7,13 +7,13 @@
 -- ARGV  task_name   the task of the newer call
 -- ARGV  generation  when that call was published, in µs
 -- ARGV  ttl_ms      the task's ttl in ms
--- Returns  1 interrupted, 0 no such workflow has the lock
+-- Returns  1 interrupted, 0 no such workflow has the lock, or the newer call has to wait for a pause
 --
--- USES  clock entry pass_on steps steps_expiry
+-- USES  clock entry pause pass_on steps steps_expiry
 
 local entry = read_entry(lock)
 local flow = workflow_keys(entry.owner_token)
-if not flow or redis.call("EXISTS", flow.stopped) == 1 then
+if not flow or redis.call("EXISTS", flow.stopped) == 1 or find_pause() then
   return 0
 end
 local its_generation, its_task = string.match(redis.call("GET", flow.call) or "", "^(%d+) (.*)")
