@@ -177,6 +177,7 @@ TABLE: dict[str, list[Row]] = {
     "workflow": [
         Row(TASK, "on_replace", "an eager replace() in a workflow task may fail"),
         Row(REQUEST, "errbacks chord worker_pid"),
+        Row(CONSUMER, "strategies"),
         Row(REQUEST, "revoked", LATE),
         Row("billiard.einfo:ExceptionInfo", "internal"),
     ],

@@ -11,6 +11,8 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 if TYPE_CHECKING:
+    from socket import socket
+
     from .app.address import StoreAddress
     from .app.background import BackgroundJobs
     from .app.hooks import AppHooks
@@ -38,6 +40,8 @@ class AppState:
     locks: dict[int, AppLocks] = field(default_factory=dict)
     #: What a worker shares with its children. If threads race to add this, the first entry counts.
     shared_memory: list[tuple[StopFlag, ChildKeys]] = field(default_factory=list)
+    #: In a worker with workflows: its main process, and the socket by which children reach that.
+    unsent_ends: tuple[int, socket] | None = None
     #: What features have added for all its tasks.
     hooks: tuple[AppHooks, ...] = ()
     #: Setting → a fingerprint of the changed settings, and its value at that time.

@@ -33,8 +33,8 @@ class AppHooks:
         """The keys if the calling code, or else the run of ``message``, asks for ``key``."""
         return LockKeys(key, key)
 
-    def on_move(self, message: Any, key: str) -> None:
-        """A call that waits for the lock ``key`` returns to the broker. Must not block."""
+    def on_move(self, message: Any, queue: str, key: str) -> None:
+        """A call from ``queue`` that waits for ``key`` returns to the broker. Must not block."""
 
     def discarding(self, message: Any) -> AbstractContextManager[None]:  # noqa: ARG002
         """A block in which a call from a backlog is ended."""

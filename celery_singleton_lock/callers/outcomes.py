@@ -91,6 +91,16 @@ def fail_downstream(task: Any, error: Exception, state: str = states.FAILURE) ->
         _count_part(task, step)
 
 
+def revoke_downstream(task: Any, error: Exception) -> None:
+    """Store REVOKED for all tasks downstream of the current run, and tell no chord of its end.
+
+    A chord that has heard from all its parts fails its body, and calls the body's errbacks.
+    """
+    for step in _find_downstream(task, error, states.REVOKED):
+        _store(task, _Downstream(step.request, error, states.REVOKED))
+    task.request.chain = task.request.chord = task.request.callbacks = None
+
+
 def is_published_by_canvas(task_id: str | None, options: Mapping[str, Any]) -> bool:
     """Whether Celery publishes this call because the current run has ended.
 

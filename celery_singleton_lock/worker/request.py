@@ -129,7 +129,8 @@ class SingletonRequest(ReportingRequest):
         self._revoke_record = consumer and consumer_state(consumer).revoke_record
         if self._revoke_record:
             self._revoke_record.apply(self)
-        self._early_restore = None if self.acknowledged else get_early_restore(consumer)
+        may_come_early = self._is_safe_to_copy() and not self.acknowledged
+        self._early_restore = get_early_restore(consumer) if may_come_early else None
         if self._early_restore:
             self._early_restore.note_received(self, is_listed=bool(fetched_from(message)))
         for feature in self._hooks:
@@ -166,6 +167,10 @@ class SingletonRequest(ReportingRequest):
             same_message_for=min(MAX_SAME_MESSAGE_WAIT, known_ack_timeout(consumer) / 3),
             has_crashed=task_id_str(self.id) in _crashed_task_ids,
         )
+
+    def _is_safe_to_copy(self) -> bool:
+        """Whether something keeps a second delivery of the message from running too."""
+        return self.lock_options is not None
 
     def _new_owner_token(self) -> str:
         return new_owner_token(self.terms)

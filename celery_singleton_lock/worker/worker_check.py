@@ -56,7 +56,7 @@ class StoreCheck(bootsteps.StartStopStep):
         """
         try:
             locks = AppLocks.of(worker.app)
-            locks.runs_in_children = _has_child_processes(worker)
+            locks.runs_in_children = has_child_processes(worker)
             if not locks.store.is_shared_between_processes and locks.runs_in_children:
                 raise CeleryCommandException(
                     f"{locks} cannot share locks between processes. Set singleton_store_url to a "
@@ -122,7 +122,8 @@ def _refusal(error: SingletonError | str) -> CeleryCommandException:
     return CeleryCommandException(f"celery-singleton-lock: {error}", exit_code=1)
 
 
-def _has_child_processes(worker: Any) -> bool:
+def has_child_processes(worker: Any) -> bool:
+    """Whether the worker runs tasks in processes of their own."""
     from celery.concurrency.prefork import TaskPool  # only workers need it
 
     return issubclass(worker.pool_cls, TaskPool)

@@ -6,6 +6,7 @@ makes it a step, and so does each message of a step. So nothing here has to unde
 
 - ``header``: that header. ``publishing`` sets it.
 - ``steps``: a step starts only while its workflow has the lock. ``members`` talks to the store.
+- ``ends``: ends that the store has not answered.
 - ``request``: the endings that only a worker's main process sees.
 - ``waiting``: steps that wait for long.
 - ``wrapping``: how plain tasks get all this.
@@ -42,6 +43,7 @@ from ...options.names import declared_option
 from ...options.policies import Conflict
 from ...options.registry import Feature
 from ...options.signatures import first_name
+from ...worker.brokers.base import Backlog
 from .header import choose_keys, read_step_header
 from .members import ENDS_EARLY, ENDS_LATE, Member, acting_as, all_members, set_current
 from .publishing import watch_publishes
@@ -185,10 +187,10 @@ class _StepHooks(AppHooks):
         members = all_members() if message is None else message_members(self._app, message)
         return choose_keys((member.workflow for member in members), key)
 
-    def on_move(self, message: Any, key: str) -> None:
+    def on_move(self, message: Any, queue: str, key: str) -> None:
         locks = AppLocks.of(self._app)
         if sent := read_step_header(message.headers, locks.address.key_prefix):
-            locks.part(Waits).note(sent, key)
+            locks.part(Waits).note(sent, Backlog(queue, key))
 
     @contextmanager
     def discarding(self, message: Any) -> Iterator[None]:

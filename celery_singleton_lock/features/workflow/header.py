@@ -52,7 +52,7 @@ def read_step_header(headers: Mapping[str, Any] | None, prefix: str) -> Sent | N
     if isinstance(header, (list, tuple)) and 1 < len(header) <= 1 + MOST_NESTED:
         step, *lists = header
         workflows = [found for values in lists if (found := parse_workflow(values, prefix))]
-        if step and _is_text(step) and len(workflows) == len(lists):
+        if step and is_text(step) and len(workflows) == len(lists):
             return Sent(step, tuple(workflows))
     logger.warning(
         "Ignored the message header %s, because this version of celery-singleton-lock cannot read "
@@ -90,7 +90,8 @@ def choose_keys(workflows: Iterable[Workflow], key: str) -> LockKeys:
     return LockKeys(key, key)
 
 
-def _is_text(value: Any) -> bool:
+def is_text(value: Any) -> bool:
+    """Whether a value from a message is text that the store can take."""
     is_short = isinstance(value, str) and len(value) <= 4096
     return is_short and value.encode("utf-8", "replace").decode() == value
 
@@ -105,7 +106,7 @@ def _is_seconds(value: Any) -> bool:
 
 #: What each field of a workflow has to be, in their order.
 _CHECKS: tuple[Callable[[Any], bool], ...] = (
-    *[_is_text] * 4,
+    *[is_text] * 4,
     *[_is_count] * 2,
     *[_is_seconds] * 3,
     _is_count,

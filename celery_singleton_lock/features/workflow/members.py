@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any, cast
 
 from ...app.context import is_outside_workflow
-from ...app.events import emit, log_fields
+from ...app.events import log_fields
 from ...app.locks import AppLocks
 from ...body.abort import Abort
 from ...callers.results import Interrupted
@@ -28,9 +28,8 @@ from ...locking.stores.workflows import (
     Workflow,
 )
 from ...mutexes import new_mutex
-from ...options.lock_options import LockOptions
 from ...signals import lease_lost, lock_released
-from ...worker.forks import without_forks
+from .ends import UnsentEnds, emit_for_workflow, send_reports
 
 logger = get_logger(__name__)
 
@@ -100,22 +99,25 @@ class Member:
         self._is_gone: Callable[[], bool] = lambda: False
         self._is_in_body_process = self._is_lost = False
         self._confirmed_at = time.monotonic()
-        #: Its end, while the store has not answered that; and until when to try.
-        self._unsent: tuple[Report, float] | None = None
         # Without it, the renewal thread could start a step again that has just ended.
         self._mutex = new_mutex()
 
-    def start(self, again_for: float = 0.0) -> Answer:
-        """Ask whether the execution may begin.
+    def start(self, again_for: float = 0.0, mark: Mark | None = None) -> Answer:
+        """Ask whether the execution may begin. With ``mark``, it may not beside or after a copy.
 
         Raises:
             StoreError: The store did not answer.
         """
-        self._report, asked_at = self._report._replace(again_for=again_for), time.monotonic()
-        (answer,) = self._store.report_steps([self._report._replace(event="start")])
+        asked_at = time.monotonic()
+        self._report = self._report._replace(again_for=again_for, mark=mark or self._report.mark)
+        (answer,) = self._store.report_steps([self._report._replace(event="start", mark=mark)])
         if answer.state == "held":
             self._confirmed_at = asked_at
         return answer
+
+    def is_interrupted(self) -> bool:
+        """Ask the store whether a newer call has interrupted the workflow, and report nothing."""
+        return self._store.report_steps([Report(self.workflow, "ask")])[0].state == "interrupted"
 
     def renew_until(self, is_gone: Callable[[], bool], is_in_body_process: bool = True) -> None:
         """Renew the execution until it ends, or until ``is_gone()`` says that it never will.
@@ -137,39 +139,29 @@ class Member:
         """Report the end, and what was published. The last step releases the lock.
 
         Raises:
-            StoreError: The store did not answer. A thread tries again, or the lock might stay for
-                as long as a queued step may take.
+            StoreError: The store did not answer. The end is sent later: see :mod:`.ends`.
         """
         with self._mutex:
             self.is_over = True
         self.stop_renewing()
         report = self._report._replace(event=event, again_for=again_for, mark=mark)
+        reports = self._with_published(report)[::-1]
         try:
-            return self._send_end(report)
+            return send_reports(self.app, reports)
         except StoreError:
-            self._unsent = report, time.monotonic() + self.workflow.patience
-            self.locks.part(renewal_thread).add(self, self.workflow.key, INTERRUPTED_WITHIN)
+            self.locks.part(UnsentEnds).add(self.app, reports)
             raise
 
-    def end_or_log(self, event: Event, again_for: float = 0.0) -> None:
+    def end_or_log(self, event: Event, again_for: float = 0.0, mark: Mark | None = None) -> None:
         """As :meth:`end`, but only log that the store is down."""
         try:
-            self.end(event, again_for)
+            self.end(event, again_for, mark)
         except StoreError as error:
             line = (
                 "%s. Could not record that a step of workflow %s has finished; the worker will "
                 "keep trying"
             )
             logger.warning(line, error, self.workflow.task_id, extra=self._fields)
-
-    def _send_end(self, report: Report) -> Answer:
-        last, *others = self._with_published(report)
-        if others:  # in a trip of their own: a cluster may reorder the calls of one pipeline
-            self._store.report_steps(others)
-        (answer,) = self._store.report_steps([last])
-        if answer.state == "ended" and report.event != "leave":  # then its lease sends the signal
-            self._emit(lock_released)
-        return answer
 
     def _with_published(self, report: Report) -> list[Report]:
         """The report with what was published, and further ones if that is too much for one."""
@@ -185,11 +177,7 @@ class Member:
 
     def renewals(self) -> list[Report]:
         """What to send now that its renewal is due. Does what else is left to do instead."""
-        if self._unsent:
-            if time.monotonic() < self._unsent[1]:
-                self._send_end(self._unsent[0])
-            self.stop_renewing()
-        elif self._is_gone():  # a signal has kept Celery from calling the hooks that end a run
+        if self._is_gone():  # a signal has kept Celery from calling the hooks that end a run
             self.stop_renewing()
             if self._is_in_body_process and self._report.step:
                 self.end_or_log("end")
@@ -206,7 +194,7 @@ class Member:
             self._confirmed_at = asked_at
             self.published[: sum(len(report.published) for report in reports)] = []
         if answer.state == "ended":
-            self._emit(lock_released)
+            emit_for_workflow(self.app, self.workflow, lock_released)
         elif answer.state == "interrupted" and self.abort:
             self.abort.fire(Interrupted)
         elif answer.state == "lost":
@@ -231,22 +219,11 @@ class Member:
                 *self._fields.values(),
                 extra=self._fields,
             )
-            self._emit(lease_lost)
+            emit_for_workflow(self.app, self.workflow, lease_lost)
 
     @property
     def _fields(self) -> dict[str, Any]:
         return log_fields(self.workflow.task_name, self.workflow.task_id, self.workflow.key)
-
-    def _emit(self, signal: Any) -> None:
-        """Send a signal in the name of the workflow's task."""
-        flow = self.workflow
-        task = self.app.tasks.get(flow.task_name) if signal.receivers else None
-        options = getattr(task, "_singleton_checked", None)
-        if isinstance(options, LockOptions):
-            held = max(0.0, time.time() + self.locks.clock_ahead - flow.since_us / 1_000_000)
-            more = {"fencing_token": flow.fencing_token, "held": held}
-            with without_forks():
-                emit(signal, task, options, flow.task_id, flow.key, **more)
 
 
 def renewal_thread(locks: AppLocks) -> Poller[Member]:

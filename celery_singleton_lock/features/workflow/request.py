@@ -94,6 +94,10 @@ class StepRequest(SingletonRequest):
             self._is_inner, self.terms = True, PLAIN
         return keys.taken
 
+    def _is_safe_to_copy(self) -> bool:
+        is_checked_step = self.sent is not None and self.name != CHORD_UNLOCK  # see _Step._mark
+        return is_checked_step or super()._is_safe_to_copy()
+
     def _new_owner_token(self) -> str:
         options, owner_token = self.lock_options, super()._new_owner_token()
         is_first_run = options and options.is_workflow and not self._is_inner

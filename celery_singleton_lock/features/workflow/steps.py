@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import time
 import weakref
 from collections.abc import Mapping
 from functools import partial
@@ -10,13 +11,15 @@ from typing import Any, NoReturn
 
 from billiard.process import current_process
 from celery import states
+from kombu.exceptions import OperationalError
 
 from ...app.events import log_fields
 from ...app.locks import AppLocks
 from ...body.abort import Abort
+from ...body.requeue import requeue
 from ...body.run import Run
 from ...body.store_access import call_store
-from ...callers.outcomes import fail_downstream, prepare_skip
+from ...callers.outcomes import fail_downstream, prepare_skip, revoke_downstream
 from ...callers.result_backend import has_succeeded
 from ...callers.results import (
     DuplicateTaskError,
@@ -25,13 +28,14 @@ from ...callers.results import (
     Skipped,
     end_succeeded_copy,
 )
-from ...errors import LeaseLostError, StoreError
+from ...errors import LeaseLostError, LockHeldError, StoreError
 from ...escaping import get_logger, shorten
-from ...locking.stores.base import Place
+from ...locking.stores.base import Mark, Place
 from ...locking.stores.workflows import Answer, Workflow, execution_name
-from ...messages.copies import redelivered_within
+from ...messages.copies import done_mark, redelivered_within
 from ...messages.delivery import publish_time
 from ...options.lock_options import is_enabled
+from ...options.policies import SHORTEST_DELAY
 from .header import CHORD_UNLOCK, HEADER, Sent, read_step_header
 from .members import Member, set_current
 
@@ -89,6 +93,7 @@ class _Step:
         self._members = [
             Member(task.app, flow, sent.step, execution, worker) for flow in sent.workflows
         ]
+        self._outermost = self._members[0]
         #: The members whose start the store may have noted.
         self._asked: list[Member] = []
         self._abort: Abort | None = None
@@ -109,18 +114,17 @@ class _Step:
         """Check with the store that each of its workflows has its lock."""
         run, members = self._run, self._members
         set_current(members)
-        if self._is_poll:
-            return  # it does nothing that needs the lock, and the chord's body is checked
         if not hasattr(run.task, "_singleton_options"):  # a singleton task still needs its headers
             run.clean_request()
         refusals = {}
         for member in members:
             run.key = member.workflow.key
-            answer = call_store(run, partial(self._ask_to_start, member))
-            if answer.state != "held":
-                refusals[member] = answer.state
+            if (state := self._ask(member)) != "held":
+                refusals[member] = state
         if refusals:
             self._refuse(refusals)
+        if self._is_poll:
+            return
         if any(flow.generation or flow.aborts for flow in self._sent.workflows):
             self._abort = Abort.for_current_thread(getattr(run.task.run, "__code__", None))
         request = weakref.ref(run.task.request)
@@ -128,17 +132,41 @@ class _Step:
             member.abort = self._abort
             member.renew_until(lambda: request() is None)
 
+    def _ask(self, member: Member) -> str:
+        """The store's answer to the start. Ends or requeues a copy of a step that has started."""
+        run = self._run
+        if self._is_poll:
+            # It needs no lock, and the chord's body is checked. But it calls the body's errbacks.
+            is_stopped = member.workflow.generation and call_store(run, member.is_interrupted)
+            return "interrupted" if is_stopped else "held"
+        while (state := call_store(run, partial(self._ask_to_start, member)).state) == "running":
+            self._asked.remove(member)
+            reason = LockHeldError("Another delivery of this message is running")
+            requeue(run, run.delay, run.waiting, reason)  # that one may still be killed
+            time.sleep(SHORTEST_DELAY)
+        if state == "done":
+            self._members = []
+            end_succeeded_copy(run.task)
+        return state
+
     def _ask_to_start(self, member: Member) -> Answer:
         is_new = member not in self._asked
         self._asked += [member] * is_new
+        again_for = self._redelivery_timeout(member) if self._run.task.acks_late else 0.0
         try:
-            return member.start(
-                self._redelivery_timeout(member) if self._run.task.acks_late else 0.0
-            )
+            return member.start(again_for, self._mark(member))
         except StoreError as error:
             if error.is_unsent and is_new:
                 self._asked.remove(member)
             raise
+
+    def _mark(self, member: Member) -> Mark | None:
+        """What keeps copies of the message from running, in place of a lock of the task's own."""
+        run = self._run
+        if getattr(run.task, "_singleton_options", None) or member is not self._outermost:
+            return None
+        delivery = run.delivery._replace(message_id=self._sent.step)
+        return done_mark(run.task, run.id, delivery, run.waiting, member.workflow.key)
 
     def _redelivery_timeout(self, member: Member) -> float:
         """Seconds for which the workflow waits if the broker has to deliver this message again."""
@@ -175,6 +203,9 @@ class _Step:
         log_args = run.task.name, run.id, flow.task_name, flow.task_id
         logger.info(line, *log_args, extra=log_fields(run.task.name, run.id, flow.key))
         error = DuplicateTaskError(line % log_args)
+        if self._is_poll:
+            run.task.request.callbacks = [run.task.request.args[1]]  # the body of its chord
+        revoke_downstream(run.task, error)
         return prepare_skip(run.task, ending, error, run.is_result_ignored)
 
     def end(self, state: str | None, retval: Any) -> None:
@@ -200,7 +231,15 @@ class _Step:
         elif state == states.REJECTED or (state is None and not self._is_unreported_failure()):
             member.end_or_log("put_off", self._redelivery_timeout(member))
         elif not (self._is_poll and state == states.RETRY):
-            member.end_or_log("end")
+            mark = self._mark(member) if self._is_done(state, retval) else None
+            member.end_or_log("end", mark=mark)
+
+    def _is_done(self, state: str | None, retval: Any) -> bool:
+        """Whether a copy of the message would only repeat this run, and what it has published."""
+        if state == states.FAILURE:  # the task may count on a redelivery, or the broker was down
+            is_final = self._run.task.acks_on_failure_or_timeout
+            return bool(is_final and not isinstance(retval, OperationalError))
+        return sys.exc_info()[1] is None  # else Celery could not report the outcome
 
     def _is_unreported_failure(self) -> bool:
         """Whether the error that leaves Celery's tracer now ends the step, and nobody learns of it.

@@ -2,8 +2,11 @@
 
 The store takes queued steps for lost after ``lock_reservation_ttl`` without news. So each worker
 reports the workflows of the steps that it has. No worker has the steps in a backlog. For these, the
-store lists the workflows beside the lock that they wait for, and the workers that fetch from the
-backlog take turns to report them. A workflow leaves the list when the line has passed its step.
+store lists the workflows with the backlog that they wait in, and the workers that fetch from that
+take turns to report them. A workflow leaves the list when its backlog has passed its step.
+
+A lock has a backlog for each queue. They share one list, because that is where 0.2.0 looks, so each
+entry names its backlog. An entry of 0.2.0 names none, and counts for all of them.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ from ...locking.polling import Poller
 from ...locking.stores.operations import Operation, Record, RunsOperations
 from ...locking.stores.workflows import KeepsWorkflows, Report, Workflow
 from ...messages.delivery import publish_time
-from ...worker.brokers.base import fetched_from
+from ...worker.brokers.base import Backlog, fetched_from
 from ...worker.received import all_received
 from .header import Sent, parse_workflow
 
@@ -50,11 +53,11 @@ class Waits:
         self._lives = 0.0
         #: Workflows whose steps have passed through this worker after a long wait.
         self._passing: set[Workflow] = set()
-        #: Lock keys, each with a workflow to list, because its step may be in that lock's backlog.
-        self._moved: set[tuple[str, Workflow]] = set()
+        #: Backlogs, each with a workflow to list, because its step may be there.
+        self._moved: set[tuple[Backlog, Workflow]] = set()
         self._will_list = False
-        #: Workflow, or lock key of a backlog → before when it need not be reported, or read.
-        self._not_before: dict[Workflow | str, float] = {}
+        #: Workflow or backlog → before when it need not be reported, or read.
+        self._not_before: dict[Workflow | Backlog, float] = {}
 
     def start(self, patience: float) -> None:
         """Look often enough for workflows with this ``lock_reservation_ttl``."""
@@ -63,11 +66,11 @@ class Waits:
             self._every = patience * REPORTED_AFTER
             self._thread.add(None, "", min(self._every / 2, POLL_INTERVAL))
 
-    def note(self, sent: Sent, backlog_key: str = "") -> None:
-        """A step has come to this worker, or leaves it to wait for the lock ``backlog_key``."""
+    def note(self, sent: Sent, backlog: Backlog | None = None) -> None:
+        """A step has come to this worker, or leaves it and may end up in ``backlog``."""
         self._passing.update(_overdue(sent))
-        if backlog_key:
-            self._moved.update((backlog_key, flow) for flow in sent.workflows)
+        if backlog:
+            self._moved.update((backlog, flow) for flow in sent.workflows)
             if not self._will_list:
                 self._will_list = True
                 self._locks.background.run(self._list_at_once)
@@ -80,32 +83,32 @@ class Waits:
 
     def poll(self) -> None:
         """Report the workflows that are due."""
-        now, fronts = time.monotonic(), dict[str, int]()
+        now, fronts = time.monotonic(), dict[Backlog, int]()
         self._not_before = {item: at for item, at in self._not_before.items() if at > now}
         due = _drained(self._passing)
-        held: dict[str, set[Workflow]] = defaultdict(set)
+        held: dict[Backlog, set[Workflow]] = defaultdict(set)
         for request in all_received():
             backlog = fetched_from(request.message)
             if backlog and not request.acknowledged:
-                fronts[backlog.key] = min(request.waiting.place, fronts.get(backlog.key, 2**53))
+                fronts[backlog] = min(request.waiting.place, fronts.get(backlog, 2**53))
             if getattr(request, "is_waiting_step", False):
                 due += _overdue(request.sent)
                 if backlog:  # if this worker is killed, the step returns there
-                    held[backlog.key].update(request.sent.workflows)
+                    held[backlog].update(request.sent.workflows)
         self._report(due)
         self._list_moved()
-        for key in fronts.keys() - self._not_before.keys():
-            self._list(key, list(held[key]))
-            self._report_listed(key, fronts[key])
-            self._not_before[key] = now + self._every / 2
+        for backlog in fronts.keys() - self._not_before.keys():
+            self._list(backlog, list(held[backlog]))
+            self._report_listed(backlog, fronts[backlog])
+            self._not_before[backlog] = now + self._every / 2
 
     def _list_moved(self) -> None:
-        moved, by_key = _drained(self._moved), defaultdict(list)
-        for key, workflow in moved:
-            by_key[key].append(workflow)
+        moved, by_backlog = _drained(self._moved), defaultdict(list)
+        for backlog, workflow in moved:
+            by_backlog[backlog].append(workflow)
         try:
-            for key, workflows in by_key.items():
-                self._list(key, workflows)
+            for backlog, workflows in by_backlog.items():
+                self._list(backlog, workflows)
         except StoreError:
             self._moved.update(moved)
             raise
@@ -118,29 +121,31 @@ class Waits:
             store.report_steps([Report(item, "wait") for item in some])
             self._not_before.update({item: now + item.patience * REPORTED_AFTER for item in some})
 
-    def _list(self, key: str, workflows: list[Workflow]) -> None:
-        """Enter workflows in the list of a lock."""
+    def _list(self, backlog: Backlog, workflows: list[Workflow]) -> None:
+        """Enter workflows in the list of a backlog."""
         for first in range(0, len(workflows), AT_ONCE):
             some = workflows[first : first + AT_ONCE]
-            listed = json.dumps([json.dumps(item) for item in some])
-            self._run(key, max(item.patience for item in some), listed)
+            listed = json.dumps([json.dumps([*item, backlog.digest]) for item in some])
+            self._run(backlog, max(item.patience for item in some), listed)
 
-    def _report_listed(self, key: str, front: int) -> None:
-        """Report the workflows in the list of a lock, unless another worker has just done so."""
+    def _report_listed(self, backlog: Backlog, front: int) -> None:
+        """Report the workflows in the list of a backlog, unless another worker has just done so."""
         prefix, first = self._locks.address.key_prefix, -1
         while True:
-            removed, *page = self._run(key, self._lives, front=front, first=first)
-            self._report(filter(None, (parse_workflow(json.loads(item), prefix) for item in page)))
+            removed, *page = self._run(backlog, self._lives, front=front, first=first)
+            entries = (entry for entry in map(json.loads, page) if _is_for(entry, backlog))
+            self._report(filter(None, (parse_workflow(entry, prefix) for entry in entries)))
             if removed + len(page) < AT_ONCE:
                 return
             first = max(0, first) + len(page)
 
     def _run(
-        self, key: str, lives: float, listed: str = "", front: int = 0, first: int = -1
+        self, backlog: Backlog, lives: float, listed: str = "", front: int = 0, first: int = -1
     ) -> Any:
         return cast(RunsOperations, self._locks.store).run_operation(
             WAITING,
-            sibling_key(key, "waiting"),
+            sibling_key(backlog.key, "waiting"),
+            backlog=backlog.digest,
             listed=listed,
             front_us=str(front),
             first=first,
@@ -148,6 +153,11 @@ class Waits:
             turn_ms=max(1, round(min(self._every, lives) * 1000)),
             lives_ms=max(1, round(lives * 1000)),
         )
+
+
+def _is_for(entry: list[Any], backlog: Backlog) -> bool:
+    """Whether an entry names this backlog, or none."""
+    return entry[-1] == backlog.digest or not isinstance(entry[-1], str)
 
 
 def _overdue(sent: Sent) -> list[Workflow]:
@@ -172,25 +182,28 @@ _LUA = """
 --
 -- USES  clock
 -- KEYS  waiting   sorted set: the workflows in JSON, by the time in µs at which they were listed.
---                 <waiting>:turn exists while a worker has the turn to read it
+--                 Each ends with the digest of its backlog. <waiting>:turn<digest> exists while a
+--                 worker has the turn to read for that backlog
 -- ARGV  listed    JSON: the workflows to list; "" to read
--- ARGV  front_us  number of the first place in line. Workflows that were listed earlier are removed
+-- ARGV  front_us  number of the backlog's first place. What was listed for it earlier is removed
 -- ARGV  first     rank of the first workflow to read; -1 to begin, if it is the caller's turn
 -- ARGV  count     how many to read
 -- ARGV  turn_ms   ms that a turn lasts
 -- ARGV  lives_ms  ms that the list lives at least
+-- ARGV  backlog   digest of the caller's backlog
 -- Returns  how many of the workflows that were read were removed, and then the others
-local found = {0}
+local found, turn = {0}, waiting .. ":turn" .. backlog
 if listed ~= "" then
   for _, workflow in ipairs(cjson.decode(listed)) do
     redis.call("ZADD", waiting, string.format("%.0f", now_in_us()), workflow)
   end
 elseif redis.call("EXISTS", waiting) == 1
-  and (first ~= "-1" or redis.call("SET", waiting .. ":turn", 1, "NX", "PX", turn_ms)) then
+  and (first ~= "-1" or redis.call("SET", turn, 1, "NX", "PX", turn_ms)) then
   first = math.max(0, tonumber(first))
   local page = redis.call("ZRANGE", waiting, first, first + count - 1, "WITHSCORES")
   for i = 1, #page, 2 do
-    if tonumber(page[i + 1]) < tonumber(front_us) then
+    if tonumber(page[i + 1]) < tonumber(front_us)
+      and string.sub(page[i], -#backlog - 2, -3) == backlog then
       found[1] = found[1] + redis.call("ZREM", waiting, page[i])
     else
       found[#found + 1] = page[i]
@@ -212,7 +225,8 @@ def _in_memory(record: Record, now_ms: int, listed: str, first: int, **args: Any
         workflows.update(dict.fromkeys(json.loads(listed), now_ms * 1000))
         return [0]
     page = sorted(workflows, key=workflows.__getitem__)[max(0, first) :][: args["count"]]
-    passed = [workflows.pop(item) for item in page if workflows[item] < int(args["front_us"])]
+    own = (item for item in page if item[:-2].endswith(args["backlog"]))
+    passed = [workflows.pop(item) for item in own if workflows[item] < int(args["front_us"])]
     return [len(passed), *(item for item in page if item in workflows)]
 
 

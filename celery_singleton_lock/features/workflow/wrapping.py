@@ -24,6 +24,7 @@ from ...state import task_state
 from ...worker.received import received
 from ...worker.request_class import combined_request
 from ...worker.waiting.parking import get_parking
+from .ends import MESSAGE_NAME, collect_ends, receive_ends
 from .header import HEADER
 from .request import StepRequest
 from .steps import end_on_arrival, start_step
@@ -35,11 +36,13 @@ _IS_WRAPPED = "_singleton_is_wrapped"
 
 
 class WrappingStep(bootsteps.StartStopStep):
-    """Wraps all tasks before the pool forks."""
+    """Prepares the tasks and the main process for steps, before the pool forks."""
 
     def create(self, worker: Any) -> None:
         """Celery's hook, after the worker has imported the tasks."""
         _wrap_all(worker.app)
+        if is_enabled(worker.app):
+            collect_ends(worker)
 
 
 def wrap_in_spawned_child(sender: str | None = None, **_: Any) -> None:
@@ -109,6 +112,7 @@ def _receiving_steps(task_class: Any, start_strategy: Callable[..., Any]) -> Cal
         task_class.Request = _with_steps(combined_request(task_class))
         if (options := task._singleton_options) and options.is_workflow:
             AppLocks.of(app).part(Waits).start(options.lock_reservation_ttl)
+            consumer.strategies[MESSAGE_NAME] = partial(receive_ends, app)
             if _wrap_all(app):  # tests add tasks to a worker that runs already
                 consumer.update_strategies()
         return _unless_batched(

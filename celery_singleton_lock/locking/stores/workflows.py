@@ -29,8 +29,8 @@ LONGEST_ASIDE = 60.0
 #: How many published messages one report may name. That takes Redis a few ms.
 MOST_PUBLISHED = 500
 
-Event = Literal["start", "renew", "end", "put_off", "wait", "leave"]
-State = Literal["held", "ended", "lost", "interrupted"]
+Event = Literal["start", "renew", "end", "put_off", "wait", "ask", "leave"]
+State = Literal["held", "ended", "lost", "interrupted", "running", "done"]
 
 
 class Workflow(NamedTuple):
@@ -80,6 +80,7 @@ class Report(NamedTuple):
             - ``"end"``: the execution is over, and the step does not come again.
             - ``"put_off"``: the execution is over, but the step may come again.
             - ``"wait"``: a queued step has not been lost.
+            - ``"ask"``: nothing. The answer is ``"held"``, unless the workflow was stopped.
             - ``"leave"``: the first run has ended.
         execution: Names one execution of the step; empty if the report is about none.
         step: Names the step's message, and all copies of it; empty if the report is about none.
@@ -87,7 +88,9 @@ class Report(NamedTuple):
             queued for so long, unless it ends.
         published: The name of each message that was published, and the seconds until it is due.
         worker: Who reports, for people.
-        mark: With "leave": the first run has succeeded, so leave this mark.
+        mark: With "leave": the first run has succeeded, so leave this mark. Otherwise the step has
+            no lock of its own, and this keeps a copy of its message from starting while it runs,
+            and after an "end" that has the mark too.
     """
 
     workflow: Workflow
@@ -107,6 +110,7 @@ class Answer(NamedTuple):
         state: ``"held"``: the workflow has its lock. ``"ended"``: this report has released it.
             ``"interrupted"``: a newer call waits, so no step may start, and running ones have to
             stop. ``"lost"``: the workflow, or the execution that was to be renewed, has no lock.
+            ``"running"``, ``"done"``: the step may not start, because a copy runs or has ended.
         fencing_token: Of the lock; 0 if it is lost.
         since_us: When the first run took it; 0 if it is lost.
     """

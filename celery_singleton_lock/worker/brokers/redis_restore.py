@@ -20,6 +20,7 @@ still down. Not all of them have an entry then, so the worker restores them when
 
 If a worker was not dead, but stood still for as long, its messages are delivered twice. A second
 copy does not run if the first one has succeeded, because that has left a mark in the lock store.
+The steps of a workflow have such a safeguard too. Any other message is left to kombu.
 """
 
 from __future__ import annotations

@@ -207,7 +207,7 @@ class Overflow:
     def _call(self, message: Any, backlog: Backlog, waiting: Waiting) -> Call:
         """The call of a message that leaves this worker."""
         for hooks in app_hooks(self._consumer.app):
-            hooks.on_move(message, backlog.key)
+            hooks.on_move(message, *backlog)
         call = Call(message, backlog, waiting)
         # The broker forgets that it has redelivered a message when that is published again.
         return call.as_redelivered() if message.delivery_info.get("redelivered") else call

@@ -33,7 +33,7 @@ from ..base import (
 from ..limits import ChangesLimits, Kind, Limits, Override
 from ..operations import Operation, Record, RunsOperations
 from ..terms import seats_in
-from ..workflows import Answer, KeepsWorkflows, Report, WorkflowStatus
+from ..workflows import OF_WORKFLOW, Answer, KeepsWorkflows, Report, WorkflowStatus
 from .acquire import Acquirer
 from .admission import Admission
 from .entries import Entries, Entry, min_hold_left
@@ -99,7 +99,9 @@ class MemoryStore(RunsOperations, ChangesLimits, KeepsWorkflows):
         with self._mutex:
             held = self._entries.held_by(claim.key, claim.owner_token)
             if held is not None:
-                held.expires_at = self._clock() + claim.ttl
+                # Only its steps shorten the lock of a workflow, which may wait for queued ones.
+                reserved_until = held.expires_at if OF_WORKFLOW in claim.owner_token else 0.0
+                held.expires_at = max(self._clock() + claim.ttl, reserved_until)
                 self._hand_over.settle_seats(claim.key)
             return held is not None
 

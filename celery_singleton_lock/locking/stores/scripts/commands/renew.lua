@@ -6,10 +6,10 @@
 -- ARGV  ttl_ms     ttl in ms
 -- Returns  1 renewed, 0 not ours any more (expired, or another run holds it)
 --
--- USES  replication
+-- USES  replication renewal
 
 if redis.call("HGET", lock, "owner_token") ~= own_token then
   force_replication()
   return 0
 end
-return redis.call("PEXPIRE", lock, ttl_ms)
+return renew(lock, own_token, ttl_ms)

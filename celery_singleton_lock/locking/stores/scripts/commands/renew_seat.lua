@@ -6,14 +6,14 @@
 -- ARGV  ttl_ms     ttl in ms
 -- Returns  1 renewed, 0 not ours any more (expired, or released by an operator)
 --
--- USES  replication seats guard
+-- USES  replication renewal seats guard
 
 local seat = seats().entry_key(own_token)
 if seat == lock or redis.call("HGET", seat, "owner_token") ~= own_token then
   force_replication()
   return 0
 end
-redis.call("PEXPIRE", seat, ttl_ms)
+renew(seat, own_token, ttl_ms)
 seats().index(seat)
 guard().settle()
 return 1

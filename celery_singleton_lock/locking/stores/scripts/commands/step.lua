@@ -3,8 +3,10 @@
 --
 -- KEYS  lock           lock key
 -- KEYS  line           the lock's line
--- KEYS  [mark]         for "leave": the key of the mark that says that the first run has succeeded
--- ARGV  event          "start", "renew", "end", "put_off", "wait" or "leave"
+-- KEYS  [mark]         for "leave": the key of the mark that says that the first run has succeeded.
+--                      Else a hash that keeps copies of a step's message from running. execution:
+--                      the last one to start. met: a copy has asked meanwhile. done: it has ended
+-- ARGV  event          "start", "renew", "end", "put_off", "wait", "ask" or "leave"
 -- ARGV  own_token      owner token of the first run
 -- ARGV  own_task_id    task id of the first run
 -- ARGV  own_since_us   since when the workflow has the lock, in µs
@@ -71,11 +73,19 @@ local function answer(state, entry)
   return {state, entry and entry.fencing_token or "0", entry and entry.since_us or "0"}
 end
 
--- 1. Check that the workflow has its lock.
+-- 1. Check that no copy of the step does its work, and that the workflow has its lock.
+local copy = mark and event ~= "leave" and redis.call("HMGET", mark, "execution", "met", "done")
+if copy and event == "start" and copy[3] then
+  return answer("done")
+elseif copy and event == "start" and copy[1] and copy[1] ~= execution
+  and tonumber(redis.call("ZSCORE", flow.running, copy[1]) or 0) > now_ms then
+  redis.call("HSET", mark, "met", 1)
+  return answer("running")
+end
 local entry = own_entry()
 local is_first_run_on = entry.owner_token == own_token and event ~= "leave"
-if event == "start" and stopped then
-  return answer(stopped)
+if event == "ask" or (event == "start" and stopped) then
+  return answer(stopped or "held")
 elseif entry.owner_token ~= own_token and entry.owner_token ~= own_token .. "+" then
   if event ~= "start" or not may_take_back(entry) then
     return answer("lost")
@@ -113,7 +123,12 @@ end
 if limit == 0 and tonumber(redis.call("GET", LAST) or 0) <= tonumber(entry.fencing_token) then
   redis.call("SET", LAST, entry.fencing_token, "PX", REMEMBERED_MS)
 end
-if mark and (is_marked or limit > 0 or entry.met ~= "") then  -- as in release.lua
+if copy and event == "end" and not (is_marked or copy[2]) then
+  redis.call("DEL", mark)
+elseif copy then
+  redis.call("HSET", mark, event == "end" and "done" or "execution", execution)
+  redis.call("PEXPIRE", mark, mark_ms)
+elseif mark and (is_marked or limit > 0 or entry.met ~= "") then  -- as in release.lua
   redis.call("SET", mark, 1, "PX", mark_ms)
 end
 
