@@ -186,9 +186,11 @@ def test_a_task_may_have_a_request_class_of_its_own(
 
 
 def test_a_body_that_survives_its_revocation_keeps_its_lock(
-    worker, app, history, label, lock_server, held_locks, lock_is_gone
+    start_worker, app, history, label, lock_server, held_locks, lock_is_gone
 ):
-    # Given a body that swallows the SystemExit of SIGTERM
+    # Given a body that swallows the SystemExit of SIGTERM. Not on a shared worker, because billiard
+    # would report a later crash of that process as REVOKED.
+    worker = start_worker()
     ignore_the_end_beyond_ttl.apply_async((label,), queue=worker.worker_queue)
     (run,) = history.wait_for_starts(label)
     wait_until(lambda: history.effects(label), "the body can swallow it")

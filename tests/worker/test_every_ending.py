@@ -37,6 +37,7 @@ IN_FIRST_TIER = {
 #: The second tier has each row that the shared prefork worker can run, and these with their own.
 WITH_OWN_WORKER = {
     "`SystemExit`",
+    "`revoke(terminate=True)` that the body survives",
     "warm shutdown",
     "cold shutdown, late acknowledgement",
     "main process killed (power cut), late acknowledgement",

@@ -612,7 +612,7 @@ REVOCATIONS: Sequence[Ending] = [
         threads="this pool cannot end single runs",
         solo=ONE_THREAD,
         trigger=revoke_in_vain,
-        own_worker=OTHER_POOLS,
+        own_worker=POOLS,  # billiard would report a later crash of that process as REVOKED
     ),
     _ending(
         "`revoke(terminate=True)` in a C call that holds the GIL",
@@ -637,7 +637,7 @@ REVOCATIONS: Sequence[Ending] = [
         Outcome("REVOKED or FAILURE"),
         NO_CHILDREN,
         trigger=revoke_with("SIGUSR1"),
-        own_worker=OTHER_POOLS,
+        own_worker=POOLS,  # its process survives, as above
     ),
     _ending(
         "`revoke(terminate=True)` on a pool that cannot",
