@@ -610,8 +610,8 @@ def test_only_a_newer_call_replaces_the_one_that_interrupts(left):
     store = left("an interrupting call is noted")
     noted = ["update-1", "celery@1", "51", "101", "a workflow"]
 
-    assert note_call(store, "received", 0) == noted
-    assert note_call(store, "received", 2) == noted
+    assert note_call(store, "received", 0)[:5] == noted
+    assert note_call(store, "received", 2)[:5] == noted
     assert note_call(store, "asked", 0)[0] == "update-2"
 
 

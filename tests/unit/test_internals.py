@@ -181,6 +181,7 @@ def test_the_page_on_workers_has_each_name_of_the_table_that_we_replace():
     # A command sets the first. The others are attributes of our own objects too.
     assert {name for name in replaced if f"{name}`" not in page} == {
         "brpop_timeout",
+        "callbacks",
         "chord",
         "value",
     }

@@ -19,6 +19,7 @@ from celery_singleton_lock import LockEvent, lock, lock_acquired, lock_refused, 
 from celery_singleton_lock.app.background import BackgroundJobs
 from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.body.abort import Abort
+from celery_singleton_lock.features.workflow.ends import UnsentEnds
 from celery_singleton_lock.features.workflow.members import Member
 from celery_singleton_lock.locking.polling import Poller
 from celery_singleton_lock.locking.renewal import LeaseRenewer
@@ -33,7 +34,7 @@ from celery_singleton_lock.locking.stores.base import (
 )
 from celery_singleton_lock.locking.stores.memory import MemoryStore
 from celery_singleton_lock.locking.stores.refusals import Refusals
-from celery_singleton_lock.locking.stores.workflows import Workflow
+from celery_singleton_lock.locking.stores.workflows import Report, Workflow
 from celery_singleton_lock.messages.headers import Waiting
 from celery_singleton_lock.mutexes import SignalSafeEvent
 from celery_singleton_lock.worker import forks
@@ -280,11 +281,25 @@ def ending_a_step():
     return prepare
 
 
+def keeping_an_end():
+    app = Celery("ends", set_as_current=False, broker="memory://")
+    app.conf.task_always_eager = True
+    report = Report(Workflow(KEY, "flow-us", "task", "ours", 0, 0, 10.0, 10.0), "end")
+
+    def prepare():
+        ends = UnsentEnds(AppLocks.of(app))
+        ends._thread.add = lambda *_: None
+        return partial(ends.add, app, [report]), ends
+
+    return prepare
+
+
 #: Where a mutex is, and what takes it.
 OPERATIONS = {
     ("app/background.py", "_starting"): running_in_background,
     ("worker/forks.py", "_mutex"): blocking_forks,
     ("manual_lock.py", "_leaving"): locking_manually,
+    ("features/workflow/ends.py", "_mutex"): keeping_an_end,
     ("features/workflow/members.py", "_mutex"): ending_a_step,
     ("locking/polling.py", "_mutex"): polling,
     ("locking/renewal.py", "_mutex"): renewing,

@@ -190,8 +190,9 @@ _LUA = """
 -- ARGV  count     how many to read
 -- ARGV  turn_ms   ms that a turn lasts
 -- ARGV  lives_ms  ms that the list lives at least
--- ARGV  backlog   digest of the caller's backlog
+-- ARGV  [backlog] digest of the caller's backlog
 -- Returns  how many of the workflows that were read were removed, and then the others
+backlog = backlog or ""
 local found, turn = {0}, waiting .. ":turn" .. backlog
 if listed ~= "" then
   for _, workflow in ipairs(cjson.decode(listed)) do
@@ -225,7 +226,7 @@ def _in_memory(record: Record, now_ms: int, listed: str, first: int, **args: Any
         workflows.update(dict.fromkeys(json.loads(listed), now_ms * 1000))
         return [0]
     page = sorted(workflows, key=workflows.__getitem__)[max(0, first) :][: args["count"]]
-    own = (item for item in page if item[:-2].endswith(args["backlog"]))
+    own = (item for item in page if item[:-2].endswith(args.get("backlog", "")))
     passed = [workflows.pop(item) for item in own if workflows[item] < int(args["front_us"])]
     return [len(passed), *(item for item in page if item in workflows)]
 

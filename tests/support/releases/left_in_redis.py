@@ -322,7 +322,6 @@ def _workflow_interrupted(store: Any) -> None:
 def waiting_workflows(store: Any, listed: str = "") -> list[Any]:
     """List a workflow that has a step in the backlog of the lock, or read that list."""
     about = {"front_us": "0", "first": -1, "count": 9, "turn_ms": 60_000, "lives_ms": 600_000}
-    about |= {"backlog": ""} if "ARGV  backlog" in WAITING.lua else {}
     key = f"{BUCKET}:waiting:1:shop.buy:{'0d5f' * 10}"
     return store.run_operation(WAITING, key, listed=listed and json.dumps([listed]), **about)[1:]
 

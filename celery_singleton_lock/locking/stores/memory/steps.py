@@ -8,7 +8,6 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from ....errors import Holder
-from ..base import Mark
 from ..terms import seats_in
 from ..workflows import (
     OF_WORKFLOW,
@@ -101,8 +100,13 @@ class Workflows:
         """Note what has become of a step, and release the lock after the last one."""
         flow, event, now = report.workflow, report.event, self._clock()
         key, token, steps = flow.key, flow.owner_token, self._live_steps(flow.owner_token)
-        if event == "start" and report.mark and (state := self._find_copy(report, report.mark)):
-            return self._refuse(flow, state)
+        if event == "start" and report.mark:
+            if self._history.marks.get(report.mark.key, 0.0) > now:
+                return self._refuse(flow, "done")
+            other = steps.executions.get(report.mark.key)
+            if other != report.execution and other in steps.running:
+                steps.met.add(report.mark.key)
+                return self._refuse(flow, "running")
         if event == "ask" or (event == "start" and steps.stopped):
             return self._refuse(flow, steps.stopped or "held")
         entry = self._entries.held_by(key, token) or self._entries.held_by(key, f"{token}+")
@@ -118,8 +122,13 @@ class Workflows:
         steps.note(report, now)
         if not seats_in(token) and self._last_workflow(key) <= numbers[0]:
             self._last[key] = numbers[0], now + REMEMBERED_FOR
-        if report.mark:
-            self._mark(report, report.mark, bool(entry.has_seen_copy or seats_in(token)))
+        if report.mark and event not in ("end", "leave"):
+            steps.executions[report.mark.key] = report.execution
+        elif report.mark:
+            has_copy = entry.has_seen_copy or seats_in(token)
+            has_copy = has_copy if event == "leave" else report.mark.key in steps.met
+            if report.mark.is_needed or has_copy:
+                self._history.marks[report.mark.key] = now + report.mark.seconds
         if self._prolong(key, entry, steps, flow.ttl * is_first_run_on, flow.patience):
             steps.active_at, until = now, entry.expires_at + flow.patience
             steps.until = max(steps.until, until) if steps.stopped else until
@@ -133,25 +142,6 @@ class Workflows:
         else:
             self._hand_over.free(key, entry)
         return Answer("ended", *numbers)
-
-    def _find_copy(self, report: Report, mark: Mark) -> State | None:
-        """Whether another execution of the step's message is running, or has ended."""
-        steps = self._live_steps(report.workflow.owner_token)
-        if self._history.marks.get(mark.key, 0.0) > self._clock():
-            return "done"
-        execution = steps.executions.get(mark.key)
-        if execution == report.execution or execution not in steps.running:
-            return None
-        steps.met.add(mark.key)
-        return "running"
-
-    def _mark(self, report: Report, mark: Mark, may_have_copy: bool) -> None:
-        """Note which execution of a step runs, or that a step or the first run is done."""
-        steps = self._live_steps(report.workflow.owner_token)
-        if report.event not in ("end", "leave"):
-            steps.executions[mark.key] = report.execution
-        elif mark.is_needed or (mark.key in steps.met if report.event == "end" else may_have_copy):
-            self._history.marks[mark.key] = self._clock() + mark.seconds
 
     def _refuse(self, flow: Workflow, why: State) -> Answer:
         if seats_in(flow.owner_token):  # its seat may have expired, so that another run can have it

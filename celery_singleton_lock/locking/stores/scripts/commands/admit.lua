@@ -2,7 +2,6 @@
 -- count that start. If it has to wait for a rate, set the next start aside for its workflow, or
 -- newer workflows could take every start while that one stays unfinished.
 --
--- KEYS  lock         lock key
 -- KEYS  line         the lock's line
 -- ARGV  own_token    the step's terms, as an owner token that names its workflow; "" if it has none
 -- ARGV  own_fencing  fencing token of the inner lock, by which a second request finds the first
