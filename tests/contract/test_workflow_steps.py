@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import json
 from contextlib import closing
 
 import pytest
 
 from celery_singleton_lock.errors import StoreError
+from celery_singleton_lock.features.workflow.waiting import WAITING
 from celery_singleton_lock.locking.stores import store_from_url
 from celery_singleton_lock.locking.stores.base import Claimant, Generation, LockRequest, Mark, Place
 from celery_singleton_lock.locking.stores.client import connections
@@ -144,6 +146,70 @@ def test_the_lock_is_not_kept_for_a_retry_that_ended_before_its_first_run(store,
 
     assert send(store, flow, "leave", publishes="r") == "ended"
     assert store.holder(KEY) is None
+
+
+@whole_or_seat
+def test_a_renewal_of_the_first_run_does_not_shorten_the_wait_for_its_steps(store, token):
+    send(store, begin(store, token), "renew", publishes="a")
+
+    assert store.renew(KEY, token, LOCK_TTL)
+
+    assert store.seats([KEY])[0][0].holder.ttl_left > HOUR / 2
+
+
+def test_a_workflow_is_not_interrupted_during_a_pause(store):
+    flow = begin(store)._replace(generation=5)
+    send(store, flow, "leave", publishes="a")
+    store.pause(KEY, "ann", 1, HOUR)
+
+    assert not store.stop_steps(KEY, "nightly", 6, LOCK_TTL)
+    assert send(store, flow, "ask") == "held"
+
+    store.resume(KEY)
+    assert store.stop_steps(KEY, "nightly", 6, LOCK_TTL)
+    assert send(store, flow, "ask") == "interrupted"
+
+
+@whole_or_seat
+@pytest.mark.parametrize(
+    ("events", "is_needed", "answer"),
+    [
+        (["start"], False, "running"),
+        (["start", "renew"], False, "running"),
+        (["start", "put_off"], True, "held"),
+        (["start", "end"], True, "done"),
+        (["start", "end"], False, "held"),
+        (["start", "copy", "end"], False, "done"),
+    ],
+    ids=lambda value: " ".join(value) if isinstance(value, list) else None,
+)
+def test_a_copy_of_a_plain_step_starts_only_if_the_step_has_not_done_its_work(
+    store, token, events, is_needed, answer
+):
+    flow, mark = begin(store, token), Mark("singleton:{7}:done:abc", HOUR, is_needed)
+    copy = Report(flow, "start", execution_name("another", "w", step("a")), step("a"), mark=mark)
+    for event in events:
+        if event == "copy":
+            store.report_steps([copy])
+        else:
+            send(store, flow, event, "a", mark=None if event == "put_off" else mark)
+
+    assert store.report_steps([copy])[0].state == answer
+
+
+def test_a_backlog_removes_only_its_own_workflows_from_the_list_of_its_lock(store):
+    def run(backlog, listed=(), front_us=0):
+        entries = json.dumps([json.dumps(entry) for entry in listed]) if listed else ""
+        about = {"first": -1, "count": 9, "turn_ms": 60_000, "lives_ms": 600_000}
+        _, *left = store.run_operation(
+            WAITING, KEY, backlog=backlog, listed=entries, front_us=str(front_us), **about
+        )
+        return sorted(json.loads(entry)[0] for entry in left)
+
+    run("", [["of a", "aaaa"], ["of b", "bbbb"], ["of 0.2.0", False]])
+
+    assert run("bbbb", front_us=2**52) == ["of 0.2.0", "of a"]
+    assert run("aaaa") == ["of 0.2.0", "of a"]  # it has a turn of its own
 
 
 def test_a_successful_first_run_leaves_a_success_marker_for_its_copies(store):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import time
 from contextlib import suppress
 from functools import cache, partial
@@ -405,8 +406,31 @@ def test_running_steps_stop_and_queued_ones_are_dropped(app, worker, slots, shap
     finish(newest)
     for task_id in ids:
         revoked_for(app.AsyncResult(task_id))
-    with pytest.raises((ChordError, DuplicateTaskError)):
-        first.get(timeout=DEADLINE)
+    revoked_for(first)
+    finish(send())  # an errback would have been ahead of this call
+    assert not noted(label, "errback")
+
+
+@pytest.mark.by_version
+def test_an_interrupted_chord_calls_no_errback_if_a_task_polls_for_its_parts(
+    new_fleet, tmp_path, label
+):
+    fleet = new_fleet(result_backend=f"file://{tmp_path}", **TASKS)
+    fleet.start()
+    ids = [uuid()]
+    (first,) = fleet.send(tasks.pipeline.name, label, "chord", ids)
+    wait_for_start(ids[0])
+    wait_until(lambda: "celery.chord_unlock" in fleet.logs(), "it polls")
+
+    (newest,) = fleet.send(tasks.pipeline.name, label)
+
+    wait_for_start(newest.id)
+    open_gate(newest.id)
+    wait_until(
+        lambda: re.search(r"chord_unlock\[\S+ was revoked", fleet.logs()), "it polls no more"
+    )
+    assert [fleet.final_state(call.id) for call in (first, newest)] == ["REVOKED", "SUCCESS"]
+    assert not noted(label, "errback")
 
 
 def test_a_step_with_a_countdown_keeps_no_newer_call_waiting(worker, label):

@@ -17,12 +17,14 @@ from flows import (
     wait_for_steps,
     wait_until_free,
 )
+from held_messages import held_queue
 from long_lines import wait_until_all_wait
 from patience import patient
 from redis_server import RedisServer
 from released import RELEASES
+from safe_kills import is_alive
 from timeline import most_at_once
-from waiting import SHORT_TTL, wait_until
+from waiting import DEADLINE, SHORT_TTL, wait_until
 from worker_app import open_gate
 
 STEPS = ["plain", "plain_late", "locked", "locked_late"]
@@ -77,20 +79,42 @@ def test_steps_wait_while_redis_is_down_and_then_have_the_lock_again(
     assert len(history.runs(*labels)) == 8
 
 
-@SLOW
-def test_a_workflow_that_ends_while_redis_is_down_leaves_no_lock(fleet_on, store, history, label):
+@pytest.mark.parametrize(
+    ("store", "pool", "then"),
+    [
+        pytest.param("keeps its data", "prefork", "nothing", marks=SLOW),
+        pytest.param("keeps its data", "prefork", "its process is replaced"),
+        pytest.param("keeps its data", "prefork", "its worker is told to stop", marks=SLOW),
+        pytest.param("keeps its data", "prefork", "its worker exits", marks=SLOW),
+        pytest.param("keeps its data", "threads", "its worker exits", marks=SLOW),
+    ],
+    indirect=["store"],
+)
+def test_a_step_that_ends_while_redis_is_down_is_not_waited_for(
+    fleet_on, store, pool, then, history, label
+):
+    # Given a step that publishes many others when it ends, to a queue that nobody reads yet
     fleet, flows = fleet_on(patient(store.url()))
-    (worker,) = fleet.start()
-    workflow = flows.skip.delay(label, flows.plain_late.si(label, label))
-    history.wait_for_starts(label)
+    settings = {"worker_max_tasks_per_child": 1} if then == "its process is replaced" else {}
+    patched = {"features.workflow.ends.LONGEST_WAIT": 0.5 if "exits" in then else DEADLINE}
+    (worker,) = fleet.start(pool=pool, patched=patched, **settings)
+    later = group(flows.plain.si(label).set(queue=held_queue(label)) for _ in range(600))
+    flows.skip.delay(label, flows.plain_late.si(label, label).set(link=later, ignore_result=True))
+    (run,) = history.wait_for_starts(label)
     store.kill()
     open_gate(label)
-    assert outcome(workflow) == label
     worker.wait_for_log("Could not record that a step")
+    if "worker" in then:
+        worker.container.kill("SIGTERM")
+    wait_until(lambda: then == "nothing" or not is_alive(run.pid), "its process is gone")
+    if then == "its worker exits":
+        worker.container.wait_for_exit()
 
     store.restart()
 
-    wait_until_free(fleet, label)
+    if then == "its worker exits":
+        fleet.start()
+    wait_for_steps(fleet, label, running=0, queued=600)
 
 
 @SLOW

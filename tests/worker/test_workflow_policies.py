@@ -157,6 +157,38 @@ def test_the_retry_of_a_first_run_makes_other_workflows_back_off_too(flows, hist
     assert history.runs(f"{label}-first")[2].start > retry.start + 0.99 * SECONDS
 
 
+@pytest.mark.parametrize(("kind", "count"), [("", 80), ("_by_callable", 3)])
+def test_steps_with_the_lock_of_their_workflow_wait_for_its_rate_without_a_slot(
+    fleet, flows, history, label, kind, count
+):
+    steps = group(getattr(flows, f"inner{kind}").si(label) for _ in range(count))
+    workflow = getattr(flows, f"quota{kind}").delay(label, steps | flows.plain.si(f"{label}-last"))
+    history.wait_for_ends(label)
+    wait_until_all_wait(fleet, count - 1)
+    assert len(history.runs(label)) == 1  # the first task has had the other start
+
+    fleet.locks.set_limit(key_of(fleet, label), seconds=60, rate="1000/s")
+
+    assert outcome(workflow) == f"{label}-last"
+    assert (len(history.runs(label)), most_at_once(history.runs(label))) == (count, 1)
+
+
+@pytest.mark.parametrize(
+    ("name", "error"),
+    [("inner_or_skip", "DuplicateTaskError"), ("inner_in_a_hurry", "LockHeldError")],
+)
+def test_a_step_over_the_rate_of_its_workflow_ends_as_its_own_options_say(
+    fleet, flows, label, name, error
+):
+    steps = [getattr(flows, name).si(label) for _ in range(4)]
+    results = [step.freeze() for step in steps]
+
+    flows.quota.delay(label, flows.inner.si(label) | group(steps) | flows.plain.si(label))
+
+    assert list(map(outcome, results)) == [error] * 4
+    wait_until_free(fleet, label)
+
+
 def test_outside_workflow_changes_nothing_for_locks_and_for_later_steps(
     fleet, flows, history, label
 ):

@@ -20,6 +20,7 @@ from flows import (
     wait_until_free,
 )
 from long_lines import parked_on, wait_until_all_wait
+from safe_kills import main_of, suspended
 from waiting import DEADLINE, SHORT_TTL, wait_until
 from worker_fleet import needs_quorum_queues
 
@@ -105,6 +106,26 @@ def test_a_step_in_a_backlog_keeps_its_workflow_when_the_worker_that_moved_it_is
     else:
         fleet.stop(old)
     command(fleet.app, new.hostname(), "add_consumer", queue=fleet.queue)
+
+    assert_held_for(fleet, 1.5 * PATIENCE, {label: workflow})
+    fleet.locks.resume(flows.locked.lock(label).key)
+    assert outcome(workflow) == label
+    wait_until_free(fleet, label)
+
+
+def test_a_step_in_a_backlog_keeps_its_workflow_beside_a_later_backlog_of_another_queue(
+    fleet, flows, label
+):
+    (own,) = fleet.start()
+    fill_backlog(fleet, flows, label)
+    workflow = start_waiting(flows, label, label)
+    wait_until_all_wait(fleet, AHEAD + 1)
+    (other,) = fleet.start(task_default_queue=(queue := f"{fleet.queue}-other"))
+
+    with suspended([main_of(own)]):  # so that the other worker reads the list
+        fleet.publish(flows.locked, label, count=AHEAD, ignore_result=True, queue=queue)
+        wait_until(lambda: parked_on(fleet, other) > LONGEST_LINE, "it has fetched from a backlog")
+        time.sleep(PATIENCE / 3)
 
     assert_held_for(fleet, 1.5 * PATIENCE, {label: workflow})
     fleet.locks.resume(flows.locked.lock(label).key)

@@ -29,6 +29,8 @@ from worker_app import ENVIRONMENT_VARIABLE, _wait_at_gate, history, new_app
 #: ``lock_min_hold_from_start``, the period of ``lock_rate``, and a back-off.
 SECONDS = 1.5
 RERUN = {"acks_late": True, "reject_on_worker_lost": True}
+QUOTA = {"lock_limit": 5, "lock_rate": "2/h"}
+CALLABLE_QUOTA = {"lock_limit": lambda *_, **__: 5, "lock_rate": lambda *_, **__: "2/h"}
 #: Workflow task → its options.
 WORKFLOWS = {
     "skip": {"on_conflict": "skip"},
@@ -41,6 +43,8 @@ WORKFLOWS = {
     "two": {"on_conflict": "wait", "lock_limit": 2},
     "two_by_callable": {"on_conflict": "wait", "lock_limit": lambda *args, **kwargs: 2},
     "paced": {"on_conflict": "wait", "lock_limit": 2, "lock_rate": f"1/{SECONDS:g}s"},
+    "quota": {"on_conflict": "wait", **QUOTA},
+    "quota_by_callable": {"on_conflict": "wait", **CALLABLE_QUOTA},
     "hourly": {"on_conflict": "wait", "lock_min_hold_from_start": SECONDS},
     "impatient": {"on_conflict": "wait", "lock_reservation_ttl": SHORT_TTL, "lock_ttl": SHORT_TTL},
     "aborting": {"on_conflict": "wait", "on_lease_lost": "abort", "lock_ttl": SHORT_TTL},
@@ -106,6 +110,12 @@ def add_tasks(app: Celery) -> Celery:
     locked(name="flow.locked_late", lock_name="worker_app.step", acks_late=True)(_step)
     if not has_no_workflows:
         locked(name="flow.three", lock_name="worker_app.total", lock_args=(), lock_limit=3)(_step)
+        first_run(name="flow.only_first", on_conflict="wait", acks_late=True)(_first_run)
+        inner = partial(locked, lock_name="worker_app.flow")
+        inner(name="flow.inner", **QUOTA)(_step)
+        inner(name="flow.inner_by_callable", **CALLABLE_QUOTA)(_step)
+        inner(name="flow.inner_or_skip", on_conflict="skip", **QUOTA)(_step)
+        inner(name="flow.inner_in_a_hurry", lock_wait_timeout=1, **QUOTA)(_step)
     return app
 
 

@@ -258,7 +258,8 @@ class WorkflowMachine(RuleBasedStateMachine):
         (flow,) = self.holders
         assert not self.store.stop_steps(KEY, "nightly", flow.taken.generation, TTL)
         is_stopped = self.store.stop_steps(KEY, "nightly", self.now_us() + 1, TTL)
-        assert is_stopped != flow.is_stopped or flow.grace
+        is_paused = bool(self.store.status(KEY).pause)
+        assert not is_stopped if is_paused else is_stopped != flow.is_stopped or flow.grace
         if is_stopped:
             flow.is_stopped, flow.owed, flow.active_at = True, set(), self.clock()
         self.look_at_the_lock()
@@ -308,7 +309,7 @@ class WorkflowMachine(RuleBasedStateMachine):
         ]
         for flow in set(self.holders) - set(holders):
             is_recent = self.clock() < flow.active_at + PATIENCE
-            assert not (flow.owed and flow.has_left and is_recent), "a queued step has no lock"
+            assert not (flow.owed and is_recent), "a queued step has no lock"
             flow.owed = set()
         self.holders = holders
 

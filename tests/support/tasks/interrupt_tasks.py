@@ -145,10 +145,11 @@ def pipeline(self, label, shape="", ids=()):
     if not shape:
         return _work(self, label)
     steps = [step.si(label).set(task_id=task_id) for task_id in ids]
+    last = step.si(label).on_error(errback.si(label))
     if shape == "chain":
-        return self.replace(steps[0] | steps[1] | step.si(label))
+        return self.replace(steps[0] | steps[1] | last)
     if shape == "chord":
-        return self.replace(chord(steps, step.si(label)))
+        return self.replace(chord(steps, last))
     if shape == "countdown":
         steps[0].apply_async(countdown=6 * DEADLINE)
     elif shape == "retry":

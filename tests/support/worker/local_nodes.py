@@ -252,8 +252,9 @@ def close_app(app: celery.Celery) -> None:
     for value in gc.get_objects():
         if issubclass(type(value), AsyncResult) and value.app is app:
             value.backend = None
-    app.backend.result_consumer.stop()
-    app.backend.client.connection_pool.disconnect()
+    if hasattr(app.backend, "result_consumer"):  # Redis
+        app.backend.result_consumer.stop()
+        app.backend.client.connection_pool.disconnect()
     app.close()
 
 

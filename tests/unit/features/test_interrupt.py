@@ -6,11 +6,12 @@ import logging
 import signal
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextvars import ContextVar
+from contextvars import Context, ContextVar, copy_context
+from itertools import product
 from uuid import uuid4
 
 import pytest
-from celery import Celery, states
+from celery import Celery, _state, chord, states
 from celery.app.trace import build_tracer
 from celery.signals import before_task_publish
 from celery.worker import state as worker_state
@@ -21,9 +22,13 @@ from celery_singleton_lock import (
     LeaseLostError,
     SingletonTask,
     StoreError,
+    locks,
+    outside_workflow,
 )
 from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.features import interrupt
+from celery_singleton_lock.features.workflow.request import StepRequest
+from celery_singleton_lock.features.workflow.wrapping import wrap
 from celery_singleton_lock.messages.headers import GENERATION
 from celery_singleton_lock.testing import fresh_locks, held, lose, store_away
 from messages import Hands
@@ -53,10 +58,18 @@ class Render:
             return self.bodies.pop(number, int)()
 
         self.task = app.tasks[name]
+        if self.task.lock_scope == "workflow":
+            type(self.task).Request = StepRequest  # as a worker does
 
     def call(self, number, **options):
-        self.task.apply_async((number,), **options)
+        self.publish(number, **options)
         return self.receive()
+
+    def publish(self, number, **options):
+        """As another caller does, even from within a body."""
+        elsewhere = Context()
+        elsewhere.run(tenant.set, tenant.get())
+        elsewhere.run(self.task.apply_async, (number,), **options)
 
     def receive(self, message=None):
         request = self.hands.request(message or self.hands.receive())
@@ -195,6 +208,118 @@ def test_a_redelivered_copy_of_a_send_task_call_does_not_stop_its_own_run(render
     first = render.receive()
 
     assert render.run(first, render.meanwhile(lambda: render.redeliver(first))).result == "finished"
+
+
+@pytest.mark.parametrize("options", [{}, {"lock_scope": "workflow"}], ids=["task", "workflow"])
+@pytest.mark.parametrize("whole_task", [False, True], ids=["one lock", "the whole task"])
+def test_a_call_stops_nothing_until_a_pause_is_over(render, whole_task):
+    operator, paused = locks(render.app), render.task if whole_task else render.task.lock(0).key
+    steps = []
+
+    def body():
+        operator.pause(paused, 3600)
+        steps.append(render.call(2))
+        render.look()
+        steps.append("it has run on")
+        operator.resume(paused)
+        render.look()
+
+    assert render.run(render.call(1), body).state == states.REVOKED
+    assert steps[1:] == ["it has run on"]
+    assert render.run(steps[0]).state == states.SUCCESS
+
+
+#: How a body can go on in another call of its task.
+CONTINUATIONS = {
+    "delay": lambda render: render.task.delay(3),
+    "outside the workflow": lambda render: outside_workflow()(render.task.delay)(3),
+    "a coroutine's thread": lambda render: in_context(render.task.delay, 3),
+    "replace": lambda render: render.task.replace(render.task.si(3)),
+    "replace with a chain": lambda render: render.task.replace(
+        render.other.si() | render.task.si(3)
+    ),
+    "replace with a chord": lambda render: render.task.replace(
+        chord([render.other.si()], render.task.si(3) | render.other.si(), app=render.app)
+    ),
+    "a step": lambda render: render.other.delay(3),
+}
+
+
+def in_context(function, *args):
+    with ThreadPoolExecutor(1) as elsewhere:
+        elsewhere.submit(copy_context().run, function, *args).result()
+
+
+def next_own_call(render):
+    """The next message of the task. Those of the plain task before it are run."""
+    while (message := render.hands.receive()).headers["task"] != render.task.name:
+        args, kwargs, embed = message.decode()
+        request = {**message.headers, **embed, "headers": message.headers, "delivery_info": {}}
+        trace = build_tracer(render.other.name, render.other, app=render.app)
+        trace(request["id"], args, kwargs, request)
+    return render.receive(message)
+
+
+@pytest.mark.parametrize("has_newer_call", [True, False], ids=["after a newer call", "alone"])
+@pytest.mark.parametrize(
+    ("how", "scope"),
+    [*product(CONTINUATIONS, ["workflow"]), *product([*CONTINUATIONS][:-1], ["one_running"])],
+)
+def test_a_continuation_runs_unless_a_newer_call_has_come(
+    app, monkeypatch, how, scope, has_newer_call
+):
+    render, calls = Render(app, lock_scope=scope), []
+    monkeypatch.setattr(_state._tls, "current_app", app)  # Celery sends a chord with that one
+
+    @app.task(name="other", shared=False, lazy=False)
+    def other(number=0):
+        if number:
+            render.task.delay(number)
+
+    render.other = other
+    wrap(type(other))  # as a worker does
+
+    def body():
+        if has_newer_call:  # from another caller, and no worker has received it yet
+            render.publish(2)
+            calls.append(render.hands.receive())
+        CONTINUATIONS[how](render)
+
+    render.run(render.call(1), body)
+    continuation = next_own_call(render)
+    calls = [*map(render.receive, calls), continuation]
+    for request in reversed(calls):
+        render.run(request)
+
+    assert render.ran == [1, 2 if has_newer_call else 3]
+    render.hands.close()
+
+
+@pytest.mark.parametrize(
+    ("options", "number"),
+    [({"on_conflict": "rerun"}, 1), ({"lock_args": "number"}, 2)],
+    ids=["under rerun", "another lock"],
+)
+def test_any_other_call_from_a_body_has_the_time_of_its_own_publish(render, number):
+    first = render.call(1, **in_us(-60))
+    render.run(first, lambda: render.task.delay(number) and None)
+
+    assert render.receive().request_dict[GENERATION] > first.request_dict[GENERATION] + 59e6
+
+
+def test_of_several_continuations_the_last_one_runs_and_stops_the_run_that_has_sent_it(render):
+    calls = []
+
+    def continue_twice():
+        for number in (2, 3):
+            render.task.delay(number)
+            calls.append(render.receive())
+
+    first = render.run(render.call(1), render.meanwhile(continue_twice))
+
+    assert [result.state for result in (first, *map(render.run, calls))] == [
+        *("REVOKED", "REVOKED", "SUCCESS")
+    ]
 
 
 @pytest.mark.parametrize("options", [{"lock_name": "video"}], ids=[""])

@@ -296,6 +296,18 @@ def test_a_joined_run_waits_for_the_grace_period_before_it_takes_a_free_lock(sce
     assert deliveries[-1].signals == ["lock_acquired", "lock_released"]
 
 
+def test_the_grace_period_also_applies_if_the_holder_leaves_while_the_run_asks(
+    scene, store, monkeypatch
+):
+    scene.hold()
+    holder = store.holder
+    monkeypatch.setattr(store, "holder", lambda key: (holder(key), store.release(key, "theirs"))[0])
+
+    fate = scene.deliver(JOINED)
+
+    assert (fate.waiting.joined, scene.task.calls, holder(scene.key)) == ("theirs", [], None)
+
+
 def test_the_grace_period_restarts_when_the_lock_is_taken_again(scene):
     scene.hold()
 

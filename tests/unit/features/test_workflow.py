@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import math
 import warnings
 
@@ -17,8 +18,11 @@ from celery_singleton_lock import (
     outside_workflow,
 )
 from celery_singleton_lock.app.locks import AppLocks
+from celery_singleton_lock.features.workflow import ends
 from celery_singleton_lock.features.workflow.header import HEADER, MOST_NESTED, read_step_header
-from celery_singleton_lock.locking.stores.workflows import Workflow
+from celery_singleton_lock.locking.keys import message_key
+from celery_singleton_lock.locking.stores.base import Mark
+from celery_singleton_lock.locking.stores.workflows import Report, Workflow
 from celery_singleton_lock.testing import (
     assert_duplicate,
     assert_free,
@@ -322,3 +326,24 @@ def test_a_malformed_header_or_one_from_another_app_is_ignored(flow):
     assert [
         prefix for prefix in ("other:", "single") if read_step_header({HEADER: ["a", flow]}, prefix)
     ] == []
+
+
+# --- ends that the store has not answered ---
+
+
+def test_reports_arrive_as_they_were_passed_on_and_damaged_ones_are_ignored(app, flow):
+    mark = Mark(message_key(flow.key, "done", "abc"), HOUR, True)
+    published = [(f"step {number} of µ", 1.5) for number in range(50)]
+    report = Report(flow, "end", "execution", "step", 60.0, published, "celery@here", mark)
+    *texts, last = ends._encoded(report)
+    damaged = [
+        json.dumps([*json.loads(last)[:n], value, *json.loads(last)[n + 1 :]])
+        for n in range(8)
+        for value in (["a"], {"a": 1}, "\ud800")
+    ]
+
+    *renewals, end = ends._decoded(app, ["{", "7", "[]", *damaged, *texts, last])
+
+    assert [pair for renewal in renewals for pair in renewal.published] == published
+    assert {renewal.event for renewal in renewals} == {"renew"}
+    assert end == report._replace(published=[])
