@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from functools import partial
 
 import pytest
@@ -109,6 +110,8 @@ def test_a_step_that_ends_while_redis_is_down_is_not_waited_for(
     wait_until(lambda: then == "nothing" or not is_alive(run.pid), "its process is gone")
     if then == "its worker exits":
         worker.container.wait_for_exit()
+    elif "worker" in then:
+        time.sleep(3)  # in which it would exit, if it did not wait for Redis
 
     store.restart()
 

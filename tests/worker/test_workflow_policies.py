@@ -6,6 +6,7 @@ import pytest
 from celery import group
 
 from asking import command
+from celery_singleton_lock.cli.output import short
 from flows import (
     FLOWS,
     holders,
@@ -17,7 +18,9 @@ from flows import (
     wait_until_free,
 )
 from long_lines import wait_until_all_wait
+from operator_commands import run_command
 from timeline import most_at_once
+from waiting import wait_until
 from worker_app import open_gate
 from workflow_app import SECONDS
 
@@ -187,6 +190,23 @@ def test_a_step_over_the_rate_of_its_workflow_ends_as_its_own_options_say(
 
     assert list(map(outcome, results)) == [error] * 4
     wait_until_free(fleet, label)
+
+
+def test_why_names_the_lock_to_resume_if_a_step_waits_for_a_pause_of_its_workflow(
+    fleet, flows, history, label
+):
+    steps = [flows.inner.si(label) for _ in range(2)]
+    results = [step.freeze() for step in steps]
+    flows.wait.delay(label, group(steps), label)
+    history.wait_for_starts(f"{label}-first")
+    fleet.locks.pause(key := key_of(fleet, label), 3600)
+    open_gate(label)
+
+    advice = f"singleton resume {short(key)}"
+    wait_until(lambda: advice in run_command(fleet.app, "why", results[1].id)[1], "it is advised")
+
+    fleet.locks.resume(key)
+    assert list(map(outcome, results)) == [label] * 2
 
 
 def test_outside_workflow_changes_nothing_for_locks_and_for_later_steps(

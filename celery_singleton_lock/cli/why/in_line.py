@@ -13,12 +13,14 @@ from typing import Any
 from celery.exceptions import CeleryCommandException
 
 from ...inspection import Locks
+from ...locking.keys import name_and_digest
 from ...locking.stores.base import Waiter
 from ...views import LockSnapshot, lock_snapshot, with_limits
 from ..layout import lines, with_details
 from ..liveness import GONE, SILENT, UNKNOWN, RunStates
 from ..obstacles import describe_deadlock, describe_holders, how_to_unblock, why_no_seat
-from ..output import as_data
+from ..output import as_data, short
+from ..workflows import workflows_with_step
 from .answers import DOUBTS, Answer, place_in_line, with_outlook
 from .wanted import WantedRun
 
@@ -37,9 +39,11 @@ class LineSearch:
 
     def __init__(self, app: Any, run: WantedRun, in_results: Callable[[], Answer | None]) -> None:
         self._app, self._locks, self._run, self._in_results = app, Locks(app), run, in_results
+        self._found: Sequence[LockSnapshot] = ()
 
     def answer(self, found: Sequence[LockSnapshot]) -> Answer | None:
         """Look for the run among those that wait for these locks; ``None`` if it is not there."""
+        self._found = found
         waited_for = {status.key: status for status in found if status.waiting}
         if not waited_for:
             return None
@@ -109,6 +113,9 @@ class LineSearch:
         """
         number = 1 + self._ahead(status.key, line, waiter)
         place = place_in_line(status, waiter, number)
+        if named := self._workflow_lock(status):  # only its pause and its rate count
+            place = with_details(place, f"It also has to wait for {short(named.key)}")
+            status = named._replace(holder=None, seats=(), workflows=())
         run_states = RunStates.of_all_holders(self._app, [status], self._run.seconds)
         holders = (
             describe_holders(status, run_states)
@@ -125,6 +132,14 @@ class LineSearch:
         more.update(is_led_by_holder=is_led_by_holder, is_in_doubt=bool(doubt))
         answer = Answer("waiting", text, {**more, "lock": as_data(status)})
         return with_outlook(answer, status, None if doubt else number - 1)
+
+    def _workflow_lock(self, status: LockSnapshot) -> LockSnapshot | None:
+        """The lock of the run's workflow, if ``status`` seems to be closed as its inner lock."""
+        name, is_held = name_and_digest(status.key)[0], status.holder and status.holder.task_id
+        alike = [lock for lock in self._found if name_and_digest(lock.key)[0] == name]
+        found = [] if is_held else workflows_with_step(self._locks, alike, self._run.is_meant)
+        named = (lock_snapshot(self._locks, lock.key) for lock, _ in found)
+        return next((lock for lock in named if lock.pause or lock.is_rate_limited), None)
 
     def _ahead(self, key: str, line: Sequence[Waiter], waiter: Waiter) -> int:
         """How many runs stand before this one in line. The workers count their parked runs."""

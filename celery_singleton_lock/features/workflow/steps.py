@@ -28,7 +28,7 @@ from ...callers.results import (
     Skipped,
     end_succeeded_copy,
 )
-from ...errors import LeaseLostError, LockHeldError, StoreError
+from ...errors import Holder, LeaseLostError, LockHeldError, StoreError
 from ...escaping import get_logger, shorten
 from ...locking.stores.base import Mark, Place
 from ...locking.stores.workflows import Answer, Workflow, execution_name
@@ -94,6 +94,8 @@ class _Step:
             Member(task.app, flow, sent.step, execution, worker) for flow in sent.workflows
         ]
         self._outermost = self._members[0]
+        #: As a rule ``None``, but a process may have been forked while an error was handled.
+        self._earlier_error = sys.exc_info()[1]
         #: The members whose start the store may have noted.
         self._asked: list[Member] = []
         self._abort: Abort | None = None
@@ -141,7 +143,9 @@ class _Step:
             return "interrupted" if is_stopped else "held"
         while (state := call_store(run, partial(self._ask_to_start, member)).state) == "running":
             self._asked.remove(member)
-            reason = LockHeldError("Another delivery of this message is running")
+            # With its own id as the holder, so that a quorum queue keeps counting its deliveries.
+            holder = Holder(run.id, "", 0, 0.0, 0)
+            reason = LockHeldError("Another delivery of this message is running", holder)
             requeue(run, run.delay, run.waiting, reason)  # that one may still be killed
             time.sleep(SHORTEST_DELAY)
         if state == "done":
@@ -239,7 +243,7 @@ class _Step:
         if state == states.FAILURE:  # the task may count on a redelivery, or the broker was down
             is_final = self._run.task.acks_on_failure_or_timeout
             return bool(is_final and not isinstance(retval, OperationalError))
-        return sys.exc_info()[1] is None  # else Celery could not report the outcome
+        return sys.exc_info()[1] is self._earlier_error  # else Celery could not report the outcome
 
     def _is_unreported_failure(self) -> bool:
         """Whether the error that leaves Celery's tracer now ends the step, and nobody learns of it.
