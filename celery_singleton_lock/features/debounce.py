@@ -105,8 +105,9 @@ class Debounce(Rerun, ReceiveHooks):
         return {**message, "countdown": min(call.options.lock_debounce, lives_for / 2)}
 
     def on_publish(self, call: Call, headers: dict[str, Any]) -> None:
-        super().on_publish(call, headers)
-        send_callers_key(call, headers)
+        if call.options.on_conflict == self.name:  # else its policy says how new the call is
+            super().on_publish(call, headers)
+            send_callers_key(call, headers)
 
     def on_receive(self, request: SingletonRequest) -> None:
         headers = request.delivery.headers

@@ -295,6 +295,14 @@ def test_a_continuation_runs_unless_a_newer_call_has_come(
     render.hands.close()
 
 
+@pytest.mark.parametrize("options", [{"lock_debounce": 5}], ids=["debounced"])
+def test_a_debounced_continuation_is_as_old_as_the_call_that_it_continues(render):
+    first = render.call(1, countdown=0)
+    render.run(first, lambda: render.task.delay(2) and None)
+
+    assert render.hands.receive().headers[GENERATION] == first.request_dict[GENERATION]
+
+
 @pytest.mark.parametrize(
     ("options", "number"),
     [({"on_conflict": "rerun"}, 1), ({"lock_args": "number"}, 2)],
