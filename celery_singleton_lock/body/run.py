@@ -64,6 +64,7 @@ class Run:
         own_lease: The lease that the run has requested. Not set if its caller holds the lock.
         shared: Empty, or the one value to return instead of calling the body, as under "join".
         is_started: Whether ``before_start`` has been called for it.
+        work: The ``Work`` of its body, if that can be stopped from outside; else ``None``.
         is_in_body: Whether its body is running now.
         is_replaced: Whether its body has called ``replace()``, which has published the replacement.
         state: STARTED, and then its final state; ``None`` if Celery does not report one.
@@ -108,6 +109,8 @@ class Run:
         self.waiting = Waiting.from_headers(self.headers) if HEADER in self.headers else NEVER
         if (request.delivery_info or {}).get("redelivered"):
             self.waiting = replace(self.waiting, is_redelivered=True)
+        # A step that has a lock of its own has two runs, but only one body.
+        self.work: Any = getattr(getattr(request, RUN, None), "work", None)
         setattr(request, RUN, self)
 
     @classmethod

@@ -65,12 +65,14 @@ class StoreLease(Lease):
         ttl: Seconds until the lock expires if nothing renews it.
         on_freed: Called when this lease has released the lock, or has left it to expire because the
             store did not answer. It is not called after a loss.
+        before_check: Called first by :meth:`check`, to raise an interruption that is due.
         give_back: Called instead of the store's ``release``, with the same arguments, if it is set.
         fencing_token: 0 until the lock is acquired.
     """
 
     fencing_token = 0
     on_freed: Callable[[], object] = staticmethod(lambda: None)
+    before_check: Callable[[], object] = staticmethod(lambda: None)
     give_back: Callable[..., bool] | None = None
 
     def __init__(
@@ -332,6 +334,7 @@ class StoreLease(Lease):
             LeaseLostError: The lease has ended, was released, or was never acquired. Another run
                 may have the lock.
         """
+        self.before_check()
         if self.is_lost:
             how = "was lost while it was still in use"
         elif self._state in (_State.RELEASING, _State.RELEASED):
