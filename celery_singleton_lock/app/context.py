@@ -12,7 +12,7 @@ import threading
 import warnings
 import weakref
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any
@@ -205,12 +205,13 @@ def wrap_task_call(task_class: Any, run_of: Callable[[Any, Any], Any]) -> None:
             _warn_of_missing_lock(self)
         run.is_in_body = True
         try:
-            if user_call:
-                return user_call(self, *args, **kwargs)
-            # Celery's own __call__ would cost 9 µs more, and give the body a copy of its request.
-            # It also sets this, so that a direct call from the body gets a request of its own.
-            request._protected = 1
-            return self.run(*args, **kwargs)
+            with run.work.around_body(run.lease) if run.work else nullcontext():
+                if user_call:
+                    return user_call(self, *args, **kwargs)
+                # Celery's own __call__ would cost 9 µs more, and give the body a copy of its
+                # request. It also sets this, so that a direct call from the body gets its own.
+                request._protected = 1
+                return self.run(*args, **kwargs)
         finally:
             run.is_in_body = False
 

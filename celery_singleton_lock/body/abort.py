@@ -16,7 +16,8 @@ that has already returned is left alone while its result is stored.
 
 The error waits while the body is in a call that would swallow it: see ``_would_swallow``. An
 interruption is routine, and the body still has its lock, so it also waits during calls that must
-not be cut short: see ``_is_unsafe_to_abort``.
+not be cut short: see ``_is_unsafe_to_abort``. And it waits while the body waits for coroutines or
+threads that would outlive it: see :mod:`.work`.
 """
 
 from __future__ import annotations
@@ -36,6 +37,8 @@ from typing import Any
 
 from ..errors import LeaseLostError
 from ..mutexes import new_mutex
+from .coroutines import module_name
+from .work import Work
 
 _SIGNAL = getattr(signal, "SIGUSR1", None)  # Windows has none
 #: How many times an interruption is retried here, and the seconds between two attempts.
@@ -54,7 +57,8 @@ class Abort(ABC):
     """
 
     def __init__(self, body: CodeType | None) -> None:
-        self._body = body
+        self._body, self._work = body, Work.for_current_run()
+        self._thread = threading.get_ident()
         self._error = LeaseLostError
         self._is_over = False
         self._tries_until_over = False
@@ -88,8 +92,11 @@ class Abort(ABC):
         with self._mutex:
             if self.is_fired or self._is_over:
                 return False
-            self.is_fired, self._error = True, error
-            self._raise_in_body()
+            self._error = error
+            # Look first, so that a long wait does not get a signal at each try.
+            if error is LeaseLostError or self._may_raise(self._frame()):
+                self.is_fired = True
+                self._raise_in_body()
             return True
 
     def _retry_abort(self, error: type[LeaseLostError]) -> None:
@@ -110,9 +117,16 @@ class Abort(ABC):
                 self._is_over = True
                 with self._mutex:
                     self._cancel()
-                return
+                break
             except LeaseLostError:
                 continue
+        self._work.end(self.is_fired)
+
+    def _may_raise(self, frame: FrameType | None) -> bool:
+        """Whether to raise the error in ``frame`` now. A lost lease does not wait for any work."""
+        if frame is None or not self._is_in_body(frame):
+            return False
+        return self._error is LeaseLostError or not self._work.holds_back(frame)
 
     def _is_in_body(self, frame: FrameType | None) -> bool:
         """Whether the error may be raised in ``frame``. Assumed if the body's code is unknown."""
@@ -123,6 +137,10 @@ class Abort(ABC):
                 return False
             frame = frame.f_back
         return frame is not None
+
+    def _frame(self) -> FrameType | None:
+        """What the body's thread or greenlet is running now."""
+        return _thread_frame(self._thread)
 
     @abstractmethod
     def _raise_in_body(self) -> None: ...
@@ -160,7 +178,7 @@ class _SignalAbort(Abort):
             self._next_handler(number, frame)
             return
         self._is_pending = False
-        self.is_fired = self._is_in_body(frame)
+        self.is_fired = self._may_raise(frame)
         if self.is_fired:
             raise self._error
 
@@ -170,12 +188,8 @@ class _ClearFlag(BaseException):
 
 
 class _ThreadAbort(Abort):
-    def __init__(self, body: CodeType | None) -> None:
-        super().__init__(body)
-        self._thread = threading.get_ident()
-
     def _raise_in_body(self) -> None:
-        self.is_fired = self._is_in_body(_thread_frame(self._thread))
+        self.is_fired = self._may_raise(self._frame())
         if self.is_fired:
             self._set(ctypes.py_object(self._error))
 
@@ -211,6 +225,9 @@ class _GreenletAbort(Abort):
         self._schedule = schedule
         self._greenlet = _current_greenlet()
 
+    def _frame(self) -> FrameType | None:
+        return self._greenlet.gr_frame  # type: ignore[no-any-return]
+
     def _raise_in_body(self) -> None:
         self._schedule(self._throw)
 
@@ -219,7 +236,7 @@ class _GreenletAbort(Abort):
 
     def _throw(self) -> None:
         """Raise the error in the greenlet if it is still in the body. Runs in the hub."""
-        self.is_fired = not self._is_over and self._is_in_body(self._greenlet.gr_frame)
+        self.is_fired = not self._is_over and self._may_raise(self._frame())
         if self.is_fired:
             self._greenlet.throw(self._error)
 
@@ -255,7 +272,7 @@ def _is_unsafe_to_abort(frame: FrameType) -> bool:
 
 
 def _frame_package(frame: FrameType) -> str:
-    return str(frame.f_globals.get("__name__")).partition(".")[0]
+    return module_name(frame).partition(".")[0]
 
 
 def _current_greenlet() -> Any:

@@ -1,0 +1,102 @@
+"""When an interrupted run ends, none of its coroutines and threads is still at work."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from importlib.util import find_spec
+from pathlib import Path
+
+import pytest
+
+import waiting
+
+PROGRAM = Path(waiting.__file__).parent / "programs" / "interrupted_work.py"
+SLOW = pytest.mark.nightly(part="slow")
+POOLS = ["prefork", "threads", "gevent"]
+STOPPED, HELD_BACK = ["IGNORED"], ["IGNORED", "held back"]
+
+COROUTINES = [
+    *("plain", "gathers", "gathers_errors", "has_a_task_group", "waits_for", "creates_tasks"),
+    *("computes", "never_awaits", "uses_threads", "uses_an_executor", "uses_threads_of_anyio"),
+]
+OWN_LOOPS = [
+    *("asyncio.run", "anyio.run", "own_loop", "shared_loop", "runner"),
+    *("uvloop.run", "shared_uvloop"),
+]
+THREADS = ["results", "maps", "waits", "as_completed", "own_executor", "joins"]
+ORDINARY_CODE = [
+    *("sleeps", "waits_for_an_event", "reads_a_queue", "receives"),
+    *("sleeps_beside_a_future", "sleeps_beside_a_stopped_loop"),
+]
+
+
+def is_possible(pool, row):
+    if sys.version_info < (3, 11) and ("task_group" in row or "runner" in row):
+        return False
+    if "uvloop" in row and (pool == "gevent" or not find_spec("uvloop")):
+        return False  # uvloop never yields to other greenlets
+    # gevent has one running loop for all greenlets, and cannot stop one that never yields.
+    return pool != "gevent" or "computes" not in row
+
+
+def assert_outcomes(pool, table):
+    """``table`` has the rows of the program, each with the state of its run and what is logged."""
+    table = {row: outcome for row, outcome in table.items() if is_possible(pool, row)}
+    done = subprocess.run(
+        [sys.executable, str(PROGRAM), pool, *table],
+        capture_output=True,
+        text=True,
+        timeout=3 * waiting.DEADLINE,
+    )
+    found = dict(map(json.loads, done.stdout.splitlines()))
+    for row, outcome in table.items():
+        if outcome == STOPPED and found.get(row) == HELD_BACK:
+            found[row] = STOPPED  # on a busy machine, a clean-up takes long enough to be logged
+    assert found == table, done.stderr
+
+
+@pytest.mark.by_version  # asyncio differs in each Python
+@pytest.mark.parametrize("pool", ["prefork", *(pytest.param(p, marks=SLOW) for p in POOLS[1:])])
+def test_the_lock_outlasts_each_kind_of_work(pool):
+    cancelled = [
+        *(f"task/shared_loop:{work}" for work in ("creates_tasks", "has_a_task_group")),
+        *(f"task/shared_loop:{work}" for work in ("uses_threads", "watches_a_stranger")),
+        *("task/asyncio.run:never_awaits", "task/runner:gathers", "task/shared_uvloop:gathers"),
+        *("step/gathered_outside:gathers_errors", "step/sleeps_beside_a_stopped_loop"),
+    ]
+    held_back = [
+        *("checks/async_to_sync:calls_back", "checks/loop_thread:gathers", "checks/results"),
+        *("checks/joins", "continues/async_to_sync:plain"),
+    ]
+
+    assert_outcomes(pool, dict.fromkeys(cancelled, STOPPED) | dict.fromkeys(held_back, HELD_BACK))
+
+
+@SLOW
+@pytest.mark.parametrize("kind", ["task", "step"])
+@pytest.mark.parametrize("pool", POOLS)
+def test_coroutines_on_a_loop_that_the_body_runs_are_cancelled(pool, kind):
+    ways = [f"{loop}:{work}" for loop in OWN_LOOPS for work in COROUTINES]
+
+    assert_outcomes(pool, {f"{kind}/{way}": STOPPED for way in ways + ORDINARY_CODE})
+
+
+@SLOW
+@pytest.mark.parametrize("kind", ["checks", "continues"])
+@pytest.mark.parametrize("pool", POOLS)
+def test_other_work_is_stopped_by_a_check_or_when_the_body_is_back_in_its_own_code(pool, kind):
+    loops, coroutines = ["async_to_sync", "loop_thread"], [*COROUTINES, "calls_back"]
+    ways = [f"{loop}:{work}" for loop in loops for work in coroutines]
+    ways += [*THREADS, "shared_loop:swallows", "busy_runner:gathers_errors"]
+
+    assert_outcomes(pool, {f"{kind}/{way}": HELD_BACK for way in ways})
+
+
+# Not on the threads pool, where a body gets no error while it waits.
+@pytest.mark.parametrize("pool", ["prefork", pytest.param("gevent", marks=SLOW)])
+def test_a_lost_lease_waits_for_no_work(pool):
+    ways = ["async_to_sync:plain", "loop_thread:plain", "results", "joins"]
+
+    assert_outcomes(pool, {f"lost/{way}": ["FAILURE"] for way in ways})

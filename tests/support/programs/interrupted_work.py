@@ -1,0 +1,135 @@
+"""Interrupts a body for each way of handing out work, and prints what became of them as JSON.
+
+Arguments: the pool to imitate, then rows such as ``checks/shared_loop:gathers``. A row begins with
+what the body does besides its work:
+
+- ``task``, ``step``: nothing. The work never ends by itself. A step is a plain task.
+- ``checks``: its work calls ``lease.check()``.
+- ``continues``: its work ends once the log says that the error is held back. Ordinary code follows.
+- ``lost``: nothing, and it is stopped because it has lost its lease.
+"""
+
+from __future__ import annotations
+
+import sys
+
+if sys.argv[1] == "gevent":
+    from gevent import monkey
+
+    monkey.patch_all()
+
+import json
+import logging
+import signal
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from celery import Celery, Task
+
+sys.path += [str(Path(__file__).parents[1]), str(Path(__file__).parents[1] / "tasks")]
+
+import handed_out
+from celery_singleton_lock import LeaseLostError, SingletonTask
+from celery_singleton_lock.body.abort import Abort
+from celery_singleton_lock.body.run import Run
+from celery_singleton_lock.callers.results import Interrupted
+
+app = Celery(set_as_current=False)
+app.conf.singleton_store_url = "memory://"
+lines: list[str] = []
+handler = logging.Handler(logging.WARNING)
+handler.emit = lambda record: lines.append(record.getMessage())
+logging.getLogger().addHandler(handler)
+logging.getLogger("celery").setLevel(logging.CRITICAL)
+
+
+class Watched(Task):
+    def before_start(self, task_id, args, kwargs):
+        super().before_start(task_id, args, kwargs)
+        Run.of(self)
+        self.abort = Abort.for_current_thread(self.run.__code__)
+
+
+class WatchedSingleton(Watched, SingletonTask):
+    pass
+
+
+def body(self, kind, way):
+    self.attempts += 1
+    job = self.job
+    if kind == "checks":
+        job.check = self.lease.check
+    if kind == "continues":
+        job.may_end = lambda: bool(lines)
+    try:
+        handed_out.run(way, job)
+        if kind == "continues":
+            handed_out.Job().in_thread()
+    except LeaseLostError:
+        self.has_cleaned_up = False
+        time.sleep(5 * handed_out.STEP)  # a second error would cut this short
+        self.has_cleaned_up = True
+        raise
+
+
+options = {"bind": True, "autoretry_for": (LeaseLostError,), "retry_kwargs": {"max_retries": 1}}
+singleton = app.task(name="singleton", base=WatchedSingleton, **options)(body)
+step = app.task(name="step", base=Watched, **options)(body)
+lost = app.task(name="lost", base=WatchedSingleton, bind=True)(body)
+
+
+def interrupt(task, error, is_over):
+    while not is_over.wait(handed_out.STEP):
+        if task.job.has_begun and not is_over.wait(3 * handed_out.STEP):
+            task.abort.fire(error)
+            is_over.wait(1)  # as often as a worker does
+
+
+def outcome(row):
+    kind, way = row.split("/")
+    task, is_over = {"step": step, "lost": lost}.get(kind, singleton), threading.Event()
+    task.job, task.attempts, task.has_cleaned_up = handed_out.Job(), 0, True
+    lines.clear()
+    error = LeaseLostError if kind == "lost" else Interrupted
+    threading.Thread(target=interrupt, args=(task, error, is_over)).start()
+    try:
+        result = task.apply((kind, way))
+        state, ending = result.state, result.result
+    except Interrupted as interruption:
+        state, ending = "IGNORED", interruption
+    finally:
+        is_over.set()
+    if kind == "step":
+        task.abort.disarm()  # which a workflow does before it reports the step's end
+    faults = {
+        "its work is still running": task.job.active and kind != "lost",
+        "it was not stopped": task.job.has_timed_out,
+        "Celery would stop the worker": isinstance(ending, (KeyboardInterrupt, SystemExit)),
+        "it was retried": task.attempts > 1,
+        "its clean-up was cut short": not task.has_cleaned_up,
+        # An error of check() has asyncio itself cancel the other tasks, wherever they are.
+        "a coroutine's clean-up was cut short": task.job.is_cut_short and kind in ("task", "step"),
+        "another task was cancelled": any(other.done() for other in handed_out.STRANGERS),
+    }
+    task.abort.disarm()
+    task.job.may_end = lambda: True
+    logged = ["held back" if "cannot be interrupted yet" in line else line for line in lines]
+    return [state, *logged, *(fault for fault, is_found in faults.items() if is_found)]
+
+
+def outcomes():
+    for row in sys.argv[2:]:
+        print(json.dumps([row, outcome(row)]), flush=True)
+
+
+if sys.argv[1] == "prefork":
+    signal.signal(signal.SIGUSR1, lambda *_: None)
+    outcomes()
+elif sys.argv[1] == "threads":
+    ThreadPoolExecutor(1).submit(outcomes).result()
+else:
+    import gevent
+
+    gevent.spawn(outcomes).get()
