@@ -116,7 +116,11 @@ class Coroutines:
 
     def cancel_the_rest(self) -> None:
         """After the body: cancel the tasks that it has left on any loop, and wait for them."""
-        for loop in set(_instances(asyncio.AbstractEventLoop)) - {asyncio._get_running_loop()}:
+        # An eager run must not wait for the loop that it blocks. Under gevent, another greenlet's
+        # loop counts as running here too.
+        here = asyncio._get_running_loop()
+        blocked = {here} if getattr(here, "_thread_id", self._thread) == self._thread else set()
+        for loop in set(_instances(asyncio.AbstractEventLoop)) - blocked:
             if any(map(self._owns, asyncio.all_tasks(loop))) and not loop.is_closed():
                 done = Context().run(asyncio.run_coroutine_threadsafe, self._cancel(), loop)
                 while not done.done() and loop.is_running():

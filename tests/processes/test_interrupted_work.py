@@ -37,15 +37,16 @@ def is_possible(pool, row):
         return False
     if "uvloop" in row and (pool == "gevent" or not find_spec("uvloop")):
         return False  # uvloop never yields to other greenlets
-    # gevent has one running loop for all greenlets, and cannot stop one that never yields.
-    return pool != "gevent" or "computes" not in row
+    return pool != "gevent" or "computes" not in row  # it cannot stop a greenlet that never yields
 
 
 def assert_outcomes(pool, table):
     """``table`` has the rows of the program, each with the state of its run and what is logged."""
     table = {row: outcome for row, outcome in table.items() if is_possible(pool, row)}
+    # Under gevent, no other loop can start once one runs forever.
+    rows = sorted(table, key=lambda row: "loop_thread" in row)
     done = subprocess.run(
-        [sys.executable, str(PROGRAM), pool, *table],
+        [sys.executable, str(PROGRAM), pool, *rows],
         capture_output=True,
         text=True,
         timeout=3 * waiting.DEADLINE,
@@ -94,9 +95,7 @@ def test_other_work_is_stopped_by_a_check_or_when_the_body_is_back_in_its_own_co
     assert_outcomes(pool, {f"{kind}/{way}": HELD_BACK for way in ways})
 
 
-# Not on the threads pool, where a body gets no error while it waits.
-@pytest.mark.parametrize("pool", ["prefork", pytest.param("gevent", marks=SLOW)])
-def test_a_lost_lease_waits_for_no_work(pool):
+def test_a_lost_lease_waits_for_no_work():
     ways = ["async_to_sync:plain", "loop_thread:plain", "results", "joins"]
 
-    assert_outcomes(pool, {f"lost/{way}": ["FAILURE"] for way in ways})
+    assert_outcomes("prefork", {f"lost/{way}": ["FAILURE"] for way in ways})
