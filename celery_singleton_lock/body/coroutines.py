@@ -94,12 +94,13 @@ class Coroutines:
         """Cancel the run's tasks on this loop. Wait for them, and for their calls in threads.
 
         The main task goes first, and the rest after it, because a task group passes a cancellation
-        on, and a second one would cut a ``finally`` short. Python 3.10 has no task groups.
+        on, and a second one would cut a ``finally`` short. Python 3.10 does not say which tasks
+        have got one, so there all go at once, parents first.
         """
         while tasks := set(filter(self._owns, asyncio.all_tasks() - {asyncio.current_task()})):
             if not (self._cancelled and any(map(self._is_cleaning_up, tasks))):
                 main = set(filter(_is_main, tasks)) if sys.version_info >= (3, 11) else None
-                for task in main or tasks:
+                for task in main or sorted(tasks, key=_serial_number):
                     self._cancelled.add(task)
                     task.cancel()
             await asyncio.sleep(PAUSE)

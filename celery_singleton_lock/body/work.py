@@ -124,10 +124,8 @@ class Work:
         try:
             yield
         except Exception as error:
-            if isinstance(error, Interrupted):
-                self.end(is_stopped=True)
-                raise
             if not self._errors:
+                self.end(is_stopped=isinstance(error, Interrupted))
                 raise
         if self._errors:
             self.end(is_stopped=True)
