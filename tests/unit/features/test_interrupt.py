@@ -5,9 +5,10 @@ from __future__ import annotations
 import logging
 import signal
 import time
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import Context, ContextVar, copy_context
 from itertools import product
+from threading import Event, Thread
 from uuid import uuid4
 
 import pytest
@@ -94,8 +95,19 @@ class Render:
         """Do what the watching thread does each second. In a body, this may raise."""
         thread = AppLocks.of(self.app).part(interrupt._watching_thread)
         key = self.task.lock(0).key
-        with ThreadPoolExecutor(1) as elsewhere:
-            assert elsewhere.submit(thread.ask_now, key).result()
+        answer, is_answered = Future(), Event()
+        answer.set_running_or_notify_cancel()
+
+        def ask():
+            try:
+                answer.set_result(thread.ask_now(key))
+            except StoreError as error:
+                answer.set_exception(error)
+            is_answered.set()
+
+        Thread(target=ask).start()
+        assert is_answered.wait(DEADLINE)  # a body that waits for a future is not interrupted
+        assert answer.result()
 
     def meanwhile(self, event):
         """A body during which this happens."""
