@@ -120,7 +120,7 @@ class Abort(ABC):
                 break
             except LeaseLostError:
                 continue
-        self._work.end(self.is_fired)
+        self._work.end(self._error if self.is_fired else None)
 
     def _may_raise(self, frame: FrameType | None) -> bool:
         """Whether to raise the error in ``frame`` now. A lost lease does not wait for any work."""

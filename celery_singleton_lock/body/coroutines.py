@@ -115,8 +115,8 @@ class Coroutines:
             self._errors.append(_LeaveLoop())
             raise self._errors[-1]
 
-    def cancel_the_rest(self) -> None:
-        """After the body: cancel the tasks that it has left on any loop, and wait for them."""
+    def cancel_the_rest(self, waits: bool) -> None:
+        """After the body: cancel the tasks that it has left on any loop."""
         # An eager run must not wait for the loop that it blocks. Under gevent, another greenlet's
         # loop counts as running here too.
         here = asyncio._get_running_loop()
@@ -124,9 +124,9 @@ class Coroutines:
         for loop in set(_instances(asyncio.AbstractEventLoop)) - blocked:
             if any(map(self._owns, asyncio.all_tasks(loop))) and not loop.is_closed():
                 done = Context().run(asyncio.run_coroutine_threadsafe, self._cancel(), loop)
-                while not done.done() and loop.is_running():
+                while waits and not done.done() and loop.is_running():
                     time.sleep(PAUSE)
-                if not done.done():
+                if waits and not done.done():
                     with suppress(RuntimeError):  # another thread or greenlet has taken it over
                         loop.run_until_complete(asyncio.wrap_future(done, loop=loop))
 

@@ -8,13 +8,13 @@ first. During any other such wait, the error is held back, and ``lease.check()``
 from __future__ import annotations
 
 import asyncio
-import sys
+import inspect
 import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager
-from itertools import takewhile
+from itertools import chain, takewhile
 from traceback import walk_stack
 from types import FrameType
 from typing import Any
@@ -23,6 +23,7 @@ from celery import current_task
 
 from ..app.context import RUN
 from ..callers.results import Interrupted
+from ..errors import LeaseLostError
 from ..escaping import get_logger
 from ..locking.store_lease import StoreLease
 from .coroutines import PAUSE, Coroutines, module_name
@@ -90,7 +91,7 @@ class Work:
         Other threads may never end unless the body tells them to.
         """
         is_joining = any(map(_is_join, frames))
-        for value in [value for frame in frames for value in list(frame.f_locals.values())]:
+        for value in chain.from_iterable(map(_own_variables, frames)):
             items = list(value) if type(value) in (list, tuple, set, dict) else [value]
             kind = type(items[0] if items else None)  # only the first, because lists can be long
             if issubclass(kind, Future):
@@ -109,7 +110,7 @@ class Work:
         is_elsewhere = threading.get_ident() != self._thread
         if is_elsewhere and not asyncio._get_running_loop():
             # The body may have this thread's future in no variable.
-            for frame, _ in walk_stack(sys._getframe()):
+            for frame, _ in walk_stack(inspect.currentframe()):
                 if module_name(frame) == "concurrent.futures.thread":
                     self._note([getattr(frame.f_locals.get("self"), "future", None)])
         if self._is_held_back or (self._interrupted_at and is_elsewhere):
@@ -124,26 +125,38 @@ class Work:
         try:
             yield
         except Exception as error:
-            if not self._errors:
-                self.end(is_stopped=isinstance(error, Interrupted))
+            is_lost = isinstance(error, LeaseLostError) and not isinstance(error, Interrupted)
+            if is_lost or not self._errors:
+                self.end(type(error))
                 raise
         if self._errors:
-            self.end(is_stopped=True)
+            self.end(Interrupted)
             raise Interrupted
 
-    def end(self, is_stopped: bool) -> None:
-        """After the body. If it was stopped, cancel what it has left behind, or wait for that."""
+    def end(self, error: type[Exception] | None) -> None:
+        """After the body: if this error has stopped it, cancel what it has left behind.
+
+        Only an interrupted run waits for that. A lost lease has no lock to keep, and its error may
+        have ended an ``async_to_sync`` that the coroutine needs for its clean-up.
+        """
         self._coroutines.close()
-        if self._interrupted_at and (is_stopped or self._errors) and not self._has_ended:
-            self._has_ended = True
-            futures = list(self._futures)
+        error = error or (Interrupted if self._errors else None)
+        if error and issubclass(error, LeaseLostError) and not self._has_ended:
+            self._has_ended, waits = True, issubclass(error, Interrupted)
+            futures = list(self._futures) if waits else []
+            threads = self._threads - {threading.current_thread()} if waits else set()
             for future in futures:
                 future.cancel()
-            self._coroutines.cancel_the_rest()
-            threads = self._threads - {threading.current_thread()}
+            self._coroutines.cancel_the_rest(waits)
             while any(not f.done() for f in futures) or any(t.is_alive() for t in threads):
                 time.sleep(PAUSE)
         self._errors.clear()  # their tracebacks keep the body's variables alive
+
+
+def _own_variables(frame: FrameType) -> list[Any]:
+    """The values of a frame's variables, without those of a closure, which may outlive the run."""
+    variables = dict(frame.f_locals).items()
+    return [value for name, value in variables if name not in frame.f_code.co_freevars]
 
 
 def _waits_for_work(frame: FrameType) -> bool:

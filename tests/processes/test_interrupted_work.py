@@ -35,6 +35,8 @@ ORDINARY_CODE = [
 def is_possible(pool, row):
     if sys.version_info < (3, 11) and ("task_group" in row or "runner" in row):
         return False
+    if sys.version_info < (3, 11) and "waits_for" in row:
+        return False  # wait_for may pass on a second cancellation, as it does in asyncio.run
     if "uvloop" in row and (pool == "gevent" or not find_spec("uvloop")):
         return False  # uvloop never yields to other greenlets
     return pool != "gevent" or "computes" not in row  # it cannot stop a greenlet that never yields
@@ -95,7 +97,7 @@ def test_other_work_is_stopped_by_a_check_or_when_the_body_is_back_in_its_own_co
     assert_outcomes(pool, {f"{kind}/{way}": HELD_BACK for way in ways})
 
 
-def test_a_lost_lease_waits_for_no_work():
+def test_a_lost_lease_waits_for_no_work_but_cancels_coroutines():
     ways = ["async_to_sync:plain", "loop_thread:plain", "results", "joins"]
 
     assert_outcomes("prefork", {f"lost/{way}": ["FAILURE"] for way in ways})

@@ -35,6 +35,7 @@ from celery_singleton_lock import LeaseLostError, SingletonTask
 from celery_singleton_lock.body.abort import Abort
 from celery_singleton_lock.body.run import Run
 from celery_singleton_lock.callers.results import Interrupted
+from waiting import wait_until
 
 app = Celery(set_as_current=False)
 app.conf.singleton_store_url = "memory://"
@@ -103,6 +104,8 @@ def outcome(row):
         is_over.set()
     if kind == "step":
         task.abort.disarm()  # which a workflow does before it reports the step's end
+    if kind == "lost" and ":" in way:
+        wait_until(lambda: not task.job.active, "its coroutine is cancelled")
     faults = {
         "its work is still running": task.job.active and kind != "lost",
         "it was not stopped": task.job.has_timed_out,
