@@ -165,4 +165,5 @@ def _waits_for_work(frame: FrameType) -> bool:
 
 def _is_join(frame: FrameType) -> bool:
     package = module_name(frame).partition(".")[0]
-    return frame.f_code.co_name == "join" and package in ("threading", "queue", "gevent")
+    is_named_so = frame.f_code.co_name == threading.Thread.join.__name__
+    return is_named_so and package in ("threading", "queue", "gevent")
