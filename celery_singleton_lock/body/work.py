@@ -92,12 +92,13 @@ class Work:
         """
         is_joining = any(map(_is_join, frames))
         for value in chain.from_iterable(map(_own_variables, frames)):
-            items = list(value) if type(value) in (list, tuple, set, dict) else [value]
-            kind = type(items[0] if items else None)  # only the first, because lists can be long
+            items = value if type(value) in (list, tuple, set, dict) else [value]
+            kind = type(next(iter(items), None))  # only the first, because lists can be long
             if issubclass(kind, Future):
-                self._note(items)
+                self._note(list(items))
             elif is_joining and issubclass(kind, threading.Thread):
-                self._threads.update(item for item in items if not getattr(item, "daemon", True))
+                threads = [item for item in list(items) if not getattr(item, "daemon", True)]
+                self._threads.update(threads)
 
     def _note(self, items: list[Any]) -> None:
         for item in items:

@@ -68,7 +68,9 @@ def fail_after_discarded(task: Any, request: Context) -> None:
     request.chord = None
 
 
-def fail_downstream(task: Any, error: Exception, state: str = states.FAILURE) -> None:
+def fail_downstream(
+    task: Any, error: Exception, state: str = states.FAILURE, interrupted: str = ""
+) -> None:
     """Store an outcome for all tasks downstream of the current run, which does not run.
 
     Celery itself stores one for the steps of a chain, and for a chord whose body is one task. All
@@ -76,12 +78,16 @@ def fail_downstream(task: Any, error: Exception, state: str = states.FAILURE) ->
     of a chain, a chord around a chord, a body that is a chain or a group, links, what comes after a
     chord, and what comes after a run whose own result is ignored. Some of these depend on its
     version.
+
+    ``interrupted`` is the task id of the run's workflow, if a newer call has interrupted that. Its
+    chords are then revoked, and hear of no part, because the last one would call their errbacks.
+    A chord of which the whole workflow is a part belongs to its caller, and fails as usual.
     """
     request = task.request
     if request.is_eager:
         return  # its caller gets the error, and does not publish the later steps
     steps = []
-    for step in _find_downstream(task, error, state):
+    for step in _find_downstream(task, error, state, interrupted):
         _store(task, step)
         steps.append(step)
     request.chain = None  # else Celery would report the same steps to the chord again
@@ -89,16 +95,6 @@ def fail_downstream(task: Any, error: Exception, state: str = states.FAILURE) ->
     # chord's body, unless that has an outcome already.
     for step in steps:
         _count_part(task, step)
-
-
-def revoke_downstream(task: Any, error: Exception) -> None:
-    """Store REVOKED for all tasks downstream of the current run, and tell no chord of its end.
-
-    A chord that has heard from all its parts fails its body, and calls the body's errbacks.
-    """
-    for step in _find_downstream(task, error, states.REVOKED):
-        _store(task, _Downstream(step.request, error, states.REVOKED))
-    task.request.chain = task.request.chord = task.request.callbacks = None
 
 
 def is_published_by_canvas(task_id: str | None, options: Mapping[str, Any]) -> bool:
@@ -126,7 +122,9 @@ class _Downstream(NamedTuple):
     state: str
 
 
-def _find_downstream(task: Any, error: Exception, state: str) -> Iterator[_Downstream]:
+def _find_downstream(
+    task: Any, error: Exception, state: str, interrupted: str
+) -> Iterator[_Downstream]:
     """All downstream tasks that have no outcome yet, each once.
 
     These are the steps of the run's chain, its links, and what comes after those. If the run or
@@ -142,7 +140,7 @@ def _find_downstream(task: Any, error: Exception, state: str) -> Iterator[_Downs
         (signature, error, state)
         for signature in (*(request.chain or ()), *(request.callbacks or ()))
     ]
-    to_visit += _chord_body(request, error)
+    to_visit += _chord_body(_Downstream(request, error, state), interrupted)
     for signature, its_error, its_state in to_visit:  # the loop appends to it
         for step in _single_tasks([signature]):
             if step.id in seen:
@@ -152,13 +150,19 @@ def _find_downstream(task: Any, error: Exception, state: str) -> Iterator[_Downs
             if stored not in states.READY_STATES:
                 yield _Downstream(step, its_error, its_state)
             if stored != states.SUCCESS:
-                to_visit += _chord_body(step, its_error)
+                to_visit += _chord_body(_Downstream(step, its_error, its_state), interrupted)
 
 
-def _chord_body(member: Any, error: Exception) -> list[tuple[Mapping[str, Any], Exception, str]]:
-    """``[(body, error, state)]`` with which to fail the chord of ``member``; ``[]`` without one."""
+def _chord_body(
+    part: _Downstream, interrupted: str
+) -> list[tuple[Mapping[str, Any], Exception, str]]:
+    """``[(body, error, state)]`` with which to end the chord of ``part``; ``[]`` without one."""
+    member, error, state = part
     if not member.chord:
         return []
+    if interrupted not in ("", member.id) and state == states.REVOKED:
+        body, member.chord = member.chord, None
+        return [(body, error, state)]
     if member.chord.get("subtask_type") != "group":  # Celery passes a group the error unwrapped
         error = ChordError(f"Dependency {member.id} raised {error!r}")
     return [(member.chord, error, states.FAILURE)]

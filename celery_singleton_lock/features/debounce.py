@@ -28,7 +28,7 @@ from ..escaping import get_logger, task_id_str
 from ..locking.keys import sibling_key
 from ..locking.stores.base import NEWEST_LIVES, Acquisition, Claimant, DelayedCall
 from ..locking.stores.operations import Operation, Record, RunsOperations, store_method
-from ..messages.headers import GENERATION, Waiting, read_generation
+from ..messages.headers import CONTINUED_AT, GENERATION, Waiting, read_generation
 from ..options.lock_options import LONGEST, LockOptions
 from ..options.names import declared_option
 from ..options.policies import Superseded
@@ -217,7 +217,8 @@ def _delayed_call(
         due_at = maybe_make_aware(maybe_iso8601(headers["eta"]), task.app.timezone).timestamp()
     except (ValueError, OverflowError):  # a year that has no timestamp
         return None
-    countdown, due_in = due_at - generation / 1_000_000, max(0.0, due_at - time.time())
+    published_us = read_generation(headers, CONTINUED_AT) or generation
+    countdown, due_in = due_at - published_us / 1_000_000, max(0.0, due_at - time.time())
     if not 0 < countdown <= LONGEST or due_in > LONGEST:
         return None
     max_wait = task.lock_debounce_max_wait

@@ -22,6 +22,7 @@ from collections.abc import Iterator, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
+from itertools import chain
 from typing import Any, cast
 
 from celery.signals import task_postrun
@@ -114,10 +115,13 @@ class Interrupt(Rerun, ReceiveHooks, ConflictHooks):
             sent[GENERATION] = now_us
         if request.waiting.place or request.expires is not None:
             return
+        due_in, its_request = seconds_until(request.app, request.eta, None), weakref.ref(request)
+        if request.lock_options and request.lock_options.is_workflow:
+            request.call_later(due_in + POLL_INTERVAL, partial(_keep_stopping, its_request))
         if request.waiting.requeues and request.waiting.away_since is None:
             return  # it was noted when it first came
-        note = partial(locks.background.run, partial(_note_if_due, weakref.ref(request)))
-        if due_in := seconds_until(request.app, request.eta, None):
+        note = partial(locks.background.run, partial(_note_if_due, its_request))
+        if due_in:
             request.call_later(due_in, note)
         else:
             note()
@@ -173,11 +177,12 @@ class Interrupt(Rerun, ReceiveHooks, ConflictHooks):
 
 
 def _parts(signature: Any) -> Iterator[Any]:
-    """A signature, and all that are in it if it is a chain, a group or a chord."""
+    """A signature, its links, and all that are in it if it is a chain, a group or a chord."""
     yield signature
-    for name in ("tasks", "header", "body") if signature.get("subtask_type") else ():
-        for part in maybe_list(signature["kwargs"].get(name)) or ():
-            yield from _parts(part)
+    inner = signature["kwargs"] if signature.get("subtask_type") else {}
+    found = [*map(inner.get, ("tasks", "header", "body")), signature["options"].get("link")]
+    for part in chain.from_iterable(maybe_list(parts) or () for parts in found):
+        yield from _parts(part)
 
 
 def _continued_generation(call: Call, replaces: Any) -> int:
@@ -272,12 +277,15 @@ def _read_headers(headers: Mapping[str, Any]) -> tuple[int, int, str]:
 _NOT_AT_ONCE = "a newer call cannot interrupt a running task until a worker process is free for it"
 
 
+def _is_waiting(request: Any) -> bool:
+    """Whether a call has neither started, nor been dropped or revoked."""
+    is_over = request is None or request.time_start is not None or request.acknowledged
+    return not is_over and request.id not in worker_state.revoked
+
+
 def _note_if_due(its_request: weakref.ref[Any]) -> None:
     """In a thread of the main process: have the running body stop for this call."""
-    request = its_request()
-    if request is None or request.time_start is not None or request.acknowledged:
-        return  # its run has noted it, or it was dropped
-    if request.id in worker_state.revoked:
+    if not _is_waiting(request := cast(Any, its_request())):
         return
     with AppLocks.of(request.app).refusals(_NOT_AT_ONCE).logged():
         hooks = request.lock_options.hooks(ReceiveHooks)
@@ -290,6 +298,26 @@ def _note_if_due(its_request: weakref.ref[Any]) -> None:
         # A workflow's own call must not stop it, and only its run sees who has the lock.
         if call and not (call.newer_call(noted) or call.matches_note(noted) or call.after):
             call.stop_workflow()
+
+
+def _keep_stopping(its_request: weakref.ref[Any]) -> None:
+    """The main process's timer, while a call waits for a slot that the old workflow may have.
+
+    That workflow is not stopped during a pause, so this tries again until the call starts.
+    """
+    request: Any = its_request()
+    call = _request_as_call(request) if _is_waiting(request) else None
+    if call is None:
+        return
+
+    def stop() -> None:
+        with call.locks.refusals(_NOT_AT_ONCE).logged():
+            holder = call.matches_note(call.ask("asked")) and call.locks.store.holder(call.key)
+            if holder and holder.task_id not in (call.claimant.task_id, call.after):
+                call.stop_workflow()
+
+    call.locks.background.run(stop)
+    request.call_later(POLL_INTERVAL, partial(_keep_stopping, its_request))
 
 
 def _stop_older_calls(run: Run, conflict: Conflict) -> None:

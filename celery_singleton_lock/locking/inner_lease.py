@@ -10,6 +10,7 @@ So the steps wait in its line as for any lock, and only the first of them comes 
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import cast
 
 from ..errors import Holder, StoreError
@@ -44,12 +45,15 @@ class InnerLease(StoreLease):
     def _ask(self, request: LockRequest) -> Acquisition:
         store = cast(KeepsWorkflows, self.store)
         if pause := store.admit(self._named_key):
-            cast(ChangesLimits, store).back_off(self.key, pause.worker, pause.pid, _closed(pause))
+            self._copy(pause)
         answer = store.acquire(request)
         if answer.is_paused:  # the copy does not say how long the pause lasts
             return answer._replace(holder=pause or answer.holder)
         if answer.pause:
             return answer._replace(pause=pause or answer.pause)
+        if answer.is_kept and not answer.holder.pid:  # another step has closed it
+            holder = replace(answer.holder, state="rate_limited", ttl_left=answer.look_in)
+            return Acquisition(False, holder, place=answer.place, look_in=answer.look_in)
         try:
             return self._count_start(request, answer) if pause or self._terms != PLAIN else answer
         except StoreError as error:
@@ -57,30 +61,36 @@ class InnerLease(StoreLease):
             raise
 
     def _count_start(self, request: LockRequest, answer: Acquisition) -> Acquisition:
-        """Count the start of a run that has the inner lock, or else send it back to the line."""
+        """Count the start of a run that has the inner lock, or else release that again."""
         store, token = cast(KeepsWorkflows, self.store), self._terms.token(key_digest(self.key))
         while answer.is_acquired:
             reason = store.admit(self._named_key, token, answer.holder.fencing_token)
             if reason is None:
                 break
-            self._close(reason)
-            answer = store.acquire(request)
-            if not answer.is_acquired:
-                look_in, is_paused = reason.ttl_left or 0.0, reason.state == "paused"
-                return Acquisition(
-                    False, reason, place=answer.place, look_in=look_in, is_paused=is_paused
-                )
+            look_in, is_paused = reason.ttl_left or 0.0, reason.state == "paused"
+            refusal = Acquisition(False, reason, look_in=look_in, is_paused=is_paused)
+            self._release(reason, will_wait=request.place is not None)
+            if request.place is None:
+                return refusal
+            answer = store.acquire(request)  # for its place in line
+            answer = answer if answer.is_acquired else refusal._replace(place=answer.place)
         return answer
 
-    def _close(self, reason: Holder) -> None:
-        """Release the inner lock as after a minimum hold, so that no step gets it meanwhile.
+    def _copy(self, pause: Holder) -> None:
+        cast(ChangesLimits, self.store).back_off(self.key, pause.worker, pause.pid, _closed(pause))
 
-        It goes to nobody first, because a task id could take a lock that is kept under that id.
-        """
-        key, token = self.key, self.request.owner_token
-        nobody = Attempt.of(Claimant("", reason.worker, 0), "", period=0.001)  # counts from now
-        self.store.acquire(LockRequest(key, token, self.ttl, nobody))
-        self.store.release(key, token, at_least_for=_closed(reason))
+    def _release(self, reason: Holder, will_wait: bool) -> None:
+        """Release the inner lock, and keep the steps behind this one from getting it meanwhile."""
+        key, token, kept_for = self.key, self.request.owner_token, 0.0
+        if reason.state == "paused":
+            self._copy(reason)
+        elif will_wait:
+            # As a minimum hold, because waiting time would not count in a pause. The lock goes to
+            # nobody first, because a task id could take a lock that is kept under that id.
+            nobody = Attempt.of(Claimant("", reason.worker, 0), "", period=0.001)  # from now on
+            self.store.acquire(LockRequest(key, token, self.ttl, nobody))
+            kept_for = _closed(reason)
+        self.store.release(key, token, kept_for)
 
 
 def _closed(reason: Holder) -> float:

@@ -63,10 +63,17 @@ def test_only_the_first_step_in_line_asks_again_and_it_keeps_its_place(store, le
 
     answers = first.acquire(Place()), second.acquire(Place())
 
-    assert [(answer.is_rate_limited, answer.is_kept) for answer in answers] == [(1, 0), (0, 1)]
+    assert [answer.is_rate_limited for answer in answers] == [True, True]
+    assert store.holder(INNER).state == "kept"
     let_time_pass(1.6)
     assert not second.acquire(answers[1].place).is_acquired
     assert first.acquire(answers[0].place).is_acquired
+
+
+def test_a_step_that_does_not_wait_for_the_rate_keeps_no_other_step_from_the_lock(store):
+    assert [runs(store).is_acquired for _ in range(3)] == [True, True, False]
+
+    assert runs(store, PLAIN).is_acquired
 
 
 def test_a_waiting_step_gets_the_next_start_before_a_newer_workflow(store, let_time_pass):

@@ -433,6 +433,35 @@ def test_an_interrupted_chord_calls_no_errback_if_a_task_polls_for_its_parts(
     assert not noted(label, "errback")
 
 
+@SLOW  # the worker's main process waits only briefly for the store
+def test_an_interrupted_chord_calls_no_errback_if_its_last_part_is_revoked(app, worker, label):
+    send, part = sender(tasks.pipeline, label, worker), uuid()
+    first = send("chord with a held part", [part])
+    worker.wait_for_log(f"[{first.id}] ignored")
+    finish(send())
+
+    command(app, worker.hostname(), "revoke", task_id=part)
+    command(app, worker.hostname(), "add_consumer", queue=f"unread-{label}")
+
+    wait_until(first.ready, "the chord has ended")
+    finish(send())
+    assert (first.state, noted(label, "errback")) == (states.REVOKED, 0.0)
+
+
+def test_the_chord_of_a_caller_fails_as_usual_if_its_part_is_an_interrupted_workflow(
+    app, worker, label, new_label
+):
+    ids, queue, outer = [uuid(), uuid()], worker.worker_queue, new_label()
+    part = tasks.pipeline.si(label, "chain", ids).set(queue=queue)
+    result = chord([part], add.si(1, 1).on_error(tasks.errback.si(outer).set(queue=queue))).delay()
+    wait_for_start(ids[0])
+
+    finish(sender(tasks.pipeline, label, worker)())
+
+    wait_until(partial(noted, outer, "errback"), "its errback has run")
+    assert result.state == states.FAILURE
+
+
 def test_a_step_with_a_countdown_keeps_no_newer_call_waiting(worker, label):
     send = sender(tasks.pipeline, label, worker)
     send("countdown", [uuid()]).get(timeout=DEADLINE)

@@ -15,12 +15,14 @@ from worker_app import open_gate
 
 pytestmark = pytest.mark.by_version
 
+SETTINGS = {"task_reject_on_worker_lost": True, "task_track_started": True}
+
 
 @pytest.fixture(
     scope="module", params=["redis", pytest.param("direct", marks=pytest.mark.nightly(part="slow"))]
 )
 def shared(request, open_fleet):
-    with open_fleet(request.param, task_reject_on_worker_lost=True, **FLOWS) as fleet:
+    with open_fleet(request.param, **SETTINGS, **FLOWS) as fleet:
         fleet.start(concurrency=3)
         yield fleet
 
@@ -76,6 +78,7 @@ def test_a_copy_of_a_plain_step_waits_while_it_runs_and_is_then_dropped(
     workflow, deliver, task_id = begin(fleet, flows, label, getattr(flows, name).si(label, label))
     deliver()
     history.wait_for_starts(label)
+    assert fleet.app.AsyncResult(task_id).state == "STARTED"
 
     deliver()
     fleet.wait_for_log(f"[{task_id}] ignored")  # it was requeued
@@ -94,14 +97,14 @@ def test_a_copy_of_a_plain_step_is_dropped_after_its_workflow_and_the_next_one(
     step = flows.plain_late.si(label, seconds=seconds)
     workflow, deliver, task_id = begin(fleet, flows, label, step)
     deliver()
-    ending = outcome(workflow)
+    ending = fleet.final_state(task_id), outcome(workflow)
     assert outcome(flows.wait.delay(label)) == "no steps"
 
     deliver()
 
     wait_until_dropped(fleet, task_id)
     assert len(history.runs(label)) == 1
-    assert outcome(fleet.app.AsyncResult(workflow.id)) == ending
+    assert (fleet.app.AsyncResult(task_id).state, outcome(workflow)) == ending
     wait_until_free(fleet, label)
 
 

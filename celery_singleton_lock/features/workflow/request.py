@@ -6,14 +6,17 @@ That process publishes the errbacks after such an ending, so it has to end the s
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import cached_property, partial
 from typing import Any
 
-from celery.exceptions import Ignore, Reject, Retry
+from celery import states
+from celery.exceptions import Ignore, Reject, Retry, TaskRevokedError
 
 from ...app.locks import AppLocks
+from ...callers.outcomes import fail_downstream
 from ...escaping import task_id_str
+from ...internals import request_context
 from ...locking.stores.base import Claim, Mark
 from ...locking.stores.terms import PLAIN
 from ...locking.stores.workflows import OF_WORKFLOW, Workflow, execution_name, step_name
@@ -95,8 +98,8 @@ class StepRequest(SingletonRequest):
         return keys.taken
 
     def _is_safe_to_copy(self) -> bool:
-        is_checked_step = self.sent is not None and self.name != CHORD_UNLOCK  # see _Step._mark
-        return is_checked_step or super()._is_safe_to_copy()
+        has_mark = self.sent and self.delivery.queue and self.name != CHORD_UNLOCK  # see _Step
+        return bool(has_mark) or super()._is_safe_to_copy()
 
     def _new_owner_token(self) -> str:
         options, owner_token = self.lock_options, super()._new_owner_token()
@@ -157,7 +160,23 @@ class StepRequest(SingletonRequest):
 
     def _announce_revoked(self, reason: Any, terminated: bool, signum: Any, expired: bool) -> None:
         with self._ending(is_killed=terminated, may_survive=True):
+            if self.sent and self.chord:
+                self._leave_interrupted_chord(reason)
             super()._announce_revoked(reason, terminated, signum, expired)
+
+    def _leave_interrupted_chord(self, reason: Any) -> None:
+        """Keep Celery from reporting this step to its chord, if its workflow was interrupted."""
+        members = [member for member in self._members(False) if member.workflow.generation]
+        found: list[Member] = []
+        if members:
+            ask = partial(found.extend, filter(Member.is_interrupted, members))
+            AppLocks.of(self.app).background.run_and_wait_briefly(ask)
+        for member in found[:1]:
+            self.task.request_stack.push(request_context(self))
+            with suppress(Exception):  # if the result backend is down, Celery finds that out next
+                error, flow = TaskRevokedError(reason), member.workflow
+                fail_downstream(self.task, error, states.REVOKED, interrupted=flow.task_id)
+            self.task.request_stack.pop()
 
     def _note_end(self, will_run_again: bool = False, is_refused: bool = False) -> None:
         super()._note_end(will_run_again, is_refused)

@@ -19,7 +19,7 @@ from ...body.abort import Abort
 from ...body.requeue import requeue
 from ...body.run import Run
 from ...body.store_access import call_store
-from ...callers.outcomes import fail_downstream, prepare_skip, revoke_downstream
+from ...callers.outcomes import fail_downstream, prepare_skip
 from ...callers.result_backend import has_succeeded
 from ...callers.results import (
     DuplicateTaskError,
@@ -169,7 +169,8 @@ class _Step:
         run = self._run
         if getattr(run.task, "_singleton_options", None) or member is not self._outermost:
             return None
-        delivery = run.delivery._replace(message_id=self._sent.step)
+        # If its queue is not certain, another message may be the same step in a second queue.
+        delivery = run.delivery._replace(message_id=run.delivery.queue and self._sent.step)
         return done_mark(run.task, run.id, delivery, run.waiting, member.workflow.key)
 
     def _redelivery_timeout(self, member: Member) -> float:
@@ -209,7 +210,7 @@ class _Step:
         error = DuplicateTaskError(line % log_args)
         if self._is_poll:
             run.task.request.callbacks = [run.task.request.args[1]]  # the body of its chord
-        revoke_downstream(run.task, error)
+        fail_downstream(run.task, error, states.REVOKED, interrupted=flow.task_id)
         return prepare_skip(run.task, ending, error, run.is_result_ignored)
 
     def end(self, state: str | None, retval: Any) -> None:
@@ -222,6 +223,8 @@ class _Step:
         try:
             if isinstance(retval, Interrupted) and retval.error is None and self._abort:
                 flow = next(flow for flow in self._sent.workflows if flow.generation)
+                # The errbacks of its caller's chord must not be dropped as steps.
+                set_current([member for member in self._members if member.workflow != flow])
                 self._interrupted(flow, retval)
         finally:
             set_current(())

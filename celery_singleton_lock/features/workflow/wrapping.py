@@ -17,6 +17,7 @@ from celery.exceptions import Ignore
 from kombu.utils.imports import symbol_by_name
 
 from ...app.locks import AppLocks
+from ...body.started import defer_started, store_started
 from ...errors import LeaseLostError
 from ...escaping import get_logger
 from ...options.lock_options import is_enabled
@@ -65,7 +66,11 @@ def wrap(task_class: Any) -> None:
     """Have the runs of a task class start and end as steps, if their messages say so."""
     if _IS_WRAPPED not in vars(task_class):
         setattr(task_class, _IS_WRAPPED, True)
-        task_class.before_start = _starting_steps(_unwrapped(task_class, "before_start"))
+        is_plain = not hasattr(task_class, "_singleton_options")
+        if is_plain:  # or a copy that is dropped would leave STARTED in place of the step's result
+            defer_started(task_class)
+        before_start = _unwrapped(task_class, "before_start")
+        task_class.before_start = _starting_steps(before_start, task_class if is_plain else None)
         start_strategy = _unwrapped(task_class, "start_strategy")
         task_class.start_strategy = _receiving_steps(task_class, start_strategy)
 
@@ -87,13 +92,15 @@ def _unwrapped(task_class: Any, name: str) -> Callable[..., Any]:
     return call
 
 
-def _starting_steps(before_start: Callable[..., Any]) -> Callable[..., Any]:
+def _starting_steps(before_start: Callable[..., Any], plain_class: Any) -> Callable[..., Any]:
     @wraps(before_start)
     def start(task: Any, *args: Any, **kwargs: Any) -> Any:
         try:
             start_step(task)
         except (Ignore, LeaseLostError) as ending:  # no traceback: see SingletonTask.before_start
             raise ending.with_traceback(None)  # noqa: B904 -- it is the same error
+        if type(task) is plain_class and task.track_started:
+            store_started(task)
         return before_start(task, *args, **kwargs)
 
     return start

@@ -150,6 +150,8 @@ def pipeline(self, label, shape="", ids=()):
         return self.replace(steps[0] | steps[1] | last)
     if shape == "chord":
         return self.replace(chord(steps, last))
+    if shape == "chord with a held part":
+        return self.replace(chord([steps[0].set(queue=f"unread-{label}")], last))
     if shape == "countdown":
         steps[0].apply_async(countdown=6 * DEADLINE)
     elif shape == "retry":

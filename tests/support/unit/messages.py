@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from datetime import datetime, timedelta, timezone
+from types import SimpleNamespace
 from typing import Any
 
 from celery import Celery
@@ -68,6 +69,9 @@ class Hands:
         self.app = app
         self.connection = app.connection_for_read()
         self._messages: list[Any] = []
+        #: What the main process has asked its timer to call.
+        self.timers: list[Any] = []
+        self.timer = SimpleNamespace(call_after=lambda _, call: self.timers.append(call))
         self.task_consumer = app.amqp.TaskConsumer(
             self.connection, queues=list(queues) or None, on_message=self._messages.append
         )

@@ -241,6 +241,24 @@ def test_a_call_stops_nothing_until_a_pause_is_over(render, whole_task):
     assert render.run(steps[0]).state == states.SUCCESS
 
 
+@pytest.mark.parametrize("options", [{"lock_scope": "workflow"}], ids=["workflow"])
+def test_a_call_without_a_slot_stops_the_old_workflow_when_the_pause_is_over(app, render):
+    operator, key = locks(app), render.task.lock(0).key
+    render.run(render.call(1), lambda: app.send_task("a step", queue="unread") and None)
+    operator.pause(key, 3600)
+    waiting = render.call(2)
+
+    def is_locked_a_second_later():
+        render.hands.timers.pop()()
+        render.finish_background_jobs()
+        return bool(operator.holders(key))
+
+    assert is_locked_a_second_later()
+    operator.resume(key)
+    assert not is_locked_a_second_later()
+    assert render.run(waiting).state == states.SUCCESS
+
+
 #: How a body can go on in another call of its task.
 CONTINUATIONS = {
     "delay": lambda render: render.task.delay(3),
@@ -249,6 +267,9 @@ CONTINUATIONS = {
     "replace": lambda render: render.task.replace(render.task.si(3)),
     "replace with a chain": lambda render: render.task.replace(
         render.other.si() | render.task.si(3)
+    ),
+    "replace with a link": lambda render: render.task.replace(
+        render.other.si().set(link=render.task.si(3))
     ),
     "replace with a chord": lambda render: render.task.replace(
         chord([render.other.si()], render.task.si(3) | render.other.si(), app=render.app)
