@@ -83,6 +83,22 @@ FAILOVER = Scenario(
     w.BUSY_LOCK, [a.the_store_fails_over], [a.runs_go_on], after_each=[a.runs_go_on]
 )
 
+# --- features that meet on one lock ---
+
+FEATURES = Scenario(
+    w.FEATURES,
+    [
+        *(a.an_operator_pauses_work_in_progress, a.an_operator_lowers_a_limit_and_a_rate),
+        *(a.an_operator_revokes_calls, a.a_body_is_killed, a.a_body_is_killed),
+        *(a.a_worker_is_killed, a.a_worker_stops, a.a_worker_freezes, a.the_store_freezes),
+        *(a.the_store_is_down_and_keeps_its_data, a.the_broker_restarts),
+    ],
+    first=[a.calls_wait_in_a_backlog],
+    before_each=[a.a_moment_passes] * 3,
+    last=[a.calls_give_way_to_newer_ones, a.workflows_end],
+    visibility_timeout=12,
+)
+
 # --- backlogs ---
 
 EACH_STEP_OF_A_MOVE = Scenario(
@@ -170,6 +186,10 @@ SCENARIOS = [
         excused=[invariants.no_call_is_lost, invariants.calls_end_as_their_policy_says],
     ),
     *(row("accidents", "crowd", CROWD, broker=broker) for broker in ("redis", "direct")),
+    *(
+        row("accidents", "features", FEATURES, stops_workers, broker=broker)
+        for broker in ("redis", "quorum")
+    ),
     *(row("accidents", "rates", RATES, stops_workers, broker=broker) for broker in BROKERS),
     row(
         "accidents",

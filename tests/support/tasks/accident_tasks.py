@@ -12,18 +12,19 @@ import os
 import time
 from collections import defaultdict
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any, NamedTuple
 
 import billiard.pool
 import redis
 from celery import Celery, bootsteps, chain, chord, group, states
+from celery.exceptions import Retry
 from celery.signals import task_postrun
 from celery.worker.consumer.tasks import Tasks
 
 import celery_singleton_lock
 import worker_app
-from celery_singleton_lock import LeaseLostError, SingletonTask, lock
+from celery_singleton_lock import LeaseLostError, SingletonTask, StoreError, locks
 from dying import wait_until_accepted
 from history import KEPT_FOR
 from worker_app import LONGEST_HOLD, _client, _gate, _wait_at_gate
@@ -32,8 +33,10 @@ from worker_app import LONGEST_HOLD, _client, _gate, _wait_at_gate
 GATED = LONGEST_HOLD
 #: A worker prints this once it has been told to stop.
 RECEIVES_NO_MORE = "This worker receives no more messages"
-#: The ways with a rate allow so many starts in a second.
+#: The ways with a rate allow so many starts in a second, or in their ``period``.
 RATE = 5
+#: Seconds of a back-off, of a minimum hold, and of ``lock_debounce``.
+BACK_OFF, HOLD, DEBOUNCE = 1.0, 2.0, 0.7
 
 
 class ArrivesLate(SingletonTask):
@@ -48,8 +51,11 @@ class ArrivesLate(SingletonTask):
 _WAIT = {"on_conflict": "wait"}
 _ONCE = {"lock_scope": "one_in_total"}
 _RATE = {**_WAIT, "lock_rate": f"{RATE}/s"}
+_WORKFLOW = {**_WAIT, "lock_scope": "workflow"}
+_PACED = {**_WAIT, "lock_limit": 2, "lock_rate": f"{RATE}/2s", "period": 2}
 #: A way of locking → the options of its task. Each has a lock name of its own unless it says
-#: otherwise, so that it can be paused alone.
+#: otherwise, so that it can be paused alone. ``attempts``, ``stages`` and ``canvas`` are for
+#: :func:`work`.
 WAYS: dict[str, dict[str, Any]] = {
     **{
         policy: {"on_conflict": policy}
@@ -60,14 +66,28 @@ WAYS: dict[str, dict[str, Any]] = {
         for policy in ("wait", "skip", "fail", "join")
     },
     "one_queued": {"lock_scope": "one_queued_one_running"},
-    "retry": {**_WAIT, "lock_on_retry": "hold"},
+    "retry": {**_WAIT, "lock_on_retry": "hold", "attempts": 2},
     "limit": {**_WAIT, "lock_limit": 3},
     "limit_or_skip": {"on_conflict": "skip", "lock_limit": 2},
     # A release without rates refuses math.inf.
     "rate": {**_RATE, "lock_limit": math.inf if hasattr(SingletonTask, "lock_rate") else 1000},
     "rate_and_limit": {**_RATE, "lock_limit": 3},
     "rate_and_lock": {**_RATE, "lock_limit": 1},
-    "workflow": {**_WAIT, "lock_scope": "workflow"},
+    "workflow": {**_WORKFLOW, "canvas": "random"},
+    "paced_workflow": {
+        **_WORKFLOW,
+        **_PACED,
+        "attempts": 2,
+        "canvas": "group(inner, inner_too, backing_off, plain)",
+    },
+    "paced_step": {**_PACED, "lock_name": "accident.paced_workflow"},
+    "held_workflow": {**_WORKFLOW, "lock_min_hold_from_start": HOLD, "canvas": "plain | plain_too"},
+    "interrupt_stages": {"on_conflict": "interrupt", "stages": 5},
+    "interrupt_successors": {**_WORKFLOW, "on_conflict": "interrupt", "stages": 4},
+    "interrupt_debounced": {"on_conflict": "interrupt", "lock_debounce": DEBOUNCE},
+    "rerun_retried": {"on_conflict": "rerun", "attempts": 2},
+    "join_retried": {"on_conflict": "join", "attempts": 2},
+    "once_retried": {**_ONCE, **_WAIT, "attempts": 2},
     # Without results, only the package keeps a copy of a message from running.
     "long_line": {**_WAIT, "lock_limit": 3, "ignore_result": True},
     "whole_line": {**_WAIT, "lock_name": "accident.long_line", "lock_ttl": LONGEST_HOLD},
@@ -84,10 +104,13 @@ class Run(NamedTuple):
 
     Attributes:
         is_old: Whether an earlier release ran it.
-        fencing_token: Of its lease; 0 for a step of a workflow.
-        workflow: The owner token of the workflow of which it is a step.
+        fencing_token: Of its lease; 0 for a plain step of a workflow.
+        workflow: The fencing token of the workflow of which it is a step.
+        message: The name that its message has as a step. Task ids are used again, but not these.
+        stage: How many replacements or successors of its call came before it.
+        start_us: ``start`` on the clock of fencing tokens, which is µs since the epoch.
         end: Infinite while it runs, and after a kill.
-        is_done: Whether it has done all its work.
+        is_done: Whether it has done all its work, and no retry or further stage follows.
         had_lock: False if it is a step, and its lock was free when it ended.
     """
 
@@ -98,11 +121,20 @@ class Run(NamedTuple):
     is_old: bool
     retries: int
     fencing_token: int
-    workflow: str | None
+    workflow: int
+    message: str
+    stage: int
+    start_us: float
     start: float
     end: float = math.inf
     is_done: bool = False
     had_lock: bool = True
+    was_interrupted: bool = False
+
+    @property
+    def is_inner(self) -> bool:
+        """Whether it is a step or a retry that had the inner lock of its workflow."""
+        return bool(self.workflow and self.fencing_token)
 
 
 def client() -> redis.Redis:
@@ -134,29 +166,52 @@ def define(app: Celery, ways: list[str]) -> None:
     app.task(name=name_of("step"), bind=True, shared=False)(step)
 
 
-def work(self, label, seconds, number=0, canvas=""):
+def work(self, label, seconds, number=0, canvas="", stage=0, backs_off=False):
     """Takes so long, or until its gate is open. With the text of a canvas, it goes on as that."""
+    request, has_stages_left = self.request, stage + 1 < getattr(self, "stages", 1)
     if seconds == GATED:
         wait_until_accepted()  # so that Celery notices if the test kills it
-    with _recorded(self, label, self.lease.fencing_token):
+    with _recorded(self, label, self.lease.fencing_token, stage) as ending:
         _take(label, seconds)
-        if self.name == name_of("retry") and not self.request.retries:
+        if request.retries + 1 < getattr(self, "attempts", 1):
             raise self.retry(countdown=0.5)
+        if backs_off and not request.retries:
+            _back_off(self, label)
+        ending["is_done"] = not has_stages_left
+    steps, inner = self.app.tasks[name_of("step")], self.app.signature(name_of("paced_step"))
+    if has_stages_left:
+        following = self.si(label, seconds, number, stage=stage + 1)
+        if self.lock_scope != "workflow":
+            return self.replace(following)
+        steps.delay(label, 0)
+        # If a kill makes this stage run again, it publishes a copy and not a second successor.
+        return following.apply_async(task_id=f"{request.root_id}+{stage + 1}").id
     if not canvas:
-        return self.request.id
-    steps = self.app.tasks[name_of("step")]
+        return request.root_id
     names = {"chain": chain, "chord": chord, "group": group, "errback": steps.si(label, 0, True)}
+    for name in ("inner", "inner_too", "backing_off"):
+        names[name] = inner.clone((label, seconds), {"backs_off": name == "backing_off"})
     parts = defaultdict(lambda: steps.si(label, seconds), names)
     return self.replace(eval(canvas, {}, parts) | steps.si(label, 0))
 
 
+def _back_off(self: Any, label: str) -> None:
+    began = time.monotonic()
+    try:
+        raise self.back_off(BACK_OFF)
+    except Retry:
+        note("back_off", label, time.time() * 1e6, began + BACK_OFF)
+        raise
+
+
 def step(self, label, seconds, is_errback=False):
-    """A part of a workflow."""
+    """A part of a workflow, and a plain task."""
     header = (self.request.headers or {}).get("singleton_workflow")
     if header or not is_errback:  # the errbacks of a refused step run without the lock
-        with _recorded(self, label, 0, header and header[1][1]) as ending:
+        with _recorded(self, label, 0) as ending:
             _take(label, seconds)
-            ending["had_lock"] = bool(lock(self.app, "accident.workflow", label).holders())
+            with suppress(StoreError):
+                ending["had_lock"] = bool(header and locks(self.app).holders(header[1][0]))
 
 
 def _take(label: str, seconds: float) -> None:
@@ -170,20 +225,22 @@ def _take(label: str, seconds: float) -> None:
 
 
 @contextmanager
-def _recorded(self: Any, label: str, token: int, workflow: str | None = None) -> Iterator[dict]:
+def _recorded(self: Any, label: str, token: int, stage: int = 0) -> Iterator[dict]:
     request, is_old, ending = self.request, self.app.conf.is_old_release, {}
     who = request.id, request.root_id, label, os.getpid(), is_old, request.retries
-    run = Run(*who, token, workflow, time.monotonic())
+    header = (request.headers or {}).get("singleton_workflow")
+    as_step = (header[1][4], header[0]) if header else (0, "")
+    run = Run(*who, token, *as_step, stage, time.time() * 1e6, time.monotonic())
     try:
         try:
             note("run", *run)
             yield ending
-            ending["is_done"] = True
+            ending.setdefault("is_done", True)
         finally:
             note("run", *run._replace(end=time.monotonic(), **ending))
     except LeaseLostError:  # an interrupt can come in the middle of a note
         _client.cache_clear()
-        note("run", *run._replace(end=time.monotonic(), **ending))
+        note("run", *run._replace(end=time.monotonic(), was_interrupted=True, **ending))
         raise
 
 

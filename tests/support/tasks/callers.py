@@ -59,9 +59,9 @@ class Caller:
         """End that pause. False if there was none."""
         return locks(self._app).resume(self._target(way, label))
 
-    def set_limit(self, way: str, label: str, limit: int) -> None:
-        """Override the limit of one lock."""
-        locks(self._app).set_limit(self.key(way, label), limit=limit, seconds=LONGEST)
+    def set_limit(self, way: str, label: str, limit: int, rate: str | None = None) -> None:
+        """Override the limit of one lock, and perhaps its rate."""
+        locks(self._app).set_limit(self.key(way, label), limit=limit, rate=rate, seconds=LONGEST)
 
     def _target(self, way: str, label: str | None) -> Any:
         return self.key(way, label) if label else self._app.tasks[name_of(way)]

@@ -19,10 +19,21 @@ from celery import states
 from celery.bin.base import CLIContext
 from click.testing import CliRunner
 
-from accident_tasks import GATED, WAYS, client, flag, name_of
+from accident_tasks import DEBOUNCE, GATED, WAYS, client, flag, name_of
 from backlog_traps import STOPPING
 from celery_singleton_lock.cli import singleton
-from experiments import NEWEST_WINS, Call, Experiment, Kill, Lock, Loss, Pause, Step
+from experiments import (
+    LOWER_RATE,
+    NEWEST_WINS,
+    Call,
+    Experiment,
+    Kill,
+    Lock,
+    Loss,
+    Pause,
+    Period,
+    Step,
+)
 from fleets import SentinelFleet
 from history import KEPT_FOR
 from safe_kills import children_of, main_of, suspended
@@ -79,7 +90,7 @@ def all_seats_are_used(it: Experiment) -> None:
 
 
 def calls_give_way_to_newer_ones(it: Experiment) -> None:
-    locks = {lock for lock in it.load if WAYS[lock.way].get("on_conflict") in NEWEST_WINS}
+    locks = {lock for lock in it.load if lock.policy in NEWEST_WINS}
     it.work_until(
         lambda: locks <= {call.lock for call in it.calls if call.state == states.REVOKED},
         "each lock has had a call that was skipped",
@@ -214,6 +225,15 @@ def the_store_is_full(it: Experiment) -> None:
         store.config_set("maxmemory", 0)
 
 
+def the_store_is_down_and_keeps_its_data(it: Experiment) -> None:
+    began = time.monotonic()
+    with it.store.client(retry=None) as store:
+        store.shutdown(save=True)
+    time.sleep(it.chance.uniform(1.0, RENEWED_EVERY))
+    it.store.restart()
+    it.outages.append((began, time.monotonic()))
+
+
 def the_store_takes_a_snapshot(it: Experiment) -> None:
     with it.store.client() as store:
         store.save()
@@ -300,8 +320,80 @@ def an_operator_pauses(it: Experiment) -> None:
 def the_operator_resumes(it: Experiment) -> None:
     it.work_until(lambda: _are_quiet(it), "nothing runs that is paused")
     it.work_for(1.0)
+    _resume(it)
+
+
+def _resume(it: Experiment) -> None:
     for pause in _end_pauses(it):
         assert it.caller.resume(pause.lock.way, None if pause.is_of_task else pause.lock.label)
+
+
+def an_operator_pauses_work_in_progress(it: Experiment) -> None:
+    """All locks, while workflows are halfway and newer calls come for the tasks that are running.
+
+    It cannot wait until the locks are free, because a workflow keeps its lock while its steps wait.
+    """
+    load, interruptible = it.load, [lock for lock in it.load if lock.policy == "interrupt"]
+    it.load = [lock for lock in load if lock not in interruptible]
+    it.work_until(
+        lambda: not any(call.lock in interruptible for call in it.unfinished.values()),
+        "no call is left that could interrupt",
+    )
+    stays = [flag("stay", lock.label) for lock in interruptible]
+    for key in stays:
+        client().set(key, 1, ex=round(GATED))
+    running = {lock: it.call(lock) for lock in interruptible}
+    ids = {call.task_id for call in running.values()}
+    it.work_until(lambda: ids <= {run.task_id for run in it.running()}, "they are running")
+    paced, since = _paced_workflow(it), time.monotonic()
+    it.work_until(
+        lambda: any(run.start > since and not run.workflow for run in it.runs(paced)),
+        "a workflow has begun, and has its retry and its steps ahead",
+    )
+    for lock in load:
+        pause = Pause(lock, it.chance.random() < 0.5, running=running.get(lock))
+        it.caller.pause(lock.way, None if pause.is_of_task else lock.label)
+        pause.since_us = time.time() * 1e6
+        it.pauses.append(pause)
+    for lock in interruptible:
+        it.call(lock).is_newest = True
+    it.load = load
+    it.work_for(DEBOUNCE + 2.5)  # in which they would be interrupted
+    client().delete(*stays)
+    it.work_for(1.5)  # in which their next stages would start
+    _resume(it)
+
+
+def _paced_workflow(it: Experiment) -> Lock:
+    return next(lock for lock in it.load if lock.way == "paced_workflow")
+
+
+def an_operator_lowers_a_limit_and_a_rate(it: Experiment) -> None:
+    lock = _paced_workflow(it)
+    it.caller.set_limit(lock.way, lock.label, 1, f"{LOWER_RATE}/{WAYS[lock.way]['period']}s")
+    override = Period(lock.label, time.time() * 1e6, math.inf)
+    it.work_until(
+        lambda: any(override.covers(run) and not run.workflow for run in it.runs(lock)),
+        "a workflow has started under the override",
+    )
+    it.overrides.append(override._replace(until=time.monotonic()))
+    assert it.fleet.locks.reset_limit(it.caller.key(lock.way, lock.label))
+
+
+def an_operator_revokes_calls(it: Experiment) -> None:
+    """Each new call, until that has worked. A call may be waiting by then, or have started."""
+    since, locks = len(it.calls), {lock for lock in it.load if lock.policy == "wait"}
+
+    def have_all_been_hit() -> bool:
+        calls = it.calls[since:]
+        missing = locks - {call.lock for call in calls if call.state == states.REVOKED}
+        for call in calls:
+            if call.lock in missing and call.state == states.PENDING and not call.is_revoked:
+                call.is_revoked = True
+                it.fleet.app.control.revoke(call.task_id)
+        return not missing
+
+    it.work_until(have_all_been_hit, "each lock has had a call that ended as revoked")
 
 
 def _are_quiet(it: Experiment) -> bool:
@@ -360,6 +452,10 @@ def a_backlog_forms(it: Experiment) -> None:
         return it.fleet.in_backlogs() >= line.under_way // 3 or a_burst_arrives(it)
 
     it.work_until(is_long, "the queue is read, and a third of the calls are in the backlog")
+
+
+def calls_wait_in_a_backlog(it: Experiment) -> None:
+    it.work_until(it.fleet.in_backlogs, "a backlog has calls")
 
 
 def a_backlog_is_left(it: Experiment) -> None:

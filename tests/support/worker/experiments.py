@@ -63,6 +63,8 @@ STORES: dict[str, tuple[Callable[[], Any], Callable[[str], str]]] = {
 NEWEST_WINS = ("rerun", "debounce", "interrupt")
 #: Seconds between two rounds of calls, and the countdown of debounced calls.
 EVERY, COUNTDOWN = 0.5, 1.5
+#: How many starts an operator's override allows in the period of a rate.
+LOWER_RATE = 2
 #: Seconds that an earlier release has to stop.
 LONGEST_STOP = 30.0
 #: What Celery says when a worker ends because a child of it was killed while it started.
@@ -122,6 +124,11 @@ class Lock:
         """How many runs may hold it at once."""
         return self.override or WAYS[self.way].get("lock_limit", 1)
 
+    @property
+    def policy(self) -> str:
+        """Its ``on_conflict``."""
+        return WAYS[self.way].get("on_conflict", "wait")
+
 
 @dataclass(eq=False)
 class Call:
@@ -130,6 +137,8 @@ class Call:
     Attributes:
         is_newest: Whether it has to run because no newer call came before it had ended.
         is_last: Whether it was made after all others had ended.
+        is_revoked: Whether an operator has revoked it, perhaps too late.
+        successor: The task id of its latest successor, whose outcome counts as its own.
     """
 
     lock: Lock
@@ -140,6 +149,8 @@ class Call:
     result: Any = None
     is_newest: bool = False
     is_last: bool = False
+    is_revoked: bool = False
+    successor: str = ""
 
 
 class Kill(NamedTuple):
@@ -168,6 +179,8 @@ class Pause:
 
     Attributes:
         probe: A call during the pause, which would be dropped if the lock was held.
+        running: A call that ran when the pause began, and that only a later call could interrupt.
+        since_us: When it had begun, on the clock of fencing tokens.
         quiet_since: When the operator saw that no run had the lock any more.
         until: When it was resumed, or when the store lost its data.
     """
@@ -176,8 +189,23 @@ class Pause:
     is_of_task: bool
     probe: Call | None = None
     has_dropped_probe: bool = False
+    running: Call | None = None
+    since_us: float = math.inf
     quiet_since: float = math.inf
     until: float = math.inf
+
+
+class Period(NamedTuple):
+    """A back-off or an override. It had begun by a fencing token, and lasted at least ``until``."""
+
+    label: str
+    since_us: float
+    until: float
+
+    def covers(self, run: Run) -> bool:
+        """Whether the run has certainly got its lock in this time."""
+        is_within = self.since_us < run.fencing_token and run.start < self.until
+        return is_within and run.label == self.label
 
 
 class Experiment:
@@ -200,6 +228,8 @@ class Experiment:
         unfinished: Task id → call, for those without an outcome.
         successes: Task id → when its first run had succeeded and released its lock.
         copyings: When accidents ended that may have left copies of messages.
+        outages: From when to when the store was down, without losing data.
+        overrides: When a lock had one seat, and ``LOWER_RATE``.
         longest_idle: Lock key → the most seconds for which it was free while calls waited.
     """
 
@@ -250,7 +280,10 @@ class Experiment:
         self.kills: list[Kill] = []
         self.losses: list[Loss] = []
         self.copyings: list[float] = []
+        self.outages: list[tuple[float, float]] = []
         self.pauses: list[Pause] = []
+        self.back_offs: list[Period] = []
+        self.overrides: list[Period] = []
         self.longest_idle: Counter[str] = Counter()
         self.began = time.monotonic()
         self._idle: Counter[str] = Counter()
@@ -306,8 +339,9 @@ class Experiment:
         way, number = way or lock.way, len(self.calls) + 1
         is_new = is_new or WAYS[way].get("on_conflict") in NEWEST_WINS
         args = [lock.label, lock.seconds, number * is_new]
-        if way == "workflow":
-            args.append(RandomCanvas.of(10_000 * self.given.seed + number).text)
+        if (canvas := WAYS[way].get("canvas")) == "random":
+            canvas = RandomCanvas.of(10_000 * self.given.seed + number).text
+        args += [canvas] * bool(canvas)
         caller = caller or random.choice(self.callers)  # not self.chance, which makes the plan
         task_id = caller.publish(way, args, COUNTDOWN if way == "debounce" else None)
         return self.expect(Call(lock, way, task_id)) if task_id else None
@@ -328,19 +362,31 @@ class Experiment:
         under_way = Counter(call.lock for call in self.unfinished.values())
         for lock in self.load:
             missing = lock.under_way - under_way[lock]
-            if lock.way == "debounce":
+            if lock.way in ("debounce", "interrupt_debounced"):
                 if not under_way[lock]:
                     [self.call(lock) for _ in range(missing)][-1].is_newest = True
                 continue
-            if lock.way == "workflow" and not self.holders(lock):
+            if "stages" in WAYS[lock.way]:
+                self._call_or_interrupt(lock, under_way[lock])
+                continue
+            if "canvas" in WAYS[lock.way] and not self.holders(lock):
                 missing = max(missing, 1)  # a kill may have left its calls without an answer
             for _ in range(missing):
                 self.call(lock)
 
+    def _call_or_interrupt(self, lock: Lock, under_way: int) -> None:
+        if not under_way:
+            self.call(lock)
+            return
+        last = next(call for call in reversed(self.calls) if call.lock is lock)
+        if not last.is_newest and any(run.root_id == last.task_id for run in self.runs(lock)):
+            self.call(lock).is_newest = True
+
     def _must_have_a_message(self) -> set[str]:
         self.read()
         # The first call of a workflow has no message while its steps run.
-        return {task_id for task_id, call in self.unfinished.items() if call.way != "workflow"}
+        calls = (call for call in self.unfinished.values() if "canvas" not in WAYS[call.way])
+        return {call.successor or call.task_id for call in calls}
 
     # --- what has happened ---
 
@@ -349,10 +395,12 @@ class Experiment:
         self._read_notes()
         asked = [sent for sent in self.unfinished.values() if "ignore_result" not in WAYS[sent.way]]
         backend = self.fleet.app.backend
-        keys = [backend.get_key_for_task(call.task_id) for call in asked]
+        keys = [backend.get_key_for_task(call.successor or call.task_id) for call in asked]
         for call, stored in zip(asked, backend.mget(keys) if keys else [], strict=True):
             meta = backend.decode_result(stored) if stored else {}
-            if meta.get("status") in states.READY_STATES:
+            if str(meta.get("result")).startswith(f"{call.task_id}+"):
+                call.successor = meta["result"]
+            elif meta.get("status") in states.READY_STATES:
                 call.state, call.result = meta["status"], meta["result"]
                 del self.unfinished[call.task_id]
 
@@ -362,6 +410,8 @@ class Experiment:
         for kind, *values in map(json.loads, notes):
             if kind == "success":
                 self.successes.setdefault(*values)
+            elif kind == "back_off":
+                self.back_offs.append(Period(*values))
             elif kind == "death":
                 self._deaths[values[0][0]] = Kill(*values, math.inf)
             else:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 import re
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from itertools import pairwise
@@ -17,11 +17,11 @@ from typing import Any
 
 from celery import states
 
-from accident_tasks import RATE, WAYS, Run, client
+from accident_tasks import BACK_OFF, HOLD, RATE, WAYS, Run, client
 from accidents import RENEWED_EVERY
 from celery_singleton_lock import LockHeldError
 from celery_singleton_lock.locking.stores.scripts.constants import LINE_LIVES
-from experiments import NEWEST_WINS, Call, Experiment
+from experiments import LOWER_RATE, NEWEST_WINS, Call, Experiment, Period
 from waiting import DEADLINE, SHORT_TTL, wait_until
 
 Found = Iterator[Any]
@@ -134,7 +134,9 @@ def never_more_runs_than_the_limit(it: Experiment) -> Found:
         others: list[Run] = []
         for run in runs:
             others = [other for other in others if other.end > run.start]
-            if len({peer.workflow or peer for peer in (*others, run)}) > lock.limit:
+            is_lowered = not run.workflow and any(period.covers(run) for period in it.overrides)
+            holders = {peer.workflow or peer.fencing_token or peer for peer in (*others, run)}
+            if len(holders) > (1 if is_lowered else lock.limit):
                 yield lock, *others, run
             others += [run] * (run not in lost)
 
@@ -145,48 +147,95 @@ def steps_run_under_the_lock_of_their_workflow(it: Experiment) -> Found:
 
 
 @invariant
+def steps_with_an_inner_lock_run_one_at_a_time(it: Experiment) -> Found:
+    inner = sorted((run for run in it.runs() if run.is_inner), key=lambda run: run.workflow)
+    yield from ((a, b) for a, b in pairwise(inner) if a.workflow == b.workflow and b.start < a.end)
+
+
+@invariant
 def fencing_tokens_grow(it: Experiment) -> Found:
     """With several seats, bodies may start in another order than their tokens."""
     for lock in it.locks:
-        runs = [run for run in it.runs(lock) if run.fencing_token]
+        runs = [run for run in it.runs(lock) if run.fencing_token and not run.is_inner]
         if lock.limit > 1:
             runs.sort(key=lambda run: run.fencing_token)
         yield from ((a, b) for a, b in pairwise(runs) if a.fencing_token >= b.fencing_token)
 
 
-def _paced(it: Experiment) -> Iterator[list[Run]]:
-    """The runs of each lock with a rate, without those of a release that ignores rates."""
+def _paced(it: Experiment) -> Iterator[tuple[list[Run], float]]:
+    """The runs that count for each rate, and its period. A release without rates ignores them."""
     for lock in it.locks:
         if "lock_rate" in WAYS[lock.way]:
-            yield [run for run in it.runs(lock) if not run.is_old or it.scenario.earlier.has_rates]
+            runs = [run for run in it.runs(lock) if not run.is_old or it.scenario.earlier.has_rates]
+            yield [run for run in runs if run.fencing_token], WAYS[lock.way].get("period", 1)
 
 
-def _spans(times: list[float]) -> list[float]:
-    return [last - first for first, last in zip(times, times[RATE:], strict=False)]
+def _too_many(runs: list[Run], allowed: int, period: float) -> Found:
+    """A start is counted at its fencing token; with an inner lock, between that and its body."""
+    counted = [(r.fencing_token, r.start_us if r.is_inner else r.fencing_token) for r in runs]
+    for first, _ in counted:
+        count = sum(first <= since and until < first + period * 1e6 for since, until in counted)
+        yield from [f"{count} starts in {period} s from the token {first}"] * (count > allowed)
 
 
 @invariant
 def the_rate_holds(it: Experiment) -> Found:
     """Exactly, by the clock of Redis: a fencing token is its time in µs."""
-    for runs in _paced(it):
-        spans = _spans(sorted(run.fencing_token for run in runs))
-        yield from (f"{RATE + 1} starts in {span} µs" for span in spans if span < 1e6)
-        yield from (run for n, run in enumerate(runs) if run.start - it.began < n // RATE)
+    for runs, period in _paced(it):
+        yield from _too_many(runs, RATE, period)
+        yield from (run for n, run in enumerate(runs) if run.start - it.began < n // RATE * period)
+        for override in it.overrides:
+            yield from _too_many(list(filter(override.covers, runs)), LOWER_RATE, period)
 
 
 @invariant
 def most_bodies_keep_the_rate(it: Experiment) -> Found:
     """By their own clocks. A busy machine can hold up any one body after it has got its lock."""
-    for runs in _paced(it):
-        if (span := median_high(_spans([run.start for run in runs]) or [math.inf])) < 0.9:
+    for runs, period in _paced(it):
+        spans = [last.start - first.start for first, last in zip(runs, runs[RATE:], strict=False)]
+        if (span := median_high(spans or [math.inf])) < 0.9 * period:
             yield f"{RATE + 1} starts in {span:.2f} s"
+
+
+@invariant
+def the_minimum_hold_keeps_calls_apart(it: Experiment) -> Found:
+    """Unless the first of two was killed, as the manual says."""
+    for lock in it.locks:
+        if "lock_min_hold_from_start" in WAYS[lock.way]:
+            for a, b in pairwise(run for run in it.runs(lock) if not run.workflow):
+                if b.start_us < a.fencing_token + HOLD * 1e6 and not _is_killed_between(it, a, b):
+                    yield a, b
+
+
+def _is_killed_between(it: Experiment, run: Run, later: Run) -> bool:
+    return any(run.pid in kill.pids and kill.began < later.start for kill in it.kills)
 
 
 @invariant
 def nothing_starts_in_a_pause(it: Experiment) -> Found:
     for pause in it.pauses:
-        runs = it.runs(pause.lock)
-        yield from ((run, pause) for run in runs if pause.quiet_since < run.start < pause.until)
+        period = Period(pause.lock.label, pause.since_us, pause.until)
+        for run in it.runs(pause.lock):
+            if pause.quiet_since < run.start < pause.until or period.covers(run):
+                yield run, period
+
+
+@invariant
+def nothing_is_interrupted_in_a_pause(it: Experiment) -> Found:
+    for pause in it.pauses:
+        runs = it.runs(pause.lock) if pause.running else []
+        own = (run for run in runs if run.root_id == pause.running.task_id)
+        yield from (run for run in own if run.was_interrupted and run.end < pause.until)
+
+
+@invariant
+def nothing_starts_in_a_back_off(it: Experiment) -> Found:
+    """Unless the store was down and never heard of it, or an operator has resumed the lock."""
+    runs, gaps = it.runs(), [*it.outages, *((pause.until, pause.until) for pause in it.pauses)]
+    for period in it.back_offs:
+        began = period.until - BACK_OFF
+        if not any(since < period.until and began < until + BACK_OFF for since, until in gaps):
+            yield from ((run, period) for run in runs if period.covers(run))
 
 
 @invariant
@@ -235,7 +284,9 @@ def calls_end_as_their_policy_says(it: Experiment) -> Found:
 
     def is_right(call: Call) -> bool:
         policy = WAYS[call.way].get("on_conflict", "wait")
-        if call.way == "workflow":  # its steps fail if a kill has cost it the lock
+        if call.is_revoked and call.state == states.REVOKED:
+            return True
+        if "canvas" in WAYS[call.way]:  # its steps fail if a kill has cost it the lock
             return call.state == states.SUCCESS or any(call.published < at for at in it.copyings)
         if call.state == states.SUCCESS:
             is_its_result = call.result == call.task_id or policy == "join"
@@ -256,7 +307,8 @@ def the_newest_call_wins(it: Experiment) -> Found:
             updates[call.lock].append(call)
     for lock, calls in updates.items():
         ids = {call.task_id for call in calls}
-        done = [run.task_id for run in it.runs(lock) if run.is_done and run.task_id in ids]
+        runs = (run for run in it.runs(lock) if run.fencing_token and run.root_id in ids)
+        done = [run.root_id for run in runs if run.is_done]
         newest = [call for call in calls if call.is_newest or call is calls[-1]]
         yield from (call for call in newest if call.task_id not in done)
         if not it.losses and done[-1:] != [calls[-1].task_id]:
@@ -265,21 +317,32 @@ def the_newest_call_wins(it: Experiment) -> Found:
 
 def _repeats(it: Experiment) -> Iterator[tuple[Run, Run, bool]]:
     """Each run of a call that has run before, after that run, and whether it may be a copy."""
-    published = {call.task_id: call.published for call in it.calls if call.way != "workflow"}
-    before: dict[str, Run] = {}
+    calls = (call for call in it.calls if "canvas" not in WAYS[call.way])
+    published = {call.task_id: call.published for call in calls}
+    before: dict[tuple[str, int], Run] = {}
     for run in it.runs():
-        if run.task_id in before and run.task_id in published:
+        if (part := (run.task_id, run.stage)) in before and run.task_id in published:
             is_copied = any(published[run.task_id] < at for at in it.copyings)
-            yield before[run.task_id], run, is_copied or bool(it.scenario.visibility_timeout)
-        before[run.task_id] = run
+            yield before[part], run, is_copied or bool(it.scenario.visibility_timeout)
+        before[part] = run
 
 
 @invariant
 def no_success_runs_again(it: Experiment) -> Found:
-    """A loss of data excuses a copy of a message, because the mark of the success was lost too."""
+    """A loss of data excuses a copy of a message, because the mark of the success was lost too.
+
+    An attempt that retries leaves no mark, nor does a stage that is killed as it replaces itself.
+    If one of these runs twice, each of its runs publishes the rest of the call.
+    """
+    parts = Counter((run.task_id, run.stage, run.retries) for run in it.runs())
+    forked = {
+        task_id
+        for (task_id, stage, retries), count in parts.items()
+        if count > 1 and (parts[task_id, stage + 1, 0] or parts[task_id, stage, retries + 1])
+    }
     for before, run, may_be_copy in _repeats(it):
         is_forgotten = any(before.start < e.done and e.began < run.start for e in it.losses)
-        if run.start > it.successes.get(run.task_id, math.inf):
+        if run.start > it.successes.get(run.task_id, math.inf) and run.task_id not in forked:
             yield from [run] * (not (may_be_copy and is_forgotten))
 
 
@@ -289,6 +352,16 @@ def only_a_kill_a_retry_or_a_copy_starts_a_call_again(it: Experiment) -> Found:
     for before, run, may_be_copy in _repeats(it):
         if not (may_be_copy or before.pid in killed or run.retries == before.retries + 1):
             yield before, run
+
+
+@invariant
+def only_a_kill_or_a_loss_starts_a_plain_step_again(it: Experiment) -> Found:
+    """It has no lock that would keep a copy of its message from running, beside it or after it."""
+    steps = (run for run in it.runs() if run.message and not run.fencing_token)
+    for a, b in pairwise(sorted(steps, key=lambda run: run.message)):
+        is_forgotten = any(a.start < loss.done and loss.began < b.start for loss in it.losses)
+        if a.message == b.message and not (is_forgotten or _is_killed_between(it, a, b)):
+            yield a, b
 
 
 @invariant

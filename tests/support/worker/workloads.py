@@ -20,7 +20,8 @@ class Stream(NamedTuple):
     Attributes:
         way: One of ``accident_tasks.WAYS``.
         under_way: How many calls of each lock have no outcome yet, or the name of one of
-            ``COUNTS``. Debounced calls come in bursts of this size.
+            ``COUNTS``. Debounced calls come in bursts of this size. A call with stages is followed
+            by one newer call while it runs.
         seconds: How long bodies take. The seed chooses one of these for each lock.
         locks: How many locks there are.
         override: A limit that an operator sets before the first call.
@@ -101,6 +102,26 @@ RATES = Workload(
     NO_REMOTE_CONTROL,
 )
 WORKFLOWS = Workload((Stream("workflow", 2, (0.1,), locks=4),))
+#: Features that meet on one lock. Lines are so short that a few calls already form a backlog.
+FEATURES = Workload(
+    (
+        Stream("paced_workflow", 8, (0.05,)),
+        Stream("held_workflow", 2, (0.6,)),
+        Stream("interrupt_stages", 2, (0.4,)),
+        Stream("interrupt_successors", 2, (0.4,)),
+        Stream("interrupt_debounced", 2, (2.0,)),
+        *(Stream(way, 2, (0.4,)) for way in ("rerun_retried", "join_retried", "once_retried")),
+    ),
+    {
+        "concurrency": 6,
+        "worker_max_tasks_per_child": 10,
+        "patched": {
+            "worker.waiting.overflow.LONGEST_LINE": 1,
+            "worker.backlog.fetcher.FETCHED_PER_SLOT": 0,
+        },
+    },
+    ("paced_step",),
+)
 
 
 def long_line(**patched: Any) -> Workload:
