@@ -281,13 +281,16 @@ def no_call_is_lost(it: Experiment) -> Found:
 @invariant
 def calls_end_as_their_policy_says(it: Experiment) -> Found:
     have_run = {(run.label, run.task_id) for run in it.runs()}
+    killed = {run.root_id for run in it.runs() if any(run.pid in kill.pids for kill in it.kills)}
 
     def is_right(call: Call) -> bool:
         policy = WAYS[call.way].get("on_conflict", "wait")
         if call.is_revoked and call.state == states.REVOKED:
             return True
-        if "canvas" in WAYS[call.way]:  # its steps fail if a kill has cost it the lock
+        if call.way == "workflow":  # its steps fail if a kill has cost it the lock
             return call.state == states.SUCCESS or any(call.published < at for at in it.copyings)
+        if "canvas" in WAYS[call.way]:
+            return call.state == states.SUCCESS or call.task_id in killed
         if call.state == states.SUCCESS:
             is_its_result = call.result == call.task_id or policy == "join"
             return is_its_result and (call.lock.label, call.result) in have_run
