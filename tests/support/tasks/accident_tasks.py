@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 import billiard.pool
 import redis
 from celery import Celery, bootsteps, chain, chord, group, states
+from celery.concurrency.asynpool import AsynPool
 from celery.exceptions import Retry
 from celery.signals import task_postrun
 from celery.worker.consumer.tasks import Tasks
@@ -268,10 +269,17 @@ class AnnouncesItsStop(bootsteps.Step):
         Tasks.stop = cancel_and_announce
 
 
+def _track_unless_gone(pool, child, hub, track=AsynPool._track_child_process):
+    """Celery ends a worker that reconnects while a child has exited but is not yet replaced."""
+    if getattr(child, "_sentinel_poll", 0) is not None:
+        track(pool, child, hub)
+
+
 if _ways := worker_app.app.conf.get("accident_ways"):
     define(worker_app.app, _ways)
     task_postrun.connect(_note_success)
     worker_app.app.steps["consumer"].add(AnnouncesItsStop)
+    AsynPool._track_child_process = _track_unless_gone
     # If a run ends just when its worker is told to stop, billiard would wait for 30 s.
     billiard.pool.GUARANTEE_MESSAGE_CONSUMPTION_RETRY_LIMIT = 30
 if worker_app.ENVIRONMENT_VARIABLE in os.environ:
