@@ -455,7 +455,9 @@ def a_backlog_forms(it: Experiment) -> None:
 
 
 def calls_wait_in_a_backlog(it: Experiment) -> None:
-    it.work_until(it.fleet.in_backlogs, "a backlog has calls")
+    """It adds calls until there are more than the workers fetch."""
+    lock = _paced_workflow(it)
+    it.work_until(lambda: it.fleet.in_backlogs() or not it.call(lock), "a backlog has calls")
 
 
 def a_backlog_is_left(it: Experiment) -> None:
