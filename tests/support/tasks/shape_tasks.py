@@ -11,6 +11,7 @@ from functools import cache, partial
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
+import billiard.common
 from celery import Task, chain, chord, group, signature
 from celery.exceptions import Ignore, Reject
 from celery.worker.request import Request
@@ -273,6 +274,8 @@ def _meet(self, label, ending):
             app.control.revoke(self.request.id, terminate=True)
         while ending in ("soft", "hard", "terminated"):
             work(self, label, "victim", 0.1)
+            if billiard.common._should_have_exited[0]:
+                sys.exit(1)  # a finalizer has swallowed the SystemExit of SIGTERM
     except BaseException as error:
         if type(error).__name__ == "GreenletExit":
             time.sleep(0.5)  # it cleans up, so Celery has reported its end before it really ends
