@@ -199,9 +199,8 @@ def _decoded(app: Any, texts: Sequence[str | bytes]) -> list[Report]:
     prefix, reports = AppLocks.of(app).address.key_prefix, []
     for text in texts:
         with suppress(ArithmeticError, LookupError, TypeError, ValueError, RecursionError):
-            values, event, execution, step, again_for, published, worker, mark = json.loads(text)[
-                :8
-            ]
+            fields = json.loads(text)[:8]  # a later release may send more
+            values, event, execution, step, again_for, published, worker, mark = fields
             flow, due = parse_workflow(values, prefix), [(n, _seconds(s)) for n, s in published]
             names = execution, step, worker, *(name for name, _ in due), *(mark or ())[:1]
             if flow and event in _EVENTS and all(map(is_text, names)):
