@@ -420,4 +420,5 @@ def _release_after_any_ending(task: Any, state: Any, retval: Any, **_: Any) -> N
     ``finally``, so the signal comes after every ending, unless the process is killed.
     """
     if isinstance(task, SingletonTask):
-        Run.of(task).end(state, retval)
+        run = Run.of(task)
+        run.end(state, retval, run.is_outcome_reported())

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 import socket
+import sys
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -111,6 +112,8 @@ class Run:
             self.waiting = replace(self.waiting, is_redelivered=True)
         # A step that has a lock of its own has two runs, but only one body.
         self.work: Any = getattr(getattr(request, RUN, None), "work", None)
+        # As a rule None, but a process may have been forked while an error was handled.
+        self._earlier_error = sys.exc_info()[1]
         setattr(request, RUN, self)
 
     @classmethod
@@ -200,17 +203,25 @@ class Run:
         self.locks.start_renewing(hold)
         return hold
 
-    def end(self, state: str | None, retval: Any) -> None:
+    def is_outcome_reported(self) -> bool:
+        """In ``task_postrun``: whether Celery has stored the outcome, and published what follows.
+
+        The state there is SUCCESS even if a cold shutdown or an error has cut that short.
+        """
+        return sys.exc_info()[1] is self._earlier_error
+
+    def end(self, state: str | None, retval: Any, is_reported: bool = True) -> None:
         """Release the run's lock. It is safe to call this twice, or for a run without a lock.
 
         Args:
             state: Its final state; ``None`` if Celery does not report one.
             retval: What the body has returned or raised.
+            is_reported: If not, a copy of its message has to run, or nobody would get a result.
         """
         if self._has_ended and RESERVED not in self.headers:
             return  # the second call: after_return came first, and this is task_postrun
         self.state = state
-        has_succeeded = state == states.SUCCESS or self.is_replaced  # then no copy may run
+        has_succeeded = (state == states.SUCCESS and is_reported) or self.is_replaced
         try:
             self.release(has_succeeded)
         except BaseException:

@@ -94,8 +94,6 @@ class _Step:
             Member(task.app, flow, sent.step, execution, worker) for flow in sent.workflows
         ]
         self._outermost = self._members[0]
-        #: As a rule ``None``, but a process may have been forked while an error was handled.
-        self._earlier_error = sys.exc_info()[1]
         #: The members whose start the store may have noted.
         self._asked: list[Member] = []
         self._abort: Abort | None = None
@@ -246,7 +244,7 @@ class _Step:
         if state == states.FAILURE:  # the task may count on a redelivery, or the broker was down
             is_final = self._run.task.acks_on_failure_or_timeout
             return bool(is_final and not isinstance(retval, OperationalError))
-        return sys.exc_info()[1] is self._earlier_error  # else Celery could not report the outcome
+        return self._run.is_outcome_reported()
 
     def _is_unreported_failure(self) -> bool:
         """Whether the error that leaves Celery's tracer now ends the step, and nobody learns of it.

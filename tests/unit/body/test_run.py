@@ -6,6 +6,8 @@ import gc
 import signal
 import time
 import weakref
+from contextlib import suppress
+from copy import deepcopy
 from traceback import extract_tb
 from uuid import uuid4
 
@@ -22,6 +24,7 @@ from celery_singleton_lock.callers.results import RedeliverLocally, Requeued
 from celery_singleton_lock.locking import renewal
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest, Parked, ParkedRun
 from celery_singleton_lock.messages.broker import DELIVERY_COUNT_HEADERS
+from celery_singleton_lock.messages.delivery import DELIVERY, Delivery
 from celery_singleton_lock.messages.headers import HEADER, Waiting
 from delivered import delivered
 from hearing import hearing
@@ -334,3 +337,29 @@ def test_extra_waiting_header_fields_from_a_newer_release_are_ignored():
     told = {HEADER: [1.0, 2, True, None, 7, 1, "theirs", 0.5, "join", 0, "new"]}
 
     assert Waiting.from_headers(told) == Waiting(1.0, 2, True, None, 7, 1, "theirs", 0.5, "join")
+
+
+@pytest.mark.filterwarnings("ignore:Exception raised outside body")
+@pytest.mark.parametrize("error", [None, SystemExit(-241), ConnectionError()], ids=repr)
+def test_a_copy_is_dropped_only_if_celery_could_store_the_result(app, monkeypatch, error):
+    """A cold shutdown raises ``SystemExit`` wherever the process is, also just after the body."""
+    runs = []
+
+    def body(self):
+        runs.append(self.request.id)
+
+    def fail(*_):
+        raise error
+
+    task = new_task(app, body, acks_late=True)
+    delivery = Delivery("mine", message_id="one")
+    message = {"id": str(uuid4()), "properties": {DELIVERY: delivery}}
+    with monkeypatch.context() as patch, suppress(SystemExit):
+        if error:
+            patch.setattr(task.backend, "mark_as_done", fail)
+        deliver(task, **deepcopy(message))
+
+    deliver(task, **message)
+
+    assert len(runs) == (2 if error else 1)
+    assert task.AsyncResult(message["id"]).state == "SUCCESS"
