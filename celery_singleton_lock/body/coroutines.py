@@ -38,6 +38,8 @@ class Coroutines:
     def __init__(self, errors: list[Interrupted]) -> None:
         self._errors, self._thread, self._is_over = errors, threading.get_ident(), False
         self._cancelled: set[asyncio.Task[Any]] = set()
+        #: Those that were to get the error where they stood. They may have moved on before it came.
+        self._blocking: set[asyncio.Task[Any]] = set()
         self._cancelling: asyncio.Task[None] | None = None
         #: The loops that were asked to cancel, and since when an answer is due, if one is.
         self._asked: dict[Any, float | None] = {}
@@ -63,7 +65,7 @@ class Coroutines:
                 task = asyncio.current_task(loop)
                 is_here = task and getattr(task.get_coro(), "cr_frame", None) in frames
                 if is_here and not self._cancelling and task in self._own_tasks(loop):
-                    self._cancelled.add(task)  # the error takes the place of its cancellation
+                    self._blocking.add(task)
                     return False
         return bool(loops or inside)
 
@@ -97,6 +99,8 @@ class Coroutines:
         on, and a second one would cut a ``finally`` short. Python 3.10 does not say which tasks
         have got one, so there all go at once, parents first.
         """
+        # The error takes the place of their cancellation.
+        self._cancelled.update(filter(_has_got_the_error, list(self._blocking)))
         while tasks := set(filter(self._owns, asyncio.all_tasks() - {asyncio.current_task()})):
             if not (self._cancelled and any(map(self._is_cleaning_up, tasks))):
                 main = set(filter(_is_main, tasks)) if sys.version_info >= (3, 11) else None
@@ -173,6 +177,16 @@ def module_name(frame: FrameType) -> str:
 def _is_main(task: asyncio.Task[Any]) -> bool:
     """Whether ``run_until_complete`` waits for this task. Only ``repr`` shows its callbacks."""
     return "run_until_complete" in repr(task)
+
+
+def _has_got_the_error(task: asyncio.Task[Any]) -> bool:
+    """Whether this task has ended, or awaits something while it handles an interruption."""
+    coroutine: Any = task.get_coro()
+    while coroutine is not None:
+        if any(issubclass(type(held), Interrupted) for held in gc.get_referents(coroutine)):
+            return True
+        coroutine = getattr(coroutine, "cr_await", None)
+    return task.done()
 
 
 def _serial_number(task: asyncio.Task[Any]) -> int:

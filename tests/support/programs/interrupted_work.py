@@ -119,6 +119,8 @@ def outcome(row):
     task.abort.disarm()
     task.job.may_end = lambda: True
     logged = ["held back" if "cannot be interrupted yet" in line else line for line in lines]
+    if kind == "checks":  # asyncio logs any error of a task that nobody awaits
+        logged = [line for line in logged if "exception=Interrupted(" not in line]
     return [state, *logged, *(fault for fault, is_found in faults.items() if is_found)]
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import queue
+import signal
 import socket
 import threading
 import time
@@ -116,6 +117,26 @@ async def computes(job):
 
 async def never_awaits(job):
     job.in_thread()
+
+
+async def misses_the_signal(job):
+    """It blocks its loop, but has moved on when the signal arrives, as on a busy machine."""
+
+    async def step():
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
+        time.sleep(0.6)
+        unblock = signal.pthread_sigmask, signal.SIG_UNBLOCK, [signal.SIGUSR1]
+        asyncio.get_running_loop().call_soon(*unblock)
+        await asyncio.sleep(STEP)
+
+    await job.writes(step=step)
+
+
+async def blocks_and_cleans_up(job):
+    async def step():
+        time.sleep(STEP)
+
+    await asyncio.gather(job.writes(10, step), return_exceptions=True)
 
 
 async def uses_threads(job):
