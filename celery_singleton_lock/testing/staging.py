@@ -31,7 +31,7 @@ _ADDRESS = ("singleton_store_url", "singleton_store_confirm", "singleton_key_pre
 _VERBS = LockStore.__abstractmethods__ - {"close", "__str__"}
 _VERBS |= {"agree", "seats", "note_delayed", "newer_delayed", "run_operation"}
 _VERBS |= {"back_off", "set_override", "end_override", "limits"}
-_VERBS |= {"run_operations", "report_steps", "stop_steps", "workflows"}
+_VERBS |= {"run_operations", "report_steps", "admit", "stop_steps", "workflows"}
 
 
 @contextmanager

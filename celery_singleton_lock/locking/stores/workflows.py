@@ -169,14 +169,14 @@ class KeepsWorkflows(LockStore):
     def report_steps(self, reports: Sequence[Report]) -> list[Answer]:
         """The answers to these reports, in their order. One round trip to each server."""
 
-    @abstractmethod
-    def admit(self, key: str, owner_token: str = "", fencing_token: int = 0) -> Holder | None:
+    def admit(self, key: str, owner_token: str = "", fencing_token: int = 0) -> Holder | None:  # noqa: ARG002
         """The pause or the rate of a lock that keeps a step with an inner lock from starting.
 
         If there is none, and ``owner_token`` has terms, the start is counted. If it is a rate, the
         next start is set aside for that token, which is the same for all steps of a workflow.
         ``fencing_token`` is that of the inner lock.
         """
+        return None  # for a store that was copied from MemoryStore before it had this method
 
     @abstractmethod
     def stop_steps(self, key: str, task_name: str, generation: int, ttl: float) -> bool:

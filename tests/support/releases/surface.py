@@ -36,7 +36,7 @@ _INTERNAL_BASES = tuple(
 #: What only our own stores have, for our own features. It may change with any release.
 _INTERNAL_MEMBERS = re.compile(
     r"Store\.(back_off|(set|end)_override|limits|report_steps|stop_steps|workflows|run_operations?"
-    r"|knows_(operations|overrides|workflows))$"
+    r"|admit|knows_(operations|overrides|workflows))$"
 )
 #: Where the docs have people import from, and which names: none for all that ``__all__`` names.
 #: The last three are for a store of one's own, as MemoryStore uses them.
