@@ -88,8 +88,11 @@ class Work:
     def _collect(self, frames: list[FrameType]) -> None:
         """Note the futures in the body's variables, and its threads if it is joining them.
 
-        Other threads may never end unless the body tells them to.
+        Other threads may never end unless the body tells them to. What an event loop is running is
+        left out. It may be another run's code, or ours, which looks at every future of the process,
+        even at the one in which a thread pool runs this task.
         """
+        frames = list(takewhile(_is_outside_loop, reversed(frames)))
         is_joining = any(map(_is_join, frames))
         for value in chain.from_iterable(map(_own_variables, frames)):
             items = value if type(value) in (list, tuple, set, dict) else [value]
@@ -158,6 +161,11 @@ def _own_variables(frame: FrameType) -> list[Any]:
     """The values of a frame's variables, without those of a closure, which may outlive the run."""
     variables = dict(frame.f_locals).items()
     return [value for name, value in variables if name not in frame.f_code.co_freevars]
+
+
+def _is_outside_loop(frame: FrameType) -> bool:
+    is_coroutine = frame.f_code.co_flags & inspect.CO_COROUTINE  # uvloop has no frames of its own
+    return not (is_coroutine or module_name(frame).startswith("asyncio."))
 
 
 def _waits_for_work(frame: FrameType) -> bool:

@@ -68,6 +68,7 @@ def test_the_lock_outlasts_each_kind_of_work(pool):
         *(f"task/shared_loop:{work}" for work in ("uses_threads", "watches_a_stranger")),
         *("task/asyncio.run:never_awaits", "task/runner:gathers", "task/shared_uvloop:gathers"),
         *(f"task/asyncio.run:{work}" for work in ("misses_the_signal", "blocks_and_cleans_up")),
+        *(f"task/shared_{loop}:beside_a_strangers_future" for loop in ("loop", "uvloop")),
         *("step/gathered_outside:gathers_errors", "step/sleeps_beside_a_stopped_loop"),
     ]
     held_back = [

@@ -162,6 +162,19 @@ async def watches_a_stranger(job):
     await asyncio.gather(job.writes(), watcher)
 
 
+async def beside_a_strangers_future(job):
+    """Its loop is mostly running a coroutine of another run, which has a future."""
+
+    async def stranger(future):
+        while job.active:
+            time.sleep(10 * STEP)
+            await asyncio.sleep(0)
+
+    STRANGERS.append(futures.Future())
+    Context().run(asyncio.create_task, stranger(STRANGERS[-1]))
+    await job.writes()
+
+
 async def swallows(job):
     with suppress(asyncio.CancelledError):
         await job.writes()
