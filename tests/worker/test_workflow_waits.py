@@ -137,8 +137,12 @@ def test_two_workers_keep_hundreds_of_workflows_whose_steps_are_in_one_backlog(f
     fleet.start()
     fleet.start(pool="threads")
     fleet.locks.pause(key := flows.locked.lock(label).key, 10 * DEADLINE)
-    workflows = {f"{label}{n}": start_waiting(flows, f"{label}{n}", label) for n in range(300)}
-    wait_until_all_wait(fleet, 300)
+    workflows = {}
+    while len(workflows) < 300:
+        # Behind all the first runs, a step could stay in the queue until it counts as lost.
+        for name in (f"{label}{len(workflows)}" for _ in range(50)):
+            workflows[name] = start_waiting(flows, name, label)
+        wait_until_all_wait(fleet, len(workflows))
 
     assert_held_for(fleet, 1.5 * PATIENCE, workflows)
 
