@@ -114,6 +114,8 @@ class ConflictHandler:
 
     def end_with(self, answer: Acquisition, outcome: Outcome) -> NoReturn:
         """Skip or fail the run, as if the store had given ``answer``, and without its policy."""
+        if self._run.retries and not self._run.is_eager:
+            self._wait_for_last_attempt()
         self._skip_or_fail(self._conflict(answer), outcome)
 
     def end_as_duplicate_of(self, first: Holder) -> NoReturn:
@@ -180,6 +182,19 @@ class ConflictHandler:
                 run.parents[0], run.delivery.published_at, answer.holder.fencing_token
             )
         return answer
+
+    def _wait_for_last_attempt(self) -> None:
+        """Requeue a retry while the attempt that has sent it is still running.
+
+        That attempt has yet to store RETRY, which would overwrite this run's final state (R6).
+        """
+        run = self._run
+        while holder := call_store(run, partial(run.locks.store.holder, run.key)):
+            if (holder.task_id, holder.state) != (run.id, "held"):
+                return
+            message = self._log(self._conflict(Acquisition(False, holder)), Requeue(run.delay))
+            requeue(run, run.delay, run.waiting, LockHeldError(message, holder))
+            time.sleep(run.delay)  # it could not be requeued
 
     def _check_all_holders(self, answer: Acquisition) -> tuple[Acquisition, bool]:
         """For a run with a limit: the store's last answer, and whether a holder's body is over.

@@ -410,6 +410,27 @@ def test_the_retry_of_an_interrupted_body_neither_delays_nor_follows_the_newest_
     assert render.task.holder(0) is None
 
 
+@pytest.mark.parametrize("options", [{}, {"lock_on_retry": "hold"}])
+def test_an_outdated_retry_ends_only_after_the_attempt_that_has_sent_it(render):
+    """That attempt stores RETRY last, so the caller would never get an answer."""
+    calls = []
+
+    def body():
+        calls.append(render.call(2))
+        retry = render.task.retry(countdown=0, throw=False)
+        with ThreadPoolExecutor(1) as another_process:
+            another_process.submit(render.run, render.receive()).result()
+        raise retry
+
+    first = render.call(1)
+    assert render.run(first, body).state == states.RETRY
+
+    assert render.run(render.receive()).state == states.REVOKED
+    assert render.run(calls[0]).successful()
+    assert render.ran == [1, 2]
+    assert render.task.holder(0) is None
+
+
 @pytest.mark.parametrize("options", [{"lock_name": "render"}, {"lock_name": "videos"}])
 def test_a_call_does_not_take_a_lock_kept_for_the_retry_of_another_task(render, options):
     other = Render(render.app, "preview", lock_on_retry="hold", **options)
