@@ -48,6 +48,11 @@ def all_members() -> list[Member]:
     return [member for member in _current.get() if not member.is_over]
 
 
+def first_run_members(task_id: str) -> list[Member]:
+    """The part that this first run has in its own workflow, even if it has just left."""
+    return [member for member in _current.get() if member.workflow.task_id == task_id]
+
+
 def current_members() -> list[Member]:
     """Those of them whose workflows get what it publishes: see ``outside_workflow()``."""
     return [member for member in all_members() if member.began_outside or not is_outside_workflow()]

@@ -29,7 +29,7 @@ from ...callers.results import (
     end_succeeded_copy,
 )
 from ...errors import Holder, LeaseLostError, LockHeldError, StoreError
-from ...escaping import get_logger, shorten
+from ...escaping import get_logger, shorten, task_id_str
 from ...locking.stores.base import Mark, Place
 from ...locking.stores.workflows import Answer, Workflow, execution_name
 from ...messages.copies import done_mark, redelivered_within
@@ -37,7 +37,7 @@ from ...messages.delivery import publish_time
 from ...options.lock_options import is_enabled
 from ...options.policies import SHORTEST_DELAY
 from .header import CHORD_UNLOCK, HEADER, Sent, read_step_header
-from .members import Member, set_current
+from .members import Member, all_members, first_run_members, set_current
 
 logger = get_logger(__name__)
 
@@ -63,8 +63,31 @@ def start_step(task: Any) -> None:
 def end_step(task: Any, state: str | None, retval: Any, **_: Any) -> None:
     """Celery's ``task_postrun``. By now, Celery has published all that follows the run."""
     step = vars(task.request).get(_STEP)
-    if isinstance(step, _Step):
-        step.end(state, retval)
+    try:
+        if state == states.RETRY and not task.request.is_eager:
+            _revoke_retry_if_interrupted(task)
+    finally:
+        if isinstance(step, _Step):
+            step.end(state, retval)
+
+
+def _revoke_retry_if_interrupted(task: Any) -> None:
+    """Celery publishes a retry before it stores RETRY, which may have overwritten REVOKED (R6)."""
+    for member in {*all_members(), *first_run_members(task_id_str(task.request.id))}:
+        run = Run.of(task)
+        is_stored = not run.is_result_ignored or task.store_errors_even_if_ignored
+        with member.locks.refusals("a retry of an interrupted workflow may stay in RETRY").logged():
+            if is_stored and member.workflow.generation and member.is_interrupted():
+                error = _log_revoked(run, member.workflow)
+                task.backend.store_result(run.id, error, states.REVOKED, request=task.request)
+
+
+def _log_revoked(run: Run, flow: Workflow) -> DuplicateTaskError:
+    """Returns what the run's caller gets."""
+    line = "Task %s[%s] was revoked: a newer call has interrupted its workflow %s[%s]"
+    log_args = run.task.name, run.id, flow.task_name, flow.task_id
+    logger.info(line, *log_args, extra=log_fields(run.task.name, run.id, flow.key))
+    return DuplicateTaskError(line % log_args)
 
 
 def message_members(app: Any, message: Any) -> list[Member]:
@@ -202,10 +225,7 @@ class _Step:
 
     def _interrupted(self, flow: Workflow, ending: Skipped) -> Skipped:
         run = self._run
-        line = "Task %s[%s] was revoked: a newer call has interrupted its workflow %s[%s]"
-        log_args = run.task.name, run.id, flow.task_name, flow.task_id
-        logger.info(line, *log_args, extra=log_fields(run.task.name, run.id, flow.key))
-        error = DuplicateTaskError(line % log_args)
+        error = _log_revoked(run, flow)
         if self._is_poll:
             run.task.request.callbacks = [run.task.request.args[1]]  # the body of its chord
         fail_downstream(run.task, error, states.REVOKED, interrupted=flow.task_id)

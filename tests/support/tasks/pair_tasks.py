@@ -152,7 +152,9 @@ def work(self, part="first"):
                 raise
         if "retry" in does and not self.request.retries:
             ending["was_retried"] = True
-            raise self.retry(countdown=0.05)
+            # A step need not wait for the attempt before it, so as with a plain task, a retry that
+            # is over at once may have its SUCCESS overwritten by RETRY.
+            raise self.retry(countdown=0.5 if "workflow" in does else 0.05)
         if "back-off" in does and _is_first(self, part):
             began = time.time()
             with suppress(Retry):

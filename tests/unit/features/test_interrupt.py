@@ -431,6 +431,29 @@ def test_an_outdated_retry_ends_only_after_the_attempt_that_has_sent_it(render):
     assert render.task.holder(0) is None
 
 
+@pytest.mark.parametrize("options", [{"lock_scope": "workflow"}], ids=["workflow"])
+@pytest.mark.parametrize("attempt", ["first run", "step"])
+def test_a_retry_stays_revoked_if_it_was_quicker_than_the_attempt_that_has_sent_it(render, attempt):
+    def retries():
+        raise render.task.retry(countdown=0)
+
+    def body():
+        retry = render.task.retry(countdown=0, throw=False)
+        its_message = render.receive()
+        render.call(2)
+        with ThreadPoolExecutor(1) as another_process:
+            assert another_process.submit(render.run, its_message).result().state == states.REVOKED
+        raise retry
+
+    request = render.call(1)
+    if attempt == "step":
+        assert render.run(request, retries).state == states.RETRY
+        request = render.receive()
+
+    with pytest.raises(DuplicateTaskError, match="interrupted its workflow"):
+        render.run(request, body).get(timeout=0.1)
+
+
 @pytest.mark.parametrize("options", [{"lock_name": "render"}, {"lock_name": "videos"}])
 def test_a_call_does_not_take_a_lock_kept_for_the_retry_of_another_task(render, options):
     other = Render(render.app, "preview", lock_on_retry="hold", **options)
