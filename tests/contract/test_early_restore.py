@@ -184,9 +184,10 @@ def test_early_restore_is_off_for_other_brokers_and_short_visibility_timeouts(ne
 
 
 @pytest.fixture
-def without_thread(monkeypatch):
-    """Workers look only when a test says so."""
+def without_thread(new_worker, monkeypatch):
+    """Workers look only when a test says so, and take no slow test for an outage of the broker."""
     monkeypatch.setattr(EarlyRestore, "_run", lambda _: None)
+    monkeypatch.setattr(early_restore, "POLL_INTERVAL", DEADLINE)
 
 
 @pytest.mark.usefixtures("without_thread")
@@ -419,9 +420,8 @@ def test_a_reconnected_worker_retries_a_refused_restore_and_leaves_plain_tasks_a
 
 @pytest.mark.usefixtures("without_thread")
 def test_after_an_outage_of_the_broker_living_workers_get_time_to_renew_their_entries(
-    private_server, new_worker, deliver, monkeypatch
+    private_server, new_worker, deliver
 ):
-    monkeypatch.setattr(early_restore, "POLL_INTERVAL", DEADLINE)
     late, first = new_worker(), new_worker()
     deliver(late, 1)
     late.early._poll(renews_all=True)
