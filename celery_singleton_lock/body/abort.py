@@ -188,6 +188,13 @@ class _ClearFlag(BaseException):
 
 
 class _ThreadAbort(Abort):
+    def __init__(self, body: CodeType | None) -> None:
+        super().__init__(body)
+        self._owner = threading.current_thread()
+
+    def _frame(self) -> FrameType | None:
+        return super()._frame() if self._owner.is_alive() else None  # ids of threads are reused
+
     def _raise_in_body(self) -> None:
         self.is_fired = self._may_raise(self._frame())
         if self.is_fired:

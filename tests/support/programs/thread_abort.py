@@ -10,6 +10,7 @@ from __future__ import annotations
 import faulthandler
 import sys
 import threading
+import time
 from threading import Event, Lock, Thread
 
 from celery_singleton_lock.body.abort import Abort
@@ -103,7 +104,7 @@ def disarming():
 
 
 def ended():
-    """The thread is gone, and has not disarmed its abort."""
+    """The thread is gone, and has not disarmed its abort. As a rule, the next one has its id."""
 
     def work(body):
         body.abort.disarm = lambda: None
@@ -111,8 +112,12 @@ def ended():
 
     body = Body(work)
     body.join()
+    time.sleep(0.05)  # until the system has ended it too
+    may_end = Event()
+    successor = Body(lambda body: (body.has_begun(), may_end.wait()))
     body.abort.fire()
-    return body
+    may_end.set()
+    return successor
 
 
 faulthandler.dump_traceback_later(DEADLINE / 4, exit=True)
