@@ -7,8 +7,13 @@ up a line, and some characters hide others or turn them round.
 from __future__ import annotations
 
 import logging
+import threading
+from contextlib import nullcontext
+from functools import partial
 from hashlib import blake2b
 from typing import Any
+
+from .forks import without_forks
 
 #: How many characters are shown of a name, a key or a value, and of a sentence that may quote one.
 LONGEST_NAME, LONGEST_TEXT = 200, 2000
@@ -102,4 +107,12 @@ def get_logger(module: str) -> logging.Logger:
     """The logger of one of our modules. It escapes and shortens the arguments of log lines."""
     logger = logging.getLogger(module)
     logger.addFilter(_PLAIN_ARGUMENTS)
+    logger.handle = partial(_handle, logger)  # type: ignore[method-assign]
     return logger
+
+
+def _handle(logger: logging.Logger, record: logging.LogRecord) -> None:
+    """Pass a record to the handlers. In a thread of ours, the process must not fork meanwhile."""
+    is_ours = threading.current_thread().name.startswith("singleton-")
+    with without_forks() if is_ours else nullcontext():
+        type(logger).handle(logger, record)

@@ -21,12 +21,12 @@ from ..app.events import emit, log_fields
 from ..app.locks import AppLocks
 from ..errors import Holder, StoreError
 from ..escaping import get_logger, task_id_str
+from ..forks import without_forks
 from ..internals import request_context
 from ..messages.copies import done_mark, has_a_copy_succeeded
 from ..options.lock_options import is_enabled
 from ..signals import lock_released
 from .databases import reopen_dropped_connections
-from .forks import without_forks
 
 logger = get_logger(__name__)
 

@@ -10,9 +10,9 @@ from celery import bootsteps
 
 from ..app.background import BackgroundJobs
 from ..escaping import get_logger
+from ..forks import without_forks
 from ..options.lock_options import is_enabled
 from ..signals import LockEvent, lease_lost, lock_refused
-from .forks import without_forks
 
 logger = get_logger(__name__)
 

@@ -21,6 +21,7 @@ from ..app.locks import AppLocks
 from ..callers.results import RedeliverLocally, Requeued
 from ..errors import DeliveryLimitError, SingletonError
 from ..escaping import task_id_str
+from ..forks import without_forks
 from ..internals import pool_result, request_context
 from ..locking.child_lease import ChildLease
 from ..locking.store_lease import new_owner_token
@@ -42,7 +43,6 @@ from .brokers.ack_timeout import known_ack_timeout
 from .brokers.base import fetched_from
 from .brokers.redis_restore import get_early_restore
 from .dead_child import is_process_gone, release_lock, release_lock_when_gone, will_run_again_after
-from .forks import without_forks
 from .local_redelivery import get_redelivery, is_connected
 from .received import note_received
 from .reporting import ReportingRequest, raised_error

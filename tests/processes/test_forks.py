@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import signal
 import threading
@@ -9,8 +10,9 @@ import warnings
 
 import pytest
 
+from celery_singleton_lock import forks
+from celery_singleton_lock.escaping import get_logger
 from celery_singleton_lock.mutexes import SignalSafeEvent
-from celery_singleton_lock.worker import forks
 from waiting import DEADLINE
 
 pytestmark = pytest.mark.skipif(not hasattr(os, "fork"), reason="this system does not fork")
@@ -27,7 +29,23 @@ def forked(check):
     return os.waitpid(pid, 0)[1] == 0
 
 
-def test_a_fork_waits_for_a_thread_in_a_critical_section(monkeypatch):
+def in_a_block(work):
+    with forks.without_forks():
+        work()
+
+
+def in_a_log_handler(work):
+    logger, handler = get_logger(f"{__name__}.slow"), logging.Handler()
+    logger.handlers, logger.propagate, handler.emit = [handler], False, lambda _: work()
+    logger.warning("a line")
+
+
+def after_a_log_line_in_a_block(work):
+    in_a_block(lambda: (in_a_log_handler(int), work()))
+
+
+@pytest.mark.parametrize("where", [in_a_block, in_a_log_handler, after_a_log_line_in_a_block])
+def test_a_fork_waits_for_a_thread_in_a_critical_section(monkeypatch, where):
     is_inside, is_awaited, is_over = threading.Event(), threading.Event(), threading.Event()
 
     class WatchedEvent(SignalSafeEvent):
@@ -36,14 +54,13 @@ def test_a_fork_waits_for_a_thread_in_a_critical_section(monkeypatch):
             return super().wait(seconds)
 
     def work():
-        with forks.without_forks():
-            is_inside.set()
-            is_awaited.wait(DEADLINE)
-            is_over.set()
+        is_inside.set()
+        is_awaited.wait(DEADLINE)
+        is_over.set()
 
     monkeypatch.setattr(forks, "SignalSafeEvent", WatchedEvent)
     monkeypatch.setattr(forks, "LONGEST_WAIT", DEADLINE)
-    thread = threading.Thread(target=work)
+    thread = threading.Thread(target=where, args=(work,), name="singleton-test")
     thread.start()
     is_inside.wait(DEADLINE)
 

@@ -15,7 +15,7 @@ import pytest
 from celery import Celery
 
 import celery_singleton_lock
-from celery_singleton_lock import LockEvent, lock, lock_acquired, lock_refused, prometheus
+from celery_singleton_lock import LockEvent, forks, lock, lock_acquired, lock_refused, prometheus
 from celery_singleton_lock.app.background import BackgroundJobs
 from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.body.abort import Abort
@@ -37,7 +37,6 @@ from celery_singleton_lock.locking.stores.refusals import Refusals
 from celery_singleton_lock.locking.stores.workflows import Report, Workflow
 from celery_singleton_lock.messages.headers import Waiting
 from celery_singleton_lock.mutexes import SignalSafeEvent
-from celery_singleton_lock.worker import forks
 from celery_singleton_lock.worker.brokers.sqs import SQS, Attributes
 from celery_singleton_lock.worker.waiting.dozes import Dozes
 from celery_singleton_lock.worker.waiting.reporter import WaitReporter
@@ -297,7 +296,7 @@ def keeping_an_end():
 #: Where a mutex is, and what takes it.
 OPERATIONS = {
     ("app/background.py", "_starting"): running_in_background,
-    ("worker/forks.py", "_mutex"): blocking_forks,
+    ("forks.py", "_mutex"): blocking_forks,
     ("manual_lock.py", "_leaving"): locking_manually,
     ("features/workflow/ends.py", "_mutex"): keeping_an_end,
     ("features/workflow/members.py", "_mutex"): ending_a_step,

@@ -23,6 +23,7 @@ from ...app.events import emit
 from ...app.locks import AppLocks
 from ...errors import StoreError
 from ...escaping import get_logger
+from ...forks import without_forks
 from ...locking.keys import key_digest, message_key
 from ...locking.polling import RETRY_AFTER, Poller
 from ...locking.stores.base import Mark
@@ -32,7 +33,6 @@ from ...options.limits import LONGEST
 from ...options.lock_options import LockOptions
 from ...signals import lock_released
 from ...state import app_state
-from ...worker.forks import without_forks
 from ...worker.worker_check import has_child_processes
 from .header import is_text, parse_workflow
 

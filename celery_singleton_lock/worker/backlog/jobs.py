@@ -10,10 +10,10 @@ from functools import partial
 from typing import Any
 
 from ...app.background import BackgroundJobs, job_name
+from ...forks import without_forks
 from ...locking.stores.refusals import Refusals, is_denied_by_amqp
 from ...mutexes import new_mutex
 from ...state import consumer_state
-from ..forks import without_forks
 from . import open_broker
 
 #: Seconds for which the main loop may work on backlogs in one go.

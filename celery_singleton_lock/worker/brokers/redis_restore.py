@@ -34,13 +34,13 @@ from typing import Any
 from celery import bootsteps
 from kombu.transport import virtual
 
+from ...forks import without_forks
 from ...internals import finish_fetch, unrestored
 from ...locking.stores.refusals import Refusals
 from ...messages.broker import redis_client
 from ...mutexes import SignalSafeEvent, new_mutex
 from ...options.lock_options import is_enabled
 from ...state import consumer_state
-from ..forks import without_forks
 
 #: Seconds after which an entry that was not renewed counts as that of a dead worker. By then, the
 #: worker's locks have expired too, as a rule.

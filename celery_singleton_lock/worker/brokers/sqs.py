@@ -28,6 +28,7 @@ from celery.worker import state
 
 from ...errors import StoreError
 from ...escaping import get_logger
+from ...forks import without_forks
 from ...internals import sqs_queue_url
 from ...locking.stores.refusals import Refusals
 from ...messages.delivery import note_queue, noted_fields
@@ -35,7 +36,6 @@ from ...messages.headers import HEADER, NEVER
 from ...messages.requeueing import RequeueError
 from ...mutexes import new_mutex
 from ...state import consumer_state
-from ..forks import without_forks
 from .base import Backlog, Broker, Call
 from .prefetch import pool_size
 

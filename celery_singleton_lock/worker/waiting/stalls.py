@@ -23,9 +23,9 @@ from ...app.locks import AppLocks
 from ...app.orphans import KeptLock, is_orphaned
 from ...errors import Holder, StoreError
 from ...escaping import task_id_str
+from ...forks import without_forks
 from ...locking.stores.refusals import Refusals
 from ...messages.headers import AFTER
-from ..forks import without_forks
 from ..received import ancestor_ids, running_pids
 from .dozes import Dozes
 

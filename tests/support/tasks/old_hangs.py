@@ -30,7 +30,7 @@ def _fork_between_errands() -> None:
     """Do not replace a killed process while a background thread is in kombu's code.
 
     The new process would inherit a locked mutex, hang when it stores its first result, and keep
-    its lock for ever. ``worker/forks.py`` prevents that in the current tree.
+    its lock for ever. ``forks.py`` prevents that in the current tree.
     """
     errands = import_module("celery_singleton_lock.app.errands").Errands
     run, mutex = errands.run, threading.Lock()

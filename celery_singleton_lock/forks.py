@@ -4,18 +4,19 @@ A fork copies each mutex as it is, but not the thread that would release it. Cel
 has only one thread, so its pool may fork at any time. This package adds threads. If one of them is
 in Celery's code or in the program's during a fork, a mutex that it holds there stays locked in the
 new child for ever. For example, kombu has a mutex for each cached property. A child that inherits
-it locked cannot reach its result backend, and never ends its first run.
+it locked cannot reach its result backend, and never ends its first run. The stream
+of the log has a mutex too, so a child may also hang at its first log line.
 """
 
 from __future__ import annotations
 
 import os
 import time
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from functools import cache
 from threading import get_ident
 
-from ..mutexes import SignalSafeEvent, new_mutex
+from .mutexes import SignalSafeEvent, new_mutex
 
 #: Seconds that a fork waits for our threads at most, because a result backend may hang.
 LONGEST_WAIT = 5.0
@@ -69,4 +70,5 @@ _gate = cache(_Gate)  # only one: what is registered for forks cannot be removed
 
 def without_forks() -> AbstractContextManager[None]:
     """A ``with`` block in which a thread calls code that is not ours: the process does not fork."""
-    return _gate()
+    # A nested block must not wait for a fork that is waiting for the outer one.
+    return nullcontext() if get_ident() in _gate()._inside else _gate()
