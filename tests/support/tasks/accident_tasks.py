@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import math
 import os
+import sys
 import time
 from collections import defaultdict
 from collections.abc import Iterator
@@ -246,8 +247,13 @@ def _recorded(self: Any, label: str, token: int, stage: int = 0) -> Iterator[dic
 
 
 def _note_success(task, task_id, state, **_):
-    """By now the run has released its lock, and so has left its mark for copies."""
-    if state == states.SUCCESS and isinstance(task, SingletonTask):
+    """By now the run has released its lock, and so has left its mark for copies.
+
+    Unless a cold shutdown has ended it after its body. Celery reports SUCCESS then too, but may not
+    have stored the result, so the run leaves no mark, as the manual says.
+    """
+    is_cut_short = isinstance(sys.exc_info()[1], SystemExit)
+    if state == states.SUCCESS and isinstance(task, SingletonTask) and not is_cut_short:
         note("success", task_id, time.monotonic())
 
 
