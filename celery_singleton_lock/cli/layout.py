@@ -7,18 +7,12 @@ line. These functions therefore escape every ordinary string that they are given
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Callable, Iterable, Sequence
-from contextvars import ContextVar
 
-import click
-from celery import current_app
-
+from ..app.commands import celery_command
 from ..escaping import escape
 
 INDENT = "  "
-#: What follows ``celery -A`` in suggested commands, for callers that have no command line.
-APP_NAME = ContextVar("APP_NAME", default="")
 
 
 class Lines(str):
@@ -62,16 +56,6 @@ def remedy(purpose: str, command: str, where: str = "") -> Lines:
     """A shell command on a line of its own, below a line such as ``To end the pause, run:``."""
     label = f"{purpose}, run this {where}:" if where else f"{purpose}, run:"
     return _make_lines((), [escape(label), INDENT + escape(command)])
-
-
-def celery_command(*words: str) -> str:
-    """``celery -A shop WORDS``, quoted for a shell, with the app as the user has named it."""
-    ctx = click.get_current_context(silent=True)
-    typed = ctx.find_root().params.get("app") if ctx else None
-    app = getattr(ctx.obj, "app", current_app) if ctx else current_app
-    # In Celery 5.4, the value of -A is the app itself, not the name that was typed.
-    name = typed if isinstance(typed, str) else APP_NAME.get() or app.main or "proj"
-    return shlex.join(["celery", "-A", name, *words])
 
 
 def singleton_command(*words: str) -> str:

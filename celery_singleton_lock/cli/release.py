@@ -7,6 +7,7 @@ from typing import Any, cast
 import click
 from celery.exceptions import CeleryCommandException
 
+from ..app.commands import celery_command
 from ..errors import Holder
 from ..escaping import escape
 from ..inspection import Locks
@@ -14,7 +15,7 @@ from ..views import LockSnapshot, lock_snapshot
 from ..worker.remote_command import why_no_remote_control
 from .common import Subcommand, command_error, timeout
 from .fleet import ask_setups, fetch_pools
-from .layout import celery_command, lines, remedy, with_details
+from .layout import lines, remedy, with_details
 from .liveness import RENEWS, RUNS, SILENT, UNKNOWN, RunStates, describe, is_alive
 from .lookup import choose_holder, find_held_lock
 from .output import confirm, describe_holder, describe_ownership, describe_tenure, echo, short

@@ -19,8 +19,8 @@ from django.urls import path, reverse
 from django.utils.html import format_html
 from django.views.decorators.http import require_safe
 
+from ..app.commands import APP_NAME
 from ..apps import import_tasks
-from ..cli.layout import APP_NAME
 from ..cli.output import short
 from ..errors import ConfigurationError, StoreError
 from ..escaping import escape, shorten

@@ -9,12 +9,13 @@ from typing import Any, NamedTuple
 
 from celery import states
 
+from ...app.commands import celery_command
 from ...errors import Holder, LeaseLostError, LockHeldError
 from ...locking.stores.base import Waiter
 from ...locking.stores.workflows import Step
 from ...options.policies import POLICIES
 from ...views import LockSnapshot
-from ..layout import celery_command, lines, plural, remedy, suggest, with_details
+from ..layout import lines, plural, remedy, suggest, with_details
 from ..liveness import GONE, SILENT, UNKNOWN
 from ..lookup import MOST_NAMED
 from ..output import (
