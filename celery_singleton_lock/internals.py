@@ -160,9 +160,9 @@ def queue_named(consumer: Any, name: str) -> Any:
 
 
 def restart_consuming(consumer: Any, queue_name: str) -> None:
-    """Give a queue another consumer tag, beside the one that it has, and wait for no answer.
+    """Give a queue another consumer tag, and wait for no answer. The caller cancels the old one.
 
-    The public way cancels the old one first.
+    The public way waits twice, and declares the queue again.
     """
     del consumer._active_tags[queue_name]
     consumer._basic_consume(queue_named(consumer, queue_name), no_ack=consumer.no_ack, nowait=True)

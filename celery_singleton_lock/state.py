@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from weakref import WeakKeyDictionary
 
 if TYPE_CHECKING:
     from socket import socket
@@ -77,6 +78,23 @@ class TaskState:
 
 
 @dataclass
+class BrokerLimits:
+    """What a worker knows of the limits of its RabbitMQ: see ``worker/brokers/limits``."""
+
+    #: The ``consumer_timeout`` in seconds, once the worker has exceeded it.
+    ack_timeout: float | None = None
+    #: Each message that is in this process → when it came, by the monotonic clock.
+    arrivals: WeakKeyDictionary[Any, float] = field(default_factory=WeakKeyDictionary)
+    #: Until an error names another number, the default of Amazon MQ.
+    consumers_per_channel: int = 10
+    #: How many channels it has opened for backlogs, and how many it may if that was too many.
+    open_channels: int = 0
+    channels: int | None = None
+    #: Whether a queue without ``x-queue-type`` has turned out to be a classic one.
+    is_classic_by_default: bool = False
+
+
+@dataclass
 class ConsumerState:
     """The state of a worker's consumer, which outlasts its connections to the broker."""
 
@@ -90,8 +108,7 @@ class ConsumerState:
     revoke_record: RevokeRecord | None = None
     #: The thread that calls the broker about backlogs.
     broker_jobs: BackgroundJobs | None = None
-    #: RabbitMQ's ``consumer_timeout`` in seconds, once an error has named it.
-    ack_timeout: float | None = None
+    limits: BrokerLimits = field(default_factory=BrokerLimits)
     #: Queue name → the queue, the app's queues, their number, and what follows from these.
     sources: dict[str, tuple[Any, Any, int, Source]] = field(default_factory=dict)
     #: kombu's consumer for the current connection, and queue name → the tag that it had before.

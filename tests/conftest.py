@@ -32,7 +32,17 @@ from sqs_server import SqsServer
 pytest_plugins = ["garbage_collection", "leaks", "run_summary"]
 
 #: The parts of the nightly tier that are chosen by a mark. tests/README.md describes them.
-NIGHTLY_PARTS = ("accidents", "order", "failovers", "releases", "sqs", "browser", "model", "slow")
+NIGHTLY_PARTS = (
+    "accidents",
+    "order",
+    "failovers",
+    "releases",
+    "hosted",
+    "sqs",
+    "browser",
+    "model",
+    "slow",
+)
 
 #: What there is more of in the long forms: how much as a rule, and how much there.
 COUNTS = {
@@ -44,6 +54,7 @@ COUNTS = {
     "in_backlog": (240, 3000),
     "in_line_on_sqs": (500, 1000),
     "interrupting_bursts": (5, 50),
+    "kills_in_floods": (15, 60),
     "parked_at_once": (1000, 10_000),
     "parked_for_each_lock": (30, 1250),
     "reservation_ttls": (1.5, 6),

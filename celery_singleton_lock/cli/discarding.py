@@ -11,7 +11,6 @@ import click
 
 from ..discarding import Discard, Found, broker_for_commands, describe_unreachable, refuse_if_shared
 from ..worker.backlog.survey import count_backlogs
-from ..worker.brokers.base import MOVED_AT_ONCE, Backlog, Broker
 from ..worker.remote_command import COMMAND, why_no_remote_control
 from .common import (
     EXIT_FAILURE,
@@ -125,14 +124,14 @@ def _out_of_reach(app: Any, found: Found) -> Iterator[str]:
 
 @click.command(
     cls=Subcommand,
-    short_help="Requeue all backlogs before a rollback.",
+    short_help="Requeue all backlogs, to roll back or uninstall.",
     needs_workers="Whether workers of this release are still running",
 )
 @more_queues
 @timeout
 @click.pass_context
 def requeue(ctx: click.Context, /, timeout: float, **_: Any) -> None:
-    """Requeue all calls that are in backlogs, before you roll back to a release without backlogs.
+    """Requeue all calls that are in backlogs, before you uninstall this package or roll it back.
 
     A backlog is the part of a long line of waiting calls that is kept in the broker. Stop the
     workers of this release first, because they would move the calls straight back.
@@ -145,7 +144,8 @@ def requeue(ctx: click.Context, /, timeout: float, **_: Any) -> None:
     queues = [name for worker in workers for name in answers[worker]["queues"]]
     with connected(app) as connection, closing(broker_for_commands(app, connection)) as broker:
         counts = count_backlogs(app, broker, queues)
-        moved = _with_progress(ctx, "Requeued", _moves(broker, counts), sum(counts.values()))
+        moved = _with_progress(ctx, "Requeued", broker.requeue_all(counts), sum(counts.values()))
+        broker.look_after([], float("inf"))  # clears up after backlogs that are gone
         confirm(ctx, f"Requeued {moved}")
         if workers or count_backlogs(app, broker):
             raise command_error(
@@ -156,14 +156,6 @@ def requeue(ctx: click.Context, /, timeout: float, **_: Any) -> None:
                     "Stop them, then run this command again",
                 )
             )
-
-
-def _moves(broker: Broker, counts: dict[Backlog, int]) -> Iterator[int]:
-    """Requeue only as many calls as were counted, so that this ends even if they come back."""
-    for backlog, left in counts.items():
-        while left > 0 and (count := broker.requeue(backlog, min(left, MOVED_AT_ONCE))):
-            left -= count
-            yield count
 
 
 def _with_progress(ctx: click.Context, done: str, steps: Iterable[int], total: int) -> int:

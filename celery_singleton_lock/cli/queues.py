@@ -17,6 +17,7 @@ from ..internals import priority_lists
 from ..messages.broker import redis_client
 from ..worker.backlog.redis import Redis
 from ..worker.brokers.access import known_queues
+from ..worker.brokers.base import BYTES_AT_ONCE
 from ..worker.brokers.redis_restore import RETURNS_AFTER, waiting_set_key
 from ..worker.remote_command import may_use_broker
 from .common import connected
@@ -142,9 +143,11 @@ def _queued(channel: Any, names: Iterable[str], starts: Sequence[str]) -> Iterat
     for name in names:
         ahead = 0
         for key in priority_lists(channel, name):
-            count = client.llen(prefix + key)
-            for last in range(count - 1, -1, -READ_AT_ONCE):  # workers fetch from the end
-                batch = client.lrange(prefix + key, max(0, last - READ_AT_ONCE + 1), last)
+            left, count = client.llen(prefix + key), 10
+            while left > 0:  # workers fetch from the end
+                batch = client.lrange(prefix + key, max(0, left - count), left - 1)
+                largest = max(map(len, batch), default=1)
+                left, count = left - count, min(READ_AT_ONCE, 1 + BYTES_AT_ONCE // largest)
                 for text in reversed(batch):
                     if any(marker in text for marker in texts):  # much faster than to parse it
                         yield _read(json.loads(text))._replace(queue=name, ahead=ahead)

@@ -80,6 +80,11 @@ def revoked_key(prefix: str) -> str:
     return f"{prefix}{{0}}:revoked"
 
 
+def backlogs_key(prefix: str, vhost: str) -> str:
+    """The key under which workers record the backlogs in a vhost of RabbitMQ."""
+    return f"{prefix}{{0}}:backlogs:{vhost}"
+
+
 def lock_key(prefix: str, lock_name: str, canonical_values: Any) -> str:
     """The lock key for values in their canonical form."""
     text = encode([lock_name, canonical_values])

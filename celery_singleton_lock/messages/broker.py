@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from types import SimpleNamespace
@@ -74,11 +75,10 @@ def has_one_active_consumer(queue: Any) -> bool:
     return bool((queue.queue_arguments or {}).get("x-single-active-consumer"))
 
 
-def server_major(connection: Any) -> int:
-    """The first number of RabbitMQ's version; 0 for another broker."""
+def server_version(connection: Any) -> tuple[int, ...]:
+    """The first two numbers of RabbitMQ's version; empty for another broker."""
     properties = getattr(connection.connection, "server_properties", None) or {}
-    major = str(properties.get("version", "")).partition(".")[0]
-    return int(major) if major.isdigit() else 0
+    return tuple(map(int, re.findall(r"\d+", str(properties.get("version", "")))[:2]))
 
 
 def delivery_limit(queue: Any, consumer: Any) -> int | None:
@@ -91,4 +91,4 @@ def delivery_limit(queue: Any, consumer: Any) -> int | None:
     if isinstance(limit, int):
         return limit if limit >= 0 else None
     is_quorum = arguments.get("x-queue-type") == "quorum"
-    return DEFAULT_LIMIT if is_quorum and server_major(consumer.connection) >= 4 else None
+    return DEFAULT_LIMIT if is_quorum and server_version(consumer.connection) >= (4,) else None

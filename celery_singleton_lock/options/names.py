@@ -75,6 +75,7 @@ _MISSPELT = 0.875
 SETTINGS = (
     "singleton_enabled",
     "singleton_longest_wait",
+    "singleton_max_backlogs",
     "singleton_store_url",
     "singleton_store_confirm",
     "singleton_key_prefix",

@@ -22,7 +22,7 @@ from ..locking.keys import LockArgs, check_key_prefix
 from ..locking.stores.terms import UNLIMITED
 from ..state import app_state
 from .combinations import describe_contradiction
-from .limits import parse_limit, parse_rates
+from .limits import as_count, parse_limit, parse_rates
 from .lock_options import (
     SCOPES,
     LockOptions,
@@ -47,6 +47,8 @@ from .registry import feature_defaults, with_features
 from .signatures import body_signature, check_takes_no_self
 
 DEFAULT_KEY_PREFIX = "singleton:"
+#: The default of ``singleton_max_backlogs``. The smallest broker of Amazon MQ allows 500 queues.
+MAX_BACKLOGS = 200
 #: Option that is a duration → whether it may be zero.
 _DURATIONS = {
     "lock_ttl": False,
@@ -152,9 +154,10 @@ def _unusable_policies(task_class: Any, app: Any, on_conflict: OnConflict) -> di
 
 def _check_settings(app: Any) -> None:
     """Raise if the app has a setting of this package that does not exist."""
-    # These two are called only because they raise for a wrong value.
+    # These are called only because they raise for a wrong value.
     is_enabled(app)
     longest_wait(app)
+    max_backlogs(app)
     namespace = setting_name(app, "")
     for key in app.conf:
         name = str(key)
@@ -173,6 +176,20 @@ def _check_settings(app: Any) -> None:
             + (hint(name, SETTINGS) or ".")
             + f" Valid settings: {', '.join(SETTINGS)}"
         )
+
+
+def max_backlogs(app: Any) -> int:
+    """The setting ``singleton_max_backlogs``: how many queues in RabbitMQ may be backlogs."""
+    value = own_setting(app, "singleton_max_backlogs")
+    number = as_count(value)
+    if number is None:
+        return MAX_BACKLOGS
+    if isinstance(number, bool) or not isinstance(number, int) or number < 0:
+        raise ConfigurationError(
+            f"The setting {setting_name(app, 'singleton_max_backlogs')} must be a whole number, 0 "
+            f"or more, not {short_repr(value)}"
+        )
+    return number
 
 
 def named_lock_options(app: Any, lock_name: str, count: int, limit: int = 1) -> LockOptions:

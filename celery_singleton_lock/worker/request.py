@@ -39,8 +39,8 @@ from ..messages.headers import (
 )
 from ..options.lock_options import LockOptions, ignores_result
 from ..state import consumer_state
-from .brokers.ack_timeout import known_ack_timeout
 from .brokers.base import fetched_from
+from .brokers.limits import known_ack_timeout
 from .brokers.redis_restore import get_early_restore
 from .dead_child import is_process_gone, release_lock, release_lock_when_gone, will_run_again_after
 from .local_redelivery import get_redelivery, is_connected
@@ -163,8 +163,9 @@ class SingletonRequest(ReportingRequest):
         )
         if DELIVERY_COUNT_HEADERS[0] not in headers:  # only a quorum queue counts redeliveries
             return delivery
+        timeout = known_ack_timeout(consumer, delivery.queue)
         return delivery._replace(
-            same_message_for=min(MAX_SAME_MESSAGE_WAIT, known_ack_timeout(consumer) / 3),
+            same_message_for=min(MAX_SAME_MESSAGE_WAIT, timeout / 3),
             has_crashed=task_id_str(self.id) in _crashed_task_ids,
         )
 

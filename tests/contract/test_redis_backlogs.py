@@ -12,7 +12,7 @@ from kombu import Connection, Producer, Queue
 
 from celery_singleton_lock.messages.headers import Waiting
 from celery_singleton_lock.worker.backlog import open_broker
-from celery_singleton_lock.worker.brokers.base import Backlog, Call
+from celery_singleton_lock.worker.brokers.base import BYTES_AT_ONCE, Backlog, Call
 
 ANN, BOB = Backlog("celery", "singleton:{1}:1:ann"), Backlog("celery", "singleton:{2}:1:bob")
 
@@ -25,13 +25,14 @@ def redis(request, private_server):
         channel = connection.default_channel
         queue = Queue("celery")(channel)
 
-        def receive(backlog, places):
+        def receive(backlog, places, size=0):
             for place in places:
-                Producer(channel).publish([place], routing_key="celery", headers={"task": "a"})
+                body = [place, "x" * size]
+                Producer(channel).publish(body, routing_key="celery", headers={"task": "a"})
             return [Call(queue.get(), backlog, Waiting(place=place)) for place in places]
 
-        def add(backlog, places):
-            calls = receive(backlog, places)
+        def add(backlog, places, size=0):
+            calls = receive(backlog, places, size)
             broker.add(calls)
             broker.settle(calls)
 
@@ -123,6 +124,32 @@ def test_a_worker_renews_whole_backlogs_of_its_own_queues_only(redis):
     assert redis.restored() == []
     assert redis.broker.length("other") == 1
     assert redis.broker.counts(["celery"]) == {ANN: 1100}
+
+
+@pytest.mark.parametrize("restored", [1100, 1099])
+def test_any_worker_deletes_the_index_of_a_backlog_that_kombu_has_restored(redis, restored):
+    redis.add(ANN, range(1, 1101))  # more than one script deletes
+    redis.let_time_pass(3601)
+    redis.channel.qos.restore_visible(num=restored, interval=1)
+
+    redis.broker.look_after(["other"], seconds=60)
+
+    assert len(list(redis.client.scan_iter("*:backlog*"))) == (0 if restored == 1100 else 2)
+    assert len(redis.broker.take(ANN)) == 1100 - restored
+
+
+def test_each_step_reads_only_a_few_large_calls(redis):
+    size, seen = BYTES_AT_ONCE // 3, []
+    (last,) = redis.receive(ANN, [100])
+    redis.add(ANN, range(1, 11), size)
+    for _ in range(10):
+        Producer(redis.channel).publish(["x" * size], routing_key="celery", headers={"task": "a"})
+
+    redis.broker.sweep(last, seen.append)
+
+    assert len(seen) == 3
+    assert len(list(redis.broker.search(["task"]))) == 11
+    assert places(redis.broker.take(ANN)) == [1, 2, 3]
 
 
 def test_a_sweep_moves_only_the_selected_calls_and_leaves_the_rest_in_order(redis):

@@ -612,6 +612,9 @@ def test_the_order_survives_a_warm_stop_and_the_queue_is_not_left_empty(fleet, c
             wait_until(lambda: fleet.queued() == count, "all are in the queue")
         else:
             assert 0 < fleet.queued() <= MOST_HELD
+        said = re.findall(r"(\d+) waiting calls remain in backlogs.*run: (.*)", worker.logs())
+        left = (str(count - fleet.queued()), "celery -A worker_app singleton requeue")
+        assert said == [left] * (count > 120)
         fleet.start()
         wait_until_all_wait(fleet, count)
     assert_in_order(fleet, sent, starts(label, count))
@@ -662,6 +665,22 @@ def test_a_redelivered_call_returns_to_the_nearer_end_of_its_line(fleet, label):
     started = starts(label, 300)
     assert sorted(started) == sorted([first, *sent, late])
     assert (started[0], started[-1]) == (first, late)
+
+
+@pytest.mark.by_version
+@on(redis=IN_CI, direct=SLOW, quorum=SLOW)
+def test_a_call_that_arrives_during_a_cold_shutdown_is_not_lost(fleet, label):
+    (worker,) = fleet.start(quits_on=(task_id := uuid4().hex))
+    with held(label):
+        sent = fleet.publish(one, label, count=3)
+        wait_until_all_wait(fleet, 3)
+
+        sent += fleet.publish(one, label, task_id=task_id)
+
+        worker.container.wait_for_exit()
+    assert "Traceback" not in worker.logs()
+    fleet.start()
+    assert sorted(starts(label, 4)) == sorted(sent)
 
 
 # --- brakes and priorities ---

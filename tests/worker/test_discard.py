@@ -18,7 +18,7 @@ from broker_tasks import tasks_of
 from celery_singleton_lock import ConfigurationError, StoreError, locks, prometheus
 from celery_singleton_lock.cli import discarding
 from celery_singleton_lock.discarding import Discard
-from celery_singleton_lock.worker.brokers import access
+from celery_singleton_lock.worker.brokers import access, base
 from celery_singleton_lock.worker.waiting.overflow import LONGEST_LINE
 from fault_proxy import FaultProxy
 from long_lines import most_passed
@@ -313,7 +313,7 @@ def take_all(fleet):
 def test_requeue_keeps_the_order_and_prints_its_progress(fleet, run, label, monkeypatch):
     waiting = [result.id for result in only_backlog(fleet, label)]
     monkeypatch.setattr(discarding, "PROGRESS_EVERY", 0)
-    monkeypatch.setattr(discarding, "MOVED_AT_ONCE", step := len(waiting) // 3 + 1)
+    monkeypatch.setattr(base, "MOVED_AT_ONCE", step := len(waiting) // 3 + 1)
 
     code, said = run("requeue", *BRIEF)
 

@@ -6,6 +6,7 @@ a time. The broker also has the list of backlogs, so neither a worker nor the lo
 survive. If no worker looks after a backlog, as after a rollback, its calls return to their queue.
 
 - ``redis``, ``rabbitmq``: how these two store a backlog. Other brokers have no backlogs.
+- ``channels``, ``record``: on RabbitMQ, how a worker consumes them, and a second list of them.
 - ``mover``, ``fetcher``: how calls leave a worker, and come back. ``waiting.overflow`` decides
   which runs leave. ``jobs`` keeps their calls to the broker from blocking the main loop.
 - ``stopping``: what becomes of them in a warm shutdown, and when a worker leaves a queue.

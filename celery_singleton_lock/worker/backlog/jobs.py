@@ -14,6 +14,7 @@ from ...forks import without_forks
 from ...locking.stores.refusals import Refusals, is_denied_by_amqp
 from ...mutexes import new_mutex
 from ...state import consumer_state
+from ..brokers.base import BacklogRefusedError
 from . import open_broker
 
 #: Seconds for which the main loop may work on backlogs in one go.
@@ -81,7 +82,8 @@ class BrokerJobs:
             except Exception as error:  # whatever the broker's client raises
                 # Many workers may want to read the list of backlogs. And a user need not be allowed
                 # to have any: the mover warns of that when a line gets long.
-                if not (isinstance(error, TimeoutError) or is_denied_by_amqp(error)):
+                is_expected = isinstance(error, (TimeoutError, BacklogRefusedError))
+                if not (is_expected or is_denied_by_amqp(error)):
                     self.refusals.log(error, job_name(job))
                 self._results.append(partial(else_, error))
                 self.broker.close()

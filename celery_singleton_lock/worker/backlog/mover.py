@@ -7,15 +7,17 @@ that, Celery receives the call once more, and the worker does without such moves
 from __future__ import annotations
 
 import time
-from collections import defaultdict
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
+from itertools import chain
 from typing import Any, Literal
 
 from ...escaping import get_logger
 from ...messages.requeueing import UNTRIED_FOR
+from ...options.names import setting_name
 from ...state import consumer_state
-from ..brokers.base import MOVED_AT_ONCE, Backlog, Call
+from ..brokers.base import MOVED_AT_ONCE, Backlog, BacklogRefusedError, Call, body_size, first_step
+from ..brokers.prefetch import FLOOD_QUOTA
 from .fetcher import Fetcher
 from .jobs import BLOCKS_FOR, BrokerJobs
 
@@ -30,6 +32,8 @@ POLL_INTERVAL, POLLED_PER_SECOND = 2.0, 200
 LONGEST_BACKOFF = 300.0
 #: How many calls go round their queue per second, and in one step. More would keep a core busy.
 ROUND_PER_SECOND, ROUND_AT_ONCE = 100, 20
+#: Likewise for their bytes. A large call then stays for about a second, and can get its lock.
+ROUND_BYTES_PER_SECOND = 10_000_000
 
 
 class Mover:
@@ -39,6 +43,7 @@ class Mover:
         consumer: Celery's consumer, which is connected, and does not consume yet.
         in_loop: Has a function called in the main loop. Any thread may use it.
         most_fetched: How many calls to fetch from all backlogs together; 0 to use no backlogs.
+        give_back: See :class:`Fetcher`.
 
     Attributes:
         backlogs: The backlogs of this worker's queues that have calls, as far as it knows.
@@ -46,7 +51,11 @@ class Mover:
     """
 
     def __init__(
-        self, consumer: Any, in_loop: Callable[[Callable[[], None]], None], most_fetched: int
+        self,
+        consumer: Any,
+        in_loop: Callable[[Callable[[], None]], None],
+        most_fetched: int,
+        give_back: Callable[[Backlog], None],
     ) -> None:
         self._consumer, self._most_fetched = consumer, most_fetched
         self.jobs = BrokerJobs(consumer, in_loop)
@@ -57,19 +66,21 @@ class Mover:
         self._emptied: set[Backlog] = set()
         #: Those that the broker may not have yet. A fetch would make RabbitMQ close the channel.
         self._unmade: set[Backlog] = set()
-        #: Queue → the backlogs that the broker lists for it, empty ones included.
-        self._listed: defaultdict[str, set[Backlog]] = defaultdict(set)
+        #: The backlogs that count against the broker's limit, empty ones included.
+        self._listed: set[Backlog] = set()
         self._leaving: dict[Way, list[Call]] = {"backlog": [], "queue": [], "round": []}
         #: Way → before when no call may take it, and why the broker has last refused it.
         self._not_before: dict[Way, float] = dict.fromkeys(self._leaving, 0.0)
         self._refusal = ""
+        #: Before when no backlog may be created.
+        self._none_new_before = 0.0
         #: The queues that the worker has warned of. That outlasts the connection.
         self._warned = consumer_state(consumer).warned
         self._is_moving = self._is_sweeping = False
         self._look_every = POLL_INTERVAL
-        self.fetcher = Fetcher(consumer, self.jobs, most_fetched, self._fetchable)
-        self.has_backlogs = most_fetched > 0 and self.broker.most_backlogs > 0
-        self.broker.start(consumer, self.has_backlogs)
+        self.fetcher = Fetcher(consumer, self.jobs, most_fetched, self._fetchable, give_back)
+        self.has_backlogs = most_fetched > 0 and self.broker.has_backlogs
+        self.broker.start(consumer)
         if self.has_backlogs:
             # At once, so that no new call passes a backlog. And without a time limit, or kombu
             # would restore what no worker has renewed for long, one message after the other.
@@ -83,6 +94,11 @@ class Mover:
         """The queues that this worker consumes, and that can have backlogs."""
         names = (queue.name for queue in self._consumer.task_consumer.queues)
         return list(filter(self.broker.allows_backlogs, names))
+
+    @property
+    def knows_backlogs(self) -> bool:
+        """Whether there are any, as far as this worker knows. They may all be empty."""
+        return bool(self._listed or self._emptied)
 
     def _fetchable(self) -> set[Backlog]:
         return self.backlogs - self._unmade if self._unmade else self.backlogs
@@ -99,10 +115,20 @@ class Mover:
         if backlog in self.backlogs:
             return True
         is_consumed = self._consumer.task_consumer.consuming_from(backlog.queue)
-        listed, most = self._listed[backlog.queue], self.broker.most_backlogs
-        has_room = backlog in listed or len(listed) < (most if is_long else most / 2)
-        has_room &= len(self.backlogs) < self._most_fetched / 2
-        return bool(is_consumed and has_room and self.broker.allows_backlogs(backlog.queue))
+        if not (is_consumed and self.broker.allows_backlogs(backlog.queue)):
+            return False
+        most = self.broker.most_backlogs
+        has_room = backlog in self._listed or len(self._listed) < (most if is_long else most / 2)
+        has_room &= time.monotonic() >= self._none_new_before
+        if is_long and not has_room:
+            self._warn_once(backlog.queue)
+        return has_room and len(self.backlogs) < self._most_fetched / 2
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether so much waits to be moved that the worker should ask for no further messages."""
+        count = sum(map(len, self._leaving.values()))
+        return len(first_step(chain(*self._leaving.values()), FLOOD_QUOTA)) < count
 
     @property
     def can_send_back(self) -> bool:
@@ -122,7 +148,7 @@ class Mover:
             elif way == "backlog" and backlog not in self.backlogs:
                 self.backlogs.add(backlog)
                 self._unmade.add(backlog)
-                self._listed[backlog.queue].add(backlog)
+                self._listed.add(backlog)
         self._leaving[way] += calls
         self._move_next()
 
@@ -134,15 +160,17 @@ class Mover:
         if way is None:
             return
         self._is_moving = True
-        count = MOVED_AT_ONCE if way == "backlog" else self.broker.sent_at_once
+        most = MOVED_AT_ONCE if way == "backlog" else self.broker.sent_at_once
+        calls = first_step(self._leaving[way], min(most, ROUND_AT_ONCE) if way == "round" else most)
         if way == "round":
             # They stay unacknowledged meanwhile, so the broker delivers others only as fast.
             if (left := self._not_before[way] - time.monotonic()) > 0:
                 self.jobs.later(max(left, 0.05), partial(self._after_move, way, []))
                 return
-            count = min(count, ROUND_AT_ONCE, len(self._leaving[way]))
-            self._not_before[way] = time.monotonic() + count / ROUND_PER_SECOND
-        calls, self._leaving[way] = self._leaving[way][:count], self._leaving[way][count:]
+            size = sum(body_size(call.message) for call in calls)
+            seconds = max(len(calls) / ROUND_PER_SECOND, size / ROUND_BYTES_PER_SECOND)
+            self._not_before[way] = time.monotonic() + seconds
+        del self._leaving[way][: len(calls)]
         move = self.broker.add if way == "backlog" else self.broker.send_back
         then, else_ = partial(self._after_move, way, calls), partial(self._take_back, way, calls)
         self.jobs.run(partial(move, calls), then, else_)
@@ -151,6 +179,8 @@ class Mover:
         self._is_moving = False
         self.broker.settle(calls)
         if way == "backlog":
+            for call in calls:
+                self.fetcher.note_size(call.backlog, body_size(call.message))
             for backlog in {call.backlog for call in calls}:
                 self.backlogs.add(backlog)
                 self._unmade.discard(backlog)
@@ -159,8 +189,21 @@ class Mover:
 
     def _take_back(self, way: Way, calls: Sequence[Call], error: Exception) -> None:
         """Have Celery receive the calls again that the broker has refused, or would refuse."""
-        self._note_refusal("backlog" if way == "backlog" else "queue", error)
+        new = {call.backlog for call in calls} - self._fetchable()
         calls, self._leaving[way] = [*calls, *self._leaving[way]], []
+        if new and isinstance(error, BacklogRefusedError):  # the other backlogs stay in use
+            new |= self._unmade
+            self._leaving[way] = [call for call in calls if call.backlog not in new]
+            calls = [call for call in calls if call.backlog in new]
+            self.backlogs, self._listed, self._unmade = (
+                self.backlogs - new,
+                self._listed - new,
+                set(),
+            )
+            self._none_new_before, self._refusal = time.monotonic() + UNTRIED_FOR, str(error)
+            self._warn_once(calls[0].backlog.queue)
+        else:
+            self._note_refusal("backlog" if way == "backlog" else "queue", error)
         self._is_moving = False
         self._consumer.call_soon(self._receive_again, calls)
         self._move_next()
@@ -183,16 +226,24 @@ class Mover:
             return
         self._warned.add(queue)
         reason = "backlogs are not supported on this broker or this kind of queue"
-        if self._refusal:
+        remedy = "Route the task to its own queue"
+        setting = setting_name(self._consumer.app, "singleton_max_backlogs")
+        if self._refusal and time.monotonic() < max(
+            self._not_before["backlog"], self._none_new_before
+        ):
             reason = f"the broker refused it ({self._refusal})"
-        elif self._listed[queue]:
-            reason = f"{len(self._listed[queue])} other locks already have one"
+            if "queue limit" in self._refusal:
+                remedy = f"Lower {setting}, because a new worker needs a queue too"
+        elif self.has_backlogs and self.broker.allows_backlogs(queue):
+            reason = "no more backlogs are allowed"
+            if not self.broker.is_sorted and len(self._listed) >= self.broker.most_backlogs / 2:
+                remedy += f", or raise {setting} from {self.broker.most_backlogs}"
         logger.warning(
             "Could not create a backlog for waiting calls in queue %s, because %s. Calls that do "
-            "not fit in this worker will be requeued repeatedly, which delays other tasks. Route "
-            "the task to its own queue",
+            "not fit in this worker will be requeued repeatedly, which delays other tasks. %s",
             queue,
             reason,
+            remedy,
         )
 
     def move_with_next(self, call: Call, as_call: Callable[[Any], Call | None]) -> None:
@@ -279,13 +330,12 @@ class Mover:
         leaving = {call.backlog for call in self._leaving["backlog"]}
         self._unmade = leaving - self.backlogs
         self.backlogs |= leaving
-        self._listed.clear()
-        for backlog in self.backlogs.union(found):
-            self._listed[backlog.queue].add(backlog)
+        self._listed = self.backlogs.union(found)
         empty = (before | self._emptied) - self.backlogs
         self._emptied = set(filter(self.broker.has_fetched, empty))
         for backlog in empty - self._emptied:
-            self.broker.stop_fetching(backlog)
+            self.fetcher.forget(backlog)
+        self.broker.tidy_up()
 
     def join_queue(self) -> None:
         """Find the backlogs of an added queue now, so that none of its messages passes them."""
@@ -301,4 +351,4 @@ class Mover:
             backlog for backlog in self.backlogs | self._emptied if backlog.queue == queue
         ]:
             self.backlogs.discard(backlog)
-            self.broker.stop_fetching(backlog)
+            self.fetcher.forget(backlog)

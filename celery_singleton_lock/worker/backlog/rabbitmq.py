@@ -5,7 +5,7 @@ A backlog is a durable queue of the same type as the queue that its calls came f
 that nobody fetches is dead-lettered to its own queue after a day, also after a rollback.
 
 AMQP cannot list queues, so ``<queue>.singleton-backlogs`` has a message with the lock key of each
-backlog. It lasts as long as the calls that were added with it can.
+backlog. It lasts as long as the calls that were added with it can. :mod:`.record` is a second list.
 
 A move publishes the call, and then acknowledges its old message. A worker that is killed in between
 leaves two copies. If they have a message id, only one runs: see :mod:`...messages.copies`. Moves
@@ -15,9 +15,10 @@ use a connection of their own, because a refusal or an alarm must not stop Celer
 from __future__ import annotations
 
 import json
+import math
 import time
-from collections import Counter
-from collections.abc import Callable, Collection, Sequence
+from collections import Counter, deque
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -26,13 +27,26 @@ from amqp.exceptions import NotFound, PreconditionFailed
 from kombu.messaging import Producer
 
 from ...internals import queue_named
-from ...messages.broker import LONGEST_IN_BACKLOG, written_together
+from ...messages.broker import LONGEST_IN_BACKLOG, server_version, written_together
 from ...messages.delivery import Delivery, note_queue
 from ...messages.headers import Waiting
-from ...messages.requeueing import LONGEST_PUBLISH, RequeueError, publish_together, raise_blocked
-from ..brokers.ack_timeout import BACKLOG
-from ..brokers.base import FETCHED_FROM, MOVED_AT_ONCE, Backlog, Broker, Call
-from ..brokers.prefetch import FLOOD_QUOTA, set_quota
+from ...messages.requeueing import LONGEST_PUBLISH, publish_together, raise_blocked
+from ...options.parsing import max_backlogs
+from ...state import consumer_state
+from ..brokers.base import (
+    FETCHED_FROM,
+    MOVED_AT_ONCE,
+    Backlog,
+    BacklogRefusedError,
+    Broker,
+    Call,
+    OnCall,
+    body_size,
+)
+from ..brokers.limits import BACKLOG, TIMEOUT_ARGUMENT, declared_ack_timeout
+from ..brokers.prefetch import FLOOD_QUOTA
+from .channels import Channels
+from .record import IN_USE_FOR, BacklogRecord
 
 #: Seconds after which a call that nobody has fetched returns to its queue.
 RETURNS_AFTER = LONGEST_IN_BACKLOG
@@ -85,19 +99,28 @@ def _was_rejected_in_backlog(message: Any) -> bool:
 def _task_handler(consumer: Any) -> Callable[[Any], Any]:
     """Celery's ``create_task_handler``, whose handler does not run a rejected message again."""
     handle = type(consumer).create_task_handler(consumer)
-    return lambda returned: (
-        returned.reject() if _was_rejected_in_backlog(returned) else handle(returned)
-    )
+    arrivals = consumer_state(consumer).limits.arrivals
+    arrivals.clear()  # those of the last connection
+
+    def on_message(message: Any) -> Any:
+        arrivals.setdefault(message, time.monotonic())
+        return message.reject() if _was_rejected_in_backlog(message) else handle(message)
+
+    return on_message
 
 
 class RabbitMQ(Broker):
     """The backlogs in a RabbitMQ."""
 
-    most_backlogs = 1000  # each is a queue, and a quorum queue is a cluster of processes
+    has_backlogs = True
     sent_at_once = MOVED_AT_ONCE
 
     def __init__(self, app: Any, connection: Any) -> None:
         super().__init__(app, connection)
+        self.most_backlogs = max_backlogs(app)
+        self._record = BacklogRecord(app, connection.virtual_host or "/")
+        #: The backlogs that were in use at the last look, in case both lists are lost.
+        self._in_use: set[Backlog] = set()
         self._own: Any = None
         self._used_at = self._published_at = 0.0
         self._channels: dict[str, Any] = {}
@@ -107,8 +130,8 @@ class RabbitMQ(Broker):
         self._inherited: dict[str, dict[str, Any]] = {}
         #: How many acknowledgements :meth:`drop` has sent to each backlog.
         self._acks: Counter[Backlog] = Counter()
-        #: The backlogs that this worker consumes → their last messages. Some may be acknowledged.
-        self._consumed: dict[Backlog, list[Any]] = {}
+        #: At the last read of the record: the broker's list, the record, and when that was.
+        self._last_read: tuple[set[Backlog], dict[Backlog, float], float] = set(), {}, -math.inf
         #: How many calls were settled since :meth:`stop_consuming`.
         self._settled = 0
 
@@ -149,12 +172,15 @@ class RabbitMQ(Broker):
                 own.release()
             own.collect()
 
-    def _status(self, name: str) -> tuple[int, int]:
-        """How many messages of a queue wait, and how many consumers it has."""
+    def _find(self, name: str) -> tuple[int, int] | None:
+        """How many messages of a queue wait, and how many consumers it has, if it exists."""
         try:
             return tuple(self._channel("look").queue_declare(name, passive=True)[1:])
         except NotFound:
-            return 0, 0
+            return None
+
+    def _status(self, name: str) -> tuple[int, int]:
+        return self._find(name) or (0, 0)
 
     # --- the list of backlogs ---
 
@@ -190,23 +216,55 @@ class RabbitMQ(Broker):
         self._channels.pop("list").close()  # which returns the others
         return [json.loads(body) for body in newest]
 
-    def counts(self, queues: Collection[str]) -> dict[Backlog, int]:
-        keys = {queue: self._read_listed_keys(f"{queue}{BACKLOG}s") for queue in queues}
-        backlogs = (Backlog(queue, key) for queue in keys for key in keys[queue])
+    def _listed(self, queues: Collection[str]) -> set[Backlog]:
+        return {Backlog(q, key) for q in queues for key in self._read_listed_keys(f"{q}{BACKLOG}s")}
+
+    def _recorded(self) -> set[Backlog]:
+        return {b for b, age in (self._record.exchange() or {}).items() if age < IN_USE_FOR}
+
+    def _count(self, backlogs: Iterable[Backlog]) -> dict[Backlog, int]:
         return {backlog: self._status(backlog_queue_name(backlog))[0] for backlog in backlogs}
 
+    def counts(self, queues: Collection[str]) -> dict[Backlog, int]:
+        known = self._listed(queues) | self._recorded() | self._in_use
+        return self._count(backlog for backlog in known if backlog.queue in queues)
+
+    def all_counts(self, known_queues: Collection[str]) -> dict[Backlog, int]:
+        return self._count(self._listed(known_queues) | self._recorded())
+
     def lock_counts(self, key: str, known_queues: Collection[str]) -> dict[Backlog, int]:
-        # Without reading the lists, for which workers would have to wait.
-        queues = (queue for queue in known_queues if any(self._status(f"{queue}{BACKLOG}s")))
-        return {
-            candidate: self._status(backlog_queue_name(candidate))[0]
-            for candidate in (Backlog(q, key) for q in queues)
-        }
+        # Without reading the broker's lists, for which workers would have to wait.
+        listed = (Backlog(q, key) for q in known_queues if any(self._status(f"{q}{BACKLOG}s")))
+        return self._count({*listed, *(b for b in self._recorded() if b.key == key)})
 
     def look_after(self, queues: Collection[str], seconds: float) -> dict[Backlog, bool]:
-        for queue in queues:
-            self._declare_list(queue)  # or RabbitMQ would log an error at each look
-        return {backlog: count > 0 for backlog, count in self.counts(queues).items()}
+        lists = {}
+        for queue in queues:  # RabbitMQ logs an error for each look at a list that does not exist
+            with suppress(NotFound, PreconditionFailed):  # its node is down, or the vhost is full
+                lists[queue] = self._declare_list(queue)
+        listed, (listed_before, ages, read_at) = self._listed(lists), self._last_read
+        if listed != listed_before or time.monotonic() > read_at + LISTED_FOR:  # spare the store
+            ages, read_at = self._record.exchange() or {}, time.monotonic()
+        recorded = {backlog for backlog in ages if ages[backlog] < IN_USE_FOR}
+        known = {b for b in listed | recorded | self._in_use if b.queue in queues}
+        found = {b: status for b in known if (status := self._find(backlog_queue_name(b)))}
+        self._in_use = {backlog for backlog in found if any(found[backlog])}
+        # Restore each list from the other. A backlog that was just entered is about to be declared.
+        unrecorded = (listed | self._in_use).intersection(found) - recorded
+        gone = [b for b in known.difference(found) if ages.get(b, 0) > 2 * LONGEST_PUBLISH]
+        if unrecorded or gone:
+            ages = self._record.exchange(unrecorded, gone=gone) or ages
+        self._last_read = listed, ages, read_at
+        if unlisted := [backlog for backlog in self._in_use - listed if backlog.queue in lists]:
+            for backlog in unlisted:
+                self._list(backlog, lists[backlog.queue])
+            self._publish([])
+        return dict.fromkeys(ages.keys() - known, False) | {b: found[b][0] > 0 for b in found}
+
+    def _list(self, backlog: Backlog, name: str) -> None:
+        """Add a backlog to the list of this name, in the transaction of the next publish."""
+        producer = Producer(self._channel("publish"))  # type: ignore[no-untyped-call]
+        producer.publish(json.dumps(backlog.key), name, delivery_mode=2)  # type: ignore[no-untyped-call]
 
     # --- moves ---
 
@@ -219,7 +277,11 @@ class RabbitMQ(Broker):
     def add(self, calls: Sequence[Call]) -> None:
         now = time.monotonic()
         self._listed_at = {b: at for b, at in self._listed_at.items() if now - at < LISTED_FOR}
-        for backlog in {call.backlog for call in calls}.difference(self._listed_at):
+        if new := {call.backlog for call in calls}.difference(self._listed_at):
+            record = self._record.exchange(new, self.most_backlogs)
+            if record is not None and not new <= record.keys():
+                raise BacklogRefusedError
+        for backlog in new:
             self._declare(backlog)
             self._listed_at[backlog] = now
         self._publish([_in_backlog(call) for call in calls])
@@ -235,19 +297,20 @@ class RabbitMQ(Broker):
         if arguments.get("x-queue-type") == "quorum":  # these two keep a return from losing calls
             arguments |= {"x-dead-letter-strategy": "at-least-once", "x-overflow": "reject-publish"}
         declare = self._channel("look").queue_declare
+        name = backlog_queue_name(backlog)
         try:
-            declare(
-                backlog_queue_name(backlog), False, True, False, False, arguments=arguments
-            )  # durable
+            # In the transaction of the calls, so that none is in a backlog that is not listed.
+            self._list(backlog, self._declare_list(backlog.queue))
+            declare(name, False, True, False, False, arguments=arguments)  # durable
         except PreconditionFailed as error:
-            remedy = f"Delete the queue {backlog_queue_name(backlog)} once it is empty"
-            raise RequeueError(
-                f"the backlog queue already exists with different arguments. {remedy}. {error}"
-            ) from error
-        # In the transaction of the calls, so that none is in a backlog that is not listed.
-        Producer(self._channel("publish")).publish(  # type: ignore[no-untyped-call]
-            json.dumps(backlog.key), self._declare_list(backlog.queue), delivery_mode=2
-        )
+            if "inequivalent" not in str(error):  # such as a limit for the number of queues
+                raise BacklogRefusedError(str(error)) from error
+            # A backlog from before the broker's upgrade to 4.3 has a timeout, and is fine to use.
+            if TIMEOUT_ARGUMENT not in str(error):
+                raise BacklogRefusedError(
+                    "the backlog queue already exists with different arguments. "
+                    f"Delete the queue {name} once it is empty. {error}"
+                ) from error
 
     def _publish(self, messages: Sequence[tuple[Delivery, dict[str, Any]]]) -> None:
         # During a flood, only the first move looks for an alarm: that takes a round trip.
@@ -259,23 +322,34 @@ class RabbitMQ(Broker):
         self._publish([(call.delivery(call.backlog.queue), call.new_headers) for call in calls])
 
     def take(self, backlog: Backlog, count: int = MOVED_AT_ONCE) -> list[Call]:
-        name, received = backlog_queue_name(backlog), list[Any]()
-        if not (count := min(count, self._status(name)[0])):
+        name, surplus = backlog_queue_name(backlog), list[int]()
+        # RabbitMQ cannot be asked for so many bytes, so this guesses how many calls that is.
+        if not (count := min(count, self._step.get(backlog, 1), self._status(name)[0])):
             return []
-        channel = self._channel("take")
+        messages = map(_with_priority, self._get(name, count))
+        calls = (Call(m, backlog, Waiting.from_headers(m.headers)) for m in messages)
+        kept = self._take_a_step(backlog, calls, lambda c: surplus.append(c.message.delivery_tag))
+        for tag in surplus:  # only now, or they would be delivered here again
+            self._channel("take").basic_reject(tag, requeue=True)
+        return kept
+
+    def _get(self, name: str, count: int) -> Iterator[Any]:
+        """Receive up to so many messages of a queue, one at a time."""
+        channel, received = self._channel("take"), deque[Any]()
         channel.basic_qos(0, count, False)
         tag = channel.basic_consume(name, callback=received.append)
-        while len(received) < count:
-            try:
-                self._own.drain_events(timeout=0.1)
-            except TimeoutError:
-                if not self._status(name)[0]:  # workers were quicker
-                    break
+        for _ in range(count):
+            while not received:
+                try:
+                    self._own.drain_events(timeout=0.1)
+                except TimeoutError:
+                    if not self._status(name)[0]:  # workers were quicker
+                        break
+            if not received:
+                break
+            yield channel.message_to_python(received.popleft())
         channel.basic_cancel(tag)
-        messages = (_with_priority(channel.message_to_python(message)) for message in received)
-        return [
-            Call(message, backlog, Waiting.from_headers(message.headers)) for message in messages
-        ]
+        yield from map(channel.message_to_python, received)
 
     def drop(self, calls: Sequence[Call]) -> None:
         if calls:
@@ -284,18 +358,21 @@ class RabbitMQ(Broker):
 
     # --- in a worker's main loop ---
 
-    def start(self, consumer: Any, will_fetch: bool) -> None:
-        super().start(consumer, will_fetch)
-        # On Celery's connection, so that its loop receives the calls, and they return when that is
-        # lost. On another channel, so that they have a prefetch limit of their own.
-        self._fetching: Any = self._connection.channel() if will_fetch else None
+    def start(self, consumer: Any) -> None:
+        super().start(consumer)
+        self._fetching = Channels(consumer)
+        self.most_fetching = self._fetching.most
+        self._version = server_version(self._connection)
         # For all tasks, because a deploy may have taken the lock off one that has a backlog.
         consumer.create_task_handler = partial(_task_handler, consumer)
 
     def allows_backlogs(self, queue: str) -> bool:
         declared = queue_named(self._consumer.task_consumer, queue)
         arguments = declared.queue_arguments or {}
-        self._inherited[queue] = {name: arguments[name] for name in _INHERITED if name in arguments}
+        # Before 4.3, only a queue can have a timeout. But RabbitMQ does not compare it when a queue
+        # is declared again, so workers of release 0.2 can use that backlog all the same.
+        names = (*_INHERITED, *[TIMEOUT_ARGUMENT] * ((3, 12) <= self._version < (4, 3)))
+        self._inherited[queue] = {name: arguments[name] for name in names if name in arguments}
         # If Celery has not declared the queue, only the app's settings could name its type.
         kind = arguments.get("x-queue-type", "unknown" if declared.no_declare else "classic")
         return kind in ("classic", "quorum") and not (declared.auto_delete or declared.exclusive)
@@ -316,44 +393,45 @@ class RabbitMQ(Broker):
         if self._settled > MANY_ACKS:
             time.sleep(ACKS_TAKE)
 
-    def fetch(self, backlog: Backlog, window: int, on_room: Callable[[], None]) -> bool:
-        if backlog not in self._consumed:
-            self._consumed[backlog] = []
-            # Neither waits for an answer, because the main loop must not stand still.
-            set_quota(self._fetching, window)
-            self._fetching.basic_consume(
-                backlog_queue_name(backlog),
-                backlog.digest,
-                nowait=True,
-                callback=partial(self._receive, backlog),
-                on_cancel=lambda _: self._consumed.pop(backlog, None),  # its queue was deleted
-            )
+    def fetch(
+        self, backlog: Backlog, window: int, on_room: Callable[[], None], on_call: OnCall
+    ) -> bool:
+        if (name := backlog_queue_name(backlog)) not in self._fetching:
+            receive = partial(self._receive, backlog, on_call)
+            self._fetching.consume(name, window, self._consumer_arguments(backlog.queue), receive)
         return False
 
-    def _receive(self, backlog: Backlog, raw: Any) -> None:
+    def _consumer_arguments(self, queue: str) -> dict[str, Any]:
+        """Those that give the calls from a backlog the consumer timeout of their own queue."""
+        declared = queue_named(self._consumer.task_consumer, queue)
+        kind, timeout = self._inherited[queue].get("x-queue-type"), declared_ack_timeout(declared)
+        is_classic_by_default = consumer_state(self._consumer).limits.is_classic_by_default
+        is_classic = kind == "classic" if kind else is_classic_by_default  # those refuse it
+        return {TIMEOUT_ARGUMENT: timeout} if timeout and not is_classic else {}
+
+    def _receive(self, backlog: Backlog, on_call: OnCall, message: Any) -> None:
         """Have Celery receive a call as if it came from its own queue, where a retry has to go."""
         task_consumer = self._consumer.task_consumer
-        message = _with_priority(self._fetching.message_to_python(raw))
         if not task_consumer.consuming_from(backlog.queue):
+            self.stop_fetching(backlog, refuses=True)  # or the message would come straight back
             message.requeue()
             return
+        on_call(body_size(message))
         message.delivery_info["routing_key"], message.accept = backlog.queue, task_consumer.accept
         note_queue(message, queue_named(task_consumer, backlog.queue))
         setattr(message, FETCHED_FROM, backlog)
-        if (earlier := self._consumed.get(backlog)) is not None:
-            earlier[:] = [*(fetched for fetched in earlier if not fetched.acknowledged), message]
-        task_consumer.on_message(message)
+        task_consumer.on_message(_with_priority(message))
 
     def has_fetched(self, backlog: Backlog) -> bool:
-        return not all(message.acknowledged for message in self._consumed.get(backlog, ()))
+        return self._fetching.has_messages(backlog_queue_name(backlog))
 
-    def stop_fetching(self, backlog: Backlog) -> None:
-        if backlog in self._consumed:
-            del self._consumed[backlog]
-            self._fetching.basic_cancel(backlog.digest, nowait=True)
+    def stop_fetching(self, backlog: Backlog, refuses: bool = False) -> None:
+        self._fetching.cancel(backlog_queue_name(backlog), refuses)
+
+    def tidy_up(self) -> None:
+        self._fetching.close_idle()
 
     def stop_consuming(self) -> None:
         self._settled = 0
-        while self._consumed:
-            self._fetching.basic_cancel(self._consumed.popitem()[0].digest)
+        self._fetching.cancel_all()
         super().stop_consuming()

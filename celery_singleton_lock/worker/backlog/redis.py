@@ -43,7 +43,18 @@ from ...messages.broker import redis_client
 from ...messages.delivery import note_queue
 from ...messages.headers import NEVER, Waiting
 from ...messages.routing import source_queue
-from ..brokers.base import FETCHED_FROM, MOVED_AT_ONCE, Backlog, Broker, Call, fetched_from
+from ..brokers.base import (
+    BYTES_AT_ONCE,
+    FETCHED_FROM,
+    MOVED_AT_ONCE,
+    Backlog,
+    Broker,
+    Call,
+    OnCall,
+    body_size,
+    fetched_from,
+    first_step,
+)
 from ..brokers.prefetch import raise_prefetch_count
 from ..brokers.redis_restore import get_early_restore, waiting_set_key
 
@@ -56,7 +67,21 @@ TAG = "backlog:"
 #: calls. So Redis renews no more than about this many per second, however short the timeout is.
 RENEWED_PER_SECOND = 2000
 
-_KEYS = "local unacked, index, held_back, order, backlogs = unpack(KEYS)\n"
+_KEYS = f"""local unacked, index, held_back, order, backlogs = unpack(KEYS)
+local MOST_BYTES = {BYTES_AT_ONCE}
+"""
+#: Returns the next messages of the list KEYS[6], and leaves them there.
+_PEEK = """
+local found, bytes = {}, 0
+while #found < tonumber(ARGV[1]) and bytes < MOST_BYTES do
+  local text = redis.call("LINDEX", KEYS[6], -1 - #found)
+  if not text then
+    break
+  end
+  found[#found + 1], bytes = text, bytes + #text
+end
+return found
+"""
 #: The calls are unacknowledged here, or in the list KEYS[6], unless another worker has taken them
 #: from there.
 _ADD = """
@@ -86,15 +111,17 @@ for i = 2, #ARGV, 5 do
 end
 """
 #: Gives the first calls their own tags again. Returns them, and whether the backlog has more.
+#: With a count of 0, it only forgets the first calls, as far as kombu has restored them.
 _TAKE = """
 local prefix, count, now, is_held_back = ARGV[1], tonumber(ARGV[2]), ARGV[3], ARGV[4] == "1"
 local function first(how_many)
   return redis.call("ZRANGEBYLEX", order, "[" .. prefix, "(" .. prefix .. "~", "LIMIT", 0, how_many)
 end
-local found, stale = {}, 0
-while #found < count and stale < 1000 do
+local found, bytes, stale = {}, 0, 0
+while stale < 1000 do
   local tag = first(1)[1]
-  if not tag then
+  local is_full = #found >= count or bytes >= MOST_BYTES
+  if not tag or (is_full and redis.call("HEXISTS", unacked, tag) == 1) then
     break
   end
   redis.call("ZREM", order, tag)
@@ -107,7 +134,7 @@ while #found < count and stale < 1000 do
     if is_held_back then
       redis.call("ZADD", held_back, redis.call("TIME")[1], own_tag)
     end
-    found[#found + 1] = entry
+    found[#found + 1], bytes = entry, bytes + #entry
   else  -- kombu has put it back into its queue
     stale = stale + 1
   end
@@ -170,18 +197,20 @@ end
 return count - low
 """
 #: One step of a scan for entries with one of the texts. A million are too many to send to a client.
+#: It also returns how many entries of that size the next step may read.
 _SEARCH = """
-local cursor, fields = unpack(redis.call("HSCAN", unacked, ARGV[1], "COUNT", 500))
-local found = {}
+local cursor, fields = unpack(redis.call("HSCAN", unacked, ARGV[1], "COUNT", ARGV[2]))
+local found, largest = {}, 1
 for i = 2, #fields, 2 do
-  for text = 2, #ARGV do
+  largest = math.max(largest, #fields[i])
+  for text = 3, #ARGV do
     if string.find(fields[i], ARGV[text], 1, true) then
       found[#found + 1] = {fields[i - 1], fields[i]}
       break
     end
   end
 end
-return {cursor, found}
+return {cursor, math.min(500, math.ceil(MOST_BYTES / largest)), found}
 """
 
 
@@ -207,7 +236,8 @@ class _Fetched(virtual.Message):
 class Redis(Broker):
     """The backlogs in a Redis that is the broker."""
 
-    most_backlogs = 5000
+    has_backlogs = True
+    most_backlogs, most_fetching = 5000, 1_000_000
     is_sorted = True
     hands_back_as_it_came = False
     sent_at_once = MOVED_AT_ONCE
@@ -274,9 +304,9 @@ class Redis(Broker):
 
     def search(self, texts: Sequence[str]) -> Iterator[tuple[str, bytes]]:
         """The tags and entries of the unacknowledged messages that contain one of these texts."""
-        cursor = b""
+        cursor, count = b"", 10
         while cursor != b"0":
-            cursor, found = self._run(_SEARCH, (cursor or 0, *texts))
+            cursor, count, found = self._run(_SEARCH, (cursor or 0, count, *texts))
             yield from ((tag.decode(), entry) for tag, entry in found)
 
     def find_place(self, tag: str) -> tuple[str, int] | None:
@@ -311,10 +341,12 @@ class Redis(Broker):
             self._run(_ADD, args, *lists)
 
     def take(self, backlog: Backlog, count: int = MOVED_AT_ONCE) -> list[Call]:
-        entries, has_more = list[bytes](), True
+        # The script counts bytes too, but of messages that may be compressed.
+        entries, has_more, count = list[bytes](), True, min(count, self._step.get(backlog, count))
         while has_more and not entries:
             entries, has_more = self._run(_TAKE, (tag_prefix(backlog), count, time.time(), 0))
-        return [self._as_call(entry, backlog) for entry in entries]
+        calls = (self._as_call(entry, backlog) for entry in entries)
+        return self._take_a_step(backlog, calls, lambda call: self.put_back([call]))
 
     def drop(self, calls: Sequence[Call]) -> None:
         if tags := [call.message.delivery_tag for call in calls]:
@@ -351,6 +383,13 @@ class Redis(Broker):
             args = prefix, due_before, time.time(), RENEWED_PER_SECOND
             while is_due and time.monotonic() < give_up_at:
                 is_due = self._run(_RENEW, args)
+        # If a queue has no worker left, kombu restores its backlogs, but leaves their index.
+        restored_before = time.time() - self._channel.visibility_timeout
+        for backlog in set(_listed(fields)).difference(backlogs):
+            prefix = tag_prefix(backlog)
+            is_due = float(fields[f"{prefix}since"]) < restored_before
+            while is_due and time.monotonic() < give_up_at:
+                is_due = not self._count([backlog])[backlog] and self._run(_TAKE, (prefix, 0))[1]
         return dict.fromkeys(backlogs, True)
 
     # --- in a worker's main loop ---
@@ -361,12 +400,14 @@ class Redis(Broker):
     def sweep(self, last: Call, as_call: Callable[[Any], Call | None]) -> None:
         # Several times as fast as to receive each message, which takes three round trips.
         name, channel = self._target_list(last), self._channel
-        accept, found = last.message.accept, []
+        accept, found, size = last.message.accept, [], 0
         try:
-            texts: Any = self._client.lrange(name, -MOVED_AT_ONCE, -1)
-            for text in reversed(texts):
-                if call := as_call(channel.Message(loads(text), channel=channel, accept=accept)):
+            for text in self._run(_PEEK, [MOVED_AT_ONCE], name):
+                message = channel.Message(loads(text), channel=channel, accept=accept)
+                if call := as_call(message):
                     found.append((call, text))
+                if (size := size + body_size(message)) >= BYTES_AT_ONCE:  # it was compressed
+                    break
             self._add(found, name)
             self._refused_sweeps.note_success()
         except Exception as error:  # what fails here stays in its queue, and comes the usual way
@@ -385,7 +426,9 @@ class Redis(Broker):
         if fetched and message in fetched:
             fetched.remove(message)
 
-    def fetch(self, backlog: Backlog, window: int, on_room: Callable[[], None]) -> bool:
+    def fetch(
+        self, backlog: Backlog, window: int, on_room: Callable[[], None], on_call: OnCall
+    ) -> bool:
         fetched = self._fetched.setdefault(backlog, [])
         if len(fetched) > 0.75 * window:  # save round trips
             return False
@@ -403,8 +446,11 @@ class Redis(Broker):
                 fetched.remove(message)
                 on_room()
 
+        if not entries:
+            on_call(0)
         for entry in entries:
             message = self._as_call(entry, backlog).message
+            on_call(body_size(message))
             setattr(message, FETCHED_FROM, backlog)
             fetched.append(message)
             # Otherwise the calls of backlogs could keep the worker from ever reading its queue.
@@ -418,7 +464,7 @@ class Redis(Broker):
     def has_fetched(self, backlog: Backlog) -> bool:
         return bool(self._fetched.get(backlog))
 
-    def stop_fetching(self, backlog: Backlog) -> None:
+    def stop_fetching(self, backlog: Backlog, refuses: bool = False) -> None:
         self._fetched.pop(backlog, None)
 
     def renew(self, message: Any) -> bool:
@@ -426,8 +472,9 @@ class Redis(Broker):
         return True
 
     def hand_back(self, calls: Sequence[Call]) -> None:
-        for end in range(len(calls), 0, -MOVED_AT_ONCE):  # the last ones first, each to the front
-            part = calls[max(0, end - MOVED_AT_ONCE) : end][::-1]
+        left = calls[::-1]  # the last ones first, each to the front
+        while part := first_step(left):
+            left = left[len(part) :]
             self._push("RPUSH", part)
             self.settle(part)
 

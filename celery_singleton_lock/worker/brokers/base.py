@@ -2,20 +2,30 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from hashlib import blake2b
+from itertools import islice
 from typing import Any, NamedTuple
 
 from ...messages.delivery import Delivery, new_message_id, noted_fields, read_message_id
 from ...messages.headers import HEADER, NEVER, Waiting
-from ...messages.requeueing import send
+from ...messages.requeueing import RequeueError, send
 
 #: The attribute of a message that names the backlog from which it was fetched.
 FETCHED_FROM = "singleton_backlog"
 #: How many calls are moved in one step. With Redis, that blocks the main loop for about 10 ms.
 MOVED_AT_ONCE = 200
+#: A step also ends once it has so many bytes, because it holds several copies of them.
+BYTES_AT_ONCE = 1_000_000
+
+
+OnCall = Callable[[int], None]
+
+
+class BacklogRefusedError(RequeueError):
+    """A backlog cannot be created. Those that exist may still take calls."""
 
 
 class Backlog(NamedTuple):
@@ -75,6 +85,21 @@ class Call(NamedTuple):
         )
 
 
+def body_size(message: Any) -> int:
+    """The bytes of a message's body, which kombu has decompressed but not decoded."""
+    return len(message.body or "")
+
+
+def first_step(calls: Iterable[Call], most: int = MOVED_AT_ONCE) -> list[Call]:
+    """As many of the first calls as can be moved in one step."""
+    step, size = list[Call](), 0
+    for call in islice(calls, most):
+        step.append(call)
+        if (size := size + body_size(call.message)) >= BYTES_AT_ONCE:
+            break
+    return step
+
+
 def fetched_from(message: Any) -> Backlog | None:
     """The backlog from which a message came; ``None`` if it came from its queue."""
     return getattr(message, FETCHED_FROM, None)
@@ -91,8 +116,9 @@ class Broker:
         connection: kombu's connection. In a worker, that of Celery's consumer.
     """
 
-    #: How many backlogs a queue may have.
-    most_backlogs = 0
+    has_backlogs = False
+    #: How many backlogs there may be, and from how many a worker can fetch at a time.
+    most_backlogs = most_fetching = 0
     #: Whether a backlog is in the order of its calls' places, and not in that of their arrival.
     is_sorted = False
     #: Whether a call that is handed back loses its place in line, and returns to its backlog.
@@ -104,6 +130,8 @@ class Broker:
 
     def __init__(self, app: Any, connection: Any) -> None:
         self._app, self._connection = app, connection
+        #: Backlog → how many calls like the last ones that were taken from it make a step.
+        self._step: dict[Backlog, int] = {}
 
     # --- in any process ---
 
@@ -138,9 +166,24 @@ class Broker:
     def take(self, backlog: Backlog, count: int = MOVED_AT_ONCE) -> list[Call]:
         """Receive the first calls of a backlog, for :meth:`drop` or :meth:`send_back`.
 
-        If this process dies before either, the broker delivers them again.
+        Large calls come in smaller numbers. If this process dies before either, the broker
+        delivers them again.
         """
         return []
+
+    def _take_a_step(
+        self, backlog: Backlog, calls: Iterable[Call], put_back: Callable[[Call], None]
+    ) -> list[Call]:
+        """Keep the first of the calls that were taken, if they are far larger than expected."""
+        kept, size = list[Call](), 0
+        for call in calls:
+            if size > 4 * BYTES_AT_ONCE:
+                put_back(call)
+            else:
+                kept.append(call)
+                size += body_size(call.message)
+        self._step[backlog] = max(1, BYTES_AT_ONCE * len(kept) // max(1, size))
+        return kept
 
     def drop(self, calls: Sequence[Call]) -> None:
         """Delete the calls that :meth:`take` has returned, or the first ones of them."""
@@ -162,13 +205,23 @@ class Broker:
             self.drop(calls)
         return len(calls)
 
+    def requeue_all(self, counts: dict[Backlog, int]) -> Iterator[int]:
+        """Requeue so many calls of these backlogs, and yield how many each step has moved.
+
+        Not until they are empty, because workers may move the calls back meanwhile.
+        """
+        for backlog, left in counts.items():
+            while left > 0 and (count := self.requeue(backlog, min(left, MOVED_AT_ONCE))):
+                left -= count
+                yield count
+
     def look_after(self, queues: Collection[str], seconds: float) -> dict[Backlog, bool]:
         """Keep the calls in the backlogs of these queues from returning to their queues.
 
         That may take ``seconds``. The next call continues it.
 
         Returns:
-            Each backlog, and whether it may have calls.
+            Each backlog that counts against ``most_backlogs``, and whether to fetch from it.
         """
         return {}
 
@@ -181,7 +234,7 @@ class Broker:
 
     # --- in a worker's main loop ---
 
-    def start(self, consumer: Any, will_fetch: bool) -> None:
+    def start(self, consumer: Any) -> None:
         """Work for Celery's consumer, which does not consume yet."""
         self._consumer = consumer
 
@@ -215,11 +268,14 @@ class Broker:
         for call in calls:
             call.message.ack()
 
-    def fetch(self, backlog: Backlog, window: int, on_room: Callable[[], None]) -> bool:
+    def fetch(
+        self, backlog: Backlog, window: int, on_room: Callable[[], None], on_call: OnCall
+    ) -> bool:
         """Have Celery receive calls from a backlog, until ``window`` of them are unacknowledged.
 
         They do not count against the worker's prefetch count. If the broker does not deliver the
-        next one by itself, ``on_room`` is called when one is acknowledged.
+        next one by itself, ``on_room`` is called when one is acknowledged. ``on_call`` gets the
+        bytes of each call that comes, or 0 if it is clear that none does.
 
         Returns:
             Whether to call this again at once, because it has done only a part.
@@ -233,8 +289,11 @@ class Broker:
         """Whether calls that this worker has fetched from a backlog count against its window."""
         return False
 
-    def stop_fetching(self, backlog: Backlog) -> None:
-        """Receive no more calls from a backlog."""
+    def stop_fetching(self, backlog: Backlog, refuses: bool = False) -> None:
+        """Receive no more calls from a backlog. With ``refuses``, not even those on their way."""
+
+    def tidy_up(self) -> None:
+        """Close what was opened to fetch from backlogs, and is not in use any more."""
 
     def renew(self, message: Any) -> bool:
         """Start the broker's timeout for a parked message anew, if that needs no other message."""

@@ -3,8 +3,8 @@
 This is for a RabbitMQ that counts for each consumer by itself: a consumer tag may have only so many
 unacknowledged messages, its quota. Messages that wait in Celery for their eta count, and so do
 those that are parked for their lock. Once the whole quota of a tag is here while a slot is free,
-the queue gets a new tag, which has a quota of its own. Then the old tag is cancelled, and its
-messages stay in the worker.
+the queue gets a new tag, which has a quota of its own. The old tag is cancelled, and its messages
+stay in the worker.
 """
 
 from __future__ import annotations
@@ -18,8 +18,10 @@ from celery.worker import state
 
 from ...escaping import get_logger
 from ...internals import consumer_tags, queue_named, restart_consuming
-from ...messages.broker import has_one_active_consumer, has_quorum_queues, server_major
+from ...messages.broker import has_one_active_consumer, has_quorum_queues, server_version
 from ...messages.routing import old_consumer_tags
+from ...state import consumer_state
+from .base import BYTES_AT_ONCE, body_size
 
 logger = get_logger(__name__)
 
@@ -33,7 +35,10 @@ FLOOD_QUOTA = 48
 def pool_size(consumer: Any) -> int:
     """How many runs the worker's pool takes at a time."""
     pool = consumer.pool
-    return int(pool.num_processes if pool.uses_semaphore else pool.limit)
+    try:
+        return int(pool.num_processes if pool.uses_semaphore else pool.limit)
+    except AttributeError:  # a cold shutdown stops the pool while the main loop is still at work
+        return 0
 
 
 def raise_prefetch_count(qos: Any) -> bool:
@@ -54,7 +59,7 @@ def counts_per_consumer(consumer: Any) -> bool:
         return False
     if connection.qos_semantics_matches_spec or has_quorum_queues(consumer.app):
         return True
-    return server_major(connection) >= 4  # RabbitMQ 4 always does, but older kombu does not know
+    return server_version(connection) >= (4,)  # which older kombu does not know
 
 
 class PrefetchRotation:
@@ -144,7 +149,11 @@ class PrefetchRotation:
         Otherwise a flood has only what parked runs leave of the quota, which may be one message.
         """
         tag, self._passed = message.delivery_info["consumer_tag"], self._passed + 1
-        if self._passed >= FLOOD_QUOTA and tag not in self._wide and not self._is_at_eta_limit():
+        if body_size(message) * FLOOD_QUOTA > 4 * BYTES_AT_ONCE:  # so many would fill the memory
+            self._passed = 0
+            if tag in self._wide:
+                self._renew(tag)
+        elif self._passed >= FLOOD_QUOTA and tag not in self._wide and not self._is_at_eta_limit():
             self._renew(tag, max(self._quota, min(FLOOD_QUOTA, 4 * self._quota)))
 
     def _count(self, tag: str) -> int:
@@ -192,34 +201,67 @@ class PrefetchRotation:
 
         The new tag has a quota of its own. The messages of the old one stay in the worker.
         """
-        self._messages.pop(tag, None)
-        self._quotas.pop(tag, None)
-        self._full.discard(tag)
-        self._wide.discard(tag)
+        self._forget(tag)
         task_consumer = self._consumer.task_consumer
         tags = consumer_tags(task_consumer)
         name = next((name for name, consumer_tag in tags.items() if consumer_tag == tag), None)
         if name is None:  # a remote command has cancelled it
             return
-        channel = task_consumer.channel
         if has_one_active_consumer(queue_named(task_consumer, name)):
             return  # the queue would go to another worker
-        # The new tag comes before the old one goes, because an auto-delete queue is deleted with
-        # its last consumer. Neither command waits for an answer: the event loop must not stand
-        # still, and during an alarm RabbitMQ does not answer.
-        if flood_quota:
-            set_quota(channel, flood_quota)
-        restart_consuming(task_consumer, name)
-        if flood_quota:
-            set_quota(channel, self._quota)
-            self._wide.add(tags[name])
-        channel.basic_cancel(tag, nowait=True)
-        # Keep the callback of the old tag until the next change. If a thread has just acknowledged
-        # a message, RabbitMQ may have sent another one to that tag before it was cancelled.
-        channel.callbacks.pop(self._old_tags.get(name), None)
-        self._old_tags[name] = tag
+        # The old tag goes first, because the channel may have no room for one more. But an
+        # auto-delete queue is deleted with its last consumer, so another queue has to make room.
+        if queue_named(task_consumer, name).auto_delete:
+            lender = self._lender()
+            if lender:
+                self._cancel(lender, tags[lender])
+            self._consume(name, flood_quota)
+            self._cancel(name, tag)
+            if lender:
+                self._consume(lender)
+        else:
+            self._cancel(name, tag)
+            self._consume(name, flood_quota)
         logger.debug(
             "Started a new consumer for queue %s, because the messages of consumer %s are waiting",
             name,
             tag,
         )
+
+    def _lender(self) -> str | None:
+        """A queue that can do without its consumer for a moment, if the channel may be full."""
+        tasks = self._consumer.task_consumer
+        names = consumer_tags(tasks)
+        if len(names) != consumer_state(self._consumer).limits.consumers_per_channel:
+            return None
+        queues = (queue_named(tasks, name) for name in names)
+        return next(
+            (q.name for q in queues if not (q.auto_delete or has_one_active_consumer(q))), None
+        )
+
+    def _forget(self, tag: str) -> None:
+        self._messages.pop(tag, None)
+        self._quotas.pop(tag, None)
+        self._full.discard(tag)
+        self._wide.discard(tag)
+
+    # Neither of these waits for an answer: the event loop must not stand still, and during an alarm
+    # RabbitMQ does not answer.
+
+    def _consume(self, name: str, flood_quota: int = 0) -> None:
+        tasks = self._consumer.task_consumer
+        if flood_quota:
+            set_quota(tasks.channel, flood_quota)
+        restart_consuming(tasks, name)
+        if flood_quota:
+            set_quota(tasks.channel, self._quota)
+            self._wide.add(consumer_tags(tasks)[name])
+
+    def _cancel(self, name: str, tag: str) -> None:
+        channel = self._consumer.task_consumer.channel
+        self._forget(tag)
+        channel.basic_cancel(tag, nowait=True)
+        # Keep the callback of the old tag until the next change. If a thread has just acknowledged
+        # a message, RabbitMQ may have sent another one to that tag before it was cancelled.
+        channel.callbacks.pop(self._old_tags.get(name), None)
+        self._old_tags[name] = tag

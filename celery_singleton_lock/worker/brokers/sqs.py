@@ -153,8 +153,8 @@ class SQS(Broker):
 
     # --- a message comes ---
 
-    def start(self, consumer: Any, will_fetch: bool) -> None:
-        super().start(consumer, will_fetch)
+    def start(self, consumer: Any) -> None:
+        super().start(consumer)
         for line in self.concerns([queue.name for queue in consumer.task_consumer.queues]):
             self._warn_once(line)
         if isinstance(consumer.pool, solo.TaskPool) or consumer.pool.is_green:

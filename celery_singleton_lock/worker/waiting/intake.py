@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from typing import Any
 
@@ -40,12 +40,20 @@ class Intake:
         consumer: Celery's consumer.
         mutex: That mutex, for Celery's timer.
         in_pool: The runs that have gone to the pool.
+        has_no_memory: Returns whether the parked runs are too large, and none can leave for now.
 
     Attributes:
         counted: Owner tokens of the parked runs for which the prefetch count is not raised yet.
     """
 
-    def __init__(self, consumer: Any, mutex: AbstractContextManager[Any], in_pool: InPool) -> None:
+    def __init__(
+        self,
+        consumer: Any,
+        mutex: AbstractContextManager[Any],
+        in_pool: InPool,
+        has_no_memory: Callable[[], bool],
+    ) -> None:
+        self._has_no_memory = has_no_memory
         self._consumer, self._mutex, self._in_pool = consumer, mutex, in_pool
         self.counted: set[str] = set()
         #: Owner tokens of the parked runs for which it is raised.
@@ -109,7 +117,7 @@ class Intake:
             if any(run.time_start is None for run in in_pool.without_slot.values()):
                 in_pool.lacked_slot_at = time.monotonic()
             return True
-        return time.monotonic() - in_pool.lacked_slot_at < BUSY_FOR
+        return time.monotonic() - in_pool.lacked_slot_at < BUSY_FOR or self._has_no_memory()
 
     def _poll(self) -> None:
         """Celery's timer: other tasks free their slots without a word to this package."""

@@ -3,6 +3,7 @@
 - The end of a long line goes to its backlog. So does each new run whose lock has a backlog.
 - So does a flood that wants more slots than the worker has, or it would block its queue.
 - If the worker is full and there is no backlog, the last run of a line goes round its queue.
+- If its runs are too large, even the only run of a line leaves, in one of these two ways.
 - Runs that wait only because this worker has no slot go back to their queue, for other workers.
 - A run that has been here for a third of the broker's timeout is renewed, or sent anew.
 """
@@ -29,7 +30,7 @@ from ...messages.headers import RESERVED, Waiting, read_pinned_key
 from ..backlog.mover import Mover, Way
 from ..brokers.base import Backlog, Call, fetched_from
 from .intake import Intake
-from .parked_runs import ParkedRuns, Waiter
+from .parked_runs import MOST_BYTES, MOST_BYTES_IN_LINE, ParkedRuns, Waiter
 
 logger = get_logger(__name__)
 
@@ -149,7 +150,9 @@ class Overflow:
         mover, is_full = self._mover, len(self._parked) + added > self.most
         is_late = not (is_new or mover.broker.is_sorted) and backlog in mover.backlogs
         longest = LONGEST_LINE_TO_KEEP_ORDER if is_late else LONGEST_LINE
-        is_long = self._parked.lines[backlog.key].from_queues + added > longest
+        line = self._parked.lines[backlog.key]
+        is_large = line.size > MOST_BYTES_IN_LINE and not is_late
+        is_long = is_large or line.from_queues + added > longest
         is_flood = not (added or is_late) and self._intake.takes_for_flood(backlog.key)
         if (is_long or is_full or is_flood) and mover.takes(backlog, is_long):
             return "backlog"
@@ -168,7 +171,44 @@ class Overflow:
             A run that has to leave but cannot be moved, so it has to poll; else ``None``.
         """
         with self._mover.jobs.undisturbed:
-            return self._trim(key, is_new)
+            has_to_poll = self._trim(key, is_new)
+            while self._parked.size > MOST_BYTES and self._shed(key):
+                pass
+        return has_to_poll
+
+    def _shed(self, key: str) -> bool:
+        """Move one run, because a run of this lock has used up the memory. False if none can go."""
+        with self._mutex:
+            way: Way = "backlog"
+            last = self._last_from_queue(key)
+            if not (last and self._mover.takes(Backlog(last.request.delivery.queue, key), False)):
+                # Take a run from the oldest line that is not small. If the new run went round the
+                # queue instead, it would never stay here for long enough to get its lock.
+                lines = self._parked.lines
+                large = (k for k in lines if 2 * lines[k].size * len(lines) >= self._parked.size)
+                way, last = "round", next(filter(None, map(self._last_from_queue, large)), None)
+                if not (last and self._mover.can_send_back):
+                    return False
+            calls = self._take([last])
+        self._mover.move(calls, way)
+        return True
+
+    def _last_from_queue(self, key: str) -> Waiter | None:
+        runs = reversed(self._parked.waiting_for(key))
+        return next((run for run in runs if not _source(run) and self._may_leave(run)), None)
+
+    def _may_leave(self, waiter: Waiter) -> bool:
+        return can_move(waiter.request) and waiter.owner_token not in self._parked.paused_holders
+
+    def give_back(self, backlog: Backlog) -> None:
+        """Return the runs from a backlog to its front, because its turn is over."""
+        with self._mutex:
+            runs = filter(self._may_leave, self._parked.waiting_for(backlog.key))
+            calls = self._take(run for run in runs if _source(run) == backlog)
+        if self._mover.broker.is_sorted:
+            self._mover.move(calls, "backlog")
+        else:
+            self._mover.broker.hand_back(calls)
 
     def _trim(self, key: str, is_new: bool) -> Any:
         with self._mutex:
@@ -182,8 +222,7 @@ class Overflow:
             if last is None:
                 return None
             backlog = Backlog(last.request.delivery.queue, last.key)
-            is_kept = last.owner_token in self._parked.paused_holders
-            way = None if is_kept or not can_move(last.request) else self._way_out(backlog, is_new)
+            way = self._way_out(backlog, is_new) if self._may_leave(last) else None
             if way is None:
                 return last.request if is_full else None
             calls, self._has_overflown = self._take([last]), is_full

@@ -7,7 +7,12 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from ...escaping import task_id_str
-from ..brokers.base import fetched_from
+from ..brokers.base import body_size, fetched_from
+
+#: How many bytes of bodies a worker parks, without those from backlogs. In memory they take up to
+#: four times as much. One lock may have a quarter, and no single run counts for more.
+MOST_BYTES = 10_000_000
+MOST_BYTES_IN_LINE = MOST_BYTES // 4
 
 
 class Waiter(NamedTuple):
@@ -33,6 +38,8 @@ class Line:
     waiters: list[Waiter] = field(default_factory=list)
     #: How many of them came from a queue, and not from a backlog.
     from_queues: int = 0
+    #: The bytes of those.
+    size: int = 0
     #: How many runs the store has handed the lock to since the last report.
     hand_overs: int = 0
     #: Whether the store may have left the lock free, because the last report had a run on its way.
@@ -48,6 +55,7 @@ class ParkedRuns:
         by_token: Owner token → run.
         paused_holders: Owner tokens of runs that found a pause while their lock may be kept for
             them.
+        size: The bytes of the runs that came from a queue.
     """
 
     def __init__(self) -> None:
@@ -55,6 +63,7 @@ class ParkedRuns:
         self.long_lines: set[str] = set()
         self.by_token: dict[str, Waiter] = {}
         self.paused_holders: set[str] = set()
+        self.size = 0
 
     def __len__(self) -> int:
         return len(self.by_token)
@@ -67,7 +76,7 @@ class ParkedRuns:
         """Put a run at its place in line."""
         line = self.lines.setdefault(waiter.key, Line())
         insort(line.waiters, waiter)
-        line.from_queues += not fetched_from(waiter.request.message)
+        self._count(line, waiter, 1)
         if len(line.waiters) > 1:
             self.long_lines.add(waiter.key)
         self.by_token[waiter.owner_token] = waiter
@@ -83,11 +92,18 @@ class ParkedRuns:
         self.paused_holders.discard(waiter.owner_token)
         line = self.lines[waiter.key]
         del line.waiters[bisect_left(line.waiters, waiter[:2])]
-        line.from_queues -= not fetched_from(waiter.request.message)
+        self._count(line, waiter, -1)
         if len(line.waiters) < 2:
             self.long_lines.discard(waiter.key)
         if not line.waiters:
             del self.lines[waiter.key]
+
+    def _count(self, line: Line, waiter: Waiter, sign: int) -> None:
+        if not fetched_from(message := waiter.request.message):
+            size = sign * min(body_size(message), MOST_BYTES_IN_LINE)
+            line.from_queues += sign
+            line.size += size
+            self.size += size
 
     def clear(self) -> None:
         """Forget all runs."""
@@ -95,6 +111,7 @@ class ParkedRuns:
         self.lines.clear()
         self.long_lines.clear()
         self.paused_holders.clear()
+        self.size = 0
 
     def find(self, task_id: str) -> Waiter | None:
         """The parked run with this task id; ``None`` if there is none."""

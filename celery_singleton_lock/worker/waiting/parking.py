@@ -26,6 +26,7 @@ from typing import Any
 
 from celery.worker import state
 
+from ...app.commands import celery_command
 from ...app.events import log_fields
 from ...app.locks import AppLocks
 from ...escaping import get_logger, task_id_str
@@ -49,7 +50,7 @@ from .in_pool import InPool
 from .intake import BUSY_FOR, Intake
 from .notices import log_wait, warn_of_priority
 from .overflow import Overflow, has_waiting_tasks
-from .parked_runs import ParkedRuns, Waiter
+from .parked_runs import MOST_BYTES, ParkedRuns, Waiter
 from .report import make_report, to_report
 from .reporter import WaitReporter
 from .stalls import StallCheck
@@ -91,10 +92,12 @@ class Parking:
         self._hand_over: HandOver = HandOver(*shared, self._unpark, self._to_pool)
         self._timers = WaitTimers(consumer, self._reporter, self._send_when_due)
         self._flood = FloodReports(self._mutex, consumer.timer, self._contended, self._reporter)
-        intake = self._intake = Intake(consumer, self._mutex, self._in_pool)
+        intake = self._intake = Intake(consumer, self._mutex, self._in_pool, self._has_no_memory)
         self._rotation = None
         if counts_per_consumer(consumer):
-            self._rotation = PrefetchRotation(consumer, is_busy=lambda: bool(intake.counted))
+            self._rotation = PrefetchRotation(
+                consumer, lambda: bool(intake.counted) or self._mover.is_behind
+            )
         is_amqp = consumer.connection.transport.driver_type == "amqp"
         self._tls_buffer = TlsBuffer(consumer) if is_amqp else None
         most, fetched = MOST_PARKED, MOST_FETCHED if has_waiting_tasks(consumer.app) else 0
@@ -102,9 +105,11 @@ class Parking:
             room = eta_limit - consumer.initial_prefetch_count
             fetched = min(fetched, max(1, room // 4))
             most = min(most, room - fetched)
-        self._mover = Mover(consumer, self._wakeups.call, fetched)
+        self._mover: Mover = Mover(
+            consumer, self._wakeups.call, fetched, lambda b: self.overflow.give_back(b)
+        )
         self.broker = self._mover.broker
-        self.overflow = Overflow(
+        self.overflow: Overflow = Overflow(
             consumer,
             locks,
             self._mutex,
@@ -119,6 +124,9 @@ class Parking:
         self._heartbeat = Heartbeat(
             *shared, self._hand_over, self.overflow, stall_check, self.send_without_lock
         )
+
+    def _has_no_memory(self) -> bool:
+        return self._parked.size > MOST_BYTES and not self._mover.can_send_back
 
     def attach_to_loop(self, hub: Any) -> None:
         """Start the runs that get their lock in Celery's event loop from now on."""
@@ -139,7 +147,8 @@ class Parking:
         """Hand back all runs now, in order, because the worker stops. Its bodies may take long."""
         try:
             with self._mover.jobs.undisturbed:
-                hand_back_all(self._mover, self.overflow.take_all)
+                command = celery_command("singleton", "requeue", app=self._consumer.app)
+                hand_back_all(self._mover, self.overflow.take_all, command)
         except Exception as error:  # the broker delivers them again all the same
             self._mover.jobs.refusals.log(error)
 

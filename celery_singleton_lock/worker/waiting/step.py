@@ -11,8 +11,8 @@ from celery import bootsteps
 from ...app.locks import AppLocks
 from ...options.lock_options import is_enabled
 from ...state import consumer_state
-from ..brokers.ack_timeout import reconnect_after_timeouts
 from ..brokers.base import fetched_from
+from ..brokers.limits import learn_from_errors
 from ..brokers.redis_restore import EarlyRestoreStep
 from .parking import Parking, get_parking
 
@@ -33,7 +33,7 @@ class ParkingStep(bootsteps.StartStopStep):
         # their eta.
         consumer.app.conf.worker_enable_prefetch_count_reduction = False
         consumer_state(consumer).parking = Parking(consumer, AppLocks.of(consumer.app))
-        reconnect_after_timeouts(consumer)
+        learn_from_errors(consumer)
         consumer.cancel_task_queue = partial(_cancel_task_queue, consumer)
         consumer.add_task_queue = partial(_add_task_queue, consumer)
 

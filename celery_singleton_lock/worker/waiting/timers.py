@@ -14,7 +14,7 @@ from ...locking.store_lease import HEARTBEAT_INTERVAL
 from ...messages.broker import read_visibility_timeout
 from ...options.lock_options import longest_wait
 from ...options.policies import LONGEST_DELAY
-from ..brokers.ack_timeout import known_ack_timeout
+from ..brokers.limits import known_ack_timeout
 from .parked_runs import Waiter
 from .reporter import WaitReporter
 
@@ -95,7 +95,7 @@ class WaitTimers:
         options = self._consumer.connection.transport_options
         limit = request.delivery.visibility_timeout or read_visibility_timeout(options)
         if self._is_amqp:
-            limit = known_ack_timeout(self._consumer)
+            limit = known_ack_timeout(self._consumer, request.delivery.queue)
         # At the limit, the broker would deliver the message again.
         return max(0.0, min(limit / 3, _seconds_to_expiry(request)))
 

@@ -74,7 +74,8 @@ def leave_in_redis(url: str, client: redis.Redis) -> dict[str, Any]:
 
 def leave_in_rabbitmq(kind: str) -> dict[str, Any]:
     """What RabbitMQ gets when a call moves to the backlog of a queue of that kind."""
-    broker, channel = rabbitmq.RabbitMQ(None, None), MagicMock()
+    app = Celery("shop", set_as_current=False, changes={"singleton_store_url": "memory://"})
+    broker, channel = rabbitmq.RabbitMQ(app, SimpleNamespace(virtual_host="/")), MagicMock()
     broker._channel, broker._publish = lambda purpose: channel, MagicMock()
     broker._inherited[BACKLOG.queue] = {"x-queue-type": kind}
     broker.add([_call("first")])

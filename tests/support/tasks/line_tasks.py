@@ -7,34 +7,45 @@ Beside the settings of that app, there are ``most_parked``, ``returned_at_stop``
 - ``body_takes``: bodies take so many seconds.
 - ``has_lost_locks``: ``one`` and ``reject`` are plain tasks, as after a deploy.
 - ``first_fetch_takes``: The first fetch from a backlog in Redis takes so many seconds.
+- ``quits_on``: SIGQUIT comes just as the worker has received the call with this task id.
 """
 
 from __future__ import annotations
 
 import logging
+import signal
 import time
 from functools import partial
 from types import SimpleNamespace
 
 from celery.exceptions import Reject
-from celery.signals import worker_init
+from celery.signals import task_received, worker_init
 from celery.worker.control import inspect_command
 
 from celery_singleton_lock import SingletonTask
 from celery_singleton_lock.worker.backlog import redis, stopping
-from celery_singleton_lock.worker.brokers import ack_timeout
+from celery_singleton_lock.worker.brokers import limits
 from celery_singleton_lock.worker.waiting import parking
 from worker_app import _recorded, _wait_at_gate, add, app
 
 parking.MOST_PARKED = app.conf.get("most_parked", parking.MOST_PARKED)
 stopping.RETURNED_AT_STOP = app.conf.get("returned_at_stop", stopping.RETURNED_AT_STOP)
-ack_timeout.DEFAULT = app.conf.get("ack_timeout", ack_timeout.DEFAULT)
+limits.DEFAULT = app.conf.get("ack_timeout", limits.DEFAULT)
 
 
 @worker_init.connect
 def _autoscale(sender, **_):
     if "autoscale" in app.conf:
         sender.options["autoscale"] = app.conf.autoscale
+
+
+def _quit(request, **_):
+    if request.id == app.conf.quits_on:
+        signal.raise_signal(signal.SIGQUIT)
+
+
+if "quits_on" in app.conf:
+    task_received.connect(_quit)
 
 
 def _with_late_answer(run_script):
@@ -72,7 +83,7 @@ plain = partial(app.task, bind=True, shared=False, lease=SimpleNamespace(fencing
 at_first_in_line = plain if "has_lost_locks" in app.conf else in_line
 
 
-def _run(self, label, tenant=0):
+def _run(self, label, tenant=0, padding=""):
     with _recorded(self, label):
         time.sleep(app.conf.get("body_takes", 0.0))
         if app.conf.get("is_slow"):
@@ -81,12 +92,13 @@ def _run(self, label, tenant=0):
 
 
 one = at_first_in_line(name="line_tasks.one")(_run)
+without_lock = plain(name="line_tasks.without_lock")(_run)
 six = in_line(name="line_tasks.six", lock_limit=6)(_run)
 late = in_line(name="line_tasks.late", acks_late=True)(_run)
 impatient = in_line(name="line_tasks.impatient", lock_wait_timeout=2)(_run)
 patient = in_line(name="line_tasks.patient", lock_wait_timeout=PATIENCE)(_run)
 by_callable = in_line(
-    name="line_tasks.by_callable", lock_args=lambda label, tenant: (label, tenant)
+    name="line_tasks.by_callable", lock_args=lambda label, tenant, padding: (label, tenant)
 )(_run)
 
 

@@ -7,14 +7,17 @@ from typing import Any
 from kombu import Exchange, Queue
 from kombu.common import Broadcast
 
+QUORUM_KINDS = ("quorum", "limited", "patient")
+
 
 def queues_of(kind: str, name: str) -> list[Queue]:
     """The queues of one kind of broker.
 
     Args:
         kind: ``"direct"``, ``"temporary"``: a queue that goes with its last consumer, ``"quorum"``,
-            ``"limited"``: a quorum queue that soon drops what comes back, ``"broadcast"``, or
-            ``"topic"``: two of them that get the same messages.
+            ``"limited"``: a quorum queue that soon drops what comes back, ``"patient"``: one with
+            a consumer timeout of an hour, ``"broadcast"``, or ``"topic"``: two of them that get
+            the same messages.
         name: What they and their exchange are called.
     """
     if kind == "broadcast":
@@ -22,7 +25,9 @@ def queues_of(kind: str, name: str) -> list[Queue]:
     if kind == "topic":
         exchange = Exchange(name, type="topic")
         return [Queue(f"{name}-{n}", exchange, routing_key="calls.*") for n in (1, 2)]
-    arguments = {"x-queue-type": "quorum"} if kind in ("quorum", "limited") else {}
+    arguments = {"x-queue-type": "quorum"} if kind in QUORUM_KINDS else {}
+    if kind == "patient":
+        arguments["x-consumer-timeout"] = 3_600_000
     if kind == "limited":
         arguments["x-delivery-limit"] = 3
         arguments["x-dead-letter-exchange"] = ""

@@ -152,7 +152,7 @@ class Run:
         self.id, self.waiting = run_id, waiting
         self.is_revoked = self.was_refused = self.acknowledged = False
         self.delivery_info = {"redelivered": False}
-        self.message = SimpleNamespace(properties={}, delivery_info=self.delivery_info)
+        self.message = SimpleNamespace(body=b"", properties={}, delivery_info=self.delivery_info)
         self.terms = Terms(limit if limit > 1 else 0)
         self.lock_limit, self.may_overlap = limit, limit > 1 or hold > 0
         self.lock_options = SimpleNamespace(

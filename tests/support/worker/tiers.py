@@ -6,19 +6,21 @@ from typing import Any
 
 import pytest
 
+from queue_kinds import QUORUM_KINDS
 from worker_fleet import needs_quorum_queues
 
 QUICK = pytest.mark.quick
 #: The second tier needs no mark.
 IN_CI = ()
 SLOW = pytest.mark.nightly(part="slow")
+HOSTED = pytest.mark.nightly(part="hosted")
 ORDER = pytest.mark.nightly(part="order")
 
 
 def row(tier: Any, *values: Any, **options: Any) -> Any:
     """A row for ``parametrize`` in that tier. With a quorum queue, it needs a Celery for that."""
     marks = [tier] if tier else []
-    if any(isinstance(value, str) and value in ("quorum", "limited") for value in values):
+    if any(isinstance(value, str) and value in QUORUM_KINDS for value in values):
         marks.append(needs_quorum_queues)
     return pytest.param(*values, marks=marks, **options)
 

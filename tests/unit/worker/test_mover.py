@@ -16,12 +16,12 @@ def test_only_calls_that_the_broker_has_not_taken_are_received_again(monkeypatch
     app = Celery("shop", broker="memory://", set_as_current=False)
     consumer = Mock(app=app, connection=app.connection())
     consumer.call_soon = lambda call, *args: call(*args)
-    mover = Mover(consumer, lambda _: None, most_fetched=0)
+    mover = Mover(consumer, lambda _: None, most_fetched=0, give_back=Mock())
     mover.jobs.stop_within(DEADLINE)  # so that each move is over when ``move`` returns
     monkeypatch.setattr(Call, "delivery", Mock())
     send = Mock(side_effect=[None, OSError("refused")])
     monkeypatch.setattr("celery_singleton_lock.worker.brokers.base.send", send)
-    messages = [Mock(headers={}) for _ in range(3)]
+    messages = [Mock(headers={}, body=b"") for _ in range(3)]
 
     mover.move(
         [Call(message, Backlog("celery", "key"), Waiting()) for message in messages], "queue"

@@ -37,18 +37,20 @@ class Rabbitmq:
         self._quota, self._quotas = 0, {}
         self._sent = {}
         self.under_way = []
+        self.is_auto_delete = False
 
     def basic_qos(self, size, count, is_for_all):
         self._quota = count
 
     def consume(self, tag):
+        assert self.is_auto_delete or not self._quotas, "the channel may be full"
         self.callbacks[tag] = print
         self._quotas[tag], self._sent[tag] = self._quota, []
         self.send()
 
     def basic_cancel(self, tag, nowait):
         assert nowait, "during an alarm there is no answer"
-        assert len(self._quotas) > 1, "an auto-delete queue would be gone"
+        assert len(self._quotas) > self.is_auto_delete, "an auto-delete queue would be gone"
         lost = [
             message for message in self.under_way if message.delivery_info["consumer_tag"] == tag
         ]
@@ -80,7 +82,9 @@ class Worker:
             channel=rabbitmq,
             no_ack=False,
             _active_tags={},
-            _queues={NAME: Queue(NAME, queue_arguments=arguments)},
+            _queues={
+                NAME: Queue(NAME, queue_arguments=arguments, auto_delete=rabbitmq.is_auto_delete)
+            },
             _basic_consume=self._consume,
         )
         self.running, self.held, self.number = [], [], 0
@@ -148,9 +152,13 @@ def app():
     kinds=st.lists(st.sampled_from(["waits", "early", "late"]), max_size=60),
     slots=st.integers(1, 4),
     multiplier=st.integers(1, 4),
+    is_auto_delete=st.booleans(),
 )
-def test_every_message_is_delivered_although_others_wait(app, kinds, slots, multiplier):
+def test_every_message_is_delivered_although_others_wait(
+    app, kinds, slots, multiplier, is_auto_delete
+):
     rabbitmq = Rabbitmq(kinds)
+    rabbitmq.is_auto_delete = is_auto_delete
     worker = Worker(app, rabbitmq, slots, slots * multiplier)
     quotas = PrefetchRotation(worker)
     worker.consume()
