@@ -143,7 +143,7 @@ TABLE: dict[str, list[Row]] = {
         Row(REDIS, "unacked_key unacked_index_key _q_for_pri _get_message_priority"),
         Row(REDIS, "priority_steps", SLOW),
         Row("kombu.transport.redis:QoS", "_delivered restore_by_tag", UNRESTORED),
-        Row(f"{VIRTUAL}:QoS", "ack append"),
+        Row(f"{VIRTUAL}:QoS", "ack append can_consume"),
         Row(f"{VIRTUAL}:Message", "_raw"),
         Row(KOMBU_CONSUMER, "on_message _receive_callback"),
     ],

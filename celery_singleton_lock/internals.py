@@ -136,6 +136,17 @@ def finish_fetch(channel: Any) -> None:
             channel._brpop_read()
 
 
+def always_read_fetches(channel: Any) -> None:
+    """Have a Redis channel read the answer to its BRPOP, even if the prefetch limit is reached.
+
+    A worker can reach the limit after it has asked, as when a parked run starts. kombu would leave
+    the message in the socket until a task has ended, and a kill would lose it during all that time.
+    Nothing public tells whether a BRPOP is under way. kombu still sends no new one at the limit.
+    """
+    can_consume = channel.qos.can_consume
+    channel.qos.can_consume = lambda: bool(channel._in_poll) or can_consume()
+
+
 def unrestored(channel: Any) -> list[Any]:
     """The messages that a closed Redis channel has failed to restore. It does not report them.
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+import line_tasks
 from asking import ask, command
 from tiers import IN_CI, QUICK, SLOW, for_each
 from waiting import DEADLINE, wait_until
@@ -49,6 +50,34 @@ def test_a_waiting_run_is_listed_by_inspect_scheduled(worker, line_up, app, labe
     assert [entry["request"]["id"] for entry in scheduled].count(result.id) == 1
     open_gate(label)
     result.get(timeout=DEADLINE)
+
+
+@pytest.mark.by_version
+def test_a_message_that_comes_after_a_waiting_run_has_started_stays_in_the_broker(
+    new_fleet, history, label
+):
+    # Given a worker that has asked Redis for a message while its only run waited, and is full now
+    fleet = new_fleet(
+        include=["line_tasks"],
+        is_slow=True,
+        worker_prefetch_multiplier=1,
+        broker_transport_options={"polling_interval": DEADLINE},  # the timeout of BRPOP
+    )
+    fleet.start(concurrency=1)
+    with line_tasks.late.lock(label):
+        fleet.publish(line_tasks.late, label)
+        fleet.wait_for_log("is waiting in line")
+    history.wait_for_starts(label)
+
+    (task_id,) = fleet.publish(line_tasks.late, label)
+
+    with fleet.broker_server.client() as client:  # or a kill would lose it while the first one runs
+        wait_until(
+            lambda: task_id in str([client.lrange(fleet.queue, 0, -1), client.hvals("unacked")]),
+            "the broker has the message",
+        )
+    open_gate(label)
+    history.wait_for_ends(label, count=2)
 
 
 def test_a_task_with_a_rate_limit_waits_in_its_queue(start_worker, line_up, app, label):

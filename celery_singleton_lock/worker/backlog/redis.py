@@ -31,6 +31,7 @@ from kombu.transport import virtual
 from kombu.utils import json as kombu_json
 
 from ...internals import (
+    always_read_fetches,
     deliver,
     finish_fetch,
     message_payload,
@@ -393,6 +394,10 @@ class Redis(Broker):
         return dict.fromkeys(backlogs, True)
 
     # --- in a worker's main loop ---
+
+    def start(self, consumer: Any) -> None:
+        super().start(consumer)
+        always_read_fetches(self._channel)
 
     def allows_backlogs(self, queue: str) -> bool:
         return True
