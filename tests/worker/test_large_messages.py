@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from celery_singleton_lock import SingletonTask
 from celery_singleton_lock.worker.brokers.base import BYTES_AT_ONCE
 from line_tasks import add, one, without_lock
 from long_lines import starts, wait_until_all_wait
@@ -116,7 +117,8 @@ def test_commands_hold_a_few_large_calls_at_a_time_also_behind_small_ones(
     new_fleet, kind, command, compression, label
 ):
     fleet = new_fleet(kind, own_lock_server=True, include=["line_tasks"])
-    fleet.app.register_task(type(one)())
+    options = {"base": SingletonTask, "lock_name": one.lock_name, "shared": False}
+    fleet.app.task(name=one.name, **options)(lambda label, tenant=0, padding="": None)
     fleet.locks.pause(one, DEADLINE)
     (worker,) = fleet.start(returned_at_stop=0)
     fleet.publish(one, label, count=80)

@@ -195,11 +195,9 @@ class Mover:
             new |= self._unmade
             self._leaving[way] = [call for call in calls if call.backlog not in new]
             calls = [call for call in calls if call.backlog in new]
-            self.backlogs, self._listed, self._unmade = (
-                self.backlogs - new,
-                self._listed - new,
-                set(),
-            )
+            self.backlogs -= new
+            self._listed -= new
+            self._unmade.clear()
             self._none_new_before, self._refusal = time.monotonic() + UNTRIED_FOR, str(error)
             self._warn_once(calls[0].backlog.queue)
         else:
@@ -228,9 +226,8 @@ class Mover:
         reason = "backlogs are not supported on this broker or this kind of queue"
         remedy = "Route the task to its own queue"
         setting = setting_name(self._consumer.app, "singleton_max_backlogs")
-        if self._refusal and time.monotonic() < max(
-            self._not_before["backlog"], self._none_new_before
-        ):
+        refused_until = max(self._not_before["backlog"], self._none_new_before)
+        if self._refusal and time.monotonic() < refused_until:
             reason = f"the broker refused it ({self._refusal})"
             if "queue limit" in self._refusal:
                 remedy = f"Lower {setting}, because a new worker needs a queue too"
