@@ -117,8 +117,10 @@ def test_commands_hold_a_few_large_calls_at_a_time_also_behind_small_ones(
     new_fleet, kind, command, compression, label
 ):
     fleet = new_fleet(kind, own_lock_server=True, include=["line_tasks"])
-    options = {"base": SingletonTask, "lock_name": one.lock_name, "shared": False}
-    fleet.app.task(name=one.name, **options)(lambda label, tenant=0, padding="": None)
+
+    @fleet.app.task(base=SingletonTask, name=one.name, lock_name=one.lock_name, shared=False)
+    def as_the_operator_knows_it(label, tenant=0, padding=""): ...
+
     fleet.locks.pause(one, DEADLINE)
     (worker,) = fleet.start(returned_at_stop=0)
     fleet.publish(one, label, count=80)
