@@ -18,7 +18,7 @@ from long_lines import starts, wait_until_all_wait
 from operator_commands import run_command
 from safe_kills import main_of
 from tiers import HOSTED, IN_CI, for_each, row
-from waiting import DEADLINE
+from waiting import DEADLINE, wait_until
 
 MEGABYTE = "x" * 1_000_000
 
@@ -58,6 +58,9 @@ def test_the_main_process_needs_at_most_twice_the_memory_of_a_plain_worker(
     (first,) = fleet.start()
     assert fleet.final_state(*fleet.publish(add, 1, 2), 5 * DEADLINE) == "SUCCESS"
     peaks = [peak(first)]
+    # Celery hangs if it stops while it sends a large message to a pool process, also without us.
+    inspect = fleet.app.control.inspect([first.hostname()], timeout=DEADLINE, limit=1)
+    wait_until(lambda: not any(inspect.reserved().values()), "no run is on its way to the pool")
     fleet.stop(first)
     (second,) = fleet.start()
     fleet.locks.resume(one)
