@@ -20,6 +20,7 @@ from redis_server import RedisServer
 from . import (
     brokers,
     fleet,
+    hot,
     keys,
     leases,
     limits,
@@ -70,6 +71,7 @@ def _arguments() -> argparse.Namespace:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     names = (
+        "hot",
         "runs",
         "pairs",
         "replicas",
@@ -107,6 +109,7 @@ def _measurements(
         stack.enter_context(locks.client()),
     )
     measurements = {
+        "hot": lambda: hot.measure(servers.locks, effort),
         "runs": lambda: runs.measure(servers, effort),
         "pairs": lambda: pairs.measure(locks, effort),
         "replicas": lambda: replicas.measure(effort),

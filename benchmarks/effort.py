@@ -14,6 +14,7 @@ class Effort(NamedTuple):
 
     Attributes:
         rounds: How often each contender has its turn.
+        orders: Empty orders that pass through a hot lock per turn.
         runs: Task runs per turn.
         pairs: Times that a lock is taken and released per turn.
         duplicates: Publishes of a duplicate per turn.
@@ -25,6 +26,7 @@ class Effort(NamedTuple):
     """
 
     rounds: int = 15
+    orders: int = 2000
     runs: int = 200
     pairs: int = 300
     duplicates: int = 200
@@ -37,6 +39,7 @@ class Effort(NamedTuple):
 
 QUICK = Effort(
     rounds=3,
+    orders=500,
     runs=50,
     pairs=100,
     duplicates=50,

@@ -51,11 +51,13 @@ class Figure(NamedTuple):
         what: What it is.
         value: What it came to.
         must: What it must not exceed.
+        is_least: Whether it must not fall below that instead.
     """
 
     what: str
     value: Spread | float
     must: float
+    is_least: bool = False
 
 
 class Section(NamedTuple):
@@ -89,7 +91,10 @@ def number(value: float) -> str:
 def markdown(sections: Sequence[Section], heading: str, *, with_limits: bool = True) -> str:
     """All of it, the summary first. Its limits are for contributors, so a page leaves them out."""
     figures = [figure for section in sections for figure in section.figures]
-    summary = [(f.what, str(_cell(f.value)), f"at most {number(f.must)}") for f in figures]
+    summary = [
+        (f.what, _cell(f.value), f"at {'least' if f.is_least else 'most'} {number(f.must)}")
+        for f in figures
+    ]
     parts = [heading]
     if figures:
         head = ("", "measured", "limit") if with_limits else ("", "measured")

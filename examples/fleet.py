@@ -62,12 +62,12 @@ class Fleet:
         self._members: list[_Member] = []
         self._folder = Path(tempfile.mkdtemp(prefix=f"{name}-"))
 
-    def start_worker(self, name: str, slots: int, queue: str) -> None:
+    def start_worker(self, name: str, slots: int, queue: str, loglevel: str = "WARNING") -> None:
         """Start a worker with ``slots`` pool processes; see :meth:`wait_until_ready`."""
         # What is left out here talks to other workers; it only delays the start.
         quiet = ("--without-mingle", "--without-gossip", "--without-heartbeat")
         options = ("--pool=prefork", f"--concurrency={slots}", f"--queues={queue}", *quiet)
-        named = (f"--hostname={self._node(name)}", "--loglevel=WARNING")
+        named = (f"--hostname={self._node(name)}", f"--loglevel={loglevel}")
         self._start(name, "worker", *named, *options)
 
     def start_beat(self) -> None:
