@@ -108,6 +108,7 @@ def _sale(task: Any, locks: redis.Redis, count: int, seconds: float, is_queued_f
     locks.delete(hot.ORDERED)
     if is_queued_first:  # or the publisher would set the pace
         control.cancel_consumer(hot.QUEUE, reply=True, limit=WORKERS, timeout=LONGEST)
+        time.sleep(1.2)  # a worker's last BRPOP lasts a second, and would get the first call
     with task.app.producer_or_acquire() as producer:
         for number in range(count):
             task.apply_async((sku, number, seconds), producer=producer)
