@@ -101,15 +101,15 @@ class _Run:
     lock_options = SimpleNamespace(
         on_conflict="wait", lock_wait_timeout=None, lock_min_hold_from_start=0.0
     )
-    expires = time_start = parent_id = None
-    call_fingerprint, may_have_its_lock, was_refused = "", False, False
-    message, acknowledged = SimpleNamespace(properties={}), False
+    expires = parent_id = None
+    call_fingerprint, may_have_its_lock, was_refused, is_in_pool = "", False, False, False
+    message, acknowledged = SimpleNamespace(properties={}, body=b""), False
     delivery_info = MappingProxyType({"redelivered": False})
 
     def __init__(self, key: str, plan: Plan) -> None:
         number = round((time.time() - 3600 * plan.is_first) * 1_000_000)
         self.id = self.root_id = str(uuid4())
-        self.terms, self.may_overlap = Terms(plan.limit if plan.limit > 1 else 0), plan.limit > 1
+        self.terms = Terms(plan.limit if plan.limit > 1 else 0)
         self.waiting = Waiting().at_conflict(Place(number))
         self.delivery = Delivery(
             new_owner_token(self.terms),
@@ -173,6 +173,7 @@ class _Worker:
         plan, takings, store = self._host.plan, self._host.takings, AppLocks.of(self.app).store
         owner_token, place = run.delivery.owner_token, Place(run.delivery.number, 0, 0.0)
         claimant = Claimant(run.id, self.hostname, os.getpid())
+        self._parking.note_start(run)
         if store.acquire(LockRequest(self._key, owner_token, TTL, claimant, place)).is_acquired:
             takings.put((time.monotonic(), owner_token))
             if plan.body is not None:

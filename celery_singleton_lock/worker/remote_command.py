@@ -116,13 +116,13 @@ def _answer(
         return {"setup": describe_setup(state.app, state.consumer.controller, probe)}
     parking, request = get_parking(state.consumer), find_request(task_id)
     if line_of:
-        waiters = (
-            (waiter for waiter in parking.waiters() if waiter.key == line_of) if parking else ()
-        )
-        return {"line": [(task_id_str(waiter.request.id), waiter.number) for waiter in waiters]}
+        line = parking.parked(line_of) if parking else ()
+        return {"line": [(task_id_str(run.request.id), run.number) for run in line]}
     if not task_id:
-        return {"ahead": parking.count_ahead(key, number)} if parking else {}
-    answer = parking.find_place(task_id) if parking else {}
+        return {"ahead": sum(run.number < number for run in parking.parked(key))} if parking else {}
+    runs = parking.parked() if parking else ()
+    found = next((run for run in runs if task_id_str(run.request.id) == task_id), None)
+    answer: dict[str, Any] = {"key": found.key, "number": found.number} if found else {}
     if request:
         parents = ancestor_ids(request)
         answer.update(parents=parents, root=request.root_id, bodies=list(running_pids(parents)))
@@ -135,11 +135,11 @@ def _discard(consumer: Any, key: str, up_to: int) -> dict[str, Any]:
     parking, give_up_at = get_parking(consumer), time.monotonic() + DISCARDS_FOR
     if parking is None:
         return {"parked": 0, "discarded": 0}
-    waiters, ended = [waiter for waiter in parking.waiters() if covers(key, waiter.key)], 0
+    waiters, ended = [waiter for waiter in parking.parked() if covers(key, waiter.key)], 0
     for waiter in waiters:
         if ended and time.monotonic() > give_up_at:
             break
-        if waiter.number <= up_to and parking.take_out(waiter.owner_token):
+        if waiter.number <= up_to and parking.take_out(waiter):
             request = waiter.request
             try:
                 fail_after_discarded(request.task, request_context(request))

@@ -90,15 +90,10 @@ class SingletonRequest(ReportingRequest):
     _keeps_lock_for_redelivery = False
     #: How long the run has waited for its lock. ``Parking`` updates it.
     waiting = Waiting()
-    #: When ``Parking`` first saw the run in the pool, by the monotonic clock; else 0.0.
-    seen_in_pool_at = 0.0
     #: The options of the run's task; ``None`` if that takes no lock.
     lock_options: LockOptions | None = None
     #: The run's limit and rates, as far as this process knows them.
     terms = PLAIN
-    #: Whether the next run may get the lock long before this one ends: because of a limit, or
-    #: because a minimum hold keeps only their starts apart.
-    may_overlap = False
     #: Whether the run was given to the pool, which may not have a slot for it yet.
     is_in_pool = False
     #: Whether it has ended, was requeued, or will never start.
@@ -241,8 +236,8 @@ class SingletonRequest(ReportingRequest):
         """
         super().on_accepted(pid, time_accepted)
         self.stop_waiting()
-        if self.may_overlap and (parking := get_parking(self._its_consumer)):
-            parking.note_start(self, self._delivery.key or "")
+        if parking := get_parking(self._its_consumer):
+            parking.note_start(self)
         locks = self._locks
         if locks is None or not locks.runs_in_children:
             return
@@ -363,12 +358,9 @@ class SingletonRequest(ReportingRequest):
     def _leave_pool(self, is_refused: bool = False) -> None:
         """Notify ``Parking`` that the run has left its slot. A second call does no harm."""
         self.has_left_pool = True
-        parking = get_parking(self._its_consumer)
-        if parking and (is_refused or parking.is_in_use) and self._delivery.key:
-            if is_refused:
-                self.was_refused = True
-                parking.note_refusal(self, self._delivery.key)
-            parking.note_end(self, self._delivery.key)
+        self.was_refused |= is_refused
+        if self._delivery.key and (parking := get_parking(self._its_consumer)):
+            parking.note_end(self, self._delivery.key, is_refused)
 
     def _stop_renewing(self) -> None:
         lease, self._child_lease = self._child_lease, None
@@ -386,7 +378,6 @@ class SingletonRequest(ReportingRequest):
             options = self.lock_options = getattr(self.task, "_singleton_options", None)
             if options is None:
                 return None
-            self.may_overlap = bool(options.terms.seats or options.lock_min_hold_from_start)
             self._locks = AppLocks.of(self.app)
             self._hooks = options.hooks(ReceiveHooks)
         except SingletonError:  # worker_check reports what is wrong

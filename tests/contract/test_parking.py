@@ -6,7 +6,6 @@ Each test runs on both stores, because they differ in how they deliver wake-ups.
 from __future__ import annotations
 
 import random
-import time
 
 import pytest
 from celery.concurrency import solo
@@ -16,9 +15,12 @@ from celery_singleton_lock.locking.stores.base import Claimant, LockRequest, Pla
 from celery_singleton_lock.locking.stores.limits import Override
 from celery_singleton_lock.locking.stores.terms import Rate
 from celery_singleton_lock.messages.headers import FIRST_GRACE, Waiting
-from celery_singleton_lock.worker.waiting.hand_over import SLOT_COMES_WITHIN
-from celery_singleton_lock.worker.waiting.in_pool import ON_ITS_WAY_TO_A_SEAT
-from celery_singleton_lock.worker.waiting.report import REPORTED
+from celery_singleton_lock.worker.waiting.lines import (
+    ON_ITS_WAY_TO_A_SEAT,
+    REPORTED,
+    SLOT_COMES_WITHIN,
+)
+from celery_singleton_lock.worker.waiting.runs import State
 from parked_fleet import KEY, Fleet, Run, without_threads
 from parking_machine import ParkingMachine
 
@@ -83,7 +85,10 @@ def wake_without_a_slot(fleet, count):
 def put_behind_another(worker, run, seconds):
     """Have it be in the pool of its worker for so many seconds, and not start."""
     worker.hub, worker.pool.uses_semaphore, worker.pool.num_processes = object(), True, 2
-    run._apply_result, run.seen_in_pool_at = "Celery's", time.monotonic() - seconds
+    run._apply_result = "Celery's"
+    worker.parking._beat()
+    worker._fleet.clock.advance(seconds)
+    worker.parking._beat()
 
 
 def test_parked_runs_start_in_arrival_order_and_occupy_no_slot(new_fleet):
@@ -223,7 +228,7 @@ def test_a_run_that_is_revoked_while_it_waits_leaves_the_line(new_fleet):
     assert fleet.done == [0, 2]
 
 
-@pytest.mark.parametrize(("seconds", "is_woken"), [(-60, False), (2, True)])
+@pytest.mark.parametrize(("seconds", "is_woken"), [(0.5, False), (2, True)])
 def test_a_run_that_continues_after_an_early_release_does_not_block_parked_runs(
     new_fleet, seconds, is_woken
 ):
@@ -231,7 +236,8 @@ def test_a_run_that_continues_after_an_early_release_does_not_block_parked_runs(
     (worker,) = fleet.workers
     publish(fleet, 2)
     fleet.delivers_to(worker)
-    worker.in_pool[0].time_start = time.time() - seconds  # as Celery notes it
+    worker.parking.note_start(worker.in_pool[0])
+    fleet.clock.advance(seconds)
 
     fleet.delivers_to(worker)
     worker.parking._reporter.read_wakeups()
@@ -264,7 +270,6 @@ def test_a_woken_run_stuck_behind_another_in_the_pool_does_not_block_parked_runs
     (woken,) = full.in_pool
 
     put_behind_another(full, woken, seconds)
-    full.parking._heartbeat.beat()
     full.parking._reporter.read_wakeups()
 
     assert (len(full.in_pool) == 2) is is_woken
@@ -305,13 +310,13 @@ def test_a_run_whose_lock_may_be_kept_for_it_asks_again_after_a_pause(new_fleet)
     retry.may_have_its_lock = True
     worker.receives(other)
     worker.receives(retry)
-    worker.parking._heartbeat.beat()
+    worker.parking._beat()
     assert ids(worker.parked) == [1, 2]
 
     fleet.store.resume(KEY)
     fleet.lets_time_pass(0.5)
     for _ in range(2):
-        worker.parking._heartbeat.beat()
+        worker.parking._beat()
 
     assert ids(worker.parked) == [1]
 
@@ -479,7 +484,9 @@ def test_no_seat_is_idle_while_a_run_waits_beside_a_free_slot(new_fleet, seeds):
                 fleet.settles(SLOT_COMES_WITHIN)
                 park_all(fleet, chance.choice(fleet.workers))
             fleet.settles(ON_ITS_WAY_TO_A_SEAT)
-            keeping_turn = sum(len(peer.parking._in_pool.with_turn(KEY)) for peer in fleet.workers)
+            keeping_turn = sum(
+                len(w.parking._lines.runs.of(State.KEEPS_TURN)) for w in fleet.workers
+            )
             if fleet.done and len(fleet.bodies()) + keeping_turn < limit:
                 waiting = (peer for peer in fleet.workers if peer.parked)
                 assert all(len(peer.in_pool) >= peer.pool.limit for peer in waiting), seed
@@ -710,9 +717,8 @@ def test_the_end_of_a_minimum_hold_wakes_the_next_runs_without_a_heartbeat(new_f
     send(fleet, worker, *range(3 * limit))
 
     for first in (limit, 2 * limit):
-        for run in tuple(worker.bodies):
+        while worker.bodies:
             worker.releases()
-            run.time_start = time.time() - 0.2
         fleet.settles()
         fleet.settles(0.19)
         assert worker.bodies == []
@@ -725,7 +731,6 @@ def test_a_run_that_comes_after_the_hold_does_not_wait_for_a_body_that_continues
     worker = park_behind_one_that_runs(fleet, 0)
     worker.releases()
     fleet.settles(0.2)
-    worker.released[0].time_start = time.time() - 0.2
 
     send(fleet, worker, 1)
     fleet.settles()
@@ -739,7 +744,6 @@ def test_a_body_that_continues_after_its_release_is_not_taken_for_a_free_slot(ne
     send(fleet, full, 0, 1)
     send(fleet, free, 2)
     full.releases()
-    full.released[0].time_start = time.time() - 0.1
 
     for seconds in (0, 0.11, SLOT_COMES_WITHIN):
         fleet.settles(seconds)
@@ -756,7 +760,6 @@ def test_a_run_that_had_no_slot_keeps_no_run_waiting_after_its_release(new_fleet
     full.works()
 
     full.releases()
-    full.released[0].time_start = time.time() - 0.1
     for seconds in (0, 0.11):
         fleet.settles(seconds)
 

@@ -40,6 +40,7 @@ from celery_singleton_lock.mutexes import SignalSafeEvent
 from celery_singleton_lock.worker.brokers.sqs import SQS, Attributes
 from celery_singleton_lock.worker.waiting.dozes import Dozes
 from celery_singleton_lock.worker.waiting.reporter import WaitReporter
+from celery_singleton_lock.worker.waiting.wakeups import WakeupPipe
 from fake_clock import FakeClock
 from interrupting import interrupter  # noqa: F401
 from parked_fleet import KEY, Fleet, Run, without_threads
@@ -218,7 +219,7 @@ def parking():
         def operation():
             for run in runs:
                 worker.receives(run)
-            worker.parking.count_ahead(KEY, 2)
+            worker.parking.parked(KEY)
             worker.parking.send_without_lock(second)
             worker.parking.note_end(first, KEY)
             worker.parking.close()
@@ -226,6 +227,11 @@ def parking():
         return operation, worker.parking
 
     return prepare
+
+
+def waking():
+    pipe = WakeupPipe()
+    return lambda: (partial(pipe.call, int), pipe)
 
 
 def counting():
@@ -297,6 +303,7 @@ def keeping_an_end():
 OPERATIONS = {
     ("app/background.py", "_starting"): running_in_background,
     ("forks.py", "_mutex"): blocking_forks,
+    ("worker/waiting/wakeups.py", "_mutex"): waking,
     ("manual_lock.py", "_leaving"): locking_manually,
     ("features/workflow/ends.py", "_mutex"): keeping_an_end,
     ("features/workflow/members.py", "_mutex"): ending_a_step,

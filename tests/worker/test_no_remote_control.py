@@ -17,8 +17,8 @@ from celery import Celery
 
 from celery_singleton_lock import ConfigurationError, locks
 from celery_singleton_lock.worker.backlog.survey import waiting_in_backlogs
+from celery_singleton_lock.worker.waiting.lines import REPORTED
 from celery_singleton_lock.worker.waiting.overflow import LONGEST_LINE
-from celery_singleton_lock.worker.waiting.report import REPORTED
 from operator_commands import run_command
 from tiers import IN_CI, ORDER, SLOW, for_each, row
 from waiting import DEADLINE, LOCK_TTL, SHORT_TTL, wait_until

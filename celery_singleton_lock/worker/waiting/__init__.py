@@ -1,13 +1,10 @@
 """Runs that wait for their lock in the main process, without a slot.
 
-Start with ``parking``, which has the mutex and connects the other modules:
-
-- ``step``: how Celery's consumer gets a ``Parking``, and asks it about each run.
-- ``parked_runs``, ``in_pool``, ``contention``: what this process knows about its runs and locks.
-- ``report``, ``reporter``: what it reports to the store, and how.
-- ``heartbeat``, ``dozes``, ``flood``: when it does that again, and when it saves itself a report.
-- ``wakeups``, ``hand_over``: what happens when the store hands a lock to one of its runs.
-- ``intake``, ``overflow``: how many messages it takes from the broker, and which it sends back.
-- ``notices``: what it logs about them.
-- ``timers``, ``stalls``: what happens when the lock does not come.
+- ``runs``: the states of a run. ``lines``: the state machine that moves runs between them. It owns
+  ``intake`` (how many messages to take) and ``contention`` (which new runs to park at once). These
+  four read no clock, have no mutex, and know nothing of Celery.
+- ``parking``: its driver, which has the mutex. ``step`` gives Celery's consumer one.
+- ``reporter``, ``dozes``, ``wakeups``: how the driver talks to the store, and the store to it.
+- ``overflow``: which runs it sends back to the broker.
+- ``timers``, ``stalls``: what happens when the lock does not come. ``notices``: what it logs.
 """

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
 
 from ...locking.stores.terms import Rate
@@ -12,12 +11,18 @@ CONTENDED_FOR = 5.0
 #: After so many runs in a row have found their locks held, all locks count as contended. A run that
 #: is refused in a slot costs many times as much as one that is parked although its lock is free.
 REFUSED_IN_A_ROW = 8
+#: Seconds for which reports are collected then. One per run would take half of a worker's time.
+REPORTED_TOGETHER_AFTER = 0.25
+#: If more runs than this come in that time, only a sample is reported until the flood ends.
+FLOOD, SAMPLE = 100, 10
+#: For how many runs reports are put off at most. A worker reads so many in a few seconds.
+MOST_UNREPORTED = 10_000
 #: Stands for all locks.
 _ALL = ""
 
 
-class ContendedLocks:
-    """A set of lock keys that expire. Callers have the mutex of :class:`Parking`.
+class Contention:
+    """A set of lock keys that expire.
 
     Attributes:
         refusals: How many runs were requeued from their slots since one has got its lock.
@@ -29,27 +34,31 @@ class ContendedLocks:
         self._starts: dict[tuple[str, Rate], tuple[float, int]] = {}
         self._tidy_at = 0.0
         self.refusals = 0
+        self._unreported: list[str] = []
+        #: How many runs were parked since reports were last due, and in the interval before.
+        self._came = self._came_before = 0
 
-    def __contains__(self, key: str) -> bool:
-        return max(self._until.get(key, 0.0), self._until.get(_ALL, 0.0)) > time.monotonic()
+    def has(self, key: str, now: float) -> bool:
+        """Whether this lock counts as contended."""
+        return self._until.get(key, 0.0) > now or self.has_all(now)
 
-    @property
-    def are_all(self) -> bool:
+    def has_all(self, now: float) -> bool:
         """Whether all locks count as contended."""
-        return _ALL in self
+        return self._until.get(_ALL, 0.0) > now
 
-    def add(self, key: str) -> None:
+    def add(self, key: str, now: float) -> None:
         """Count a lock as contended for the next :data:`CONTENDED_FOR` seconds."""
-        self._until[key] = self._tidy() + CONTENDED_FOR
+        self._tidy(now)
+        self._until[key] = now + CONTENDED_FOR
 
-    def note_start(self, key: str, rates: Sequence[Rate]) -> None:
+    def note_start(self, key: str, rates: Sequence[Rate], now: float) -> None:
         """Note that a run goes to the pool. If a burst uses up a rate, the next ones are parked.
 
         Otherwise all that the worker has prefetched would be refused in a slot, and requeued behind
         later calls. The count is only a guess, and the store decides.
         """
-        now = self._tidy()
         for rate in rates:
+            self._tidy(now)
             until, count = self._starts.get((key, rate), (0.0, 0))
             if until <= now:
                 until, count = now + min(rate.period, CONTENDED_FOR), 0
@@ -57,26 +66,41 @@ class ContendedLocks:
             if count + 1 >= rate.starts:
                 self._until[key] = max(until, self._until.get(key, 0.0))
 
-    def _tidy(self) -> float:
-        """Forget what has expired, if that is due. Returns the time."""
-        now = time.monotonic()
+    def _tidy(self, now: float) -> None:
+        """Forget what has expired, if that is due."""
         if now > self._tidy_at:
             self._until = {key: until for key, until in self._until.items() if until > now}
             self._starts = {rate: found for rate, found in self._starts.items() if found[0] > now}
             self._tidy_at = now + CONTENDED_FOR
-        return now
 
-    def note_refusal(self) -> None:
+    def note_refusal(self, now: float) -> None:
         """Note that a run has found its lock held."""
         self.refusals += 1
         if self.refusals >= REFUSED_IN_A_ROW:
-            self.add_all()
-
-    def add_all(self) -> None:
-        """Like :meth:`add`, for all locks."""
-        self.add(_ALL)
+            self.add(_ALL, now)
 
     def note_free_lock(self) -> None:
         """Note that a run has got its lock, so not all locks are held."""
         self.refusals = 0
         self._until.pop(_ALL, None)
+
+    def put_off(self, key: str) -> bool:
+        """Put off a report, because all locks seem held. Returns whether it is the first."""
+        self._unreported.append(key)
+        self._came += 1
+        return len(self._unreported) == 1
+
+    def due_reports(self, now: float) -> tuple[list[str], bool]:
+        """The locks to report now, and whether others are left. In a flood, only the last few.
+
+        If one of these is free, not all locks count as held any more, and the others follow.
+        """
+        # One slow interval does not end a flood: with so many runs in memory, a garbage collection
+        # alone can take that long.
+        is_flood, first = max(self._came, self._came_before) > FLOOD, 0
+        if is_flood and len(self._unreported) < MOST_UNREPORTED and self.has_all(now):
+            self.add(_ALL, now)
+            first = -SAMPLE
+        keys, self._unreported = self._unreported[first:], self._unreported[:first]
+        self._came, self._came_before = 0, self._came if self._unreported else 0
+        return keys, bool(self._unreported)

@@ -12,11 +12,10 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Collection, Iterable
-from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
-from typing import Any
+from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar
 
 from celery.worker import state
 
@@ -29,8 +28,8 @@ from ...messages.delivery import Delivery, publish_time, read_message_id
 from ...messages.headers import RESERVED, Waiting, read_pinned_key
 from ..backlog.mover import Mover, Way
 from ..brokers.base import Backlog, Call, fetched_from
-from .intake import Intake
-from .parked_runs import MOST_BYTES, MOST_BYTES_IN_LINE, ParkedRuns, Waiter
+from .lines import Lines
+from .runs import MOST_BYTES, MOST_BYTES_IN_LINE, Run, State, in_order
 
 logger = get_logger(__name__)
 
@@ -41,20 +40,33 @@ LONGEST_LINE = 50
 LONGEST_LINE_TO_KEEP_ORDER = 1000
 
 
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+class Decide(Protocol):
+    """Calls a function with the state machine: see ``Parking._decide``."""
+
+    def __call__(
+        self, event: Callable[Concatenate[Lines, P], T], /, *args: P.args, **kwargs: P.kwargs
+    ) -> T:
+        """Returns what the function returns."""
+
+
 @dataclass
 class Overflow:
-    """Sends runs from one worker's lines to the broker. Callers must not have the mutex."""
+    """Sends runs from one worker's lines to the broker.
+
+    Its choices depend on what the broker takes at the moment, so they are not in the state machine.
+    Its methods that get ``lines`` are events for that machine, and do not block.
+    """
 
     _consumer: Any
     _locks: AppLocks
-    _mutex: AbstractContextManager[Any]
-    _parked: ParkedRuns
-    _intake: Intake
+    _decide: Decide
     _mover: Mover
     #: How many runs the worker parks at most.
     most: int
-    #: Takes a run out of its line, not for the pool. The caller has the mutex.
-    _remove: Callable[[Waiter], None]
     #: Whether the worker was full when it last parked a run.
     _has_overflown: bool = False
     _asked_at: float = 0.0
@@ -93,16 +105,20 @@ class Overflow:
         place = waiting.place or int((time.time() + self._locks.clock_ahead) * 1_000_000)
         way: Way | None = "backlog"
         if not (is_new and backlog in self._mover.backlogs and self._mover.takes(backlog)):
-            with self._mutex:
-                line = self._parked.waiting_for(backlog.key)
-                is_last = line and line[-1].number < place
-                way = self._way_out(backlog, is_new, added=1) if is_last else None
+            way = self._decide(self._way_for_message, backlog, is_new, place)
         if way is None:
             return None, "queue"
         if is_new and not is_redelivered:
             self._last_moved[backlog.queue] = message
         waiting = waiting.at_conflict(Place(place, waiting.served))
         return self._call(message, backlog, waiting), way
+
+    def _way_for_message(
+        self, lines: Lines, backlog: Backlog, is_new: bool, place: int
+    ) -> Way | None:
+        line = lines.runs.line(backlog.key)
+        is_last = line and line[-1].number < place
+        return self._way_out(lines, backlog, is_new, added=1) if is_last else None
 
     def _is_from_the_end(self, message: Any, backlog: Backlog) -> bool:
         """Whether a redelivered call was published nearer to its backlog's end than to the front.
@@ -114,10 +130,8 @@ class Overflow:
         last = self._last_moved.get(backlog.queue)
         if last is None or backlog not in self._mover.backlogs:
             return False
-        with self._mutex:
-            line = self._parked.waiting_for(backlog.key)
-            front = _published(line[-1].request.message) if line else 0.0
-        end = _published(last)
+        line = self._decide(Lines.parked, backlog.key)
+        front, end = _published(line[-1].request.message) if line else 0.0, _published(last)
         return 0 < front < end and _published(message) > (front + end) / 2
 
     def _message_backlog(self, message: Any) -> Backlog | None:
@@ -145,98 +159,94 @@ class Overflow:
         delivery = Delivery.from_message(consumer, message, "", key, can_be_parked=True)
         return Backlog(delivery.queue, key) if delivery.can_be_parked else None
 
-    def _way_out(self, backlog: Backlog, is_new: bool, added: int = 0) -> Way | None:
+    def _way_out(self, lines: Lines, backlog: Backlog, is_new: bool, added: int = 0) -> Way | None:
         """Where the last run of a line has to go, with ``added`` more runs; ``None`` to stay."""
-        mover, is_full = self._mover, len(self._parked) + added > self.most
+        mover, is_full = self._mover, lines.runs.parked + added > self.most
         is_late = not (is_new or mover.broker.is_sorted) and backlog in mover.backlogs
         longest = LONGEST_LINE_TO_KEEP_ORDER if is_late else LONGEST_LINE
-        line = self._parked.lines[backlog.key]
+        line = lines.runs.lines[backlog.key]
         is_large = line.size > MOST_BYTES_IN_LINE and not is_late
         is_long = is_large or line.from_queues + added > longest
-        is_flood = not (added or is_late) and self._intake.takes_for_flood(backlog.key)
+        is_flood = not (added or is_late) and lines.intake.takes_for_flood(backlog.key)
         if (is_long or is_full or is_flood) and mover.takes(backlog, is_long):
             return "backlog"
         return "round" if is_full and mover.can_send_back else None
 
-    def can_make_room(self, request: Any, key: str | None) -> bool:
+    def can_make_room(self, lines: Lines, request: Any, key: str | None, place: int) -> bool:
         """Whether a run can be parked in a full worker, because another one can leave for it."""
-        is_one_last = key in self._parked.lines or bool(self._parked.long_lines)
-        is_fetched = fetched_from(request.message) is not None
-        return is_fetched or (is_one_last and self._mover.can_send_back)
+        line = lines.runs.line(key or "")
+        if fetched_from(request.message) or (line and place < line[-1].number):
+            return True
+        return bool(line or lines.runs.long_lines) and self._mover.can_send_back
 
-    def trim(self, key: str, is_new: bool) -> Any:
+    def trim(self, key: str, is_new: bool) -> Run | None:
         """Shorten a line, now that one more run is parked for this lock.
 
         Returns:
             A run that has to leave but cannot be moved, so it has to poll; else ``None``.
         """
         with self._mover.jobs.undisturbed:
-            has_to_poll = self._trim(key, is_new)
-            while self._parked.size > MOST_BYTES and self._shed(key):
-                pass
-        return has_to_poll
+            last, way = self._decide(self._take_last, key, is_new)
+            if last and way:
+                self._mover.move(self._let_go([last]), way)
+            self._shed(key)
+        return None if way else last
 
-    def _shed(self, key: str) -> bool:
-        """Move one run, because a run of this lock has used up the memory. False if none can go."""
-        with self._mutex:
-            way: Way = "backlog"
-            last = self._last_from_queue(key)
-            if not (last and self._mover.takes(Backlog(last.request.delivery.queue, key), False)):
-                # Take a run from the oldest line that is not small. If the new run went round the
-                # queue instead, it would never stay here for long enough to get its lock.
-                lines = self._parked.lines
-                large = (k for k in lines if 2 * lines[k].size * len(lines) >= self._parked.size)
-                way, last = "round", next(filter(None, map(self._last_from_queue, large)), None)
-                if not (last and self._mover.can_send_back):
-                    return False
-            calls = self._take([last])
-        self._mover.move(calls, way)
-        return True
+    def _take_last(self, lines: Lines, key: str, is_new: bool) -> tuple[Run | None, Way | None]:
+        """The run that has to leave, if any. It is taken out if there is a way for it."""
+        runs, keys = lines.runs, [key]
+        is_full, self._has_overflown = runs.parked > self.most, False
+        if is_full and key not in runs.long_lines:  # a line keeps its first run
+            keys[:0] = islice(runs.long_lines, 10)
+        # If the last run is from the backlog, all others are ahead of that, and have to stay.
+        lasts = (line[-1] for line in map(runs.line, keys) if line)
+        last = next((run for run in lasts if not run.is_fetched), None)
+        if last and _may_leave(last) and (way := self._way_out(lines, _backlog(last), is_new)):
+            self._has_overflown = is_full
+            return lines.take([last])[0], way
+        return last if is_full else None, None
 
-    def _last_from_queue(self, key: str) -> Waiter | None:
-        runs = reversed(self._parked.waiting_for(key))
-        return next((run for run in runs if not _source(run) and self._may_leave(run)), None)
+    def _shed(self, key: str) -> None:
+        """Move runs until the others fit, if a run of this lock has used up the memory."""
+        while found := self._decide(self._take_large, key):
+            self._mover.move(self._let_go(found[0]), found[1])
 
-    def _may_leave(self, waiter: Waiter) -> bool:
-        return can_move(waiter.request) and waiter.owner_token not in self._parked.paused_holders
+    def _take_large(self, lines: Lines, key: str) -> tuple[list[Run], Way] | None:
+        runs = lines.runs
+        if runs.size <= MOST_BYTES:
+            return None
+
+        def last_from_queue(key: str) -> Run | None:
+            line = reversed(runs.line(key))
+            return next((run for run in line if not run.is_fetched and _may_leave(run)), None)
+
+        if (last := last_from_queue(key)) and self._mover.takes(_backlog(last), False):
+            return lines.take([last]), "backlog"
+        # Take a run from the oldest line that is not small. If the new run went round the queue
+        # instead, it would never stay here for long enough to get its lock.
+        large = (
+            k for k, line in runs.lines.items() if 2 * line.size * len(runs.lines) >= runs.size
+        )
+        last = next(filter(None, map(last_from_queue, large)), None)
+        return (lines.take([last]), "round") if last and self._mover.can_send_back else None
 
     def give_back(self, backlog: Backlog) -> None:
         """Return the runs from a backlog to its front, because its turn is over."""
-        with self._mutex:
-            runs = filter(self._may_leave, self._parked.waiting_for(backlog.key))
-            calls = self._take(run for run in runs if _source(run) == backlog)
+        runs = filter(_may_leave, self._decide(Lines.parked, backlog.key))
+        calls = self._take(run for run in runs if _source(run) == backlog)
         if self._mover.broker.is_sorted:
             self._mover.move(calls, "backlog")
         else:
             self._mover.broker.hand_back(calls)
 
-    def _trim(self, key: str, is_new: bool) -> Any:
-        with self._mutex:
-            is_full, self._has_overflown = len(self._parked) > self.most, False
-            keys = [key]
-            if is_full and key not in self._parked.long_lines:  # a line keeps its first run
-                keys[:0] = islice(self._parked.long_lines, 10)
-            # If the last run is from the backlog, all others are ahead of that, and have to stay.
-            lasts = (line[-1] for line in map(self._parked.waiting_for, keys) if line)
-            last = next((waiter for waiter in lasts if not _source(waiter)), None)
-            if last is None:
-                return None
-            backlog = Backlog(last.request.delivery.queue, last.key)
-            way = self._way_out(backlog, is_new) if self._may_leave(last) else None
-            if way is None:
-                return last.request if is_full else None
-            calls, self._has_overflown = self._take([last]), is_full
-        self._mover.move(calls, way)
-        return None
+    def _take(self, runs: Iterable[Run]) -> list[Call]:
+        """Take those of these runs out that are still parked, and return their calls in order."""
+        return self._let_go(self._decide(Lines.take, runs))
 
-    def _take(self, waiters: Iterable[Waiter]) -> list[Call]:
-        """Take runs out of their lines, and return their calls in order. Needs the mutex."""
-        waiters = sorted(waiters)
-        for waiter in reversed(waiters):
-            self._remove(waiter)
-        return [self._let_go(waiter.request) for waiter in waiters]
+    def _let_go(self, runs: Iterable[Run]) -> list[Call]:
+        return [self._forget(run.request) for run in runs]
 
-    def _let_go(self, request: Any) -> Call:
+    def _forget(self, request: Any) -> Call:
         """Have Celery forget a run that has not gone to the pool, and return its call."""
         state.task_ready(request)
         request.stop_waiting()
@@ -261,31 +271,34 @@ class Overflow:
         """
         if time.monotonic() < self._asked_at + 0.5 or not self._mover.can_send_back:
             return
-        with self._mutex:
-            waiters = self._sharable(keys)
-            if not self._intake.has_surplus(waiters):
-                return
-        self._asked_at = time.monotonic()
-        queues = {waiter.request.delivery.queue for waiter in waiters}
-        self._mover.if_empty(queues, partial(self._send_back, keys))
+        if queues := self._decide(self._queues_of_surplus, keys):
+            self._asked_at = time.monotonic()
+            self._mover.if_empty(queues, partial(self._send_back, keys))
 
-    def _sharable(self, keys: Collection[str]) -> list[Waiter]:
+    def _queues_of_surplus(self, lines: Lines, keys: Collection[str]) -> set[str]:
+        """The queues of these locks' runs, if those are more than the worker would prefetch."""
+        runs = self._sharable(lines, keys)
+        count = len(runs) + max(0, -lines.free_slots)
+        has_surplus = 0 < self._consumer.initial_prefetch_count < count
+        if not has_surplus or lines.intake.counted.issuperset(runs):
+            return set()
+        return {run.request.delivery.queue for run in runs}
+
+    def _sharable(self, lines: Lines, keys: Collection[str]) -> list[Run]:
         """The runs of these locks, without those of which others can fetch more from a backlog."""
-        runs = (waiter for key in set(keys) for waiter in self._parked.waiting_for(key))
+        runs = (run for key in dict.fromkeys(keys) for run in lines.runs.line(key))
         backlogs = self._mover.backlogs
-        return [w for w in runs if can_move(w.request) and _source(w) not in backlogs]
+        return [run for run in runs if can_move(run.request) and _source(run) not in backlogs]
 
     def _send_back(self, keys: Collection[str], queues: Collection[str]) -> None:
-        with self._mutex:
-            waiters = sorted(w for w in self._sharable(keys) if w.request.delivery.queue in queues)
-            if not self._mover.has_backlogs:
-                # Such a line may have thousands of runs. They leave one by one, and the worker can
-                # neither start them nor receive others meanwhile. So it keeps the first ones.
-                kept = self._consumer.initial_prefetch_count
-                room = LONGEST_LINE - self._mover.leaving
-                waiters = waiters[kept : kept + max(0, room)]
-            calls = self._take(waiters)
-        self._mover.move(calls, "queue")
+        runs = sorted(self._decide(self._sharable, keys), key=in_order)
+        runs = [run for run in runs if run.request.delivery.queue in queues]
+        if not self._mover.has_backlogs:
+            # Such a line may have thousands of runs. They leave one by one, and the worker can
+            # neither start them nor receive others meanwhile. So it keeps the first ones.
+            kept, room = self._consumer.initial_prefetch_count, LONGEST_LINE - self._mover.leaving
+            runs = runs[kept : kept + max(0, room)]
+        self._mover.move(self._take(runs), "queue")
 
     def sends_back_due_run(self, request: Any) -> bool:
         """Return a run to its queue whose eta has come after an outage, if others wait for a slot.
@@ -295,28 +308,26 @@ class Overflow:
         is_after_outage = request.waiting.away_since is not None and request.delivery.can_requeue
         if not (is_after_outage and can_move(request) and self._mover.can_send_back):
             return False
-        with self._mutex:
-            if not self._intake.is_full:
-                return False
+        waiting_for_slots = -self._decide(lambda lines: lines.free_slots)
+        if not 0 < self._consumer.initial_prefetch_count <= waiting_for_slots:
+            return False
         self._consumer.qos.decrement_eventually()
-        self._mover.move([self._let_go(request)], "queue")
+        self._mover.move([self._forget(request)], "queue")
         return True
 
     # --- the broker's timeout is near ---
 
-    def republish(self, waiter: Waiter) -> bool:
+    def republish(self, run: Run) -> bool:
         """Have a run come again with its place, before the broker delivers it again by itself."""
-        is_fetched = _source(waiter) is not None
-        if not (can_move(waiter.request) and (is_fetched or self._mover.can_send_back)):
+        if not (can_move(run.request) and (run.is_fetched or self._mover.can_send_back)):
             return False
-        with self._mutex:
-            calls = self._take([waiter] if waiter.owner_token in self._parked.by_token else [])
+        calls = self._take([run])
         logger.debug(
             "Task %s[%s] is being requeued before the broker redelivers it",
-            waiter.request.name,
-            waiter.request.id,
+            run.request.name,
+            run.request.id,
         )
-        if is_fetched:
+        if run.is_fetched:
             self._mover.broker.hand_back(calls)  # to the front of its backlog
         else:
             self._mover.move(calls, "queue")
@@ -326,9 +337,8 @@ class Overflow:
 
     def take_all(self, queue: str | None = None) -> list[Call]:
         """Take the runs of one queue or of all out of their lines, and return their calls."""
-        with self._mutex:
-            waiters = (w for w in self._parked.by_token.values() if can_move(w.request))
-            return self._take(w for w in waiters if queue in (None, w.request.delivery.queue))
+        runs = (run for run in self._decide(Lines.parked) if can_move(run.request))
+        return self._take(run for run in runs if queue in (None, run.request.delivery.queue))
 
 
 def has_waiting_tasks(app: Any) -> bool:
@@ -352,5 +362,13 @@ def _published(message: Any) -> float:
     return publish_time(read_message_id(message.properties))
 
 
-def _source(waiter: Waiter) -> Backlog | None:
-    return fetched_from(waiter.request.message)
+def _may_leave(run: Run) -> bool:
+    return can_move(run.request) and run.state is not State.PAUSED
+
+
+def _backlog(run: Run) -> Backlog:
+    return Backlog(run.request.delivery.queue, run.key)
+
+
+def _source(run: Run) -> Backlog | None:
+    return fetched_from(run.request.message)

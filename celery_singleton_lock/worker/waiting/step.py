@@ -84,8 +84,12 @@ def parking_strategy(consumer: Any, make_strategy: Callable[[], Any]) -> Callabl
 
     def apply_eta_task(request: Any) -> None:
         parking = get_parking(consumer)
-        if not (parking and parking.overflow.sends_back_due_run(request)):
-            consumer.apply_eta_task(request)
+        if parking:
+            if parking.overflow.sends_back_due_run(request):
+                return
+            if request.waiting.place or not request.delivery.can_be_parked:
+                parking.note_passing(request)
+        consumer.apply_eta_task(request)
 
     consumer.on_task_request, consumer.apply_eta_task = handle, apply_eta_task
     try:

@@ -6,6 +6,7 @@ import math
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
 
@@ -15,8 +16,8 @@ from ...messages.broker import read_visibility_timeout
 from ...options.lock_options import longest_wait
 from ...options.policies import LONGEST_DELAY
 from ..brokers.limits import known_ack_timeout
-from .parked_runs import Waiter
 from .reporter import WaitReporter
+from .runs import Run
 
 #: Seconds before the end of a run's wait in which its process does not doze. If the store has
 #: fallen silent, a report finds that out in this time, and the outage does not count as waiting.
@@ -26,69 +27,97 @@ ALERT_AT_THE_END = 3.0
 FIRST_TIMER = 30.0
 
 
+@dataclass(slots=True)
+class _Stay:
+    #: When the run has to leave even without its lock, by the monotonic clock.
+    until: float
+    #: Seconds for which the lock had been out of reach when the run was parked.
+    out_of_reach_before: float
+    #: Celery's timer entry; ``None`` while it is due.
+    entry: Any = None
+
+
 class WaitTimers:
-    """Sets the timer that ends each run's wait. Callers have the mutex of :class:`Parking`.
+    """Sets the timer that ends each run's wait. Only :class:`Parking` calls it, with its mutex.
 
     Args:
         consumer: Celery's consumer.
         reporter: Knows for how long each lock was out of reach.
-        on_due: Called with the request when its timer is due. See :meth:`seconds_left`.
+        on_due: Called with request and run when a timer is due. It has to call :meth:`note_due`.
     """
 
     def __init__(
-        self, consumer: Any, reporter: WaitReporter, on_due: Callable[[Any], None]
+        self, consumer: Any, reporter: WaitReporter, on_due: Callable[[Any, Run], None]
     ) -> None:
         self._consumer, self._reporter, self._on_due = consumer, reporter, on_due
         self._is_amqp = consumer.connection.transport.driver_type == "amqp"
+        self._stays: dict[Run, _Stay] = {}
 
-    def start(self, request: Any, key: str, number: int, found_pause: bool) -> Waiter:
-        """Begin the wait of a run that has this number in line."""
-        longest, patience = self._longest_stay(request), self._patience(request)
+    def start(self, run: Run, found_pause: bool) -> None:
+        """Begin the wait of a run."""
+        longest, patience = self._longest_stay(run.request), self._patience(run.request)
         if found_pause:  # by then, the store has answered whether the lock is still paused
             patience = max(patience, 2 * HEARTBEAT_INTERVAL)
-        entry = self.schedule(request, key, min(longest, patience, FIRST_TIMER))
-        token, before = request.delivery.owner_token, self._reporter.out_of_reach_for(key)
-        return Waiter(number, token, key, request, entry, before, time.monotonic() + longest)
+        before = self._reporter.out_of_reach_for(run.key)
+        self._stays[run] = _Stay(time.monotonic() + longest, before)
+        self._schedule(run, min(longest, patience, FIRST_TIMER))
 
-    def schedule(self, request: Any, key: str, seconds: float) -> Any:
-        """Schedule the end of a run's wait, and return Celery's timer entry."""
+    def _schedule(self, run: Run, seconds: float) -> None:
         if seconds > ALERT_AT_THE_END + HEARTBEAT_INTERVAL:
-            seconds -= ALERT_AT_THE_END  # on_due sets another timer for the rest
+            seconds -= ALERT_AT_THE_END  # extend() sets another timer for the rest
         else:
-            self._reporter.dozes.end(key, alert_for=seconds)
-        entry = self._consumer.timer.call_after(seconds, self._on_due, (request,))
-        note_timer_entry(request, entry)
-        return entry
+            self._reporter.dozes.end(run.key, alert_for=seconds)
+        # With the request first, so that `celery inspect scheduled` lists the run.
+        entry = self._consumer.timer.call_after(seconds, self._on_due, (run.request, run))
+        self._stays[run].entry = entry
+        note_timer_entry(run.request, entry)
 
-    def cancel(self, waiter: Waiter) -> None:
-        """Cancel a run's timer."""
-        if waiter.entry is None:  # it is due just now
-            return
-        self._consumer.timer.cancel(waiter.entry)
-        with suppress(AttributeError):  # with gevent, the entry is a greenlet, and gone by now
-            waiter.entry.args = ()  # frees the request: kombu has the entry until it would be due
+    def stop(self, run: Run) -> float:
+        """End the wait of a run. Returns the seconds of it in which no run could get the lock."""
+        uncounted = self._uncounted(run)
+        if (entry := self._stays.pop(run).entry) is not None:
+            self._consumer.timer.cancel(entry)
+            with suppress(AttributeError):  # with gevent, the entry is a greenlet, and gone by now
+                entry.args = ()  # frees the request: kombu has the entry until it would be due
+        return uncounted
 
-    def seconds_left(self, waiter: Waiter) -> float:
-        """How much longer the run may stay; 0 or less if it has to leave.
+    def stop_all(self) -> None:
+        """Cancel all timers."""
+        for run in list(self._stays):
+            self.stop(run)
 
-        If no run could get the lock for a part of its wait, it stays for longer.
+    def note_due(self, run: Run) -> bool:
+        """Note that a run's timer is due. Returns whether only the broker's timeout is near."""
+        if run not in self._stays:
+            return False
+        stay = self._stays[run]
+        stay.entry = None  # with gevent, it is the greenlet that runs this
+        return stay.until <= time.monotonic() and self._patience_left(run) > 0
+
+    def extend(self, run: Run, is_renewed: bool) -> bool:
+        """Set the next timer of a run that may stay, or return False.
+
+        ``is_renewed``: the broker's timeout for its message has begun anew.
         """
-        return min(self.patience_left(waiter), waiter.until - time.monotonic())
+        if run not in self._stays:
+            return False
+        stay, now = self._stays[run], time.monotonic()
+        if is_renewed:
+            stay.until = now + self._longest_stay(run.request)
+        if (left := min(self._patience_left(run), stay.until - now)) > 0:
+            self._schedule(run, left)
+        return left > 0
 
-    def patience_left(self, waiter: Waiter) -> float:
-        """Like :meth:`seconds_left`, but as if the broker had no timeout."""
-        left = self._patience(waiter.request, self.uncounted(waiter))
-        if self._reporter.is_out_of_reach(waiter.key):
+    def _patience_left(self, run: Run) -> float:
+        """How much longer a run may wait. A pause or an outage makes that longer."""
+        left = self._patience(run.request, self._uncounted(run))
+        if self._reporter.is_out_of_reach(run.key):
             left = max(left, LONGEST_DELAY)
-        return min(left, _seconds_to_expiry(waiter.request))
+        return min(left, _seconds_to_expiry(run.request))
 
-    def renewed(self, waiter: Waiter) -> Waiter:
-        """The run, now that the broker's timeout for its message has begun anew."""
-        return waiter._replace(until=time.monotonic() + self._longest_stay(waiter.request))
-
-    def uncounted(self, waiter: Waiter) -> float:
-        """Seconds that the run has waited here while the lock was paused, or Redis was down."""
-        return max(0.0, self._reporter.out_of_reach_for(waiter.key) - waiter.out_of_reach_before)
+    def _uncounted(self, run: Run) -> float:
+        before = self._stays[run].out_of_reach_before
+        return max(0.0, self._reporter.out_of_reach_for(run.key) - before)
 
     def _longest_stay(self, request: Any) -> float:
         """Seconds for which the run may be parked at most, even if its lock is still held."""

@@ -86,4 +86,4 @@ def retry_in_seat(self, label, queue):
 @inspect_command()
 def locks_in_pool(state):
     """The lock keys for which this worker believes that runs with a limit are in its pool."""
-    return list(get_parking(state.consumer)._in_pool.with_limit)
+    return list(get_parking(state.consumer)._lines.runs.in_pool)

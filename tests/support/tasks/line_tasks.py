@@ -131,4 +131,4 @@ def reject(self, label, tenant=0):
 @inspect_command()
 def parked(state):
     """How many runs this worker has parked."""
-    return {"count": len(parking.get_parking(state.consumer)._parked)}
+    return {"count": len(parking.get_parking(state.consumer).parked())}

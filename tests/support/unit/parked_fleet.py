@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import time
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
@@ -30,7 +29,7 @@ from celery_singleton_lock.messages.delivery import Delivery
 from celery_singleton_lock.messages.headers import Waiting
 from celery_singleton_lock.worker.brokers.base import Broker
 from celery_singleton_lock.worker.brokers.prefetch import pool_size
-from celery_singleton_lock.worker.waiting import in_pool, parking
+from celery_singleton_lock.worker.waiting import parking
 from celery_singleton_lock.worker.waiting.dozes import Dozes
 from celery_singleton_lock.worker.waiting.parking import Parking
 
@@ -49,7 +48,7 @@ class Timer:
         """Call at once, or in :meth:`fire`."""
         if seconds == 0:
             call(*args)
-        elif call.__name__ not in ("beat", "_send_when_due"):
+        elif call.__name__ not in ("_beat", "_on_due"):
             self._entries.append((self._clock() + seconds, call, args))
         return SimpleNamespace(args=())
 
@@ -89,7 +88,7 @@ class WaitReporter:
         """Whether the lock was paused at the last report."""
         return self.is_paused
 
-    def report(self, key: str) -> None:
+    def report(self, key: str, *_: str) -> None:
         """Report to the store at once."""
         parked = [Parked(key, self._name, self._worker, 7, *self._waiting(key))]
         if self.may_doze:
@@ -142,8 +141,8 @@ class Run:
     """One delivery of a message: what Celery's request is to the parking."""
 
     task = SimpleNamespace(name="report")
-    name, expires, eta, time_start, call_fingerprint = "report", None, None, None, ""
-    may_have_its_lock, seen_in_pool_at, _apply_result = False, 0.0, None
+    name, expires, eta, call_fingerprint = "report", None, None, ""
+    may_have_its_lock, is_in_pool, _apply_result = False, False, None
     _tokens = count(1)
 
     def __init__(
@@ -154,7 +153,7 @@ class Run:
         self.delivery_info = {"redelivered": False}
         self.message = SimpleNamespace(body=b"", properties={}, delivery_info=self.delivery_info)
         self.terms = Terms(limit if limit > 1 else 0)
-        self.lock_limit, self.may_overlap = limit, limit > 1 or hold > 0
+        self.lock_limit = limit
         self.lock_options = SimpleNamespace(
             on_conflict="wait", lock_wait_timeout=None, lock_min_hold_from_start=hold
         )
@@ -222,9 +221,7 @@ class Worker:
             if run.is_revoked:
                 self._ends(run)
                 continue
-            run.time_start = math.inf  # just now, however slow this machine is
-            if run.may_overlap:
-                self.parking.note_start(run, KEY)
+            self.parking.note_start(run)
             if self._asks(run):
                 self.bodies.append(run)
                 limits = [body.lock_limit for body in self._fleet.bodies()]
@@ -233,7 +230,6 @@ class Worker:
             if run.delivery.was_woken:
                 run.waiting = replace(run.waiting, missed_turns=run.waiting.missed_turns + 1)
             run.was_refused = True
-            self.parking.note_refusal(run, KEY)
             self._ends(run)
             self._fleet.queue.append((run.id, run.waiting))
 
@@ -267,12 +263,12 @@ class Worker:
     def _ends(self, run: Run) -> None:
         self.in_pool.remove(run)
         state.reserved_requests.discard(run)
-        self.parking.note_end(run, KEY)
+        self.parking.note_end(run, KEY, run.was_refused)
 
     @property
     def parked(self) -> Sequence[Run]:
         """Who waits here without a slot."""
-        return [waiter.request for waiter in self.parking._parked.by_token.values()]
+        return [run.request for run in self.parking.parked()]
 
     def loses_its_broker(self) -> None:
         """What is in no body comes again, as it was first sent."""
@@ -311,6 +307,9 @@ class Fleet:
         done: The ids of those whose body has ended.
     """
 
+    #: The clock of the newest fleet.
+    now = time.monotonic
+
     def __init__(
         self,
         store: LockStore,
@@ -321,6 +320,7 @@ class Fleet:
     ) -> None:
         self.limits, self.hold = limits, hold
         self.store, self.clock = store, clock
+        Fleet.now = clock
         self.queue: list[tuple[int, Waiting]] = []
         self.done: list[int] = []
         state.reserved_requests.clear()  # of an earlier fleet that is not collected yet
@@ -350,8 +350,6 @@ class Fleet:
             for worker in self.workers:
                 for run in worker.bodies:
                     assert self.store.renew(KEY, run.delivery.owner_token, TTL)
-                for run in worker.bodies + worker.released:
-                    run.time_start = 0.0  # long ago
                 worker.timer.fire()
                 if worker.parked:
                     worker.parking._reporter.report(KEY)
@@ -384,6 +382,6 @@ def without_threads(monkeypatch: pytest.MonkeyPatch) -> None:
     """Have nothing happen unless the test triggers it."""
     monkeypatch.setattr(parking, "WaitReporter", WaitReporter)
     monkeypatch.setattr(parking, "Mover", Mover)
-    monkeypatch.setattr(in_pool, "pool_size", _slots_of)
-    began = time.monotonic()  # no run counts as stuck because the machine is busy
-    monkeypatch.setattr(in_pool, "time", SimpleNamespace(time=time.time, monotonic=lambda: began))
+    monkeypatch.setattr(parking, "pool_size", _slots_of)
+    clocks = SimpleNamespace(time=time.time, monotonic=lambda: Fleet.now())
+    monkeypatch.setattr(parking, "time", clocks)

@@ -119,5 +119,5 @@ class ParkingMachine(RuleBasedStateMachine):
             rounds += 1
             assert rounds < 3 * TTL + 5 * self.published, "somebody waits beside a free lock"
         for worker in fleet.workers:
-            noted = worker.parking._in_pool.with_limit.get(KEY, {})
-            assert set(noted.values()) <= set(worker.in_pool), "an end was not noted"
+            noted = {run.request for run in worker.parking._lines.runs.in_pool.get(KEY, ())}
+            assert noted <= set(worker.in_pool), "an end was not noted"

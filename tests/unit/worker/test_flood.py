@@ -2,49 +2,44 @@
 
 from __future__ import annotations
 
-from contextlib import nullcontext
 from types import SimpleNamespace
 
 import pytest
 
-from celery_singleton_lock.worker.waiting import contention
-from celery_singleton_lock.worker.waiting.contention import CONTENDED_FOR, ContendedLocks
-from celery_singleton_lock.worker.waiting.flood import (
+from celery_singleton_lock.worker.waiting.contention import (
+    CONTENDED_FOR,
     MOST_UNREPORTED,
+    REFUSED_IN_A_ROW,
     REPORTED_TOGETHER_AFTER,
-    FloodReports,
+    SAMPLE,
+    Contention,
 )
-from celery_singleton_lock.worker.waiting.report import REPORTED
 from fake_clock import FakeClock
-from parked_fleet import Timer
 
 #: So many steps take twice as long as locks count as held without news.
 STEPS = int(2 * CONTENDED_FOR / REPORTED_TOGETHER_AFTER)
 
 
 @pytest.fixture
-def flood(monkeypatch):
-    clock, reported, keys = FakeClock(), [], []
-    monkeypatch.setattr(contention, "time", SimpleNamespace(monotonic=clock))
-    timer, contended = Timer(clock), ContendedLocks()
-    reporter = SimpleNamespace(report=lambda *keys: reported.extend(keys))
-    reports = FloodReports(nullcontext(), timer, contended, reporter)
-    contended.add_all()
+def flood():
+    clock, contended, reported, keys = FakeClock(), Contention(), [], []
+    for _ in range(REFUSED_IN_A_ROW):
+        contended.note_refusal(clock())
 
     def goes_on(runs, steps=1):
         for _ in range(steps):
             for _ in range(runs):
                 keys.append(f"lock-{len(keys)}")
-                reports.add(keys[-1])
+                contended.put_off(keys[-1])
             clock.advance(REPORTED_TOGETHER_AFTER)
-            timer.fire()
+            reported.extend(contended.due_reports(clock())[0])
 
     return SimpleNamespace(**locals())
 
 
 def test_only_a_sample_of_waiting_runs_is_reported_until_the_flood_ends(flood):
     flood.goes_on(200, STEPS)
-    assert len(flood.reported) == REPORTED * STEPS
+    assert len(flood.reported) == SAMPLE * STEPS
 
     flood.goes_on(0, 2)
 
@@ -55,7 +50,7 @@ def test_a_short_stall_of_the_worker_does_not_end_a_flood(flood):
     for runs in (200, 200, 0, 200):
         flood.goes_on(runs)
 
-    assert len(flood.reported) == 4 * REPORTED
+    assert len(flood.reported) == 4 * SAMPLE
 
 
 def test_all_waiting_runs_are_reported_as_soon_as_one_lock_is_free(flood):
