@@ -75,7 +75,7 @@ TABLE: dict[str, list[Row]] = {
         Row("billiard.einfo", "ExceptionInfo ExceptionWithTraceback"),
         Row("billiard.process", "current_process"),
         Row("kombu.utils.imports", "symbol_by_name"),
-        Row("kombu.utils.json", "JSONEncoder object_hook"),
+        Row("kombu.utils.json", "JSONEncoder dumps object_hook"),
     ],
     # Every worker, also with singleton_enabled=False.
     "always": [
@@ -132,6 +132,9 @@ TABLE: dict[str, list[Row]] = {
     "prefork": [
         Row(REQUEST, "on_accepted _apply_result worker_pid"),
         Row(POOL, "maintain_pool"),
+        Row("celery.concurrency.prefork:TaskPool", "_pool", SLOW),
+        Row("celery.concurrency.asynpool:AsynPool", "_all_inqueues", SLOW),
+        Row("kombu.asynchronous.hub:Hub", "consolidate_callback", SLOW),
         Row("billiard.pool:ApplyResult", "ready"),
         Row("billiard.pool:Pool", "index", "the files of Prometheus metrics may pile up"),
     ],
@@ -140,7 +143,7 @@ TABLE: dict[str, list[Row]] = {
     "redis": [
         *BACKLOGS,
         Row(REDIS, "pool ack_emulation visibility_timeout global_keyprefix _in_poll _brpop_read"),
-        Row(REDIS, "unacked_key unacked_index_key _q_for_pri _get_message_priority"),
+        Row(REDIS, "unacked_key unacked_index_key _put _q_for_pri _get_message_priority"),
         Row(REDIS, "priority_steps", SLOW),
         Row("kombu.transport.redis:QoS", "_delivered restore_by_tag", UNRESTORED),
         Row(f"{VIRTUAL}:QoS", "ack append can_consume"),

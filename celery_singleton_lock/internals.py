@@ -7,7 +7,9 @@ others that a new release could take from us.
 from __future__ import annotations
 
 import sys
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
 from queue import Empty
 from typing import Any
 
@@ -18,6 +20,16 @@ def is_of_package(thing: Any, *names: str) -> bool:
     A function that was made with bare globals has no module.
     """
     return str(thing.__module__).partition(".")[0] in names
+
+
+@contextmanager
+def wrapped(owner: Any, name: str, wrapper: Callable[..., None]) -> Iterator[None]:
+    """Replace a method of one object in this block. ``wrapper`` gets the method first."""
+    setattr(owner, name, partial(wrapper, getattr(owner, name)))
+    try:
+        yield
+    finally:
+        delattr(owner, name)
 
 
 # --- Celery --------------------------------------------------------------------------------------
@@ -45,6 +57,16 @@ def pool_result(request: Any) -> Any:
 def has_gone_to_pool(request: Any) -> bool:
     """Whether the pool was given a run: the worker's lists say only that it is to go there."""
     return request._apply_result is not None
+
+
+def write_to_children(consumer: Any) -> None:
+    """Have the prefork pool pass its new runs to free children now. Call this in the event loop.
+
+    The pool would do so at the end of the loop's next round, after timers, results and messages.
+    """
+    pipes = getattr(getattr(consumer.pool, "_pool", None), "_all_inqueues", None)
+    if pipes and (write := getattr(consumer.hub, "consolidate_callback", None)):
+        write(list(pipes))
 
 
 def note_timer_entry(request: Any, entry: Any) -> None:

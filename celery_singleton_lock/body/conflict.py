@@ -45,6 +45,9 @@ from .store_access import acquire, call_store, is_kept_for_min_hold, is_with_its
 #: Seconds that a run may block its worker process, whatever its policy, when the lock is about to
 #: be free: the holder's body has finished, or the run is first in line.
 MAX_BLOCKING_WAIT = 1.0
+#: Seconds. If another call has taken the lock so shortly before, a new run waits as long for it in
+#: its slot. The two may be the first of a burst, and a requeue would put it behind all the others.
+CLOSE_RACE = 0.1
 #: With ``lock_limit``, how many holders' results are read to see whether one has finished.
 MAX_HOLDERS_CHECKED = 100
 
@@ -151,8 +154,10 @@ class ConflictHandler:
             self._skip_or_fail(conflict, outcome)
         if self._run.delivery.was_woken:
             # The run is first in line and the lock is changing hands, so a short wait will probably
-            # get it. Only this run may block here, or a long line would occupy every slot.
-            answer = self._block_briefly(answer, self._should_stop_waiting)
+            # get it. If all runs blocked here, a long line would occupy every slot.
+            answer = self._block_briefly(answer, self._should_stop_waiting, MAX_BLOCKING_WAIT)
+        elif self._has_lost_a_close_race(answer):
+            answer = self._block_briefly(answer, self._should_stop_waiting, CLOSE_RACE)
         return answer if answer.is_acquired else self._requeue(answer, outcome)
 
     # --- waiting in the worker process ---
@@ -173,7 +178,8 @@ class ConflictHandler:
                     break
                 answer = self._wait(give_up_at - time.monotonic())
             elif self._is_about_to_release(answer):
-                answer = self._block_briefly(answer, partial(_has_left, answer.holder))
+                has_left = partial(_has_left, answer.holder)
+                answer = self._block_briefly(answer, has_left, MAX_BLOCKING_WAIT)
             else:
                 break
         if not answer.is_acquired and time.monotonic() >= give_up_at:
@@ -238,11 +244,10 @@ class ConflictHandler:
         return acquire(self._run)
 
     def _block_briefly(
-        self, answer: Acquisition, should_stop: Callable[[Acquisition], bool]
+        self, answer: Acquisition, should_stop: Callable[[Acquisition], bool], seconds: float
     ) -> Acquisition:
-        """Wait in line in the slot until the lock is ours, or :data:`MAX_BLOCKING_WAIT`."""
-        give_up_at = time.monotonic() + MAX_BLOCKING_WAIT
-        left = MAX_BLOCKING_WAIT
+        """Wait in line in the slot until the lock is ours, for ``seconds`` at most."""
+        give_up_at, left = time.monotonic() + seconds, seconds
         while not answer.is_acquired and not should_stop(answer) and left > 0:
             answer = self._wait(left)
             left = give_up_at - time.monotonic()
@@ -344,6 +349,14 @@ class ConflictHandler:
         run, outcome = self._run, decide(self._policy, conflict)
         has_to_leave = isinstance(outcome, Block) and not run.is_eager and run.locks.is_stopping()
         return Requeue(run.delay) if has_to_leave else outcome
+
+    def _has_lost_a_close_race(self, answer: Acquisition) -> bool:
+        """See :data:`CLOSE_RACE`. The main process parks the next calls, so few get here."""
+        run, holder = self._run, answer.holder
+        if run.options.on_conflict != "wait" or run.must_not_be_skipped or answer.is_kept:
+            return False
+        held_for = time.time() + run.locks.clock_ahead - holder.since
+        return bool(run.delivery.can_be_parked and holder.task_id and held_for < CLOSE_RACE)
 
     def _is_about_to_release(self, answer: Acquisition) -> bool:
         """Whether the holder in ``answer`` will release the lock in a moment."""

@@ -60,8 +60,10 @@ def try_requeue(run: Run, delay: float, waiting: Waiting, reason: SingletonError
         new_headers[PINNED_KEY] = run.key.removeprefix(run.locks.address.key_prefix)
     # A new message would reset the queue's delivery count for a run that has crashed.
     if not (may_redeliver_locally and _is_counted_by_queue(run, reason)):
+        # On its way to being parked, it is older than all that is in its queue.
+        to_front = bool(waiting.place) and not (delay or waiting.requeues)
         try:
-            send(run.task.app, run.delivery, new_headers, is_last_try)
+            send(run.task.app, run.delivery, new_headers, is_last_try, to_front)
         except RequeueError as error:
             line = "Could not requeue task %s[%s]: %s"
             logger.debug(line, run.task.name, run.id, error, extra=run.fields)

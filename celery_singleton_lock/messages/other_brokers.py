@@ -13,14 +13,13 @@ unless the message is in its queue, and some of kombu's transports do not see to
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, contextmanager
-from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-from ..internals import PUT
+from ..internals import PUT, wrapped
 
 
 def is_untested(connection: Any) -> bool:
@@ -73,11 +72,11 @@ def confirmed(channel: Any, properties: Mapping[str, Any], seconds: float) -> It
 
     kind = channel.connection.client.transport.driver_type
     with ExitStack() as stack:
-        stack.enter_context(_wrapped(channel, PUT, put_with_route))
+        stack.enter_context(wrapped(channel, PUT, put_with_route))
         if kind == "gcpubsub":
-            stack.enter_context(_wrapped(channel.publisher, "publish", publish_and_wait))
+            stack.enter_context(wrapped(channel.publisher, "publish", publish_and_wait))
         elif kind == "sql":
-            stack.enter_context(_wrapped(channel.session, "rollback", roll_back_and_raise))
+            stack.enter_context(wrapped(channel.session, "rollback", roll_back_and_raise))
         elif kind == "filesystem":
             stack.enter_context(_written_aside(channel))
         yield
@@ -95,13 +94,3 @@ def _written_aside(channel: Any) -> Iterator[None]:
             channel.data_folder_out = usual
         for file in Path(aside).iterdir():
             file.rename(Path(channel.data_folder_in, file.name))
-
-
-@contextmanager
-def _wrapped(owner: Any, name: str, wrapper: Callable[..., None]) -> Iterator[None]:
-    """Replace a method of one object in this block. ``wrapper`` gets the method first."""
-    setattr(owner, name, partial(wrapper, getattr(owner, name)))
-    try:
-        yield
-    finally:
-        delattr(owner, name)

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from datetime import datetime, timedelta, timezone
 from typing import Any, NoReturn
 
@@ -25,12 +25,14 @@ from kombu import pools
 from kombu.exceptions import OperationalError
 from kombu.messaging import Producer
 from kombu.serialization import registry
+from kombu.utils.json import dumps
 
 from ..app.events import log_fields
 from ..escaping import get_logger, task_id_str
+from ..internals import PUT, priority_list, wrapped
 from ..state import app_state
 from . import other_brokers
-from .broker import DELIVERY_COUNT_HEADERS, written_together
+from .broker import DELIVERY_COUNT_HEADERS, redis_client, written_together
 from .delivery import Delivery
 from .headers import HEADER, Waiting, next_headers
 
@@ -99,7 +101,13 @@ def next_message_headers(
     return {**next_headers(headers), "eta": eta, HEADER: waiting.next_header()}
 
 
-def send(app: Any, delivery: Delivery, new_headers: dict[str, Any], is_last: bool = False) -> None:
+def send(
+    app: Any,
+    delivery: Delivery,
+    new_headers: dict[str, Any],
+    is_last: bool = False,
+    to_front: bool = False,
+) -> None:
     """Send a message to its queue again.
 
     Args:
@@ -108,6 +116,7 @@ def send(app: Any, delivery: Delivery, new_headers: dict[str, Any], is_last: boo
         new_headers: Headers to change.
         is_last: Whether there will be no other try. Then this also tries a queue that has just
             refused a message.
+        to_front: Whether to put it ahead of the others of its priority. Only Redis allows that.
 
     The caller still has to end this delivery with ``Ignore``. Not ``Reject(requeue=True)``: with
     early acknowledgement that loses the message, and on RabbitMQ it starves the queue.
@@ -123,7 +132,10 @@ def send(app: Any, delivery: Delivery, new_headers: dict[str, Any], is_last: boo
     if until > time.monotonic() and not is_last:
         raise error_class(f"a recent attempt to requeue to queue {delivery.queue} failed")
     try:
-        with _producer(app, delivery.is_amqp) as producer:
+        with (
+            _producer(app, delivery.is_amqp) as producer,
+            _at_the_front(producer) if to_front else nullcontext(),
+        ):
             _publish(app, producer, delivery, {**_headers(delivery), **new_headers})
     except SoftTimeLimitExceeded:
         raise
@@ -222,6 +234,19 @@ def _producer(app: Any, is_amqp: bool) -> Iterator[Producer]:
             # for the confirmation of the next one.
             producer.connection.collect()
             raise
+
+
+def _at_the_front(producer: Producer) -> AbstractContextManager[None]:
+    """Have what this block publishes to Redis be delivered next, as kombu does for a restore."""
+    if producer.connection.transport.driver_type != "redis":
+        return nullcontext()
+    channel = producer.channel
+
+    def put(_: Any, queue: str, payload: dict[str, Any], **__: Any) -> None:
+        name = channel.global_keyprefix + priority_list(channel, queue, payload)
+        redis_client(channel).rpush(name, dumps(payload))  # type: ignore[no-untyped-call]
+
+    return wrapped(channel, PUT, put)
 
 
 def raise_blocked(reason: str) -> NoReturn:

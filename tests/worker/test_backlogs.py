@@ -175,6 +175,18 @@ def test_two_workers_that_read_one_long_line_keep_its_order(fleet, label):
     assert most_passed(sent, started) <= 50
 
 
+@on(redis=ORDER)
+def test_the_first_calls_of_a_burst_keep_their_turn_although_two_workers_race(fleet, label):
+    fleet.start(2)
+    fleet.publish(one, f"{label}-warm-up", count=20)
+    starts(f"{label}-warm-up", 20)
+    sent = fleet.publish(one, label, count=1000, queue=(queue := uuid4().hex))
+
+    fleet.app.control.add_consumer(queue, destination=[w.hostname() for w in fleet.workers])
+
+    assert set(sent[:10]) <= set(starts(label, len(sent))[: 10 + 8])
+
+
 @on(redis=ORDER, direct=ORDER, quorum=ORDER)
 def test_another_worker_finds_a_backlog_and_takes_its_share(fleet, label, history):
     """Here the lock is the limit: the first worker has a slot for each run."""
@@ -520,11 +532,11 @@ def most_left_to_a_busy_worker(work, after, slots, prefetch):
     running = slots
     # Each running body holds the lock that the other two calls of its tenant need.
     behind_running = 2 * slots if work == "a lock for each tenant" else 0
-    # They were woken, and wait in the pool for a slot: see InPool.room_without_slot.
+    # They were woken, and wait in the pool for a slot: see Lines._room_without_slot.
     woken = 2 * slots
-    # The outage has given them an eta, so they go to the pool unless it is full: Intake.is_full.
+    # The outage has given them an eta, so they go to the pool unless it is full.
     due = prefetch if after == "an outage" else 0
-    # The worker requeues all other runs, but then prefetches some again: see Intake.has_surplus.
+    # The worker requeues all other runs, but then prefetches some again: see Overflow.share.
     return running + behind_running + woken + due + prefetch
 
 

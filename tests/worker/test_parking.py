@@ -80,6 +80,21 @@ def test_a_message_that_comes_after_a_waiting_run_has_started_stays_in_the_broke
     history.wait_for_ends(label, count=2)
 
 
+@pytest.mark.by_version
+def test_on_redis_the_first_call_to_wait_does_not_go_behind_the_rest_of_its_queue(
+    new_fleet, label, new_label
+):
+    fleet = new_fleet(include=["line_tasks"], worker_prefetch_multiplier=1)
+    with line_tasks.one.lock(label):
+        (first,) = fleet.publish(line_tasks.one, label)
+        others = fleet.publish(run, new_label(), count=10)
+        (worker,) = fleet.start(concurrency=1)
+        fleet.wait_for_log(waits := f"[{first}] is waiting in line")
+
+    assert others[-1] not in worker.logs().partition(waits)[0]
+    assert {fleet.final_state(task_id) for task_id in (first, others[-1])} == {"SUCCESS"}
+
+
 def test_a_task_with_a_rate_limit_waits_in_its_queue(start_worker, line_up, app, label):
     worker = start_worker(concurrency=1)
     (first,) = line_up(worker, 1)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from dataclasses import replace
 from datetime import datetime, timedelta, timezone
+from types import SimpleNamespace
 from typing import Any, NamedTuple
 from uuid import uuid4
 
@@ -270,6 +271,46 @@ def test_a_run_that_was_not_woken_does_not_wait_in_its_slot(
     fate = booking.deliver(None if is_new else waiting, how, **sent)
 
     assert (fate.state, fate.asked) == (states.IGNORED, 1)
+
+
+@pytest.mark.parametrize(
+    ("holder", "held_for", "waiting", "waits"),
+    [
+        pytest.param(OTHER, 0.05, None, True, id="a close race"),
+        pytest.param(OTHER, 0.2, None, False, id="held for longer"),
+        pytest.param(OTHER._replace(task_id=""), 0.05, None, False, id="a manual lock"),
+        pytest.param(OTHER, 0.05, Waiting(requeues=1), False, id="not its first try"),
+    ],
+)
+def test_a_new_run_waits_in_its_slot_only_if_another_call_has_just_taken_the_lock(
+    new_booking, store, clock, monkeypatch, holder, held_for, waiting, waits
+):
+    booking = new_booking(on_conflict="wait")
+    store.lose_data()
+    since = store.acquire(LockRequest(booking.key, "other", 60.0, holder)).holder.since
+    clocks = SimpleNamespace(time=lambda: since + held_for, monotonic=clock)
+    monkeypatch.setattr(conflict_module, "time", clocks)
+    monkeypatch.setattr(store, "await_turn", lambda key, *_: store.release(key, "other"))
+
+    fate = booking.deliver(waiting, {"number": 7, "can_be_parked": True})
+
+    assert fate.state == (states.SUCCESS if waits else states.IGNORED)
+
+
+def test_a_run_that_has_lost_a_close_race_to_a_slow_task_soon_frees_its_slot(
+    new_booking, store, clock, monkeypatch
+):
+    booking, began = new_booking(on_conflict="wait"), clock()
+    clocks = SimpleNamespace(time=lambda: store.holder(booking.key).since, monotonic=clock)
+    monkeypatch.setattr(conflict_module, "time", clocks)
+    monkeypatch.setattr(store, "await_turn", lambda *args: clock.advance(args[-1]))
+
+    fate = booking.deliver(how={"number": 7, "can_be_parked": True})
+    store.release(booking.key, "other")
+
+    assert clock() - began == pytest.approx(conflict_module.CLOSE_RACE)
+    assert (fate.waiting.place, fate.waiting.missed_turns) == (7, 0)
+    assert booking.new_one_is_let_in()
 
 
 def test_only_one_call_of_a_burst_from_a_running_holder_waits_for_it(new_booking, monkeypatch):
