@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass
 from typing import Any
 
 from ..escaping import get_logger
@@ -165,24 +165,30 @@ class Waiting:
             return NEVER
         header = headers[HEADER]
         # A newer release may have added fields.
-        values = header[: len(fields(cls))] if isinstance(header, (list, tuple)) else None
+        values = header[: len(_CHECKS) + 1] if isinstance(header, (list, tuple)) else None
         if values and all(check(value) for check, value in zip(_CHECKS, values, strict=False)):
             waiting, last = cls(*values[: len(_CHECKS)]), values[-1]
-            return replace(waiting, original=tuple(last)) if _is_original(last) else waiting
+            return waiting._with(original=tuple(last)) if _is_original(last) else waiting
         _log_unreadable(HEADER)
         return cls(requeues=1)
 
+    def _with(self, **changes: Any) -> Waiting:
+        """Like ``dataclasses.replace``, which is too slow for the ten copies of a waiting run."""
+        copy = object.__new__(Waiting)
+        vars(copy).update(vars(self), **changes)
+        return copy
+
     def in_outage(self, asked_at: float) -> Waiting:
         """A copy that records a store outage since ``asked_at``, unless one is recorded already."""
-        return replace(self, away_since=asked_at) if self.away_since is None else self
+        return self._with(away_since=asked_at) if self.away_since is None else self
 
     def after_outage(self) -> Waiting:
         """A copy with the store's outage ended. Its duration does not count as waiting time."""
         if self.away_since is None:
             return self
         if self.since is None:
-            return replace(self, away_since=None)
-        return replace(self, since=self.since + time.time() - self.away_since, away_since=None)
+            return self._with(away_since=None)
+        return self._with(since=self.since + time.time() - self.away_since, away_since=None)
 
     def at_conflict(self, place: Place | None) -> Waiting:
         """A copy for a run that has found a held lock, with its ``place`` in line if it has one.
@@ -191,30 +197,30 @@ class Waiting:
         """
         since = time.time() if self.since is None else self.since
         if place is None:
-            return replace(self, since=since)
-        return replace(self, since=since, place=place.number, served=place.served)
+            return self._with(since=since)
+        return self._with(since=since, place=place.number, served=place.served)
 
     def uncounted(self) -> Waiting:
         """A copy with the waiting time reset, for a run that found its own lock or a paused one."""
-        return replace(self, since=None)
+        return self._with(since=None)
 
     def without(self, seconds: float) -> Waiting:
         """A copy whose waiting time leaves out ``seconds`` in which no run could get the lock."""
-        return self if self.since is None else replace(self, since=self.since + seconds)
+        return self if self.since is None else self._with(since=self.since + seconds)
 
     def with_logged(self, outcome: str) -> Waiting:
         """A copy that records ``outcome`` as logged and signalled, so that this happens once.
 
         A longer record of the same outcome stays: "wait" does not replace "wait, in a circle".
         """
-        return self if self.logged.startswith(outcome) else replace(self, logged=outcome)
+        return self if self.logged.startswith(outcome) else self._with(logged=outcome)
 
     def with_original(self, headers: Mapping[str, Any], delivery_info: Any) -> Waiting:
         """A copy that records how this message was sent, unless an earlier one is recorded."""
         info = delivery_info or {}
         original = headers.get("eta"), info.get("exchange"), info.get("routing_key")
         is_new = not self.original and _is_original(original)
-        return replace(self, original=original) if is_new else self
+        return self._with(original=original) if is_new else self
 
     def restore_request(self, request: dict[str, Any]) -> None:
         """Give the fields of ``task.request`` the values that they had before the run waited."""
@@ -230,7 +236,7 @@ class Waiting:
 
     def next_header(self) -> list[Any]:
         """The header value for the run's next message, which counts one more requeue."""
-        return replace(self, requeues=self.requeues + 1).as_header()
+        return self._with(requeues=self.requeues + 1).as_header()
 
     def seconds(self) -> float:
         """Seconds since the first conflict. If the clocks of two workers differ, at least 0."""

@@ -11,7 +11,9 @@ from celery import Celery
 from kombu import Connection, Producer, Queue
 
 from celery_singleton_lock.messages.headers import Waiting
+from celery_singleton_lock.messages.requeueing import send
 from celery_singleton_lock.worker.backlog import open_broker
+from celery_singleton_lock.worker.backlog.redis import SHORTEST_SWEEP
 from celery_singleton_lock.worker.brokers.base import BYTES_AT_ONCE, Backlog, Call
 
 ANN, BOB = Backlog("celery", "singleton:{1}:1:ann"), Backlog("celery", "singleton:{2}:1:bob")
@@ -165,3 +167,38 @@ def test_a_sweep_moves_only_the_selected_calls_and_leaves_the_rest_in_order(redi
 
     assert redis.restored() == [1, 3, 5, 7, 9]
     assert places(redis.broker.take(ANN)) == [2, 4, 6, 8, 10]
+
+
+def test_sweeps_grow_until_another_worker_reads_the_same_queue(redis):
+    (last,) = redis.receive(ANN, [1])
+    for _ in range(6 * SHORTEST_SWEEP):
+        Producer(redis.channel).publish([], routing_key="celery", headers={"task": "a"})
+
+    def sweep(has_rival):
+        seen = []
+
+        def as_call(message):
+            if has_rival and not seen:
+                redis.queue.get()
+            seen.append(message)
+            return Call(message, ANN, Waiting(place=2))
+
+        redis.broker.sweep(last, as_call)
+        return len(seen)
+
+    first, second, third = map(sweep, (False, True, False))
+
+    assert SHORTEST_SWEEP == first == third < second
+
+
+@pytest.mark.parametrize(("priority", "order"), [(0, [1, 3, 2]), (6, [3, 2, 1])])
+def test_a_call_is_requeued_to_the_front_of_its_own_priority(redis, priority, order):
+    first, second = (call.delivery("celery") for call in redis.receive(ANN, [1, 2]))
+    Producer(redis.channel).publish([3], routing_key="celery")
+
+    with Celery(broker=redis.private_server.url(), set_as_current=False) as app:
+        app.conf.broker_transport_options = redis.options
+        send(app, first._replace(properties={"priority": priority}), {}, to_front=True)
+        send(app, second, {})
+
+    assert redis.restored() == order

@@ -29,7 +29,7 @@ byte message[RUNS];                      /* in the queue: its number in line, NE
 bit done[RUNS];                          /* it has ended, and left its mark */
 byte clock;
 
-/* parking.py and calling.py, in each main process */
+/* lines.py and reporter.py, in each main process */
 byte parked[WORKERS];                    /* whom it has parked */
 byte calls[WORKERS];                     /* its wake-ups */
 bit is_due[WORKERS];                      /* job: report who waits */
@@ -37,6 +37,7 @@ byte declines[WORKERS];                  /* jobs: decline for these */
 byte reporting[WORKERS];                   /* on its way to the store; bit 0: something is */
 bit way[WORKERS];                        /* with it: another run is on its way to the lock */
 byte sent[WORKERS];                      /* the last run that went to the pool */
+bit is_heir[WORKERS];                    /* the lock was set aside for that run */
 byte without_slot[WORKERS];              /* a run that was called without one */
 byte slot[WORKERS];                      /* who has it */
 
@@ -50,11 +51,11 @@ Store s;
 #define IN_POOL(t) (is[t] >= SENT && is[t] <= LEAVES)
 #define IS_REMEMBERED(t) (s.owner == t || s.heir == t || BIT(t) & (s.awake | s.queued | s.listed[0] | \
   s.listed[1] | s.listed[2] | calls[0] | calls[1] | declines[0] | declines[1] | reporting[0] | reporting[1]))
-#define IS_ONE_ON_ITS_WAY(p) (sent[p] && (is[sent[p]] == SENT || is[sent[p]] == LEAVES))
+#define IS_ONE_ON_ITS_WAY(p) (sent[p] && !is_heir[p] && (is[sent[p]] == SENT || is[sent[p]] == LEAVES))
 #ifdef SHOWS_WITHOUT_A_SLOT
 #define WAITING(p) parked[p]
 #else
-#define WAITING(p) (without_slot[p] -> 0 : parked[p])            /* make_report */
+#define WAITING(p) (without_slot[p] -> 0 : parked[p])            /* Lines.report */
 #endif
 #define HAS_TO_REPORT(p) (!reporting[p] && (is_due[p] || WAITING(p) != s.listed[p] || \
   (WAITING(p) && IS_FREE(s) && !IS_ONE_ON_ITS_WAY(p))))   /* a second is over */
@@ -76,7 +77,7 @@ inline note_end(t) {
   :: else
   fi;
   if
-  :: sent[at[t]] == t -> sent[at[t]] = 0; is_due[at[t]] = 1
+  :: sent[at[t]] == t -> sent[at[t]] = 0; is_due[at[t]] = is_due[at[t]] | !is_heir[at[t]]; is_heir[at[t]] = 0
   :: else
   fi;
   if
@@ -90,7 +91,7 @@ inline requeue(t) { message[RUN(t)] = number[t]; note_end(t) }
 inline begin(t) {
   is[t] = BODY; slot[at[t]] = t; assert(bodies == 0); bodies++ }
 
-inline follow(t) {                       /* HandOver.on_wakeup */
+inline follow(t) {                       /* Lines.wake */
   calls[at[t]] = calls[at[t]] & ~BIT(t);
   if
   :: is[t] == PARKED ->
@@ -105,7 +106,7 @@ inline follow(t) {                       /* HandOver.on_wakeup */
      :: w -> without_slot[at[t]] = t; is_due[at[t]] = 1; declines[at[t]] = declines[at[t]] | BIT(t)
      :: else
      fi;
-     parked[at[t]] = parked[at[t]] & ~BIT(t); is[t] = SENT; sent[at[t]] = t
+     parked[at[t]] = parked[at[t]] & ~BIT(t); is[t] = SENT; sent[at[t]] = t; is_heir[at[t]] = !w
   :: else ->
 #ifndef DROPS_UNKNOWN_CALLS
      declines[at[t]] = declines[at[t]] | BIT(t)
@@ -172,7 +173,7 @@ inline kill(p) {                         /* and start anew, with another list of
   }
   s.listed[WORKERS] = s.listed[WORKERS] | s.listed[p]; s.listed[p] = 0;
   parked[p] = 0; calls[p] = 0; is_due[p] = 0; declines[p] = 0; reporting[p] = 0; way[p] = 0;
-  sent[p] = 0; without_slot[p] = 0; slot[p] = 0 }
+  sent[p] = 0; is_heir[p] = 0; without_slot[p] = 0; slot[p] = 0 }
 
 proctype Main(byte p) {
 end:

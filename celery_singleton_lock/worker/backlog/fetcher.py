@@ -22,7 +22,7 @@ from ..brokers.prefetch import pool_size
 from ..startup_warnings import tasks_that_lock
 from .jobs import BLOCKS_FOR, BrokerJobs
 
-#: Seconds from the start of a run to the fetch of another, which must not delay that start.
+#: Seconds for which the main loop does other work before a fetch.
 NEXT_FETCH_AFTER = 0.002
 #: How often, and for how many seconds, a worker puts off its first fetch when it begins to consume
 #: a queue. The calls that the last worker has left in that queue come first. One longer delay could
@@ -31,6 +31,9 @@ PUT_OFF_TIMES, PUT_OFF_FOR = 5, 0.05
 #: How many calls a worker fetches from one backlog for each of its slots. All wait equally long, so
 #: each worker's share of the runs is its share of the slots.
 FETCHED_PER_SLOT = 4
+#: If they wait here for less than so many seconds, it fetches a batch of up to so many for each
+#: slot. All workers see the same wait, so their shares stay as they are.
+SHORT_WAIT, MOST_PER_SLOT = 2.0, 32
 #: About how many it has from all backlogs together at most, and how many bytes of their bodies.
 MOST_FETCHED, MOST_FETCHED_BYTES = 10_000, 8_000_000
 #: Seconds between two looks for turns that are over.
@@ -48,6 +51,7 @@ class _Turn:
     #: How many looks it has lasted since its first call came. If none comes, the backlog is empty,
     #: and is forgotten.
     looks: int | None = None
+    per_slot: int = FETCHED_PER_SLOT
 
 
 class Fetcher:
@@ -85,11 +89,29 @@ class Fetcher:
         #: Lock name → its limit, for the tasks with ``acks_late``.
         self._late_limits = _late_limits(consumer.app) if most > 0 else {}
 
-    def fetch_soon(self, backlog: Backlog) -> None:
+    def fetch_soon(self, backlog: Backlog, seconds: float = NEXT_FETCH_AFTER) -> None:
         """Fetch from a backlog in a moment, if this worker has only few of its calls."""
         if not self._due:
-            self._jobs.later(NEXT_FETCH_AFTER, self._fetch)
+            self._jobs.later(seconds, self._fetch)
         self._due.add(backlog)
+
+    def fetch_batch(self, backlog: Backlog, waited: float, parked: int) -> None:
+        """Note that the lock has left this worker, where so many runs are still parked for it.
+
+        Only now is there time for a batch. Receiving it takes as long as several short tasks, and
+        the lock would be idle meanwhile if its next run were here. The last one was here for
+        ``waited`` seconds.
+        """
+        turn = self._turns.get(backlog)
+        if turn and 0 < waited < SHORT_WAIT and parked <= FETCHED_PER_SLOT * self._slots:
+            turn.per_slot = min(int(FETCHED_PER_SLOT * SHORT_WAIT / waited), MOST_PER_SLOT)
+            self.fetch_soon(backlog)
+
+    def note_start(self, backlog: Backlog, message: Any) -> None:
+        """Note that a call from this backlog has started here, so this is no time for a batch."""
+        if turn := self._turns.get(backlog):
+            turn.per_slot = FETCHED_PER_SLOT
+        self._jobs.broker.forget(message)  # its ack may come much later
 
     def note_size(self, backlog: Backlog, size: int) -> None:
         """Note the bytes of a call that was moved to a backlog, or fetched from it."""
@@ -151,10 +173,11 @@ class Fetcher:
                 self._waiting.move_to_end(backlog, last=False)
             if not self._begin_turn(backlog, window, count):
                 return False
-        again = partial(self.fetch_soon, backlog)
+        # Room comes when a run has just started, and the next hand-over is never further away.
+        on_room, on_call = partial(self.fetch_soon, backlog, 0), partial(self._note_call, backlog)
         try:
-            if self._jobs.broker.fetch(backlog, window, again, partial(self._note_call, backlog)):
-                again()
+            if self._jobs.broker.fetch(backlog, window, on_room, on_call):
+                self.fetch_soon(backlog)
             self._jobs.refusals.note_success(backlog)
         except Exception as error:  # the next look tries again
             self._jobs.refusals.log(error, backlog)
@@ -179,8 +202,9 @@ class Fetcher:
 
     def _window(self, backlog: Backlog, count: int) -> int:
         """How many calls to have of one of so many backlogs."""
+        per_slot = self._turns[backlog].per_slot if backlog in self._turns else FETCHED_PER_SLOT
         # A quarter, because it still has what it has fetched while there were fewer backlogs.
-        window = min(FETCHED_PER_SLOT * self._slots, self._room_for(backlog) // 4 // count)
+        window = min(per_slot * self._slots, self._room_for(backlog) // 4 // count)
         # With late acks, the calls that run count too.
         running = min(self._late_limits.get(name_and_digest(backlog.key)[0], 0), self._slots)
         return max(window, running + 1)

@@ -24,6 +24,7 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
@@ -67,6 +68,9 @@ TAG = "backlog:"
 #: A large backlog is renewed for longer than the visibility timeout: one more second for so many
 #: calls. So Redis renews no more than about this many per second, however short the timeout is.
 RENEWED_PER_SECOND = 2000
+#: How many calls go from a queue to their backlogs in one step, while another worker reads that
+#: queue too. They can all overtake a call that it has popped. Otherwise each step is a bit larger.
+SHORTEST_SWEEP, SWEEP_GROWS_BY = 20, 2
 
 _KEYS = f"""local unacked, index, held_back, order, backlogs = unpack(KEYS)
 local MOST_BYTES = {BYTES_AT_ONCE}
@@ -84,7 +88,7 @@ end
 return found
 """
 #: The calls are unacknowledged here, or in the list KEYS[6], unless another worker has taken them
-#: from there.
+#: from there. Returns how many it has added.
 _ADD = """
 local queue, now = KEYS[6], tonumber(ARGV[1])
 local function remove(source)
@@ -96,7 +100,7 @@ local function remove(source)
   redis.call("HDEL", unacked, source)
   return true
 end
-local since = {}
+local since, added = {}, 0
 for i = 2, #ARGV, 5 do
   local prefix, name, tag, source, entry = unpack(ARGV, i, i + 4)
   if remove(source) then
@@ -108,8 +112,10 @@ for i = 2, #ARGV, 5 do
     end
     redis.call("ZADD", index, since[prefix], tag)
     redis.call("ZADD", order, 0, tag)
+    added = added + 1
   end
 end
+return added
 """
 #: Gives the first calls their own tags again. Returns them, and whether the backlog has more.
 #: With a count of 0, it only forgets the first calls, as far as kombu has restored them.
@@ -234,12 +240,26 @@ class _Fetched(virtual.Message):
             on_end(self)
 
 
+@dataclass
+class _Window:
+    """The messages that a worker has of one backlog, and how many it may have."""
+
+    on_room: Callable[[], None]
+    size: int = 0
+    messages: set[Any] = field(default_factory=set)
+
+    @property
+    def has_room(self) -> bool:
+        """Only once it is half empty, so that one round trip fetches many."""
+        return len(self.messages) <= self.size / 2
+
+
 class Redis(Broker):
     """The backlogs in a Redis that is the broker."""
 
     has_backlogs = True
     most_backlogs, most_fetching = 5000, 1_000_000
-    is_sorted = True
+    is_sorted = fetches_batches = True
     hands_back_as_it_came = False
     sent_at_once = MOVED_AT_ONCE
     needs_thread = False
@@ -260,8 +280,8 @@ class Redis(Broker):
             self._order,
             self._backlogs,
         ]
-        #: The messages that count against the window of each backlog.
-        self._fetched: dict[Backlog, list[Any]] = {}
+        self._windows: dict[Backlog | None, _Window] = {}
+        self._sweep_size = SHORTEST_SWEEP
         self._refused_sweeps = Refusals("waiting calls are moved to their backlog more slowly")
 
     @staticmethod
@@ -328,7 +348,7 @@ class Redis(Broker):
     def add(self, calls: Sequence[Call]) -> None:
         self._add((call, call.message.delivery_tag) for call in calls)
 
-    def _add(self, calls: Iterable[tuple[Call, str | bytes]], *lists: str) -> None:
+    def _add(self, calls: Iterable[tuple[Call, str | bytes]], *lists: str) -> int:
         args: list[Any] = [time.time()]
         names: dict[Backlog, tuple[str, str]] = {}
         for call, source in calls:
@@ -338,8 +358,7 @@ class Redis(Broker):
             tag = f"{prefix}{call.waiting.place:016d}:{call.message.delivery_tag}"
             # Without an exchange, kombu restores the message to this queue alone.
             args += prefix, name, tag, source, dumps([_next_payload(call), "", call.backlog.queue])
-        if names:
-            self._run(_ADD, args, *lists)
+        return int(self._run(_ADD, args, *lists)) if names else 0
 
     def take(self, backlog: Backlog, count: int = MOVED_AT_ONCE) -> list[Call]:
         # The script counts bytes too, but of messages that may be compressed.
@@ -407,13 +426,15 @@ class Redis(Broker):
         name, channel = self._target_list(last), self._channel
         accept, found, size = last.message.accept, [], 0
         try:
-            for text in self._run(_PEEK, [MOVED_AT_ONCE], name):
+            for text in self._run(_PEEK, [self._sweep_size], name):
                 message = channel.Message(loads(text), channel=channel, accept=accept)
                 if call := as_call(message):
                     found.append((call, text))
                 if (size := size + body_size(message)) >= BYTES_AT_ONCE:  # it was compressed
                     break
-            self._add(found, name)
+            is_alone = self._add(found, name) == len(found)
+            larger = min(self._sweep_size + SWEEP_GROWS_BY, MOVED_AT_ONCE)
+            self._sweep_size = larger if is_alone else SHORTEST_SWEEP
             self._refused_sweeps.note_success()
         except Exception as error:  # what fails here stays in its queue, and comes the usual way
             if is_refusal(error):
@@ -427,15 +448,18 @@ class Redis(Broker):
                 message.note_end()
 
     def forget(self, message: Any) -> None:
-        fetched = self._fetched.get(fetched_from(message))  # type: ignore[arg-type]
-        if fetched and message in fetched:
-            fetched.remove(message)
+        window = self._windows.get(fetched_from(message))
+        if window and message in window.messages:
+            window.messages.remove(message)
+            if window.has_room:
+                window.on_room()
 
     def fetch(
         self, backlog: Backlog, window: int, on_room: Callable[[], None], on_call: OnCall
     ) -> bool:
-        fetched = self._fetched.setdefault(backlog, [])
-        if len(fetched) > 0.75 * window:  # save round trips
+        own = self._windows.setdefault(backlog, _Window(on_room))
+        fetched, own.size = own.messages, window
+        if not own.has_room:
             return False
         # If this worker dies, the calls come again as soon as those that it has received itself.
         is_held_back = get_early_restore(self._consumer) is not None
@@ -447,9 +471,7 @@ class Redis(Broker):
         def on_end(was_raised: bool, message: Any) -> None:
             if was_raised:
                 qos.decrement_eventually()
-            if message in fetched:
-                fetched.remove(message)
-                on_room()
+            self.forget(message)
 
         if not entries:
             on_call(0)
@@ -457,7 +479,7 @@ class Redis(Broker):
             message = self._as_call(entry, backlog).message
             on_call(body_size(message))
             setattr(message, FETCHED_FROM, backlog)
-            fetched.append(message)
+            fetched.add(message)
             # Otherwise the calls of backlogs could keep the worker from ever reading its queue.
             message.on_end = partial(on_end, raise_prefetch_count(qos))
             note_queue(message, queue_named(task_consumer, backlog.queue))
@@ -467,10 +489,10 @@ class Redis(Broker):
         return bool(has_more) and len(fetched) < window
 
     def has_fetched(self, backlog: Backlog) -> bool:
-        return bool(self._fetched.get(backlog))
+        return backlog in self._windows and bool(self._windows[backlog].messages)
 
     def stop_fetching(self, backlog: Backlog, refuses: bool = False) -> None:
-        self._fetched.pop(backlog, None)
+        self._windows.pop(backlog, None)
 
     def renew(self, message: Any) -> bool:
         self._client.zadd(self._index, {message.delivery_tag: time.time()}, xx=True)

@@ -121,6 +121,8 @@ class Broker:
     most_backlogs = most_fetching = 0
     #: Whether a backlog is in the order of its calls' places, and not in that of their arrival.
     is_sorted = False
+    #: Whether each :meth:`fetch` can have another window.
+    fetches_batches = False
     #: Whether a call that is handed back loses its place in line, and returns to its backlog.
     hands_back_as_it_came = True
     #: How many calls :meth:`send_back` takes. It has to move all of them, or none.

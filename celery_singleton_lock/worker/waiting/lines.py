@@ -43,6 +43,8 @@ ON_ITS_WAY_TO_A_SEAT = 0.1
 STUCK_AFTER = 5.0
 #: How many waiting runs of a lock the store knows. More than it can wake between two reports.
 REPORTED = 10
+#: The same for runs from a backlog, of which a worker has many if their line moves fast.
+REPORTED_IF_FETCHED = 20
 #: With a ``lock_limit``, the store knows a further run for each free slot, up to so many in all.
 MOST_REPORTED = 100
 
@@ -178,10 +180,14 @@ class Lines:
         if not run.is_fetched:  # else it does not count: see Broker.fetch()
             self._take_in(run)
         self.runs.move(run, state)
-        if not self.contention.has_all(self.moment.now):
-            self._report_if_known(run)
-        elif self.contention.put_off(run.key):
-            self._later(REPORTED_TOGETHER_AFTER, Lines.report_flood)
+        line = self.runs.lines[run.key]
+        if self.contention.has_all(self.moment.now):
+            if self.contention.put_off(run.key):
+                self._later(REPORTED_TOGETHER_AFTER, Lines.report_flood)
+        elif not run.is_fetched or run in line.runs[: line.known]:
+            self._report_if_in_front(run)
+        elif self._is_report_running_out(run.key):  # one report for several fetched runs
+            self.todo.report.append(run.key)
 
     def report_flood(self) -> None:
         """Timer: report the locks whose reports were put off."""
@@ -228,7 +234,7 @@ class Lines:
 
     # --- what the store knows ---
 
-    def _known(self, key: str) -> list[Run]:
+    def _front(self, key: str) -> list[Run]:
         """The runs of a line that the store gets to know: more than it can wake at once."""
         line = self.runs.line(key)
         if self.is_solo:  # while one run has the slot, a seat for the next one would be idle
@@ -236,10 +242,11 @@ class Lines:
             return line[: next(ends, REPORTED)]
         seats = max((run.seats for run in line[:2]), default=0)
         at_once = seats and min(seats, max(0, self.free_slots))
-        return line[: min(REPORTED + at_once, MOST_REPORTED)]
+        count = REPORTED_IF_FETCHED if line and line[0].is_fetched else REPORTED
+        return line[: min(count + at_once, MOST_REPORTED)]
 
-    def _report_if_known(self, run: Run) -> None:
-        if run in self._known(run.key):
+    def _report_if_in_front(self, run: Run) -> None:
+        if run in self._front(run.key):
             self.todo.report.append(run.key)
 
     def report(self, key: str) -> tuple[list[Run], bool, int]:
@@ -250,7 +257,7 @@ class Lines:
             and how many runs wait for it here in all.
         """
         line, lacks_slot = self.runs.lines.get(key), self._lacks_slot(key)
-        runs = [] if lacks_slot else self._known(key)
+        runs = [] if lacks_slot else self._front(key)
         # Earlier runs that are about to ask for a seat come first. Otherwise, the store would give
         # their seats to the runs that wait here.
         ahead = [
@@ -262,21 +269,21 @@ class Lines:
         ahead += self._unstarted(State.KEEPS_TURN, key)
         is_one_on_its_way = any(map(self._is_on_its_way, self.runs.in_pool.get(key, ())))
         if line:
-            line.hand_overs, line.is_left_free = 0, is_one_on_its_way or bool(ahead)
+            line.known, line.is_left_free = len(runs), is_one_on_its_way or bool(ahead)
         in_all = len(ahead) + (len(line.runs) if line and not lacks_slot else 0)
         return sorted(ahead + runs, key=in_order), is_one_on_its_way, in_all
 
     def _is_on_its_way(self, run: Run) -> bool:
         """Whether a run in the pool is about to take the whole lock."""
-        if run.seats or run.state is State.STUCK:
+        if run.seats or run.state in (State.HEIR, State.STUCK):  # an heir's lock is not free
             return False
         # After its minimum hold, a run may have had the lock already, and continue without it.
         return self._is_early(run, min(run.hold or ON_ITS_WAY, ON_ITS_WAY))
 
     def _is_report_running_out(self, key: str) -> bool:
-        """Whether the store has woken more than half of the runs that a report can name."""
+        """Whether the store knows no more than half of the runs that a report would name."""
         line = self.runs.lines.get(key)
-        return line is not None and line.hand_overs > REPORTED / 2
+        return bool(line and 2 * line.known <= len(self._front(key)) and not self._lacks_slot(key))
 
     def expect_expiry(self, key: str, seconds: float) -> None:
         """The store has announced that a lock will be free, without a release."""
@@ -346,7 +353,7 @@ class Lines:
             self._behind[key] = None
             self._let_others_go_first(run)
             return
-        self.runs.lines[key].hand_overs += 1
+        self.runs.lines[key].known -= 1
         state = State.HEIR
         if run.grace:
             state = State.KEEPS_TURN
@@ -383,7 +390,9 @@ class Lines:
     def send_without_lock(self, owner_token: str, polls: bool = False) -> None:
         """Send a run to the pool if it is parked. It asks for its lock there."""
         if run := self.runs.find_parked(owner_token):
-            self._report_if_known(run)  # in the store's line, it would keep others from free seats
+            self._report_if_in_front(
+                run
+            )  # in the store's line, it would keep others from free seats
             state = State.ASKING if self.free_slots > 0 else State.QUEUED
             self._unpark(run, State.POLLING if polls else state)
 
@@ -393,7 +402,7 @@ class Lines:
             (run for run in runs if self.runs.find_parked(run.owner_token)), key=in_order
         )
         for run in reversed(taken):
-            self._report_if_known(run)
+            self._report_if_in_front(run)
             self._unpark(run, None)
         return taken
 

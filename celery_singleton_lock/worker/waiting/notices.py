@@ -8,6 +8,7 @@ from typing import Any
 from ...app.events import emit, log_fields
 from ...escaping import get_logger, task_id_str
 from ...signals import lock_refused
+from ..brokers.base import fetched_from
 
 logger = get_logger(__name__)
 
@@ -31,7 +32,8 @@ def log_wait(request: Any, key: str) -> None:
     """Log that a run waits in line. Only the first time, also send ``lock_refused``."""
     task, task_id, waiting = request.task, task_id_str(request.id), request.waiting
     is_first_time = not waiting.logged.startswith("wait")
-    level = logging.INFO if is_first_time else logging.DEBUG
+    # A call from a backlog began to wait long ago, and will soon log that it has its lock.
+    level = logging.INFO if is_first_time and not fetched_from(request.message) else logging.DEBUG
     log_args = task.name, task_id, key
     logger.log(
         level, "Task %s[%s] is waiting in line for %s", *log_args, extra=log_fields(*log_args)

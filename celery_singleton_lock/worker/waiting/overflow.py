@@ -11,10 +11,10 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import islice
+from itertools import count, islice
 from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar
 
 from celery.worker import state
@@ -80,18 +80,21 @@ class Overflow:
         if not (self._mover.backlogs or self._has_overflown):
             return False  # spares most messages a second look at their arguments
         with self._mover.jobs.undisturbed:
-            call, way = self._as_overflow(message)
+            # One reading of the clock for all calls that are moved together. Otherwise the last
+            # ones would get their places after calls that another worker has read meanwhile.
+            places = count(int((time.time() + self._locks.clock_ahead) * 1_000_000))
+            call, way = self._as_overflow(places, message)
             if call and way == "backlog":
-                self._mover.move_with_next(call, self._for_known_backlog)
+                self._mover.move_with_next(call, partial(self._for_known_backlog, places))
             elif call:
                 self._mover.move([call], way)
         return call is not None
 
-    def _for_known_backlog(self, message: Any) -> Call | None:
-        call, way = self._as_overflow(message)
+    def _for_known_backlog(self, places: Iterator[int], message: Any) -> Call | None:
+        call, way = self._as_overflow(places, message)
         return call if call and way == "backlog" and call.backlog in self._mover.backlogs else None
 
-    def _as_overflow(self, message: Any) -> tuple[Call | None, Way]:
+    def _as_overflow(self, places: Iterator[int], message: Any) -> tuple[Call | None, Way]:
         """The call of a message and its way, if it is behind all that this worker keeps."""
         backlog = self._message_backlog(message)
         if backlog is None:
@@ -102,7 +105,7 @@ class Overflow:
             return None, "queue"  # the lock may be kept for it
         if is_new and is_redelivered and not self._is_from_the_end(message, backlog):
             return None, "queue"  # Parking finds its place, ahead of the backlog
-        place = waiting.place or int((time.time() + self._locks.clock_ahead) * 1_000_000)
+        place = waiting.place or next(places)
         way: Way | None = "backlog"
         if not (is_new and backlog in self._mover.backlogs and self._mover.takes(backlog)):
             way = self._decide(self._way_for_message, backlog, is_new, place)
@@ -278,8 +281,8 @@ class Overflow:
     def _queues_of_surplus(self, lines: Lines, keys: Collection[str]) -> set[str]:
         """The queues of these locks' runs, if those are more than the worker would prefetch."""
         runs = self._sharable(lines, keys)
-        count = len(runs) + max(0, -lines.free_slots)
-        has_surplus = 0 < self._consumer.initial_prefetch_count < count
+        waiting = len(runs) + max(0, -lines.free_slots)
+        has_surplus = 0 < self._consumer.initial_prefetch_count < waiting
         if not has_surplus or lines.intake.counted.issuperset(runs):
             return set()
         return {run.request.delivery.queue for run in runs}

@@ -30,7 +30,7 @@ from ...app.commands import celery_command
 from ...app.events import LONG_WAIT, log_fields
 from ...app.locks import AppLocks
 from ...escaping import get_logger, task_id_str
-from ...internals import has_gone_to_pool
+from ...internals import has_gone_to_pool, write_to_children
 from ...locking.store_lease import HEARTBEAT_INTERVAL
 from ...locking.stores.base import ParkedRun, Place, announced_in
 from ...messages.delivery import publish_time, read_message_id
@@ -188,8 +188,6 @@ class Parking:
         for key in (run.key for run, _ in todo.left if run.key not in self._lines.runs.lines):
             self._reporter.forget(key)
         for run, was_woken in todo.to_pool:
-            if was_woken and run.is_fetched:  # its ack may come much later
-                self.broker.forget(run.request.message)
             run.request.prepare_for_pool(was_woken)
         self._owed += todo.prefetch
         if self._owed < 0:
@@ -213,6 +211,7 @@ class Parking:
                 self.overflow.share(keys)
         try:
             self._consumer.apply_eta_task(request)
+            write_to_children(self._consumer)
         except Exception:
             log_args = request.name, task_id_str(request.id)
             logger.exception(
@@ -385,8 +384,6 @@ class Parking:
             request.waiting = request.waiting.uncounted()  # as if it had found the pause itself
         # While the line moves, the store would only have to rouse this process again.
         self._reporter.dozes.end(key, alert_for=HEARTBEAT_INTERVAL)
-        if backlog := fetched_from(request.message):
-            self._mover.fetcher.fetch_soon(backlog)
 
     def _on_due(self, request: Any, run: Run) -> None:
         """Celery's timer: a run's patience may be at an end, or the broker's timeout be near."""
@@ -419,6 +416,8 @@ class Parking:
         """Note that a run has got a slot."""
         if run := self._lines.runs.by_token.get(request.delivery.owner_token):
             self._decide(Lines.start, run)
+            if request.delivery.was_woken and (backlog := fetched_from(request.message)):
+                self._wakeups.in_loop(self._mover.fetcher.note_start, backlog, request.message)
 
     def note_end(self, request: Any, key: str, is_refused: bool = False) -> None:
         """Note that a run has left the pool. ``is_refused``: it was requeued without its lock."""
@@ -427,19 +426,29 @@ class Parking:
             self._decide(Lines.refuse, key, waits, request.terms.seats > 0)
         if self._lines.runs.by_token or self._lines.contention.refusals:
             self._decide(Lines.end, key, request.delivery.owner_token, request.was_refused)
+            backlog = fetched_from(request.message) if self.broker.fetches_batches else None
+            if backlog and not (request.terms.seats or key in self._lines.runs.in_pool):
+                waited = time.monotonic() - request.delivery.received_at
+                parked = len(self._lines.runs.line(key))
+                self._wakeups.in_loop(self._mover.fetcher.fetch_batch, backlog, waited, parked)
 
 
 def _as_run(request: Any) -> Run:
     delivery, waiting, message = request.delivery, request.waiting, request.message
+    number, is_fetched = waiting.place or delivery.number, fetched_from(message) is not None
+    if waiting.requeues and request.delivery_info["redelivered"] and not is_fetched:
+        # The runs that were parked behind it return without a place, and count from their publish.
+        had_eta = any(waiting.original[:1])
+        number = number if had_eta else min(number, delivery.number)
     return Run(
         delivery.key,
         delivery.owner_token,
-        waiting.place or delivery.number,
+        number,
         request,
         seats=request.terms.seats,
         hold=request.lock_options.lock_min_hold_from_start or 0.0,
         grace=waiting.grace,
-        is_fetched=fetched_from(message) is not None,
+        is_fetched=is_fetched,
         size=body_size(message),
     )
 

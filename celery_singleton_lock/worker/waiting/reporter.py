@@ -293,7 +293,6 @@ class WaitReporter:
         self.dozes.end(key)
         if word != ROUSED:
             self._on_handover(key, word)
-            time.sleep(ASIDE)  # leave the GIL to the main loop, which starts the run
 
     def _doze_on(self, box: str) -> float:
         """Renew the dozes of this box if one is about to end. Returns how long to listen next."""

@@ -88,8 +88,8 @@ class Line:
     #: How many of them came from a queue, and not from a backlog, and the bytes of those.
     from_queues: int = 0
     size: int = 0
-    #: How many runs the store has handed the lock to since the last report.
-    hand_overs: int = 0
+    #: How many runs of the last report the store has yet to hand the lock to.
+    known: int = 0
     #: Whether the store may have left the lock free, because the last report had a run on its way.
     is_left_free: bool = False
 

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import os
+import threading
 import time
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from ...mutexes import new_mutex
@@ -20,6 +22,7 @@ class WakeupPipe:
         #: Each with the lock key if it is a wake-up, and the time at which it came.
         self._calls: deque[tuple[Callable[[], object], str, float]] = deque()
         self._pipe: tuple[int, int] | None = None
+        self._loop_thread = threading.get_ident()
 
     @property
     def has_loop(self) -> bool:
@@ -43,6 +46,13 @@ class WakeupPipe:
                     os.write(self._pipe[1], b".")
                 return
         function()
+
+    def in_loop(self, function: Callable[..., object], *args: Any) -> None:
+        """Like :meth:`call`, but at once if this is the loop's thread."""
+        if threading.get_ident() == self._loop_thread:
+            function(*args)
+        else:
+            self.call(partial(function, *args))
 
     def late(self, seconds: float) -> list[str]:
         """The locks whose wake-ups have waited for so long, because a body blocks the loop."""
