@@ -38,30 +38,32 @@ TTL = 6.0
 
 
 class Timer:
-    """Celery's, by the fleet's clock. Tests themselves repeat reports, and end long waits."""
+    """Celery's, by the fleet's clock."""
 
     def __init__(self, clock: Any) -> None:
         self._clock = clock
-        self._entries: list[tuple[float, Any, Any]] = []
+        self._entries: list[Any] = []
 
     def call_after(self, seconds: float, call: Any, args: Any = ()) -> Any:
         """Call at once, or in :meth:`fire`."""
+        entry = SimpleNamespace(due=self._clock() + seconds, call=call, args=args)
         if seconds == 0:
             call(*args)
-        elif call.__name__ not in ("_beat", "_on_due"):
-            self._entries.append((self._clock() + seconds, call, args))
-        return SimpleNamespace(args=())
+        else:
+            self._entries.append(entry)
+        return entry
 
     def cancel(self, entry: Any) -> None:
-        """Only the end of a long wait is ever cancelled."""
+        """Do not make that call."""
+        entry.call = None
 
     def fire(self) -> None:
         """Make the calls that are due."""
         now, entries = self._clock(), self._entries
-        self._entries = [entry for entry in entries if entry[0] > now]
-        for due, call, args in entries:
-            if due <= now:
-                call(*args)
+        self._entries = [entry for entry in entries if entry.due > now]
+        for entry in entries:
+            if entry.due <= now and entry.call:
+                entry.call(*entry.args)
 
 
 class WaitReporter:
@@ -381,6 +383,7 @@ def _slots_of(worker: Worker) -> int:
 def without_threads(monkeypatch: pytest.MonkeyPatch) -> None:
     """Have nothing happen unless the test triggers it."""
     monkeypatch.setattr(parking, "WaitReporter", WaitReporter)
+    monkeypatch.setattr(parking.StallCheck, "is_due", False)
     monkeypatch.setattr(parking, "Mover", Mover)
     monkeypatch.setattr(parking, "pool_size", _slots_of)
     clocks = SimpleNamespace(time=time.time, monotonic=lambda: Fleet.now())

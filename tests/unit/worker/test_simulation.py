@@ -1,0 +1,240 @@
+"""What a fleet promises about its lines, in virtual time. A failure repeats with its seed."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import pytest
+
+from celery_singleton_lock.messages.headers import Waiting
+from celery_singleton_lock.worker.backlog.fetcher import Fetcher
+from celery_singleton_lock.worker.waiting.lines import Lines
+from celery_singleton_lock.worker.waiting.overflow import Overflow
+from simulated_fleet import BROKERS, Fleet
+
+#: Seconds of a dozen steps. A lock that is idle for longer has waited for a timer or a heartbeat.
+AT_ONCE = 0.05
+
+
+def places_lost(fleet, calls):
+    """The most places that one of these calls has started later than it was published."""
+    places = {call: place for place, call in enumerate(calls)}
+    started = filter(places.__contains__, fleet.started)
+    return max(place - places[call] for place, call in enumerate(started))
+
+
+def share(worker, calls):
+    """Its share of these calls, as a multiple of its share of the slots."""
+    slots = sum(peer.slots for peer in worker.fleet.workers)
+    return sum(call.worker is worker for call in calls) / len(calls) * slots / worker.slots
+
+
+def add_workers(fleet, least_slots=1):
+    for _ in range(fleet.chance.randint(1, 3)):
+        fleet.add_worker(fleet.chance.randint(least_slots, 4))
+
+
+def a_long_line_starts_in_order_and_leaves_its_lock_no_idle_time(fleet):
+    add_workers(fleet, least_slots=2)
+    fleet.pause(0)
+    calls = fleet.publish(300, fleet.chance.choice([0.002, 0.02, 0.2]))
+    fleet.run(1.0)
+
+    fleet.resume()
+    fleet.run_to_the_end()
+
+    assert places_lost(fleet, calls) == 0
+    assert fleet.longest_idle < AT_ONCE
+
+
+def no_seat_is_idle_beside_a_waiting_run_with_a_slot(fleet):
+    add_workers(fleet)
+    fleet.publish(150, 0.5, limit=fleet.chance.choice([2, 3, 5]))
+
+    fleet.run_to_the_end()
+
+    assert fleet.longest_idle < 3 * AT_ONCE
+
+
+def a_run_on_a_busy_worker_is_not_starved_by_a_stream_on_another(fleet):
+    fleet.add_worker(2)
+    fleet.add_worker(1, "busy")
+    fleet.publish(5, 0.4)
+    fleet.run(0.1)
+    (call,) = fleet.publish(1, 0.1, queue="busy")
+    fleet.publish(4, 0.5, lock=None, queue="busy")
+
+    for _ in range(60):  # more than either worker can do
+        fleet.publish(2, 0.4)
+        fleet.publish(1, 0.6, lock=None, queue="busy")
+        fleet.run(0.5)
+
+    assert call.ends, "it starves"
+
+
+def floods_do_not_starve_a_later_call(fleet):
+    fleet.add_worker(2)
+    for lock in range(3 if fleet.broker != "no backlogs" else 1):
+        fleet.publish(200, 0.2, lock)
+    (call,) = fleet.publish(1, 0.2, lock=9)
+
+    while not call.ends:
+        fleet.run(0.5)
+        assert len(fleet.started) < len(fleet.calls) / 3, "it starves"
+
+
+def a_busy_worker_leaves_calls_in_the_broker_for_an_added_one(fleet):
+    first = fleet.add_worker(2)
+    for lock in range(40):
+        fleet.publish(4, 0.5, lock)
+    fleet.publish(20, 0.5, lock=None)  # so that the queue is not empty, and nothing goes back
+    fleet.run(3.0)
+    assert first.broker.held() <= 3 * first.initial_prefetch_count, "it hoards"
+
+    added, before = fleet.add_worker(4), len(fleet.started)
+    fleet.run_to_the_end()
+
+    assert share(added, fleet.started[before:]) > 0.8
+
+
+def an_added_worker_gets_its_share_of_what_another_has_read_in_a_pause(fleet):
+    locks, calls, limit = fleet.chance.choice([(1, 48, 6), (30, 3, 1), (90, 1, 1)])
+    fleet.add_worker(2)
+    fleet.pause(*range(locks))
+    for lock in range(locks):
+        fleet.publish(calls, 2.0, lock, limit)
+    fleet.run(2.0)
+    fleet.resume()
+    fleet.run(1.0)
+
+    added, before = fleet.add_worker(4), len(fleet.started)
+    fleet.run_to_the_end()
+
+    assert share(added, fleet.started[before:]) > 0.7, "it gets too few"
+
+
+def the_order_survives_a_warm_shutdown(fleet):
+    worker = fleet.add_worker(2)
+    fleet.pause(0)
+    calls = fleet.publish(fleet.chance.choice([40, 150]), 0.01)
+    fleet.run(1.0)
+
+    worker.stop()
+    fleet.run(0.1)
+    fleet.resume()
+    fleet.add_worker(2)
+    fleet.run_to_the_end()
+
+    assert places_lost(fleet, calls) == 0, "out of order"
+
+
+def nothing_is_lost_in_pauses_deploys_and_kills(fleet):
+    chance = fleet.chance
+    limits = {None: 1, 0: 1, 1: 1, 2: chance.randint(2, 5)}
+    add_workers(fleet)
+    for _ in range(12):
+        lock = chance.choice(list(limits))
+        seconds = chance.choice([0.002, 0.05, 0.3])
+        fleet.publish(chance.choice([1, 5, 70]), seconds, lock, limits[lock])
+        fleet.run(chance.choice([0.003, 0.05, 1.0]))
+        worker, add = chance.choice(fleet.workers), partial(fleet.add_worker, chance.randint(1, 4))
+        pause = partial(fleet.pause, chance.randrange(3))
+        chance.choice([worker.stop, worker.kill, add, pause, fleet.resume])()
+        if not fleet.workers:
+            add()
+
+    fleet.resume()
+    fleet.run_to_the_end()
+
+
+def workers_share_a_backlog_by_their_slots(fleet):
+    fleet.add_worker(1)
+    fleet.pause(0)
+    calls = fleet.publish(600, fleet.chance.choice([0.002, 0.02, 0.2]))
+    fleet.run(1.0)
+    added = fleet.add_worker(2)
+    fleet.run(1.0)
+
+    fleet.resume()
+    fleet.run_to_the_end()
+
+    assert 0.8 < share(added, calls[60:]) < 1.2
+
+
+def a_hot_lock_is_fetched_and_reported_in_batches(fleet):
+    fleet.add_worker(2)
+    fleet.add_worker(2)
+    calls = fleet.publish(800, 0.001)
+
+    fleet.run_to_the_end()
+
+    assert fleet.trips["fetch"] + fleet.trips["report"] < len(calls) / 3, "too many round trips"
+    assert places_lost(fleet, calls) <= 8
+
+
+ON_EACH_BROKER = [
+    a_long_line_starts_in_order_and_leaves_its_lock_no_idle_time,
+    no_seat_is_idle_beside_a_waiting_run_with_a_slot,
+    a_run_on_a_busy_worker_is_not_starved_by_a_stream_on_another,
+    floods_do_not_starve_a_later_call,
+    a_busy_worker_leaves_calls_in_the_broker_for_an_added_one,
+    an_added_worker_gets_its_share_of_what_another_has_read_in_a_pause,
+    the_order_survives_a_warm_shutdown,
+    nothing_is_lost_in_pauses_deploys_and_kills,
+]
+SCENARIOS = [
+    *((scenario, broker) for scenario in ON_EACH_BROKER for broker in BROKERS),
+    (workers_share_a_backlog_by_their_slots, "redis"),
+    (workers_share_a_backlog_by_their_slots, "rabbitmq"),
+    (a_hot_lock_is_fetched_and_reported_in_batches, "redis"),
+]
+NIGHTLY = pytest.mark.nightly(part="model")
+
+
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(n, marks=NIGHTLY) for n in range(2, 30))])
+@pytest.mark.parametrize(("scenario", "broker"), SCENARIOS)
+def test_a_fleet(monkeypatch, scenario, broker, seed):
+    scenario(Fleet(monkeypatch, broker, seed))
+
+
+def take_all_backwards(overflow, take_all=Overflow.take_all):
+    return take_all(overflow)[::-1]
+
+
+#: What is broken → how, the scenario that notices, and what that says.
+FAULTS = {
+    "the grace after a missed turn": (
+        (Waiting, "grace", 0.0),
+        a_run_on_a_busy_worker_is_not_starved_by_a_stream_on_another,
+        "it starves",
+    ),
+    "intake": (
+        (Lines, "_is_busy", lambda _: False),
+        a_busy_worker_leaves_calls_in_the_broker_for_an_added_one,
+        "it hoards",
+    ),
+    "sharing": (
+        (Overflow, "share", lambda *_: None),
+        an_added_worker_gets_its_share_of_what_another_has_read_in_a_pause,
+        "it gets too few",
+    ),
+    "the order of a hand-back": (
+        (Overflow, "take_all", take_all_backwards),
+        the_order_survives_a_warm_shutdown,
+        "out of order",
+    ),
+    "batches": (
+        (Fetcher, "fetch_batch", lambda *_: None),
+        a_hot_lock_is_fetched_and_reported_in_batches,
+        "too many round trips",
+    ),
+}
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_the_simulation_notices_a_broken_rule(monkeypatch, fault):
+    patch, scenario, complaint = FAULTS[fault]
+    monkeypatch.setattr(*patch)
+
+    with pytest.raises(AssertionError, match=complaint):
+        scenario(Fleet(monkeypatch, "redis", seed=0))
