@@ -384,6 +384,8 @@ class Parking:
             request.waiting = request.waiting.uncounted()  # as if it had found the pause itself
         # While the line moves, the store would only have to rouse this process again.
         self._reporter.dozes.end(key, alert_for=HEARTBEAT_INTERVAL)
+        if run.state is None and (backlog := fetched_from(request.message)):
+            self._mover.fetcher.fetch_soon(backlog)  # if its turn has ended, it needs another
 
     def _on_due(self, request: Any, run: Run) -> None:
         """Celery's timer: a run's patience may be at an end, or the broker's timeout be near."""
