@@ -109,7 +109,7 @@ TABLE: dict[str, list[Row]] = {
         Row(CONSUMER, "add_task_queue cancel_task_queue", "cancel_consumer keeps waiting tasks"),
         Row(WORKER, "pool_cls time_limit soft_time_limit"),
         Row(POOL, "num_processes uses_semaphore limit"),
-        Row(STATE, "reserved_requests task_ready should_stop"),
+        Row(STATE, "reserved_requests task_ready should_stop should_terminate"),
         Row(STATE, "revoked_stamps", LATE),
         Row(STATE, "task_scheduled", "inspect query_task does not show waiting tasks", (5, 7)),
         Row("celery.app.amqp:Queues", "aliases consume_from"),

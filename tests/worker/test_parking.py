@@ -95,6 +95,24 @@ def test_on_redis_the_first_call_to_wait_does_not_go_behind_the_rest_of_its_queu
     assert {fleet.final_state(task_id) for task_id in (first, others[-1])} == {"SUCCESS"}
 
 
+@pytest.mark.by_version
+@for_each("signal", SIGTERM=IN_CI, SIGQUIT=SLOW)
+def test_a_run_that_is_woken_after_the_signal_to_stop_is_left_to_the_next_worker(
+    new_fleet, history, label, signal
+):
+    fleet = new_fleet(include=["line_tasks"])
+    (worker,) = fleet.start(signal_at_wakeup=signal)
+    with line_tasks.one.lock(label):
+        (task_id,) = fleet.publish(line_tasks.one, label)
+        fleet.wait_for_log("is waiting in line")
+
+    worker.container.wait_for_exit()
+
+    assert history.runs(label) == []
+    fleet.start()
+    assert fleet.final_state(task_id) == "SUCCESS"
+
+
 def test_a_task_with_a_rate_limit_waits_in_its_queue(start_worker, line_up, app, label):
     worker = start_worker(concurrency=1)
     (first,) = line_up(worker, 1)

@@ -211,7 +211,10 @@ class Parking:
                 self.overflow.share(keys)
         try:
             self._consumer.apply_eta_task(request)
-            write_to_children(self._consumer)
+            # After a signal to stop, this is the loop's last round. Celery would not learn that
+            # the run has started, and the broker would deliver it again.
+            if not (self._locks.is_stopping() or state.should_terminate):
+                write_to_children(self._consumer)
         except Exception:
             log_args = request.name, task_id_str(request.id)
             logger.exception(

@@ -48,6 +48,15 @@ if "quits_on" in app.conf:
     task_received.connect(_quit)
 
 
+def _stop_and_wake(*args, wake=parking.Lines.wake):
+    signal.raise_signal(signal.Signals[app.conf.signal_at_wakeup])
+    wake(*args)
+
+
+if "signal_at_wakeup" in app.conf:
+    parking.Lines.wake = _stop_and_wake
+
+
 def _with_late_answer(run_script):
     delays = [app.conf.first_fetch_takes]
 
