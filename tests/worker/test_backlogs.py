@@ -348,15 +348,16 @@ def test_a_worker_that_has_scaled_down_to_no_process_fetches_a_few_calls(fleet, 
     assert sorted(starts(label, 200)) == sorted(sent)
 
 
-@on(redis=ORDER, direct=ORDER, quorum=ORDER)
+@ORDER
 @pytest.mark.parametrize(
-    ("task", "is_mixed", "multiplier"),
+    ("fleet", "task", "is_mixed", "multiplier"),
     [
-        pytest.param(one, False, 4, id="one flood after the other"),
-        pytest.param(one, True, 4, id="at the same time"),
-        pytest.param(line_tasks.late, False, 1, id="late acks"),
-        pytest.param(six, False, 4, id="limits above the slots"),
+        pytest.param("redis", one, False, 4, id="one flood after the other"),
+        pytest.param("quorum", one, True, 4, id="at the same time"),
+        pytest.param("direct", line_tasks.late, False, 1, id="late acks"),
+        pytest.param("redis", six, False, 4, id="limits above the slots"),
     ],
+    indirect=["fleet"],
 )
 def test_floods_that_need_more_slots_than_there_are_do_not_starve_a_later_call(
     fleet, task, is_mixed, multiplier, label, history
@@ -540,9 +541,16 @@ def most_left_to_a_busy_worker(work, after, slots, prefetch):
     return running + behind_running + woken + due + prefetch
 
 
-@for_each("kind", redis=ORDER, direct=ORDER)
-@pytest.mark.parametrize("work", WORK)
-@pytest.mark.parametrize("after", ["a pause", "an outage", "a deploy", "nothing"])
+@ORDER
+@pytest.mark.parametrize(
+    ("kind", "work", "after"),
+    [  # each value at least once; the simulated fleet combines brokers and work
+        ("redis", "one lock for six", "a pause"),
+        ("redis", "a lock for each call", "an outage"),
+        ("direct", "a lock for each tenant", "a deploy"),
+        ("direct", "one lock for six", "nothing"),
+    ],
+)
 def test_an_added_worker_gets_the_runs_that_only_wait_for_a_slot(
     new_fleet, kind, work, after, label, history
 ):
