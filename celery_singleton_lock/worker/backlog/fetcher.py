@@ -173,7 +173,7 @@ class Fetcher:
                 self._waiting.move_to_end(backlog, last=False)
             if not self._begin_turn(backlog, window, count):
                 return False
-        # Room comes when a run has just started, and the next hand-over is never further away.
+        # Room comes when a run starts. Fetch at once then, to be done before its lock is released.
         on_room, on_call = partial(self.fetch_soon, backlog, 0), partial(self._note_call, backlog)
         try:
             if self._jobs.broker.fetch(backlog, window, on_room, on_call):

@@ -431,11 +431,11 @@ class Parking:
             self._decide(Lines.refuse, key, waits, request.terms.seats > 0)
         if self._lines.runs.by_token or self._lines.contention.refusals:
             self._decide(Lines.end, key, request.delivery.owner_token, request.was_refused)
-            backlog = fetched_from(request.message) if self.broker.fetches_batches else None
-            if backlog and not (request.terms.seats or key in self._lines.runs.in_pool):
-                waited = time.monotonic() - request.delivery.received_at
-                parked = len(self._lines.runs.line(key))
-                self._wakeups.in_loop(self._mover.fetcher.fetch_batch, backlog, waited, parked)
+        if request.delivery.was_woken and self.broker.fetches_batches and not request.terms.seats:
+            runs, backlog = self._lines.runs, fetched_from(request.message)
+            if backlog and key not in runs.in_pool:  # the lock has gone to another worker
+                waited, parked = time.monotonic() - request.delivery.received_at, runs.line(key)
+                self._wakeups.in_loop(self._mover.fetcher.fetch_batch, backlog, waited, len(parked))
 
 
 def _as_run(request: Any) -> Run:
