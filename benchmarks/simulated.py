@@ -105,6 +105,7 @@ class _Run:
     call_fingerprint, may_have_its_lock, was_refused, is_in_pool = "", False, False, False
     message, acknowledged = SimpleNamespace(properties={}, body=b""), False
     delivery_info = MappingProxyType({"redelivered": False})
+    request_dict = MappingProxyType({})
 
     def __init__(self, key: str, plan: Plan) -> None:
         number = round((time.time() - 3600 * plan.is_first) * 1_000_000)
