@@ -156,7 +156,7 @@ class Discard:
                 self._end_all(calls)
                 yield len(calls)
         answers = self._ask(self._workers, self._seconds)
-        # Only up to this place in line. A busy worker may read the command much later, and must not
+        # Only up to this arrival. A busy worker may read the command much later, and must not
         # end the calls that have come by then.
         last = max((answer.get("last", 0) for answer in answers.values()), default=0)
         workers = {worker for worker in answers if answers[worker].get("parked")}

@@ -98,6 +98,10 @@ class SingletonTask(Task):
     #: redelivered messages keep waiting. Default: ``singleton_lock_wait_timeout``, or no limit (60
     #: s for manual locks and eager tasks).
     lock_wait_timeout: ClassVar[float | timedelta | str | None] = None
+    #: The order in which waiting calls get the lock: ``"arrival"``, or ``"priority"`` to follow
+    #: Celery's ``priority``. Each step of priority counts as an hour of waiting, so no call waits
+    #: for ever. ``"priority"`` makes ``"wait"`` the default policy. Default: ``"arrival"``.
+    lock_order: ClassVar[str | None] = None
 
     # Advanced options, which most tasks do not need.
 

@@ -13,7 +13,7 @@ from .callers.results import combine_results
 from .errors import ConfigurationError, LockHeldError
 from .internals import is_asked_by_decorator, is_made_by_decorator, is_of_package
 from .messages.delivery import note_consumer
-from .options.names import ATTRIBUTES, DECLARED
+from .options.names import ATTRIBUTES, DECLARED, own_attribute
 from .options.parsing import UnsupportedByAppError, are_errors_deferred, lock_options
 from .options.registry import Feature
 from .worker.brokers.redis_restore import EarlyRestoreStep
@@ -55,7 +55,8 @@ def set_up_task(cls: Any, app: Any) -> None:
     combine_results(cls)
     defer_started(cls)
     for name in ATTRIBUTES:  # effective values, for people to see
-        setattr(cls, name, _unbound(getattr(options, name)))
+        own = own_attribute(cls, name)
+        setattr(cls, name, _unbound(getattr(options, name)) if own is None else own)
     for feature in options.hooks(Feature):
         feature.on_bound(cls, app)
         for warning in feature.warnings(cls, options):

@@ -33,7 +33,7 @@ class AppHooks:
         """The keys if the calling code, or else the run of ``message``, asks for ``key``."""
         return LockKeys(key, key)
 
-    def on_move(self, message: Any, queue: str, key: str) -> None:
+    def on_move(self, message: Any, queue: str, key: str, urgency: int) -> None:
         """A call from ``queue`` that waits for ``key`` returns to the broker. Must not block."""
 
     def discarding(self, message: Any) -> AbstractContextManager[None]:  # noqa: ARG002

@@ -9,7 +9,7 @@ from typing import Any
 from celery.exceptions import CeleryCommandException
 
 from ..inspection import Locks
-from ..locking.stores.base import Waiter
+from ..locking.stores.base import Waiter, new_waiter
 from ..worker.remote_command import COMMAND
 from .common import ask_workers
 from .output import age, span
@@ -21,11 +21,13 @@ def list_waiters(app: Any, key: str, seconds: float) -> list[Waiter]:
     pids = {waiter.worker: waiter.pid for waiter in line if waiter.behind}
     with suppress(CeleryCommandException):  # without the broker, the store still shows the first
         answers = ask_workers(app, COMMAND, seconds, list(pids), line_of=key)
-    parked = {worker: answer["line"] for worker, answer in answers.items() if "line" in answer}
+    parked = {worker: answer for worker, answer in answers.items() if "line" in answer}
     line = [waiter for waiter in line if waiter.state != "parked" or waiter.worker not in parked]
-    for worker, runs in parked.items():  # a number in line is the time of arrival in µs
-        line += [Waiter(task_id, worker, pids[worker], n / 1e6, "parked") for task_id, n in runs]
-    return sorted(line, key=lambda waiter: waiter.since)
+    for worker, answer in parked.items():
+        arrivals = answer.get("arrivals") or [number for _, number in answer["line"]]
+        for (task_id, number), arrival in zip(answer["line"], arrivals, strict=True):
+            line.append(new_waiter(task_id, worker, pids[worker], number, arrival, "parked"))
+    return sorted(line, key=lambda waiter: waiter.number)
 
 
 def describe_waiters(line: Sequence[Waiter], waiting: int) -> Iterator[str]:

@@ -17,7 +17,7 @@ from ..escaping import shorten
 from ..mutexes import new_mutex
 from .lease import Lease
 from .stores.base import PLACE_LIVES, Acquisition, Claim, LockRequest, LockStore, Place
-from .stores.terms import PLAIN, Terms
+from .stores.terms import PLAIN, Terms, with_urgency
 
 #: Seconds after which a run that waits in line asks again, to stay in line. It asks at least
 #: twice before the place would lapse.
@@ -26,12 +26,12 @@ HEARTBEAT_INTERVAL = PLACE_LIVES / 3
 BLOCKS_LATE_BY = 0.11
 
 
-def new_owner_token(terms: Terms = PLAIN) -> str:
+def new_owner_token(terms: Terms = PLAIN, urgency: int = 0) -> str:
     """A secret for one execution. A redelivered run has the same task id, but another token.
 
-    The token also tells the store the run's limit and rates.
+    The token also tells the store the run's limit, rates and urgency.
     """
-    return terms.token(os.urandom(16).hex())
+    return terms.token(with_urgency(os.urandom(16).hex(), urgency))
 
 
 class _State(Enum):

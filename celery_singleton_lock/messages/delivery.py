@@ -49,7 +49,7 @@ class Delivery(NamedTuple):
             of the same task id has it. Empty if the publisher gave none.
         received_at: When the message was first received, by the monotonic clock of this machine.
         number: The run's place in a lock's line, if it has none yet: when its message was received,
-            in µs by the store's clock. 0 if no main process can park the run.
+            in µs by the store's clock, less its head start. 0 if no main process can park the run.
         can_be_parked: Whether the main process may park the run to wait for its lock, now or when
             it comes again.
         can_redeliver_locally: Whether the main process takes the run if it cannot be requeued.
@@ -194,6 +194,17 @@ def publish_time(message_id: str) -> float:
     """
     match = _OWN_ID.fullmatch(message_id)
     return int(match[1], 16) / 1_000_000 if match else 0.0
+
+
+def read_urgency(consumer: Any, message: Any) -> int:
+    """The priority of a message, such that higher goes first. Only Redis has it the other way."""
+    try:
+        priority = max(0, int(message.properties["priority"]))
+    except (KeyError, TypeError, ValueError, OverflowError):
+        return 0
+    if consumer and consumer.connection.transport.driver_type == "redis":
+        return -min(priority, 9)  # kombu has no more
+    return min(priority, 255)
 
 
 def note_queue(message: Any, queue: Any, **fields: Any) -> None:

@@ -20,15 +20,18 @@ _DEBOUNCE, _RATE = ("lock_debounce", bool), ("lock_rate", bool)
 _LIMIT, _MIN_HOLD = ("lock_limit", lambda limit: limit != 1), ("lock_min_hold_from_start", bool)
 _DEDUPLICATION = "lock_scope", lambda scope: scope in DEDUPLICATING_SCOPES
 _ONE_QUEUED = "lock_scope", lambda scope: scope == "one_queued_one_running"
+_PRIORITY = "lock_order", lambda order: order == "priority"
 _NOT_WAIT = "on_conflict", lambda value: value != "wait"
 _NOT_DEBOUNCED = _policies(lambda policy: not policy.may_be_debounced)
 _LATEST_WINS = _policies(lambda policy: policy.latest_wins)
+_NO_LINE = _policies(lambda policy: policy.latest_wins or policy.drops_duplicates)
 _JOIN = _policies(lambda policy: policy.shares_result)
 _INTERRUPT = _policies(lambda policy: policy.interrupts)
 
 _UNSENT = "the newest call must be published, and this scope does not publish duplicates"
 _OUT_OF_ORDER = "an older call could finish after the newest one"
 _MERGED = "one run would do the work of several calls"
+_NOTHING_TO_PASS = "new calls do not wait in line then, so an urgent one has nothing to pass"
 _REMOVE_ONE = "Remove one of the two"
 _USE_ITS_POLICY = f"{_REMOVE_ONE}, or set on_conflict='debounce'"
 _SPACE_OUT = "To space those runs out, use lock_min_hold_from_start instead of lock_rate"
@@ -43,6 +46,8 @@ _CONTRADICTIONS: tuple[tuple[_Values, _Values, str, str], ...] = (
     (_DEBOUNCE, _NOT_DEBOUNCED, "debouncing is a policy of its own", _USE_ITS_POLICY),
     (_DEBOUNCE, _DEDUPLICATION, _UNSENT, f"{_REMOVE_ONE}, or set lock_scope='one_running'"),
     (_DEBOUNCE, _LIMIT, _OUT_OF_ORDER, f"{_REMOVE_ONE}, or set lock_limit=1"),
+    (_DEBOUNCE, _PRIORITY, _NOTHING_TO_PASS, _REMOVE_ONE),
+    (_PRIORITY, _NO_LINE, _NOTHING_TO_PASS, "Remove lock_order, or set on_conflict='wait'"),
     (_NOT_WAIT, _ONE_QUEUED, "later calls rely on the queued task", "Set on_conflict='wait'"),
     (_LATEST_WINS, _DEDUPLICATION, _UNSENT, _REMOVE_ONE),
     (_RATE, _DEDUPLICATION, _MERGED, _SPACE_OUT),

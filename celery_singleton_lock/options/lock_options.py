@@ -66,6 +66,7 @@ class LockOptions:
     lock_debounce: float | None = None
     lock_debounce_max_wait: float | None = None
     lock_wait_timeout: float | None = None
+    lock_order: str = "arrival"
     lock_ttl: float = 30.0
     lock_min_hold_from_start: float = 0.0
     lock_on_retry: str = "release"

@@ -16,7 +16,7 @@ from types import FunctionType
 from typing import Any
 
 from ..internals import is_of_package
-from .names import ATTRIBUTES, DECLARED, SETTINGS, second_name, setting_name
+from .names import ATTRIBUTES, SETTINGS, own_attribute, second_name, setting_name
 
 #: Option of another package → that package, and what does the same here.
 _FOREIGN_OPTIONS: Mapping[str, tuple[str, str]] = {
@@ -36,6 +36,7 @@ _ALIASES = {
     **dict.fromkeys(("timeout", "wait"), "lock_wait_timeout"),
     **dict.fromkeys(("retry", "hold_on_retry"), "lock_on_retry"),
     **dict.fromkeys(("hold", "min_hold"), "lock_min_hold_from_start"),
+    "priority": "lock_order",
     "lease_lost": "on_lease_lost",
     "debounce_seconds": "lock_debounce",
     "debounce_max": "lock_debounce_max_wait",
@@ -75,7 +76,8 @@ def _own_names(task_class: type) -> Iterator[str]:
         for name, value in vars(owner).items():
             if name not in seen and not name.startswith("_") and not _is_method(owner, name):
                 seen.add(name)
-                if value is not None and name not in (DECLARED, *ATTRIBUTES):
+                is_option = name in ATTRIBUTES and own_attribute(task_class, name) is None
+                if value is not None and not is_option:
                     yield name
 
 
@@ -94,6 +96,8 @@ def _suggestion(name: str) -> str:
     if name in _FOREIGN_OPTIONS:
         package, option = _FOREIGN_OPTIONS[name]
         return f"It is an option of {package}. With this package, use {option}"
+    if name == "lock_order":
+        return 'The option of that name takes "arrival" or "priority"'
     like = option_like(name)
     return f"Did you mean {like}?" if like else ""
 

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from difflib import get_close_matches
 from functools import lru_cache
+from types import NoneType
 from typing import Any
 
 from ..errors import ConfigurationError, SingletonError
@@ -28,6 +29,7 @@ ATTRIBUTES: Mapping[str, str | None] = {
     "lock_debounce": None,
     "lock_debounce_max_wait": None,
     "lock_wait_timeout": "singleton_lock_wait_timeout",
+    "lock_order": None,
     "lock_name": None,
     "lock_ttl": "singleton_lock_ttl",
     "lock_min_hold_from_start": None,
@@ -43,7 +45,7 @@ DEDUPLICATING_SCOPES = ("one_queued_one_running", "one_in_total")
 
 #: Options that earlier releases lack. A task may well have had an attribute that looks like one of
 #: them, such as ``lock_date``. So that is never an error, and a worker only warns of it.
-LATER_OPTIONS = ("lock_rate", "lock_debounce", "lock_debounce_max_wait")
+LATER_OPTIONS = ("lock_rate", "lock_debounce", "lock_debounce_max_wait", "lock_order")
 
 
 #: Name that people may expect from the names of the other options → the option that is meant.
@@ -64,6 +66,7 @@ _PER_CALL = {
         for option in ("lock_args", "lock_limit", "lock_rate")
     },
     "lock_debounce": ", or give this call a countdown",
+    "lock_order": ', or set lock_order="priority" on the task and give this call a priority',
 }
 
 
@@ -110,6 +113,17 @@ def declared_option(task_class: Any, option: str) -> Any:
             # a plain function.
             return value.__func__ if isinstance(value, staticmethod) else value
     return None
+
+
+def own_attribute(task_class: Any, option: str) -> Any:
+    """What else a task has under the name of an option, from before there was one; or ``None``.
+
+    ``lock_order`` may well be a method that locks an order, or a list of tables.
+    """
+    if option != "lock_order":
+        return None
+    values = (vars(owner).get(option) for owner in task_class.__mro__)
+    return next((value for value in values if not isinstance(value, (str, bool, NoneType))), None)
 
 
 def option_meant(name: str) -> str | None:

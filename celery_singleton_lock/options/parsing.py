@@ -40,6 +40,7 @@ from .names import (
     declared_option,
     hint,
     namespaced_errors,
+    own_attribute,
     setting_name,
 )
 from .policies import POLICIES, OnConflict, listed_policies, names_for_callables
@@ -121,6 +122,7 @@ def _lock_options(task_class: Any, app: Any) -> LockOptions:
         **{name: reader.seconds(name, may_be_zero) for name, may_be_zero in _DURATIONS.items()},
         "lock_rate": reader.lock_rate(),
         "lock_limit": reader.lock_limit(),
+        "lock_order": reader.one_of("lock_order", "arrival", "priority"),
         "lock_on_retry": reader.one_of("lock_on_retry", "release", "hold"),
         "on_lease_lost": reader.one_of("on_lease_lost", "warn", "abort"),
         "on_conflict": on_conflict,
@@ -267,6 +269,8 @@ class _Reader:
         self._task_class = task_class
         self._app = app
         self._defaults = feature_defaults(task_class)
+        if as_choice(declared_option(task_class, "lock_order")) == "priority":
+            self._defaults.setdefault("on_conflict", "wait")  # else there is no line to order
         #: Option that the task does not set → the setting that was read instead.
         self.settings: dict[str, str] = {}
 
@@ -278,7 +282,7 @@ class _Reader:
         """
         value = declared_option(self._task_class, attribute)
         value = self._defaults.get(attribute) if value is None else value
-        if value is not None:
+        if value is not None and value is not own_attribute(self._task_class, attribute):
             return value, f"{attribute} of task {self._task_class.name}"
         if setting := ATTRIBUTES[attribute]:
             self.settings[attribute] = setting

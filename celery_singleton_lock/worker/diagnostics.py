@@ -62,7 +62,9 @@ def _later_options(options: LockOptions) -> dict[str, str]:
     values = {name: getattr(options, name) for name in LATER_OPTIONS}
     if options.lock_rate is not None:
         values["lock_rate"] = " and ".join(map(str, options.terms.rates or ())) or "a callable"
-    return {name: str(value) for name, value in values.items() if value is not None}
+    return {
+        name: str(value) for name, value in values.items() if value != getattr(LockOptions, name)
+    }
 
 
 def _limit(options: LockOptions) -> int | str:

@@ -15,9 +15,11 @@ from ..callers.outcomes import DISCARDED, fail_after_discarded
 from ..escaping import task_id_str
 from ..internals import request_context, send_inspect_command
 from ..locking.keys import covers
+from ..locking.stores.terms import arrival_of
 from .diagnostics import describe_setup
 from .received import all_received, ancestor_ids, find_request, running_pids
 from .waiting.parking import get_parking
+from .waiting.runs import Run
 
 #: The remote command for all questions. All earlier releases have it too. If they do not know a
 #: question, they answer without an error.
@@ -101,7 +103,7 @@ def _answer(
     - ``line_of``, a lock key: which runs are parked here for it, and with which numbers?
     - ``workflows``: what are the fencing tokens of the workflows whose steps wait here?
     - ``waiting_for``, a lock key or a wildcard: how many runs are parked here for that? With
-      ``discard_up_to``, first end as many of those up to that place as there is time for.
+      ``discard_up_to``, first end as many of those that had come by then, in µs, as time allows.
     """
     if waiting_for:
         return _discard(state.consumer, waiting_for, discard_up_to)
@@ -117,17 +119,24 @@ def _answer(
     parking, request = get_parking(state.consumer), find_request(task_id)
     if line_of:
         line = parking.parked(line_of) if parking else ()
-        return {"line": [(task_id_str(run.request.id), run.number) for run in line]}
+        numbers = [(task_id_str(run.request.id), run.number) for run in line]
+        return {"line": numbers, "arrivals": list(map(_arrival, line))}
     if not task_id:
         return {"ahead": sum(run.number < number for run in parking.parked(key))} if parking else {}
     runs = parking.parked() if parking else ()
     found = next((run for run in runs if task_id_str(run.request.id) == task_id), None)
-    answer: dict[str, Any] = {"key": found.key, "number": found.number} if found else {}
+    answer: dict[str, Any] = {}
+    if found:
+        answer.update(key=found.key, number=found.number, arrival=_arrival(found))
     if request:
         parents = ancestor_ids(request)
         answer.update(parents=parents, root=request.root_id, bodies=list(running_pids(parents)))
         answer["lock_limit"] = getattr(request, "lock_limit", None)  # a plain task has none
     return {**answer, "host": socket.gethostname()}
+
+
+def _arrival(run: Run) -> int:
+    return arrival_of(run.number, run.owner_token)
 
 
 def _discard(consumer: Any, key: str, up_to: int) -> dict[str, Any]:
@@ -139,7 +148,7 @@ def _discard(consumer: Any, key: str, up_to: int) -> dict[str, Any]:
     for waiter in waiters:
         if ended and time.monotonic() > give_up_at:
             break
-        if waiter.number <= up_to and parking.take_out(waiter):
+        if _arrival(waiter) <= up_to and parking.take_out(waiter):
             request = waiter.request
             try:
                 fail_after_discarded(request.task, request_context(request))
@@ -152,6 +161,6 @@ def _discard(consumer: Any, key: str, up_to: int) -> dict[str, Any]:
     return {
         "parked": len(waiters) - ended,
         "discarded": ended,
-        "last": max((waiter.number for waiter in waiters), default=0),
+        "last": max(map(_arrival, waiters), default=0),
         "queues": [queue.name for queue in consumer.task_consumer.queues],
     }

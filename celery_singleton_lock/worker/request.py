@@ -28,7 +28,7 @@ from ..locking.store_lease import new_owner_token
 from ..locking.stores.base import Claim, Mark, Place
 from ..locking.stores.terms import PLAIN
 from ..messages.broker import DELIVERY_COUNT_HEADERS
-from ..messages.delivery import DELIVERY, Delivery, running_consumer
+from ..messages.delivery import DELIVERY, Delivery, read_urgency, running_consumer
 from ..messages.headers import (
     HEADER,
     PINNED_KEY,
@@ -94,6 +94,8 @@ class SingletonRequest(ReportingRequest):
     lock_options: LockOptions | None = None
     #: The run's limit and rates, as far as this process knows them.
     terms = PLAIN
+    #: Its priority, if its task has ``lock_order="priority"``: see ``locking/stores/terms``.
+    urgency = 0
     #: Whether the run was given to the pool, which may not have a slot for it yet.
     is_in_pool = False
     #: Whether it has ended, was requeued, or will never start.
@@ -144,7 +146,9 @@ class SingletonRequest(ReportingRequest):
         if isinstance(body, tuple):  # protocol 1: hooks may change the arguments in place
             with suppress(Exception):  # arguments from the wire can be anything
                 body = deepcopy(body)
-        number, can_be_parked = parking.on_arrival(self, key) if parking else (0, False)
+        number, can_be_parked = (
+            parking.on_arrival(self, key, self.urgency) if parking else (0, False)
+        )
         delivery = Delivery.from_message(
             consumer,
             message,
@@ -169,7 +173,7 @@ class SingletonRequest(ReportingRequest):
         return self.lock_options is not None
 
     def _new_owner_token(self) -> str:
-        return new_owner_token(self.terms)
+        return new_owner_token(self.terms, self.urgency)
 
     def _pass_to_child(self) -> None:
         """Put the :class:`Delivery` into what Celery sends to the process of the body."""
@@ -382,6 +386,8 @@ class SingletonRequest(ReportingRequest):
             self._hooks = options.hooks(ReceiveHooks)
         except SingletonError:  # worker_check reports what is wrong
             return None
+        if options.lock_order == "priority":
+            self.urgency = read_urgency(self._its_consumer, self.message)
         terms = options.message_terms(self._headers_with(TERMS))
         if terms is None:
             return None

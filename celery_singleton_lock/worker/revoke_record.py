@@ -19,6 +19,7 @@ from ..app.locks import AppLocks
 from ..escaping import task_id_str
 from ..locking.keys import revoked_key
 from ..locking.stores.operations import Operation, Record, RunsOperations
+from ..locking.stores.terms import arrival_of
 from ..options.lock_options import is_enabled
 from ..state import consumer_state
 
@@ -77,7 +78,9 @@ class RevokeRecord:
         published_at = request.delivery.published_at  # unknown after send_task()
         if not published_at and request.request_dict["delivery_info"]["redelivered"]:
             return True
-        known_since = (published_at, request.waiting.place / 1_000_000, time.time())
+        place = request.waiting.place
+        arrival = place and arrival_of(place, request.delivery.owner_token)
+        known_since = (published_at, arrival / 1_000_000, time.time())
         return bool(min(filter(None, known_since)) < revoked_at + REUSABLE_AFTER)
 
     def _update(self, wait_for: float = 0.0) -> None:

@@ -11,6 +11,7 @@ from celery import Celery
 
 from celery_singleton_lock import StoreError
 from celery_singleton_lock.app.locks import AppLocks
+from celery_singleton_lock.locking.stores.terms import HEAD_START, with_urgency
 from celery_singleton_lock.worker import revoke_record
 from celery_singleton_lock.worker.revoke_record import REMEMBERED_FOR, RevokeRecord
 
@@ -46,12 +47,12 @@ def revoke(record, *task_ids):
     record._locks.background.run(lambda: None).wait(60)
 
 
-def call(task_id, published_at=1.0, redelivered=False, joined_at=0):
+def call(task_id, published_at=1.0, redelivered=False, joined_at=0, urgency=0):
     return SimpleNamespace(
         id=task_id,
         request_dict={"delivery_info": {"redelivered": redelivered}},
-        delivery=SimpleNamespace(published_at=published_at),
-        waiting=SimpleNamespace(place=joined_at * 1_000_000),
+        delivery=SimpleNamespace(published_at=published_at, owner_token=with_urgency("x", urgency)),
+        waiting=SimpleNamespace(place=joined_at * 1_000_000 - urgency * HEAD_START),
     )
 
 
@@ -105,6 +106,8 @@ HOUR, DAY = 3600, 86_400
         pytest.param(DAY, DAY, {}, False, id="a new call"),
         pytest.param(DAY, DAY, {"redelivered": True}, False, id="a new call, redelivered"),
         pytest.param(DAY, DAY, {"joined_at": -60}, True, id="its caller's clock is wrong"),
+        pytest.param(DAY, DAY, {"joined_at": DAY, "urgency": 99}, False, id="a new, urgent call"),
+        pytest.param(None, DAY, {"joined_at": -60, "urgency": -9}, True, id="a low priority"),
         pytest.param(None, HOUR, {}, True, id="send_task, from its queue"),
         pytest.param(None, DAY, {"joined_at": -60}, True, id="send_task, from a backlog"),
         pytest.param(None, DAY, {"redelivered": True}, True, id="send_task, from a worker"),

@@ -788,3 +788,4 @@ def test_a_worker_logs_once_that_a_line_ignores_priorities(shared_fleet, new_log
 
     assert starts(label, 6) == sent
     assert log().count("has a priority, but has to wait") == 1
+    assert 'set lock_order="priority"' in log()

@@ -133,6 +133,22 @@ def test_a_step_in_a_backlog_keeps_its_workflow_beside_a_later_backlog_of_anothe
     wait_until_free(fleet, label)
 
 
+def test_a_step_with_a_low_priority_in_a_backlog_keeps_its_workflow(fleet, flows, label):
+    """On Redis, its number in line is hours ahead of the time at which it was listed."""
+    fleet.start()
+    fleet.locks.pause(key := flows.bulk.lock(label).key, 10 * DEADLINE)
+    fleet.publish(flows.bulk, label, count=AHEAD, ignore_result=True, priority=9)
+    wait_until_all_wait(fleet, AHEAD)
+    workflow = flows.impatient.delay(label, flows.bulk.si(label).set(priority=9))
+    wait_until_all_wait(fleet, AHEAD + 1)
+
+    assert_held_for(fleet, 1.5 * PATIENCE, {label: workflow})
+
+    fleet.locks.resume(key)
+    assert outcome(workflow) == label
+    wait_until_free(fleet, label)
+
+
 def test_two_workers_keep_hundreds_of_workflows_whose_steps_are_in_one_backlog(fleet, flows, label):
     fleet.start()
     fleet.start(pool="threads")

@@ -14,7 +14,7 @@ from celery.exceptions import CeleryCommandException
 
 from ...inspection import Locks
 from ...locking.keys import name_and_digest
-from ...locking.stores.base import Waiter
+from ...locking.stores.base import Waiter, new_waiter
 from ...views import LockSnapshot, lock_snapshot, with_limits
 from ..layout import lines, with_details
 from ..liveness import GONE, SILENT, UNKNOWN, RunStates
@@ -143,10 +143,9 @@ class LineSearch:
 
     def _ahead(self, key: str, line: Sequence[Waiter], waiter: Waiter) -> int:
         """How many runs stand before this one in line. The workers count their parked runs."""
-        before = [other for other in line if other.since < waiter.since]
+        before = [other for other in line if other.number < waiter.number]
         asked = {waiter.worker for waiter in before if waiter.behind}
-        number = round(waiter.since * 1_000_000)  # a number in line is the arrival in µs
-        replies = self._run.ask(list(asked), key=key, number=number)
+        replies = self._run.ask(list(asked), key=key, number=waiter.number)
         ahead_by_worker: dict[str, int] = {
             worker: reply["ahead"] for worker, reply in replies.items() if "ahead" in reply
         }
@@ -162,9 +161,9 @@ class LineSearch:
 
 def _parked(task_id: str, replies: dict[str, Any]) -> dict[str, Waiter]:
     """Lock key → the run's place, if one of the workers has answered that it has parked the run."""
-    # The number in line is the time of arrival in µs. The reply has no pid, so 0.
-    return {
-        reply["key"]: Waiter(task_id, worker, 0, reply["number"] / 1_000_000, "parked")
-        for worker, reply in replies.items()
-        if reply.get("key")
-    }
+    found = {}
+    for worker, reply in replies.items():
+        if key := reply.get("key"):  # the reply has no pid, and from earlier releases no arrival
+            place = reply["number"], reply.get("arrival", reply["number"])
+            found[key] = new_waiter(task_id, worker, 0, *place, "parked")
+    return found

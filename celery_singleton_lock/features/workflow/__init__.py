@@ -187,10 +187,10 @@ class _StepHooks(AppHooks):
         members = all_members() if message is None else message_members(self._app, message)
         return choose_keys((member.workflow for member in members), key)
 
-    def on_move(self, message: Any, queue: str, key: str) -> None:
+    def on_move(self, message: Any, queue: str, key: str, urgency: int) -> None:
         locks = AppLocks.of(self._app)
         if sent := read_step_header(message.headers, locks.address.key_prefix):
-            locks.part(Waits).note(sent, Backlog(queue, key))
+            locks.part(Waits).note(sent, Backlog(queue, key, urgency))
 
     @contextmanager
     def discarding(self, message: Any) -> Iterator[None]:

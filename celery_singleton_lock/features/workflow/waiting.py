@@ -5,8 +5,8 @@ reports the workflows of the steps that it has. No worker has the steps in a bac
 store lists the workflows with the backlog that they wait in, and the workers that fetch from that
 take turns to report them. A workflow leaves the list when its backlog has passed its step.
 
-A lock has a backlog for each queue. They share one list, because that is where 0.2.0 looks, so each
-entry names its backlog. An entry of 0.2.0 names none, and counts for all of them.
+A lock has a backlog for each queue and priority. They share one list, because that is where 0.2.0
+looks, so each entry names its backlog. An entry of 0.2.0 names none, and counts for all of them.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from ...errors import StoreError
 from ...locking.keys import sibling_key
 from ...locking.polling import Poller
 from ...locking.stores.operations import Operation, Record, RunsOperations
+from ...locking.stores.terms import HEAD_START
 from ...locking.stores.workflows import KeepsWorkflows, Report, Workflow
 from ...messages.delivery import publish_time
 from ...worker.brokers.base import Backlog, fetched_from
@@ -99,7 +100,7 @@ class Waits:
         self._list_moved()
         for backlog in fronts.keys() - self._not_before.keys():
             self._list(backlog, list(held[backlog]))
-            self._report_listed(backlog, fronts[backlog])
+            self._report_listed(backlog, fronts[backlog] + backlog.urgency * HEAD_START)
             self._not_before[backlog] = now + self._every / 2
 
     def _list_moved(self) -> None:
@@ -185,7 +186,7 @@ _LUA = """
 --                 Each ends with the digest of its backlog. <waiting>:turn<digest> exists while a
 --                 worker has the turn to read for that backlog
 -- ARGV  listed    JSON: the workflows to list; "" to read
--- ARGV  front_us  number of the backlog's first place. What was listed for it earlier is removed
+-- ARGV  front_us  when the backlog's first call came. What was listed for it earlier is removed
 -- ARGV  first     rank of the first workflow to read; -1 to begin, if it is the caller's turn
 -- ARGV  count     how many to read
 -- ARGV  turn_ms   ms that a turn lasts

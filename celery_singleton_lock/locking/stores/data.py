@@ -93,7 +93,8 @@ class ParkedRun(NamedTuple):
     The field names are a wire format: the Redis store sends them as JSON keys to its scripts.
 
     Attributes:
-        number: Its place in line: when it came, in µs since the epoch.
+        number: Its place in line: when it came, in µs since the epoch. With
+            ``lock_order="priority"``, its priority has moved that by whole hours.
         owner_token: The secret of its execution.
         task_id: Its task id.
         call: Digest of its call, with the prefixes that :class:`Claimant` describes.
@@ -402,3 +403,26 @@ class Waiter(NamedTuple):
     since: float
     state: str
     behind: int = 0
+
+    @property
+    def number(self) -> int:
+        """What the line is sorted by: ``since`` in µs, moved by a priority that counts."""
+        return round(self.since * 1_000_000)
+
+
+class _PriorityWaiter(Waiter):
+    """Has its number as an attribute, because programs unpack a waiter into six values."""
+
+    number = 0
+
+
+def new_waiter(
+    task_id: str, worker: str, pid: int, number: int, arrival: int, state: str, behind: int = 0
+) -> Waiter:
+    """A waiter with this number in line, which came at ``arrival``, in µs since the epoch."""
+    fields = task_id, worker, pid, arrival / 1_000_000, state, behind
+    if number == arrival:
+        return Waiter(*fields)
+    waiter = _PriorityWaiter(*fields)
+    waiter.number = number
+    return waiter

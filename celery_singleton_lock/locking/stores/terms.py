@@ -3,6 +3,9 @@
 They travel in the run's owner token, because that is all that a store knows of a waiting run when
 it hands a lock over. ``3.<secret>/100/60000`` allows three runs at once, and 100 starts in 60 s.
 Earlier releases read the limit from such a token, and take the rest for the secret.
+
+With ``lock_order="priority"``, the secret ends with the call's *urgency*, as in ``<secret>^5``.
+That is its priority, in one direction for all brokers: higher goes first, and no priority is 0.
 """
 
 from __future__ import annotations
@@ -15,7 +18,11 @@ from typing import NamedTuple
 UNLIMITED = 1_000_000_000
 #: The most starts that a rate can allow in its period, and that a store remembers of one lock.
 MOST_STARTS = 100_000
+#: µs by which each step of urgency moves a call ahead in line. So a call passes only those that
+#: came less than an hour for each step before it, and none waits for ever.
+HEAD_START = 3600 * 1_000_000
 
+_URGENCY = re.compile(r"\^(-?[0-9]{1,3})(?:/[0-9/]*)?\Z")
 #: Numbers have at most 15 digits, because Lua holds no longer ones exactly.
 _TOKEN = re.compile(r"(?:([1-9][0-9]{0,14})\.)?[^./]*(?:/((?:[0-9]{1,15}/[0-9]{1,15}(?:/|\Z))*))?")
 
@@ -73,6 +80,22 @@ def terms_in(owner_token: str) -> Terms:
 def secret_in(owner_token: str) -> str:
     """An owner token without its terms."""
     return owner_token.rpartition(".")[2].partition("/")[0]
+
+
+def with_urgency(text: str, urgency: int) -> str:
+    """A secret, or the lock key in the name of a backlog, with this urgency at its end."""
+    return f"{text}^{urgency}" if urgency else text
+
+
+def urgency_in(text: str) -> int:
+    """The urgency in an owner token, or in the name of a backlog."""
+    found = "^" in text and _URGENCY.search(text)
+    return int(found[1]) if found else 0
+
+
+def arrival_of(number: int, owner_token: str) -> int:
+    """When the run with this number in line came, in µs since the epoch."""
+    return number + urgency_in(owner_token) * HEAD_START
 
 
 def seats_in(owner_token: str) -> int:

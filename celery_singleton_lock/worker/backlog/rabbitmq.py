@@ -217,7 +217,8 @@ class RabbitMQ(Broker):
         return [json.loads(body) for body in newest]
 
     def _listed(self, queues: Collection[str]) -> set[Backlog]:
-        return {Backlog(q, key) for q in queues for key in self._read_listed_keys(f"{q}{BACKLOG}s")}
+        listed = ((q, text) for q in queues for text in self._read_listed_keys(f"{q}{BACKLOG}s"))
+        return {Backlog.named(*name) for name in listed}
 
     def _recorded(self) -> set[Backlog]:
         return {b for b, age in (self._record.exchange() or {}).items() if age < IN_USE_FOR}
@@ -264,7 +265,7 @@ class RabbitMQ(Broker):
     def _list(self, backlog: Backlog, name: str) -> None:
         """Add a backlog to the list of this name, in the transaction of the next publish."""
         producer = Producer(self._channel("publish"))  # type: ignore[no-untyped-call]
-        producer.publish(json.dumps(backlog.key), name, delivery_mode=2)  # type: ignore[no-untyped-call]
+        producer.publish(json.dumps(backlog.name[1]), name, delivery_mode=2)  # type: ignore[no-untyped-call]
 
     # --- moves ---
 

@@ -49,13 +49,13 @@ class BacklogRecord:
             found = locks.store.run_operation(
                 EXCHANGE,
                 backlogs_key(locks.address.key_prefix, self._vhost),
-                names="\n".join(map(json.dumps, used)),
-                gone="\n".join(map(json.dumps, gone)),
+                names="\n".join(json.dumps(backlog.name) for backlog in used),
+                gone="\n".join(json.dumps(backlog.name) for backlog in gone),
                 most=most,
                 lives_ms=EXISTS_FOR * 1000,
             )
             ages = zip(found[::2], found[1::2], strict=True)
-            return {Backlog(*json.loads(name)): int(ms) / 1000 for name, ms in ages}
+            return {Backlog.named(*json.loads(name)): int(ms) / 1000 for name, ms in ages}
         self._not_before = time.monotonic() + UNTRIED_FOR  # a store that hangs delays all moves
         return None
 

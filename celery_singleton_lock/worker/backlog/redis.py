@@ -331,13 +331,18 @@ class Redis(Broker):
             yield from ((tag.decode(), entry) for tag, entry in found)
 
     def find_place(self, tag: str) -> tuple[str, int] | None:
-        """The lock key of the backlog that has this tag, and how many calls are ahead there."""
+        """The lock key of the backlog that has this tag, and how many calls are ahead there.
+
+        That includes the calls in the backlogs for other priorities.
+        """
         prefix = tag[: tag.find(":", len(TAG)) + 1]
         name: Any = tag.startswith(TAG) and self._client.hget(self._backlogs, prefix)
         if not name:
             return None
-        ahead: Any = self._client.zlexcount(self._order, f"[{prefix}", f"({tag}")
-        return Backlog(*json.loads(name)).key, ahead
+        queue, key, _ = Backlog.named(*json.loads(name))
+        prefixes = (tag_prefix(b) for b in _listed(self._fields()) if b[:2] == (queue, key))
+        count: Any = partial(self._client.zlexcount, self._order)
+        return key, sum(count(f"[{each}", f"({each}{tag[len(prefix) :]}") for each in prefixes)
 
     def length(self, queue: str) -> int:
         with self._client.pipeline(transaction=False) as pipe:
@@ -353,7 +358,7 @@ class Redis(Broker):
         names: dict[Backlog, tuple[str, str]] = {}
         for call, source in calls:
             if call.backlog not in names:
-                names[call.backlog] = tag_prefix(call.backlog), json.dumps(call.backlog)
+                names[call.backlog] = tag_prefix(call.backlog), json.dumps(call.backlog.name)
             prefix, name = names[call.backlog]
             tag = f"{prefix}{call.waiting.place:016d}:{call.message.delivery_tag}"
             # Without an exchange, kombu restores the message to this queue alone.
@@ -528,7 +533,7 @@ def tag_prefix(backlog: Backlog) -> str:
 
 
 def _listed(fields: dict[str, bytes]) -> list[Backlog]:
-    return [Backlog(*json.loads(fields[name])) for name in fields if name.endswith(":")]
+    return [Backlog.named(*json.loads(fields[name])) for name in fields if name.endswith(":")]
 
 
 def _next_payload(call: Call) -> dict[str, Any]:

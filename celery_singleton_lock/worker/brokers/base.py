@@ -9,6 +9,7 @@ from hashlib import blake2b
 from itertools import islice
 from typing import Any, NamedTuple
 
+from ...locking.stores.terms import urgency_in, with_urgency
 from ...messages.delivery import Delivery, new_message_id, noted_fields, read_message_id
 from ...messages.headers import HEADER, NEVER, Waiting
 from ...messages.requeueing import RequeueError, send
@@ -29,15 +30,31 @@ class BacklogRefusedError(RequeueError):
 
 
 class Backlog(NamedTuple):
-    """The calls from one queue that wait in the broker for one lock."""
+    """The calls from one queue that wait in the broker for one lock.
+
+    With ``lock_order="priority"``, each priority has a backlog of its own. RabbitMQ cannot put a
+    call anywhere but at the end, and this way workers have the first calls of each priority.
+    """
 
     queue: str
     key: str
+    urgency: int = 0
+
+    @classmethod
+    def named(cls, queue: str, text: str) -> Backlog:
+        """The reverse of :attr:`name`."""
+        urgency = urgency_in(text)
+        return cls(queue, text.rpartition("^")[0] if urgency else text, urgency)
+
+    @property
+    def name(self) -> tuple[str, str]:
+        """How it is listed. Earlier releases read two values, so the urgency is in the second."""
+        return self.queue, with_urgency(self.key, self.urgency)
 
     @property
     def digest(self) -> str:
         """Stands for both in the broker, where names have to be short."""
-        text = "\0".join(self).encode("utf-8", "surrogatepass")
+        text = "\0".join(self.name).encode("utf-8", "surrogatepass")
         return blake2b(text, digest_size=10).hexdigest()
 
 

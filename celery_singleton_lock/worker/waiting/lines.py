@@ -153,8 +153,9 @@ class Lines:
         """
         key, now = run.key, self.moment.now
         # A lock with seats is contended only while it has a line, or a stream of runs would wait
-        # beside free seats.
-        has_line = run.seats > 0 and key in self.runs.lines
+        # beside free seats. A run that passes others must not lose time by a requeue.
+        line = self.runs.line(key)
+        has_line = line and (run.seats > 0 or run.number < line[-1].number)
         is_contended = has_line or self.contention.has(key, now) or self._fills(key, run.seats or 1)
         if is_contended and not may_have_its_lock:
             if not run.seats:

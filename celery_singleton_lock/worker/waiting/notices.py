@@ -8,22 +8,24 @@ from typing import Any
 from ...app.events import emit, log_fields
 from ...escaping import get_logger, task_id_str
 from ...signals import lock_refused
+from ...state import task_state
 from ..brokers.base import fetched_from
 
 logger = get_logger(__name__)
 
-#: The tasks for which :func:`warn_of_priority` has warned.
-_with_priority: set[str] = set()
 
-
-def warn_of_priority(task_name: str, message: Any) -> None:
-    """Warn once for each task that a message with a priority has to wait."""
-    if message.properties.get("priority") and task_name not in _with_priority:
-        _with_priority.add(task_name)
+def warn_of_priority(app: Any, task_name: str, message: Any) -> None:
+    """Warn once for each task that a message has to wait, and that its priority is ignored."""
+    task = app.tasks.get(task_name) if message.properties.get("priority") else None
+    options = getattr(task, "_singleton_options", None)
+    if not options or options.lock_order == "priority" or options.policy.drops_duplicates:
+        return
+    if "priority" not in task_state(task).warned:
+        task_state(task).warned.add("priority")
         logger.warning(
             "A call of task %s has a priority, but has to wait for its lock. Waiting calls "
             "acquire the lock in order of arrival, regardless of priority. To let urgent calls go "
-            "first, give them a separate lock",
+            'first, set lock_order="priority" on the task',
             task_name,
         )
 
@@ -39,7 +41,7 @@ def log_wait(request: Any, key: str) -> None:
         level, "Task %s[%s] is waiting in line for %s", *log_args, extra=log_fields(*log_args)
     )
     if is_first_time:
-        warn_of_priority(request.task.name, request.message)
+        warn_of_priority(task.app, task.name, request.message)
         how_long = {"waited": waiting.seconds(), "requeues": waiting.requeues}
         options = request.lock_options
         emit(lock_refused, task, options, task_id, key, outcome="wait", **how_long)

@@ -1,6 +1,7 @@
 """Which waiting runs a worker does not keep, and where they go. :mod:`..backlog` moves them.
 
 - The end of a long line goes to its backlog. So does each new run whose lock has a backlog.
+- With priorities, all of that holds for each priority, because each has its own backlog.
 - So does a flood that wants more slots than the worker has, or it would block its queue.
 - If the worker is full and there is no backlog, the last run of a line goes round its queue.
 - If its runs are too large, even the only run of a line leaves, in one of these two ways.
@@ -24,7 +25,8 @@ from ...app.locks import AppLocks
 from ...errors import SingletonError
 from ...escaping import get_logger
 from ...locking.stores.base import Place
-from ...messages.delivery import Delivery, publish_time, read_message_id
+from ...locking.stores.terms import HEAD_START, urgency_in
+from ...messages.delivery import Delivery, publish_time, read_message_id, read_urgency
 from ...messages.headers import RESERVED, Waiting, read_pinned_key
 from ..backlog.mover import Mover, Way
 from ..brokers.base import Backlog, Call, fetched_from
@@ -105,7 +107,7 @@ class Overflow:
             return None, "queue"  # the lock may be kept for it
         if is_new and is_redelivered and not self._is_from_the_end(message, backlog):
             return None, "queue"  # Parking finds its place, ahead of the backlog
-        place = waiting.place or next(places)
+        place = waiting.place or next(places) - backlog.urgency * HEAD_START
         way: Way | None = "backlog"
         if not (is_new and backlog in self._mover.backlogs and self._mover.takes(backlog)):
             way = self._decide(self._way_for_message, backlog, is_new, place)
@@ -133,8 +135,8 @@ class Overflow:
         last = self._last_moved.get(backlog.queue)
         if last is None or backlog not in self._mover.backlogs:
             return False
-        line = self._decide(Lines.parked, backlog.key)
-        front, end = _published(line[-1].request.message) if line else 0.0, _published(last)
+        run = self._decide(lambda lines: lines.runs.last(backlog.key, backlog.urgency))
+        front, end = _published(run.request.message) if run else 0.0, _published(last)
         return 0 < front < end and _published(message) > (front + end) / 2
 
     def _message_backlog(self, message: Any) -> Backlog | None:
@@ -160,7 +162,8 @@ class Overflow:
         except Exception:  # another task, or an error that Celery or the run is about to report
             return None
         delivery = Delivery.from_message(consumer, message, "", key, can_be_parked=True)
-        return Backlog(delivery.queue, key) if delivery.can_be_parked else None
+        urgency = read_urgency(consumer, message) if options.lock_order == "priority" else 0
+        return Backlog(delivery.queue, key, urgency) if delivery.can_be_parked else None
 
     def _way_out(self, lines: Lines, backlog: Backlog, is_new: bool, added: int = 0) -> Way | None:
         """Where the last run of a line has to go, with ``added`` more runs; ``None`` to stay."""
@@ -169,7 +172,7 @@ class Overflow:
         longest = LONGEST_LINE_TO_KEEP_ORDER if is_late else LONGEST_LINE
         line = lines.runs.lines[backlog.key]
         is_large = line.size > MOST_BYTES_IN_LINE and not is_late
-        is_long = is_large or line.from_queues + added > longest
+        is_long = is_large or line.from_queues[backlog.urgency] + added > longest
         is_flood = not (added or is_late) and lines.intake.takes_for_flood(backlog.key)
         if (is_long or is_full or is_flood) and mover.takes(backlog, is_long):
             return "backlog"
@@ -182,28 +185,29 @@ class Overflow:
             return True
         return bool(line or lines.runs.long_lines) and self._mover.can_send_back
 
-    def trim(self, key: str, is_new: bool) -> Run | None:
-        """Shorten a line, now that one more run is parked for this lock.
+    def trim(self, added: Run, is_new: bool) -> Run | None:
+        """Shorten a line, now that one more run is parked there.
 
         Returns:
             A run that has to leave but cannot be moved, so it has to poll; else ``None``.
         """
         with self._mover.jobs.undisturbed:
-            last, way = self._decide(self._take_last, key, is_new)
+            last, way = self._decide(self._take_last, added, is_new)
             if last and way:
                 self._mover.move(self._let_go([last]), way)
-            self._shed(key)
+            self._shed(added.key)
         return None if way else last
 
-    def _take_last(self, lines: Lines, key: str, is_new: bool) -> tuple[Run | None, Way | None]:
+    def _take_last(self, lines: Lines, added: Run, is_new: bool) -> tuple[Run | None, Way | None]:
         """The run that has to leave, if any. It is taken out if there is a way for it."""
-        runs, keys = lines.runs, [key]
+        runs, key = lines.runs, added.key
         is_full, self._has_overflown = runs.parked > self.most, False
+        keys = [key] if is_full else []  # then the very last run leaves, whatever its priority
         if is_full and key not in runs.long_lines:  # a line keeps its first run
             keys[:0] = islice(runs.long_lines, 10)
         # If the last run is from the backlog, all others are ahead of that, and have to stay.
-        lasts = (line[-1] for line in map(runs.line, keys) if line)
-        last = next((run for run in lasts if not run.is_fetched), None)
+        lasts = *(line[-1] for line in map(runs.line, keys) if line), runs.last(key, added.urgency)
+        last = next((run for run in lasts if run and not run.is_fetched), None)
         if last and _may_leave(last) and (way := self._way_out(lines, _backlog(last), is_new)):
             self._has_overflown = is_full
             return lines.take([last])[0], way
@@ -253,7 +257,8 @@ class Overflow:
         """Have Celery forget a run that has not gone to the pool, and return its call."""
         state.task_ready(request)
         request.stop_waiting()
-        backlog = Backlog(request.delivery.queue, request.delivery.key or "")
+        delivery = request.delivery
+        backlog = Backlog(delivery.queue, delivery.key or "", urgency_in(delivery.owner_token))
         return self._call(request.message, backlog, request.waiting)
 
     def _call(self, message: Any, backlog: Backlog, waiting: Waiting) -> Call:
@@ -370,7 +375,7 @@ def _may_leave(run: Run) -> bool:
 
 
 def _backlog(run: Run) -> Backlog:
-    return Backlog(run.request.delivery.queue, run.key)
+    return Backlog(run.request.delivery.queue, run.key, run.urgency)
 
 
 def _source(run: Run) -> Backlog | None:

@@ -33,6 +33,7 @@ from ...escaping import get_logger, task_id_str
 from ...internals import has_gone_to_pool, write_to_children
 from ...locking.store_lease import HEARTBEAT_INTERVAL
 from ...locking.stores.base import ParkedRun, Place, announced_in
+from ...locking.stores.terms import HEAD_START, urgency_in
 from ...messages.delivery import publish_time, read_message_id
 from ...mutexes import new_mutex
 from ...state import consumer_state
@@ -230,22 +231,23 @@ class Parking:
             return True
         if not self.overflow.divert(message):
             return False
-        warn_of_priority(message.headers["task"], message)
+        warn_of_priority(self._consumer.app, message.headers["task"], message)
         if self._rotation:
             self._rotation.note_passing(message)
         return True
 
-    def on_arrival(self, request: Any, key: str | None) -> tuple[int, bool]:
+    def on_arrival(self, request: Any, key: str | None, urgency: int = 0) -> tuple[int, bool]:
         """Two fields for the :class:`Delivery` of a message that has just come.
 
-        ``number`` is the run's place in line: its arrival, in µs by the store's clock.
-        ``can_be_parked`` is whether this process may park it until its lock is free.
+        ``number`` is the run's place in line: its arrival, in µs by the store's clock, less the
+        head start for its urgency. ``can_be_parked`` is whether this process may park it until its
+        lock is free.
         """
         self.broker.on_request(request)
         came_at = time.time()
         if request.delivery_info.get("redelivered") and not request.eta:
             came_at = self._first_arrival(request, key, came_at)
-        number = int((came_at + self._locks.clock_ahead) * 1_000_000)
+        number = int((came_at + self._locks.clock_ahead) * 1_000_000) - urgency * HEAD_START
         # Celery sends runs with a rate limit to the pool in another way, without a question to us.
         can_be_parked = self._consumer.task_buckets.get(request.task.name) is None
         if self._lines.is_solo and request.waiting.missed_turns:
@@ -259,8 +261,10 @@ class Parking:
         """About when a redelivered run has joined its line. By this arrival, it would be last."""
         if published_at := publish_time(read_message_id(request.message.properties)):
             return min(now, published_at)
-        has_backlog = any(backlog.key == key for backlog in self._mover.backlogs)
-        return now - AHEAD_OF_A_BACKLOG if has_backlog else now
+        if not any(backlog.key == key for backlog in self._mover.backlogs):
+            return now
+        is_by_priority = request.lock_options.lock_order == "priority"  # it must not pass a step
+        return now - (HEAD_START / 2_000_000 if is_by_priority else AHEAD_OF_A_BACKLOG)
 
     def try_park(self, request: Any) -> bool:
         """Park a run that Celery would send to the pool, if it has to wait. False if it has not."""
@@ -289,7 +293,7 @@ class Parking:
             return True
         # Keep the earliest runs. If one of them had to poll, the lock would wait for it.
         is_new = is_new and not request.delivery_info["redelivered"]
-        if not is_fetched and (last := self.overflow.trim(key, is_new)):
+        if not is_fetched and (last := self.overflow.trim(run, is_new)):
             self._decide(Lines.send_without_lock, last.owner_token, polls=True)
         return True
 
@@ -453,6 +457,7 @@ def _as_run(request: Any) -> Run:
         seats=request.terms.seats,
         hold=request.lock_options.lock_min_hold_from_start or 0.0,
         grace=waiting.grace,
+        urgency=urgency_in(delivery.owner_token),
         is_fetched=is_fetched,
         size=body_size(message),
     )

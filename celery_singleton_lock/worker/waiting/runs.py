@@ -7,6 +7,7 @@ pool, and when it started there. A wrong guess costs time or order, but never le
 from __future__ import annotations
 
 from bisect import bisect_left, insort
+from collections import defaultdict
 from collections.abc import Collection
 from dataclasses import dataclass, field
 from enum import IntEnum, auto
@@ -63,6 +64,8 @@ class Run:
     hold: float = 0.0
     #: Seconds for which it keeps its turn without a slot: see ``Waiting.grace``.
     grace: float = 0.0
+    #: Its priority, if that counts. ``number`` has the head start that follows from it.
+    urgency: int = 0
     #: Whether it came from a backlog, and else the bytes of its body.
     is_fetched: bool = False
     size: int = 0
@@ -85,8 +88,8 @@ class Line:
     """The runs that are parked here for one lock, in order."""
 
     runs: list[Run] = field(default_factory=list)
-    #: How many of them came from a queue, and not from a backlog, and the bytes of those.
-    from_queues: int = 0
+    #: Urgency → how many of them came from a queue, and not from a backlog; and the bytes of those.
+    from_queues: defaultdict[int, int] = field(default_factory=lambda: defaultdict(int))
     size: int = 0
     #: How many runs of the last report the store has yet to hand the lock to.
     known: int = 0
@@ -118,6 +121,10 @@ class Runs:
     def line(self, key: str) -> list[Run]:
         """The runs that are parked for this lock, in order."""
         return self.lines[key].runs if key in self.lines else []
+
+    def last(self, key: str, urgency: int) -> Run | None:
+        """The last run with this urgency that is parked for this lock."""
+        return next((run for run in reversed(self.line(key)) if run.urgency == urgency), None)
 
     def find_parked(self, owner_token: str) -> Run | None:
         """The run with this owner token, if it is parked."""
@@ -163,7 +170,7 @@ class Runs:
         self.parked += sign
         if not run.is_fetched:
             size = sign * min(run.size, MOST_BYTES_IN_LINE)
-            line.from_queues += sign
+            line.from_queues[run.urgency] += sign
             line.size += size
             self.size += size
         (self.long_lines.add if len(line.runs) > 1 else self.long_lines.discard)(run.key)

@@ -109,6 +109,7 @@ def add_tasks(app: Celery) -> Celery:
     locked(name="flow.locked", lock_name="worker_app.step")(_step)
     locked(name="flow.locked_late", lock_name="worker_app.step", acks_late=True)(_step)
     if not has_no_workflows:
+        locked(name="flow.bulk", lock_name="worker_app.step", lock_order="priority")(_step)
         locked(name="flow.three", lock_name="worker_app.total", lock_args=(), lock_limit=3)(_step)
         first_run(name="flow.only_first", on_conflict="wait", acks_late=True)(_first_run)
         inner = partial(locked, lock_name="worker_app.flow")

@@ -13,6 +13,7 @@ Beside the settings of that app, there are ``most_parked``, ``returned_at_stop``
 from __future__ import annotations
 
 import logging
+import math
 import signal
 import time
 from functools import partial
@@ -106,6 +107,7 @@ six = in_line(name="line_tasks.six", lock_limit=6)(_run)
 late = in_line(name="line_tasks.late", acks_late=True)(_run)
 impatient = in_line(name="line_tasks.impatient", lock_wait_timeout=2)(_run)
 patient = in_line(name="line_tasks.patient", lock_wait_timeout=PATIENCE)(_run)
+by_priority = in_line(name="line_tasks.by_priority", lock_order="priority")(_run)
 by_callable = in_line(
     name="line_tasks.by_callable", lock_args=lambda label, tenant, padding: (label, tenant)
 )(_run)
@@ -129,6 +131,20 @@ def replace(self, label, tenant=0):
 def urgent(self, label, tenant=0):
     _run(self, label)
     return self.request.delivery_info["priority"]
+
+
+@in_line(
+    lock_args="label",
+    lock_order="priority",
+    lock_rate="2/s",
+    lock_limit=math.inf,
+    ignore_result=True,
+)
+def within_quota(self, label, retry_after=None):
+    """With ``retry_after``, the partner answers its first attempt with a 429."""
+    _run(self, label)
+    if retry_after and not self.request.retries:
+        raise self.back_off(retry_after)
 
 
 @at_first_in_line(acks_late=True)

@@ -142,7 +142,7 @@ class Mover:
 class Run:
     """One delivery of a message: what Celery's request is to the parking."""
 
-    task = SimpleNamespace(name="report")
+    task = SimpleNamespace(name="report", app=SimpleNamespace(tasks={}))
     name, expires, eta, call_fingerprint = "report", None, None, ""
     may_have_its_lock, is_in_pool, _apply_result = False, False, None
     _tokens = count(1)
@@ -157,7 +157,10 @@ class Run:
         self.terms = Terms(limit if limit > 1 else 0)
         self.lock_limit = limit
         self.lock_options = SimpleNamespace(
-            on_conflict="wait", lock_wait_timeout=None, lock_min_hold_from_start=hold
+            on_conflict="wait",
+            lock_order="priority",
+            lock_wait_timeout=None,
+            lock_min_hold_from_start=hold,
         )
         token = f"token-{next(self._tokens)}"
         self.delivery = Delivery(

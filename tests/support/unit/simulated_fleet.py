@@ -22,6 +22,7 @@ from kombu.common import QoS
 import parked_fleet
 from celery_singleton_lock.locking.stores.base import Claimant, LockRequest, Parked, Place
 from celery_singleton_lock.locking.stores.memory import MemoryStore
+from celery_singleton_lock.locking.stores.terms import with_urgency
 from celery_singleton_lock.messages import headers
 from celery_singleton_lock.messages.headers import HEADER, Waiting
 from celery_singleton_lock.worker.backlog import fetcher, jobs, mover
@@ -46,6 +47,7 @@ class Call:
     seconds: float
     limit: int
     queue: str
+    urgency: int
     #: The worker of its last start, and how often its body has ended.
     worker: Worker | None = None
     ends: int = 0
@@ -75,8 +77,9 @@ class Run(parked_fleet.Run):
         call = self.call = message.call
         super().__init__(call.id, Waiting.from_headers(message.headers), 0, call.limit)
         self.message, self.delivery_info = message, message.delivery_info
-        number, can_be_parked = worker.parking.on_arrival(self, call.key)
+        number, can_be_parked = worker.parking.on_arrival(self, call.key, call.urgency)
         self.delivery = self.delivery._replace(
+            owner_token=with_urgency(self.delivery.owner_token, call.urgency),
             key=call.key,
             queue=call.queue,
             number=number,
@@ -391,12 +394,12 @@ class Fleet:
         self.workers.append(Worker(self, slots, queue))
         return self.workers[-1]
 
-    def publish(self, how_many, seconds, lock=0, limit=1, queue="celery"):
+    def publish(self, how_many, seconds, lock=0, limit=1, queue="celery", urgency=0):
         """Publish calls whose bodies take about so long. With ``lock=None``, plain tasks."""
         for _ in range(how_many):
             self.clock.advance(0.000_002)
             its_seconds = seconds * self.chance.uniform(0.5, 1.5)
-            call = Call(round(self.clock() * 1e6), _key(lock), its_seconds, limit, queue)
+            call = Call(round(self.clock() * 1e6), _key(lock), its_seconds, limit, queue, urgency)
             self.calls.append(call)
             self.queues[queue].append(Message(call, {"task": "report"}))
         return self.calls[-how_many:]
@@ -464,4 +467,5 @@ def _key(lock):
 
 def _message_backlog(_, message):
     call = message.call
-    return Backlog(call.queue, call.key) if call.key and not fetched_from(message) else None
+    is_from_queue = call.key and not fetched_from(message)
+    return Backlog(call.queue, call.key, call.urgency) if is_from_queue else None

@@ -6,6 +6,7 @@ from functools import partial
 
 import pytest
 
+from celery_singleton_lock.locking.stores.terms import HEAD_START
 from celery_singleton_lock.messages.headers import Waiting
 from celery_singleton_lock.worker.backlog.fetcher import Fetcher
 from celery_singleton_lock.worker.waiting.lines import Lines
@@ -135,7 +136,9 @@ def nothing_is_lost_in_pauses_deploys_and_kills(fleet):
     for _ in range(12):
         lock = chance.choice(list(limits))
         seconds = chance.choice([0.002, 0.05, 0.3])
-        fleet.publish(chance.choice([1, 5, 70]), seconds, lock, limits[lock])
+        fleet.publish(
+            chance.choice([1, 5, 70]), seconds, lock, limits[lock], urgency=chance.choice([0, 0, 3])
+        )
         fleet.run(chance.choice([0.003, 0.05, 1.0]))
         worker, add = chance.choice(fleet.workers), partial(fleet.add_worker, chance.randint(1, 4))
         pause = partial(fleet.pause, chance.randrange(3))
@@ -172,6 +175,45 @@ def a_hot_lock_is_fetched_and_reported_in_batches(fleet):
     assert places_lost(fleet, calls) <= 8
 
 
+def bulk_and_urgent(fleet):
+    """The urgencies of two priorities. On Redis, it is the bulk that needs one."""
+    return (-1, 0) if fleet.broker == "redis" else (0, 1)
+
+
+def an_urgent_call_passes_a_long_line_and_its_backlog(fleet):
+    add_workers(fleet, least_slots=4)  # a worker without a free slot misses its turn
+    (low, high), limit = bulk_and_urgent(fleet), fleet.chance.choice([1, 3])
+    fleet.publish(300, 0.3, limit=limit, urgency=low)
+    for _ in range(5):
+        fleet.run(fleet.chance.uniform(1.0, 7.0))
+        (call,) = fleet.publish(1, 0.3, limit=limit, urgency=high)
+        while any(message.call is call for message in fleet.queues["celery"]):
+            fleet.run(0.01)
+        before = len(fleet.started)
+        fleet.run(3.0)
+
+        assert call in fleet.started[: before + limit + 2], "it waits behind the bulk"
+
+
+def many_calls_of_each_priority_start_by_priority_and_then_in_order(fleet):
+    add_workers(fleet, least_slots=2)
+    fleet.pause(0)
+    fleet.publish(10, 0.05, urgency=9)  # each worker requeues the first call that it finds locked
+    fleet.run(0.1)
+    for urgency in fleet.chance.sample([-9, 0, 5] * 4, 12):
+        fleet.publish(45, 0.05, urgency=urgency)
+    fleet.run(3.0)
+    if fleet.broker != "no backlogs":
+        assert all(worker.runs.parked < 3 * 70 for worker in fleet.workers), "it hoards"
+
+    fleet.resume()
+    fleet.run_to_the_end()
+
+    assert fleet.started == sorted(fleet.started, key=lambda call: -call.urgency)
+    in_order = sorted(fleet.calls, key=lambda call: -call.urgency)
+    assert places_lost(fleet, in_order) <= 50  # as without priorities
+
+
 ON_EACH_BROKER = [
     a_long_line_starts_in_order_and_leaves_its_lock_no_idle_time,
     no_seat_is_idle_beside_a_waiting_run_with_a_slot,
@@ -181,6 +223,8 @@ ON_EACH_BROKER = [
     an_added_worker_gets_its_share_of_what_another_has_read_in_a_pause,
     the_order_survives_a_warm_shutdown,
     nothing_is_lost_in_pauses_deploys_and_kills,
+    an_urgent_call_passes_a_long_line_and_its_backlog,
+    many_calls_of_each_priority_start_by_priority_and_then_in_order,
 ]
 SCENARIOS = [
     *((scenario, broker) for scenario in ON_EACH_BROKER for broker in BROKERS),
@@ -195,6 +239,25 @@ NIGHTLY = pytest.mark.nightly(part="model")
 @pytest.mark.parametrize(("scenario", "broker"), SCENARIOS)
 def test_a_fleet(monkeypatch, scenario, broker, seed):
     scenario(Fleet(monkeypatch, broker, seed))
+
+
+@pytest.mark.parametrize("broker", BROKERS)
+def test_a_steady_stream_of_urgent_calls_lets_old_ones_run_after_an_hour(monkeypatch, broker):
+    fleet = Fleet(monkeypatch, broker, seed=0)
+    (low, high), began = bulk_and_urgent(fleet), fleet.clock()
+    fleet.add_worker(2)
+    urgent = fleet.publish(5, 3.5, urgency=high)
+    old = fleet.publish(60, 0.1, urgency=low)  # some of them are in a backlog
+
+    while not old[0].ends:  # there are always urgent calls that wait
+        assert fleet.clock() < began + 3700, "it starves"
+        if urgent[-5].ends:
+            urgent += fleet.publish(1, 3.5, urgency=high)
+        fleet.run(1.0)
+
+    assert fleet.clock() > began + HEAD_START / 1e6
+    fleet.run(15.0)
+    assert all(call.ends for call in old)
 
 
 def take_all_backwards(overflow, take_all=Overflow.take_all):

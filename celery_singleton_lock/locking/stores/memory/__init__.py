@@ -267,7 +267,7 @@ class MemoryStore(RunsOperations, ChangesLimits, KeepsWorkflows):
         with self._mutex:
             lines = map(self._lines.of, keys)
             found = [[waiter for place in line for waiter in place.waiters] for line in lines]
-        return [sorted(line, key=lambda waiter: waiter.since) for line in found]
+        return [sorted(line, key=lambda waiter: waiter.number) for line in found]
 
     def force_release(self, key: str, holder: Holder) -> bool:
         with self._mutex:

@@ -21,7 +21,8 @@ from ..base import (
     Place,
     Waiter,
 )
-from ..terms import seats_in
+from ..data import new_waiter
+from ..terms import HEAD_START, arrival_of, seats_in, urgency_in
 from .admission import Admission
 from .entries import as_holder, is_with_itself
 
@@ -30,7 +31,7 @@ from .entries import as_holder, is_with_itself
 class StandingPlace:
     """A place in a lock's line: that of one run, or of all runs that one process has parked."""
 
-    number: int  # the lowest goes first; it is the time at which the run came, in µs
+    number: int  # the lowest goes first; the time in µs at which the run came, less its head start
     owner_token: str
     claimant: Claimant
     is_awake: bool
@@ -53,7 +54,7 @@ class StandingPlace:
     @property
     def holder(self) -> Holder:
         """This waiting run as a holder without a fencing token, for a lock that is left for it."""
-        return as_holder(self.claimant, self.number / 1_000_000, 0)
+        return as_holder(self.claimant, arrival_of(self.number, self.owner_token) / 1_000_000, 0)
 
     @property
     def waiters(self) -> list[Waiter]:
@@ -62,17 +63,14 @@ class StandingPlace:
         The last one also says how many more wait behind it, which only their process knows.
         """
         task_id, worker, pid, _ = self.claimant
-        since = self.number / 1_000_000
-        if not self.process_name:
-            state = "awake" if self.is_awake else "queued"
-            return [Waiter(task_id, worker, pid, since, state)]
-        first = Waiter(task_id, worker, pid, since, "parked")
-        others = [
-            Waiter(run.task_id, worker, pid, run.number / 1_000_000, "parked")
-            for run in self.behind
-        ]
-        *runs, last = [first, *others]
-        return [*runs, last._replace(behind=self.count - len(runs) - 1)]
+        state = "parked" if self.process_name else "awake" if self.is_awake else "queued"
+        runs = [ParkedRun(self.number, self.owner_token, task_id, ""), *self.behind]
+        waiters = []
+        for run in runs:
+            behind = self.count - len(runs) if run is runs[-1] else 0
+            arrival = arrival_of(run.number, run.owner_token)
+            waiters.append(new_waiter(run.task_id, worker, pid, run.number, arrival, state, behind))
+        return waiters
 
 
 class Lines:
@@ -233,7 +231,8 @@ class Lines:
             return answer
         now = self._clock()
         line = self.by_key.setdefault(key, {})
-        number = place.number or _next_free(int(now * 1_000_000), line.values())
+        head_start = urgency_in(owner_token) * HEAD_START
+        number = place.number or _next_free(int(now * 1_000_000) - head_start, line.values())
         is_awake = place.due_in is None
         if not is_awake and key in self._served:
             self._served_until[key] = now + SERVED_LIVES

@@ -79,22 +79,23 @@ class RedisAdmin(RedisServer, ChangesLimits):
                     break
 
     def lines(self, keys: Sequence[str]) -> list[list[Waiter]]:
-        """The runs that wait for each of these locks, in the order in which they came.
+        """The runs that wait for each of these locks, in the order of its line.
 
         Two round trips for ``ASKED_AT_ONCE`` locks; more if over ``SWEPT`` runs wait.
         """
         found: dict[str, list[Waiter]] = {key: [] for key in keys}
-        for which in ("", ":queue"):  # key suffixes: runs that are awake, runs in their queue
+        for which, state in (("", "awake"), (":queue", "queued")):
             first, left = 0, list(found)
             while left:
                 answers = self._client.run_each(PLACES, left, which=which, first=first, count=SWEPT)
                 left, first = [], first + SWEPT
                 for key, (count, *places) in answers:
-                    for number, packed in zip(places[::2], places[1::2], strict=True):
-                        found[key] += parse_waiters(float(number), json.loads(packed), bool(which))
+                    for name, score, packed in places:
+                        number = int(float(score))
+                        found[key] += parse_waiters(name, number, json.loads(packed), state)
                     if count == SWEPT:  # a full page, so there may be more
                         left.append(key)
-        return [sorted(found[key], key=lambda waiter: waiter.since) for key in keys]
+        return [sorted(found[key], key=lambda waiter: waiter.number) for key in keys]
 
     def force_release(self, key: str, holder: Holder) -> bool:
         answer = self._client.run(

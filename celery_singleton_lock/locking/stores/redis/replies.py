@@ -20,8 +20,9 @@ from ..base import (
     Reservation,
     Waiter,
 )
+from ..data import new_waiter
 from ..limits import Limits, Override, RateUse, rate_limit
-from ..terms import Rate, rates_in
+from ..terms import Rate, arrival_of, rates_in
 from ..workflows import WorkflowStatus, step_in
 
 
@@ -166,18 +167,18 @@ def _pause(worker: str, pid: str, since_us: str, left_ms: int, **_: Any) -> Hold
     return replace(_holder("", worker, pid, since_us, 0), state="paused", ttl_left=left_ms / 1000)
 
 
-def parse_waiters(number: float, place: Mapping[str, Any], is_queued: bool) -> list[Waiter]:
-    """The runs that wait at one place in line. ``number`` is when the first one came, in µs.
+def parse_waiters(name: str, number: int, place: Mapping[str, Any], state: str) -> list[Waiter]:
+    """The runs that wait at the place with this name and number. line.lua describes its fields.
 
     A place with ``runs`` belongs to a worker that has parked runs, and lists only the first of
-    them. The last one listed says how many more wait. line.lua describes all fields.
+    them. The last one listed says how many more wait.
     """
-    worker, pid = place["worker"], int(place["pid"])
-    if "runs" not in place:
-        state = "queued" if is_queued else "awake"
-        return [Waiter(place["task_id"], worker, pid, number / 1_000_000, state)]
-    runs = [
-        Waiter(run["task_id"], worker, pid, int(run["number"]) / 1_000_000, "parked")
-        for run in place["runs"]
-    ]
-    return [*runs[:-1], runs[-1]._replace(behind=place["waiting"] - len(runs))]
+    runs = place.get("runs") or [{**place, "owner_token": name, "number": number}]
+    worker, pid, state = place["worker"], int(place["pid"]), "parked" if "runs" in place else state
+    waiters = []
+    for run in runs:
+        own = int(run["number"])
+        behind = place.get("waiting", 1) - len(runs) if run is runs[-1] else 0
+        arrival = arrival_of(own, run["owner_token"])
+        waiters.append(new_waiter(run["task_id"], worker, pid, own, arrival, state, behind))
+    return waiters

@@ -11,7 +11,7 @@ from ..base import (
     PLACE_LIVES,
     SERVED_LIVES,
 )
-from ..terms import MOST_STARTS
+from ..terms import HEAD_START, MOST_STARTS
 from ..workflows import LONGEST_ASIDE, REMEMBERED_FOR, SEEN_FOR
 
 #: Seconds that earlier releases let a line live after each request.
@@ -37,6 +37,7 @@ CONSTANTS = {
     "LINE_LIVES_MS": round(LINE_LIVES * 1000),
     "SERVED_LIVES_MS": round(SERVED_LIVES * 1000),
     "SWEPT": SWEPT,
+    "HEAD_START_US": HEAD_START,
     "MOST_STARTS": MOST_STARTS,
     "ANNOUNCED_MS": round(ANNOUNCED_WITHIN * 1000),
     "OLD_LINE_LIVES_MS": round(OLD_LINE_LIVES * 1000),

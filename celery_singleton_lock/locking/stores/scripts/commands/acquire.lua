@@ -226,7 +226,8 @@ if entry.state == "free" then
     else
       free_in_ms = redis.call("PTTL", line .. ":" .. place.owner_token)
     end
-    place.since_us, place.fencing_token = string.format("%.0f", place.number), "0"
+    place.since_us = string.format("%.0f", place.number + head_start(place.owner_token))
+    place.fencing_token = "0"
     return refuse(place, {free_in_ms = free_in_ms})
   end
   if is_anybody_queued then

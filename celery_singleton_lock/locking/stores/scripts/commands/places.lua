@@ -5,7 +5,7 @@
 -- ARGV  first  rank of the first place to look at
 -- ARGV  count  how many places to look at
 -- Returns  how many places were there, including lapsed ones; then, for each that has not lapsed,
---          its number and the place as line.lua describes it
+--          {its name, its number, the place as line.lua describes it}
 
 local members = redis.call("ZRANGE", line .. which, first, first + count - 1, "WITHSCORES")
 local places, answer = {}, {#members / 2}
@@ -15,8 +15,7 @@ end
 if #places > 0 then
   for i, packed in ipairs(redis.call("MGET", unpack(places))) do
     if packed then
-      answer[#answer + 1] = members[i * 2]
-      answer[#answer + 1] = packed
+      answer[#answer + 1] = {members[i * 2 - 1], members[i * 2], packed}
     end
   end
 end

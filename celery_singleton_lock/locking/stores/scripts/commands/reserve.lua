@@ -51,7 +51,7 @@ if entry.state == "free" then
       hand_over(place, is_anybody_queued)
       wake_heirs()
     end
-    return refuse(place, string.format("%.0f", place.number), "0")
+    return refuse(place, string.format("%.0f", place.number + head_start(place.owner_token)), "0")
   end
   if is_anybody_queued then
     count_served()

@@ -4,7 +4,8 @@
 -- queue, and asks again when it is delivered.
 --
 -- <line>                      sorted set: the owner tokens of the runs that are awake, by the
---                             number of their place, which is the time in µs at which the run came
+--                             number of their place, which is the time in µs at which the run
+--                             came, less its head start
 -- <line>:queue                sorted set: the same for the runs that are in their queue
 -- <line>:served               string: how many runs got the lock while another run was in its
 --                             queue. It outlives the line, because a run in a busy queue asks late
@@ -26,8 +27,14 @@
 --
 -- USES  clock limit admission seats
 -- CONST HANDED_OVER_MS LINE_LIVES_MS SERVED_LIVES_MS MOST_PASSES MOST_PASSES_IN_ALL SWEPT
+-- CONST HEAD_START_US
 
 local QUEUE = line .. ":queue"
+
+-- The µs by which a run's priority moves it ahead in line, or back if they are negative.
+local function head_start(owner_token)
+  return (string.match(owner_token, "%^(-?%d+)") or 0) * HEAD_START_US
+end
 
 local function served_so_far()
   return tonumber(redis.call("GET", line .. ":served") or 0)

@@ -49,7 +49,7 @@ local function stand_in_line(own_number, own_served)
   if own_number then
     leave_line(own_token)
   end
-  local number = string.format("%.0f", own_number or now_us)
+  local number = string.format("%.0f", own_number or now_us - head_start(own_token))
   if place_ms == "0" then
     return number, place.served, served - place.served
   end
