@@ -7,6 +7,7 @@ import socket
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from datetime import timedelta
 from types import TracebackType
 from typing import Any
@@ -19,6 +20,7 @@ from .app.orphans import KeptLock, release_if_orphaned
 from .errors import ConfigurationError, Holder, LockHeldError, StoreError
 from .escaping import get_logger, shorten
 from .locking.inner_lease import InnerLease
+from .locking.keys import key_with_headers
 from .locking.lease import Lease, LeaseView, NestedLease, NullLease
 from .locking.store_lease import StoreLease, new_owner_token
 from .locking.stores.base import Claimant, LockRequest, Place
@@ -28,6 +30,7 @@ from .options.lock_options import LockOptions, is_enabled, longest_wait, parse_s
 from .options.parsing import named_lock_options
 from .options.policies import CUT_SHORT, DEFAULT_BLOCKING_TIMEOUT
 from .signals import lock_refused
+from .state import app_state
 
 logger = get_logger(__name__)
 
@@ -100,6 +103,7 @@ class Lock:
         # Arguments that have no lock key raise an error here, not at the first use. The prefix is
         # left empty: the property `key` adds the app's.
         self._call_key = options.key("", args, kwargs)
+        self._has_headers = False
         self._entered: list[tuple[object, Lease]] = []
         self._leaving = new_mutex()
 
@@ -108,9 +112,50 @@ class Lock:
         """The lock key.
 
         Raises:
-            ConfigurationError: The app has no lock store.
+            ConfigurationError: The app has no lock store, or :meth:`with_headers` is missing.
         """
-        return AppLocks.of(self.app).address.key_prefix + self._call_key
+        return self._key_in(AppLocks.of(self.app))
+
+    def _key_in(self, locks: AppLocks) -> str:
+        if self._options.lock_headers and not self._has_headers:
+            raise self._wrong_headers()  # a lock without them would keep no tenant's tasks out
+        return locks.address.key_prefix + self._call_key
+
+    def with_headers(self, headers: Mapping[str, Any]) -> Lock:
+        """Return the lock that calls with these values of their ``lock_headers`` use.
+
+        ::
+
+            with export.lock(7).with_headers({"_schema_name": "acme"}):
+                ...
+
+        Use ``None`` as a value for the calls that do not have that header.
+
+        Raises:
+            ConfigurationError: These are not the names in ``lock_headers``.
+            KeyDerivationError: A value cannot be part of a lock key.
+        """
+        options = self._options
+        is_known = options.lock_headers or options.lock_name in app_state(self.app).lock_headers
+        if not isinstance(headers, Mapping) or (is_known and {*headers} != {*options.lock_headers}):
+            raise self._wrong_headers()
+        found = Lock(self.app, replace(options, lock_headers=tuple(headers)), *self._call)
+        found._call_key = key_with_headers(found._call_key, found._options.header_values(headers))
+        found._has_headers = True
+        return found
+
+    def _wrong_headers(self) -> ConfigurationError:
+        name, headers = shorten(self._options.lock_name), self._options.lock_headers
+        if not headers:
+            return ConfigurationError(
+                f"No header is part of the lock {name}. Set lock_headers on its task, or leave out "
+                "the headers here"
+            )
+        example = ", ".join(f'"{header}": ...' for header in headers)
+        return ConfigurationError(
+            f"The lock {name} depends on message headers, so pass their values, and no others: "
+            f".with_headers({{{example}}}). Use None for the calls without such a header"
+        )
 
     def acquire(self, wait_timeout: float | timedelta | str = 0.0) -> Lease | None:
         """Acquire the lock, waiting for up to ``wait_timeout`` seconds.
@@ -220,7 +265,7 @@ class Lock:
         if not is_enabled(self.app):
             return NullLease(), None
         locks = AppLocks.of(self.app)
-        keys = lock_keys(self.app, locks.address.key_prefix + self._call_key)
+        keys = lock_keys(self.app, self._key_in(locks))
         key, enclosing = keys.taken, locks.enclosing_lease(keys, self._options.lock_limit)
         if enclosing is not None:
             return NestedLease(enclosing), None
@@ -286,7 +331,13 @@ def acquire_as_run(lock: Lock, task_id: str) -> Lease:
     return lease
 
 
-def lock(app: Any, lock_name: str, *args: Any, lock_limit: int | str = 1) -> Lock:
+def lock(
+    app: Any,
+    lock_name: str,
+    *args: Any,
+    lock_limit: int | str = 1,
+    headers: Mapping[str, Any] | None = None,
+) -> Lock:
     """Return a manual lock with this name and these arguments, for use outside tasks.
 
     It is the same lock as that of a task with this ``lock_name`` whose ``lock_args`` name the same
@@ -294,7 +345,7 @@ def lock(app: Any, lock_name: str, *args: Any, lock_limit: int | str = 1) -> Loc
     ``singleton_lock_wait_timeout`` (60 s) apply.
 
     ``lock_limit`` is how many may hold the lock at once. With 1, you hold it exclusively, even if a
-    task with the same lock has a higher limit.
+    task with the same lock has a higher limit. ``headers`` is short for :meth:`Lock.with_headers`.
 
     Raises:
         ConfigurationError: A setting is invalid, or the first argument is not the app.
@@ -306,7 +357,8 @@ def lock(app: Any, lock_name: str, *args: Any, lock_limit: int | str = 1) -> Loc
             'For example: lock(app, "inventory", sku)'
         )
     limit = parse_limit(lock_limit, "lock_limit of lock()")
-    return Lock(app, named_lock_options(app, lock_name, len(args), limit), args, {})
+    found = Lock(app, named_lock_options(app, lock_name, len(args), limit), args, {})
+    return found if headers is None else found.with_headers(headers)
 
 
 def _report_loss(lease: StoreLease) -> None:

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from .app.background import BackgroundJobs
     from .app.hooks import AppHooks
     from .app.locks import AppLocks
-    from .app.shared_memory import ChildKeys, StopFlag
+    from .app.shared_memory import ChildKeys, StopFlag, Warned
     from .messages.requeueing import RequeueError
     from .messages.routing import Source
     from .options.lock_options import LockOptions
@@ -40,7 +40,7 @@ class AppState:
     #: Process id → the store and the renewal thread. A child must not use those of its parent.
     locks: dict[int, AppLocks] = field(default_factory=dict)
     #: What a worker shares with its children. If threads race to add this, the first entry counts.
-    shared_memory: list[tuple[StopFlag, ChildKeys]] = field(default_factory=list)
+    shared_memory: list[tuple[StopFlag, ChildKeys, Warned]] = field(default_factory=list)
     #: In a worker with workflows: its main process, and the socket by which children reach that.
     unsent_ends: tuple[int, socket] | None = None
     #: What features have added for all its tasks.
@@ -49,6 +49,9 @@ class AppState:
     settings: dict[str, tuple[object, Any]] = field(default_factory=dict)
     #: Likewise a fingerprint, and the options of the manual locks that were used since.
     manual_locks: tuple[object, dict[object, LockOptions]] | None = None
+    #: The lock name of each task that was bound → its ``lock_headers``, which manual locks need.
+    #: Under the empty name are those of the app's setting.
+    lock_headers: dict[str, tuple[str, ...]] = field(default_factory=dict)
     #: A weak reference to the consumer of the worker that runs in this process.
     consumer: Callable[[], Any] | None = None
     #: Queue that has just refused a message → until when it is not tried, and what to raise.

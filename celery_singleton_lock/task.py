@@ -65,6 +65,9 @@ class SingletonTask(Task):
     #: the task's arguments (without ``self``) and returns one value or a tuple. In a class body,
     #: wrap a function in ``staticmethod()``. Default: all arguments.
     lock_args: ClassVar[str | Sequence[str] | Callable[..., Any] | None] = None
+    #: The message headers that are part of the lock key too, such as ``"_schema_name"`` for a
+    #: tenant: one name or several. Default: ``singleton_lock_headers``, or none.
+    lock_headers: ClassVar[str | Sequence[str] | None] = None
     #: What happens to a task that finds its lock held: ``"skip"``, ``"fail"``, ``"wait"``,
     #: ``"join"`` (share the holder's result, which needs a result backend), ``"rerun"`` (only the
     #: newest call runs next), ``"debounce"`` (a newer call also replaces one whose countdown is not
@@ -170,6 +173,8 @@ class SingletonTask(Task):
 
     def lock(self, *args: Any, **kwargs: Any) -> Lock:
         """Return the lock that a call with these arguments would use, without acquiring it.
+
+        If the task has ``lock_headers``, add their values with :meth:`Lock.with_headers`.
 
         Raises:
             KeyDerivationError: An argument cannot be part of a lock key.
@@ -305,10 +310,12 @@ class SingletonTask(Task):
         if self.request.called_directly:  # Celery raises an error, and retries nothing
             return super().retry(**options)
         run = Run.of(self)
-        call = retry_call(run, args, kwargs)
+        headers = options.get("headers")  # if given, they replace those of the request
+        headers = self.request.headers if headers is None else headers
+        call = retry_call(run, args, kwargs, headers)
         if options.get("task_id") not in (None, self.request.id):
             call = None  # the store keeps a lock for this run's task id, and for no new one
-        keeping = keeping_for_retry(run, call, eta, countdown) if call else nullcontext()
+        keeping = keeping_for_retry(run, call, headers, eta, countdown) if call else nullcontext()
         inherited = {name: value for name, value in run.headers.items() if name != HEADER}
         with run.with_headers(inherited), keeping:
             if options.get("headers") is not None:

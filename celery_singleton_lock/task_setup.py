@@ -16,6 +16,7 @@ from .messages.delivery import note_consumer
 from .options.names import ATTRIBUTES, DECLARED, own_attribute
 from .options.parsing import UnsupportedByAppError, are_errors_deferred, lock_options
 from .options.registry import Feature
+from .state import app_state
 from .worker.brokers.redis_restore import EarlyRestoreStep
 from .worker.dead_child import DeadChildrenStep
 from .worker.local_redelivery import LocalRedeliveryStep
@@ -51,6 +52,8 @@ def set_up_task(cls: Any, app: Any) -> None:
         setattr(cls, DECLARED, {name: vars(cls).get(name) for name in ATTRIBUTES})
     cls._singleton_checked = options
     cls._singleton_runs = set()
+    app_state(app).lock_headers[options.lock_name] = options.lock_headers
+    app_state(app).manual_locks = None  # their options depend on that
     wrap_task_call(cls, Run.of)
     combine_results(cls)
     defer_started(cls)

@@ -40,6 +40,7 @@ NIGHTLY_PARTS = (
     "hosted",
     "sqs",
     "browser",
+    "tenants",
     "model",
     "slow",
 )

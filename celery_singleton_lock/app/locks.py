@@ -34,7 +34,7 @@ from .background import BackgroundJobs
 from .context import ExecutionId, owner_here
 from .events import emit
 from .outages import Outages
-from .shared_memory import ChildKeys, StopFlag
+from .shared_memory import ChildKeys, StopFlag, Warned
 
 logger = get_logger(__name__)
 
@@ -48,14 +48,18 @@ class AppLocks:
         address: Where the store is.
         stop_flag: Set when the worker stops; shared with the processes that it forks.
         child_keys: The lock keys that those processes pass to the main process, in shared memory.
+        warned: What all these processes have warned of.
     """
 
-    def __init__(self, address: StoreAddress, stop_flag: StopFlag, child_keys: ChildKeys) -> None:
+    def __init__(
+        self, address: StoreAddress, stop_flag: StopFlag, child_keys: ChildKeys, warned: Warned
+    ) -> None:
         self.address = address
         #: Where the locks live.
         self.store: LockStore = address.new_store()
         self.stop_flag = stop_flag
         self.child_keys = child_keys
+        self.warned = warned
         #: What this process knows of the store's outages.
         self.outages = Outages(self.store)
         #: Held locks, by thread (or greenlet, or asyncio task) and key. They are re-entrant there.
@@ -82,7 +86,7 @@ class AppLocks:
             return found
         state.address = address = state.address or find_store(app)
         if not state.shared_memory:
-            state.shared_memory.append((StopFlag(), ChildKeys()))
+            state.shared_memory.append((StopFlag(), ChildKeys(), Warned()))
         # setdefault() is atomic. A mutex could be held by another thread at the moment of a fork.
         return state.locks.setdefault(pid, cls(address, *state.shared_memory[0]))
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import mmap
 import os
+from zlib import crc32
 
 from ..locking.stores.terms import secret_in
 
@@ -24,6 +25,19 @@ class StopFlag:
     def is_set(self) -> bool:
         """Whether the worker stops."""
         return bool(self._shared[0])
+
+
+class Warned:
+    """The warnings that any process of a worker has logged, so that the others do not."""
+
+    def __init__(self) -> None:
+        self._shared = mmap.mmap(-1, 1 << 20)  # costs memory only where it is used
+
+    def is_new(self, warning: str) -> bool:
+        """Whether this is the first time that a process asks about this warning."""
+        index = crc32(warning.encode("utf-8", "surrogatepass")) % len(self._shared)
+        was_logged, self._shared[index] = self._shared[index], 1
+        return not was_logged
 
 
 class ChildKeys:

@@ -30,7 +30,7 @@ def first_equal_call(run: Run, pause: Holder) -> Holder | None:
     if run.is_eager or not run.options.policy.drops_duplicates:
         return None
     digest = run.options.call_digest(run.args, run.kwargs)
-    key = _prefix(run) + digest
+    key = pause_prefix(run) + digest
     if not digest or read_reserved_key(run.headers) not in (None, key):
         return None  # its own reservation has kept equal calls from being published
     store, pause_left = run.locks.store, pause.ttl_left or 0.0
@@ -53,11 +53,12 @@ def first_equal_call(run: Run, pause: Holder) -> Holder | None:
 def find_successor(run: Run) -> Holder | None:
     """The equal call that has replaced this one in a pause, if there is one."""
     key = read_reserved_key(run.headers)
-    if not (key and key.startswith(_prefix(run))) or run.retries or run.waiting.is_redelivered:
+    if not (key and key.startswith(pause_prefix(run))) or run.retries or run.waiting.is_redelivered:
         return None  # a run whose body may have begun is never skipped (R5)
     first = call_store(run, partial(run.locks.store.holder, key))
     return first if first and first.task_id != run.id else None
 
 
-def _prefix(run: Run) -> str:
+def pause_prefix(run: Run) -> str:
+    """How the keys begin that calls of this lock reserve during a pause."""
     return f"{sibling_key(run.key, 'first')}:"

@@ -20,24 +20,32 @@ from .run import Run
 logger = get_logger(__name__)
 
 
-def retry_call(run: Run, args: Any, kwargs: Any) -> Call | None:
-    """The call of a retry with these arguments; ``None`` if the run has no lock of its own."""
+def retry_call(run: Run, args: Any, kwargs: Any, headers: Any) -> Call | None:
+    """The call of a retry with these arguments; ``None`` if the run has no lock of its own.
+
+    If one of the task's ``lock_headers`` is not in ``headers``, it counts as unchanged.
+    """
     task = run.task
     if not isinstance(run.lease, StoreLease):
         return None
-    if args is None and kwargs is None:
+    own = run.options.header_values(task.request.headers)
+    values = own | run.options.header_values(headers)
+    if args is None and kwargs is None and values == own:
         # The body may have changed the arguments in place, but this is still the same call. So
         # keep its key.
         key = run.key.removeprefix(run.locks.address.key_prefix)
-        call = task.request.args or (), task.request.kwargs or {}
-        return Call(run.options, key, *call, is_key_pinned=True)
+        same = task.request.args or (), task.request.kwargs or {}
+        return Call(run.options, key, *same, is_key_pinned=True)
     args = task.request.args if args is None else args
     kwargs = task.request.kwargs if kwargs is None else kwargs
-    return make_call(task, args, kwargs)
+    call = make_call(task, args, kwargs)
+    return call._replace(key=call.final_key(values)) if call else None
 
 
 @contextmanager
-def keeping_for_retry(run: Run, call: Call, eta: Any, countdown: float | None) -> Iterator[None]:
+def keeping_for_retry(
+    run: Run, call: Call, headers: Any, eta: Any, countdown: float | None
+) -> Iterator[None]:
     """While a retry is published, keep this run's lock or reservation for it.
 
     With ``lock_on_retry="hold"`` the lock is kept for the countdown and one ttl more. A later retry
@@ -47,6 +55,7 @@ def keeping_for_retry(run: Run, call: Call, eta: Any, countdown: float | None) -
     Args:
         run: The run, which has a lock.
         call: What the retry calls; it may have other arguments.
+        headers: The headers that it is sent with.
         eta: When it is due; as for Celery's ``retry``.
         countdown: In how many seconds.
     """
@@ -61,7 +70,7 @@ def keeping_for_retry(run: Run, call: Call, eta: Any, countdown: float | None) -
         elif options.lock_on_retry == "hold":
             held_for = seconds + options.lock_ttl
     with ExitStack() as stack:
-        if not _is_key_derivable(call):
+        if not _is_key_derivable(call, headers):
             stack.enter_context(run.with_headers({PINNED_KEY: call.key}))
         if held_for:
             stack.enter_context(_keeping_lock(run, held_for))
@@ -71,11 +80,10 @@ def keeping_for_retry(run: Run, call: Call, eta: Any, countdown: float | None) -
         yield
 
 
-def _is_key_derivable(call: Call) -> bool:
-    """Whether ``call.key`` can still be derived from the arguments: the body may change them."""
+def _is_key_derivable(call: Call, headers: Any) -> bool:
+    """Whether ``call.key`` can still be derived from the message: the body may have changed it."""
     try:
-        # The key prefix is "", because call.key has none.
-        return call.options.key("", call.args, call.kwargs) == call.key
+        return Call.of(call.options, call.args, call.kwargs, headers).key == call.key
     except KeyDerivationError:
         return False
 

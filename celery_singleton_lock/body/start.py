@@ -22,6 +22,7 @@ from ..messages.copies import done_mark, has_a_copy_succeeded
 from ..messages.headers import PINNED_KEY, RESERVED, read_pinned_key, read_reserved_key
 from ..options.lock_options import LockOptions
 from .conflict import ConflictHandler
+from .key_warnings import warn_of_doubtful_key
 from .paused import find_successor
 from .run import Run
 from .store_access import acquire, with_eager_advice
@@ -111,11 +112,14 @@ def _set_key(run: Run, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
     run.headers.pop(PINNED_KEY, None)  # the next retry may have other arguments
     # Prefer the main process's key, even if a base class has changed the arguments since. That
     # process releases the lock if this one is killed, so both must use the same key.
-    key = delivery.key or (prefix + pinned if pinned else options.key(prefix, args, kwargs))
+    key = delivery.key or (pinned and prefix + pinned)
+    key = key or options.key(prefix, args, kwargs, run.task.request.headers)
     # If its own workflow holds that lock, the run takes an inner lock of that workflow.
     app = run.task.app
     run.named_key, run.key = lock_keys(app, key) if app_hooks(app) else (key, key)
     run.is_key_pinned = bool(pinned) or run.key != run.named_key
+    if (run.headers or options.lock_headers) and not pinned:
+        warn_of_doubtful_key(run)
 
 
 def _needs_no_lock(run: Run) -> bool:

@@ -176,6 +176,20 @@ def parse_kwargs(text: str) -> dict[str, Any]:
     return {strip_quotes(name): parse_value(strip_quotes(given)) for name, given in pairs}
 
 
+def parse_header(text: str) -> tuple[str, str]:
+    """Name and value in ``tenant=acme``, ``tenant: acme`` or ``{"tenant": "acme"}``."""
+    pasted = parse_value(text)
+    if isinstance(pasted, dict) and len(pasted) == 1:
+        ((name, value),) = pasted.items()
+        return str(name), "" if value is None else str(value)
+    found = re.fullmatch(r"([^:=]+)[:=](.*)", text, re.DOTALL)
+    if not found:
+        raise click.BadParameter(
+            f"{short_repr(text)} is not a header with its value. Use a value such as tenant=acme"
+        )
+    return strip_quotes(found[1]), strip_quotes(found[2])
+
+
 def parse_call(text: str) -> tuple[str, list[Any], dict[str, Any]]:
     """The name, arguments and keywords of ``shop.report(7, year=2026)``; other text is all name."""
     call = re.fullmatch(r"([^(]+)\((.*)\)", strip_quotes(text), re.DOTALL)

@@ -10,17 +10,24 @@ import click
 from click.core import ParameterSource
 
 from ..app.task_pauses import TaskPauses
-from ..errors import KeyDerivationError
+from ..errors import ConfigurationError, KeyDerivationError
 from ..escaping import escape, shorten
 from ..inspection import Locks
 from ..locking.keys import is_wildcard, name_and_digest
-from ..manual_lock import lock
+from ..manual_lock import Lock, lock
 from ..views import LockSnapshot, lock_snapshot
 from ..worker.startup_warnings import tasks_that_lock
 from .layout import lines, plural, remedy, singleton_command, with_details
 from .lookup import key_or_wildcard, matching_names, only_lock_name
 from .output import describe_ownership, echo_guess, is_in_queue, short
-from .parsing import other_spellings, parse_args, parse_call, parse_kwargs, parse_value
+from .parsing import (
+    other_spellings,
+    parse_args,
+    parse_call,
+    parse_header,
+    parse_kwargs,
+    parse_value,
+)
 
 
 class Target(NamedTuple):
@@ -62,10 +69,11 @@ class _Call(NamedTuple):
     task: Any
     args: Sequence[Any]
     kwargs: dict[str, Any]
+    headers: dict[str, str]
 
 
 def call_options(command: Callable[..., None]) -> Callable[..., None]:
-    """Add ``--args`` and ``--kwargs``, which the functions below read from click's context."""
+    """Add the options that describe a call. The functions below read them from click's context."""
     args = click.option(
         "-a",
         "--args",
@@ -82,7 +90,15 @@ def call_options(command: Callable[..., None]) -> Callable[..., None]:
         metavar="JSON",
         help="""Keyword arguments of the task, as a JSON object such as '{"month": "May"}'.""",
     )
-    return args(kwargs(command))
+    headers = click.option(
+        "--header",
+        "headers",
+        type=parse_header,
+        multiple=True,
+        metavar="NAME=VALUE",
+        help="A message header that is part of the lock key (see lock_headers). Can be repeated.",
+    )
+    return args(kwargs(headers(command)))
 
 
 def find_call(
@@ -94,7 +110,7 @@ def find_call(
 
 def _call_key(ctx: click.Context, typed: str, arguments: Sequence[str]) -> str | None:
     """The lock key of a call, for a command that changes something; ``None`` without arguments."""
-    sources = {ctx.get_parameter_source(option) for option in ("args", "kwargs")}
+    sources = {ctx.get_parameter_source(option) for option in ("args", "kwargs", "headers")}
     if not (arguments or ParameterSource.COMMANDLINE in sources):
         name = parse_call(typed)[0]  # a pasted log line may end in parentheses too
         app = ctx.obj.app
@@ -130,7 +146,10 @@ def _calls(ctx: click.Context, typed: str, arguments: Sequence[str], any_part: b
     echo_guess(ctx, typed, ", ".join(meant))
     named = [tasks[name] for name in meant if name in tasks]
     sharing = [task for task in tasks.values() if task._singleton_options.lock_name == lock_name]
-    calls = [_Call(app, lock_name, task, args, kwargs) for task in named or [*sharing, None]]
+    headers = dict(ctx.params["headers"])
+    calls = [
+        _Call(app, lock_name, task, args, kwargs, headers) for task in named or [*sharing, None]
+    ]
     return [_with_arguments(candidate, arguments) for candidate in calls]
 
 
@@ -167,12 +186,12 @@ def _pick_call(calls: Sequence[_Call]) -> tuple[_Call, LockSnapshot]:
 
 def _key(call: _Call) -> str:
     """The lock key of a call, in which the user may omit arguments outside ``lock_args``."""
-    app, lock_name, task, args, kwargs = call
+    app, lock_name, task, args, kwargs, headers = call
     if task is None:
         if kwargs:
             raise click.UsageError(f"The lock {escape(lock_name)} takes only positional arguments")
         try:
-            return lock(app, lock_name, *args).key
+            return _key_with_headers(lock(app, lock_name, *args), headers)
         except KeyDerivationError as error:
             raise click.UsageError(str(error)) from error
     options = task._singleton_own_options
@@ -189,10 +208,22 @@ def _key(call: _Call) -> str:
         variadic = {n for n, parameter in parameters.items() if parameter.kind in _SEVERAL}
         kwargs = {**dict.fromkeys(left_out - variadic), **kwargs}
     try:
-        return str(task.lock(*args, **kwargs).key)
+        return _key_with_headers(task.lock(*args, **kwargs), headers)
     except (TypeError, KeyDerivationError) as error:
         takes = ", ".join(parameters) or "no arguments"
         raise click.UsageError(f"{error}. {task.name} takes {takes}") from error
+
+
+def _key_with_headers(found: Lock, headers: dict[str, str]) -> str:
+    try:
+        found = found.with_headers(headers)
+    except ConfigurationError as error:
+        name, names = shorten(found._options.lock_name), found._options.lock_headers
+        options = " ".join(f"--header {header}=VALUE" for header in names)
+        text = f"The lock {name} depends on message headers. Pass these, and no others: {options}"
+        text = text if names else f"No header is part of the lock {name}. Remove --header"
+        raise click.UsageError(escape(text)) from error
+    return found.key
 
 
 _SEVERAL = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)

@@ -37,7 +37,7 @@ from ..options.signatures import first_name
 from ..publishing.reservations import Call, seconds_to_expiry
 from ..state import task_state
 from ..worker.request import ReceiveHooks, SingletonRequest
-from .rerun import Rerun, key_in_main_process, send_callers_key
+from .rerun import Rerun, continue_on_arrival, key_in_main_process, send_callers_key
 
 logger = get_logger(__name__)
 
@@ -110,6 +110,7 @@ class Debounce(Rerun, ReceiveHooks):
             send_callers_key(call, headers)
 
     def on_receive(self, request: SingletonRequest) -> None:
+        continue_on_arrival(request)  # under "interrupt"
         headers = request.delivery.headers
         if not (GENERATION in headers or headers.get("retries") or request.waiting.requeues):
             _log_once(request.task, _SENT_BY_NAME)

@@ -43,13 +43,13 @@ from ..locking.polling import Poller
 from ..locking.stores.base import NEWEST_LIVES, Acquisition, Claimant
 from ..locking.stores.operations import Operation, Record, RunsOperations
 from ..locking.stores.workflows import KeepsWorkflows
-from ..messages.headers import AFTER, CONTINUED_AT, GENERATION, read_generation
+from ..messages.headers import AFTER, CONTINUED_AT, GENERATION, REPLACES, read_generation
 from ..options.lock_options import LockOptions
 from ..options.policies import SHORTEST_DELAY, Conflict, Outcome, Requeue, Superseded
 from ..options.signatures import first_name
 from ..publishing.reservations import Call, seconds_until
 from ..worker.request import ReceiveHooks, SingletonRequest
-from .rerun import Rerun, key_in_main_process, send_callers_key
+from .rerun import Rerun, continue_on_arrival, continue_run, key_in_main_process, send_callers_key
 from .workflow.members import all_members
 
 logger = get_logger(__name__)
@@ -61,9 +61,6 @@ POLL_INTERVAL = 1.0
 _TOLERANCE_US = 1_000_000
 #: The attribute of a run that has its :class:`_Watch`.
 _WATCH = "interrupt_watch"
-#: A header in the signatures of a replacement, until they are published: the lock key of the run
-#: that has replaced itself, and its generation.
-_REPLACES = "singleton_replaces"
 
 #: The runs that the calling code belongs to, the outermost first.
 _watches: ContextVar[tuple[_Watch, ...]] = ContextVar("watches", default=())
@@ -98,15 +95,19 @@ class Interrupt(Rerun, ReceiveHooks, ConflictHooks):
         task_postrun.connect(_end_watch)
 
     def on_publish(self, call: Call, headers: dict[str, Any]) -> None:
-        generation = _continued_generation(call, headers.pop(_REPLACES, None))
-        if generation and GENERATION not in headers:  # a retry has the headers of its first attempt
-            headers.update({GENERATION: generation, CONTINUED_AT: time.time_ns() // 1000})
+        generations = _running_generations(call.options.task_name, headers.pop(REPLACES, None))
+        is_new = GENERATION not in headers  # a retry has the headers of its first attempt
         super().on_publish(call, headers)
+        if is_new and call.key:
+            continue_run(headers, generations, call.key)
+        elif is_new and generations:
+            headers[REPLACES] = generations
         send_callers_key(call, headers)
 
     # --- in the worker's main process ---
 
     def on_receive(self, request: SingletonRequest) -> None:
+        continue_on_arrival(request)
         # A call without a generation, or from a clock that is ahead, is as new as its arrival. By
         # the time that it gets a slot, newer calls may have come.
         locks, sent = AppLocks.of(request.app), request.request_dict
@@ -134,6 +135,7 @@ class Interrupt(Rerun, ReceiveHooks, ConflictHooks):
 
     def before_acquire(self, run: Run) -> None:
         run.headers[GENERATION] = read_generation(run.headers) or time.time_ns() // 1000
+        continue_run(run.headers, run.headers.pop(REPLACES, None), run.named_key)  # if it is eager
         call = _run_as_call(run)
         noted = call_store(run, partial(call.ask, "asked" if run.may_expire else "received"))
         if newer := call.newer_call(noted):
@@ -165,7 +167,7 @@ class Interrupt(Rerun, ReceiveHooks, ConflictHooks):
         replaces = {run.named_key: read_generation(run.headers)}
         for part in _parts(signature):
             if part["task"] == run.task.name:
-                headers = {**(part["options"].get("headers") or {}), _REPLACES: replaces}
+                headers = {**(part["options"].get("headers") or {}), REPLACES: replaces}
                 part["options"]["headers"] = headers
 
     def explain_ending(self, error: LockHeldError) -> str:
@@ -185,17 +187,15 @@ def _parts(signature: Any) -> Iterator[Any]:
         yield from _parts(part)
 
 
-def _continued_generation(call: Call, replaces: Any) -> int:
-    """The generation of the call that this one continues; 0 if it is a new call."""
-    name = call.options.task_name
+def _running_generations(name: str, replaces: Any) -> dict[str, int]:
+    """Lock key → generation, of the runs of this task that a call from here would continue."""
     runs = (watch.call for watch in _watches.get() if watch.run())
     flows = (member.workflow for member in all_members())
-    generations = {
+    return {
         **{run.key: run.generation for run in runs if run.options.task_name == name},
         **{flow.key: flow.generation for flow in flows if flow.task_name == name},
         **(replaces if isinstance(replaces, Mapping) else {}),
     }
-    return next((number for key, number in generations.items() if key.endswith(call.key)), 0)
 
 
 @dataclass

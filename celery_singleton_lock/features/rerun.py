@@ -13,13 +13,23 @@ compare their generations again. That comparison has to be atomic with the grant
 from __future__ import annotations
 
 import time
+from collections.abc import Mapping
 from typing import Any
 
 from ..app.locks import AppLocks
 from ..body.run import Run
 from ..body.start import RunHooks
+from ..locking.keys import key_digest
 from ..locking.stores.base import Generation, LockRequest
-from ..messages.headers import CALLERS_KEY, GENERATION, read_generation, read_lock_key
+from ..messages.headers import (
+    ARGUMENTS_DIGEST,
+    CALLERS_KEY,
+    CONTINUED_AT,
+    GENERATION,
+    REPLACES,
+    read_callers_key,
+    read_generation,
+)
 from ..options.lock_options import LockOptions
 from ..options.policies import SHORTEST_DELAY, Conflict, Outcome, Policy, Requeue, Skip
 from ..options.registry import Feature
@@ -60,12 +70,37 @@ class Rerun(Feature, Policy, PublishHooks, RunHooks):
 
 def send_callers_key(call: Call, headers: dict[str, Any]) -> None:
     """Have :func:`key_in_main_process` find the lock key of this call."""
-    if callable(call.options.lock_args):
+    headers.pop(ARGUMENTS_DIGEST, None)  # a retry has the headers of its first attempt
+    if callable(call.options.lock_args) and call.key:
         headers[CALLERS_KEY] = call.key
+    elif callable(call.options.lock_args):
+        headers[ARGUMENTS_DIGEST] = key_digest(call.arguments_key)
 
 
 def key_in_main_process(request: Any) -> str | None:
     """The lock key of a call that a worker has received; ``None`` if only its run can derive it."""
-    delivery, prefix = request.delivery, AppLocks.of(request.app).address.key_prefix
-    callers_key = read_lock_key(delivery.headers, CALLERS_KEY, request.lock_options.lock_name)
-    return delivery.key or (callers_key and prefix + callers_key) or None
+    delivery, options = request.delivery, request.lock_options
+    if delivery.key:
+        return str(delivery.key)
+    values = options.header_values(request.message.headers)
+    callers_key = read_callers_key(delivery.headers, options.lock_name, values)
+    return callers_key and AppLocks.of(request.app).address.key_prefix + callers_key
+
+
+def continue_run(headers: dict[str, Any], generations: Any, key: str | None) -> None:
+    """If a call has the lock of the run that sent it, give it the generation of that run.
+
+    ``generations`` has that for each lock key. :mod:`.interrupt` explains why.
+    """
+    if key and isinstance(generations, Mapping) and CONTINUED_AT not in headers:
+        found = [generations[name] for name in generations if str(name).endswith(key)]
+        if found and found[0]:
+            published_at = read_generation(headers) or time.time_ns() // 1000
+            headers.update({CONTINUED_AT: published_at, GENERATION: found[0]})
+
+
+def continue_on_arrival(request: Any) -> None:
+    """Do that in the main process, if the caller could not, because it did not know the key."""
+    if generations := request.request_dict.get(REPLACES):
+        for headers in (request.request_dict, request.delivery.headers):
+            continue_run(headers, generations, key_in_main_process(request))

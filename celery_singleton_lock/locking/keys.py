@@ -13,6 +13,8 @@ Two calls have the same key exactly if Celery's JSON serializer makes the same m
 A call that does not fit its signature has a key, too. Its surplus arguments count under the names
 ``*`` and ``**``, which no parameter can have.
 
+With ``lock_headers``, the digest is made a second time, from the first one and those headers.
+
 **This format is final.** During a rolling deploy, workers of two versions share locks. If their
 keys differed, two runs could overlap. ``tests/unit/locking/golden_keys.json`` has samples that must
 not change.
@@ -26,6 +28,7 @@ import traceback
 from collections.abc import Callable, Mapping, Sequence
 from hashlib import blake2b
 from typing import Any, Union
+from uuid import UUID
 
 from ..errors import ConfigurationError, KeyDerivationError
 from .binding import BoundCall, Parameters
@@ -150,6 +153,37 @@ def _counted_values(
     if lock_args is None and bound.fits and are_plain(bound.arguments.values()):
         return bound.arguments
     return _BoundArguments(task_name, parameters, bound, args, kwargs).counted_values(lock_args)
+
+
+def key_with_headers(key: str, headers: Mapping[str, Any]) -> str:
+    """The lock key of a call whose arguments give ``key``, if these headers count too.
+
+    Without any, that is ``key`` itself. It is a second step, so that a worker can take it for a
+    call whose arguments only the caller can turn into a key.
+
+    Raises:
+        KeyDerivationError: A header has no canonical form.
+    """
+    if not headers:
+        return key
+    name, digest = name_and_digest(key)
+    try:
+        # As one text. The values of a call are a list or a dict, so none has the same digest.
+        text = encode([digest, {header: _header_form(headers[header]) for header in headers}])
+    except (NoCanonicalFormError, RecursionError, ValueError):
+        reason = "has a header that JSON cannot serialize"
+        raise KeyDerivationError(name, "headers", reason) from None
+    return lock_key(key.partition("{")[0], name, text)
+
+
+def _header_form(value: Any) -> Any:
+    """An id counts as its text, because libraries, brokers and command lines convert headers."""
+    if isinstance(value, bytes):
+        return value.decode("utf-8", "surrogateescape")
+    if isinstance(value, UUID):
+        return str(value)
+    form = canonical(value)
+    return encode(form) if isinstance(form, int) else form
 
 
 def matches_lock_name(key: str, lock_name: str) -> bool:

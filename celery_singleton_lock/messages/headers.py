@@ -9,13 +9,16 @@ tests/README.md.
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
+from ..errors import KeyDerivationError
 from ..escaping import get_logger
-from ..locking.keys import matches_lock_name
+from ..locking.keys import key_with_headers, matches_lock_name, named_lock_key
 from ..locking.stores.base import Place
 from ..locking.stores.terms import MOST_STARTS, UNLIMITED, Terms, terms_in
 from ..options.limits import LONGEST, MOST_RATES
@@ -49,6 +52,13 @@ AFTER = "singleton_after"
 #: Message header, if ``lock_args`` is a callable: the lock key as the caller has derived it,
 #: without the app's prefix. The main process needs the key, and cannot call that callable.
 CALLERS_KEY = "singleton_callers_key"
+#: In its place, if one of the ``lock_headers`` was absent then: the digest of the arguments. The
+#: main process adds the headers that the message has by now.
+ARGUMENTS_DIGEST = "singleton_arguments"
+
+#: Message header under "interrupt", if the caller did not know the lock key: the lock key of each
+#: run that the call may continue → its generation. Signatures of a replacement have it too.
+REPLACES = "singleton_replaces"
 
 #: Seconds for which a free lock waits for a run that has missed one turn.
 FIRST_GRACE = 15.0
@@ -62,6 +72,7 @@ _LONGEST_TERMS = 200
 
 #: The headers that a run takes out of its request, so that its task does not see them.
 OWN = frozenset((HEADER, GENERATION, CONTINUED_AT, RESERVED, PINNED_KEY, TERMS, AFTER, CALLERS_KEY))
+OWN |= {ARGUMENTS_DIGEST, REPLACES}
 
 
 def _is_count(value: Any) -> bool:
@@ -278,6 +289,20 @@ def read_lock_key(headers: Mapping[str, Any], header: str, lock_name: str) -> st
     if key is None or (isinstance(key, str) and matches_lock_name(key, lock_name)):
         return key
     _log_unreadable(header)
+    return None
+
+
+def read_callers_key(
+    headers: Mapping[str, Any], lock_name: str, header_values: Mapping[str, Any]
+) -> str | None:
+    """The lock key by the caller's ``lock_args``, without the app's prefix, if it has sent one."""
+    digest = headers.get(ARGUMENTS_DIGEST)
+    if digest is None:
+        return read_lock_key(headers, CALLERS_KEY, lock_name)
+    if isinstance(digest, str) and re.fullmatch("[0-9a-f]{40}", digest):
+        with suppress(KeyDerivationError):  # the run fails with the same error
+            return key_with_headers(named_lock_key("", lock_name, digest), header_values)
+    _log_unreadable(ARGUMENTS_DIGEST)
     return None
 
 

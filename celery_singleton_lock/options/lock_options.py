@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 from ..errors import ConfigurationError, KeyDerivationError
 from ..escaping import short_repr
 from ..locking.binding import Parameters
-from ..locking.keys import LockArgs, call_digest, call_key, key_digest
+from ..locking.keys import LockArgs, call_digest, call_key, key_digest, key_with_headers
 from ..locking.stores.base import UNSTORED, UNSURE
 from ..locking.stores.terms import UNLIMITED, Terms
 from ..state import app_state
@@ -63,6 +63,7 @@ class LockOptions:
     lock_scope: str = "one_running"
     lock_limit: float | Callable[..., float] = 1
     lock_rate: Any = None
+    lock_headers: tuple[str, ...] = ()
     lock_debounce: float | None = None
     lock_debounce_max_wait: float | None = None
     lock_wait_timeout: float | None = None
@@ -174,15 +175,32 @@ class LockOptions:
             return flags + blake2b(self.task_name.encode(), digest_size=20).hexdigest()
         if not self.compares_calls:
             return flags
-        if key and self.lock_args is None and self.lock_name == self.task_name:
+        if (
+            key
+            and self.lock_args is None
+            and self.lock_name == self.task_name
+            and not self.lock_headers
+        ):
             return flags + key_digest(key)
         return flags + self.call_digest(args, kwargs)
 
-    def key(self, prefix: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
+    def key(
+        self, prefix: str, args: Sequence[Any], kwargs: Mapping[str, Any], headers: Any = None
+    ) -> str:
         """The lock key of one call; see :func:`celery_singleton_lock.locking.keys.call_key`."""
-        return call_key(
+        key = call_key(
             prefix, self.lock_name, self.task_name, self.parameters, self.lock_args, args, kwargs
         )
+        return key_with_headers(key, self.header_values(headers)) if self.lock_headers else key
+
+    def header_values(self, headers: Any) -> dict[str, Any]:
+        """Those of a message's headers that are part of its lock key. An empty one is absent."""
+        found = ((name, headers.get(name)) for name in self.lock_headers if headers)
+        return {name: value for name, value in found if value not in (None, "")}
+
+    def lacks_headers(self, headers: Any) -> bool:
+        """Whether one of ``lock_headers`` is absent. A library may add it to the message later."""
+        return len(self.header_values(headers)) < len(self.lock_headers)
 
     def named(self, name: str) -> LockOptions:
         """These options for a task of another name. A default ``lock_name`` changes with it."""

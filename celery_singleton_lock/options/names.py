@@ -22,6 +22,7 @@ DECLARED = "_singleton_given"
 #: Task attribute → the setting that gives its default for the whole app.
 ATTRIBUTES: Mapping[str, str | None] = {
     "lock_args": None,
+    "lock_headers": "singleton_lock_headers",
     "on_conflict": "singleton_on_conflict",
     "lock_scope": None,
     "lock_limit": None,
@@ -45,7 +46,13 @@ DEDUPLICATING_SCOPES = ("one_queued_one_running", "one_in_total")
 
 #: Options that earlier releases lack. A task may well have had an attribute that looks like one of
 #: them, such as ``lock_date``. So that is never an error, and a worker only warns of it.
-LATER_OPTIONS = ("lock_rate", "lock_debounce", "lock_debounce_max_wait", "lock_order")
+LATER_OPTIONS = (
+    "lock_rate",
+    "lock_debounce",
+    "lock_debounce_max_wait",
+    "lock_order",
+    "lock_headers",
+)
 
 
 #: Name that people may expect from the names of the other options → the option that is meant.
@@ -66,6 +73,7 @@ _PER_CALL = {
         for option in ("lock_args", "lock_limit", "lock_rate")
     },
     "lock_debounce": ", or give this call a countdown",
+    "lock_headers": ", or pass the value of the header in headers=",
     "lock_order": ', or set lock_order="priority" on the task and give this call a priority',
 }
 

@@ -16,6 +16,8 @@ from functools import lru_cache
 from inspect import Parameter
 from typing import Any
 
+from celery.app.task import Context
+
 from ..errors import ConfigurationError
 from ..escaping import as_choice, short_repr
 from ..locking.keys import LockArgs, check_key_prefix
@@ -61,6 +63,9 @@ _DURATIONS = {
 }
 #: Manual locks whose options are remembered, before all are forgotten.
 MOST_NAMES = 1000
+
+#: Headers that Celery writes, beside those that are attributes of its request class.
+_CELERY_HEADERS = ("lang", "task", "argsrepr", "kwargsrepr", "compression")
 
 _are_errors_deferred: ContextVar[bool] = ContextVar("are_errors_deferred", default=False)
 
@@ -120,6 +125,7 @@ def _lock_options(task_class: Any, app: Any) -> LockOptions:
         _check_can_be_sent(lock_name, f"The lock name of task {task_class.name!r}")
     values: dict[str, Any] = {
         **{name: reader.seconds(name, may_be_zero) for name, may_be_zero in _DURATIONS.items()},
+        "lock_headers": _parse_header_names(*reader.read("lock_headers")),
         "lock_rate": reader.lock_rate(),
         "lock_limit": reader.lock_limit(),
         "lock_order": reader.one_of("lock_order", "arrival", "priority"),
@@ -202,13 +208,19 @@ def named_lock_options(app: Any, lock_name: str, count: int, limit: int = 1) -> 
     Raises:
         ConfigurationError: A setting makes no sense.
     """
-    settings = changed_settings(app, "singleton_lock_ttl", "singleton_lock_wait_timeout")
-    checked_settings, cache = app_state(app).manual_locks or (None, {})
+    settings = changed_settings(
+        app, "singleton_lock_ttl", "singleton_lock_wait_timeout", "singleton_lock_headers"
+    )
+    state = app_state(app)
+    checked_settings, cache = state.manual_locks or (None, {})
     if settings != checked_settings or len(cache) >= MOST_NAMES:
         with namespaced_errors(app):
             _check_settings(app)  # it looks at all settings, which is too slow for each new name
+            state.lock_headers[""] = _parse_header_names(
+                own_setting(app, "singleton_lock_headers"), "The setting singleton_lock_headers"
+            )
         cache = {}
-        app_state(app).manual_locks = settings, cache
+        state.manual_locks = settings, cache
     if not isinstance(lock_name, str) or not lock_name:
         raise ConfigurationError(
             f"The name of a lock must be a non-empty string, not {short_repr(lock_name)}"
@@ -220,14 +232,15 @@ def named_lock_options(app: Any, lock_name: str, count: int, limit: int = 1) -> 
         _check_can_be_sent(lock_name, "The name of a lock")
         ttl = duration_setting(app, "singleton_lock_ttl") or LockOptions.lock_ttl
         wait_timeout = duration_setting(app, "singleton_lock_wait_timeout")
-        options = _nameless_options(count, limit, ttl, wait_timeout).named(lock_name)
+        headers = state.lock_headers.get(lock_name, state.lock_headers[""])
+        options = _nameless_options(count, limit, ttl, wait_timeout, headers).named(lock_name)
         cache[cache_key] = options
     return options
 
 
 @lru_cache(maxsize=64)
 def _nameless_options(
-    count: int, limit: int, ttl: float, wait_timeout: float | None
+    count: int, limit: int, ttl: float, wait_timeout: float | None, headers: tuple[str, ...]
 ) -> LockOptions:
     """Build the options of a lock without a task, as if for a body with ``count`` arguments."""
     names = tuple(f"argument_{number}" for number in range(1, count + 1))
@@ -239,6 +252,7 @@ def _nameless_options(
         names,
         "wait",
         lock_limit=limit,
+        lock_headers=headers,
         lock_ttl=ttl,
         lock_wait_timeout=wait_timeout,
     )
@@ -362,6 +376,27 @@ class _Reader:
 
     def seconds(self, attribute: str, may_be_zero: bool = False) -> float | None:
         return parse_seconds(*self.read(attribute), may_be_zero)
+
+
+def _parse_header_names(value: Any, origin: str) -> tuple[str, ...]:
+    """The value of ``lock_headers``, sorted. Text may list several, as in ``"tenant, region"``."""
+    if value is None:
+        return ()
+    texts = value if isinstance(value, (list, tuple, set, frozenset)) else [value]
+    found = [isinstance(text, str) and re.findall(r"""[^\s,'"()[\]]+""", text) for text in texts]
+    if not all(found):
+        raise ConfigurationError(
+            f'{origin} must be the name of a message header, such as "_schema_name", or a tuple '
+            f"of names, not {short_repr(value)}"
+        )
+    names = sorted({name for names in found for name in names or ()})
+    for name in names:
+        if name in vars(Context) or name in _CELERY_HEADERS or name.startswith("singleton_"):
+            raise ConfigurationError(
+                f"{origin} names {short_repr(name)}, but Celery or this package uses that name "
+                "itself. Name a header that your callers set"
+            )
+    return tuple(names)
 
 
 def _several_names(text: str, signature: inspect.Signature) -> str:

@@ -55,7 +55,8 @@ def make_call(
         return Call(options, pinned, args, kwargs, is_key_pinned=True)
     try:
         check_arguments(task, args, kwargs)
-        return Call.of(options, *arguments_as_sent(task, args, kwargs, serializer))
+        args, kwargs = arguments_as_sent(task, args, kwargs, serializer)
+        return Call.of(options, args, kwargs, headers)
     except TypeError:
         return None  # Celery raises the same error before it publishes
     except KeyDerivationError as error:

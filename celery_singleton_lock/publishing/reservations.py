@@ -28,7 +28,7 @@ from ..callers.results import SingletonResult
 from ..errors import Holder, LockHeldError, StoreError
 from ..escaping import get_logger, task_id_str
 from ..locking.canonical import are_plain
-from ..locking.keys import queued_key
+from ..locking.keys import key_with_headers, queued_key
 from ..locking.stores.base import Claimant, Reservation
 from ..messages.delivery import new_message_id
 from ..messages.headers import RESERVED
@@ -51,7 +51,9 @@ class Call(NamedTuple):
 
     Attributes:
         options: The options of its task.
-        key: Its lock key, without the app's prefix.
+        key: Its lock key, without the app's prefix. Empty if one of its ``lock_headers`` is absent:
+            a library may still add that, so only the worker knows the key.
+        arguments_key: What the key would be without ``lock_headers``; empty if it is pinned.
         is_key_pinned: Whether the key is that of a retry's first attempt, which may have had other
             arguments.
         args: Its positional arguments, as they are sent.
@@ -66,20 +68,31 @@ class Call(NamedTuple):
     kwargs: Mapping[str, Any]
     is_key_pinned: bool = False
     is_sent_by_worker: bool = False
+    arguments_key: str = ""
 
     @classmethod
-    def of(cls, options: LockOptions, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Call:
+    def of(
+        cls, options: LockOptions, args: Sequence[Any], kwargs: Mapping[str, Any], headers: Any
+    ) -> Call:
         """Make a call, and derive its lock key with an empty prefix.
 
         Raises:
             KeyDerivationError: An argument has no lock key.
         """
-        return cls(options, options.key("", args, kwargs), args, kwargs)
+        key = arguments_key = options.key("", args, kwargs)
+        if options.lock_headers:
+            key = key_with_headers(key, options.header_values(headers))
+            key = "" if options.lacks_headers(headers) else key
+        return cls(options, key, args, kwargs, arguments_key=arguments_key)
+
+    def final_key(self, headers: Any) -> str:
+        """Its lock key, if no further header is added to these."""
+        return self.key or key_with_headers(self.arguments_key, self.options.header_values(headers))
 
     @property
     def is_to_be_reserved(self) -> bool:
-        """Whether the task's ``lock_scope`` excludes duplicates from the publish on."""
-        return self.options.lock_scope in DEDUPLICATING_SCOPES
+        """Whether the task's ``lock_scope`` excludes duplicates from the publish on, and can."""
+        return self.options.lock_scope in DEDUPLICATING_SCOPES and bool(self.key)
 
     def claimant(self, task_id: str, is_result_ignored: bool, may_expire: bool) -> Claimant:
         """How this call identifies itself to the store when it is reserved.
@@ -117,7 +130,10 @@ def needs_no_key(options: LockOptions, args: Any, kwargs: Any) -> bool:
         options.lock_scope in DEDUPLICATING_SCOPES or options.hooks(PublishHooks)
     )
     is_well_formed = type(args) in (tuple, list) and type(kwargs) is dict
-    if not (is_for_the_worker and is_well_formed and options.lock_args is None):
+    if (
+        not (is_for_the_worker and is_well_formed and options.lock_args is None)
+        or options.lock_headers
+    ):
         return False
     if "__type__" in kwargs:  # Celery's JSON may take these keywords for one typed value
         return False

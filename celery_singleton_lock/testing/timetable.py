@@ -87,13 +87,14 @@ class Timetable:
         if not (self._has_backed_off(task, task_id) if is_retry else is_debounced):
             return None
         seconds = seconds_until(task.app, message.get("eta"), message.get("countdown"))
-        if not seconds:
-            return None
+        headers = message.get("headers")
+        if not seconds or (not is_retry and options.lacks_headers(headers)):
+            return None  # a library may add the header, and later it could be another tenant's
         number, due_at = next(self._numbers), self._now + round(seconds * 1_000_000)
         at_once = {**message, "task_id": task_id, "countdown": None, "eta": None}
         run: Callable[[], Any] = partial(apply, **at_once)
         if not is_retry:
-            key = options.key(AppLocks.of(task.app).address.key_prefix, args, kwargs)
+            key = options.key(AppLocks.of(task.app).address.key_prefix, args, kwargs, headers)
             claimant = Claimant(task_id, socket.gethostname(), os.getpid())
             times = seconds, seconds, options.lock_debounce_max_wait
             call = DelayedCall(key, task.name, self._now + number, claimant, *times)

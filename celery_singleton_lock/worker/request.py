@@ -403,7 +403,7 @@ class SingletonRequest(ReportingRequest):
 
     def _derived_key(self, options: LockOptions, prefix: str) -> str | None:
         try:
-            return options.key(prefix, self.args, self.kwargs)
+            return options.key(prefix, self.args, self.kwargs, self.message.headers)
         except Exception:  # arguments from the wire can be anything, and must not end the worker
             return None  # the child gets the same error, and the run fails with it
 

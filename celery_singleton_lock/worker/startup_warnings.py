@@ -65,6 +65,7 @@ def _on_tasks(worker: Any, names: Names) -> Iterator[str]:
         visibility = read_visibility_timeout(app.conf.broker_transport_options)
         yield from _on_visibility(worker, tasks, visibility, names)
     yield from _on_shared_rates(tasks, names)
+    yield from _on_shared_headers(tasks, names)
     yield from _on_interrupts(worker, pool, tasks, names)
     yield from warn_of_lookalikes(app, tasks, names)
     yield from warn_of_shared_caches(app)
@@ -121,6 +122,18 @@ def _on_shared_rates(tasks: Sequence[Any], names: Names) -> Iterator[str]:
                 f"The tasks that share the lock_name {shorten(lock_name)} have different values "
                 f"for lock_rate ({'; '.join(each_has)}). Each task is checked against its own "
                 "rate, and tasks without a rate are not counted. Give them all the same lock_rate"
+            )
+
+
+def _on_shared_headers(tasks: Sequence[Any], names: Names) -> Iterator[str]:
+    """Warn of tasks that share a lock name, but not their ``lock_headers``."""
+    for lock_name in sorted({task.lock_name for task in tasks if task.lock_headers}):
+        sharing = [task for task in tasks if task.lock_name == lock_name]
+        if len({task.lock_headers for task in sharing}) > 1:
+            yield (
+                f"The tasks that share the lock_name {shorten(lock_name)} have different "
+                f"lock_headers, so they do not share their locks: {names(sharing)}. Give them all "
+                "the same lock_headers"
             )
 
 

@@ -299,10 +299,11 @@ class Search:
         """The status of the lock that a message needs.
 
         ``None`` if the task takes no lock, or if the arguments make no lock key: Celery does not
-        show all of them here as they were.
+        show all of them here as they were, and it shows no headers.
         """
         task = self._app.tasks.get(about["name"])
-        if getattr(task, "_singleton_own_options", None) is None:
+        options = getattr(task, "_singleton_own_options", None)
+        if options is None or options.lock_headers:
             return None
         try:
             key = task.lock(*about["args"], **about["kwargs"]).key

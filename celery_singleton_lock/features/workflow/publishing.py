@@ -32,6 +32,12 @@ def watch_publishes() -> None:
     after_task_publish.connect(_count)
 
 
+def watch_publishes_last() -> None:
+    """Look at messages only after the app's own receivers, which may add ``lock_headers``."""
+    before_task_publish.disconnect(_mark_as_step)
+    watch_publishes()
+
+
 def _mark_as_step(
     sender: str, body: Any, headers: MutableMapping[str, Any], properties: dict[str, Any], **_: Any
 ) -> None:
@@ -93,7 +99,7 @@ def _with_same_lock(
     args, kwargs = (body["args"], body["kwargs"]) if isinstance(body, Mapping) else body[:2]
     with suppress(SingletonError):  # its run gets the same error
         if named and (call := make_call(task, args, kwargs, headers=headers)):
-            return [flow for flow in named if flow.key.endswith(call.key)]
+            return [flow for flow in named if flow.key.endswith(call.final_key(headers))]
     return []
 
 

@@ -27,6 +27,7 @@ from ...worker.request_class import combined_request
 from ...worker.waiting.parking import get_parking
 from .ends import MESSAGE_NAME, collect_ends, receive_ends
 from .header import HEADER
+from .publishing import watch_publishes_last
 from .request import StepRequest
 from .steps import end_on_arrival, start_step
 from .waiting import Waits
@@ -42,6 +43,7 @@ class WrappingStep(bootsteps.StartStopStep):
     def create(self, worker: Any) -> None:
         """Celery's hook, after the worker has imported the tasks."""
         _wrap_all(worker.app)
+        watch_publishes_last()
         if is_enabled(worker.app):
             collect_ends(worker)
 

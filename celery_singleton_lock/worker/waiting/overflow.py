@@ -158,7 +158,8 @@ class Overflow:
             elif callable(options.lock_args):
                 return None
             else:
-                key = lock_keys(consumer.app, options.key(prefix, args, kwargs), message).taken
+                key = options.key(prefix, args, kwargs, headers)
+                key = lock_keys(consumer.app, key, message).taken
         except Exception:  # another task, or an error that Celery or the run is about to report
             return None
         delivery = Delivery.from_message(consumer, message, "", key, can_be_parked=True)

@@ -124,7 +124,7 @@ def asking_for_a_lock(store, fail):
 
 
 def ending_without_a_body(store, fail):
-    locks = AppLocks(StoreAddress(lambda: store, "", "a test"), Mock(), Mock())
+    locks = AppLocks(StoreAddress(lambda: store, "", "a test"), Mock(), Mock(), Mock())
     store.decline = fail
     return lambda: locks.decline(KEY, "token")
 
