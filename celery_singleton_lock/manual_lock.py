@@ -4,37 +4,34 @@ from __future__ import annotations
 
 import os
 import socket
-import time
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
+from functools import partial
 from types import TracebackType
 from typing import Any
 
 from .app.context import current_execution
-from .app.events import emit, log_fields
+from .app.events import log_fields
 from .app.hooks import LockKeys, lock_keys
 from .app.locks import AppLocks, Hold
-from .app.orphans import KeptLock, release_if_orphaned
+from .app.manual_wait import AsyncWait, ManualWait
 from .errors import ConfigurationError, Holder, LockHeldError, StoreError
 from .escaping import get_logger, shorten
 from .locking.inner_lease import InnerLease
 from .locking.keys import key_with_headers
 from .locking.lease import Lease, LeaseView, NestedLease, NullLease
 from .locking.store_lease import StoreLease, new_owner_token
-from .locking.stores.base import Claimant, LockRequest, Place
+from .locking.stores.base import Claimant, LockRequest
+from .locking.threads import in_thread, to_the_end
 from .mutexes import new_mutex
 from .options.limits import parse_limit
 from .options.lock_options import LockOptions, is_enabled, longest_wait, parse_seconds
 from .options.parsing import named_lock_options
 from .options.policies import CUT_SHORT, DEFAULT_BLOCKING_TIMEOUT
-from .signals import lock_refused
 from .state import app_state
 
 logger = get_logger(__name__)
-
-_END_OF_LINE = Place()
 
 
 class _ManualLease(LeaseView):
@@ -75,6 +72,9 @@ class Lock:
 
         lease = lock(app, "inventory", sku).acquire(wait_timeout=5)
         if lease: ...
+
+        async with lock(app, "inventory", sku):  # in async code, with acquire_async() beside it
+            ...
 
     A ``Lock`` can be reused, and shared between threads. It is re-entrant: a thread, an asyncio
     task or a Celery task can acquire a lock that it already holds, and the lock is released at the
@@ -166,11 +166,14 @@ class Lock:
         Raises:
             StoreError: The lock store is unreachable.
         """
-        if isinstance(wait_timeout, str):
-            wait_timeout = parse_seconds(wait_timeout, "wait_timeout", may_be_zero=True) or 0.0
-        elif isinstance(wait_timeout, timedelta):
-            wait_timeout = wait_timeout.total_seconds()
-        return self._acquire(wait_timeout)[0]
+        return self._acquire(_as_seconds(wait_timeout))[0]
+
+    async def acquire_async(self, wait_timeout: float | timedelta | str = 0.0) -> Lease | None:
+        """:meth:`acquire` for async code. Release the lease with ``await lease.release_async()``.
+
+        If the caller is cancelled, it leaves the line, and does not hold the lock.
+        """
+        return (await self._acquire_async(_as_seconds(wait_timeout)))[0]
 
     def holder(self) -> Holder | None:
         """Return who holds the lock, or ``None`` if it is free.
@@ -201,14 +204,22 @@ class Lock:
             LockHeldError: The lock was not free in time; ``holder`` says who has it.
             StoreError: The store did not answer.
         """
+        return self._enter(*self._acquire(self._wait_timeout))
+
+    async def __aenter__(self) -> Lease:
+        """Do the same without blocking the event loop."""
+        return self._enter(*await self._acquire_async(self._wait_timeout))
+
+    @property
+    def _wait_timeout(self) -> float:
         timeout = self._options.lock_wait_timeout
-        seconds = DEFAULT_BLOCKING_TIMEOUT if timeout is None else timeout
-        lease, holder = self._acquire(seconds)
+        return DEFAULT_BLOCKING_TIMEOUT if timeout is None else timeout
+
+    def _enter(self, lease: Lease | None, holder: Holder | None) -> Lease:
         if lease is None:
             # The setting singleton_longest_wait, which is for tests, may have cut the wait short.
-            longest = longest_wait(self.app)
-            why = f". {CUT_SHORT}" if longest < seconds else ""
-            seconds = min(seconds, longest)
+            seconds = min(self._wait_timeout, longest_wait(self.app))
+            why = f". {CUT_SHORT}" if seconds < self._wait_timeout else ""
             how = holder.how_held() if holder else "held"
             message = f"Timed out after {seconds:g} s: {shorten(self.key)} is {how}{why}"
             raise LockHeldError(message, holder)
@@ -229,6 +240,10 @@ class Lock:
             # Ctrl-C or a soft time limit may have interrupted the first try before the release.
             self._release_logged(lease)
             raise
+
+    async def __aexit__(self, *_: object) -> None:
+        """Do the same without blocking the event loop, even if the caller is cancelled."""
+        await to_the_end(partial(self._release_logged, self._pop_lease()))
 
     def _pop_lease(self) -> Lease:
         """Remove the ``with`` block that ends from the open ones, and return its lease.
@@ -266,35 +281,35 @@ class Lock:
             return NullLease(), None
         locks = AppLocks.of(self.app)
         keys = lock_keys(self.app, self._key_in(locks))
-        key, enclosing = keys.taken, locks.enclosing_lease(keys, self._options.lock_limit)
-        if enclosing is not None:
+        if enclosing := locks.enclosing_lease(keys, self._options.lock_limit):
             return NestedLease(enclosing), None
-        lease = self._new_lease(locks, keys, task_id)
+        new_lease = partial(self._new_lease, locks, keys, task_id)
+        wait = ManualWait(self.app, self._options, locks, keys, new_lease, seconds)
         try:
-            asked_at, waited = time.monotonic(), 0.0
-            answer = lease.acquire(_END_OF_LINE if seconds > 0 else None)
-            if not answer.is_acquired and seconds > 0:
-                self._emit_refusal("wait", answer.holder)
-                seconds = min(seconds, longest_wait(self.app))
-            while not answer.is_acquired:
-                waited = time.monotonic() - asked_at
-                kept = KeptLock(key, answer.holder, answer.kept_since, answer.is_stored)
-                if kept.since and release_if_orphaned(locks, self.app.Task(), self._options, kept):
-                    answer = lease.wait(0.0)  # just freed from a run that has ended: ask again
-                elif waited >= seconds:
-                    lease.release()  # leaves the line
-                    self._emit_refusal("fail", answer.holder, waited)
-                    return None, answer.holder
-                else:
-                    locks.prepare_to_hold()
-                    answer = lease.wait(seconds - waited)
-            waited = time.monotonic() - asked_at if waited else 0.0
-            held = _ManualLease(self, locks, lease, waited)
+            wait.block()
+            return self._hold(locks, wait)
         except BaseException:
-            with suppress(StoreError):
-                locks.release_lease(lease)
+            wait.give_up()
             raise
-        return held, None
+
+    async def _acquire_async(self, seconds: float) -> tuple[Lease | None, Holder | None]:
+        """The same in a coroutine. It is the holder, and not the threads that ask the store."""
+        if not is_enabled(self.app):
+            return NullLease(), None
+        if not app_state(self.app).address:  # finding that may take a connection to the broker
+            await in_thread(partial(AppLocks.of, self.app))
+        locks = AppLocks.of(self.app)
+        keys = lock_keys(self.app, self._key_in(locks))
+        if enclosing := locks.enclosing_lease(keys, self._options.lock_limit):
+            return NestedLease(enclosing), None
+        new_lease = partial(self._new_lease, locks, keys, "")
+        wait = AsyncWait(self.app, self._options, locks, keys, new_lease, seconds)
+        return await wait.outcome(partial(self._hold, locks))
+
+    def _hold(self, locks: AppLocks, wait: ManualWait) -> tuple[Lease | None, Holder | None]:
+        if wait.holder or not wait.lease:
+            return None, wait.holder
+        return _ManualLease(self, locks, wait.lease, wait.waited), None
 
     def _new_lease(self, locks: AppLocks, keys: LockKeys, task_id: str) -> StoreLease:
         """Build a lease, with its request to the store. This does not acquire the lock."""
@@ -313,10 +328,11 @@ class Lock:
             return InnerLease(locks.store, request, keys.named, terms)
         return StoreLease(locks.store, request)
 
-    def _emit_refusal(self, outcome: str, holder: Holder, waited: float = 0.0) -> None:
-        """Send the signal ``lock_refused``, with an empty task id because this is no run."""
-        fields = {"holder": holder, "outcome": outcome, "waited": waited, "at": "hand"}
-        emit(lock_refused, self.app, self._options, "", self.key, **fields)
+
+def _as_seconds(wait_timeout: float | timedelta | str) -> float:
+    if isinstance(wait_timeout, str):
+        return parse_seconds(wait_timeout, "wait_timeout", may_be_zero=True) or 0.0
+    return wait_timeout.total_seconds() if isinstance(wait_timeout, timedelta) else wait_timeout
 
 
 def acquire_as_run(lock: Lock, task_id: str) -> Lease:
@@ -337,12 +353,13 @@ def lock(
     *args: Any,
     lock_limit: int | str = 1,
     headers: Mapping[str, Any] | None = None,
+    wait_timeout: float | timedelta | str | None = None,
 ) -> Lock:
     """Return a manual lock with this name and these arguments, for use outside tasks.
 
     It is the same lock as that of a task with this ``lock_name`` whose ``lock_args`` name the same
-    number of arguments. The settings ``singleton_lock_ttl`` (30 s) and
-    ``singleton_lock_wait_timeout`` (60 s) apply.
+    number of arguments. The setting ``singleton_lock_ttl`` (30 s) applies. A ``with`` block waits
+    for ``wait_timeout``, which may be 0, or else for ``singleton_lock_wait_timeout`` (60 s).
 
     ``lock_limit`` is how many may hold the lock at once. With 1, you hold it exclusively, even if a
     task with the same lock has a higher limit. ``headers`` is short for :meth:`Lock.with_headers`.
@@ -357,7 +374,11 @@ def lock(
             'For example: lock(app, "inventory", sku)'
         )
     limit = parse_limit(lock_limit, "lock_limit of lock()")
-    found = Lock(app, named_lock_options(app, lock_name, len(args), limit), args, {})
+    options = named_lock_options(app, lock_name, len(args), limit)
+    if wait_timeout is not None:
+        seconds = parse_seconds(wait_timeout, "wait_timeout of lock()", may_be_zero=True)
+        options = replace(options, lock_wait_timeout=seconds)
+    found = Lock(app, options, args, {})
     return found if headers is None else found.with_headers(headers)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 
 from ..errors import LeaseLostError
+from .threads import to_the_end
 
 
 class Lease(ABC):
@@ -51,6 +52,10 @@ class Lease(ABC):
         Raises:
             StoreError: The lock store is unreachable. The lock expires after its TTL.
         """
+
+    async def release_async(self) -> bool:
+        """:meth:`release` for async code. It releases the lock even if the caller is cancelled."""
+        return await to_the_end(self.release)
 
 
 class NullLease(Lease):

@@ -224,21 +224,26 @@ class StoreLease(Lease):
         return answer
 
     def wait(self, seconds: float) -> Acquisition:
-        """Wait in line, then ask for the lock again.
-
-        The wait ends when the lock is handed to this run, when the holder's lease may have expired,
-        or when it is time to ask again to stay in line. It takes ``seconds`` at most.
+        """Wait in line for ``seconds`` at most, then ask for the lock again.
 
         Raises:
             StoreError: The store did not answer.
         """
+        self.sleep(seconds)
         place = self._place or Place()
+        return self.acquire(Place(place.number, place.served))
+
+    def sleep(self, seconds: float, may_doze: bool = True) -> None:
+        """The first half of :meth:`wait`.
+
+        It ends when the lock is handed to this run, when the holder's lease may have expired, or
+        when it is time to ask again to stay in line.
+        """
+        place = self._place
         # The store hands the lock only to a run that is in line, and not noted as in its queue.
-        is_awake = place.number > 0 and place.due_in is None
-        place = Place(place.number, place.served)
-        if is_awake and seconds > 0 and not self._doze(seconds):
+        is_awake = place and place.number > 0 and place.due_in is None
+        if is_awake and seconds > 0 and not (may_doze and self._doze(seconds)):
             self._await_turn(min(seconds, HEARTBEAT_INTERVAL, self._look_in + 0.001))
-        return self.acquire(place)
 
     def _doze(self, seconds: float) -> bool:
         """Sleep for as long as the store allows, and return whether it has allowed any.

@@ -1,0 +1,272 @@
+"""Manual locks in async code: coroutines take turns, and a cancelled one leaves nothing."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import socket
+import subprocess
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+from tempfile import TemporaryDirectory
+
+import anyio
+import pytest
+from celery import Celery
+
+from another_run import another_holds
+from both_stores import store_by_real_clock  # noqa: F401
+from celery_singleton_lock import ConfigurationError, LockHeldError, StoreError, lock, locks
+from celery_singleton_lock.app import manual_wait
+from celery_singleton_lock.app.locks import AppLocks
+from celery_singleton_lock.testing import store_away
+from patience import patient
+from waiting import DEADLINE, wait_until
+from worker_environment import PROGRAMS
+
+pytestmark = pytest.mark.by_version
+
+
+@pytest.fixture
+def app():
+    return Celery("site", set_as_current=False, changes={"singleton_store_url": "memory://"})
+
+
+@pytest.fixture
+def store(store_by_real_clock):  # noqa: F811
+    return store_by_real_clock
+
+
+@pytest.fixture
+def anvils(app, store):
+    """A lock of which nothing may be left."""
+    yield (anvils := lock(app, "inventory", "anvil", wait_timeout=DEADLINE))
+    assert (store.holder(anvils.key), store.lines([anvils.key])) == (None, [[]])
+    assert not AppLocks.of(app).part(manual_wait._TurnsByLock).turns
+
+
+async def until(condition):
+    give_up_at = time.monotonic() + DEADLINE
+    while not condition():
+        assert time.monotonic() < give_up_at
+        await asyncio.sleep(0.005)
+
+
+@pytest.mark.quick
+def test_coroutines_take_turns_in_order_and_need_no_thread_of_the_executor(
+    anvils, store, monkeypatch
+):
+    monkeypatch.setattr(manual_wait, "MOST_IN_LINE", 5)
+    events, lengths = [], []
+
+    async def visit(number):
+        async with anvils:
+            events.append(number)
+            lengths.append(await asyncio.to_thread(lambda: store.status(anvils.key).waiting))
+            events.append(number)
+
+    async def main():
+        asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1))
+        lease = await anvils.acquire_async()
+        visits = asyncio.gather(*map(visit, range(30)))
+        await until(lambda: store.status(anvils.key).waiting == 5)
+        assert await lease.release_async()
+        await visits
+
+    asyncio.run(main())
+
+    assert events == sorted([*range(30)] * 2)
+    assert max(lengths) <= 5
+
+
+def test_the_lock_belongs_to_the_task_that_has_acquired_it(app, anvils):
+    async def main():
+        async with anvils as lease, lock(app, "inventory", "anvil") as again:
+            with anvils:  # it does not wait, so there is no warning
+                assert lease.fencing_token == again.fencing_token
+            assert await asyncio.create_task(anvils.acquire_async()) is None
+            assert await asyncio.to_thread(anvils.acquire) is None
+            lease.check()
+
+    asyncio.run(main())
+
+
+@pytest.mark.parametrize("is_answered", [False, True], ids=["before", "after"])
+@pytest.mark.parametrize("step", range(4), ids=["ask", "sleep", "ask again", "release"])
+@pytest.mark.parametrize("cancels", [1, 3])
+def test_a_coroutine_that_is_cancelled_around_any_call_of_the_store_leaves_nothing(
+    app, anvils, store, monkeypatch, step, is_answered, cancels
+):
+    key, calls, has_stopped, go_on = anvils.key, [], threading.Event(), threading.Event()
+    another_holds(app, key)
+    end_other_run = lambda release=store.release: release(key, "theirs")  # noqa: E731
+
+    def stop_if(is_here):
+        if is_here:
+            has_stopped.set()
+            go_on.wait(DEADLINE)
+
+    def stopping(method):
+        def call(*args):
+            calls.append(method.__name__)
+            is_the_step = len(calls) == step + 1
+            if method.__name__ == "await_turn":
+                end_other_run()
+            stop_if(is_the_step and not is_answered)
+            answer = method(*args)
+            stop_if(is_the_step and is_answered)
+            return answer
+
+        return call
+
+    for name in ("acquire", "await_turn", "release"):
+        monkeypatch.setattr(store, name, stopping(getattr(store, name)))
+
+    async def visit():
+        async with anvils:
+            pass
+
+    async def main():
+        task = asyncio.create_task(visit())
+        await until(has_stopped.is_set)
+        for _ in range(cancels):
+            task.cancel()
+            await asyncio.sleep(0.01)
+        go_on.set()
+        with pytest.raises(asyncio.CancelledError):
+            await task
+
+    def is_gone():
+        holder = store.holder(key)
+        return store.lines([key]) == [[]] and (holder is None or holder.task_id == "theirs")
+
+    asyncio.run(main())
+
+    assert is_gone() or cancels > 1  # else it has not waited for its thread
+    wait_until(lambda: not [t for t in threading.enumerate() if t.name == "singleton-async"], "end")
+    assert is_gone()
+    end_other_run()
+
+
+def test_a_cancel_scope_of_anyio_releases_the_lock(anvils):
+    async def main():
+        with anyio.CancelScope() as scope:
+            async with anvils:
+                scope.cancel()
+                await anyio.sleep_forever()
+
+    anyio.run(main)
+
+    wait_until(lambda: not anvils.holder(), "it is released")
+
+
+def test_a_lock_that_expires_while_the_loop_stands_still_is_acquired_again(app, store, monkeypatch):
+    app.conf.singleton_lock_ttl = 0.5
+    acquire, tokens = store.acquire, []
+
+    async def main():
+        loop = asyncio.get_running_loop()
+
+        def acquire_and_block_the_loop(request):
+            tokens.append((answer := acquire(request)).holder.fencing_token)
+            if len(tokens) == 1:
+                loop.call_soon_threadsafe(time.sleep, 0.7)
+            return answer
+
+        monkeypatch.setattr(store, "acquire", acquire_and_block_the_loop)
+        with suppress(StoreError):  # on a busy machine, an answer can take longer than the TTL
+            async with lock(app, "inventory") as lease:
+                assert lease.fencing_token > tokens[0]
+
+    asyncio.run(main())
+
+    assert tokens
+
+
+@pytest.mark.parametrize("most_in_line", [0, 50], ids=["in the loop", "in line"])
+def test_a_wait_ends_with_its_timeout(app, anvils, store, monkeypatch, most_in_line):
+    monkeypatch.setattr(manual_wait, "MOST_IN_LINE", most_in_line)
+    another_holds(app, anvils.key)
+
+    async def main():
+        assert await anvils.acquire_async() is await anvils.acquire_async("10ms") is None
+        with pytest.raises(LockHeldError, match=r"Timed out after 0\.02 s: .* by task theirs"):
+            async with lock(app, "inventory", "anvil", wait_timeout=0.02):
+                pytest.fail("it is held")
+
+    asyncio.run(main())
+    store.release(anvils.key, "theirs")
+
+
+def test_an_error_of_the_store_reaches_the_coroutine(app, anvils):
+    with store_away(app), pytest.raises(StoreError):
+        asyncio.run(anvils.acquire_async(5))
+
+
+def test_a_plain_with_warns_only_if_it_would_block_the_loop(app, anvils, store):
+    async def main():
+        with anvils:
+            pass
+        another_holds(app, anvils.key)
+        with pytest.raises(LockHeldError), lock(app, "inventory", "anvil", wait_timeout=0):
+            pytest.fail("it is held")
+        with (
+            pytest.warns(RuntimeWarning, match="Use `async with") as warned,
+            pytest.raises(LockHeldError),
+            lock(app, "inventory", "anvil", wait_timeout="10ms"),
+        ):
+            pytest.fail("it is held")
+        assert [warning.filename for warning in warned] == [__file__]
+
+    asyncio.run(main())
+    store.release(anvils.key, "theirs")
+
+
+@pytest.mark.parametrize("value", [-1, "soon", True])
+def test_a_wrong_timeout_is_refused(app, value):
+    with pytest.raises(ConfigurationError, match=r"wait_timeout of lock\(\) must be"):
+        lock(app, "inventory", wait_timeout=value)
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="it uses a Unix socket")
+def test_200_requests_to_an_async_view_of_which_half_are_cancelled(app, redis_servers):
+    app.conf.singleton_store_url = url = patient(redis_servers.url.rstrip("?"))
+    inventory = lock(app, "inventory")
+    with ExitStack() as stack:
+        address = f"{stack.enter_context(TemporaryDirectory())}/socket"
+        command = [sys.executable, PROGRAMS / "async_site.py", url, address]
+        stack.callback(stack.enter_context(subprocess.Popen(command)).kill)
+        stack.callback(AppLocks.of(app).store.close)
+
+        def get(path):
+            client = stack.enter_context(socket.socket(socket.AF_UNIX))
+            client.settimeout(DEADLINE)
+            client.connect(address)
+            client.sendall(f"GET /{path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n".encode())
+            return client
+
+        def counts():
+            time.sleep(0.02)
+            with suppress(FileNotFoundError, ConnectionRefusedError), get("report") as client:
+                answer = b"".join(iter(lambda: client.recv(4096), b""))
+                return json.loads(answer[answer.index(b"{") : answer.rindex(b"}") + 1])
+            return {}
+
+        wait_until(counts, "the server is up")
+        clients = [get("sell?hang")]
+        wait_until(lambda: counts().get("inside"), "the first request has the lock")
+        clients += [get("sell" if number % 2 else "sell?hang") for number in range(1, 200)]
+        wait_until(lambda: counts()["came"] == 200, "all wait")
+        assert counts()["threads"] <= 2 * manual_wait.MOST_IN_LINE
+
+        for client in clients[::2]:  # the holder first, so the others go while the line moves
+            client.close()
+            time.sleep(0.003)
+
+        assert {client.recv(12) for client in clients[1::2]} == {b"HTTP/1.1 200"}
+        wait_until(lambda: counts()["cancelled"] == 100 and not counts()["threads"], "all ended")
+        assert counts()["overlaps"] == 0
+        assert (inventory.holder(), locks(app).line(inventory.key)) == (None, [])
