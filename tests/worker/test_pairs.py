@@ -7,10 +7,13 @@ its options, something that a body or an operator does, and its promise.
 
 from __future__ import annotations
 
+import asyncio
 import math
 import time
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial
 from typing import Any, NamedTuple
 from uuid import uuid4
 
@@ -28,13 +31,15 @@ from pair_tasks import (
     PERIOD,
     RATE,
     STARTS,
+    STRANGER,
+    TENANT,
     TRIPLES,
     Pair,
     bodies,
     define,
     was,
 )
-from waiting import wait_until
+from waiting import DEADLINE, wait_until
 from worker_app import open_gate
 
 #: How many scenarios run at once. Each needs up to three worker processes.
@@ -112,13 +117,18 @@ class Scenario:
     Attributes:
         calls: In their order.
         ended: Task id → its state and its result.
+        urgent: The id of the call with a higher priority than the others.
+        manual: When a coroutine held the lock.
         revoked: The id of the call that was revoked before it could start.
         changed: When an operator had paused or overridden the lock, and when that was undone.
     """
 
     def __init__(self, fleet, pair: Pair) -> None:
         self.fleet, self.pair, self.tasks = fleet, pair, define(fleet.app, pair)
-        self.key = self.tasks[0].lock().key
+        self.lock = self.tasks[0].lock()
+        if "headers" in pair:
+            self.lock = self.lock.with_headers({"tenant": TENANT})
+        self.key, self.urgent, self.manual = self.lock.key, None, None
         self.calls: list[Call] = []
         self.ended: dict[str, tuple[str, Any]] = {}
         self.revoked, self.changed = "", (math.inf, math.inf)
@@ -128,6 +138,7 @@ class Scenario:
             self.call(self.tasks[0])
             soon(lambda: bodies(self.pair), "the first call is running")
             self.more_calls_arrive()
+            self.others_arrive()
         finally:
             open_gate(self.pair.name)
         if "pause" in self.pair:
@@ -135,6 +146,8 @@ class Scenario:
             time.sleep(0.5)  # in which others would start
             self.changed = self.changed[0], time.time()
             assert self.fleet.locks.resume(self.key)
+        if "async lock" in self.pair:
+            self.manual = asyncio.run(self.hold_manually())
         self.all_calls_end()
         self.bodies = bodies(self.pair)
         self.last = self.call(self.tasks[0], is_counted=False)
@@ -160,7 +173,36 @@ class Scenario:
         elif "interrupt" in self.calls[0].features:
             soon(lambda: bodies(pair)[0].was_interrupted, "the first call is interrupted")
 
+    def others_arrive(self):
+        if "priority" in self.pair:
+            self.urgent = self.call(self.tasks[0], priority=0).id
+            if "join" in self.pair:
+                soon(lambda: was("refused", self.urgent), "it has joined")
+            if not MERGING & {*self.pair}:
+                line = partial(self.fleet.locks.line, self.key)
+                soon(lambda: self.urgent in [w.task_id for w in line()[:1]], "it is first in line")
+        if "headers" in self.pair:  # it ends although the lock of the others is held, or paused
+            self.stranger = self.call(self.tasks[0], False, headers={"tenant": STRANGER})
+            soon(lambda: self.has_ended(self.stranger.id), "another tenant's call has ended")
+        if "async lock" in self.pair:
+            asyncio.run(self.wait_in_vain())
+
+    async def wait_in_vain(self):
+        """A coroutine joins the line, and is cancelled."""
+        with suppress(asyncio.TimeoutError):
+            if lease := await asyncio.wait_for(self.lock.acquire_async(DEADLINE), 0.3):
+                await lease.release_async()  # there was room for it
+        assert all(waiter.task_id for waiter in self.fleet.locks.line(self.key))
+
+    async def hold_manually(self):
+        async with self.lock:
+            start = time.time()
+            await asyncio.sleep(0.1)
+            return start, time.time()
+
     def call(self, task, is_counted=True, **options):
+        options = {"headers": {"tenant": TENANT}} | options if "headers" in self.pair else options
+        options = {"priority": 9} | options if "priority" in self.pair else options  # low, on Redis
         result = task.apply_async(**options)
         result.backend.remove_pending_result(result)
         result.backend = None  # as in Fleet.publish()
@@ -339,3 +381,25 @@ def duplicates_are_not_published(it):
 def a_revoked_call_does_not_start(it):
     yield from (body for body in it.bodies if body.call == it.revoked)
     yield from [it.ended[it.revoked]] * (it.ended[it.revoked][0] != states.REVOKED)
+
+
+@promise("priority")
+def an_urgent_call_starts_before_those_that_waited_when_it_came(it):
+    """But for one that was on its way to the second seat, and unless calls are merged."""
+    calls = list(dict.fromkeys(body.call for body in it.bodies))
+    if not MERGING & {*it.pair}:
+        yield from calls[: calls.index(it.urgent)][2 if {"limit", "override"} & {*it.pair} else 1 :]
+
+
+@promise("headers")
+def the_call_of_another_tenant_runs_at_once(it):
+    yield from {it.ended[it.stranger.id]} - {(states.SUCCESS, STRANGER)}
+
+
+@promise("async lock")
+def a_coroutine_counts_as_a_holder(it):
+    start, end = it.manual
+    limit = 2 if "limit" in it.pair and "override" not in it.pair else 1
+    for moment in (start, end):
+        running = [span for span in it.spans() if span.start < moment < span.end]
+        yield from running[limit - 1 :]

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from celery import Celery
 from celery.exceptions import Retry
-from celery.signals import task_received
+from celery.signals import before_task_publish, task_received
 
 import worker_app
 from celery_singleton_lock import LeaseLostError, SingletonTask
@@ -23,6 +23,8 @@ from worker_app import _client, _wait_at_gate
 
 #: So many starts in so many seconds; a back-off; a minimum hold.
 STARTS, PERIOD, BACK_OFF, HOLD = 2, 0.4, 0.5, 0.25
+#: Under "headers", the tenant of all calls, and that of one call that must not meet them.
+TENANT, STRANGER = "acme", "globex"
 RATE = f"{STARTS}/{PERIOD}s"
 
 #: A feature → the options that it needs. Bodies, callers or an operator do the rest.
@@ -45,6 +47,9 @@ FEATURES: dict[str, dict[str, Any]] = {
     "replace": {},
     "backlog": {},
     "revoke": {},
+    "priority": {"lock_order": "priority"},
+    "headers": {"lock_headers": "tenant"},
+    "async lock": {},
 }
 NEWEST_WINS = {"debounce", "rerun", "interrupt"}
 #: With these, one run does the work of several calls.
@@ -58,6 +63,7 @@ REFUSED = {
     "one_queued": {*NEWEST_WINS, "join"},
     "one_in_total": NEWEST_WINS,
     "interrupt": {"minimum hold"},
+    "priority": NEWEST_WINS,
 }
 
 
@@ -130,7 +136,8 @@ def define(app: Celery, pair: Pair) -> list[Any]:
             options.setdefault("lock_limit", 1)
         name = pair.task_name(features)
         tasks.append(app.task(name=name, features=features, **common, **options)(work))
-        terms = {name: options[name] for name in options.keys() & {"lock_limit", "lock_rate"}}
+        shared = options.keys() & {"lock_limit", "lock_rate", "lock_headers", "lock_order"}
+        terms = {name: options[name] for name in shared}
         step = {"name": f"{name}.step", "features": features, "on_conflict": "wait"}
         app.task(**step, **common, **terms)(work)
     return tasks
@@ -138,6 +145,8 @@ def define(app: Celery, pair: Pair) -> list[Any]:
 
 def work(self, part="first"):
     """Waits at the gate of its lock, and then does what its features say."""
+    if self.request.headers.get("tenant") == STRANGER:
+        return STRANGER
     does = {*self.features} if part != "replacement" else set()
     with _recorded(self, part) as ending:
         try:
@@ -210,7 +219,13 @@ def _note(request: Any = None, event: Any = None, **_: Any) -> None:
     _client(os.getpid()).set(key, 1, KEPT_FOR)
 
 
+def _pass_tenant_on(headers: Any, **_: Any) -> None:
+    """As a library does it, after ``apply_async``."""
+    headers.setdefault("tenant", TENANT)
+
+
 for _features in worker_app.app.conf.get("pairs", ()):
     define(worker_app.app, Pair(_features))
+    before_task_publish.connect(_pass_tenant_on)
     task_received.connect(_note)
     lock_refused.connect(_note)
