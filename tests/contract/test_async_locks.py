@@ -151,6 +151,19 @@ def test_a_coroutine_that_is_cancelled_around_any_call_of_the_store_leaves_nothi
     end_other_run()
 
 
+def test_a_thread_that_starts_only_after_the_cancellation_does_not_ask(anvils, monkeypatch):
+    ask, go_on, has_ended = manual_wait.AsyncWait._ask, threading.Event(), threading.Event()
+    late = lambda wait: (go_on.wait(DEADLINE), ask(wait), has_ended.set())  # noqa: E731
+    monkeypatch.setattr(manual_wait.AsyncWait, "_ask", late)
+
+    with pytest.raises(asyncio.TimeoutError):
+        asyncio.run(asyncio.wait_for(anvils.acquire_async(), 0.01))
+    go_on.set()
+
+    assert has_ended.wait(DEADLINE)
+    assert not anvils.holder()
+
+
 def test_a_cancel_scope_of_anyio_releases_the_lock(anvils):
     async def main():
         with anyio.CancelScope() as scope:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import contextmanager
-from contextvars import ContextVar
+from contextvars import Context, ContextVar
 from functools import partial
 from uuid import UUID, uuid4
 
@@ -34,7 +34,7 @@ from operator_commands import run_command
 WAYS = {
     **{name: {"on_conflict": name} for name in ("skip", "fail", "wait", "join", "rerun")},
     "interrupt": {"on_conflict": "interrupt"},
-    "debounce": {"lock_debounce": 0.001},
+    "debounce": {"lock_debounce": 600},
     "one_in_total": {"lock_scope": "one_in_total", "on_conflict": "skip"},
     "one_queued": {"lock_scope": "one_queued_one_running"},
     "workflow": {"lock_scope": "workflow", "on_conflict": "skip"},
@@ -186,7 +186,7 @@ def test_a_retry_keeps_the_lock_of_its_tenant_unless_it_names_another(site, opti
 
 
 @pytest.mark.parametrize("lock_args", LOCK_ARGS)
-@pytest.mark.parametrize("more", [{}, {"lock_debounce": 0.001}])
+@pytest.mark.parametrize("more", [{}, {"lock_debounce": 600}])
 def test_a_call_continues_the_run_that_sent_it_only_for_the_same_tenant(site, lock_args, more):
     def fan_out(task):
         for name in ("acme", "globex"):
@@ -199,6 +199,23 @@ def test_a_call_continues_the_run_that_sent_it_only_for_the_same_tenant(site, lo
 
     generations = [request.request_dict[GENERATION] for request in (first, own, other)]
     assert generations[0] == generations[1] == own.delivery.headers[GENERATION] < generations[2]
+
+
+def test_a_call_that_continues_a_run_does_not_debounce_a_newer_one(site):
+    def meanwhile(task):
+        Context().run(send, task, "acme")  # from elsewhere
+        send(task, "acme", "by a library")
+
+    task = site.task(meanwhile, lock_args="doc", on_conflict="interrupt", lock_debounce=600)
+    jobs = AppLocks.of(site.app).background
+    jobs.run = lambda job, run=jobs.run: (job(), run(lambda: None))[1]  # its thread is quick
+    send(task, "acme")
+    site.run()
+    newer, _ = site.receive(), site.receive()
+
+    site.run(newer)
+
+    assert site.ran == ["acme", "acme"]
 
 
 def test_a_workflow_knows_its_successor_although_a_later_receiver_adds_the_header(site):

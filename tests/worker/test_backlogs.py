@@ -774,6 +774,24 @@ def test_a_backlog_ignores_priorities_but_each_call_keeps_its_priority(
     assert [fleet.app.AsyncResult(task_id).get(DEADLINE) for task_id in sent[99:101]] == [1, 9]
 
 
+@on_shared(redis=IN_CI, direct=SLOW)
+def test_each_tenant_in_a_header_has_its_own_backlog(shared_fleet, label):
+    fleet, task, count = shared_fleet, line_tasks.by_header, MOST_HELD + 20
+    tenants = {name: task.lock(label).with_headers({"tenant": name}) for name in (None, "acme")}
+    with tenants[None], tenants["acme"]:
+        for number, name in enumerate(tenants, 1):
+            fleet.publish(task, label, count=count, headers={"tenant": name})
+            wait_until_all_wait(fleet, number * count)
+        (free,) = fleet.publish(task, label, headers={"tenant": "globex"})
+
+        assert fleet.final_state(free) == "SUCCESS"
+        with fleet.broker() as broker:
+            keys = {backlog.key for backlog, n in broker.counts([fleet.queue]).items() if n}
+        assert keys == {lock.key for lock in tenants.values()}
+
+    assert len(set(starts(label, 2 * count + 1))) == 2 * count + 1
+
+
 @on_shared(redis=IN_CI)
 def test_a_worker_logs_once_that_a_line_ignores_priorities(shared_fleet, new_log, label):
     fleet, (worker,) = shared_fleet, shared_fleet.workers
