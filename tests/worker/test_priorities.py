@@ -7,11 +7,15 @@ import time
 
 import pytest
 
+import line_tasks
+import rate_tasks
 from line_tasks import by_priority, within_quota
 from long_lines import most_passed, starts, wait_until_all_wait
 from operator_commands import run_command
+from released import RELEASES
 from tiers import IN_CI, ORDER, QUICK, SLOW, for_each, row
 from waiting import DEADLINE, wait_until
+from worker_app import open_gate
 
 
 @pytest.fixture(scope="module")
@@ -110,3 +114,28 @@ def test_commands_show_the_order_of_the_line_and_the_true_waiting_times(fleet, l
     assert why[0]["number"] == 1 < why[1]["number"]
     assert listed.index(urgent) < min(map(listed.index, bulk))
     assert starts(label, 31)[0] == urgent
+
+
+@for_each("fleet", indirect=True, direct=IN_CI)
+def test_a_call_that_its_backlog_has_returned_after_a_day_has_its_priority_again(fleet, label):
+    """RabbitMQ dead-letters it as it was stored: with priority 0, and the true one in a header."""
+    (result,) = fleet.send(line_tasks.urgent, label, priority=0, headers={"singleton_priority": 5})
+
+    assert result.get(DEADLINE) == 5
+
+
+@pytest.mark.nightly(part="releases")
+@pytest.mark.parametrize("kind", ["redis", "direct"])
+def test_after_a_rollback_the_backlogs_of_all_priorities_are_run(new_fleet, unpacked, kind, label):
+    task, patched = rate_tasks.by_priority, {"worker.backlog.stopping.RETURNED_AT_STOP": 0}
+    fleet = new_fleet(kind, include=["rate_tasks"])
+    (new,) = fleet.start(patched=patched)
+    open_gate(label)
+    with task.lock(label):
+        sent = [fleet.publish(task, label, count=100, priority=n) for n in (0, 5)]
+        wait_until(lambda: not fleet.queued() and fleet.in_backlogs() > 60, "both have backlogs")
+        fleet.stop(new)
+
+    fleet.start(release=unpacked[next(r for r in RELEASES if r.commit == "5b7d872")])
+
+    assert sorted(starts(label, 200)) == sorted(sent[0] + sent[1])

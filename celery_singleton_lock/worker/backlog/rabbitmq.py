@@ -104,6 +104,8 @@ def _task_handler(consumer: Any) -> Callable[[Any], Any]:
 
     def on_message(message: Any) -> Any:
         arrivals.setdefault(message, time.monotonic())
+        if PRIORITY in (message.headers or ()):  # its backlog has returned it to its queue
+            _with_priority(message)
         return message.reject() if _was_rejected_in_backlog(message) else handle(message)
 
     return on_message

@@ -70,6 +70,8 @@ KEEPING = {
     for n in (1, 2)
 }
 
+by_priority = define("by_priority", _call, lock_limit=1, lock_order="priority", on_conflict="wait")
+
 #: It has a limit, and no rate.
 two_at_once = define("two_at_once", _call, lock_limit=2, on_conflict="wait")
 
