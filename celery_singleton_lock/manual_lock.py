@@ -15,7 +15,7 @@ from .app.context import current_execution
 from .app.events import log_fields
 from .app.hooks import LockKeys, lock_keys
 from .app.locks import AppLocks, Hold
-from .app.manual_wait import AsyncWait, ManualWait
+from .app.manual_wait import AsyncWait, ManualWait, find_locks
 from .errors import ConfigurationError, Holder, LockHeldError, StoreError
 from .escaping import get_logger, shorten
 from .locking.inner_lease import InnerLease
@@ -23,7 +23,7 @@ from .locking.keys import key_with_headers
 from .locking.lease import Lease, LeaseView, NestedLease, NullLease
 from .locking.store_lease import StoreLease, new_owner_token
 from .locking.stores.base import Claimant, LockRequest
-from .locking.threads import in_thread, to_the_end
+from .locking.threads import to_the_end
 from .mutexes import new_mutex
 from .options.limits import parse_limit
 from .options.lock_options import LockOptions, is_enabled, longest_wait, parse_seconds
@@ -154,7 +154,8 @@ class Lock:
         example = ", ".join(f'"{header}": ...' for header in headers)
         return ConfigurationError(
             f"The lock {name} depends on message headers, so pass their values, and no others: "
-            f".with_headers({{{example}}}). Use None for the calls without such a header"
+            f"lock(...).with_headers({{{example}}}). Use None for the calls without such a "
+            "header, or for a lock that does not depend on it"
         )
 
     def acquire(self, wait_timeout: float | timedelta | str = 0.0) -> Lease | None:
@@ -296,9 +297,7 @@ class Lock:
         """The same in a coroutine. It is the holder, and not the threads that ask the store."""
         if not is_enabled(self.app):
             return NullLease(), None
-        if not app_state(self.app).address:  # finding that may take a connection to the broker
-            await in_thread(partial(AppLocks.of, self.app))
-        locks = AppLocks.of(self.app)
+        locks = await find_locks(self.app)
         keys = lock_keys(self.app, self._key_in(locks))
         if enclosing := locks.enclosing_lease(keys, self._options.lock_limit):
             return NestedLease(enclosing), None

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from weakref import WeakKeyDictionary
 
 if TYPE_CHECKING:
+    from concurrent.futures import Future
     from socket import socket
 
     from .app.address import StoreAddress
@@ -37,6 +38,8 @@ class AppState:
 
     #: Where its lock store is. Children inherit this, so they need no broker to find it.
     address: StoreAddress | None = None
+    #: Process id → the thread that looks for that address, while coroutines wait for it.
+    searches: dict[int, Future[AppLocks]] = field(default_factory=dict)
     #: Process id → the store and the renewal thread. A child must not use those of its parent.
     locks: dict[int, AppLocks] = field(default_factory=dict)
     #: What a worker shares with its children. If threads race to add this, the first entry counts.

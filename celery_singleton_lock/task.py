@@ -193,6 +193,7 @@ class SingletonTask(Task):
 
         A lock that stays locked after a run, for example for a retry, has a holder too. If several
         tasks hold the lock, this is the first. ``task.lock(...).holders()`` returns them all.
+        With ``lock_headers``, use ``task.lock(...).with_headers(...).holder()``.
 
         Raises:
             StoreError: The lock store is unreachable.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import time
 import warnings
 from collections.abc import Callable, Iterator
@@ -18,6 +19,7 @@ from ..locking.threads import in_thread, start_thread, to_the_end
 from ..mutexes import new_mutex
 from ..options.lock_options import LockOptions, longest_wait
 from ..signals import lock_refused
+from ..state import app_state
 from .events import emit
 from .hooks import LockKeys
 from .locks import AppLocks
@@ -61,9 +63,11 @@ class ManualWait:
         self._app, self._options, self._locks, self._keys = app, options, locks, keys
         self._new_lease, self._seconds, self._began_at = new_lease, seconds, time.monotonic()
 
-    def block(self) -> None:
+    def block(self, on_first_answer: Callable[[], object] | None = None) -> None:
         """Wait in this thread, until the lock is acquired or the time is up."""
         left = self._ask()
+        if on_first_answer:
+            on_first_answer()
         if left and asyncio._get_running_loop():
             warnings.warn(
                 "Waiting for this lock blocks the event loop, so no other coroutine can run, or "
@@ -126,13 +130,10 @@ class AsyncWait(ManualWait):
             with self._among_coroutines() as (turn, note_asked):
                 if not turn.done() and self._seconds > 0:
                     await asyncio.wait([turn], timeout=min(self._seconds, longest_wait(self._app)))
-                left = await in_thread(self._ask)
-                note_asked()
+                await in_thread(partial(self.block, note_asked))
                 # If the loop has stood still since the store said yes, the lock may have expired.
-                while self.lease and (left or not (self.holder or self.lease.is_held)):
-                    # No doze: the thread would stay for many seconds after a cancellation.
-                    await in_thread(partial(self.lease.sleep, left, may_doze=False))
-                    left = await in_thread(self._ask)
+                while self.lease and not (self.holder or self.lease.is_held):
+                    await in_thread(self.block)
             return finish(self)
         except GeneratorExit:  # its loop is gone
             start_thread(self.give_up)
@@ -153,25 +154,42 @@ class AsyncWait(ManualWait):
 
     @contextmanager
     def _among_coroutines(self) -> Iterator[tuple[asyncio.Future[None], Callable[[], None]]]:
-        """Yields a future for this one's turn to ask the store, and what to call once it has.
+        """Yields a future for this one's turn to ask the store, and what its thread calls then.
 
         Coroutines ask one after the other, or their threads would join the line in any order.
         """
         loop, by_lock = asyncio.get_running_loop(), self._locks.part(_TurnsByLock).turns
         turn, turns = loop.create_future(), by_lock.setdefault((loop, self._keys.taken), {})
 
-        def note(has_asked: bool) -> None:
-            turns[turn] = has_asked
-            _give_turn(turns)
+        def note_asked() -> None:
+            if turn in turns:
+                turns[turn] = True
+                _give_turn(turns)
 
-        note(False)
+        def note_from_thread() -> None:
+            with suppress(RuntimeError):  # the loop is closed
+                loop.call_soon_threadsafe(note_asked)
+
+        turns[turn] = False
+        _give_turn(turns)
         try:
-            yield turn, partial(note, True)
+            yield turn, note_from_thread
         finally:
             del turns[turn]
             _give_turn(turns)
             if not turns:
                 del by_lock[loop, self._keys.taken]
+
+
+async def find_locks(app: Any) -> AppLocks:
+    """``AppLocks.of`` for a coroutine. All share the first call, which may ask the broker."""
+    state = app_state(app)
+    if not state.address:
+        search = state.searches.get(os.getpid())
+        if search is None or search.done():  # it has failed
+            search = state.searches[os.getpid()] = start_thread(partial(AppLocks.of, app))
+        await asyncio.wrap_future(search)
+    return AppLocks.of(app)
 
 
 class _TurnsByLock:

@@ -171,7 +171,7 @@ def key_with_headers(key: str, headers: Mapping[str, Any]) -> str:
         # As one text. The values of a call are a list or a dict, so none has the same digest.
         text = encode([digest, {header: _header_form(headers[header]) for header in headers}])
     except (NoCanonicalFormError, RecursionError, ValueError):
-        reason = "has a header that JSON cannot serialize"
+        reason = f"has a value for {' or '.join(headers)} that JSON cannot serialize"
         raise KeyDerivationError(name, "headers", reason) from None
     return lock_key(key.partition("{")[0], name, text)
 

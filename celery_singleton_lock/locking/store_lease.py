@@ -233,7 +233,7 @@ class StoreLease(Lease):
         place = self._place or Place()
         return self.acquire(Place(place.number, place.served))
 
-    def sleep(self, seconds: float, may_doze: bool = True) -> None:
+    def sleep(self, seconds: float) -> None:
         """The first half of :meth:`wait`.
 
         It ends when the lock is handed to this run, when the holder's lease may have expired, or
@@ -242,7 +242,7 @@ class StoreLease(Lease):
         place = self._place
         # The store hands the lock only to a run that is in line, and not noted as in its queue.
         is_awake = place and place.number > 0 and place.due_in is None
-        if is_awake and seconds > 0 and not (may_doze and self._doze(seconds)):
+        if is_awake and seconds > 0 and not self._doze(seconds):
             self._await_turn(min(seconds, HEARTBEAT_INTERVAL, self._look_in + 0.001))
 
     def _doze(self, seconds: float) -> bool:

@@ -17,8 +17,8 @@ from typing import TypeVar
 T = TypeVar("T")
 
 
-def start_thread(function: Callable[[], T]) -> Future[T]:
-    """Call a function in a new thread. Nothing can cancel that, and the process waits for it."""
+def start_thread(function: Callable[[], T], daemon: bool = True) -> Future[T]:
+    """Call a function in a new thread, with this context. Nothing can cancel that."""
     future: Future[T] = Future()
     future.set_running_or_notify_cancel()
 
@@ -29,7 +29,7 @@ def start_thread(function: Callable[[], T]) -> Future[T]:
             future.set_exception(error)
 
     run_here = copy_context().run
-    threading.Thread(target=run_here, args=(run,), name="singleton-async", daemon=False).start()
+    threading.Thread(target=run_here, args=(run,), name="singleton-async", daemon=daemon).start()
     return future
 
 
@@ -43,7 +43,7 @@ async def to_the_end(function: Callable[[], T]) -> T:
 
     It does so only once, because anyio cancels a task again in each round of the loop.
     """
-    future = start_thread(function)
+    future = start_thread(function, daemon=False)  # the process waits for it, too
     try:
         return await asyncio.wrap_future(future)
     except asyncio.CancelledError:

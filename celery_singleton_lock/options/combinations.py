@@ -32,6 +32,7 @@ _UNSENT = "the newest call must be published, and this scope does not publish du
 _OUT_OF_ORDER = "an older call could finish after the newest one"
 _MERGED = "one run would do the work of several calls"
 _NOTHING_TO_PASS = "new calls do not wait in line then, so an urgent one has nothing to pass"
+_LEFT_TO_THE_BULK = "an urgent call would not be published while an equal one waits among the bulk"
 _REMOVE_ONE = "Remove one of the two"
 _USE_ITS_POLICY = f"{_REMOVE_ONE}, or set on_conflict='debounce'"
 _SPACE_OUT = "To space those runs out, use lock_min_hold_from_start instead of lock_rate"
@@ -48,6 +49,7 @@ _CONTRADICTIONS: tuple[tuple[_Values, _Values, str, str], ...] = (
     (_DEBOUNCE, _LIMIT, _OUT_OF_ORDER, f"{_REMOVE_ONE}, or set lock_limit=1"),
     (_DEBOUNCE, _PRIORITY, _NOTHING_TO_PASS, _REMOVE_ONE),
     (_PRIORITY, _NO_LINE, _NOTHING_TO_PASS, "Remove lock_order, or set on_conflict='wait'"),
+    (_PRIORITY, _DEDUPLICATION, _LEFT_TO_THE_BULK, _REMOVE_ONE),
     (_NOT_WAIT, _ONE_QUEUED, "later calls rely on the queued task", "Set on_conflict='wait'"),
     (_LATEST_WINS, _DEDUPLICATION, _UNSENT, _REMOVE_ONE),
     (_RATE, _DEDUPLICATION, _MERGED, _SPACE_OUT),

@@ -131,7 +131,9 @@ def own_attribute(task_class: Any, option: str) -> Any:
     if option != "lock_order":
         return None
     values = (vars(owner).get(option) for owner in task_class.__mro__)
-    return next((value for value in values if not isinstance(value, (str, bool, NoneType))), None)
+    own = (value for value in values if not isinstance(value, (str, bool, NoneType)))
+    # ("priority",) is the option, with a comma too many.
+    return next((v for v in own if callable(v) or "priority" not in repr(v).lower()), None)
 
 
 def option_meant(name: str) -> str | None:

@@ -46,7 +46,7 @@ def describe_setup(app: Any, worker: Any = None, probe: str = "") -> dict[str, A
         "visibility_timeout": visibility if transport == "redis" else None,
         "result_backend": app.backend.as_uri(),
         # What earlier releases silently ignore: that this one knows it, and which tasks use it.
-        "knows": [*LATER_OPTIONS, "overrides"],
+        "knows": [*LATER_OPTIONS[:3], "overrides", *LATER_OPTIONS[3:]],  # in the order of 0.2
         "later_options": {
             name: task_options for name, task_options in later.items() if task_options
         },

@@ -20,6 +20,7 @@ from celery import Celery
 from another_run import another_holds
 from both_stores import store_by_real_clock  # noqa: F401
 from celery_singleton_lock import ConfigurationError, LockHeldError, StoreError, lock, locks
+from celery_singleton_lock.app import locks as app_locks
 from celery_singleton_lock.app import manual_wait
 from celery_singleton_lock.app.locks import AppLocks
 from celery_singleton_lock.testing import store_away
@@ -153,7 +154,7 @@ def test_a_coroutine_that_is_cancelled_around_any_call_of_the_store_leaves_nothi
 
 def test_a_thread_that_starts_only_after_the_cancellation_does_not_ask(anvils, monkeypatch):
     ask, go_on, has_ended = manual_wait.AsyncWait._ask, threading.Event(), threading.Event()
-    late = lambda wait: (go_on.wait(DEADLINE), ask(wait), has_ended.set())  # noqa: E731
+    late = lambda wait: (go_on.wait(DEADLINE), ask(wait), has_ended.set())[1]  # noqa: E731
     monkeypatch.setattr(manual_wait.AsyncWait, "_ask", late)
 
     with pytest.raises(asyncio.TimeoutError):
@@ -162,6 +163,50 @@ def test_a_thread_that_starts_only_after_the_cancellation_does_not_ask(anvils, m
 
     assert has_ended.wait(DEADLINE)
     assert not anvils.holder()
+
+
+def test_the_thread_of_a_cancelled_coroutine_is_woken_from_its_doze(
+    app, anvils, store, monkeypatch
+):
+    if not hasattr(store, "_client"):
+        pytest.skip("no process dozes in this store")
+    another_holds(app, anvils.key)
+    popped, is_dozing = [], threading.Event()
+
+    def pop(name, seconds, pop=store._client.pop):
+        if seconds > 5:
+            is_dozing.set()
+        popped.append(pop(name, seconds))
+        return popped[-1]
+
+    async def main():
+        task = asyncio.create_task(anvils.acquire_async(DEADLINE))
+        await until(is_dozing.is_set)
+        task.cancel()
+        await asyncio.wait([task])
+
+    monkeypatch.setattr(store._client, "pop", pop)
+    asyncio.run(main())
+
+    wait_until(lambda: popped[-1], "it is woken")
+    store.release(anvils.key, "theirs")
+
+
+def test_the_first_coroutines_of_a_process_look_for_the_store_only_once(app, monkeypatch):
+    searches, find_store = [], app_locks.find_store
+    slowly = lambda app: (searches.append(app), time.sleep(0.05), find_store(app))[-1]  # noqa: E731
+    monkeypatch.setattr(app_locks, "find_store", slowly)
+
+    async def visit(number):
+        async with lock(app, "inventory", number):
+            pass
+
+    async def main():
+        await asyncio.gather(*map(visit, range(20)))
+
+    asyncio.run(main())
+
+    assert searches == [app]
 
 
 def test_a_cancel_scope_of_anyio_releases_the_lock(anvils):

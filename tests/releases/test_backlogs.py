@@ -51,9 +51,10 @@ def test_the_current_tree_writes_the_recorded_data(earlier, redis_server, client
 
 def test_a_backlog_is_found_and_its_calls_are_counted(broker):
     ((last, _),) = broker.search(["tag of third"])
+    ((backlog, count),) = broker.counts([BACKLOG.queue]).items()
 
-    assert broker.counts([BACKLOG.queue]) == {BACKLOG: 3}
-    assert broker.look_after([BACKLOG.queue], 60.0) == {BACKLOG: True}
+    assert (backlog.queue, backlog.key, count) == (BACKLOG.queue, BACKLOG.key, 3)
+    assert broker.look_after([BACKLOG.queue], 60.0) == {backlog: True}
     assert released.attribute(broker, "find_place")(last) == (BACKLOG.key, 2)
 
 

@@ -41,7 +41,8 @@ def test_urgent_calls_pass_the_bulk_and_its_backlog_even_if_they_need_one_too(fl
         wait_until_all_wait(fleet, 300)
         with fleet.broker() as broker:
             assert len([n for n in broker.counts([fleet.queue]).values() if n]) == 2
-        assert fleet.locks.status(by_priority.lock(label).key).waiting > 100
+        why = run_command(fleet.app, "why", bulk[10], "--json")[1]
+        assert json.loads(why)["number"] > len(urgent)
 
     started = starts(label, 300)
 

@@ -12,10 +12,13 @@ from typing import Any
 
 from celery.exceptions import CeleryCommandException
 
+from ...app.task_pauses import TaskPauses
 from ...inspection import Locks
 from ...locking.keys import name_and_digest
 from ...locking.stores.base import Waiter, new_waiter
+from ...locking.stores.terms import HEAD_START
 from ...views import LockSnapshot, lock_snapshot, with_limits
+from ...worker.backlog.survey import waiting_in_backlogs
 from ..layout import lines, with_details
 from ..liveness import GONE, SILENT, UNKNOWN, RunStates
 from ..obstacles import describe_deadlock, describe_holders, how_to_unblock, why_no_seat
@@ -111,7 +114,7 @@ class LineSearch:
 
         ``doubt`` says why the run may have that place no longer.
         """
-        number = 1 + self._ahead(status.key, line, waiter)
+        number = 1 + self._ahead(status.key, line, waiter) + self._more_urgent(status.key, waiter)
         place = place_in_line(status, waiter, number)
         if named := self._workflow_lock(status):  # only its pause and its rate count
             place = with_details(place, f"It also has to wait for {short(named.key)}")
@@ -140,6 +143,14 @@ class LineSearch:
         found = [] if is_held else workflows_with_step(self._locks, alike, self._run.is_meant)
         named = (lock_snapshot(self._locks, lock.key) for lock, _ in found)
         return next((lock for lock in named if lock.pause or lock.is_rate_limited), None)
+
+    def _more_urgent(self, key: str, waiter: Waiter) -> int:
+        """How many calls in backlogs have a higher priority than this run, if that counts."""
+        tasks = TaskPauses(self._app).tasks_with_lock_name(name_and_digest(key)[0])
+        if all(task.lock_order == "arrival" for task in tasks):
+            return 0
+        urgency = round((waiter.since * 1_000_000 - waiter.number) / HEAD_START)
+        return waiting_in_backlogs(self._app, key=key, more_urgent_than=urgency)[key]
 
     def _ahead(self, key: str, line: Sequence[Waiter], waiter: Waiter) -> int:
         """How many runs stand before this one in line. The workers count their parked runs."""

@@ -411,9 +411,13 @@ class Waiter(NamedTuple):
 
 
 class _PriorityWaiter(Waiter):
-    """Has its number as an attribute, because programs unpack a waiter into six values."""
+    """Has its head start as an attribute, because programs unpack a waiter into six values."""
 
-    number = 0
+    head_start = 0
+
+    @property
+    def number(self) -> int:
+        return super().number - self.head_start
 
 
 def new_waiter(
@@ -424,5 +428,5 @@ def new_waiter(
     if number == arrival:
         return Waiter(*fields)
     waiter = _PriorityWaiter(*fields)
-    waiter.number = number
+    waiter.head_start = arrival - number
     return waiter

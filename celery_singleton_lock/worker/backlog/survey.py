@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Iterable
 from contextlib import closing
@@ -40,7 +41,9 @@ def count_backlogs(
     }
 
 
-def waiting_in_backlogs(app: Any, queues: Iterable[str] = (), key: str = "") -> Counter[str]:
+def waiting_in_backlogs(
+    app: Any, queues: Iterable[str] = (), key: str = "", more_urgent_than: float = -math.inf
+) -> Counter[str]:
     """Lock key → how many calls its backlogs have. Empty if the broker does not answer."""
     found = Counter[str]()
     is_shared = AppLocks.of(app).store.is_shared_between_processes
@@ -54,7 +57,8 @@ def waiting_in_backlogs(app: Any, queues: Iterable[str] = (), key: str = "") -> 
                 connection.ensure_connection(max_retries=0)
                 with closing(open_broker(app, connection)) as broker:
                     for backlog, count in count_backlogs(app, broker, queues, key).items():
-                        found[backlog.key] += count
+                        if backlog.urgency > more_urgent_than:
+                            found[backlog.key] += count
     except Exception as error:  # whatever the broker's client raises
         spare_broker(app)
         logger.warning(

@@ -63,7 +63,7 @@ REFUSED = {
     "one_queued": {*NEWEST_WINS, "join"},
     "one_in_total": NEWEST_WINS,
     "interrupt": {"minimum hold"},
-    "priority": NEWEST_WINS,
+    "priority": MERGING - {"join"},
 }
 
 

@@ -61,7 +61,7 @@ def test_priorities_are_off_by_default_and_make_calls_wait(app):
     assert (by_priority.lock_order, by_priority.on_conflict) == ("priority", "wait")
 
 
-@pytest.mark.parametrize("value", ["priorities", "", True])
+@pytest.mark.parametrize("value", ["priorities", "", True, ("priority",)])
 def test_lock_order_has_two_values(app, value):
     with pytest.raises(ConfigurationError, match="must be 'arrival' or 'priority'"):
         bound(app, lock_order=value)

@@ -37,9 +37,11 @@ if not (at_least_ms or may_wait) then
   end
 end
 
--- USES  limit entry seats line expiry guard pass_on keep
+-- USES  limit entry seats rousing line expiry guard pass_on keep
 
 if may_wait then
+  -- If a coroutine was cancelled, its thread may still doze at this place.
+  rouse({own_token}, {redis.call("GET", line .. ":" .. own_token)})
   leave_line(own_token)
 end
 local wants_seat = token_limit(own_token) > 0
