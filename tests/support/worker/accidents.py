@@ -444,12 +444,17 @@ def a_burst_arrives(it: Experiment) -> None:
 
 
 def a_backlog_forms(it: Experiment) -> None:
-    line = _long_line(it)
+    line, began = _long_line(it), time.monotonic()
 
     def is_long() -> bool:
         if it.fleet.queued() > sum(lock.under_way for lock in it.load if lock is not line):
             return False
-        return it.fleet.in_backlogs() >= line.under_way // 3 or a_burst_arrives(it)
+        if it.fleet.in_backlogs() >= line.under_way // 3:
+            return True
+        # On a busy machine, looks are so rare that workers run one burst before the next comes.
+        for _ in range(1 + int(time.monotonic() - began) // 15):
+            a_burst_arrives(it)
+        return False
 
     it.work_until(is_long, "the queue is read, and a third of the calls are in the backlog")
 
