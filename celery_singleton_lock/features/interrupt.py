@@ -38,7 +38,7 @@ from ..callers.outcomes import prepare_skip
 from ..callers.results import DuplicateTaskError, Interrupted
 from ..errors import Holder, LockHeldError
 from ..escaping import escape, get_logger, task_id_str
-from ..locking.keys import sibling_key
+from ..locking.keys import key_digest, sibling_key
 from ..locking.polling import Poller
 from ..locking.stores.base import NEWEST_LIVES, Acquisition, Claimant
 from ..locking.stores.operations import Operation, Record, RunsOperations
@@ -100,8 +100,8 @@ class Interrupt(Rerun, ReceiveHooks, ConflictHooks):
         super().on_publish(call, headers)
         if is_new and call.key:
             continue_run(headers, generations, call.key)
-        elif is_new and generations:
-            headers[REPLACES] = generations
+        elif is_new and generations:  # AMQP has no room for a long lock key as a name
+            headers[REPLACES] = {key_digest(key): generations[key] for key in generations}
         send_callers_key(call, headers)
 
     # --- in the worker's main process ---

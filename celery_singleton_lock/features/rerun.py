@@ -90,10 +90,11 @@ def key_in_main_process(request: Any) -> str | None:
 def continue_run(headers: dict[str, Any], generations: Any, key: str | None) -> None:
     """If a call has the lock of the run that sent it, give it the generation of that run.
 
-    ``generations`` has that for each lock key. :mod:`.interrupt` explains why.
+    ``generations`` has that for each lock key, or its digest. :mod:`.interrupt` explains why.
     """
     if key and isinstance(generations, Mapping) and CONTINUED_AT not in headers:
-        found = [generations[name] for name in generations if str(name).endswith(key)]
+        digest = key_digest(key)
+        found = [generations[name] for name in generations if key_digest(str(name)) == digest]
         if found and found[0]:
             published_at = read_generation(headers) or time.time_ns() // 1000
             headers.update({CONTINUED_AT: published_at, GENERATION: found[0]})

@@ -56,8 +56,8 @@ CALLERS_KEY = "singleton_callers_key"
 #: main process adds the headers that the message has by now.
 ARGUMENTS_DIGEST = "singleton_arguments"
 
-#: Message header under "interrupt", if the caller did not know the lock key: the lock key of each
-#: run that the call may continue → its generation. Signatures of a replacement have it too.
+#: Message header under "interrupt", if the caller did not know the lock key: the digest in the key
+#: of each run that the call may continue → its generation. Signatures of a replacement have it too.
 REPLACES = "singleton_replaces"
 
 #: Seconds for which a free lock waits for a run that has missed one turn.
