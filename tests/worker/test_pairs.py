@@ -178,7 +178,7 @@ class Scenario:
             self.urgent = self.call(self.tasks[0], priority=0).id
             if "join" in self.pair:
                 soon(lambda: was("refused", self.urgent), "it has joined")
-            if not MERGING & {*self.pair}:
+            else:
                 line = partial(self.fleet.locks.line, self.key)
                 soon(lambda: self.urgent in [w.task_id for w in line()[:1]], "it is first in line")
         if "headers" in self.pair:  # it ends although the lock of the others is held, or paused
@@ -385,10 +385,13 @@ def a_revoked_call_does_not_start(it):
 
 @promise("priority")
 def an_urgent_call_starts_before_those_that_waited_when_it_came(it):
-    """But for one that was on its way to the second seat, and unless calls are merged."""
+    """With two seats, another call gets one at the same moment, and may be quicker to take it.
+
+    Then the scenario only shows that the urgent call was first in line.
+    """
     calls = list(dict.fromkeys(body.call for body in it.bodies))
-    if not MERGING & {*it.pair}:
-        yield from calls[: calls.index(it.urgent)][2 if {"limit", "override"} & {*it.pair} else 1 :]
+    if "join" not in it.pair and ("limit" not in it.pair or "override" in it.pair):
+        yield from calls[1 : calls.index(it.urgent)]
 
 
 @promise("headers")
