@@ -90,7 +90,11 @@ class LockAdmin(admin.ModelAdmin):
     search_help_text = "Search by task or lock name, state, a holder's task id, or worker."
     sortable_by = ()
 
-    state = _column("state", "State")
+    class Media:
+        """A file, because a strict content security policy forbids inline styles."""
+
+        css = {"all": ("singleton_locks/admin.css",)}  # noqa: RUF012 - as Django wants it
+
     alive = _column("alive", "Alive")
     worker = _column("worker", "Worker")
     age = _column("age", "Age")
@@ -103,6 +107,11 @@ class LockAdmin(admin.ModelAdmin):
     def lock(self, lock: Lock) -> Any:
         """The lock's name, as a link to its page."""
         return self.link("lock", lock.row.lock, key=shorten(lock.key))
+
+    @admin.display(description="State")
+    def state(self, lock: Lock) -> Any:
+        """The lock's state, in the colour that ``singleton list`` gives its row."""
+        return format_html('<span class="singleton-{}">{}</span>', lock.row.colour, lock.row.state)
 
     @admin.display(description="Task id")
     def task(self, lock: Lock) -> Any:
@@ -129,8 +138,9 @@ class LockAdmin(admin.ModelAdmin):
         return bool(self.has_view_permission(request))
 
     def get_list_display(self, request: Any) -> tuple[str, ...]:
-        """The columns, with the arguments only for those who may see them."""
-        return (*self.list_display, *["arguments"] * _may_see_arguments(request))
+        """The columns. Those who may see the arguments get them second: they name the customer."""
+        first, *others = self.list_display
+        return (first, *["arguments"] * _may_see_arguments(request), *others)
 
     def get_changelist(self, request: Any, **_: Any) -> type[_LockList]:  # noqa: ARG002
         """The class that fills the list."""

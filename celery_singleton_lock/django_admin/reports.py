@@ -34,6 +34,7 @@ from ..cli.rows import (
     oldest_first,
     rate_cells,
     row_cells,
+    row_colour,
     seats_cell,
     steps_cell,
     troubled_first,
@@ -65,6 +66,7 @@ _WITHOUT_BROKER = (
     "{}, so this page shows only what Redis knows. Holders are judged by their lock renewals, and "
     "tasks that wait in the broker may be missing."
 )
+_COLOURS = ("red", "yellow", "plain")
 _IS_ALIVE = {RUNS: "Its worker confirms that it is running", RENEWS: "It renews the lock on time"}
 
 
@@ -82,6 +84,7 @@ class Row(NamedTuple):
     alive: str
     details: str
     arguments: str
+    colour: str
 
 
 class Entry(NamedTuple):
@@ -123,7 +126,10 @@ class Reports:
             self._warn(f"Holders are judged only by their lock renewals, because {cause}.")
 
     def rows(self, search: str) -> tuple[list[Row], int]:
-        """The locks that match all words of ``search``, oldest first, and how many there are."""
+        """The locks that match all words of ``search``, and how many there are in all.
+
+        Dead ones come first, then the silent and the paused ones. Within each, the oldest do.
+        """
         found, partly_paused = all_locks(self._locks)
         self.warnings += [lines(describe_task(task_pause)) for task_pause in partly_paused]
         states, arguments = self._ask_about_holders(found)
@@ -134,7 +140,7 @@ class Reports:
             text = _searched_text(lock, row, arguments) if words else ""
             if all(word in text for word in words):
                 rows.append(row)
-        return rows, len(found)
+        return sorted(rows, key=lambda row: _COLOURS.index(row.colour)), len(found)
 
     def whole_key(self, shown: str) -> str:
         """The key in a link. A long one is shortened there, because web servers limit URLs."""
@@ -280,7 +286,7 @@ def _make_row(lock: LockSnapshot, states: RunStates, arguments: dict[str, str]) 
     its_arguments = arguments.get(shown.holder.task_id, "") if shown.holder else ""
     alive = {True: "yes", False: "no", None: ""}[is_alive(states.of(shown))]
     cells = *row_cells(shown, states), alive, "; ".join(details), its_arguments
-    return Row(lock.key, *map(escape, cells))
+    return Row(lock.key, *map(escape, (*cells, row_colour(shown, states) or "plain")))
 
 
 def _searched_text(lock: LockSnapshot, row: Row, arguments: dict[str, str]) -> str:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from contextlib import ExitStack
 from statistics import median
+from uuid import uuid4
 
 import pytest
 
@@ -280,6 +281,33 @@ def test_in_a_browser_staff_see_nothing_without_permission_and_scripts_are_only_
         assert ODD_ID in shown(browser)
         assert browser.title != "attacked"
         assert browser.find_elements("css selector", "#content :is(script, b, img[onerror])") == []
+
+
+def test_a_laptop_shows_the_arguments_and_dead_locks_first_under_a_strict_policy(site, stack):
+    browser = stack.enter_context(browser_or_skip())
+    browser.set_window_size(1366, 768)
+    fill(site)
+    site.send("shop.export", str(uuid4()), "a_long_name_" * 9)
+    doomed = site.start_worker(name="w2", queue="other")
+    site.app.send_task("shop.backup", task_id=str(uuid4()), queue="other")  # the newest lock
+    site.await_tasks(holders=6, waiting=3)
+    log_in(browser, site, "on_call")
+    doomed.kill()
+
+    def cells(column):
+        return browser.find_elements("css selector", f"#result_list .field-{column}")
+
+    load_until(browser, site.origin + LOCKS, "dead")
+    assert (cells("lock")[0].text[:11], cells("state")[0].text) == ("shop.backup", "dead")
+    load_until(browser, site.origin + LOCKS, "a_long_name_")
+    overflow = "const box = document.querySelector('.results'); "
+    assert browser.execute_script(f"{overflow} return box.scrollWidth - box.clientWidth") == 0
+    assert max(cell.rect["x"] + cell.rect["width"] for cell in cells("arguments")) < 1366
+
+    browser.find_element("partial link text", "shop.export").click()
+    code = wait_until(lambda: browser.find_elements("css selector", "#content code"), "commands")
+    assert code[0].value_of_css_property("user-select") == "all"  # our style sheet applies
+    assert [line for line in browser.get_log("browser") if "Policy" in line["message"]] == []
 
 
 def test_a_page_of_a_thousand_locks_loads_in_a_second(tmp_path, stack, pytestconfig):

@@ -125,9 +125,13 @@ class Site:
         self._start("web", "django", "runserver", "--noreload", f"127.0.0.1:{port.number}")
         wait_until(lambda: _listens(port.number), "the web server listens")
 
-    def start_worker(self, threads: int = 20) -> subprocess.Popen[bytes]:
-        options = f"-n w1@shop -P threads -c {threads} --without-mingle --without-gossip"
-        return self._start("worker", "celery", "-A", "admin_site", "worker", *options.split())
+    def start_worker(
+        self, threads: int = 20, name: str = "w1", queue: str = "celery"
+    ) -> subprocess.Popen[bytes]:
+        options = (
+            f"-n {name}@shop -Q {queue} -P threads -c {threads} --without-mingle --without-gossip"
+        )
+        return self._start(name, "celery", "-A", "admin_site", "worker", *options.split())
 
     def visitor(self, name: str) -> Visitor:
         return Visitor(self.origin, name)

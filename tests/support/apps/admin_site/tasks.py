@@ -42,6 +42,11 @@ def resize():
     NEVER.wait()
 
 
+@shared_task(base=SingletonTask, name="shop.backup", lock_ttl=20)  # it soon counts as dead
+def backup():
+    NEVER.wait()
+
+
 @shared_task(name="shop.step")
 def step():
     NEVER.wait()

@@ -24,3 +24,14 @@ def report_cpu_time(get_response):
         return response
 
     return middleware
+
+
+def strict_policy(get_response):
+    """Middleware: a content security policy that allows nothing inline."""
+
+    def middleware(request):
+        response = get_response(request)
+        response["Content-Security-Policy"] = "default-src 'self'"
+        return response
+
+    return middleware
