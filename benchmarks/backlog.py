@@ -58,8 +58,8 @@ class Counts(NamedTuple):
     flood: Sequence[int] = ()
     plain: int = 5000
     rest: float = 10.0
-    line: int = 5000
-    runs: int = 300
+    line: int = 3000
+    runs: int = 200
     hand_overs: int = 500
     rounds: int = 5
     locks: int = 5000
