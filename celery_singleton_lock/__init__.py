@@ -9,31 +9,6 @@
 
     with lock(app, "inventory", sku):  # outside a task
         ...
-
-The main names:
-
-- ``SingletonTask``: the base class for tasks that take a lock. Its attributes are the options.
-- ``SingletonResult``: what ``delay()`` returns. It adds ``is_duplicate`` and ``holder``.
-- ``Conflict``: the argument of an ``on_conflict`` callable.
-- ``Holder``: describes who holds a lock.
-- ``lock``: returns a manual ``Lock``. Acquiring it gives you a ``Lease``, like ``self.lease`` in a
-  task.
-- ``locks``: returns the ``Locks`` of an app, to inspect and manage them. Its methods return
-  ``LockStatus``, ``Waiter``, ``Seat``, ``Limits`` (with ``RateUse``, ``Rate`` and ``Override``) and
-  ``WorkflowStatus`` (with ``Step``).
-- ``outside_workflow``: calls sent inside this block do not become steps of the current workflow.
-- ``lock_acquired``, ``lock_refused``, ``lock_released`` and ``lease_lost``: signals that carry a
-  ``LockEvent``. ``outage_began`` and ``outage_ended`` carry an ``OutageEvent``.
-
-The errors, which all inherit from ``SingletonError``:
-
-- ``DuplicateTaskError``: the task was skipped because its lock was held.
-- ``LockHeldError``: the task failed because its lock was held, or it waited too long.
-- ``LeaseLostError``: the lock was lost, and another task may hold it now.
-- ``StoreError``: the lock store is unreachable, or refused a command.
-- ``DeliveryLimitError``: the task killed its worker too many times.
-- ``ConfigurationError``: an option or a setting is invalid.
-- ``KeyDerivationError``: an argument cannot be part of a lock key.
 """
 
 from . import compatibility as _compatibility  # noqa: F401 -- first, to explain a failing import

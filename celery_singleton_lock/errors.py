@@ -77,7 +77,7 @@ class Holder:
 
 
 class SingletonError(Exception):
-    """The base class of all errors of this package."""
+    """The base class of this package's errors, which never show a password or an argument."""
 
     def __str__(self) -> str:
         return shorten(super().__str__(), LONGEST_TEXT)
@@ -109,6 +109,8 @@ class KeyDerivationError(SingletonError):
 class LockHeldError(SingletonError):
     """The lock is held by someone else, so this task or ``with`` block did not start.
 
+    Either the task has ``on_conflict="fail"``, or it has waited for too long.
+
     Attributes:
         message: What happened.
         holder: Who held the lock at that moment; ``None`` if that is unknown.
@@ -135,7 +137,11 @@ class DeliveryLimitError(SingletonError):
 
 
 class LeaseLostError(SingletonError):
-    """The lock was lost, so another task may hold it now."""
+    """The lock was lost, so another task may hold it now.
+
+    It is raised by ``lease.check()``, in a task that is aborted or interrupted, and for a step
+    whose workflow has lost its lock.
+    """
 
     def __init__(
         self,
@@ -148,6 +154,7 @@ class LeaseLostError(SingletonError):
 class StoreError(SingletonError):
     """The lock store is unreachable or refused a command, so the state of the lock is unknown.
 
+    Manual locks, eager tasks and look-ups raise it, whereas a task on a worker waits instead.
     ``__cause__`` is the error of the Redis client.
 
     Attributes:

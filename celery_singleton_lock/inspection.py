@@ -41,12 +41,12 @@ class Locks:
         for status in locks(app):
             print(status.key, status.holder, status.waiting)
 
-    Each iteration scans the lock store in small steps, so that it does not block workers. It raises
-    :class:`~celery_singleton_lock.errors.StoreError` if the lock store is unreachable. Calls in
-    backlogs count as waiting, unless the broker is down.
+    Iterating yields a :class:`LockStatus` for each lock that is in use, or has recent starts or an
+    override. It scans the lock store in small steps, so that it does not block workers. All methods
+    raise :class:`~celery_singleton_lock.errors.StoreError` if the lock store is unreachable.
 
-    Args:
-        app: The Celery app.
+    Iterating and :meth:`status` also ask the broker, to count the calls in backlogs. If that does
+    not respond within two seconds, they log a warning and leave backlogs out for ten seconds.
     """
 
     def __init__(self, app: Any) -> None:
@@ -64,7 +64,7 @@ class Locks:
         return str(self._locks)
 
     def __iter__(self) -> Iterator[LockStatus]:
-        """Each lock that is in use, or has recent starts or an override, in any order."""
+        """The locks, in any order."""
         return filter(is_lock, self._statuses())
 
     def _statuses(self) -> Iterator[LockStatus]:
@@ -109,11 +109,16 @@ class Locks:
         return cast(KeepsWorkflows, store).workflows(keys, first, count)
 
     def line(self, key: str) -> list[Waiter]:
-        """Return the tasks waiting for the lock, in order. Calls in backlogs are not listed."""
+        """Return the front of the lock's line, in order.
+
+        This is not the whole line. A worker lists only about its first ten tasks for a lock, and
+        counts its others in ``Waiter.behind``. Calls in backlogs are not included at all. So a task
+        that is missing here may still be waiting. ``status(key).waiting`` counts all of them.
+        """
         return self._locks.store.lines([key])[0]
 
     def lines(self, keys: list[str]) -> list[list[Waiter]]:
-        """Return the waiting tasks of several locks, which is faster than asking for each."""
+        """Return :meth:`line` for several locks, which is faster than asking for each."""
         return self._locks.store.lines(keys)
 
     def force_release(self, key: str, holder: Holder) -> bool:
@@ -141,7 +146,6 @@ class Locks:
         Args:
             key: A lock key. Or a task, a task name or a lock name, to pause all locks with that
                 lock name, including those of later calls and of other tasks that share the name.
-                Workers of earlier releases only observe the pause for locks that exist now.
             seconds: How long the pause lasts, unless you resume earlier.
             reason: A note that is shown in logs and by ``celery singleton``.
 

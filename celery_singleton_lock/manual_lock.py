@@ -80,15 +80,12 @@ class Lock:
     task or a Celery task can acquire a lock that it already holds, and the lock is released at the
     end of the outermost block.
 
+    A ``with`` block waits for up to ``wait_timeout`` or the task's ``lock_wait_timeout``, or else
+    ``singleton_lock_wait_timeout``, or else 60 seconds, and then raises ``LockHeldError``.
+
     Acquiring the lock of a task with a ``lock_rate`` counts as a start.
     ``lock_min_hold_from_start`` does not apply. If Ctrl-C arrives just after the lock is acquired
     and before the block is entered, the lock stays held for as long as the ``Lock`` object exists.
-
-    Args:
-        app: The Celery app.
-        options: The lock's name, TTL and other options.
-        args: The positional arguments of the call.
-        kwargs: The keyword arguments of the call.
 
     Attributes:
         app: The Celery app.
@@ -357,8 +354,8 @@ def lock(
     """Return a manual lock with this name and these arguments, for use outside tasks.
 
     It is the same lock as that of a task with this ``lock_name`` whose ``lock_args`` name the same
-    number of arguments. The setting ``singleton_lock_ttl`` (30 s) applies. A ``with`` block waits
-    for ``wait_timeout``, which may be 0, or else for ``singleton_lock_wait_timeout`` (60 s).
+    number of arguments. The setting ``singleton_lock_ttl`` (30 s) applies. ``wait_timeout`` is how
+    long a ``with`` block waits. With 0, it raises at once if the lock is held.
 
     ``lock_limit`` is how many may hold the lock at once. With 1, you hold it exclusively, even if a
     task with the same lock has a higher limit. ``headers`` is short for :meth:`Lock.with_headers`.

@@ -1,17 +1,21 @@
-"""What happened to locks, for metrics and tracing.
+"""Signals that say what has happened to locks, for metrics and tracing.
 
-Connect as to Celery's own signals::
+Connect to them as to Celery's own::
 
     @lock_refused.connect
     def count(sender, event, **kwargs):
         refused.labels(event.task_name, event.outcome).inc()
 
-``sender`` is the task; of a manual lock it is the app, and of an outage ``None``.
+``sender`` is the task, the app for a manual lock, or ``None`` for an outage. ``event`` is a
+``LockEvent``, or an ``OutageEvent``.
 
-Receivers run between Celery's own hooks: keep them short. They run in the process that has the
-lock, ``lease_lost`` mostly in its renewal thread. For a run that waits without a slot, and for one
-whose process was killed, they run in the worker's main process. What they raise is logged by Celery
-and changes nothing. A signal without a receiver costs a run next to nothing.
+Keep receivers fast, because they run in the process that holds the lock. For a task that is waiting
+in the worker, or whose pool process was killed, they run in the worker's main process. If a
+receiver raises an exception, Celery logs it and carries on.
+
+A workflow sends ``lock_acquired`` from its first task and ``lock_released`` from its last step,
+both with the name and id of the first task. If it loses its lock, every running step sends
+``lease_lost``. If the lock expires between two steps, no signal is sent.
 """
 
 from __future__ import annotations
@@ -79,18 +83,18 @@ class OutageEvent:
     lasted: float = 0.0
 
 
-#: A run has the lock; its body starts now. Each lock that is acquired ends with one of the next
-#: two signals. Exceptions: its whole worker is killed; or its process is, and the lock expires
-#: before Celery notices, which can take a second.
+#: A task has acquired its lock, and its code starts now. One of the next two signals follows,
+#: unless the whole worker is killed, or its process is and the lock expires before Celery notices.
 lock_acquired = Signal(name="lock_acquired", providing_args={"event"})
-#: A run is done with its lock. If the store did not answer then, the lock expires by itself.
+#: A task has released its lock. If the lock store was down at that moment, the lock expires.
 lock_released = Signal(name="lock_released", providing_args={"event"})
-#: A lease ended although its run continues: another run may have the lock.
+#: A task has lost its lock while it is still running. This is usually sent from the thread that
+#: renews locks.
 lease_lost = Signal(name="lease_lost", providing_args={"event"})
-#: A run found its lock held, or a publish was a duplicate. A run that waits sends it once, however
-#: often it tries, and once more if it ends without the lock.
+#: A task has found its lock held, or a call was not sent because it is a duplicate. A waiting task
+#: sends this once, however often it tries, and once more if it gives up.
 lock_refused = Signal(name="lock_refused", providing_args={"event"})
-#: The lock store does not answer this process any more. Runs wait; nothing is lost.
+#: This process can no longer reach the lock store.
 outage_began = Signal(name="outage_began", providing_args={"event"})
-#: The lock store answers this process again.
+#: This process can reach the lock store again.
 outage_ended = Signal(name="outage_ended", providing_args={"event"})

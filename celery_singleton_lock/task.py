@@ -355,11 +355,14 @@ class SingletonTask(Task):
         ``max_retries`` applies. The lock is paused even if this task has no retries left.
 
         Args:
-            retry_after: Seconds, a point in time (also as a Unix time), or the value of a
-                ``Retry-After`` header. If it is missing or cannot be parsed,
-                ``default_retry_delay`` is used.
+            retry_after: A number, a ``timedelta``, a ``datetime``, or the value of a
+                ``Retry-After`` or ``X-RateLimit-Reset`` header as it is. A number is in seconds,
+                but above 10⁹ it is a Unix time, and above 10¹² one in milliseconds. Of a repeated
+                header, as a list or as ``"30, 60"``, the longest wait counts. If the value is
+                ``None`` or cannot be parsed, ``default_retry_delay`` is used.
             max_wait: The longest pause, whatever the header says. Default: an hour.
-            options: Passed on to :meth:`retry`, for example ``exc`` and ``max_retries``.
+            options: Passed on to :meth:`retry`, for example ``exc`` and ``max_retries``, but not
+                ``countdown`` or ``eta``.
         """
         if named := options.keys() & {"countdown", "eta"}:
             raise ConfigurationError(

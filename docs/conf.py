@@ -25,9 +25,8 @@ copyright = f"2026, {author}"  # noqa: A001  # Sphinx' name for it
 
 extensions = [
     "myst_parser",
-    "sphinx.ext.autodoc",
-    "sphinx.ext.napoleon",
     "sphinx_copybutton",
+    "sphinx_reredirects",
 ]
 exclude_patterns = ["_build"]
 
@@ -39,10 +38,32 @@ html_search_scorer = str(ROOT / "docs" / "search_scorer.js")
 myst_heading_anchors = 4
 copybutton_exclude = ".linenos, .gp, .go"
 
-autodoc_member_order = "bysource"
-autodoc_inherit_docstrings = False  # Celery's use roles of its own
-autodoc_typehints = "none"  # the signatures of Celery's hooks say nothing
-napoleon_use_ivar = True
+#: Pages that have moved, for people's links and bookmarks.
+redirects = {
+    "explanation/cost": "../operations/cost.html",
+    "explanation/how-it-is-tested": "guarantees.html",
+    "explanation/internals": "how-it-works.html",
+    "explanation/lock-keys": "../how-to/lock-per-customer.html",
+    "how-to/choose-a-policy": "choose-options.html",
+    "how-to/django-admin": "django.html#see-the-locks-in-the-admin",
+    "how-to/flask-and-fastapi": "other-frameworks.html#flask",
+    "how-to/long-backlogs": "wait-in-line.html#long-lines-and-backlogs",
+    "how-to/migrate-options": "migrate.html#translate-the-options",
+    "how-to/new-call-while-running": "choose-options.html#when-many-calls-come-close-together",
+    "how-to/own-base-classes": "other-frameworks.html#your-own-base-class",
+    "how-to/skipped-tasks-in-chains": "lock-a-workflow.html",
+    "how-to/two-limits": "limit-concurrency.html#two-limits-at-once-per-tenant-and-in-total",
+    "operations/choose-a-redis": "redis.html",
+    "operations/dashboard": "monitoring.html#grafana-dashboard-and-alerts",
+    "operations/how-far-one-redis-goes": "cost.html",
+    "operations/log-lines": "../reference/log-lines.html",
+    "operations/metrics": "monitoring.html",
+    "operations/redis-is-down": "runbook.html#redis-is-down",
+    "operations/redis-settings": "redis.html",
+    "operations/what-changes-in-a-worker": "../reference/differences-from-plain-celery.html",
+    "reference/differences-from-a-plain-task": "differences-from-plain-celery.html",
+    "reference/versions": "../tutorial/install.html#supported-versions",
+}
 
 LINK = re.compile(r"\[([^\]]+)\]\((\.\./[^)#\s]+)[^)]*\)")
 
@@ -72,16 +93,6 @@ def make_sidebar(_: Any, docname: str, source: list[str]) -> None:
         source[0] += f"\n```{{toctree}}\n:hidden:\n:caption: {caption}\n{pages}\n```\n"
 
 
-def add_docstrings(_: Any, docname: str, source: list[str]) -> None:
-    """End the API page with all docstrings. In a clone, such directives would show nothing."""
-    if docname != "reference/api":
-        return
-    source[0] += "\n## All docstrings\n"
-    for module in ("", ".django", ".testing"):
-        directive = f".. automodule:: celery_singleton_lock{module}\n   :members:"
-        source[0] += f"\n```{{eval-rst}}\n{directive}\n```\n"
-
-
 def index_status_codes(_: Any, __: str, source: list[str]) -> None:
     """Make HTTP status codes in headings searchable. Sphinx only finds a number in the index."""
     entry = r"```{index} ! \1\n```\n\n\g<0>"
@@ -92,6 +103,5 @@ def setup(app: Any) -> None:
     """Sphinx' hook for what a configuration adds."""
     app.connect("source-read", name_files_of_the_repository)
     app.connect("source-read", make_sidebar)
-    app.connect("source-read", add_docstrings)
     app.connect("source-read", index_status_codes)
     app.add_lexer("redis", TextLexer)  # what one types into redis-cli

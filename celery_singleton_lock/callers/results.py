@@ -22,7 +22,8 @@ class DuplicateTaskError(LockHeldError, TaskRevokedError):
     """The task was skipped because another task, named in ``holder``, held the lock.
 
     ``.get()`` raises this for a skipped task. It is a subclass of Celery's ``TaskRevokedError``, so
-    code that handles revoked tasks handles skipped ones too.
+    code that handles revoked tasks handles skipped ones too, and of ``LockHeldError``. A process
+    without this package gets a different exception, so check for the state ``REVOKED`` there.
     """
 
 
@@ -30,11 +31,14 @@ class SingletonResult(AsyncResult):
     """A Celery ``AsyncResult`` that also says whether the call was a duplicate.
 
     ``is_duplicate`` stays False if the call was sent and a worker skips it later. To detect that,
-    check the result's state or call ``.get()``.
+    check the result's state or call ``.get()``. It is also False in ``task.AsyncResult(id)``.
+    Both attributes survive copying and pickling, but results from ``app.AsyncResult(id)`` or
+    ``GroupResult.restore()`` do not have them.
 
     Attributes:
         is_duplicate: Whether the call was not sent because it duplicates an earlier one. This
-            object is then the result of that earlier call.
+            object is then the result of that earlier call. For an eager call: whether it was
+            skipped.
         holder: For a duplicate, describes the earlier call.
     """
 

@@ -1,4 +1,4 @@
-# Prometheus alert rules for celery-singleton-lock. See docs/operations/dashboard.md.
+# Prometheus alert rules for celery-singleton-lock. See docs/operations/monitoring.md.
 #
 # Replace "-A shop" with your own app, and check the thresholds in the comments. The job names are
 # those of prometheus.yml.

@@ -1,4 +1,4 @@
-# A minimal Prometheus configuration for celery-singleton-lock. See docs/operations/dashboard.md.
+# A minimal Prometheus configuration for celery-singleton-lock. See docs/operations/monitoring.md.
 # alerts.yml and dashboard.json refer to the two job names, so if you rename a job, rename it there too.
 
 global:

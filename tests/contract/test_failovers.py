@@ -118,7 +118,7 @@ def pause(uses, harm, keys=lock_users.KEYS):
 
 
 def report(name, uses, errors, pauses):
-    """For the long forms: what docs/operations/choose-a-redis.md says."""
+    """For the long forms: what docs/operations/redis.md says."""
     handed_over = sum(use.was_handed_over for use in uses)
     print(
         f"{name}: {len(pauses)} failovers, {len(uses)} leases, {handed_over} of them waited for, "

@@ -405,7 +405,7 @@ EMULATED = {
 
 def emulated_addresses():
     """Provider → its address, for each row of the manual that says "emulated"."""
-    page = (ROOT / "docs" / "operations" / "choose-a-redis.md").read_text("utf-8")
+    page = (ROOT / "docs" / "operations" / "redis.md").read_text("utf-8")
     return dict(re.findall(r"^\| (.+?) \| `(.+?)` .*\| emulated \|$", page, re.MULTILINE))
 
 

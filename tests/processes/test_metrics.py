@@ -10,7 +10,7 @@ import sys
 
 from pages import ROOT, blocks
 
-PAGE = (ROOT / "docs" / "operations" / "metrics.md").read_text("utf-8")
+PAGE = (ROOT / "docs" / "operations" / "monitoring.md").read_text("utf-8")
 
 #: One run has its lock; another one finds it held as a manual lock.
 TWO_RUNS = """

@@ -7,7 +7,6 @@ import subprocess
 import sys
 
 import programs
-from pages import blocks
 from programs import ABOUT_TESTS
 from released import SUPPORT
 
@@ -35,7 +34,7 @@ def test_the_examples_in_the_released_docs_still_run(earlier, monkeypatch):
 def test_the_test_examples_in_the_released_docs_still_pass(earlier, tmp_path, monkeypatch):
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")  # of others: they take seconds
     tests = 0
-    for block in blocks(earlier.recorded / "pages" / ABOUT_TESTS):
+    for block in programs.blocks_with_app(earlier.recorded / "pages" / ABOUT_TESTS):
         if block.language == "python" and block.name and block.name != SLOW:
             path = tmp_path / block.name
             path.parent.mkdir(exist_ok=True)

@@ -43,14 +43,14 @@ def test_the_documented_table_of_pools_matches_the_code():
 
 
 def test_the_documented_redis_acl_is_the_one_that_the_tests_use():
-    page = (ROOT / "docs" / "operations" / "redis-settings.md").read_text("utf-8")
+    page = (ROOT / "docs" / "operations" / "redis.md").read_text("utf-8")
 
     assert LEAST_PRIVILEGES in page
 
 
 def test_each_documented_guarantee_of_a_redis_setup_has_a_test():
     """A cell of the table and a mark ``promised`` on a test name each other."""
-    page = (ROOT / "docs" / "operations" / "choose-a-redis.md").read_text("utf-8")
+    page = (ROOT / "docs" / "operations" / "redis.md").read_text("utf-8")
     section = page.partition("## What each set-up guarantees")[2]
     header, _, *rows = [
         [cell.strip() for cell in line.strip("|").split("|")]

@@ -62,7 +62,7 @@ def test_the_log_lines_page_has_exactly_one_example_of_each_message():
     messages |= {(outcome.log_line, "INFO") for outcome in subclasses(Outcome)}
     formats = {text for text, _ in messages}
 
-    page = (ROOT / "docs" / "operations" / "log-lines.md").read_text("utf-8")
+    page = (ROOT / "docs" / "reference" / "log-lines.md").read_text("utf-8")
     examples = EXAMPLE.findall(re.sub(r"(?<=.)\n> ", " ", page))  # joins the lines of each quote
     shown = [(format_of(example, formats), level) for level, _, example in examples]
 

@@ -35,6 +35,7 @@ PROSE = [
 
 _MARKDOWN = MarkdownIt("commonmark").enable("table")
 _FILE = re.compile(r"([Ss]ave\s+this\s+as|[Aa]dd\s+this\s+to)\s+`([\w./]+)`")
+_COPY = re.compile(r"Copy \[`(\w+)`\]\(([\w-]+\.md)")
 
 
 @dataclass(frozen=True)
@@ -62,6 +63,9 @@ def blocks(page: Path) -> Iterator[Block]:
     for token in _MARKDOWN.parse(page.read_text("utf-8")):
         if token.type == "inline":
             before = token.content
+            if copy := _COPY.match(before):  # a task that another page has shown
+                theirs = blocks(page.with_name(copy[2]))
+                yield next(block for block in theirs if f"def {copy[1]}(" in block.text)
         elif token.type == "fence" and not token.info.startswith("{"):
             verb, name = found.groups() if (found := _FILE.search(before)) else ("", None)
             line = token.map[0] + 1 if token.map else 0

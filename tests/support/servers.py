@@ -15,7 +15,7 @@ from redis_server import RedisServer, RedisServerNotFound
 from sqs_server import SqsServer
 from waiting import wait_until
 
-#: What a Redis user needs who may do nothing but lock. docs/operations/redis-settings.md has the
+#: What a Redis user needs who may do nothing but lock. docs/operations/redis.md has the
 #: same line.
 LEAST_PRIVILEGES = (
     "~singleton:* resetchannels -@all +evalsha +eval +script|load +hello +select +blpop +lpush "

@@ -169,7 +169,7 @@ def test_the_table_has_each_name_that_we_import_from_a_module_for_internal_use()
 
 
 def test_the_page_on_workers_has_each_name_of_the_table_that_we_replace():
-    page = (ROOT / "docs" / "operations" / "what-changes-in-a-worker.md").read_text("utf-8")
+    page = (ROOT / "docs" / "reference" / "differences-from-plain-celery.md").read_text("utf-8")
     replaced = {
         node.attr
         for _, node in NODES
@@ -189,7 +189,7 @@ def test_the_page_on_workers_has_each_name_of_the_table_that_we_replace():
 
 def test_the_versions_in_the_message_are_those_of_the_manual():
     oldest, newest = TESTED["celery"]
-    page = (ROOT / "docs" / "reference" / "versions.md").read_text("utf-8")
+    page = (ROOT / "docs" / "tutorial" / "install.md").read_text("utf-8")
 
     assert f"| Celery | {oldest} to {newest.rpartition('.')[0]} |" in page
 

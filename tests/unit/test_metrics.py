@@ -35,7 +35,7 @@ from celery_singleton_lock.locking.stores.terms import Rate
 from celery_singleton_lock.worker.monitoring import Monitoring
 from limited_tasks import Runs
 
-PAGE = (Path(__file__).parents[2] / "docs" / "operations" / "metrics.md").read_text("utf-8")
+PAGE = (Path(__file__).parents[2] / "docs" / "operations" / "monitoring.md").read_text("utf-8")
 
 
 @pytest.fixture

@@ -13,9 +13,10 @@ from pages import ROOT, blocks
 from waiting import DEADLINE
 
 PAGE = ROOT / "docs" / "how-to" / "test-your-tasks.md"
-FILES = {block.name: block.text for block in blocks(PAGE) if block.name}
+TESTS = {block.name: block.text for block in blocks(PAGE) if "test" in (block.name or "")}
+TASKS = "import time\nfrom celery_singleton_lock import SingletonTask\nfrom .celery import app\n"
+TASKS += "".join(block.text for block in blocks(PAGE) if block.name == "shop.py")
 DJANGO = {block.name: block.text for block in blocks(PAGE.with_name("django.md"))}
-INSTALLED_APPS = DJANGO["shop/settings.py"].splitlines()[0]
 
 
 def run(folder, *command):
@@ -35,11 +36,13 @@ def run(folder, *command):
 @pytest.fixture
 def project(tmp_path):
     assert run(tmp_path, "-m", "django", "startproject", "shop", ".") == ("", 0)
-    for name, text in FILES.items():
-        (tmp_path / name).write_text(DJANGO.get(name, text))
-    (tmp_path / "shop" / "__init__.py").write_text(DJANGO["shop/__init__.py"])
+    for name, text in TESTS.items():
+        (tmp_path / name).write_text(re.sub(r'(from |")shop\b', r"\1shop.tasks", text))
+    for name in ("shop/__init__.py", "shop/celery.py"):
+        (tmp_path / name).write_text(DJANGO[name])
+    (tmp_path / "shop" / "tasks.py").write_text(TASKS)
     with (tmp_path / "shop" / "settings.py").open("a") as settings:
-        settings.write(INSTALLED_APPS.replace("orders", "shop"))
+        settings.write('INSTALLED_APPS += ["shop", "celery_singleton_lock"]')
     return tmp_path
 
 
@@ -57,8 +60,7 @@ def test_the_examples_run_with_both_test_runners(project):
 
 
 def test_the_check_names_every_wrong_option_and_a_worker_refuses_to_start(project):
-    tasks = FILES["shop/tasks.py"]
-    wrong = tasks.replace('"sku"', '"skew"').replace("bind=True", "lock_ttl=0, bind=True")
+    wrong = TASKS.replace('"sku"', '"skew"').replace("bind=True", "lock_ttl=0, bind=True", 1)
     (project / "shop" / "tasks.py").write_text(wrong)
 
     output, exit_code = run(project, "manage.py", "check")

@@ -1,6 +1,6 @@
 """The examples of celery-singleton's, celery-once's and celery-heimdall's READMEs, ported.
 
-Each row or test is one example, with what its README promises; docs/how-to/migrate-options.md has
+Each row or test is one example, with what its README promises; docs/how-to/migrate.md has
 the same as text.
 """
 

@@ -112,7 +112,7 @@ def test_runs_that_need_two_locks_neither_overlap_nor_deadlock(caller):
 
 
 def test_exactly_five_runs_of_each_burst_wait_and_the_others_fail(caller):
-    caller.saves("wait-in-line.md")
+    caller.saves("special-cases.md", folder=HOW_TO.with_name("reference"))
     caller.starts_workers()
     caller.runs(*["too_many_in_a_burst()"] * 3)
 

@@ -22,7 +22,7 @@ from waiting import DEADLINE, wait_until
 
 pytestmark = pytest.mark.by_version
 
-PAGE = Path(__file__).parents[2] / "docs/reference/differences-from-a-plain-task.md"
+PAGE = Path(__file__).parents[2] / "docs/reference/differences-from-plain-celery.md"
 #: What may differ, as a pattern for "event.field.field" → how the page names it.
 LISTED = {
     r"\w+\.request\.singleton_run:": "request.singleton_run",

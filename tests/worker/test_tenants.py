@@ -14,6 +14,7 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
+from pages import ROOT, blocks
 from servers import missing
 from waiting import DEADLINE, wait_until
 from worker_app import open_gate
@@ -90,3 +91,11 @@ def test_each_tenant_is_served_and_only_meets_its_own_calls(fleet, history, labe
 
     assert [fleet.final_state(task_id) for task_id in sent] == ["SUCCESS"] * 3
     assert "different lock key" not in fleet.logs()
+
+
+def test_with_the_manuals_subclass_only_the_public_schema_has_the_admin_page(fleet):
+    page = blocks(ROOT / "docs" / "how-to" / "django.md")
+    subclass = next(block.text for block in page if block.name == "orders/admin.py")
+
+    assert in_site(fleet, "visit", "", "acme") == ["True"] * 2  # what the manual warns of
+    assert in_site(fleet, "visit", subclass, "acme", "public") == ["False"] * 2 + ["True"] * 2

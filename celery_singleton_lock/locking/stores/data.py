@@ -406,7 +406,7 @@ class Waiter(NamedTuple):
 
     @property
     def number(self) -> int:
-        """What the line is sorted by: ``since`` in µs, moved by a priority that counts."""
+        """What the line is sorted by: ``since`` in µs, moved by whole hours for a priority."""
         return round(self.since * 1_000_000)
 
 

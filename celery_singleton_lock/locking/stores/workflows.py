@@ -137,9 +137,12 @@ class Step(NamedTuple):
 class WorkflowStatus(NamedTuple):
     """The status of a workflow that holds a lock.
 
+    Unlike ``celery singleton list``, this does not check that queued steps still have a message.
+
     Attributes:
         fencing_token: The same as in the workflow's :class:`Holder`.
         is_first_run_on: Whether the task that started the workflow has not reported its end yet.
+            This stays true if its worker was killed.
         is_interrupted: Whether a newer call has interrupted the workflow.
         idle_for: Seconds since a step last started, finished, sent a heartbeat or was reported as
             waiting. ``None`` until the first such report.

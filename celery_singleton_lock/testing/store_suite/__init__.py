@@ -1,6 +1,8 @@
-"""Tests for a lock store of your own.
+"""You can store locks somewhere other than Redis, and check your store with this package's tests.
 
-Import them into a test module, and write three fixtures::
+Subclass ``celery_singleton_lock.locking.stores.base.LockStore``, and use the path of your class as
+the scheme of ``singleton_store_url``. Then import the tests into a test module, and write three
+fixtures::
 
     import time
 
@@ -27,9 +29,11 @@ Import them into a test module, and write three fixtures::
 - ``let_time_pass(seconds)`` lets its locks grow older. If your store has a clock, turn that.
 - ``lose_data()`` deletes all data, as a restart without a disk does.
 
-The tests of ``lock_limit`` are skipped unless your store has ``knows_limits = True``. The tests of
-the pause of a whole task need ``knows_wildcards = True``, and those of ``lock_rate`` need
-``knows_rates = True``.
+Class attributes declare what else your store supports, and turn on the tests for it:
+``knows_limits = True`` for ``lock_limit``, ``knows_rates = True`` for ``lock_rate``, and
+``knows_wildcards = True`` for pausing all locks of a task. ``back_off()``, ``set_limit()``,
+``lock_scope="workflow"`` and ``on_conflict="interrupt"`` only work with the built-in stores and
+their subclasses.
 """
 
 import pytest

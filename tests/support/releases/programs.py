@@ -43,10 +43,10 @@ def defines_tasks(page: Path) -> bool:
     return any("SingletonTask" in block.text for block in programs)
 
 
-def _blocks_with_app(page: Path) -> list[Block]:
+def blocks_with_app(page: Path) -> list[Block]:
     """Since 0.2.0, pages add their tasks to the app of the tutorial."""
     found = list(blocks(page))
-    first = next((block for block in found if block.name), None)
+    first = next((block for block in found if block.name == "shop.py"), None)
     if first and first.is_addition and page.with_name(TUTORIAL).exists():
         found.insert(0, next(block for block in blocks(page.with_name(TUTORIAL)) if block.name))
     return found
@@ -55,7 +55,7 @@ def _blocks_with_app(page: Path) -> list[Block]:
 def run_page(page: Path) -> None:
     """Run the programs of a page, and have Celery bind their tasks, which checks the options."""
     files: dict[str | None, ModuleType] = {}
-    for block in _programs(_blocks_with_app(page)):
+    for block in _programs(blocks_with_app(page)):
         text = block.text
         for address, here in IN_MEMORY.items():
             text = text.replace(address, here)

@@ -1,4 +1,4 @@
-"""The examples of three other packages' READMEs, as docs/how-to/migrate-options.md spells them.
+"""The examples of three other packages' READMEs, as docs/how-to/migrate.md spells them.
 
 Where theirs sleep, these wait for the gate of their label, which is an argument that they have.
 """

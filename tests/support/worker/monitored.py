@@ -97,7 +97,7 @@ class Monitored:
 
     def start_exporter(self) -> None:
         """Run the page's ``exporter.py`` with the tests' app, on loopback."""
-        page = blocks(ROOT / "docs" / "operations" / "metrics.md")
+        page = blocks(ROOT / "docs" / "operations" / "monitoring.md")
         code = next(block.text for block in page if block.name == "exporter.py")
         code = code.replace("from shop ", "from dashboard_tasks ")
         code = code.replace("(9541)", f"({self._exporter_port}, '127.0.0.1')")

@@ -95,12 +95,12 @@ class Reader:
     def _text_of(self, block: Block) -> str:
         """What the block says, after what its file has already."""
         text = block.text.replace("localhost:6379", f"localhost:{self._server.port}")
+        extends_shop = block.is_addition and block.name == _TUTORIAL_APP.name
+        if (extends_shop or "from shop import" in text) and not any(self._folder.glob("shop*")):
+            self._save(_TUTORIAL_APP)
         if not block.is_addition:
             return text
-        file = self._folder / str(block.name)
-        if file.name == _TUTORIAL_APP.name and not file.exists():
-            self._save(_TUTORIAL_APP)
-        return file.read_text("utf-8") + text
+        return (self._folder / str(block.name)).read_text("utf-8") + text
 
     def _save(self, block: Block) -> None:
         path = self._folder / str(block.name)
@@ -119,7 +119,11 @@ class Reader:
         path = self._folder / name
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(text, "utf-8")
-        self._start("import", name.removesuffix(".py").replace("/", "."))
+        module = name.removesuffix(".py").replace("/", ".")
+        if (self._folder / "manage.py").exists() and not name.startswith("shop/"):
+            self._run([sys.executable, "manage.py", "shell", "-v0", "-c", f"import {module}"])
+        else:
+            self._start("import", module)
 
     def _start(self, target: str, *args: str) -> None:
         printed = self._folder / "printed"
@@ -137,6 +141,8 @@ class Reader:
     def _sh(self, text: str, name: str) -> None:
         text = _ASKS_WORKERS.sub(r"\1 --timeout 5", text)
         if worker := _WORKER.match(text):
+            if " -n " not in text:  # without a name of its own, it replaces the one that runs
+                self.__exit__()
             self._log = self._folder / f"worker-{len(self._workers)}.log"
             args = [*shlex.split(worker[1]), "--without-mingle"]  # asks for a second who is there
             self._workers.append(self._program("celery", self._log, *args))

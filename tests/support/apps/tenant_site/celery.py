@@ -5,9 +5,12 @@ import math
 import os
 import sys
 import time
+from types import SimpleNamespace
 
 import django
+from django.apps import apps
 from django.conf import settings
+from django.contrib import admin
 from django.db import connection
 
 from celery_singleton_lock import SingletonTask
@@ -19,7 +22,10 @@ database = {"NAME": "postgres", "USER": "postgres", "HOST": given["postgres_sock
 settings.configure(
     DATABASES={"default": {"ENGINE": "django_tenants.postgresql_backend", **database}},
     DATABASE_ROUTERS=["django_tenants.routers.TenantSyncRouter"],
-    INSTALLED_APPS=["django_tenants", "tenant_site", "django.contrib.contenttypes"],
+    INSTALLED_APPS=[
+        *("django_tenants", "tenant_site", "celery_singleton_lock.django_admin"),
+        *(f"django.contrib.{name}" for name in ("admin", "auth", "contenttypes")),
+    ],
     SHARED_APPS=["django_tenants", "tenant_site"],
     TENANT_APPS=["django.contrib.contenttypes"],
     TENANT_MODEL="tenant_site.Client",
@@ -78,5 +84,15 @@ def call(name, label, how, *schemas):
         print(result.id)
 
 
+def visit(code, *schemas):
+    """Print for each schema whether its superuser may see the locks, after running this code."""
+    exec(code, {})
+    request = SimpleNamespace(user=apps.get_model("auth.User")(is_superuser=True))
+    page = admin.site._registry[apps.get_model("singleton_locks.Lock")]
+    for schema in schemas:
+        with schema_context(schema):
+            print(page.has_view_permission(request), page.has_module_permission(request))
+
+
 if __name__ == "__main__":
-    {"create": create, "call": call}[sys.argv[1]](*sys.argv[2:])
+    {"create": create, "call": call, "visit": visit}[sys.argv[1]](*sys.argv[2:])
