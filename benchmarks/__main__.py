@@ -51,12 +51,13 @@ def main() -> None:
         effort = effort._replace(rounds=arguments.rounds)
     with ExitStack() as stack:
         measurements, redis_version = _measurements(stack, effort)
-        sections = [measurements[name]() for name in arguments.only or measurements]
-    heading = _heading(effort, redis_version)
-    text = markdown(sections, heading)
-    print(text)
-    RESULTS.mkdir(exist_ok=True)
-    (RESULTS / "benchmarks.md").write_text(text, "utf-8")
+        heading, sections = _heading(effort, redis_version), []
+        RESULTS.mkdir(exist_ok=True)
+        for name in arguments.only or measurements:
+            sections.append(measurements[name]())
+            # After each part, so that a failure in a later one does not cost half an hour.
+            (RESULTS / "benchmarks.md").write_text(markdown(sections, heading), "utf-8")
+    print(markdown(sections, heading))
     tables = [table for section in sections for table in section.tables]
     for path in plots.draw(tables, RESULTS):
         log(f"wrote {path}")

@@ -97,7 +97,7 @@ class _Timer:
 class _Run:
     """Stands for Celery's request of a run that has met the held lock."""
 
-    name, task = LOCK_NAME, SimpleNamespace(name=LOCK_NAME)
+    name, task = LOCK_NAME, SimpleNamespace(name=LOCK_NAME, app=None)
     lock_options = SimpleNamespace(
         on_conflict="wait", lock_wait_timeout=None, lock_min_hold_from_start=0.0
     )
