@@ -62,7 +62,7 @@ def main() -> None:
     for path in plots.draw(tables, RESULTS):
         log(f"wrote {path}")
     if arguments.page:
-        write_into(arguments.page, markdown(sections, heading, with_limits=False))
+        write_into(arguments.page, markdown(sections, heading))
 
 
 def _arguments() -> argparse.Namespace:

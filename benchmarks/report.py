@@ -88,8 +88,8 @@ def number(value: float) -> str:
     return f"{value:.1f}" if value >= 9.995 else f"{value:.2f}"
 
 
-def markdown(sections: Sequence[Section], heading: str, *, with_limits: bool = True) -> str:
-    """All of it, the summary first. Its limits are for contributors, so a page leaves them out."""
+def markdown(sections: Sequence[Section], heading: str) -> str:
+    """All of it, the summary first."""
     figures = [figure for section in sections for figure in section.figures]
     summary = [
         (f.what, _cell(f.value), f"at {'least' if f.is_least else 'most'} {number(f.must)}")
@@ -97,8 +97,7 @@ def markdown(sections: Sequence[Section], heading: str, *, with_limits: bool = T
     ]
     parts = [heading]
     if figures:
-        head = ("", "measured", "limit") if with_limits else ("", "measured")
-        parts += ["### Summary", _grid(head, [row[: len(head)] for row in summary])]
+        parts += ["### Summary", _grid(("", "measured", "limit"), summary)]
     for table in (table for section in sections for table in section.tables):
         rows = [(name, *map(_cell, cells)) for name, cells in table.rows.items()]
         parts += [f"### {table.title}", _grid(("", *table.columns), rows)]
