@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import random
 import time
 from collections import defaultdict
@@ -87,7 +88,7 @@ def _at_once(tasks: Any, broker: redis.Redis, effort: Effort) -> Section:
 def _rate(tasks: Any, broker: redis.Redis, effort: Effort) -> Section:
     """From the first start to the last. At best, the calls of each period start all at once."""
     ideal, times = RATED / tasks.PER_SECOND - 1, []
-    for _ in range(effort.rounds // 3):
+    for _ in range(math.ceil(effort.rounds / 3)):
         log("limits: a rate")
         for number in range(RATED):
             tasks.with_rate.delay(number, 0.0)
