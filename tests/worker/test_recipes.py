@@ -43,9 +43,12 @@ class Caller(Reader):
         self.runs(f"await_workers{WORKERS}")
 
     def runs(self, *calls, of="recipe_bursts"):
+        """As a program of its own, and not in Django's shell, where a page's examples run."""
         self._scripts += 1
+        module = f"calls_{self._scripts}"
         text = "\n".join([f"from {of} import *", *calls])
-        self.does(Block("python", text, self._scripts, None, False))
+        self._save(Block("python", text, 0, f"{module}.py", False))
+        self._start("import", module)
 
 
 @pytest.fixture
