@@ -11,9 +11,9 @@ import asyncio
 import math
 import time
 from collections import defaultdict
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
+from multiprocessing.pool import ThreadPool
 from typing import Any, NamedTuple
 from uuid import uuid4
 
@@ -37,6 +37,7 @@ from pair_tasks import (
     Pair,
     bodies,
     define,
+    forget,
     was,
 )
 from waiting import DEADLINE, wait_until
@@ -66,8 +67,8 @@ def test_a_pair_that_cannot_keep_both_promises_is_refused_with_both_options_and_
     rows(pair for pair in PAIRS if not pair.is_refused)
     + rows(TRIPLES, pytest.mark.nightly(part="slow")),
 )
-def test_any_other_pair_keeps_both_promises(outcomes, pair):
-    it = outcomes[pair].result()
+def test_any_other_pair_keeps_both_promises(outcome, pair):
+    it = outcome(pair)
 
     promises = [promise for feature in (None, *pair) for promise in PROMISES[feature]]
     broken = {promise.__name__: found for promise in promises if (found := list(promise(it)))}
@@ -76,9 +77,12 @@ def test_any_other_pair_keeps_both_promises(outcomes, pair):
 
 
 @pytest.fixture(scope="module")
-def outcomes(request, open_fleet):
-    """The scenarios of the rows that were selected, as futures."""
-    items = [item for item in request.session.items if "outcomes" in item.fixturenames]
+def outcome(request, open_fleet):
+    """Runs the scenario of a row, and starts those of the next rows beside it.
+
+    It does not start all of them, because xdist gives some rows to other processes.
+    """
+    items = [item for item in request.session.items if "outcome" in item.fixturenames]
     pairs = [item.callspec.params["pair"] for item in items]
     settings = {
         "include": ["pair_tasks"],
@@ -90,10 +94,16 @@ def outcomes(request, open_fleet):
     }
     with open_fleet(own_lock_server=True, **settings) as fleet:
         fleet.start(2, concurrency=max(3, min(AT_ONCE, len(pairs)) * 3 // 2))
-        scenarios = [Scenario(fleet, pair) for pair in pairs]
-        with ThreadPoolExecutor(AT_ONCE) as threads:
-            futures = {scenario.pair: threads.submit(scenario.run) for scenario in scenarios}
-        yield futures
+        scenarios = {pair: Scenario(fleet, pair) for pair in pairs}
+        with ThreadPool(AT_ONCE) as threads:
+            start = cache(lambda pair: threads.apply_async(scenarios[pair].run))
+
+            def outcome(pair):
+                started = [start(row) for row in pairs[pairs.index(pair) :][: 4 * AT_ONCE]]
+                return started[0].get()
+
+            yield outcome
+        threads.join()
 
 
 # --- the scenario ---
@@ -134,6 +144,7 @@ class Scenario:
         self.revoked, self.changed = "", (math.inf, math.inf)
 
     def run(self):
+        forget(self.pair)
         try:
             self.call(self.tasks[0])
             soon(lambda: bodies(self.pair), "the first call is running")

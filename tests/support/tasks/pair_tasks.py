@@ -19,7 +19,7 @@ import worker_app
 from celery_singleton_lock import LeaseLostError, SingletonTask
 from celery_singleton_lock.signals import lock_refused
 from history import KEPT_FOR
-from worker_app import _client, _wait_at_gate
+from worker_app import _client, _gate, _wait_at_gate
 
 #: So many starts in so many seconds; a back-off; a minimum hold.
 STARTS, PERIOD, BACK_OFF, HOLD = 2, 0.4, 0.5, 0.25
@@ -207,6 +207,12 @@ def bodies(pair: Pair) -> list[Body]:
     """All of a pair so far, in the order in which they got their locks."""
     found = (Body(*json.loads(body)) for body in _client(os.getpid()).hvals(f"pair:{pair.name}"))
     return sorted(found, key=lambda body: body.granted)
+
+
+def forget(pair: Pair) -> None:
+    """Close its gate and drop its bodies, because xdist may bring a process back to the table."""
+    parts = (f"pair:{pair.name}:{part}" for part in ("first", "replacement", "step"))
+    _client(os.getpid()).delete(_gate(pair.name), f"pair:{pair.name}", *parts)
 
 
 def was(what: str, task_id: str) -> bool:
