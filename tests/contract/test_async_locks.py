@@ -265,22 +265,23 @@ def test_an_error_of_the_store_reaches_the_coroutine(app, anvils):
 
 
 def test_a_plain_with_warns_only_if_it_would_block_the_loop(app, anvils, store):
+    def release_once_it_waits():
+        wait_until(lambda: store.status(anvils.key).waiting, "it is waiting in line")
+        store.release(anvils.key, "theirs")
+
     async def main():
         with anvils:
             pass
         another_holds(app, anvils.key)
         with pytest.raises(LockHeldError), lock(app, "inventory", "anvil", wait_timeout=0):
             pytest.fail("it is held")
-        with (
-            pytest.warns(RuntimeWarning, match="Use `async with") as warned,
-            pytest.raises(LockHeldError),
-            lock(app, "inventory", "anvil", wait_timeout="10ms"),
-        ):
-            pytest.fail("it is held")
+        (other := threading.Thread(target=release_once_it_waits)).start()
+        with pytest.warns(RuntimeWarning, match="Use `async with") as warned, anvils:
+            pass
+        other.join()
         assert [warning.filename for warning in warned] == [__file__]
 
     asyncio.run(main())
-    store.release(anvils.key, "theirs")
 
 
 @pytest.mark.parametrize("value", [-1, "soon", True])

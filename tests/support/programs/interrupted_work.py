@@ -25,6 +25,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from traceback import walk_stack
 
 from celery import Celery, Task
 
@@ -81,11 +82,19 @@ step = app.task(name="step", base=Watched, **options)(body)
 lost = app.task(name="lost", base=WatchedSingleton, bind=True)(body)
 
 
-def interrupt(task, error, is_over):
-    while not is_over.wait(handed_out.STEP):
-        if task.job.has_begun and not is_over.wait(3 * handed_out.STEP):
-            task.abort.fire(error)
-            is_over.wait(1)  # as often as a worker does
+def is_at_work(task, way):
+    """On a busy machine, another thread can begin long before the body starts to wait for it."""
+    if task.job.has_begun and way.startswith(("joins", "loop_thread")):
+        stack = walk_stack(task.abort._frame())
+        return any(frame.f_code.co_name in ("join", "result") for frame, _ in stack)
+    return task.job.has_begun
+
+
+def interrupt(task, way, error, is_over):
+    wait_until(lambda: is_over.is_set() or is_at_work(task, way), "the work has begun")
+    while not is_over.wait(3 * handed_out.STEP):
+        task.abort.fire(error)
+        is_over.wait(1)  # as often as a worker does
 
 
 def outcome(row):
@@ -94,7 +103,7 @@ def outcome(row):
     task.job, task.attempts, task.has_cleaned_up = handed_out.Job(), 0, True
     lines.clear()
     error = LeaseLostError if kind == "lost" else Interrupted
-    threading.Thread(target=interrupt, args=(task, error, is_over)).start()
+    threading.Thread(target=interrupt, args=(task, way, error, is_over)).start()
     try:
         result = task.apply((kind, way))
         state, ending = result.state, result.result
