@@ -30,8 +30,9 @@ INVARIANTS: list[Callable[[Experiment], Found]] = []
 #: Seconds after a loss of data within which the locks of running bodies are restored.
 RESTORED_WITHIN = RENEWED_EVERY + 3
 #: What a plain run may leave in the store for longer than a ttl: the last fencing token of a
-#: bucket, the mark that it has succeeded, and how often others went before who was in its queue.
-KEPT = (":fencing", ":done:", ":served")
+#: bucket, its success marker, how often others passed a task that was polling from its queue, and
+#: the list of RabbitMQ's backlogs, which lasts as long as their empty queues do.
+KEPT = (":fencing", ":done:", ":served", ":backlogs:")
 
 
 class BrokenInvariantsError(AssertionError):
