@@ -223,18 +223,21 @@ def test_a_cancel_scope_of_anyio_releases_the_lock(anvils):
 
 def test_a_lock_that_expires_while_the_loop_stands_still_is_acquired_again(app, store, monkeypatch):
     app.conf.singleton_lock_ttl = 0.5
-    acquire, tokens = store.acquire, []
+    acquire, in_thread, tokens = store.acquire, manual_wait.in_thread, []
+
+    def acquire_and_note_the_token(request):
+        tokens.append((answer := acquire(request)).holder.fencing_token)
+        return answer
+
+    async def ask_and_stand_still(ask):
+        await in_thread(ask)
+        if len(tokens) == 1:
+            time.sleep(0.7)
+
+    monkeypatch.setattr(store, "acquire", acquire_and_note_the_token)
+    monkeypatch.setattr(manual_wait, "in_thread", ask_and_stand_still)
 
     async def main():
-        loop = asyncio.get_running_loop()
-
-        def acquire_and_block_the_loop(request):
-            tokens.append((answer := acquire(request)).holder.fencing_token)
-            if len(tokens) == 1:
-                loop.call_soon_threadsafe(time.sleep, 0.7)
-            return answer
-
-        monkeypatch.setattr(store, "acquire", acquire_and_block_the_loop)
         with suppress(StoreError):  # on a busy machine, an answer can take longer than the TTL
             async with lock(app, "inventory") as lease:
                 assert lease.fencing_token > tokens[0]
