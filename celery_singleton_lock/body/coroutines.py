@@ -20,6 +20,8 @@ from ..callers.results import Interrupted
 PAUSE = 0.01
 #: Seconds without an ``await`` after which a coroutine gets the error where it stands.
 _BLOCKED_AFTER = 0.25
+#: How many futures may lie between a task and ``run_until_complete``. Each takes a round to end.
+_NESTED_FUTURES = 8
 #: An asyncio task inherits this from the code that creates it, which tells whose task it is.
 _owners: ContextVar[tuple[Coroutines, ...]] = ContextVar("owners", default=())
 
@@ -111,6 +113,10 @@ class Coroutines:
         calls = self._abandoned_calls(asyncio.get_running_loop())
         while any(is_running() for is_running in calls):
             await asyncio.sleep(PAUSE)
+        # The end of a gather() has yet to reach the callback that stops the loop. If that callback
+        # were left in the loop's queue, it would stop the next run_until_complete() instead.
+        for _ in range(_NESTED_FUTURES):
+            await asyncio.sleep(0)
 
     def _leave_loop(self, cancelling: asyncio.Task[None]) -> None:
         if not self._is_over:

@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import subprocess
 import sys
+import time
+from contextlib import closing
 from importlib.util import find_spec
 from pathlib import Path
+from traceback import walk_stack
 
 import pytest
 
 import waiting
+from celery_singleton_lock.body.coroutines import PAUSE, Coroutines
+from celery_singleton_lock.callers.results import Interrupted
 
 PROGRAM = Path(waiting.__file__).parent / "programs" / "interrupted_work.py"
 SLOW = pytest.mark.nightly(part="slow")
@@ -103,3 +109,29 @@ def test_a_lost_lease_waits_for_no_work_but_cancels_coroutines():
     ways = ["async_to_sync:plain", "loop_thread:plain", "results", "joins"]
 
     assert_outcomes("prefork", {f"lost/{way}": ["FAILURE"] for way in ways})
+
+
+@pytest.mark.by_version
+@pytest.mark.parametrize("rounds", range(4))
+@pytest.mark.parametrize("gathers", range(4))
+def test_the_next_run_can_use_the_loop_of_an_interrupted_one(gathers, rounds):
+    """The clean-up takes so many rounds of the loop, each as slow as on a busy machine."""
+
+    async def work():
+        coroutines.interrupt([frame for frame, _ in walk_stack(None)])
+        try:
+            await asyncio.sleep(waiting.DEADLINE)
+        finally:
+            for _ in range(rounds):
+                time.sleep(PAUSE)
+                await asyncio.sleep(0)
+
+    with closing(asyncio.new_event_loop()) as loop:
+        with closing(Coroutines([])) as coroutines:
+            main = loop.create_task(work())
+            for _ in range(gathers):
+                main = asyncio.gather(main, return_exceptions=True)
+            with pytest.raises(Interrupted):
+                loop.run_until_complete(main)
+
+        assert loop.run_until_complete(asyncio.sleep(PAUSE, "done")) == "done"
