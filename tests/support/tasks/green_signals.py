@@ -2,12 +2,14 @@
 
 Python runs a signal's handler in whatever greenlet is running, and Celery's handler sleeps and
 kills greenlets there. Nearly always that is the event loop while it waits. In one of the loop's
-callbacks, Celery's error is swallowed, and the worker exits without ending its bodies.
+callbacks, Celery's error is swallowed, and the worker exits without ending its bodies. During an
+acknowledgement it is swallowed too, and the worker does not exit.
 """
 
 from __future__ import annotations
 
 import signal
+from traceback import walk_stack
 from types import FrameType
 from typing import Any
 
@@ -29,7 +31,8 @@ def _choose_where_to_quit(sender: Any, **_: Any) -> None:
     shut_down: Any = signal.getsignal(signal.SIGQUIT)
 
     def handle(_: int, frame: FrameType) -> None:
-        if (frame.f_globals.get("__name__"), frame.f_code.co_name) not in _WAITS_IN:
+        is_waiting = (frame.f_globals.get("__name__"), frame.f_code.co_name) in _WAITS_IN
+        if not is_waiting or _is_acknowledging():
             signal.signal(signal.SIGALRM, handle)
             signal.setitimer(signal.ITIMER_REAL, 0.007)
         elif sender.app.conf.get("quits_in_callback"):
@@ -38,6 +41,14 @@ def _choose_where_to_quit(sender: Any, **_: Any) -> None:
             shut_down()
 
     signal.signal(signal.SIGQUIT, handle)
+
+
+def _is_acknowledging() -> bool:
+    """In the loop: whether the main greenlet, which gets the loop's errors, waits for an ack."""
+    from greenlet import getcurrent
+
+    stack = walk_stack(getcurrent().parent.gr_frame)
+    return any(frame.f_code.co_name == "perform_pending_operations" for frame, _ in stack)
 
 
 def _call_from_the_loop(pool: Any, function: Any) -> None:
