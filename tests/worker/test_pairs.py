@@ -82,7 +82,8 @@ def outcome(request, open_fleet):
 
     It does not start all of them, because xdist gives some rows to other processes.
     """
-    items = [item for item in request.session.items if "outcome" in item.fixturenames]
+    items = [item for item in request.session.items if item.path == request.path]
+    items = [item for item in items if "outcome" in item.fixturenames]
     pairs = [item.callspec.params["pair"] for item in items]
     settings = {
         "include": ["pair_tasks"],
