@@ -374,8 +374,9 @@ def the_newest_call_runs_and_no_older_one_after_it(it):
 
 @promise("join")
 def calls_that_join_get_the_result_of_the_running_one(it):
-    """While the lock is free for a retry, or paused, one of them may run and share its own."""
+    """While the lock is paused, or free until a retry or a replacement, they may run themselves."""
     first, may_run = it.calls[0], {"retry", "back-off", "pause"} & {*it.pair}
+    may_run = may_run or ("replace" in it.pair and "workflow" not in it.pair)
     results = {body.call for body in it.bodies} if may_run or len(it.tasks) > 1 else {first.id}
     joined = (call for call in it.calls if "join" in call.features and call.id != it.revoked)
     yield from (call for call in joined if it.ended[call.id][1] not in results)

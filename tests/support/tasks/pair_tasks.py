@@ -17,6 +17,7 @@ from celery.signals import before_task_publish, task_received
 
 import worker_app
 from celery_singleton_lock import LeaseLostError, SingletonTask
+from celery_singleton_lock.features.join import JOIN_GRACE
 from celery_singleton_lock.signals import lock_refused
 from history import KEPT_FOR
 from worker_app import _client, _gate, _wait_at_gate
@@ -174,6 +175,9 @@ def work(self, part="first"):
         for _ in range(2):
             self.app.tasks[f"{self.name}.step"].delay("step")
     if "replace" in does and part == "first":
+        if {"join", "workflow"} <= does:  # a step, later than joined calls wait for a free lock
+            step = self.app.tasks[f"{self.name}.step"].si("replacement")
+            return self.replace(step.set(countdown=2 * JOIN_GRACE))
         return self.replace(self.si("replacement"))
     return self.request.root_id
 
