@@ -12,6 +12,7 @@ import pytest
 
 import line_tasks
 from celery_singleton_lock.worker.waiting.overflow import LONGEST_LINE
+from celery_singleton_lock.worker.waiting.parking import MOST_PARKED
 from line_tasks import one
 from long_lines import parked_on, runs_other_tasks, starts, wait_until_all_wait
 from operator_commands import run_command
@@ -189,18 +190,30 @@ def test_a_full_vhost_refuses_new_backlogs_and_the_others_stay_in_use(hosted, ki
 
 
 @pytest.mark.parametrize("kind", [row(HOSTED, "direct"), row(HOSTED, "quorum")])
-def test_600_tenants_wait_within_the_limits_of_amazon_mq(hosted, kind, label, history):
-    # Unconfirmed, or the test would take minutes to publish its calls.
-    fleet = hosted(kind, **AMAZON_MQ, broker_transport_options={"confirm_publish": False})
+def test_600_tenants_wait_within_the_limits_of_amazon_mq(hosted, kind, label, history, given):
+    """With 60 calls each, the worker has its real limits. With fewer, they shrink in proportion.
+
+    Either way, it is full after a third of the tenants. The real size is left to ``--long``,
+    because a classic queue with 10,000 unacknowledged messages is slow on a busy machine.
+    """
+    count = given.calls_of_each_tenant
+    fleet = hosted(
+        kind,
+        **AMAZON_MQ,
+        most_parked=MOST_PARKED * count // 60,
+        patched={"worker.waiting.overflow.LONGEST_LINE": LONGEST_LINE * count // 60},
+        broker_transport_options={"confirm_publish": False},  # or publishing takes minutes
+    )
     fleet.limit_queues(500)
-    sent = publish_for(fleet, label, range(600), count=60)
+    sent = publish_for(fleet, label, range(600), count=count)
+    longest = DEADLINE + len(sent) / 10
     (other,) = fleet.publish(line_tasks.add, 1, 2)
     fleet.start()
-    assert fleet.final_state(other, 5 * DEADLINE) == "SUCCESS"
+    assert fleet.final_state(other, longest) == "SUCCESS"
     fleet.start()
 
     fleet.locks.resume(one)
-    wait_until(lambda: time.sleep(3) or not fleet.queued() + fleet.in_backlogs(), "empty", 600)
+    wait_until(lambda: time.sleep(3) or not fleet.queued() + fleet.in_backlogs(), "empty", longest)
 
     all_run_once(fleet, label, sent)
     assert 100 <= fleet.backlogs() <= 200  # a full worker leaves half of them for long lines

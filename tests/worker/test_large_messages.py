@@ -36,13 +36,14 @@ def peak(worker):
     [
         *(row(HOSTED, k, 300, n, {}) for k in ("redis", "direct", "quorum") for n in (1, 30, 300)),
         *(row(HOSTED, kind, 300, 1, {"compression": "zlib"}) for kind in ("redis", "direct")),
-        *(row(HOSTED, kind, 3000, 1, {}) for kind in ("redis", "direct")),
+        *(row(HOSTED, kind, "more", 1, {}) for kind in ("redis", "direct")),
         *(row(HOSTED, "direct", 100, n, {"singleton_max_backlogs": 0}) for n in (1, 100)),
     ],
 )
 def test_the_main_process_needs_at_most_twice_the_memory_of_a_plain_worker(
-    new_fleet, kind, count, tenants, own, new_label
+    new_fleet, kind, count, tenants, own, new_label, given
 ):
+    count = given.large_calls if count == "more" else count
     fleet = new_fleet(kind, own_lock_server=True, include=["line_tasks"], **own)
     fleet.publish(without_lock, label := new_label(), 0, MEGABYTE, count=50)
     (plain,) = fleet.start()
