@@ -136,6 +136,7 @@ TABLE: dict[str, list[Row]] = {
         Row("celery.concurrency.asynpool:AsynPool", "_all_inqueues", SLOW),
         Row("kombu.asynchronous.hub:Hub", "consolidate_callback", SLOW),
         Row("billiard.pool:ApplyResult", "ready"),
+        Row("billiard.pool:ApplyResult", "_write_to discard", "a shutdown may repeat a task"),
         Row("billiard.pool:Pool", "index", "the files of Prometheus metrics may pile up"),
     ],
     "solo": [Row(REQUEST, "send_event")],

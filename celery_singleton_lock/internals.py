@@ -59,6 +59,17 @@ def has_gone_to_pool(request: Any) -> bool:
     return request._apply_result is not None
 
 
+def keep_if_sent_to_child(request: Any) -> None:
+    """Keep the prefork pool from forgetting a run that it has sent to a child.
+
+    Since 5.6, a worker that stops discards each run that its child has not confirmed yet. The child
+    runs it all the same, but nobody acknowledges its message, so the next worker runs it again.
+    """
+    result = pool_result(request)
+    if getattr(result, "_write_to", None):
+        result.discard = lambda: None
+
+
 def write_to_children(consumer: Any) -> None:
     """Have the prefork pool pass its new runs to free children now. Call this in the event loop.
 

@@ -9,15 +9,18 @@ from typing import Any
 
 from celery import bootsteps
 from celery.exceptions import CeleryCommandException
+from celery.worker import state
 
 from ..app.locks import AppLocks
 from ..compatibility import explain, missing
 from ..errors import ConfigurationError, SingletonError
 from ..escaping import get_logger
+from ..internals import keep_if_sent_to_child
 from ..messages.other_brokers import is_untested
 from ..options.lock_options import is_enabled
 from . import startup_warnings
 from .pools import pool_name
+from .request import SingletonRequest
 
 logger = get_logger(__name__)
 
@@ -81,6 +84,12 @@ class StoreCheck(bootsteps.StartStopStep):
         logger.info("Singleton locks are stored in %s", locks)
         for line in (*startup_warnings.on_tasks(worker), *concerns):
             logger.warning(line)
+
+    def close(self, _worker: Any) -> None:
+        """Celery's first hook in a shutdown, before it discards the runs that have not started."""
+        for request in tuple(state.reserved_requests):
+            if isinstance(request, SingletonRequest):
+                keep_if_sent_to_child(request)
 
     def stop(self, worker: Any) -> None:
         """Notify the runs that wait in their slots that the worker stops."""

@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import os
 import signal
+from functools import partial
 
 import pytest
 
+from asking import command
 from flows import FLOWS, outcome, tasks_of, wait_until_free
 from held_messages import held_queue
+from safe_kills import main_of, suspended
+from tiers import IN_CI, SLOW, for_each
 from timeline import most_at_once
-from waiting import DEADLINE
+from waiting import DEADLINE, wait_until
 from worker_app import open_gate
 
 pytestmark = pytest.mark.by_version
@@ -139,3 +143,41 @@ def test_a_copy_of_a_task_that_has_replaced_itself_does_not_run(fleet, flows, hi
 
     wait_until_dropped(fleet, task_id)
     assert most_at_once(history.runs(label)) == len(history.runs(f"{label}-first")) == 1
+
+
+@for_each("broker", redis=IN_CI, direct=SLOW)
+def test_a_warm_shutdown_does_not_requeue_calls_that_pool_processes_are_about_to_run(
+    new_fleet, history, new_label, broker
+):
+    """Since 5.6, Celery does both. And a call that is acknowledged early may leave no marker."""
+    fleet = new_fleet(broker, **FLOWS)
+    (worker,), flows = fleet.start(concurrency=7), tasks_of(fleet)
+    early, late, step, woken, left = (new_label() for _ in range(5))
+    ask = partial(command, fleet.app, worker.hostname())
+    workflow, deliver_step, step_id = begin(fleet, flows, step, flows.plain.si(step))
+    with flows.locked.lock(left), flows.locked.lock(woken) as lease:
+        _, woken_id = (flows.locked.delay(label).id for label in (left, woken))
+        for label in (left, woken):
+            fleet.wait_until_parked(flows.locked.lock(label).key, 1)
+
+        # Given calls that were sent to pool processes, which have not confirmed them yet
+        with suspended(main_of(worker).children()):
+            lease.release()
+            deliver_step()
+            ids = {flows.locked.delay(early).id, flows.locked_late.delay(late).id}
+            ids |= {step_id, woken_id}
+            wait_until(lambda: ids <= {call["id"] for call in ask("reserved")}, "it has all calls")
+            ask("ping")  # by now its event loop has sent them on
+
+            # When the worker stops, and has requeued the call that still waits
+            worker.container.kill("SIGTERM")
+            wait_until(fleet.queued, "that call is in its queue")
+        worker.container.wait_for_exit()
+
+    # Then the others have run, and only the workflow's next step has been added to the queue
+    runs = [len(history.runs(label)) for label in (early, late, step, woken, left)]
+    queued = fleet.queued()
+    fleet.start()
+    assert outcome(workflow) == f"{step}-next"
+    history.wait_for_ends(left)
+    assert (runs, queued) == ([1, 1, 1, 1, 0], 2)

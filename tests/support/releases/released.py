@@ -62,6 +62,8 @@ class Release(NamedTuple):
     has_backlogs = _since("0.2.0")
     has_workflows = _since("0.2.0")
     has_interrupts = _since("0.2.0")
+    #: Whether a plain step leaves a marker that keeps copies of its message from running.
+    marks_plain_steps = _since("0.3.0")
 
     @property
     def messages(self) -> str:

@@ -228,6 +228,7 @@ class Experiment:
         unfinished: Task id → call, for those without an outcome.
         successes: Task id → when its first run had succeeded and released its lock.
         copyings: When accidents ended that may have left copies of messages.
+        old_stops: The pool processes of each old worker that was told to stop, and when that was.
         outages: From when to when the store was down, without losing data.
         overrides: When a lock had one seat, and ``LOWER_RATE``.
         longest_idle: Lock key → the most seconds for which it was free while calls waited.
@@ -280,6 +281,7 @@ class Experiment:
         self.kills: list[Kill] = []
         self.losses: list[Loss] = []
         self.copyings: list[float] = []
+        self.old_stops: list[tuple[list[int], float]] = []
         self.outages: list[tuple[float, float]] = []
         self.pauses: list[Pause] = []
         self.back_offs: list[Period] = []
@@ -594,6 +596,8 @@ class Experiment:
     def tell_to_stop(self, worker: CeleryTestWorker, signal: str = "SIGTERM") -> None:
         """Begin a shutdown."""
         self.workers.remove(worker)
+        if worker in self.old:
+            self.old_stops.append((children_of(worker), time.monotonic()))
         worker.container.kill(signal)
 
     def wait_for_exit(self, worker: CeleryTestWorker) -> int:

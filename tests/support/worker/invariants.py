@@ -360,11 +360,17 @@ def only_a_kill_a_retry_or_a_copy_starts_a_call_again(it: Experiment) -> Found:
 
 @invariant
 def only_a_kill_or_a_loss_starts_a_plain_step_again(it: Experiment) -> Found:
-    """It has no lock that would keep a copy of its message from running, beside it or after it."""
+    """It has no lock that would keep a copy of its message from running, beside it or after it.
+
+    Release 0.2 leaves no marker for it, and its warm shutdown may requeue a step that still runs.
+    """
+    stops = it.old_stops if it.old and not it.scenario.earlier.marks_plain_steps else []
     steps = (run for run in it.runs() if run.message and not run.fencing_token)
     for a, b in pairwise(sorted(steps, key=lambda run: run.message)):
         is_forgotten = any(a.start < loss.done and loss.began < b.start for loss in it.losses)
-        if a.message == b.message and not (is_forgotten or _is_killed_between(it, a, b)):
+        is_requeued = any(a.pid in pids and at < b.start for pids, at in stops)
+        is_excused = is_forgotten or is_requeued or _is_killed_between(it, a, b)
+        if a.message == b.message and not is_excused:
             yield a, b
 
 
