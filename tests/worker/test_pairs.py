@@ -21,6 +21,7 @@ import pytest
 from celery import Celery, states
 
 from celery_singleton_lock import ConfigurationError
+from celery_singleton_lock.features.join import JOIN_GRACE
 from pair_tasks import (
     BACK_OFF,
     FEATURES,
@@ -374,9 +375,14 @@ def the_newest_call_runs_and_no_older_one_after_it(it):
 
 @promise("join")
 def calls_that_join_get_the_result_of_the_running_one(it):
-    """While the lock is paused, or free until a retry or a replacement, they may run themselves."""
+    """While the lock is free for a retry, or paused, one of them may run and share its own.
+
+    They wait for a replacement, unless it is late or something else takes the lock before it.
+    """
     first, may_run = it.calls[0], {"retry", "back-off", "pause"} & {*it.pair}
-    may_run = may_run or ("replace" in it.pair and "workflow" not in it.pair)
+    if not may_run and "replace" in it.pair and "workflow" not in it.pair:
+        body, replacement = (body for body in it.bodies if body.call == first.id)
+        may_run = "async lock" in it.pair or replacement.granted > body.end + JOIN_GRACE / 2
     results = {body.call for body in it.bodies} if may_run or len(it.tasks) > 1 else {first.id}
     joined = (call for call in it.calls if "join" in call.features and call.id != it.revoked)
     yield from (call for call in joined if it.ended[call.id][1] not in results)
