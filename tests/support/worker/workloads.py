@@ -117,8 +117,10 @@ FEATURES = Workload(
         "worker_max_tasks_per_child": 10,
         # Bodies publish, and by default Celery fails them if the broker is down for a second.
         "task_publish_retry_policy": {"max_retries": 2 * round(DEADLINE), "interval_max": 0.5},
-        # Without this, RabbitMQ loses what they publish just as it shuts down.
-        "broker_transport_options": {"confirm_publish": True},
+        "broker_transport_options": {
+            "connect_retries_timeout": DEADLINE,  # that policy does not cover a first connection
+            "confirm_publish": True,  # or RabbitMQ loses what they publish just as it shuts down
+        },
         "patched": {
             "worker.waiting.overflow.LONGEST_LINE": 1,
             "worker.backlog.fetcher.FETCHED_PER_SLOT": 0,
