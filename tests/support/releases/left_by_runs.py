@@ -113,6 +113,10 @@ if imported().has_workflows:
     TASKS["nightly"] = {"lock_scope": "workflow", "on_conflict": "wait", "lock_args": "item"}
 if imported().has_interrupts:
     TASKS["render"] = {**TASKS["update"], "on_conflict": "interrupt"}
+if imported().has_priorities:
+    TASKS["ship"] = {"lock_order": "priority"}
+if imported().has_lock_headers:
+    TASKS["bill"] = {**TASKS["index"], "lock_headers": "tenant"}
 
 
 class Shop:
@@ -511,6 +515,38 @@ def _of_interrupts(shop: Shop) -> dict[str, Any]:
     return found
 
 
+def _of_priorities(shop: Shop) -> dict[str, Any]:
+    """An urgent call: how far it is moved ahead in line, and what its owner token says."""
+    lock = shop.tasks["ship"].lock("anvil")
+    with lock:
+        urgent = shop.call("its id", "ship", "anvil", priority=5)
+        (waiter,) = wait_until(lambda: locks(shop.app).line(lock.key), "it is in line")
+    owner_token = wait_until(lambda: shop.locks.hget(lock.key, "owner_token"), "it is running")
+    GATE.set()
+    assert urgent.get(timeout=DEADLINE) == "anvil"
+    shop.await_lock("ship", is_held=False)
+    GATE.clear()
+    return {
+        "seconds ahead": round(waiter.since - waiter.number / 1_000_000),
+        "owner token, after its secret": owner_token[32:],
+    }
+
+
+def _of_lock_headers(shop: Shop) -> dict[str, Any]:
+    """A call with the header that is part of its lock key, and one that may still get it."""
+    later = {"countdown": 3600, **ELSEWHERE}
+    known = shop.call("its id", "bill", "anvil", headers={"tenant": "acme"}, **later)
+    unknown = shop.call("its id", "bill", "anvil", **later)
+    return {"with a tenant": shop.messages_of(known), "without": shop.messages_of(unknown)}
+
+
+def _of_revokes(shop: Shop) -> dict[str, Any]:
+    """The record of revoked task ids."""
+    shop.app.control.revoke("a revoked id")
+    (key,) = wait_until(lambda: shop.locks.keys("*:revoked"), "the worker has recorded it")
+    return {key: dict(shop.locks.zrange(key, 0, -1, withscores=True))}
+
+
 def _of_setups(shop: Shop) -> dict[str, Any]:
     """The fields in which a worker tells ``doctor`` what it has. Their values are the machine's."""
     setup = shop.ask(probe=shop.tasks["buy"].lock("anvil").key)["setup"]
@@ -540,6 +576,12 @@ if imported().has_workflows:
     SCENES["workflows"] = _of_workflows
 if imported().has_interrupts:
     SCENES["interrupts"] = _of_interrupts
+if imported().has_priorities:
+    SCENES["priorities"] = _of_priorities
+if imported().has_lock_headers:
+    SCENES["lock headers"] = _of_lock_headers
+if imported().records_revokes:
+    SCENES["revokes"] = _of_revokes
 if imported().reports_setup:
     SCENES["setups"] = _of_setups
 SCENES["chords"] = _of_chords  # the last one, because it leaves runs behind

@@ -72,7 +72,7 @@ def _differences(where: str, old: Any, new: Any) -> Iterator[tuple[str, Any, Any
     if isinstance(old, dict) and isinstance(new, dict):
         for name, value in old.items():
             yield from _differences(f"{where} / {name}", value, new.get(name, "nothing"))
-    elif isinstance(old, list) and isinstance(new, list):
+    elif isinstance(old, list) and isinstance(new, (list, tuple)):  # both are sent as a list
         for place, value in enumerate(old):
             its = new[place] if place < len(new) else "nothing"
             yield from _differences(f"{where} [{place}]", value, its)

@@ -64,6 +64,9 @@ class Release(NamedTuple):
     has_interrupts = _since("0.2.0")
     #: Whether a plain step leaves a marker that keeps copies of its message from running.
     marks_plain_steps = _since("0.3.0")
+    has_priorities = _since("0.3.0")
+    has_lock_headers = _since("0.3.0")
+    records_revokes = _since("0.3.0")
 
     @property
     def messages(self) -> str:
