@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from queue import Empty
+from types import FunctionType
 from typing import Any
 
 
@@ -20,6 +21,19 @@ def is_of_package(thing: Any, *names: str) -> bool:
     A function that was made with bare globals has no module.
     """
     return str(thing.__module__).partition(".")[0] in names
+
+
+def mentions(function: Any, name: str) -> bool:
+    """Whether a method, a property or a decorator of one has this name or string in its code."""
+    if type(function) is property:
+        return mentions(function.fget, name)
+    if type(function) in (staticmethod, classmethod):
+        return mentions(function.__func__, name)
+    if type(function) is not FunctionType:
+        return False
+    code = function.__code__
+    wrapped_function = getattr(function, "__wrapped__", None)
+    return name in (*code.co_names, *code.co_consts) or mentions(wrapped_function, name)
 
 
 @contextmanager

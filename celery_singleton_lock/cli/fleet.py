@@ -63,8 +63,8 @@ class Fleet(NamedTuple):
 
     @property
     def with_locks(self) -> list[str]:
-        """The workers that have tasks which lock."""
-        return [worker for worker, tasks in self.tasks.items() if any(tasks.values())]
+        """The workers that have tasks which lock. Each of those has a lock name."""
+        return [worker for worker, tasks in self.tasks.items() if "lock_name=" in str(tasks)]
 
 
 def ask_fleet(app: Any, seconds: float) -> Fleet:

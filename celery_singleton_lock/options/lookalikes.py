@@ -15,8 +15,11 @@ from functools import partial
 from types import FunctionType
 from typing import Any
 
-from ..internals import is_of_package
+from ..escaping import as_choice
+from ..internals import is_of_package, mentions
+from .lock_options import SCOPES
 from .names import ATTRIBUTES, SETTINGS, own_attribute, second_name, setting_name
+from .policies import POLICIES
 
 #: Option of another package → that package, and what does the same here.
 _FOREIGN_OPTIONS: Mapping[str, tuple[str, str]] = {
@@ -36,15 +39,63 @@ _ALIASES = {
     **dict.fromkeys(("timeout", "wait"), "lock_wait_timeout"),
     **dict.fromkeys(("retry", "hold_on_retry"), "lock_on_retry"),
     **dict.fromkeys(("hold", "min_hold"), "lock_min_hold_from_start"),
+    **dict.fromkeys(("window", "dedup_window", "deduplication_window"), "lock_duplicate_window"),
     "priority": "lock_order",
     "lease_lost": "on_lease_lost",
     "debounce_seconds": "lock_debounce",
     "debounce_max": "lock_debounce_max_wait",
 }
 #: Names that are about the lock even without "lock_" in front. ``on_retry`` is Celery's hook.
-_UNPREFIXED = re.compile("on_(?!retry).*|conflict.*|policy|lease_lost|concurrency|rate|deb.*")
+_UNPREFIXED = re.compile(
+    "on_(?!retry).*|conflict.*|policy|lease_lost|concurrency|rate|deb.*|duplicate_window"
+)
 #: A name of several words is about the lock if it has one of these.
 _ABOUT_LOCKS = {"lock", "conflict", "lease"}
+#: If a task has all options of one of these sets, they are ours, even if it inherits them.
+_UNMISTAKABLE = (
+    {"lock_args", "on_conflict"},
+    {"lock_scope"},
+    {"lock_duplicate_window"},
+    {"lock_min_hold_from_start"},
+)
+
+
+def warn_of_missing_bases(app: Any) -> Iterator[str]:
+    """One warning for each task that has lock options, but is no ``SingletonTask``."""
+    for name, task in sorted(app.tasks.items()):
+        if not hasattr(task, "_singleton_checked") and (options := _unread_options(type(task))):
+            yield (
+                f"Task {name} has {', '.join(options)}, but runs without a lock, because it is not "
+                "a SingletonTask. Add base=SingletonTask, or have its base class inherit from that"
+            )
+
+
+def _unread_options(task_class: type) -> list[str]:
+    """The lock options of a plain task, without attributes that merely have such a name.
+
+    Those are the attributes that its own code reads, and as a rule those that a base class defines.
+    """
+    found = [name for name in ATTRIBUTES if _has_our_value(task_class, name)]
+    if not found:
+        return []
+    members = [member for owner in task_class.__mro__ for member in vars(owner).values()]
+    unread = [name for name in found if not any(mentions(member, name) for member in members)]
+    if any(options.issubset(unread) for options in _UNMISTAKABLE):
+        return unread
+    bases = task_class.__bases__
+    return [name for name in unread if not any(hasattr(base, name) for base in bases)]
+
+
+def _has_our_value(task_class: type, option: str) -> bool:
+    """Whether the task has a value under that name which could be meant for this package."""
+    owner = next((owner for owner in task_class.__mro__ if option in vars(owner)), None)
+    if owner is None or _is_method(owner, option):
+        return False
+    value = getattr(task_class, option)
+    choices = {"on_conflict": [*POLICIES], "lock_scope": SCOPES, "lock_order": ["priority"]}
+    if option in choices and not callable(value):
+        return as_choice(value) in choices[option]
+    return value is not None
 
 
 def warn_of_lookalikes(

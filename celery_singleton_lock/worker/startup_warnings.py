@@ -14,7 +14,7 @@ from ..internals import is_of_package
 from ..messages.broker import has_one_active_consumer, has_quorum_queues, read_visibility_timeout
 from ..messages.other_brokers import is_untested
 from ..options.lock_options import LockOptions
-from ..options.lookalikes import warn_of_lookalikes
+from ..options.lookalikes import warn_of_lookalikes, warn_of_missing_bases
 from ..options.names import add_namespace
 from ..options.policies import POLICIES
 from .pools import Pool, pool_name, pool_named
@@ -42,7 +42,11 @@ def on_setup(worker: Any) -> Iterator[str]:
 
     They include some that would be too much for the log at each start.
     """
-    lines = (*_on_tasks(worker, _names), *_on_losses(worker.app, _names))
+    lines = (
+        *warn_of_missing_bases(worker.app),
+        *_on_tasks(worker, _names),
+        *_on_losses(worker.app, _names),
+    )
     return (add_namespace(worker.app, line) for line in lines)
 
 

@@ -9,6 +9,7 @@ from typing import Any
 
 from celery import bootsteps
 from celery.exceptions import CeleryCommandException
+from celery.signals import worker_ready
 from celery.worker import state
 
 from ..app.locks import AppLocks
@@ -18,6 +19,7 @@ from ..escaping import get_logger
 from ..internals import keep_if_sent_to_child
 from ..messages.other_brokers import is_untested
 from ..options.lock_options import is_enabled
+from ..options.lookalikes import warn_of_missing_bases
 from . import startup_warnings
 from .pools import pool_name
 from .request import SingletonRequest
@@ -96,6 +98,13 @@ class StoreCheck(bootsteps.StartStopStep):
         AppLocks.of(worker.app).stop_flag.set(True)
 
     terminate = stop
+
+
+@worker_ready.connect
+def _log_missing_bases(sender: Any, **_: Any) -> None:
+    """Not in :class:`StoreCheck`, which a worker lacks if no task at all has our base class."""
+    for line in warn_of_missing_bases(sender.app):
+        logger.warning(line)
 
 
 def _conditions(worker: Any) -> Iterator[str]:

@@ -105,3 +105,19 @@ def test_unconsumed_queues_and_unregistered_tasks_are_reported():
         f"{TWO} consumes the queue of shop.new but has not registered that task",
     ]
     assert "Tasks routed to it: shop.mail" in lines[0]
+
+
+def test_doctor_names_a_task_without_the_base_class_and_does_not_blame_its_worker(
+    app, singleton_says
+):
+    @app.task(name="sell", shared=False, lock_args="event")
+    def sell(event): ...
+
+    app.control.say["registered"] = {"celery@here": ["sell [lock_args=event]"]}
+    app.control.say["singleton_parked"] = {}
+
+    code, said = singleton_says("doctor")
+
+    assert code == 1
+    assert "Task sell has lock_args, but runs without a lock" in said
+    assert "earlier release" not in said
